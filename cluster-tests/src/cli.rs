@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use tokio::process::{Child, Command};
 
 use crate::binary;
 use crate::cluster::Cluster;
@@ -30,15 +31,30 @@ impl Cli {
         Self { key: file.display().to_string(), ..self.clone() }
     }
 
+    /// The same with the addresses of all replicas, beginning with its own.
+    #[must_use]
+    pub fn with_all_replicas(&self, cluster: &Cluster) -> Self {
+        let others = cluster.manifest().replicas.iter().map(|replica| &replica.api).filter(|api| **api != self.address);
+        let address = std::iter::once(&self.address).chain(others).cloned().collect::<Vec<_>>().join(",");
+        Self { address, ..self.clone() }
+    }
+
+    /// Starts a command that runs until it is stopped. Its standard output is piped.
+    pub fn start(&self, line: &str) -> Result<Child> {
+        let mut command = Command::new(binary::quiltd()?);
+        self.environment(command.args(line.split_whitespace()));
+        command.stdout(Stdio::piped()).kill_on_drop(true).spawn().context("quiltd cannot be started")
+    }
+
     async fn execute(&self, line: &str) -> Result<Output> {
-        let mut command = tokio::process::Command::new(binary::quiltd()?);
+        let mut command = Command::new(binary::quiltd()?);
         command.args(line.split_whitespace());
         self.output(command).await
     }
 
     /// Runs a line of bash in which `quiltd` is the program under test.
     pub async fn shell(&self, line: &str) -> Result<Output> {
-        let mut command = tokio::process::Command::new("bash");
+        let mut command = Command::new("bash");
         command.args([
             "-c",
             &format!("set -o pipefail; quiltd() {{ '{}' \"$@\"; }}; {line}", binary::quiltd()?.display()),
@@ -46,9 +62,13 @@ impl Cli {
         self.output(command).await
     }
 
-    async fn output(&self, mut command: tokio::process::Command) -> Result<Output> {
+    fn environment(&self, command: &mut Command) {
         command.stdin(Stdio::null());
         command.env("QUILTD_ADDRESS", &self.address).env("QUILTD_CA", &self.ca).env("QUILTD_TOKEN_FILE", &self.key);
+    }
+
+    async fn output(&self, mut command: Command) -> Result<Output> {
+        self.environment(&mut command);
         command.output().await.context("quiltd cannot be started")
     }
 

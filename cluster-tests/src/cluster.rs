@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::binary;
@@ -99,6 +99,15 @@ enum Process {
     Killed,
 }
 
+/// Lets users send as many requests as they like. Tests of everything else send more than people do. Asking every replica
+/// makes each of them apply it at once.
+pub(crate) async fn lift_limits(admin: &Client) -> Result<()> {
+    let answer = admin.patch("/api/admin/limits", &json!({"enabled": false})).await?;
+    // Earlier releases have no limits.
+    ensure!(matches!(answer.status.as_u16(), 200 | 404), "the limits cannot be lifted: {}", answer.body);
+    Ok(())
+}
+
 impl Cluster {
     /// Starts a cluster and waits until all replicas and the agents' nodes are ready.
     pub async fn start(shape: Shape) -> Result<Self> {
@@ -153,6 +162,9 @@ impl Cluster {
         let cluster = Self { directory: Some(directory), dev, manifest, ca_pem, processes, verdict: Verdict::Failed };
         if shape.agents > 0 {
             cluster.wait_nodes_ready(usize::from(shape.agents)).await?;
+        }
+        for id in cluster.ids() {
+            lift_limits(&cluster.admin(id)?).await?;
         }
         Ok(cluster)
     }

@@ -1,13 +1,13 @@
 //! kubectl as a user runs it, against one replica.
 
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 use crate::binary;
 use crate::cluster::{Cluster, Replica};
@@ -22,6 +22,8 @@ pub struct Kubectl {
     kubeconfig: String,
     home: PathBuf,
     server: Option<String>,
+    editor: Option<String>,
+    variable: Option<(&'static str, &'static str)>,
 }
 
 impl Kubectl {
@@ -31,6 +33,8 @@ impl Kubectl {
             kubeconfig: cluster.manifest().kubeconfig.clone(),
             home: cluster.directory().join("kubectl-home"),
             server: None,
+            editor: None,
+            variable: None,
         })
     }
 
@@ -40,12 +44,29 @@ impl Kubectl {
         Self { server: Some(replica.api.clone()), ..self.clone() }
     }
 
+    /// The same kubectl, whose `edit` runs this command.
+    #[must_use]
+    pub fn with_editor(&self, command: &str) -> Self {
+        Self { editor: Some(command.to_owned()), ..self.clone() }
+    }
+
+    /// The same kubectl with an environment variable.
+    #[must_use]
+    pub fn with_variable(&self, name: &'static str, value: &'static str) -> Self {
+        Self { variable: Some((name, value)), ..self.clone() }
+    }
+
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.path);
-        command.args(arguments);
+        // What follows a `--` among the arguments is the command of a container.
         if let Some(server) = &self.server {
             command.arg("--server").arg(server);
         }
+        command.args(arguments);
+        if let Some(editor) = &self.editor {
+            command.env("KUBE_EDITOR", editor);
+        }
+        command.envs(self.variable);
         command
             .env("KUBECONFIG", &self.kubeconfig)
             .env("HOME", &self.home)
@@ -56,6 +77,11 @@ impl Kubectl {
         command
     }
 
+    /// Starts a kubectl that runs until the result is dropped. Its standard streams are pipes.
+    pub fn start(&self, arguments: &[&str]) -> Result<Child> {
+        self.command(arguments).spawn().with_context(|| format!("kubectl {}", arguments.join(" ")))
+    }
+
     /// Runs kubectl and returns its standard output.
     pub async fn run(&self, arguments: &[&str]) -> Result<String> {
         self.run_with(arguments, "").await
@@ -63,6 +89,18 @@ impl Kubectl {
 
     /// The same, with text on its standard input.
     pub async fn run_with(&self, arguments: &[&str], input: &str) -> Result<String> {
+        let (status, out, err) = self.finish(arguments, input).await?;
+        ensure!(status.success(), "kubectl {}: {status}\n{out}{err}", arguments.join(" "));
+        Ok(out)
+    }
+
+    /// Runs kubectl and returns its standard output, its errors and, if it fails, a line with its exit status.
+    pub async fn prints(&self, arguments: &[&str], input: &str) -> Result<String> {
+        let (status, out, err) = self.finish(arguments, input).await?;
+        Ok(if status.success() { format!("{out}{err}") } else { format!("{out}{err}{status}\n") })
+    }
+
+    async fn finish(&self, arguments: &[&str], input: &str) -> Result<(ExitStatus, String, String)> {
         let shown = format!("kubectl {}", arguments.join(" "));
         let mut child = self.command(arguments).spawn().with_context(|| shown.clone())?;
         let mut stdin = child.stdin.take().context("standard input is piped")?;
@@ -72,9 +110,8 @@ impl Kubectl {
             bail!("{shown}: still running after {TIMEOUT:?}");
         };
         let output = output.with_context(|| shown.clone())?;
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        ensure!(output.status.success(), "{shown}: {}\n{out}{err}", output.status);
-        Ok(out.into_owned())
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        Ok((output.status, text(&output.stdout), text(&output.stderr)))
     }
 
     /// Runs kubectl with `--output json`.

@@ -52,10 +52,21 @@ impl Programs {
 
     /// Runs a program to its end.
     pub async fn run(&self, program: &str, arguments: &[&str]) -> Result<()> {
+        self.run_with(program, arguments, &[], TIMEOUT).await
+    }
+
+    /// Runs a program with more environment variables, and for at most `timeout`.
+    pub async fn run_with(
+        &self,
+        program: &str,
+        arguments: &[&str],
+        variables: &[(&str, &str)],
+        timeout: Duration,
+    ) -> Result<()> {
         let shown = format!("{program} {}", arguments.join(" "));
-        let running = self.command(program, arguments).output();
-        let Ok(output) = tokio::time::timeout(TIMEOUT, running).await else {
-            bail!("{shown}: still running after {TIMEOUT:?}");
+        let running = self.command(program, arguments).envs(variables.iter().copied()).output();
+        let Ok(output) = tokio::time::timeout(timeout, running).await else {
+            bail!("{shown}: still running after {timeout:?}");
         };
         let output = output.with_context(|| shown.clone())?;
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

@@ -159,6 +159,9 @@ impl Rig {
         }
         rig.serving(START).await.with_context(|| format!("see {}", rig.plan.directory.display()))?;
         rig.api_key = rig.make_key().await?;
+        for id in &ids {
+            crate::cluster::lift_limits(&rig.admin(*id)?).await?;
+        }
         rig.start_agents().await?;
         Ok(rig)
     }

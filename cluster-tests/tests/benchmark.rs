@@ -1,11 +1,12 @@
-//! The benchmark itself, and those of its goals that do not depend on the speed or load of the host.
+//! The benchmarks themselves, and those of their goals that do not depend on the speed or load of the host.
 
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use cluster_tests::bench::api::case::{ALL, Case};
 use cluster_tests::bench::syncs;
 use cluster_tests::binary;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// Counts, and the most each may be.
 const COUNTS: [(&str, f64); 3] = [
@@ -14,35 +15,66 @@ const COUNTS: [(&str, f64); 3] = [
     ("kib-per-idle-watch/10000c/256B", 16.0),
 ];
 
-/// A short run without a peer writes the requested rows, and its counts are within the goals.
-#[test]
-fn counts_are_within_their_goals() -> Result<()> {
+/// Runs a benchmark without a peer. Returns the table, and what it wrote as JSON.
+fn run(example: &str, arguments: &[&str]) -> Result<(String, Value)> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("rows.json");
-    let mut command = Command::new(binary::example("store")?);
-    command.env("QUILTD_BIN", binary::quiltd()?).args(["--quick", "--minutes", "1", "--keys", "2000", "--json"]);
-    command.arg(&file).arg("--dir").arg(directory.path());
+    let mut command = Command::new(binary::example(example)?);
+    command.env("QUILTD_BIN", binary::quiltd()?).args(["--quick", "--json"]).arg(&file);
+    let output = command.arg("--dir").arg(directory.path()).args(arguments).output()?;
+    let table = String::from_utf8_lossy(&output.stdout).into_owned();
+    ensure!(output.status.success(), "{table}{}", String::from_utf8_lossy(&output.stderr));
+    let written = serde_json::from_slice(&std::fs::read(&file)?)?;
+    Ok((table, written))
+}
+
+/// The value of a row, which has all its parts.
+fn value(written: &Value, name: &str) -> Result<f64> {
+    let mut rows = written["rows"].as_array().into_iter().flatten();
+    let row = rows.find(|row| row["row"] == name).with_context(|| format!("no row {name}"))?;
+    for part in ["unit", "ours", "peer", "ratio", "ratio_low", "ratio_high"] {
+        ensure!(row.get(part).is_some(), "{name} has no {part}");
+    }
+    row["ours"].as_f64().with_context(|| format!("{name} has no figure"))
+}
+
+/// A short run writes the requested rows, and its counts are within the goals.
+#[test]
+fn counts_are_within_their_goals() -> Result<()> {
     let counted = syncs::method().is_some();
     let rows = COUNTS.iter().filter(|(row, _)| counted || !row.starts_with("fsyncs"));
     let rows: Vec<_> = rows.chain(&[("put/256c/1KiB", f64::INFINITY)]).collect();
-    for (row, _) in &rows {
-        command.args(["--row", row]);
-    }
+    let mut arguments = vec!["--minutes", "1", "--keys", "2000"];
+    arguments.extend(rows.iter().flat_map(|(row, _)| ["--row", row]));
     if !counted {
         eprintln!("NOT SHOWN: syncs for each commit, since neither perf nor strace can count them here");
     }
-    let output = command.output()?;
-    let table = String::from_utf8_lossy(&output.stdout);
-    ensure!(output.status.success(), "{table}{}", String::from_utf8_lossy(&output.stderr));
-    let written: Value = serde_json::from_slice(&std::fs::read(&file)?)?;
-    let written = written["rows"].as_array().context("rows")?;
+    let (table, written) = run("store", &arguments)?;
     for (name, most) in rows {
-        let row = written.iter().find(|row| row["row"] == *name).with_context(|| format!("no row {name}: {table}"))?;
-        for part in ["unit", "ours", "peer", "ratio", "ratio_low", "ratio_high"] {
-            ensure!(row.get(part).is_some(), "{name} has no {part}");
-        }
-        let ours = row["ours"].as_f64().with_context(|| format!("{name} has no figure"))?;
+        let ours = value(&written, name).with_context(|| table.clone())?;
         ensure!(ours > 0.0 && ours <= *most, "{name} is {ours}, more than {most}: {table}");
+    }
+    Ok(())
+}
+
+/// A short run measures every row of the Kubernetes API, and all requests of its clients succeed.
+#[test]
+fn every_row_of_the_api_is_measured() -> Result<()> {
+    let short = ["--minutes", "1", "--pairs", "1", "--objects", "300", "--hostile", "3", "--large-kinds", "2"];
+    let (table, written) = run("api", &short)?;
+    for rows in ALL.iter().map(Case::rows) {
+        let mut cases = written["cases"].as_array().into_iter().flatten();
+        let case = cases.find(|case| Some(&case["row"]) == rows.first().map(|row| json!(row)).as_ref());
+        let case = case.with_context(|| format!("{rows:?} were not measured: {table}"))?;
+        ensure!(case["errors_ours"] == 0, "{case}: {table}");
+        if case["pairs"] == 0 && case["discarded"] != 0 {
+            eprintln!("NOT SHOWN: {rows:?}, since the disk changed between their slices");
+            continue;
+        }
+        for name in rows {
+            let ours = value(&written, &name).with_context(|| table.clone())?;
+            ensure!(ours >= 0.0, "{name} is {ours}: {table}");
+        }
     }
     Ok(())
 }

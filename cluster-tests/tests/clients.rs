@@ -1,11 +1,18 @@
 //! Published clients work with custom and built-in kinds: kopf, Helm's own code, and the official clients for Python
 //! and JavaScript. Each uses a follower. The leader is killed while the operator runs.
+//!
+//! Published tools work with the OpenAPI document of the Quilt API: a generator of clients, and Schemathesis, which calls
+//! every route with valid and invalid data.
+
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::cluster::{Cluster, Replica, Shape};
+use cluster_tests::client::Credential;
+use cluster_tests::cluster::{Cluster, Replica, Shape, text};
 use cluster_tests::kubectl::Kubectl;
 use cluster_tests::programs::Programs;
 use cluster_tests::wait::until;
+use serde_json::json;
 
 const DEFINITION: &str = include_str!("../clients/databases.yaml");
 
@@ -85,6 +92,71 @@ async fn the_python_and_javascript_clients() -> Result<()> {
     let programs = Programs::new(&cluster, &replica)?;
     programs.run("python", &["python_client.py"]).await?;
     programs.run("node", &["javascript_client.js"]).await?;
+    cluster.passed();
+    Ok(())
+}
+
+/// A tenant and an agent use a client that is generated from the document of a replica.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_generated_client_of_the_quilt_api() -> Result<()> {
+    let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
+    let replica = follower(&cluster).await?;
+    let manifest = cluster.manifest();
+    let arguments = ["quilt_client.py", &replica.api, &manifest.ca, &manifest.api_key];
+    Programs::new(&cluster, &replica)?.run("python", &arguments).await?;
+    cluster.passed();
+    Ok(())
+}
+
+/// How long Schemathesis calls the API. The environment variable `SCHEMATHESIS_SECONDS` sets another time.
+const CALLS_SECS: u64 = 45;
+/// How much longer it may take to start, and to report.
+const OVERHEAD: Duration = Duration::from_secs(90);
+
+/// Calls made from the document get no 5xx, and no status, header or field that it lacks.
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_match_the_openapi_document() -> Result<()> {
+    let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
+    let replica = cluster.replica(1)?;
+    let tenant = cluster.tenant(1)?;
+    // The node sends only one heartbeat.
+    let new = json!({"name": "called", "pod_cidr": "10.0.0.0/8", "node_timeout_secs": 3600});
+    let id = text(&tenant.post("/api/clusters", &new).await?.expect(201)?["id"]);
+    let path = format!("/api/clusters/{id}");
+    let uses = json!({"max_uses": 1000, "ttl_secs": 86400});
+    let join = text(&tenant.post(&format!("{path}/join-tokens"), &uses).await?.expect(201)?["join_token"]);
+    let registration = json!({"name": "a", "bridge_name": "q0", "dns_port": 53, "egress_limit_mbit": 0});
+    let nodes = format!("/api/agent/clusters/{id}/nodes");
+    let joining = tenant.with(Credential::Join(join.clone()));
+    let joined = joining.post(&format!("{nodes}/register"), &registration).await?.expect(201)?;
+    let (node, token) = (text(&joined["node"]["id"]), text(&joined["node_token"]));
+    let agent = tenant.with(Credential::Node(token.clone()));
+    agent.post(&format!("{nodes}/{node}/heartbeat"), &json!({"state": "ready"})).await?.expect(200)?;
+    let spec = json!({"name": "w", "replicas": 1, "command": ["x"]});
+    let workload = text(&tenant.post(&format!("{path}/workloads"), &spec).await?.expect(201)?["id"]);
+    let placements = tenant.get(&format!("{path}/placements")).await?.expect(200)?;
+    let placement = text(&placements["placements"][0]["id"]);
+    let other = cluster.admin(1)?.post("/api/admin/tenants", &json!({"name": "other"})).await?.expect(201)?;
+
+    let seconds = std::env::var_os("SCHEMATHESIS_SECONDS").and_then(|seconds| seconds.to_str()?.parse().ok());
+    let seconds: u64 = seconds.unwrap_or(CALLS_SECS);
+    let document = format!("{}/openapi/quilt.json", replica.api);
+    let manifest = cluster.manifest();
+    let variables = [
+        ("QUILT_CA", manifest.ca.as_str()),
+        ("QUILT_API_KEY", &manifest.api_key),
+        ("QUILT_ADMIN_KEY", &manifest.admin_token),
+        ("QUILT_JOIN_TOKEN", &join),
+        ("QUILT_NODE_TOKEN", &token),
+        ("QUILT_CLUSTER", &id),
+        ("QUILT_NODE", &node),
+        ("QUILT_PLACEMENT", &placement),
+        ("QUILT_TENANT", &text(&other["tenant_id"])),
+        ("QUILT_WORKLOAD", &workload),
+    ];
+    let arguments = ["run", &document, "--max-time", &seconds.to_string(), "--continue-on-failure"];
+    let timeout = Duration::from_secs(seconds) + OVERHEAD;
+    Programs::new(&cluster, replica)?.run_with("schemathesis", &arguments, &variables, timeout).await?;
     cluster.passed();
     Ok(())
 }

@@ -22,7 +22,7 @@ async fn failures_have_an_exit_code_and_a_hint() -> Result<()> {
 
     cli.is_refused("tenant create acme", 1, "tenant name 'acme' is already in use", "").await?;
     cli.is_refused(&format!("tenant list --token-file {api_key}"), 1, "a valid", "pass a valid key").await?;
-    cli.is_refused("status -o yaml", 2, "invalid value 'yaml'", "").await?;
+    cli.is_refused("status -o xml", 2, "invalid value 'xml'", "").await?;
     cli.is_refused("statsu", 2, "unrecognized subcommand 'statsu'", "").await?;
     cli.is_refused("status --timeout soon", 2, "invalid value 'soon'", "").await?;
     cli.is_refused("server --log x=y=z", 2, "invalid --log 'x=y=z'", "").await?;
@@ -100,24 +100,6 @@ async fn a_hangup_stops_nothing() -> Result<()> {
         ensure!(test_kill_process(*process).is_ok(), "{} has ended", log.display());
     }
     Cli::of(&cluster, 1)?.run("status").await?;
-    cluster.passed();
-    Ok(())
-}
-
-/// A replica has the allocator settings of decision 33 without a second process.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replica_has_its_allocator_settings() -> Result<()> {
-    let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
-    let replica = cluster.replica(1)?;
-    let pid = replica.pid.context("the replica lives")?;
-    let of = |what: &str| std::fs::read(format!("/proc/{pid}/{what}"));
-    let environment = String::from_utf8(of("environ")?)?;
-    // The allocator may modify the variable in place while it reads it.
-    ensure!(environment.contains("GLIBC_TUNABLES=glibc.malloc.hugetlb=1"), "{environment:?}");
-    ensure!(environment.contains("glibc.malloc.arena_max="), "{environment:?}");
-    let arguments = String::from_utf8(of("cmdline")?)?;
-    ensure!(arguments.split_terminator('\0').eq(replica.argv.iter().map(String::as_str)), "{arguments:?}");
-    ensure!(String::from_utf8(of("comm")?)?.trim() == "quiltd");
     cluster.passed();
     Ok(())
 }

@@ -1,8 +1,10 @@
-//! A change of a definition takes effect on every replica at once.
+//! A change of a definition takes effect on every replica at once, and kubectl works with custom kinds as with built-in
+//! ones.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use cluster_tests::client::Client;
 use cluster_tests::cluster::{Cluster, Shape};
+use cluster_tests::kubectl::Kubectl;
 use cluster_tests::wait::until;
 use serde_json::{Value, json};
 
@@ -72,4 +74,318 @@ async fn definitions_take_effect_everywhere_at_once() -> Result<()> {
     }
     cluster.passed();
     Ok(())
+}
+
+/// Two versions, each with its own columns.
+const GARDENS: &str = r"
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: gardens.example.com}
+spec:
+  group: example.com
+  scope: Namespaced
+  names: {plural: gardens, singular: garden, kind: Garden, shortNames: [gd]}
+  versions:
+  - name: v1
+    served: true
+    storage: true
+    subresources: &subresources
+      status: {}
+      scale: {specReplicasPath: .spec.beds, statusReplicasPath: .status.dug}
+    additionalPrinterColumns:
+    - {name: Soil, type: string, jsonPath: .spec.soil.kind}
+    - {name: Beds, type: integer, jsonPath: .spec.beds}
+    - {name: Dug, type: integer, jsonPath: .status.dug, priority: 1}
+    schema: &schema
+      openAPIV3Schema:
+        type: object
+        description: A garden with beds.
+        properties:
+          spec:
+            type: object
+            required: [beds]
+            properties:
+              beds: {type: integer, minimum: 0, maximum: 9}
+              plants: {type: array, items: {type: string}}
+              soil:
+                type: object
+                description: What the beds are filled with.
+                properties:
+                  kind: {type: string, enum: [clay, loam, sand], default: loam, description: The texture of the soil.}
+                  ph: {type: number}
+          status:
+            type: object
+            properties: {dug: {type: integer}, phase: {type: string}}
+  - name: v1beta1
+    served: true
+    storage: false
+    deprecated: true
+    subresources: *subresources
+    additionalPrinterColumns:
+    - {name: Plants, type: string, jsonPath: .spec.plants}
+    schema: *schema
+";
+
+const HERBS: &str = r"
+apiVersion: example.com/v1
+kind: Garden
+metadata: {name: herbs}
+spec: {beds: 2, soil: {}, plants: [thyme]}
+";
+
+/// The same garden with another number of beds.
+const MORE_HERBS: &str = r"
+apiVersion: example.com/v1
+kind: Garden
+metadata: {name: herbs}
+spec: {beds: 3, soil: {}, plants: [thyme]}
+";
+
+/// What kubectl shows about a custom kind and its objects.
+const SHOWING: &str = r#"
+$ kubectl apply -f - < gardens
+customresourcedefinition.apiextensions.k8s.io/gardens.example.com created
+$ kubectl wait --for=condition=Established crd/gardens.example.com --timeout=60s
+customresourcedefinition.apiextensions.k8s.io/gardens.example.com condition met
+$ kubectl explain garden.spec.soil
+GROUP:      example.com
+KIND:       Garden
+VERSION:    v1
+
+FIELD: soil <Object>
+
+
+DESCRIPTION:
+    What the beds are filled with.
+
+FIELDS:
+  kind <string>
+  enum: clay, loam, sand
+    The texture of the soil.
+
+  ph <number>
+    <no description>
+
+$ kubectl explain gardens.spec --api-version=example.com/v1beta1 --recursive
+GROUP:      example.com
+KIND:       Garden
+VERSION:    v1beta1
+
+FIELD: spec <Object>
+
+
+DESCRIPTION:
+    <empty>
+FIELDS:
+  beds <integer> -required-
+  plants <[]string>
+  soil <Object>
+    kind <string>
+    enum: clay, loam, sand
+    ph <number>
+
+$ kubectl explain garden.spec.water
+GROUP:      example.com
+KIND:       Garden
+VERSION:    v1
+
+error: field "water" does not exist
+exit status: 1
+
+$ kubectl diff -f - < herbs
+@@ -0,0 +1,14 @@
++apiVersion: example.com/v1
++kind: Garden
++metadata:
++  generation: 1
++  name: herbs
++  namespace: default
++spec:
++  beds: 2
++  plants:
++  - thyme
++  soil:
++    kind: loam
+exit status: 1
+
+$ kubectl apply --server-side -f - < herbs
+garden.example.com/herbs serverside-applied
+$ kubectl diff --server-side -f - < herbs
+$ kubectl diff --server-side -f - < more-herbs
+@@ -2,13 +2,13 @@
+ kind: Garden
+ metadata:
+-  generation: 1
++  generation: 2
+   name: herbs
+   namespace: default
+ spec:
+-  beds: 2
++  beds: 3
+   plants:
+   - thyme
+   soil:
+exit status: 1
+
+$ kubectl get gardens
+NAME    SOIL   BEDS
+herbs   loam   2
+
+$ kubectl get gd -o wide
+NAME    SOIL   BEDS   DUG
+herbs   loam   2
+
+$ kubectl get gardens.v1beta1.example.com
+NAME    PLANTS
+herbs   ["thyme"]
+Warning: example.com/v1beta1 Garden is deprecated; use example.com/v1 Garden
+
+$ kubectl get garden herbs -o yaml
+apiVersion: example.com/v1
+kind: Garden
+metadata:
+  generation: 1
+  name: herbs
+  namespace: default
+spec:
+  beds: 2
+  plants:
+  - thyme
+  soil:
+    kind: loam
+
+$ kubectl get gardens.v1beta1.example.com herbs -o yaml
+apiVersion: example.com/v1beta1
+kind: Garden
+metadata:
+  generation: 1
+  name: herbs
+  namespace: default
+spec:
+  beds: 2
+  plants:
+  - thyme
+  soil:
+    kind: loam
+Warning: example.com/v1beta1 Garden is deprecated; use example.com/v1 Garden
+"#;
+
+/// What kubectl prints when it changes a custom object, or when the API refuses a change.
+const CHANGING: &str = r#"
+$ kubectl apply -f - < gardens
+customresourcedefinition.apiextensions.k8s.io/gardens.example.com created
+$ kubectl wait --for=condition=Established crd/gardens.example.com --timeout=60s
+customresourcedefinition.apiextensions.k8s.io/gardens.example.com condition met
+$ kubectl apply -f - < herbs
+garden.example.com/herbs created
+$ kubectl apply -f - < herbs
+garden.example.com/herbs unchanged
+$ kubectl diff -f - < herbs
+$ kubectl apply -f - < more-herbs
+garden.example.com/herbs configured
+$ kubectl edit garden herbs
+garden.example.com/herbs edited
+$ kubectl edit garden herbs
+Edit cancelled, no changes made.
+$ kubectl get garden herbs -o jsonpath={.spec}
+{"beds":3,"plants":["mint"],"soil":{"kind":"loam"}}
+$ kubectl apply --server-side --field-manager=gardener -f - < herbs
+error: Apply failed with 2 conflicts: conflicts with "kubectl-client-side-apply" using example.com/v1:
+- .spec.beds
+conflicts with "kubectl-edit" using example.com/v1:
+- .spec.plants
+...
+exit status: 1
+
+$ kubectl apply --server-side --field-manager=gardener --force-conflicts -f - < herbs
+garden.example.com/herbs serverside-applied
+$ kubectl patch gardens.v1beta1.example.com herbs --type merge -p {"spec":{"soil":{"ph":6.5}}}
+garden.example.com/herbs patched
+Warning: example.com/v1beta1 Garden is deprecated; use example.com/v1 Garden
+
+$ kubectl patch garden herbs --type merge -p {"spec":{"beds":10,"soil":{"kind":"rock"}}}
+The Garden "herbs" is invalid:
+* spec.beds: Invalid value: 10: spec.beds in body should be less than or equal to 9
+* spec.soil.kind: Unsupported value: "rock": supported values: "clay", "loam", "sand"
+exit status: 1
+
+$ kubectl patch garden herbs --type merge --subresource=status -p {"status":{"dug":2,"phase":"Ready"}}
+garden.example.com/herbs patched
+$ kubectl wait --for=jsonpath={.status.phase}=Ready garden/herbs --timeout=60s
+garden.example.com/herbs condition met
+$ kubectl scale garden herbs --replicas=5
+garden.example.com/herbs scaled
+$ kubectl scale garden herbs --replicas=6 --current-replicas=2
+error: Expected replicas to be 2, was 5
+exit status: 1
+
+$ kubectl scale garden herbs --replicas=10
+The Garden "herbs" is invalid: spec.beds: Invalid value: 10: spec.beds in body should be less than or equal to 9
+exit status: 1
+
+$ kubectl get garden herbs --subresource=scale
+NAME    DESIRED   AVAILABLE   AGE
+herbs   5         2           ...
+
+$ kubectl label garden herbs season=spring
+garden.example.com/herbs labeled
+$ kubectl label garden herbs season=summer
+error: 'season' already has a value (spring), and --overwrite is false
+exit status: 1
+
+$ kubectl get gardens -l season=spring -L season -o wide
+NAME    SOIL   BEDS   DUG   SEASON
+herbs   loam   5      2     spring
+
+$ kubectl delete garden herbs
+garden.example.com "herbs" deleted...
+$ kubectl get gardens
+No resources found in default namespace.
+$ kubectl delete garden herbs
+Error from server (NotFound): gardens.example.com "herbs" not found
+exit status: 1
+"#;
+
+/// Lines with these words differ from run to run.
+const VARYING: [&str; 6] = ["creationTimestamp: ", "resourceVersion: ", "uid: ", "diff -", "--- /", "+++ /"];
+
+/// Runs each command of a session through the next replica. It must print what the session shows. There, `...` stands
+/// for any text.
+async fn replay(session: &str) -> Result<()> {
+    let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
+    let kubectl = Kubectl::new(&cluster)?.with_editor("sed -i s/thyme/mint/");
+    let replicas = cluster.manifest().replicas.iter().cycle();
+    for (step, replica) in session.split("\n$ kubectl ").skip(1).zip(replicas) {
+        let (command, expected) = step.split_once('\n').unwrap_or((step, ""));
+        let (arguments, file) = command.split_once(" < ").unwrap_or((command, ""));
+        let input = match file {
+            "" => "",
+            "gardens" => GARDENS,
+            "herbs" => HERBS,
+            "more-herbs" => MORE_HERBS,
+            _ => bail!("no input is named {file}"),
+        };
+        let arguments: Vec<&str> = arguments.split(' ').collect();
+        let printed = kubectl.through(replica).prints(&arguments, input).await?;
+        let lines = printed.lines().filter(|line| !VARYING.iter().any(|varying| line.contains(varying)));
+        let lines: Vec<String> = lines.map(|line| line.trim_end().replace('\t', " ")).collect();
+        let (shown, expected) = (lines.join("\n"), expected.trim());
+        let matches = match expected.split_once("...") {
+            Some((start, end)) => shown.trim().starts_with(start) && shown.trim().ends_with(end),
+            None => shown.trim() == expected,
+        };
+        ensure!(matches, "kubectl {command} printed:\n{printed}\ninstead of:\n{expected}");
+    }
+    cluster.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kubectl_shows_custom_objects() -> Result<()> {
+    replay(SHOWING).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kubectl_changes_custom_objects() -> Result<()> {
+    replay(CHANGING).await
 }

@@ -238,3 +238,23 @@ async fn an_answer_holds_on_every_replica() -> Result<()> {
     cluster.passed();
     Ok(())
 }
+
+/// A replica without a leader answers from its own state if the client accepts that, and says so.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_without_a_leader_answers_stale_reads() -> Result<()> {
+    let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
+    let ids = cluster.ids();
+    let (left, others) = ids.split_first().context("a replica")?;
+    let tenant = cluster.tenant(*left)?;
+    let made = serde_json::json!({"name": "kept", "pod_cidr": "10.42.0.0/16"});
+    let id = tenant.post("/api/clusters", &made).await?.expect(201)?["id"].clone();
+    let path = format!("/api/clusters/{}", id.as_str().context("an id")?);
+    tenant.get(&path).await?.expect(200)?;
+    cluster.kill_all(others).await?;
+    let answer = tenant.request(reqwest::Method::GET, &format!("{path}?consistency=stale")).send().await?;
+    ensure!(answer.status() == 200, "{}", answer.status());
+    ensure!(answer.headers().get("x-quilt-stale").is_some_and(|stale| stale == "true"), "{:?}", answer.headers());
+    ensure!(answer.json::<serde_json::Value>().await?["id"] == id, "another cluster");
+    cluster.passed();
+    Ok(())
+}

@@ -1,5 +1,6 @@
 //! Membership of the control plane, changed on the command line as an operator does it.
 
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
@@ -9,6 +10,7 @@ use cluster_tests::cli::Cli;
 use cluster_tests::client::{Client, Credential};
 use cluster_tests::cluster::{Cluster, Shape};
 use cluster_tests::wait::until;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with, sockopt};
 use serde_json::{Value, json};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -38,9 +40,14 @@ impl Drop for Joined {
     }
 }
 
-/// A port that is free at the moment.
+/// A port on which only this test listens: a socket that is bound, but does not listen, keeps it until the process ends.
 fn free_port() -> Result<u16> {
-    Ok(std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
+    let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0))?;
+    let port = SocketAddrV4::try_from(getsockname(&socket)?)?.port();
+    std::mem::forget(socket);
+    Ok(port)
 }
 
 impl Joined {

@@ -53,6 +53,7 @@ impl Walker {
         }
         self.next().delete(&path).await?.expect(200).context("DELETE of what was made elsewhere")?;
         self.next().get(&path).await?.expect(404).context("GET of what was deleted elsewhere")?;
+        self.next().delete(&path).await?.expect(404).context("DELETE of what was deleted elsewhere")?;
         Ok(None)
     }
 
@@ -356,6 +357,148 @@ async fn nodes_work_from_their_first_heartbeat() -> Result<()> {
         Ok(())
     })
     .await?;
+    cluster.passed();
+    Ok(())
+}
+
+/// A node that joins later gets its share of a workload on request. The placements move one after the other and keep
+/// their ids. The tenant uses a token, each time through the next replica.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_workload_is_spread_over_a_node_that_joins_later() -> Result<()> {
+    let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
+    let admin = cluster.admin(cluster.ids()[0])?;
+    let issued = admin.post("/api/admin/tenants/default/tokens", &json!({"ttl_secs": 600})).await?.expect(201)?;
+    let token = Credential::Bearer(text(&issued["token"]));
+    let clients = cluster.ids().into_iter().map(|id| Ok(cluster.tenant(id)?.with(token.clone())));
+    let clients = clients.collect::<Result<Vec<_>>>()?;
+    let turn = AtomicU64::new(0);
+    let next = || &clients[usize::try_from(turn.fetch_add(1, Ordering::Relaxed)).unwrap_or_default() % clients.len()];
+    let made = json!({"name": "grows", "pod_cidr": "10.42.0.0/16", "node_timeout_secs": 3600});
+    let base = format!("/api/clusters/{}", text(&next().post("/api/clusters", &made).await?.expect(201)?["id"]));
+    let agents = format!("/api/agent{}/nodes", base.trim_start_matches("/api"));
+    let token = next().post(&format!("{base}/join-tokens"), &json!({"max_uses": 3})).await?.expect(201)?;
+    let token = Credential::Join(text(&token["join_token"]));
+    let register = async |name: &str| -> Result<(String, Credential)> {
+        let body = json!({"name": name, "bridge_name": "q0", "dns_port": 53, "egress_limit_mbit": 0});
+        let joined = next().with(token.clone()).post(&format!("{agents}/register"), &body).await?.expect(201)?;
+        let (id, node) = (text(&joined["node"]["id"]), Credential::Node(text(&joined["node_token"])));
+        let beat = format!("{agents}/{id}/heartbeat");
+        next().with(node.clone()).post(&beat, &json!({"state": "ready"})).await?.expect(200)?;
+        Ok((id, node))
+    };
+    let mut nodes = vec![register("a").await?, register("b").await?];
+    let spec = json!({"name": "web", "replicas": 6, "command": ["x"]});
+    let workload = text(&next().post(&format!("{base}/workloads"), &spec).await?.expect(201)?["id"]);
+    // What agents do: each reports that its placements run. Returns the ids, and how many placements each node has.
+    let run = async |nodes: &[(String, Credential)]| -> Result<(BTreeSet<String>, Vec<usize>)> {
+        let (mut ids, mut counts) = (BTreeSet::new(), Vec::new());
+        for (id, node) in nodes {
+            let client = next().with(node.clone());
+            let list = client.get(&format!("{agents}/{id}/placements")).await?.expect(200)?;
+            let assignments = list["assignments"].as_array().into_iter().flatten();
+            let placements: Vec<&Value> = assignments.map(|one| &one["placement"]).collect();
+            for placement in &placements {
+                let report = format!("{agents}/{id}/placements/{}/report", text(&placement["id"]));
+                // It may have moved since.
+                client.post(&report, &json!({"state": "running"})).await?;
+            }
+            ids.extend(placements.iter().map(|placement| text(&placement["id"])));
+            counts.push(placements.len());
+        }
+        Ok((ids, counts))
+    };
+    let (ids, counts) = run(&nodes).await?;
+    ensure!((ids.len(), counts.as_slice()) == (6, &[3, 3]), "{counts:?}");
+    nodes.push(register("c").await?);
+    let rebalance = format!("{base}/workloads/{workload}/rebalance");
+    for moved in [2, 0] {
+        let answer = next().post(&rebalance, &json!({})).await?.expect(200)?;
+        ensure!(answer == json!({"success": true, "moved": moved}), "{answer}");
+    }
+    until("an even spread", || async {
+        let (now, counts) = run(&nodes).await?;
+        ensure!(counts == [2, 2, 2], "{counts:?}");
+        ensure!(now == ids, "a placement got another id");
+        Ok(())
+    })
+    .await?;
+    let answer = next().post(&rebalance, &json!({})).await?.expect(200)?;
+    ensure!(answer["moved"] == 0, "{answer}");
+    cluster.passed();
+    Ok(())
+}
+
+/// A definition, its objects and others, 50 in all, as documents of one manifest.
+fn manifest(round: usize) -> String {
+    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": format!("r{round}s.example.com")},
+        "spec": {"group": "example.com", "scope": "Namespaced", "names": {"plural": format!("r{round}s"), "kind": format!("R{round}")},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema":
+                {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}]}});
+    let object = |number: usize| match number % 2 {
+        0 => json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("m{number}")}}),
+        _ => {
+            json!({"apiVersion": "example.com/v1", "kind": format!("R{round}"), "metadata": {"name": format!("o{number}")}})
+        }
+    };
+    std::iter::once(definition).chain((1..50).map(object)).map(|object| object.to_string()).collect()
+}
+
+/// A manifest of 50 objects is applied through one replica while the leader dies. All of them are stored, or none, and
+/// every replica serves them at once, although their kind is new. Controllers leave them alone.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_manifest_is_applied_as_a_whole() -> Result<()> {
+    let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
+    let first = cluster.tenant(cluster.ids()[0])?;
+    // Custom resources need a feature level that only rises while all replicas run.
+    until("the feature level is raised", || async {
+        let level = cluster.status(1).await?["feature_level"].clone();
+        ensure!(level["in_force"] == level["highest_supported"], "{level}");
+        Ok(())
+    })
+    .await?;
+    for round in 0..4 {
+        let made = json!({"name": format!("applied{round}"), "pod_cidr": "10.42.0.0/16"});
+        let id = text(&first.post("/api/clusters", &made).await?.expect(201)?["id"]);
+        let leader = cluster.leader().await?;
+        let living: Vec<u16> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
+        let (here, there) = (cluster.tenant(living[round % 2])?, cluster.tenant(living[(round + 1) % 2])?);
+        let body = json!({"cluster_id": id, "application": "shop", "manifest": manifest(round)});
+        // The leader dies a little later each time.
+        let kill = async {
+            tokio::time::sleep(std::time::Duration::from_millis(15 * u64::try_from(round)?)).await;
+            cluster.kill(leader).await
+        };
+        let (applied, killed) = tokio::join!(here.post("/api/k8s/apply", &body), kill);
+        killed?;
+        let applied = applied?.expect(202)?;
+        ensure!(applied["summary"]["created"] == 50, "{applied}");
+        let path = format!("/api/k8s/applies/{}?cluster_id={id}", text(&applied["operation_id"]));
+        ensure!(there.get(&path).await?.expect(200)? == applied, "another replica has another report");
+        let objects = format!("/clusters/{id}/apis/example.com/v1/namespaces/default/r{round}s");
+        let definition = format!(
+            "/clusters/{id}/{}/r{round}s.example.com",
+            "apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+        );
+        let stored = (there.get(&objects).await?.expect(200)?, there.get(&definition).await?.expect(200)?);
+        ensure!(stored.0["items"].as_array().map(Vec::len) == Some(25), "{}", stored.0);
+        // A controller of the same kind has run when another definition is established.
+        let mut other = stored.1.clone();
+        other["metadata"] = json!({"name": "others.example.com"});
+        other["spec"]["names"] = json!({"plural": "others", "kind": "Other"});
+        let definitions = definition.rsplit_once('/').context("a path")?.0;
+        here.post(definitions, &other).await?.expect(201)?;
+        until("another definition is established", || async {
+            here.get(&objects.replace(&format!("r{round}s"), "others")).await?.expect(200)
+        })
+        .await?;
+        let now = (here.get(&objects).await?.expect(200)?, here.get(&definition).await?.expect(200)?);
+        ensure!(now.0["items"] == stored.0["items"] && now.1 == stored.1, "a controller changed {}", now.1);
+        let again = there.post("/api/k8s/apply", &body).await?.expect(202)?;
+        ensure!(again["summary"]["unchanged"] == 50, "{again}");
+        cluster.restart(leader)?;
+        cluster.wait_ready(leader).await?;
+    }
     cluster.passed();
     Ok(())
 }

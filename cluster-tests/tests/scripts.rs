@@ -63,7 +63,7 @@ impl Machine {
 }
 
 const APT_GET: &str = r#"echo "$*" >> "$LOG""#;
-const PACKAGES: &str = "g++ curl ca-certificates";
+const PACKAGES: &str = "g++ make curl ca-certificates";
 
 fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
@@ -156,7 +156,7 @@ fn results_of_another_clone_are_discarded() -> Result<()> {
     let toolchain = std::fs::read_to_string(clone.join("rust-toolchain.toml"))?;
     let channel = toolchain.lines().find_map(|line| line.strip_prefix("channel = ")).context("a channel is set")?;
     let rustc = format!("echo rustc {channel} '(of today)'");
-    let machine = Machine::bare()?.with("g++", "exit 0")?.with("python3", "exit 0")?;
+    let machine = Machine::bare()?.with("g++", "exit 0")?.with("make", "exit 0")?.with("python3", "exit 0")?;
     let machine = machine.with("cargo", "exit 0")?.with("rustc", &rustc)?;
     let target = machine.path("home/.cache/quiltd/target");
     let built = target.join("ci/.fingerprint");

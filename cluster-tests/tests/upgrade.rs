@@ -104,7 +104,8 @@ fn path(kind: &str, namespace: &str, name: &str) -> Result<String> {
 }
 
 /// All objects of release 873ac71 are served by three replicas of this release from its data. Writes work, and the
-/// feature level rises. `quiltd status` counts the kinds that are stored but have no controller.
+/// feature level rises, and the default roles get their rules. Quotas without an effect in that
+/// release apply now.
 #[tokio::test]
 async fn data_of_an_earlier_release_is_served() -> Result<()> {
     let expected: BTreeMap<String, Value> = serde_json::from_slice(&std::fs::read(fixture("expected.json"))?)?;
@@ -137,10 +138,22 @@ async fn data_of_an_earlier_release_is_served() -> Result<()> {
         })
         .await?;
     }
-    let status = cluster.admin(1)?.get("/api/admin/status?inactive=true").await?.expect(200)?;
+    let admin = cluster.admin(1)?;
+    until("the default roles have rules", || async {
+        let role = admin.get("/apis/rbac.authorization.k8s.io/v1/clusterroles/view").await?.expect(200)?;
+        ensure!(role["rules"].as_array().is_some_and(|rules| !rules.is_empty()), "{role}");
+        Ok(())
+    })
+    .await?;
+    let status = admin.get("/api/admin/status?inactive=true").await?.expect(200)?;
     let kinds = status["inactive"]["kinds"].as_array().context("it was asked for")?;
-    let quotas = kinds.iter().find(|counted| counted["kind"] == "ResourceQuota");
-    ensure!(quotas.is_some_and(|quotas| quotas["objects"] == 3), "{}", status["inactive"]);
+    ensure!(kinds.iter().all(|counted| counted["kind"] != "ResourceQuota"), "{}", status["inactive"]);
+    until("the usage of a quota is counted", || async {
+        let quota = admin.get(&path("ResourceQuota", "team-a", "q")?).await?.expect(200)?;
+        ensure!(quota["status"]["used"].is_object(), "{quota}");
+        Ok(())
+    })
+    .await?;
     cluster.passed();
     Ok(())
 }
@@ -243,6 +256,22 @@ impl Mixed {
     }
 }
 
+/// Pods that controllers create after the upgrade can use the API, also if the leader has led since before it.
+async fn new_pods_have_tokens(admin: &Client) -> Result<()> {
+    let labels = json!({"app": "late"});
+    let template =
+        json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": "web:1"}]}});
+    let spec = json!({"replicas": 1, "selector": {"matchLabels": labels}, "template": template});
+    let set = json!({"metadata": {"name": "late"}, "spec": spec});
+    admin.post("/apis/apps/v1/namespaces/default/replicasets", &set).await?.expect(201)?;
+    until("a new Pod has a token", || async {
+        let pods = admin.get("/api/v1/namespaces/default/pods?labelSelector=app%3Dlate").await?.expect(200)?;
+        ensure!(pods["items"][0]["spec"]["volumes"][0]["projected"].is_object(), "{pods}");
+        Ok(())
+    })
+    .await
+}
+
 /// A rolling upgrade from an earlier release. After each step both releases lead in turn under writes through every
 /// replica, and one replica is downgraded and upgraded again. Nothing that the earlier release does not know is written
 /// before its last replica is replaced. Then the feature level rises, all data is there, and the earlier release
@@ -290,6 +319,7 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
         .await?;
         mixed.holds_all(&mixed.rig.admin(id)?).await?;
     }
+    new_pods_have_tokens(&mixed.rig.admin(1)?).await?;
     mixed.agree().await?;
 
     mixed.rig.stop(1, STOPS).await?;

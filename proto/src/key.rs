@@ -127,6 +127,14 @@ impl KeyPrefix {
         encode(&[cluster]).map(Self)
     }
 
+    /// All objects of one API group.
+    ///
+    /// # Errors
+    /// As [`Key::new`].
+    pub fn group(cluster: &str, group: &str) -> Result<Self, KeyError> {
+        encode(&[cluster, group]).map(Self)
+    }
+
     /// All objects of one resource, in every namespace.
     ///
     /// # Errors

@@ -7,6 +7,8 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::usage::ReportedUsage;
+
 /// A request to one service of the leader.
 pub trait LeaderRequest: Serialize + DeserializeOwned + Send + Sync {
     /// The service's name on the wire.
@@ -33,6 +35,9 @@ pub struct HeartbeatsRequest {
     /// Nodes whose last heartbeat is asked for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last: Vec<NodeName>,
+    /// What nodes have measured. An earlier release ignores it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub usage: Vec<ReportedUsage>,
 }
 
 impl LeaderRequest for HeartbeatsRequest {
@@ -92,6 +97,30 @@ impl LeaderRequest for ReconcileRequest {
     type Reply = Done;
 }
 
+/// Asks the scheduler how many Pods of a Workload have to move until they are spread evenly over the nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpreadRequest {
+    /// Id of the cluster.
+    pub cluster: String,
+    /// Uid of the Workload.
+    pub workload: String,
+    /// The scheduler answers from a state of at least this revision.
+    #[serde(default)]
+    pub revision: u64,
+}
+
+impl LeaderRequest for SpreadRequest {
+    const SERVICE: &'static str = "spread";
+    type Reply = SpreadReply;
+}
+
+/// The reply to [`SpreadRequest`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpreadReply {
+    /// Without the move that is under way.
+    pub moves: u32,
+}
+
 /// Deletes all that is stored of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DropClusterRequest {
@@ -102,6 +131,78 @@ pub struct DropClusterRequest {
 impl LeaderRequest for DropClusterRequest {
     const SERVICE: &'static str = "drop-cluster";
     type Reply = Done;
+}
+
+/// Reports what a replica has spent of the request budgets of users, and asks for more.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BudgetRequest {
+    /// Random, and another one after each start: what a process has spent is counted on after it has ended.
+    pub process: u64,
+    /// One for each budget.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reports: Vec<BudgetReport>,
+}
+
+impl LeaderRequest for BudgetRequest {
+    const SERVICE: &'static str = "budgets";
+    type Reply = BudgetReply;
+}
+
+/// What a replica knows about the budget of a user.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BudgetReport {
+    /// Identifies the user and the class of requests.
+    pub budget: String,
+    /// Requests in one window.
+    pub limit: u32,
+    /// Length of a window.
+    pub window_ms: u64,
+    /// End of the window that the replica counts in, in cluster time. 0 if it knows none.
+    #[serde(default)]
+    pub ends_ms: u64,
+    /// Requests that the replica has served in that window.
+    #[serde(default)]
+    pub spent: u32,
+    /// Requests that the replica may still serve without asking.
+    #[serde(default)]
+    pub held: u32,
+    /// Increases with each report of this budget. Late reports are ignored.
+    pub sequence: u64,
+    /// Whether the replica needs more.
+    #[serde(default)]
+    pub wants: bool,
+}
+
+/// The reply to [`BudgetRequest`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BudgetReply {
+    /// Identifies the leadership. A new leader knows only what was reported to it.
+    pub leader: u64,
+    /// In the order of the reports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub grants: Vec<BudgetGrant>,
+}
+
+/// The leader's reply to a [`BudgetReport`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BudgetGrant {
+    /// End of the window, in cluster time.
+    pub ends_ms: u64,
+    /// What the leader counts as served by this replica in that window, of what was reported.
+    #[serde(default)]
+    pub spent: u32,
+    /// Further requests that the replica may serve.
+    #[serde(default)]
+    pub granted: u32,
+    /// What is left for others after this.
+    #[serde(default)]
+    pub left: u32,
+    /// Whether nothing is left, but other replicas may give back some.
+    #[serde(default)]
+    pub wait: bool,
+    /// Whether the replica has to give back what it holds, because little is left.
+    #[serde(default)]
+    pub give_back: bool,
 }
 
 /// The reply of services that have nothing to say but that it is done.
@@ -138,10 +239,10 @@ mod tests {
     #[test]
     fn messages_have_the_bytes_of_the_first_release() {
         let node = |node: &str| NodeName { cluster: "default".into(), node: node.into() };
-        let beat = HeartbeatsRequest { beat: vec![node("n1"), node("n2")], last: vec![] };
+        let beat = HeartbeatsRequest { beat: vec![node("n1"), node("n2")], ..HeartbeatsRequest::default() };
         travels_as(&beat, r#"{"beat":[{"cluster":"default","node":"n1"},{"cluster":"default","node":"n2"}]}"#);
         travels_as(&HeartbeatsReply::default(), "{}");
-        let last = HeartbeatsRequest { beat: vec![], last: vec![node("n1")] };
+        let last = HeartbeatsRequest { last: vec![node("n1")], ..HeartbeatsRequest::default() };
         travels_as(&last, r#"{"last":[{"cluster":"default","node":"n1"}]}"#);
         travels_as(&HeartbeatsReply { last: vec![Some(1_767_866_400), None] }, r#"{"last":[1767866400,null]}"#);
 
@@ -159,15 +260,19 @@ mod tests {
             r#"{"cluster":"default","events":[{"message":"Started container main","name":"web-1","namespace":"default","reason":"Started","type":"Normal","uid":"u1"}]}"#,
         );
         travels_as(&ReconcileRequest { cluster: "default".into() }, r#"{"cluster":"default"}"#);
+        let spread = SpreadRequest { cluster: "default".into(), workload: "w1".into(), revision: 7 };
+        travels_as(&spread, r#"{"cluster":"default","workload":"w1","revision":7}"#);
+        travels_as(&SpreadReply { moves: 2 }, r#"{"moves":2}"#);
         travels_as(&DropClusterRequest { cluster: "default".into() }, r#"{"cluster":"default"}"#);
         travels_as(&Done {}, "{}");
         let names = [
             HeartbeatsRequest::SERVICE,
             EventsRequest::SERVICE,
             ReconcileRequest::SERVICE,
+            SpreadRequest::SERVICE,
             DropClusterRequest::SERVICE,
         ];
-        assert_eq!(names, ["heartbeats", "events", "reconcile", "drop-cluster"]);
+        assert_eq!(names, ["heartbeats", "events", "reconcile", "spread", "drop-cluster"]);
     }
 
     /// Fields that a later release adds are ignored; one of the wrong type is refused.

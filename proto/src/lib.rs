@@ -10,6 +10,7 @@ pub mod id;
 pub mod key;
 pub mod leader_service;
 pub mod revision;
+pub mod usage;
 
 /// Messages generated from `state.proto`: everything that is replicated and stored.
 #[allow(missing_docs, unreachable_pub, clippy::all)]

@@ -11,6 +11,7 @@ use quilt_state::{Horizon, Store};
 use crate::host::watch;
 
 use crate::hash_consensus::{Hash, MILESTONE};
+use crate::recent::Recent;
 
 /// Milestones kept; on a busy control plane they cover the last seconds.
 const MILESTONES_KEPT: usize = 16;
@@ -43,13 +44,15 @@ pub(crate) struct Applied {
     /// Readers hold it shared; installing a snapshot holds it exclusively. Rows of one state must not be judged by the
     /// horizon of the other.
     gate: RwLock<()>,
+    recent: Recent,
 }
 
 impl Applied {
     pub(crate) fn new(store: Arc<dyn Store>, horizon: Horizon, term: u64, hash: (u64, u64)) -> Self {
         let mark = watch::Sender::new(mark(&horizon, term, hash));
         let milestones = Mutex::default();
-        Self { current: RwLock::new(Current { store, horizon }), mark, milestones, gate: RwLock::new(()) }
+        let recent = Recent::new(horizon.revision);
+        Self { current: RwLock::new(Current { store, horizon }), mark, milestones, gate: RwLock::new(()), recent }
     }
 
     /// Log index and state hash at the last milestones, newest last.
@@ -75,6 +78,15 @@ impl Applied {
 
     pub(crate) fn horizon(&self) -> Horizon {
         self.current.read().horizon.clone()
+    }
+
+    pub(crate) fn is_dropped(&self, cluster: &str) -> bool {
+        self.current.read().horizon.dropped.contains(cluster)
+    }
+
+    /// What was written recently, and what most requests read.
+    pub(crate) const fn recent(&self) -> &Recent {
+        &self.recent
     }
 
     pub(crate) fn mark(&self) -> Mark {
@@ -134,6 +146,7 @@ impl Applied {
     pub(crate) fn replace(&self, store: Arc<dyn Store>, horizon: Horizon, term: u64, hash: (u64, u64)) {
         let mark = mark(&horizon, term, hash);
         self.milestones.lock().clear();
+        self.recent.reset(horizon.revision);
         *self.current.write() = Current { store, horizon };
         self.mark.send_replace(mark);
     }

@@ -138,6 +138,41 @@ mod tests {
     use super::*;
     use crate::types::Node;
 
+    /// Whatever bytes a disk or a peer returns, decoding ends, even if a changed length promises gigabytes.
+    #[test]
+    fn damaged_records_do_not_panic() {
+        let id = log_id(4, 99);
+        let membership = Membership::new_with_defaults(vec![BTreeSet::from([1, 2])], []);
+        let entry = Entry { log_id: id, payload: EntryPayload::Membership(membership.clone()) };
+        let records = [
+            encode_vote(&Vote::new_committed(7, 3)),
+            encode_log_id(&id),
+            encode_membership_at(&id, &membership),
+            encode_payload(&entry),
+            encode_entry(&quilt_proto::Entry { at_ms: 300, ..quilt_proto::Entry::default() }).0,
+        ];
+        let mut refused = 0;
+        for (record, at) in records.iter().flat_map(|record| (0..record.len()).map(move |at| (record, at))) {
+            // Among them are the bytes that begin a longer number.
+            for byte in [0, 1, 0x7f, 0x80, 0xfb, 0xfc, 0xfd, 0xfe, 0xff] {
+                let mut changed = record.to_vec();
+                changed[at] = byte;
+                for bytes in [&changed[..], &changed[..at]] {
+                    let owned = Bytes::copy_from_slice(bytes);
+                    let decoded = [
+                        decode_vote(bytes).is_ok(),
+                        decode_log_id(bytes).is_ok(),
+                        decode_membership_at(bytes).is_ok(),
+                        decode_payload(4, 99, owned.clone()).is_ok(),
+                        decode_entry(&EntryBytes(owned)).is_ok(),
+                    ];
+                    refused += decoded.iter().filter(|is_ok| !**is_ok).count();
+                }
+            }
+        }
+        assert!(refused > 0);
+    }
+
     /// Every record survives the round trip, and a foreign version byte is reported instead of misread.
     #[test]
     fn records_round_trip_and_versions_are_checked() {

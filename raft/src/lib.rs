@@ -24,6 +24,7 @@ mod state_machine;
 mod applied;
 mod hub;
 mod read;
+mod recent;
 mod view;
 
 // Lead: elections, and everything that only the leader does.
@@ -86,6 +87,7 @@ pub use hub::{Batch, EventStream};
 pub use in_memory_snapshot::{InMemorySnapshot, Rows};
 pub use leadership::{LeaderId, Leadership};
 pub use quilt_state::feature::{Feature, SUPPORTED as FEATURE_LEVEL_SUPPORTED};
+pub use quilt_state::limits::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX};
 pub use rebuild::Repaired;
 pub use recovery::{EpochName, Findings, NewEpoch, NoEpochName, RecoveryError, examine, replay, restore};
 pub use replica::{Decision, DeletedRange, Options, Parts, Replica};

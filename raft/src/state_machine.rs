@@ -16,6 +16,7 @@ use crate::clock::Clock;
 use crate::codec;
 use crate::hash_consensus::MILESTONE;
 use crate::history::Written;
+use crate::host;
 use crate::hub::Hub;
 use crate::outcome_waiters::OutcomeWaiters;
 use crate::recovery;
@@ -132,11 +133,11 @@ impl StateMachine {
         work: impl FnOnce(&mut Applier) -> Result<(), io::Error> + Send + 'static,
     ) -> Result<(), io::Error> {
         let mut applier = self.applier.take().ok_or_else(unfinished)?;
-        let working = TypeConfig::spawn_blocking(move || {
+        let working = host::blocking(move || {
             let result = work(&mut applier);
             (applier, result)
         });
-        let (applier, result) = working.await.map_err(failed)?;
+        let (applier, result) = working.await?;
         self.applier = Some(applier);
         result
     }
@@ -177,6 +178,7 @@ impl Applier {
         let horizon = self.machine.horizon();
         listeners.clock.applied(horizon.cluster_time_ms);
         let revision = horizon.revision;
+        listeners.applied.recent().note(&done.events);
         listeners.applied.publish(horizon, term, self.machine.hash().halves());
         listeners.written.note(&done.events);
         listeners.hub.publish(std::mem::take(&mut done.events), &done.dropped, revision);

@@ -1,16 +1,20 @@
 //! [`View`]: the applied state at one revision, for the layers above. Every call is synchronous and bounded, and leaves
 //! no iterator open in the database.
 
-use std::collections::BTreeSet;
+mod pending;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
+use bytes::Bytes;
+use quilt_proto::{Event, Key, KeyPrefix, Op, Record, Revision};
 pub use quilt_state::Page;
 pub use quilt_state::view::Limit;
 use quilt_state::{ExpiredKeys, Store, ViewError};
 
 use crate::applied::Applied;
 use crate::error::ReadError;
+use pending::Pending;
 
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +34,8 @@ pub struct View {
     applied: Arc<Applied>,
     revision: Revision,
     expired_keys: ExpiredKeys,
+    /// See [`View::add`].
+    pending: Option<Arc<Pending>>,
 }
 
 impl std::fmt::Debug for View {
@@ -47,12 +53,48 @@ fn translate(error: ViewError) -> ReadError {
     }
 }
 
+/// A page of the committed records and the pending ones.
+fn merged(
+    pending: &Pending,
+    prefix: &KeyPrefix,
+    after: Option<&Key>,
+    limit: Limit,
+    committed: impl Fn(Option<&Key>) -> Result<Page, ReadError>,
+) -> Result<Page, ReadError> {
+    let mut merged = Page::default();
+    let (mut bytes, mut after) = (0, after.cloned());
+    loop {
+        let page = committed(after.as_ref())?;
+        // Pending records after the last committed one belong to the next page, unless there is none.
+        let last = page.records.last().map(|(key, _)| key.clone()).filter(|_| page.more);
+        let mut records: BTreeMap<Key, Record> = page.records.into_iter().collect();
+        for (key, record) in pending.between(prefix, after.as_ref(), last.as_ref()) {
+            match record {
+                Some(record) => records.insert(key.clone(), record.clone()),
+                None => records.remove(key),
+            };
+        }
+        for (key, record) in records {
+            bytes += record.value.len();
+            merged.records.push((key, record));
+            if merged.records.len() >= limit.records || bytes >= limit.bytes {
+                merged.more = true;
+                return Ok(merged);
+            }
+        }
+        if last.is_none() {
+            return Ok(merged);
+        }
+        after = last;
+    }
+}
+
 impl View {
     /// The newest applied state, without keys that have expired by now.
     pub(crate) fn newest(applied: &Arc<Applied>) -> Self {
         let horizon = applied.horizon();
         let expired_keys = ExpiredKeys::HiddenAt(horizon.cluster_time_ms);
-        Self { applied: Arc::clone(applied), revision: horizon.revision, expired_keys }
+        Self { applied: Arc::clone(applied), revision: horizon.revision, expired_keys, pending: None }
     }
 
     /// The revision of this view, always the last of a transaction.
@@ -72,7 +114,34 @@ impl View {
         if revision > current {
             return Err(ReadError::Ahead { current });
         }
-        Ok(Self { applied: Arc::clone(&self.applied), revision, expired_keys: ExpiredKeys::Visible })
+        Ok(Self { applied: Arc::clone(&self.applied), revision, expired_keys: ExpiredKeys::Visible, pending: None })
+    }
+
+    /// Adds operations that are not committed yet. From now on the view shows the state as it would be if they were the
+    /// next transaction, revisions included. So a part of a transaction can be planned on what its earlier parts write.
+    ///
+    /// [`View::revision`], [`View::changes`] and [`View::changed_keys`] still show only what is committed.
+    ///
+    /// # Errors
+    /// See [`ReadError`]. Ranges cannot be deleted in a view.
+    pub fn add(&mut self, ops: &[Op]) -> Result<(), ReadError> {
+        let now_ms = match self.expired_keys {
+            ExpiredKeys::HiddenAt(now_ms) => now_ms,
+            ExpiredKeys::Visible => 0,
+        };
+        for op in ops {
+            let key = Key::from_bytes(Bytes::copy_from_slice(op.key())).map_err(|_| pending::unsupported())?;
+            let before = self.get(&key)?;
+            let pending = Arc::make_mut(self.pending.get_or_insert_default());
+            pending.add(op, key, before.as_ref(), self.revision, now_ms)?;
+        }
+        Ok(())
+    }
+
+    /// Whether an operation that is not committed yet writes `key`. A transaction cannot compare its revision.
+    #[must_use]
+    pub fn is_pending(&self, key: &Key) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.get(key).is_some())
     }
 
     /// The record of `key`; `None` when it is absent or deleted, or, in the newest state, expired.
@@ -80,7 +149,44 @@ impl View {
     /// # Errors
     /// See [`ReadError`].
     pub fn get(&self, key: &Key) -> Result<Option<Record>, ReadError> {
+        if let Some(written) = self.pending.as_ref().and_then(|pending| pending.get(key)) {
+            return Ok(written.cloned());
+        }
         self.read(key.parts().cluster, self.revision, |view| view.get(key))
+    }
+
+    /// As [`View::get`], for small records that most requests read, such as credentials. They stay in memory until
+    /// something of their resource is written.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn get_cached(&self, key: &Key) -> Result<Option<Record>, ReadError> {
+        if self.pending.is_some() {
+            return self.get(key);
+        }
+        if let Some(record) = self.applied.recent().get(key, self.revision) {
+            if self.applied.is_dropped(key.parts().cluster) {
+                return Err(ReadError::Dropped);
+            }
+            let is_hidden = match self.expired_keys {
+                ExpiredKeys::HiddenAt(now_ms) => record.expires_at_ms != 0 && record.expires_at_ms <= now_ms,
+                ExpiredKeys::Visible => false,
+            };
+            return Ok((!is_hidden).then_some(record));
+        }
+        let found = self.get(key)?;
+        if let Some(record) = &found {
+            self.applied.recent().keep(key, record, self.revision);
+        }
+        Ok(found)
+    }
+
+    /// Whether nothing under `prefix` was written after revision `since` up to this view. That needs no access to the
+    /// store. It can be false without a reason, for example after a restart.
+    #[must_use]
+    pub fn is_unchanged(&self, prefix: &KeyPrefix, since: Revision) -> bool {
+        let is_unchanged = since >= self.revision || self.applied.recent().is_unchanged(prefix.bytes(), since);
+        self.pending.is_none() && is_unchanged && !self.applied.is_dropped(prefix.cluster_part())
     }
 
     /// The revision at which `key` was last written. `None` if it is absent. Cheap even for large records.
@@ -88,6 +194,9 @@ impl View {
     /// # Errors
     /// See [`ReadError`].
     pub fn revision_of(&self, key: &Key) -> Result<Option<Revision>, ReadError> {
+        if let Some(written) = self.pending.as_ref().and_then(|pending| pending.get(key)) {
+            return Ok(written.map(|record| Revision::new(record.mod_revision)));
+        }
         self.read(key.parts().cluster, self.revision, |view| view.revision_of(key))
     }
 
@@ -96,7 +205,16 @@ impl View {
     /// # Errors
     /// See [`ReadError`].
     pub fn revisions(&self, prefix: &KeyPrefix) -> Result<Vec<(Key, Revision)>, ReadError> {
-        self.read(prefix.cluster_part(), self.revision, |view| view.revisions(prefix))
+        let found = self.read(prefix.cluster_part(), self.revision, |view| view.revisions(prefix))?;
+        let Some(pending) = &self.pending else { return Ok(found) };
+        let mut found: BTreeMap<Key, Revision> = found.into_iter().collect();
+        for (key, record) in pending.between(prefix, None, None) {
+            match record {
+                Some(record) => found.insert(key.clone(), Revision::new(record.mod_revision)),
+                None => found.remove(key),
+            };
+        }
+        Ok(found.into_iter().collect())
     }
 
     /// Live records under `prefix` after the key `after`, in key order.
@@ -104,7 +222,13 @@ impl View {
     /// # Errors
     /// See [`ReadError`].
     pub fn scan(&self, prefix: &KeyPrefix, after: Option<&Key>, limit: Limit) -> Result<Page, ReadError> {
-        self.read(prefix.cluster_part(), self.revision, |view| view.scan(prefix, after, limit))
+        let committed = |after: Option<&Key>| {
+            self.read(prefix.cluster_part(), self.revision, |view| view.scan(prefix, after, limit))
+        };
+        match &self.pending {
+            None => committed(after),
+            Some(pending) => merged(pending, prefix, after, limit, committed),
+        }
     }
 
     /// Changes of a cluster after revision `after` up to this view: whole transactions, about `limit` changes, and the

@@ -108,15 +108,15 @@ fn ratio(above: u64, below: u64) -> Option<f64> {
     (below > 0).then(|| above as f64 / below as f64)
 }
 
-fn per_second(result: &SliceResult, _: &Case) -> Option<f64> {
+pub(super) fn per_second(result: &SliceResult, _: &Case) -> Option<f64> {
     ratio(result.done.saturating_mul(1_000_000), result.elapsed_us)
 }
 
-fn cpu_us(result: &SliceResult, _: &Case) -> Option<f64> {
+pub(super) fn cpu_us(result: &SliceResult, _: &Case) -> Option<f64> {
     ratio(result.servers.cpu_us, result.done)
 }
 
-fn client_cpu_us(result: &SliceResult, _: &Case) -> Option<f64> {
+pub(super) fn client_cpu_us(result: &SliceResult, _: &Case) -> Option<f64> {
     ratio(result.client_cpu_us, result.done)
 }
 
@@ -130,11 +130,11 @@ fn permille(result: &SliceResult, permille: u64) -> Option<f64> {
     Some(result.latency.permille(permille)?.as_secs_f64() * 1_000.0)
 }
 
-fn p50(result: &SliceResult, _: &Case) -> Option<f64> {
+pub(super) fn p50(result: &SliceResult, _: &Case) -> Option<f64> {
     permille(result, 500)
 }
 
-fn p99(result: &SliceResult, _: &Case) -> Option<f64> {
+pub(super) fn p99(result: &SliceResult, _: &Case) -> Option<f64> {
     permille(result, 990)
 }
 
@@ -147,6 +147,7 @@ macro_rules! quantities {
         &[$(Quantity { name: $name, unit: $unit, of: $of }),*]
     };
 }
+pub(super) use quantities;
 
 impl Case {
     /// The quantities that each slice gives.
@@ -212,7 +213,8 @@ impl Case {
     }
 }
 
-fn matches(pattern: &str, row: &str) -> bool {
+/// Whether a row's name has this pattern, with `*` for anything.
+pub(super) fn matches(pattern: &str, row: &str) -> bool {
     let mut rest = row;
     pattern.split('*').all(|part| match rest.find(part) {
         Some(at) => {

@@ -5,17 +5,22 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{Method, StatusCode};
+use http_body_util::{BodyExt, Full};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tonic::body::Body;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
+use tower::{Service, ServiceExt};
 
 use super::wire::etcd::kv_client::KvClient as EtcdKv;
 use super::wire::etcd::maintenance_client::MaintenanceClient;
@@ -55,7 +60,9 @@ pub enum Freshness {
 #[derive(Clone, Debug)]
 pub enum Client {
     Quiltd {
-        kv: QuiltKv<Channel>,
+        kv: Box<QuiltKv<Channel>>,
+        /// The same connection, for requests to the HTTP API.
+        channel: Channel,
         /// Sent with every request.
         bearer: MetadataValue<Ascii>,
     },
@@ -91,7 +98,8 @@ impl Dial {
         Ok(match self.side {
             Side::Quiltd => {
                 let token = self.token.as_deref().context("quiltd asks for the admin key")?;
-                Client::Quiltd { kv: QuiltKv::new(channel), bearer: format!("Bearer {token}").parse()? }
+                let bearer = format!("Bearer {token}").parse()?;
+                Client::Quiltd { kv: Box::new(QuiltKv::new(channel.clone())), channel, bearer }
             }
             Side::Etcd => Client::Etcd { channel },
         })
@@ -119,7 +127,7 @@ fn signed<T>(bearer: &MetadataValue<Ascii>, message: T) -> Request<T> {
 impl Client {
     pub async fn put(&mut self, key: String, value: Bytes) -> Result<(), Status> {
         match self {
-            Self::Quiltd { kv, bearer } => {
+            Self::Quiltd { kv, bearer, .. } => {
                 let put = quilt::PutRequest { key, value, expected_revision: None };
                 kv.put(signed(bearer, put)).await.map(drop)
             }
@@ -132,7 +140,7 @@ impl Client {
     /// Returns the length of the value, if there is one.
     pub async fn get(&mut self, key: String, freshness: Freshness) -> Result<Option<usize>, Status> {
         match self {
-            Self::Quiltd { kv, bearer } => {
+            Self::Quiltd { kv, bearer, .. } => {
                 let consistency = match freshness {
                     Freshness::Linear => quilt::Consistency::Linearizable,
                     Freshness::Stale => quilt::Consistency::Stale,
@@ -149,11 +157,34 @@ impl Client {
         }
     }
 
+    /// Sends a request to the HTTP API of quiltd. Returns as soon as the response begins.
+    pub async fn http(&mut self, method: Method, path: &str, body: Bytes) -> Result<http::Response<Body>> {
+        let Self::Quiltd { channel, bearer, .. } = self else { bail!("etcd has no such API") };
+        let request = http::Request::builder()
+            .method(method)
+            .uri(path)
+            .header(AUTHORIZATION, bearer.as_encoded_bytes())
+            .header(CONTENT_TYPE, "application/json")
+            .body(Body::new(Full::new(body)))?;
+        Ok(channel.ready().await?.call(request).await?)
+    }
+
+    /// As [`Client::http`]. Returns the status and the length of the whole response.
+    pub async fn exchange(&mut self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, usize)> {
+        let response = self.http(method, path, body).await?;
+        let status = response.status();
+        let (mut body, mut length) = (response.into_body(), 0);
+        while let Some(frame) = body.frame().await {
+            length += frame?.data_ref().map_or(0, Bytes::len);
+        }
+        Ok((status, length))
+    }
+
     /// Returns when the watch is in place.
     pub async fn watch(&mut self, key: String) -> Result<Changes, Status> {
         let ended = || Status::unavailable("the watch ended before it began");
         match self {
-            Self::Quiltd { kv, bearer } => {
+            Self::Quiltd { kv, bearer, .. } => {
                 let watch = quilt::WatchRequest { what: Some(What::Key(key)), after_revision: 0 };
                 let mut replies = kv.watch(signed(bearer, watch)).await?.into_inner();
                 replies.message().await?.ok_or_else(ended)?;

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use super::client::{Client, Dial, Freshness};
 use super::fanout;
 use super::histogram::Histogram;
+use super::objects::Objects;
 use super::usage::{self, Usage};
 use crate::random::Random;
 
@@ -38,6 +39,8 @@ pub enum Work {
 pub struct Spec {
     pub dial: Dial,
     pub work: Work,
+    /// Written and read through the Kubernetes API, instead of keys.
+    pub objects: Option<Objects>,
     pub clients: usize,
     /// Of each value.
     pub value_bytes: usize,
@@ -123,12 +126,19 @@ pub fn random_bytes(seed: u64) -> Bytes {
     (0..RANDOM_BYTES / 8).flat_map(|_| random.draw().to_le_bytes()).collect::<Vec<u8>>().into()
 }
 
+/// As [`random_bytes`], but only letters, for the text of objects.
+fn random_letters(seed: u64) -> Bytes {
+    random_bytes(seed).iter().map(|byte| b'a' + byte % 26).collect::<Vec<u8>>().into()
+}
+
 struct Loader {
     client: Client,
     spec: Arc<Spec>,
     bytes: Bytes,
     random: Random,
     number: usize,
+    /// New objects so far, for their names.
+    created: u64,
 }
 
 impl Loader {
@@ -138,6 +148,9 @@ impl Loader {
     }
 
     async fn ask(&mut self, number: u64) -> Result<(), String> {
+        if self.spec.objects.is_some() {
+            return self.ask_for_object(number).await.map_err(|error| format!("{error:#}"));
+        }
         let key = key(self.spec.value_bytes, number);
         match self.spec.work {
             Work::Put | Work::Fill | Work::Fanout => {
@@ -149,6 +162,19 @@ impl Loader {
                 Ok(found) => Err(format!("a value of {found:?} bytes was read")),
                 Err(status) => Err(status.to_string()),
             },
+        }
+    }
+
+    async fn ask_for_object(&mut self, number: u64) -> Result<()> {
+        let text = self.value();
+        let objects = self.spec.objects.as_ref().context("the load has objects")?;
+        match self.spec.work {
+            Work::Get(_) => objects.read(&mut self.client, &objects.name(number), text.len()).await,
+            Work::Fill => objects.create(&mut self.client, &objects.name(number), &text).await,
+            Work::Put | Work::Fanout => {
+                self.created += 1;
+                objects.create(&mut self.client, &objects.new_name(self.number, self.created), &text).await
+            }
         }
     }
 
@@ -237,11 +263,11 @@ pub async fn run(spec: Spec) -> Result<SliceResult> {
     if spec.work == Work::Fanout {
         fanout::start(&spec, &connections, window, &mut clients).await?;
     } else {
-        let bytes = random_bytes(spec.seed);
+        let bytes = if spec.objects.is_some() { random_letters(spec.seed) } else { random_bytes(spec.seed) };
         for number in 0..spec.clients {
             let client = connections[number % connections.len()].clone();
             let random = Random::part(spec.seed, number as u64);
-            let loader = Loader { client, spec: Arc::clone(&spec), bytes: bytes.clone(), random, number };
+            let loader = Loader { client, spec: Arc::clone(&spec), bytes: bytes.clone(), random, number, created: 0 };
             if spec.work == Work::Fill {
                 clients.spawn(loader.fill());
             } else {

@@ -6,6 +6,7 @@
 //! probes differ too much are discarded and counted. The load comes from a separate process ([`load`]) that also
 //! measures the servers' resource usage ([`usage`]).
 
+pub mod api;
 pub mod case;
 pub mod client;
 pub mod etcd;
@@ -13,11 +14,16 @@ pub mod fanout;
 pub mod gap;
 pub mod histogram;
 pub mod load;
+pub mod objects;
+pub mod options;
 pub mod pairs;
 pub mod probe;
+pub mod quilt;
 pub mod report;
 pub mod run;
+pub mod schedule;
 pub mod servers;
+pub mod slices;
 pub mod soak;
 pub mod syncs;
 pub mod usage;

@@ -5,7 +5,18 @@ use std::fmt::Write as _;
 use serde_json::{Value, json};
 
 use super::pairs::Row;
-use super::run::{Peer, Results};
+use super::servers::Peer;
+use super::slices::Measured;
+use super::syncs::Method;
+
+#[derive(Clone, Debug)]
+pub struct Results {
+    /// In the order in which the cases ran.
+    pub measured: Vec<Measured>,
+    pub peer: Option<Peer>,
+    /// How syncs were counted.
+    pub syncs: Option<Method>,
+}
 
 /// A table of all rows, followed by remarks.
 #[must_use]
@@ -13,13 +24,16 @@ pub fn table(results: &Results) -> String {
     let mut text = String::new();
     let peer = results.peer.as_ref().map_or("etcd", Peer::name);
     let _ = writeln!(text, "{:<42} {:>11} {peer:>11}  {:>6}  {:<15} unit", "row", "quiltd", "ratio", "95 % interval");
-    for row in results.cases.iter().flat_map(|(_, measured)| &measured.rows) {
+    for row in results.measured.iter().flat_map(|measured| &measured.rows) {
         let _ = writeln!(text, "{}", line(row));
     }
     text.push('\n');
-    for (case, measured) in &results.cases {
-        let Some(name) = case.rows().into_iter().next().filter(|_| case.clients > 0) else { continue };
+    for measured in results.measured.iter().filter(|measured| !measured.name.is_empty()) {
+        let name = &measured.name;
         let mut notes = vec![format!("{} pairs", measured.pairs)];
+        if let Some(baseline) = measured.baseline {
+            notes.push(format!("the second column is {baseline}"));
+        }
         if measured.discarded > 0 {
             notes.push(format!("{} thrown away because the disk changed between their slices", measured.discarded));
         }
@@ -63,10 +77,11 @@ fn number(value: f64) -> String {
 /// The rows, and the conditions of the run.
 #[must_use]
 pub fn json(results: &Results, about: &Value) -> Value {
-    let rows: Vec<&Row> = results.cases.iter().flat_map(|(_, measured)| &measured.rows).collect();
-    let cases = results.cases.iter().filter(|(case, _)| case.clients > 0).map(|(case, measured)| {
+    let rows: Vec<&Row> = results.measured.iter().flat_map(|measured| &measured.rows).collect();
+    let cases = results.measured.iter().filter(|measured| !measured.name.is_empty()).map(|measured| {
         json!({
-            "row": case.rows().first(),
+            "row": measured.name,
+            "baseline": measured.baseline,
             "pairs": measured.pairs,
             "discarded": measured.discarded,
             "errors_ours": measured.failures.ours,

@@ -1,9 +1,9 @@
-//! [`Servers`]: the three processes of one side.
+//! [`Servers`]: the three processes of one side. [`Sides`]: those of quiltd, and what they are compared with.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -14,6 +14,66 @@ use crate::wait::until;
 
 /// The longest wait for the status of a member that is starting.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Debug)]
+pub enum Peer {
+    Etcd(PathBuf),
+    /// Another build of quiltd, to measure a change.
+    Quiltd(PathBuf),
+}
+
+impl Peer {
+    #[must_use]
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Etcd(_) => "etcd",
+            Self::Quiltd(_) => "other build",
+        }
+    }
+
+    async fn start(&self, under: &Path) -> Result<Servers> {
+        match self {
+            Self::Etcd(program) => Servers::etcd(program, under).await,
+            Self::Quiltd(program) => Servers::quiltd(Some(program), under).await,
+        }
+    }
+}
+
+pub(super) struct Sides {
+    pub(super) ours: Servers,
+    pub(super) peer: Option<Servers>,
+}
+
+impl Sides {
+    pub(super) async fn start(peer: Option<&Peer>, under: &Path, say: &mut dyn FnMut(&str)) -> Result<Self> {
+        say("starting three replicas of quiltd");
+        let ours = Servers::quiltd(None, under).await?;
+        let peer = match peer {
+            Some(peer) => {
+                say(&format!("starting what it is compared with: {}", peer.name()));
+                Some(peer.start(under).await?)
+            }
+            None => None,
+        };
+        let sides = Self { ours, peer };
+        for servers in sides.each() {
+            servers.settled().await?;
+        }
+        Ok(sides)
+    }
+
+    pub(super) fn each(&self) -> impl Iterator<Item = &Servers> {
+        std::iter::once(&self.ours).chain(&self.peer)
+    }
+
+    /// Ends the run. Nothing is kept.
+    pub(super) fn passed(self) {
+        self.ours.passed();
+        if let Some(peer) = self.peer {
+            peer.passed();
+        }
+    }
+}
 
 #[derive(Debug)]
 pub enum Servers {
@@ -51,6 +111,20 @@ impl Servers {
                 })
             }
             Self::Etcd(etcd) => Ok(etcd.dial()),
+        }
+    }
+
+    /// As [`Servers::dial`], with the key of a tenant, whose permissions are checked in its clusters.
+    pub fn dial_tenant(&self) -> Result<Dial> {
+        let token = Some(self.cluster()?.manifest().api_key.clone());
+        Ok(Dial { token, ..self.dial()? })
+    }
+
+    /// The cluster of quiltd. etcd does not serve the Kubernetes API.
+    pub fn cluster(&self) -> Result<&Cluster> {
+        match self {
+            Self::Quiltd(cluster) => Ok(cluster),
+            Self::Etcd(_) => bail!("etcd does not serve the Kubernetes API"),
         }
     }
 

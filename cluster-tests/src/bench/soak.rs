@@ -9,8 +9,9 @@ use tokio::task::JoinSet;
 use super::case::Case;
 use super::client::{Changes, Client};
 use super::load::{self, Spec, Work};
-use super::run::{Plan, slice, spec};
+use super::run::Plan;
 use super::servers::Servers;
+use super::slices::{Load, Slices, slice, spec};
 use super::usage;
 
 /// Writes before the first measurement of memory, and before the second.
@@ -60,8 +61,8 @@ pub async fn soak(plan: &Plan, servers: &Servers, case: &Case) -> Result<Soaked>
     let mut done = 0;
     let mut resident = None;
     for number in 0.. {
-        let long = Plan { slice: SLICE, keys: KEYS, ..plan.clone() };
-        let result = slice(&spec(&long, servers, case, Work::Put, number).await?).await?;
+        let long = Slices { length: SLICE, keys: KEYS, ..plan.slices.clone() };
+        let result = slice(&spec(&long, &Load::keys(servers, Work::Put), case, number).await?).await?;
         ensure!(result.done > 0, "no write succeeded: {:?}", result.error);
         done += result.done;
         if done >= WRITES && resident.is_none() {
@@ -82,8 +83,8 @@ pub async fn soak(plan: &Plan, servers: &Servers, case: &Case) -> Result<Soaked>
 /// Fills the servers with a gigabyte, kills a follower, and returns how long it takes until it serves again, in
 /// milliseconds.
 pub async fn cold_start(plan: &Plan, servers: &mut Servers, case: &Case) -> Result<f64> {
-    let filling = Plan { keys: COLD_KEYS, ..plan.clone() };
-    let result = slice(&spec(&filling, servers, case, Work::Fill, 0).await?).await?;
+    let filling = Slices { keys: COLD_KEYS, ..plan.slices.clone() };
+    let result = slice(&spec(&filling, &Load::keys(servers, Work::Fill), case, 0).await?).await?;
     ensure!(result.done == COLD_KEYS, "only {} of {COLD_KEYS} keys were written: {:?}", result.done, result.error);
     let leader = servers.settled().await?;
     let follower = (leader + 1) % servers.dial()?.servers.len();
@@ -118,7 +119,7 @@ pub async fn idle(servers: &Servers) -> Result<Idle> {
 /// The memory of one idle watch over all servers, in KiB. Many share a connection, so that TLS costs next to nothing.
 /// As many watches were opened and closed before, so that memory which is only needed once does not count.
 pub async fn idle_watch(plan: &Plan, servers: &Servers, case: &Case) -> Result<f64> {
-    let spec: Spec = spec(plan, servers, case, Work::Fanout, 0).await?;
+    let spec: Spec = spec(&plan.slices, &Load::keys(servers, Work::Fanout), case, 0).await?;
     let connections = load::connections(&spec, case.clients / WATCHES_SHARE).await?;
     let before = open(&connections, case).await?;
     let sum = || -> Result<u64> { Ok(usage::rss_kib(&spec.pids)?.into_iter().sum()) };

@@ -65,6 +65,12 @@ pub fn peak_rss_kib(pids: &[i32]) -> Result<u64> {
     Ok(most)
 }
 
+/// Forgets the highest memory usage of a process, so that [`peak_rss_kib`] starts again from the current one.
+pub fn forget_peak(pid: i32) -> Result<()> {
+    let path = format!("/proc/{pid}/clear_refs");
+    std::fs::write(&path, "5").with_context(|| format!("{path} cannot be written"))
+}
+
 /// The current memory usage of each process, in KiB.
 pub fn rss_kib(pids: &[i32]) -> Result<Vec<u64>> {
     let of = |pid: &i32| field(&read_to_string(format!("/proc/{pid}/status"))?, "VmRSS:").context("no VmRSS");

@@ -371,7 +371,7 @@ fn places(replay: &Replay, operation: &Operation, deletions: &Deletions, finding
                 // Versions from before the replay are checked by what replaced them.
                 return span.map_or(Places::Anywhere, |span| Places::Within(vec![span]));
             }
-            Places::Within(spans(timeline, &object.name, |life, value, _| life == Life::There && value == seen.value))
+            found(timeline, &object.name, |value| value == seen.value)
         }
         (Request::Delete { object, expected }, Outcome::Done { .. }) => {
             match deletions.by_operation.get(&operation.id) {
@@ -465,9 +465,7 @@ fn refused(replay: &Replay, request: &Request, code: u16, reason: &str) -> Place
             Places::Within(absent)
         }
         (409, Request::Create { key: Some(_), .. }) => Places::Anywhere,
-        (409, Request::Create { .. }) => {
-            Places::Within(spans(timeline, &object.name, |life, _, _| life == Life::There))
-        }
+        (409, Request::Create { .. }) => found(timeline, &object.name, |_| true),
         // Also while nothing is there: a request that lost against a deletion, and has no time left for a retry, is
         // answered with a conflict.
         (409, Request::Update { expected: Some(expected), .. } | Request::Delete { expected: Some(expected), .. }) => {
@@ -489,6 +487,17 @@ fn before_all(timeline: &Timeline, name: &str, spans: &mut Vec<(Revision, Revisi
     if first > 0 {
         spans.insert(0, (0, first - 1));
     }
+}
+
+/// The places at which an object was there with a matching value. Before the replay, it may have had versions that its
+/// first list no longer shows. Only requests that began before that list was answered can have found them.
+fn found(timeline: &Timeline, name: &str, wanted: impl Fn(&str) -> bool) -> Places {
+    let mut places = spans(timeline, name, |life, value, _| life == Life::There && wanted(value));
+    let first = timeline.track(name).first().map_or(Revision::MAX, |first| first.revision);
+    if let Some(last) = first.min(timeline.base).checked_sub(1) {
+        places.insert(0, (0, last));
+    }
+    Places::Within(places)
 }
 
 /// The ranges of revisions in which an object's version matches.

@@ -242,17 +242,17 @@ pub(crate) fn whole(history: &History, collection: u16) -> impl Iterator<Item = 
     streams.flat_map(|stream| stream.connections.iter().map(|connection| (stream.id, connection)))
 }
 
-/// The replay begins with the list that the first watch follows.
+/// The replay begins with the list that the first watch follows. A watch that outlived its epoch may follow a list that
+/// is not part of this history.
 fn begin(history: &History, collection: u16, timeline: &mut Timeline) {
     let lists = whole(history, collection).filter_map(|(_, connection)| match connection.start {
-        Start::AfterList(list, revision) => Some((revision, list)),
+        Start::AfterList(list, revision) => Some((revision, history.operation(list)?)),
         Start::After(_) | Start::InitialEvents => None,
     });
-    let Some((base, list)) = lists.min() else { return };
+    let Some((base, list)) = lists.min_by_key(|(revision, list)| (*revision, list.id)) else { return };
     timeline.base = base;
-    let list = history.operation(list);
-    timeline.base_read = list.map_or(0, |list| list.returned);
-    if let Some(Outcome::Items { items, .. }) = list.map(|list| &list.outcome) {
+    timeline.base_read = list.returned;
+    if let Outcome::Items { items, .. } = &list.outcome {
         for seen in items {
             timeline.put(&seen.name, Version::of(seen, Life::There, true));
         }

@@ -573,3 +573,46 @@ fn a_write_from_before_the_first_list_is_not_lost() {
     let verdict = check(&book.history);
     assert_eq!(verdict.found.get("Acknowledged"), Some(&1), "{verdict}");
 }
+
+/// A request that began before the first list may have found an object, or a version of it, that was gone by then. One
+/// that began after the list cannot.
+#[test]
+fn a_request_from_before_the_first_list_may_have_found_what_it_lacks() {
+    let book = |when: (Micros, Micros)| {
+        let mut book = Book::new(MAPS, Writers::Ours);
+        (book.history.operations[0].invoked, book.history.operations[0].returned) = (40, 50);
+        book.history.streams[0].connections[0].opened = 50;
+        let delete = Request::Delete { object: object("a"), expected: None };
+        book.create(when, "a", "v1", refused(409))
+            .get(when, "a", Outcome::Object(Seen { revision: 0, ..shown("a", 1, "v0") }))
+            .ask((30, 35), delete, Outcome::Done { uid: "uid-before".into() })
+            .create((80, 90), "a", "v2", Outcome::Object(shown("a", 11, "v2")))
+            .event(90, EventKind::Added, shown("a", 11, "v2"));
+        book.history
+    };
+    assert_passes(&book((10, 20)));
+    let verdict = check(&book((60, 70)));
+    assert!(verdict.found.contains_key("Refusal") && verdict.found.contains_key("StaleRead"), "{verdict}");
+}
+
+/// A watch may notice the end of its epoch only after the next one has begun. The replay of the next one still begins
+/// with a list of that epoch.
+#[test]
+fn a_watch_that_outlives_its_epoch_does_not_begin_the_next_replay() {
+    let mut book = Book::new(MAPS, Writers::Ours);
+    book.history.epochs = vec![Epoch { begun: 100, revision: 1_000 }];
+    book.history.streams[0].connections[0].ended = 110;
+    let list = Request::List { collection: 0, selector: None, freshness: Freshness::Latest, page: Page::Whole };
+    book.create((10, 20), "a", "v1", Outcome::Object(shown("a", 11, "v1")));
+    let items = vec![shown("a", 11, "v1")];
+    book.ask((120, 130), list, Outcome::Items { revision: 1_000, items, more: false });
+    let next =
+        Connection { opened: 130, start: Start::AfterList(2, 1_000), ..book.history.streams[0].connections[0].clone() };
+    book.history.streams[0].connections.push(Connection { ended: 1_000, ..next });
+    let update = Request::Update { object: object("a"), value: "v2".into(), expected: Some(11) };
+    book.ask((140, 150), update, Outcome::Object(shown("a", 1_001, "v2")));
+    let seen = shown("a", 1_001, "v2");
+    let line = Line::Event { kind: EventKind::Modified, bytes: seen.print, seen };
+    book.history.streams[0].connections[1].frames.push(Frame { at: 150, line });
+    assert_passes(&book.history);
+}

@@ -34,6 +34,8 @@ const FIRST_NODES: u64 = 3;
 const BEAT: Duration = Duration::from_secs(10);
 /// The prefix of the keys under which a stage remembers its workloads.
 const WORKLOADS: &str = "workload ";
+/// The prefix of the key of the workload that is never deleted.
+const KEPT: &str = "kept ";
 /// The key under which a stage remembers its cluster.
 const CLUSTER: &str = "cluster";
 /// The key under which a stage remembers the index of its workloads.
@@ -59,13 +61,20 @@ pub(super) fn watch(stage: &Stage, sessions: &[Session], made: &Value, random: &
     stage.learn(COLLECTION, workloads.to_string());
 }
 
-/// Lets nodes join and become ready before anything else happens. Otherwise it would be luck whether any Pod is bound
-/// and replaced, and the oracle checks these transactions.
+/// Lets nodes join and become ready before anything else happens, and gives the first workload their space. Clients
+/// update it and never delete it. Otherwise it would be luck whether any bound Pod is replaced, and the oracle checks
+/// these transactions.
 pub(super) async fn begin(stage: &Stage, session: &Session, random: &mut Random) {
     let (Some(cluster), Some(collection)) = (stage.recall(CLUSTER), stage.recall(COLLECTION)) else { return };
     let Ok(collection) = collection.parse() else { return };
     let random = Random::new(random.draw());
-    ClientStep { stage, session, cluster, collection, random }.prepare_nodes().await;
+    let mut client = ClientStep { stage, session, cluster, collection, random };
+    client.prepare_nodes().await;
+    client.create().await;
+    if let Some((known, id)) = stage.some(WORKLOADS, &mut client.random) {
+        stage.forget(&known);
+        stage.learn(&format!("{KEPT}{}", known.trim_start_matches(WORKLOADS)), id);
+    }
 }
 
 /// The path of a stage's cluster, if it has one.
@@ -149,15 +158,15 @@ impl ClientStep<'_> {
         }
     }
 
-    /// The name and path of a random workload.
-    fn some(&mut self) -> Option<(String, String)> {
-        let (known, id) = self.stage.some(WORKLOADS, &mut self.random)?;
-        let name = known.trim_start_matches(WORKLOADS).to_owned();
+    /// The name and path of a random workload, of [`WORKLOADS`] or [`KEPT`].
+    fn some(&mut self, kind: &str) -> Option<(String, String)> {
+        let (known, id) = self.stage.some(kind, &mut self.random)?;
+        let name = known.trim_start_matches(kind).to_owned();
         Some((name, format!("{}/{id}", self.workloads())))
     }
 
     async fn get(&mut self) {
-        let Some((name, mut path)) = self.some() else { return self.create().await };
+        let Some((name, mut path)) = self.some(WORKLOADS) else { return self.create().await };
         let freshness = if self.random.percent(15) { Freshness::Any } else { Freshness::Latest };
         if freshness == Freshness::Any {
             path.push_str("?consistency=stale");
@@ -168,7 +177,8 @@ impl ClientStep<'_> {
     }
 
     async fn put(&mut self) {
-        let Some((name, path)) = self.some() else { return self.create().await };
+        let kind = if self.random.percent(30) { KEPT } else { WORKLOADS };
+        let Some((name, path)) = self.some(kind) else { return self.create().await };
         let value = self.stage.value();
         let body = Self::spec(&name, &value, 1 + self.random.below(2));
         let place = self.session.any(&mut self.random);
@@ -177,7 +187,7 @@ impl ClientStep<'_> {
     }
 
     async fn delete(&mut self) {
-        let Some((name, path)) = self.some() else { return self.create().await };
+        let Some((name, path)) = self.some(WORKLOADS) else { return self.create().await };
         let place = self.session.any(&mut self.random);
         let request = Request::Delete { object: self.object(&name), expected: None };
         let answer = self.ask(place, Call::new(As::Tenant, Method::DELETE, &path), request).await;

@@ -16,6 +16,8 @@ const REMEMBERED: Duration = Duration::from_secs(120);
 const ONE_CAUSE: Duration = Duration::from_secs(1);
 /// A longer pause means that the process was suspended, not that it waited for a processor.
 const SUSPENDED: Duration = Duration::from_millis(1_500);
+/// Delays with this many causes are those of a busy host; fewer are accidents.
+const BUSY_CAUSES: usize = 10;
 /// A lease covers this many times the usual delay.
 const COVERS: u32 = 4;
 /// However large the delays are, a leader that stays silent for this long is replaced.
@@ -78,6 +80,7 @@ impl Delays {
         if late * COVERS <= self.shortest_lease() || late > SUSPENDED {
             return; // either the shortest lease covers it, or no lease should
         }
+        tracing::debug!(?late, "a timer or a heartbeat was late");
         let mut seen = self.seen.lock();
         seen.forget(now);
         match seen.late.back_mut() {
@@ -92,15 +95,17 @@ impl Delays {
         let mut seen = self.seen.lock();
         seen.forget(now);
         seen.short.push_back(now);
+        tracing::debug!(short = seen.short.len(), "a leader was replaced soon after its election");
     }
 
-    /// How long a leader may be silent at this time: several times the usual delay, doubled for each recent short-lived
-    /// leadership.
+    /// How long a leader may be silent at this time: several times the usual delay. On a busy host it is doubled for each
+    /// recent short-lived leadership; elsewhere those leaders were really silent.
     pub(crate) fn lease(&self, now: Instant) -> Duration {
         let mut seen = self.seen.lock();
         seen.forget(now);
         let shortest = self.shortest_lease();
-        let doubled = u32::try_from(seen.short.len()).unwrap_or(u32::MAX).min(8);
+        let short = if seen.late.len() < BUSY_CAUSES { 0 } else { seen.short.len() };
+        let doubled = u32::try_from(short).unwrap_or(u32::MAX).min(8);
         let lease = shortest.max(seen.usual() * COVERS) * (1 << doubled);
         lease.min(LEASE_MAX.max(shortest))
     }
@@ -175,15 +180,19 @@ mod tests {
         assert_eq!(delays.lease(began + SECOND * 100), MS * 250);
     }
 
-    /// Each short-lived leadership doubles the lease of the next leader.
+    /// On a busy host, each short-lived leadership doubles the lease of the next leader. On a calm one, it does not.
     #[test]
     fn the_lease_backs_off_after_short_leaderships() {
+        let (calm, began) = delays();
+        (0..7).for_each(|_| calm.note_short_leadership(began));
+        assert_eq!(calm.lease(began), MS * 250);
         let (delays, began) = delays();
+        (0..10).rev().for_each(|second| delays.note(MS * 63, began - SECOND * second));
         let leases = (0..7).map(|_| {
             delays.note_short_leadership(began);
             delays.lease(began)
         });
-        let expected = [500, 1_000, 2_000, 4_000, 5_000, 5_000, 5_000].map(|ms| MS * ms);
+        let expected = [504, 1_008, 2_016, 4_032, 5_000, 5_000, 5_000].map(|ms| MS * ms);
         assert_eq!(leases.collect::<Vec<_>>(), expected);
         assert_eq!(delays.lease(began + SECOND * 121), MS * 250);
     }

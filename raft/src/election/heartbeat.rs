@@ -91,6 +91,9 @@ impl Heartbeats {
         let mut part = self.raft.server_metrics();
         let mut leads = None;
         let mut due = TypeConfig::now();
+        // How late the timer was, until a quorum still follows. If another replica leads by then, this process may have
+        // been suspended, which is no delay that a lease should cover.
+        let mut late = Duration::ZERO;
         loop {
             drop(part.borrow_and_update());
             let next = self.next(&mut leads);
@@ -99,8 +102,11 @@ impl Heartbeats {
                 if part.changed().await.is_err() {
                     return;
                 }
-                due = TypeConfig::now();
+                (due, late) = (TypeConfig::now(), Duration::ZERO);
                 continue;
+            }
+            if self.lease.holds() {
+                self.delays.note(std::mem::take(&mut late), TypeConfig::now());
             }
             if next == Next::Send && self.raft.trigger().heartbeat().await.is_err() {
                 return;
@@ -113,8 +119,7 @@ impl Heartbeats {
                 Select2::First(Err(_)) => return,
                 Select2::First(Ok(())) => {}
                 Select2::Second(()) => {
-                    let now = TypeConfig::now();
-                    self.delays.note(now.saturating_duration_since(due), now);
+                    late = late.max(TypeConfig::now().saturating_duration_since(due));
                 }
             }
         }

@@ -226,15 +226,17 @@ mod tests {
     #[test]
     fn only_unexplained_short_leaderships_lengthen_the_lease() {
         let (lease, began) = lease();
+        // On a calm host, a leadership that ends soon is no reason for a longer lease.
+        (0..10).rev().for_each(|second| lease.delays.note(MS * 63, began - MS * 1_000 * second));
         let vote = |term| Vote::new_committed(term, 1 + term % 3);
         lease.renew(vote(1), began);
         lease.process_ended(2);
-        assert_eq!(lease.renew(vote(2), began + MS * 500), MS * 250);
+        assert_eq!(lease.renew(vote(2), began + MS * 500), MS * 252);
         lease.transferred(vote(2));
         assert!(!lease.holds());
-        assert_eq!(lease.renew(vote(3), began + MS * 900), MS * 250);
-        assert_eq!(lease.renew(vote(4), began + MS * 1_500), MS * 500);
-        assert_eq!(lease.renew(vote(5), began + MS * 21_500), MS * 500, "the previous leadership had lasted");
+        assert_eq!(lease.renew(vote(3), began + MS * 900), MS * 252);
+        assert_eq!(lease.renew(vote(4), began + MS * 1_500), MS * 504);
+        assert_eq!(lease.renew(vote(5), began + MS * 21_500), MS * 504, "the previous leadership had lasted");
     }
 
     /// A replica with an incomplete log starts an election later, and one that may not start any does not.

@@ -12,9 +12,11 @@ mod threads;
 
 #[cfg(simulated)]
 pub(crate) use modelled::{
-    Handle, JoinHandle, Runtime, Threads, random_u64, waited_for_processor, wall_ms, watch, yield_now,
+    Handle, JoinHandle, Runtime, Threads, blocking, random_u64, waited_for_processor, wall_ms, watch, yield_now,
 };
 #[cfg(not(simulated))]
-pub(crate) use real::{Handle, JoinHandle, Runtime, random_u64, waited_for_processor, wall_ms, watch, yield_now};
+pub(crate) use real::{
+    Handle, JoinHandle, Runtime, blocking, random_u64, waited_for_processor, wall_ms, watch, yield_now,
+};
 #[cfg(not(simulated))]
 pub(crate) use threads::Threads;

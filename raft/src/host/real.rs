@@ -1,6 +1,7 @@
 //! The product's host: tokio and the operating system. The only place in this crate that reads a wall clock or draws
 //! random numbers.
 
+use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub(crate) use openraft_rt_tokio::TokioRuntime as Runtime;
@@ -18,6 +19,15 @@ pub(crate) fn wall_ms() -> u64 {
 /// 64 random bits.
 pub(crate) fn random_u64() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().0
+}
+
+/// Runs work that takes long on another thread, which is kept for the next such work. `TypeConfig::spawn_blocking` starts
+/// a thread each time, whose allocator has no cache yet.
+///
+/// # Errors
+/// The work panicked, or the replica is stopping.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
 
 /// How long this thread has been ready to run without getting a processor, since it started. Zero if the kernel does not

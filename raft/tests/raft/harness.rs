@@ -11,7 +11,7 @@ use quilt_proto::{Compare, Key, Op, ReplicaId, Revision, Txn};
 use quilt_raft::{
     Decision, FEATURE_LEVEL_SUPPORTED, OpenError, Options, Parts, Replica, ScanPace, Status, Timing, TransportOptions,
 };
-use quilt_storage::{Home, Identity};
+use quilt_storage::{Home, HomeError, Identity};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
@@ -77,14 +77,18 @@ pub(crate) struct Cluster {
     nodes: BTreeMap<u64, Node>,
 }
 
+fn is_locked(error: &HomeError) -> bool {
+    matches!(error, HomeError::InUse(_)) || format!("{error:?}").contains("lock hold by current process")
+}
+
 /// Opens the data of a replica. The last tasks of one that was shut down may still be ending and hold the lock of its
-/// database; a real replica is a process of its own, which releases everything when it ends.
+/// directory or database; a real replica is a process of its own, which releases everything when it ends.
 async fn open_home(data: &Path, replica: u64) -> Home {
     let open = async {
         loop {
             match Home::open(data, Identity { cluster: "test".into(), replica }) {
                 Ok(home) => return home,
-                Err(error) if format!("{error:?}").contains("lock hold by current process") => {
+                Err(error) if is_locked(&error) => {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
                 Err(error) => panic!("the directory does not open: {error:?}"),

@@ -13,6 +13,7 @@ mod identity;
 mod interrupted_snapshot;
 mod membership;
 mod memory;
+mod pending_view;
 mod slow_disk;
 mod throttled_log;
 mod traffic;

@@ -15,6 +15,24 @@ use crate::{debian, rocksdb};
 pub(crate) enum Bench {
     /// The store of three replicas, compared with three members of etcd.
     Store(Args),
+    /// The Kubernetes API of three replicas, compared with three members of etcd.
+    Api(Args),
+    /// The Quilt API of three replicas with many nodes.
+    Quilt(Args),
+    /// The scheduler, alone and on three replicas.
+    Schedule(Args),
+}
+
+impl Bench {
+    /// The example of cluster-tests that measures, and its arguments.
+    const fn example(&self) -> (&'static str, &Args) {
+        match self {
+            Self::Store(args) => ("store", args),
+            Self::Api(args) => ("api", args),
+            Self::Quilt(args) => ("quilt", args),
+            Self::Schedule(args) => ("schedule", args),
+        }
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -28,7 +46,7 @@ pub(crate) struct Args {
 const PROFILE: &str = "release";
 
 pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
-    let Bench::Store(Args { arguments }) = bench;
+    let (example, Args { arguments }) = bench.example();
     let library = rocksdb::ensure(workspace)?;
     let dir = workspace.target_directory.join(PROFILE);
     if !dir.join("quiltd").exists() {
@@ -36,26 +54,26 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
     }
     let mut build = workspace.cargo();
     build.args(["build", "--locked", "--profile", PROFILE, "--package", "quiltd", "--package", "cluster-tests"]);
-    build.args(["--bin", "quiltd", "--example", "store"]);
+    build.args(["--bin", "quiltd", "--example", example]);
     let status = rocksdb::link(&mut build, &library).status().context("cannot run cargo build")?;
     if !status.success() {
         bail!("the build failed; the compiler's message is above");
     }
-    let program = dir.join("examples/store");
-    let mut store = Command::new(&program);
-    store.env("QUILTD_BIN", dir.join("quiltd")).args(["--built", &profile()]);
+    let program = dir.join("examples").join(example);
+    let mut benchmark = Command::new(&program);
+    benchmark.env("QUILTD_BIN", dir.join("quiltd")).args(["--built", &profile()]);
     // Without one of these flags, compare with any etcd that can be found.
     let selects_etcd =
         |argument: &OsString| ["--etcd", "--against"].iter().any(|flag| argument.to_string_lossy().starts_with(flag));
-    if !arguments.iter().any(selects_etcd) {
+    if matches!(bench, Bench::Store(_) | Bench::Api(_)) && !arguments.iter().any(selects_etcd) {
         match etcd() {
             Ok(etcd) => {
-                store.arg("--etcd").arg(etcd);
+                benchmark.arg("--etcd").arg(etcd);
             }
             Err(error) => eprintln!("WARNING: measuring without etcd: {error:#}"),
         }
     }
-    Err(store.args(arguments).exec()).with_context(|| format!("cannot start {}", program.display()))
+    Err(benchmark.args(arguments).exec()).with_context(|| format!("cannot start {}", program.display()))
 }
 
 /// The profile, with settings that the environment overrides.

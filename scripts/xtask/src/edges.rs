@@ -31,8 +31,8 @@ const INTERNAL: &[(&str, &[&str])] = &[
             "quilt-agent",
         ],
     ),
-    // These run the binary as a separate process.
-    ("cluster-tests", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft"]),
+    // These run the binary as a separate process. Only a benchmark calls the scheduler itself.
+    ("cluster-tests", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft", "quilt-scheduler"]),
     // The sources of quilt-raft with a simulated host, and the simulation (decision 22).
     ("quilt-raft-simulated", &["quilt-proto", "quilt-state", "quilt-storage"]),
     ("simulation", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft-simulated"]),

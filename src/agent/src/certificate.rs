@@ -1,10 +1,9 @@
-//! The CA certificates that an agent trusts, and the self-signed certificate of its log endpoint.
+//! The self-signed certificate of the kubelet endpoint.
 //!
-//! The control plane pins the certificate of the log endpoint by its SHA-256, which the agent sends when it registers.
+//! The control plane pins the certificate of the kubelet endpoint by its SHA-256, which the agent sends when it registers.
 //! Therefore the certificate needs no CA, and stays the same across restarts.
 
 use std::net::IpAddr;
-use std::path::Path;
 
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use ring::digest::{SHA256, digest};
@@ -15,26 +14,13 @@ use crate::durable;
 use crate::error::AgentError;
 use crate::identity::DataDirectory;
 
-/// Reads at least one certificate from a PEM file.
-pub(crate) fn read_authority(path: &Path) -> Result<Vec<CertificateDer<'static>>, AgentError> {
-    let bytes = std::fs::read(path).map_err(AgentError::file(path))?;
-    let wrong = |reason: String| AgentError::Content { path: path.to_owned(), reason };
-    let certificates = CertificateDer::pem_slice_iter(&bytes)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| wrong(error.to_string()))?;
-    if certificates.is_empty() {
-        return Err(wrong("no certificate in PEM format found".to_owned()));
-    }
-    Ok(certificates)
-}
-
 #[derive(Debug)]
-pub(crate) struct LogCertificate {
+pub(crate) struct KubeletCertificate {
     certificate: CertificateDer<'static>,
     key: PrivateKeyDer<'static>,
 }
 
-impl LogCertificate {
+impl KubeletCertificate {
     /// Reads the certificate from the data directory, or creates one.
     pub(crate) fn load_or_create(data: &DataDirectory, name: &str, address: IpAddr) -> Result<Self, AgentError> {
         let certificate_path = data.join("kubelet.crt");

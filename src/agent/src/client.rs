@@ -4,8 +4,8 @@
 //! one. So every request must be idempotent. Reads, heartbeats and reports are; a registration has an
 //! `Idempotency-Key`. The next request starts with the replica that responded last.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use reqwest::{Certificate, Client, Method, StatusCode, Url, header};
@@ -24,6 +24,10 @@ const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Enough for the largest list of a node. It limits the memory that a broken server can cost.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
+const CA_BYTES_MAX: u64 = 1 << 20;
+
+/// In heartbeats the SHA-256 of the CA file that the agent has, and in their responses that of the current one.
+pub(crate) const CA_HEADER: &str = "x-quilt-ca-sha256";
 
 /// A request that can be sent to any replica.
 #[derive(Debug, Clone)]
@@ -60,6 +64,8 @@ impl ApiRequest {
 pub(crate) struct ApiResponse {
     pub(crate) status: u16,
     pub(crate) etag: Option<String>,
+    /// SHA-256 of the current CA file of the control plane, in responses to heartbeats.
+    pub(crate) ca_sha256: Option<String>,
     pub(crate) body: Value,
 }
 
@@ -98,7 +104,8 @@ pub(crate) struct ControlPlane {
 
 #[derive(Debug)]
 struct Inner {
-    http: Client,
+    /// Replaced when the control plane has other CAs.
+    http: Mutex<Client>,
     servers: Vec<Url>,
     preferred: AtomicUsize,
 }
@@ -107,24 +114,44 @@ impl ControlPlane {
     /// Trusts only the certificates in `authority`, and not those of the system.
     pub(crate) fn new(servers: &[String], authority: &[CertificateDer<'static>]) -> Result<Self, AgentError> {
         let servers = servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
-        let mut http = Client::builder()
-            .use_rustls_tls()
-            .tls_built_in_root_certs(false)
-            .no_proxy()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .http2_keep_alive_timeout(PING_TIMEOUT)
-            .redirect(reqwest::redirect::Policy::none());
-        for certificate in authority {
-            let certificate = Certificate::from_der(certificate).map_err(|error| AgentError::Tls(error.to_string()))?;
-            http = http.add_root_certificate(certificate);
-        }
-        let http = http.build().map_err(|error| AgentError::Tls(error.to_string()))?;
+        let http = Mutex::new(trusting(authority)?);
         Ok(Self { inner: Arc::new(Inner { http, servers, preferred: AtomicUsize::new(0) }) })
+    }
+
+    /// The client in use.
+    pub(crate) fn http(&self) -> Client {
+        self.inner.http.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Sends further requests with another client.
+    pub(crate) fn trust(&self, http: Client) {
+        *self.inner.http.lock().unwrap_or_else(PoisonError::into_inner) = http;
+    }
+
+    /// The CA file of the control plane, if `http` accepts the certificate of any server.
+    pub(crate) async fn authority(&self, http: &Client) -> Option<String> {
+        for server in self.by_preference() {
+            let url = format!("{}/api/admin/ca", server.as_str().trim_end_matches('/'));
+            let Ok(response) = http.get(url).timeout(CONNECT_TIMEOUT).send().await else { continue };
+            let is_short = response.content_length().is_some_and(|bytes| bytes <= CA_BYTES_MAX);
+            if response.status().is_success()
+                && is_short
+                && let Ok(pem) = response.text().await
+            {
+                return Some(pem);
+            }
+        }
+        None
     }
 
     pub(crate) fn servers(&self) -> &[Url] {
         &self.inner.servers
+    }
+
+    /// The servers, beginning with the one that responded last.
+    pub(crate) fn by_preference(&self) -> impl Iterator<Item = &Url> {
+        let (before, after) = self.inner.servers.split_at(self.inner.preferred.load(Ordering::Relaxed));
+        after.iter().chain(before)
     }
 
     /// Tries the servers in turn, beginning with the one that responded last.
@@ -151,7 +178,7 @@ impl ControlPlane {
 
     async fn send_to(&self, server: &Url, request: &ApiRequest) -> Result<ApiResponse, Failure> {
         let url = format!("{}{}", server.as_str().trim_end_matches('/'), request.path);
-        let mut builder = self.inner.http.request(request.method.clone(), url).timeout(request.timeout);
+        let mut builder = self.http().request(request.method.clone(), url).timeout(request.timeout);
         for (name, value) in &request.headers {
             builder = builder.header(*name, value);
         }
@@ -171,7 +198,8 @@ impl ControlPlane {
             });
         }
         let failure = |reason: String| Failure { may_have_applied: true, reason };
-        let etag = response.headers().get(header::ETAG).and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let (etag, ca_sha256) = (header(header::ETAG.as_str()), header(CA_HEADER));
         let mut bytes = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| failure(root_cause(&error)))? {
             if bytes.len() + chunk.len() > RESPONSE_BYTES_MAX {
@@ -188,8 +216,25 @@ impl ControlPlane {
                 Err(error) => return Err(failure(format!("HTTP status {status} with invalid JSON: {error}"))),
             }
         };
-        Ok(ApiResponse { status: status.as_u16(), etag, body })
+        Ok(ApiResponse { status: status.as_u16(), etag, ca_sha256, body })
     }
+}
+
+/// A client that trusts only these certificates.
+pub(crate) fn trusting(authority: &[CertificateDer<'static>]) -> Result<Client, AgentError> {
+    let mut http = Client::builder()
+        .use_rustls_tls()
+        .tls_built_in_root_certs(false)
+        .no_proxy()
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .http2_keep_alive_timeout(PING_TIMEOUT)
+        .redirect(reqwest::redirect::Policy::none());
+    for certificate in authority {
+        let certificate = Certificate::from_der(certificate).map_err(|error| AgentError::Tls(error.to_string()))?;
+        http = http.add_root_certificate(certificate);
+    }
+    http.build().map_err(|error| AgentError::Tls(error.to_string()))
 }
 
 struct Failure {

@@ -1,9 +1,17 @@
 //! Reads the wall clock, and formats times. Nothing else in the agent does.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 
 pub(crate) fn now() -> Timestamp {
     Timestamp::now()
+}
+
+/// The time since `start`, a time in a Kubernetes object; `None` if it is not one. A start in the future counts as now.
+pub(crate) fn elapsed(start: &str) -> Option<Duration> {
+    let start: Timestamp = start.parse().ok()?;
+    Some(Duration::try_from(now().duration_since(start)).unwrap_or_default())
 }
 
 /// The format of times in Kubernetes objects.
@@ -18,12 +26,19 @@ pub(crate) fn to_nanoseconds(time: Timestamp) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{to_nanoseconds, to_seconds};
+    use super::{elapsed, to_nanoseconds, to_seconds};
 
     #[test]
     fn formats_have_a_fixed_length() {
         let time = jiff::Timestamp::from_second(1_767_866_400).expect("in range");
         assert_eq!(to_seconds(time), "2026-01-08T10:00:00Z");
         assert_eq!(to_nanoseconds(time), "2026-01-08T10:00:00.000000000Z");
+    }
+
+    #[test]
+    fn elapsed_time_is_never_negative() {
+        assert!(elapsed("2026-01-08T10:00:00Z").is_some_and(|elapsed| !elapsed.is_zero()));
+        assert_eq!(elapsed("9999-01-01T00:00:00Z"), Some(std::time::Duration::ZERO));
+        assert_eq!(elapsed(""), None);
     }
 }

@@ -25,7 +25,7 @@ pub enum AgentError {
     DirectoryInUse { path: PathBuf },
     #[error("data directory {} belongs to node \"{name}\" of cluster \"{cluster}\"", path.display())]
     OtherCluster { path: PathBuf, cluster: String, name: String },
-    /// The log endpoint cannot listen.
+    /// The kubelet endpoint cannot listen.
     #[error("cannot listen on {address}")]
     Listen {
         address: SocketAddr,

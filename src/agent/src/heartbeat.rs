@@ -1,7 +1,7 @@
 //! Sends heartbeats to the control plane, which marks the node as not ready without them.
 //!
-//! The first heartbeat also has the address, the capacity and the log endpoint, which may have changed since the last
-//! run. Later ones have only the state and the usage.
+//! The first heartbeat also has the address, the capacity and the kubelet endpoint, which may have changed since the last
+//! run. Later ones have only the state, and what was measured.
 
 use std::time::Duration;
 
@@ -9,26 +9,34 @@ use serde_json::json;
 use tracing::{debug, warn};
 
 use crate::client::RetryBackoff;
-use crate::host::Usage;
 use crate::join::NodeInfo;
 use crate::session::{Session, SessionError};
+use crate::sync::PodTable;
+use crate::trust::Trust;
+use crate::usage::UsageMeter;
 
 /// Limits how much the last heartbeat delays the shutdown.
 const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs until the node is removed.
-pub(crate) async fn run(session: Session, node: &NodeInfo, interval: Duration) {
-    let mut usage = Usage::default();
+pub(crate) async fn run(session: Session, node: &NodeInfo, pods: PodTable, trust: &mut Trust, interval: Duration) {
+    let mut meter = UsageMeter::default();
     let mut is_first = true;
     let mut backoff = RetryBackoff::default();
     loop {
         let mut body = if is_first { node.fields() } else { json!({}) };
         body["state"] = json!("ready");
-        body["usage"] = usage.read();
-        match session.heartbeat(body).await {
-            Ok(()) => {
+        if let Some(metrics) = meter.measure(pods.running()).await {
+            body["metrics"] = metrics;
+        }
+        match session.heartbeat(body, trust.sha256()).await {
+            Ok(ca) => {
                 is_first = false;
+                meter.sent();
                 backoff.reset();
+                if let Some(ca) = ca {
+                    trust.follow(&ca).await;
+                }
                 tokio::time::sleep(interval).await;
             }
             Err(SessionError::Removed) => return,
@@ -46,10 +54,10 @@ pub(crate) async fn run(session: Session, node: &NodeInfo, interval: Duration) {
 
 /// Reports the node as not ready at shutdown, so that the control plane need not wait for missing heartbeats. Best
 /// effort.
-pub(crate) async fn report_not_ready(session: &Session) {
-    let heartbeat = session.heartbeat(json!({"state": "not_ready"}));
+pub(crate) async fn report_not_ready(session: &Session, trust: &Trust) {
+    let heartbeat = session.heartbeat(json!({"state": "not_ready"}), trust.sha256());
     match tokio::time::timeout(LAST_HEARTBEAT_TIMEOUT, heartbeat).await {
-        Ok(Ok(())) => {}
+        Ok(Ok(_)) => {}
         Ok(Err(error)) => debug!(%error, "cannot report the node as not ready"),
         Err(_elapsed) => debug!("cannot report the node as not ready in time"),
     }

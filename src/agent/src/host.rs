@@ -1,4 +1,4 @@
-//! Name, address, capacity and usage of this host. Reads `/proc`.
+//! Name, address and capacity of this host. Reads `/proc`.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -67,52 +67,8 @@ pub(crate) fn capacity(data_dir: &Path) -> Value {
     capacity
 }
 
-/// CPU and memory usage of the host. CPU usage needs two readings, so the first result has none.
-#[derive(Debug, Default)]
-pub(crate) struct Usage {
-    last: Option<CpuTime>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct CpuTime {
-    busy: u64,
-    total: u64,
-}
-
-impl Usage {
-    /// As Kubernetes quantities; CPU is the average since the last call.
-    pub(crate) fn read(&mut self) -> Value {
-        let mut usage = json!({});
-        if let (Some(total), Some(available)) = (memory_line("MemTotal:"), memory_line("MemAvailable:")) {
-            usage["memory"] = json!(format!("{}Ki", total.saturating_sub(available)));
-        }
-        let now = cpu_time();
-        if let (Some(before), Some(now)) = (self.last, now) {
-            let total = now.total.saturating_sub(before.total);
-            let busy = now.busy.saturating_sub(before.busy);
-            let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-            if total > 0 {
-                let millicpu = u128::from(busy) * cpus as u128 * 1000 / u128::from(total);
-                usage["cpu"] = json!(format!("{millicpu}m"));
-            }
-        }
-        self.last = now.or(self.last);
-        usage
-    }
-}
-
 fn memory_line(field: &str) -> Option<u64> {
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find(|line| line.starts_with(field))?;
     line.split_whitespace().nth(1)?.parse().ok()
-}
-
-fn cpu_time() -> Option<CpuTime> {
-    let text = std::fs::read_to_string("/proc/stat").ok()?;
-    let line = text.lines().next()?;
-    let fields: Vec<u64> = line.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect();
-    // user nice system idle iowait irq softirq steal. The rest, guest time, is part of user time.
-    let total: u64 = fields.iter().take(8).sum();
-    let idle = fields.get(3)? + fields.get(4).copied().unwrap_or(0);
-    Some(CpuTime { busy: total.saturating_sub(idle), total })
 }

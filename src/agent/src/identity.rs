@@ -2,9 +2,11 @@
 //!
 //! ```text
 //! agent.lock         locked while an agent uses the directory
+//! ca.json            the CAs that have replaced those in the options
 //! registration.json  a registration without a response yet
 //! identity.json      ID, name and token of the node
-//! kubelet.{crt,key}  the certificate of the log endpoint
+//! kubelet.{crt,key}  the certificate of the kubelet endpoint
+//! gateway.port       the port at which containers reach the API
 //! pods/<uid>/        a pod: its state, its volumes and its logs
 //! ```
 
@@ -19,6 +21,7 @@ use serde_json::Value;
 
 use crate::durable;
 use crate::error::AgentError;
+use crate::trust::Successor;
 
 /// A registered node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -88,6 +91,14 @@ impl DataDirectory {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(AgentError::file(path)(error)),
         }
+    }
+
+    pub(crate) fn successor(&self) -> Result<Option<Successor>, AgentError> {
+        self.read("ca.json")
+    }
+
+    pub(crate) fn store_successor(&self, successor: &Successor) -> Result<(), AgentError> {
+        self.write("ca.json", successor)
     }
 
     pub(crate) fn registration(&self) -> Result<Option<Registration>, AgentError> {

@@ -2,23 +2,34 @@
 //! of a process, so the keeper writes it to a file, where an agent finds it that was not running when the container
 //! exited.
 //!
-//! The agent starts it as `<keeper> EXIT_FILE PROGRAM NAME [ARGUMENT…]`, in the environment and the directory of the
-//! container. The keeper's standard input becomes the standard output of the container, which also inherits its
+//! The agent starts it as `<keeper> [OPTION…] EXIT_FILE PROGRAM NAME [ARGUMENT…]`, in the environment and the directory of
+//! the container. The keeper's standard input becomes the standard output of the container, which also inherits its
 //! standard error. On its own standard output it reports one line to the agent: `started PID TICKS` or `failed REASON`.
-//! The container has its own process group, so signals to it do not reach the keeper.
+//! The container has its own process group, so signals to it do not reach the keeper. The options are:
+//!
+//! - `--stdin PATH`: a named pipe for the standard input, which never ends.
+//! - `--stdin-once PATH`: the same, but it ends when nobody has it open for writing any more.
+//! - `--tty`: the container gets a terminal.
+//!
+//! As `<keeper> --terminal PROGRAM NAME [ARGUMENT…]` it becomes the program itself, in a new session whose terminal is the
+//! standard input. A process can do that only for itself.
+
+pub(crate) mod terminal;
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Child, Command, ExitCode, Stdio};
 
 use serde::{Deserialize, Serialize};
 
 use crate::clock;
 use crate::durable;
 use crate::runtime::process::start_ticks;
+use terminal::InTerminal;
 
 /// The content of the exit file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,14 +48,23 @@ impl ExitRecord {
     }
 }
 
+pub(crate) const STDIN: &str = "--stdin";
+pub(crate) const STDIN_ONCE: &str = "--stdin-once";
+pub(crate) const TTY: &str = "--tty";
+pub(crate) const TERMINAL: &str = "--terminal";
+
+/// What the container has besides its outputs.
+#[derive(Default)]
+struct Extras {
+    stdin: Option<File>,
+    has_terminal: bool,
+}
+
 /// Runs a keeper until its container has exited. `arguments` are those after the name of the program.
 #[must_use]
-pub fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let (Some(exit_file), Some(program), Some(name)) = (arguments.next(), arguments.next(), arguments.next()) else {
-        return ExitCode::from(2);
-    };
-    match keep(&PathBuf::from(exit_file), program, &name, arguments) {
-        Ok(()) => ExitCode::SUCCESS,
+pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    match start(arguments) {
+        Ok(code) => code,
         Err(error) => {
             // This fails if the agent has exited.
             let _no_agent = report(&format!("failed {error}"));
@@ -53,27 +73,55 @@ pub fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
-fn keep(
-    exit_file: &Path,
-    program: OsString,
-    name: &OsString,
-    arguments: impl Iterator<Item = OsString>,
-) -> io::Result<()> {
+fn start(mut arguments: impl Iterator<Item = OsString>) -> io::Result<ExitCode> {
+    let mut extras = Extras::default();
+    let mut next = || arguments.next().ok_or_else(|| io::Error::other("an argument of the keeper is missing"));
+    let exit_file = loop {
+        let argument = next()?;
+        match argument.to_str() {
+            Some(STDIN) => extras.stdin = Some(File::options().read(true).write(true).open(next()?)?),
+            Some(STDIN_ONCE) => extras.stdin = Some(File::open(next()?)?),
+            Some(TTY) => extras.has_terminal = true,
+            Some(TERMINAL) => {
+                let (program, name) = (next()?, next()?);
+                // The terminal shows the error to the user. The code is that of shells for programs that cannot be run.
+                let error = terminal::become_program(program, &name, arguments);
+                let _closed = writeln!(io::stderr(), "{}: {error}", name.to_string_lossy());
+                return Ok(ExitCode::from(126));
+            }
+            _ => break argument,
+        }
+    };
+    let mut command = Command::new(next()?);
+    command.arg0(next()?).args(arguments);
+    keep(&PathBuf::from(exit_file), command, extras)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn keep(exit_file: &Path, mut command: Command, extras: Extras) -> io::Result<()> {
     let stdout = io::stdin().as_fd().try_clone_to_owned()?;
-    let mut child = Command::new(program)
-        .arg0(name)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(Stdio::from(stdout))
-        .process_group(0)
-        .spawn()?;
-    let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
-    // This fails if the agent has exited. The container keeps running for the next agent.
-    let _no_agent = report(&format!("started {pid} {}", start_ticks(pid).unwrap_or(0)));
-    let status = child.wait()?;
+    let status = if extras.has_terminal {
+        let running = InTerminal::spawn(command, extras.stdin, File::from(stdout))?;
+        report_start(&running.child)?;
+        running.wait()?
+    } else {
+        let stdin = extras.stdin.map_or_else(Stdio::null, Stdio::from);
+        let mut child = command.stdin(stdin).stdout(Stdio::from(stdout)).process_group(0).spawn()?;
+        // Otherwise this process would keep the standard input open.
+        drop(command);
+        report_start(&child)?;
+        child.wait()?
+    };
     let record =
         ExitRecord { code: status.code(), signal: status.signal(), finished_at: clock::to_seconds(clock::now()) };
     durable::replace_unsynced(exit_file, &serde_json::to_vec(&record)?)
+}
+
+fn report_start(child: &Child) -> io::Result<()> {
+    let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
+    // This fails if the agent has exited. The container keeps running for the next agent.
+    let _no_agent = report(&format!("started {pid} {}", start_ticks(pid).unwrap_or(0)));
+    Ok(())
 }
 
 fn report(line: &str) -> io::Result<()> {

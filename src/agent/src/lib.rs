@@ -6,7 +6,11 @@
 //! ```text
 //! join ──► session ───┬─► heartbeat   every 10 s
 //!  (identity on disk) ├─► sync        long poll of the placements ──► runtime (a task for each pod) ──► reports
-//!                     └─► logs        kubelet-compatible HTTPS endpoint, only for the control plane
+//!                     ├─► tokens      of service accounts, for the volumes of pods
+//!                     ├─► gateway     the API, as containers reach it
+//!                     └─► kubelet     HTTPS endpoint, only for the control plane
+//!                          ├─► logs        of containers
+//!                          └─► streaming   connections of clients to containers
 //! ```
 //!
 //! Failures:
@@ -27,19 +31,26 @@ mod clock;
 mod durable;
 mod error;
 mod events;
+mod gateway;
 mod heartbeat;
 mod host;
 mod identity;
 mod join;
 pub mod keeper;
+mod kubelet;
 mod logs;
 mod options;
 mod pod;
+mod processes;
 mod report;
 mod runtime;
 mod session;
 mod status;
+mod streaming;
 mod sync;
+mod tokens;
+mod trust;
+mod usage;
 
 pub use error::AgentError;
 pub use options::{AgentOptions, OnShutdown, RestartBackoff, RuntimeKind};
@@ -52,11 +63,13 @@ use tokio::net::TcpListener;
 use tracing::{info, warn};
 
 use crate::client::ControlPlane;
+use crate::gateway::Gateway;
 use crate::identity::DataDirectory;
 use crate::join::NodeInfo;
-use crate::logs::LogServer;
+use crate::kubelet::KubeletServer;
 use crate::runtime::Runtime;
 use crate::sync::Sync;
+use crate::trust::{Authority, Trust};
 
 /// Runs an agent until `shutdown` completes or the node is removed from its cluster.
 ///
@@ -69,14 +82,14 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
     let _already_installed = rustls::crypto::ring::default_provider().install_default();
     options.check()?;
     let data = Arc::new(DataDirectory::open(&options.data_dir)?);
-    let authority = certificate::read_authority(&options.ca_file)?;
-    let control = ControlPlane::new(&options.servers, &authority)?;
+    let authority = Authority::read(&options.ca_file, &data)?;
+    let control = ControlPlane::new(&options.servers, &authority.certificates)?;
     let name = options.name.clone().map_or_else(host::name, Ok)?;
     let address = match options.address {
         Some(address) => address,
         None => host::detect_address(control.servers()).await,
     };
-    let certificate = certificate::LogCertificate::load_or_create(&data, &name, address)?;
+    let certificate = certificate::KubeletCertificate::load_or_create(&data, &name, address)?;
     let listen = SocketAddr::new(address, options.kubelet_port);
     let listener = TcpListener::bind(listen).await.map_err(|source| AgentError::Listen { address: listen, source })?;
     let kubelet_port = listener.local_addr().map_err(|source| AgentError::Listen { address: listen, source })?.port();
@@ -99,15 +112,18 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
 
     let (events, queued_events) = events::EventReporter::new();
     let events_task = tokio::spawn(events::run(session.clone(), queued_events));
-    let runtime = Runtime::new(&options, session.node_name(), address, data.join("pods"), events);
+    let gateway = Gateway::open(&data, &control).await?;
+    let runtime = Runtime::new(&options, session.node_name(), address, gateway.address, data.join("pods"), events);
+    let gateway_task = tokio::spawn(gateway.serve());
     let pods = sync::PodTable::default();
-    let server = LogServer::new(&certificate, &authority, pods.clone())?;
-    let server_task = tokio::spawn(server.serve(listener));
-    let mut sync = Sync::new(session.clone(), runtime, pods, address);
+    let server = KubeletServer::new(&certificate, &authority.certificates, pods.clone())?;
+    let server_task = tokio::spawn(server.clone().serve(listener));
+    let mut trust = Trust::new(Arc::clone(&data), control, server, certificate, authority);
+    let mut sync = Sync::new(session.clone(), runtime, pods.clone(), address);
     sync.restore();
 
     let result = tokio::select! {
-        () = heartbeat::run(session.clone(), &node, options.heartbeat) => Ok(()),
+        () = heartbeat::run(session.clone(), &node, pods, &mut trust, options.heartbeat) => Ok(()),
         result = sync.run() => result,
         () = &mut shutdown => Ok(()),
     };
@@ -123,12 +139,13 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
             data.retire_identity()?;
         }
         (_, OnShutdown::StopPods) => {
-            heartbeat::report_not_ready(&session).await;
+            heartbeat::report_not_ready(&session, &trust).await;
             sync.stop_all().await;
         }
         (_, OnShutdown::LeavePods) => sync.leave_all(),
     }
     server_task.abort();
+    gateway_task.abort();
     events_task.abort();
     result
 }

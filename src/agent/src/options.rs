@@ -55,7 +55,7 @@ pub struct AgentOptions {
     pub cluster: String,
     /// File with a join token (`qj_…`). Required for the first start, and after the node was removed.
     pub join_token_file: Option<PathBuf>,
-    /// CA certificates (PEM) of the control plane, both for requests to it and for its requests to the log endpoint.
+    /// CA certificates (PEM) of the control plane, both for requests to it and for its requests to the kubelet endpoint.
     pub ca_file: PathBuf,
     /// Name of the node; the hostname by default.
     pub name: Option<String>,
@@ -63,7 +63,7 @@ pub struct AgentOptions {
     pub runtime: RuntimeKind,
     /// IP address of the node and its pods; by default the local address of connections to the control plane.
     pub address: Option<IpAddr>,
-    /// Port of the log endpoint; 0 picks a free one.
+    /// Port of the kubelet endpoint; 0 picks a free one.
     pub kubelet_port: u16,
     /// Labels of the node.
     pub labels: BTreeMap<String, String>,

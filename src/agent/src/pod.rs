@@ -50,11 +50,21 @@ pub(crate) struct Metadata {
 pub(crate) struct PodSpec {
     pub(crate) init_containers: Vec<Container>,
     pub(crate) containers: Vec<Container>,
+    /// Added by users while the Pod runs.
+    pub(crate) ephemeral_containers: Vec<Container>,
     pub(crate) restart_policy: RestartPolicy,
     pub(crate) termination_grace_period_seconds: Option<i64>,
+    pub(crate) active_deadline_seconds: Option<u64>,
     pub(crate) volumes: Vec<Volume>,
     pub(crate) service_account_name: Option<String>,
     pub(crate) readiness_gates: Vec<ReadinessGate>,
+}
+
+impl PodSpec {
+    /// The containers of all kinds.
+    pub(crate) fn all_containers(&self) -> impl Iterator<Item = &Container> {
+        self.init_containers.iter().chain(&self.containers).chain(&self.ephemeral_containers)
+    }
 }
 
 /// A condition that another controller sets. Without it the Pod is not ready.
@@ -91,10 +101,16 @@ pub(crate) struct Container {
     pub(crate) command: Vec<String>,
     pub(crate) args: Vec<String>,
     pub(crate) working_dir: Option<String>,
+    /// Whether clients can write to the standard input. Otherwise it is empty.
+    pub(crate) stdin: bool,
+    /// Whether the standard input ends with the first client.
+    pub(crate) stdin_once: bool,
+    pub(crate) tty: bool,
     pub(crate) env: Vec<EnvVar>,
     pub(crate) env_from: Vec<EnvFrom>,
     pub(crate) ports: Vec<Port>,
     pub(crate) volume_mounts: Vec<VolumeMount>,
+    pub(crate) resources: Resources,
     pub(crate) restart_policy: Option<RestartPolicy>,
     pub(crate) readiness_probe: Option<Probe>,
     pub(crate) liveness_probe: Option<Probe>,
@@ -114,7 +130,7 @@ pub(crate) struct EnvVar {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct EnvSource {
     pub(crate) field_ref: Option<FieldRef>,
-    pub(crate) resource_field_ref: Option<Value>,
+    pub(crate) resource_field_ref: Option<ResourceFieldRef>,
     pub(crate) config_map_key_ref: Option<KeyRef>,
     pub(crate) secret_key_ref: Option<KeyRef>,
 }
@@ -123,6 +139,22 @@ pub(crate) struct EnvSource {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct FieldRef {
     pub(crate) field_path: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ResourceFieldRef {
+    pub(crate) container_name: String,
+    pub(crate) resource: String,
+    pub(crate) divisor: Option<Value>,
+}
+
+/// Amounts by resource, as Kubernetes quantities.
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Resources {
+    pub(crate) limits: BTreeMap<String, Value>,
+    pub(crate) requests: BTreeMap<String, Value>,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -161,6 +193,8 @@ pub(crate) struct VolumeMount {
     pub(crate) name: String,
     pub(crate) mount_path: String,
     pub(crate) sub_path: String,
+    /// The same with references to variables. At most one of the two is set.
+    pub(crate) sub_path_expr: String,
 }
 
 /// Exactly one source is set.
@@ -175,14 +209,32 @@ pub(crate) struct Volume {
     pub(crate) projected: Option<Projected>,
     #[serde(rename = "downwardAPI")]
     pub(crate) downward_api: Option<DownwardApi>,
+    pub(crate) persistent_volume_claim: Option<ClaimSource>,
+    pub(crate) csi: Option<CsiSource>,
     #[serde(flatten)]
     pub(crate) others: BTreeMap<String, Value>,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
+pub(crate) struct ClaimSource {
+    pub(crate) claim_name: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct CsiSource {
+    pub(crate) driver: String,
+    pub(crate) volume_attributes: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
 pub(crate) struct HostPath {
     pub(crate) path: String,
+    /// What has to be there, or is created.
+    #[serde(rename = "type")]
+    pub(crate) kind: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -210,11 +262,13 @@ pub(crate) struct DownwardApi {
 pub(crate) struct DownwardItem {
     pub(crate) path: String,
     pub(crate) field_ref: Option<FieldRef>,
+    pub(crate) resource_field_ref: Option<ResourceFieldRef>,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Lifecycle {
+    pub(crate) post_start: Option<Action>,
     pub(crate) pre_stop: Option<Action>,
 }
 
@@ -295,7 +349,7 @@ impl Pod {
         if spec.containers.is_empty() {
             return Err(PodError::Missing("spec.containers"));
         }
-        for container in spec.init_containers.iter().chain(&spec.containers) {
+        for container in spec.all_containers() {
             check_name("spec.containers[].name", &container.name)?;
         }
         for volume in &spec.volumes {
@@ -324,6 +378,12 @@ impl Pod {
 
     pub(crate) fn deletion_requested(&self) -> bool {
         self.metadata.deletion_timestamp.is_some()
+    }
+
+    /// Whether a volume needs a service-account token.
+    pub(crate) fn needs_tokens(&self) -> bool {
+        let projected = self.spec.volumes.iter().filter_map(|volume| volume.projected.as_ref());
+        projected.flat_map(|projected| &projected.sources).any(|source| source["serviceAccountToken"].is_object())
     }
 
     /// The time between SIGTERM and SIGKILL.

@@ -24,7 +24,7 @@ pub(crate) async fn run(
     let mut backoff = RetryBackoff::default();
     loop {
         let seen = observed.borrow_and_update().clone();
-        let Assignment { placement_id, pod, materials, terminating } = assignment.borrow_and_update().clone();
+        let Assignment { placement_id, pod, materials, terminating, .. } = assignment.borrow_and_update().clone();
         let now = clock::to_seconds(clock::now());
         let report = status::report(&pod, &seen, node, &reported, &now);
         reported.update(&report);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use thiserror::Error;
 
-use crate::client::{ApiRequest, ApiResponse, ControlPlane, REQUEST_TIMEOUT, Unavailable};
+use crate::client::{ApiRequest, ApiResponse, CA_HEADER, ControlPlane, REQUEST_TIMEOUT, Unavailable};
 use crate::identity::Identity;
 
 /// How long the control plane may hold a long poll of the placements.
@@ -71,9 +71,10 @@ impl Session {
         Ok(self.send(ApiRequest::get(self.path("/allocation"))).await?.body)
     }
 
-    pub(crate) async fn heartbeat(&self, body: Value) -> Result<(), SessionError> {
-        self.send(ApiRequest::post(self.path("/heartbeat"), body)).await?;
-        Ok(())
+    /// `ca_sha256` is that of the agent's CA file. Returns that of the current one, if the replica reports it.
+    pub(crate) async fn heartbeat(&self, body: Value, ca_sha256: &str) -> Result<Option<String>, SessionError> {
+        let request = ApiRequest::post(self.path("/heartbeat"), body).header(CA_HEADER, ca_sha256);
+        Ok(self.send(request).await?.ca_sha256)
     }
 
     /// Long-polls the placements of this node. The response arrives once they differ from `etag`, or after half a
@@ -91,6 +92,12 @@ impl Session {
         let path = self.path(&format!("/placements/{placement}/report"));
         self.send(ApiRequest::post(path, body)).await?;
         Ok(())
+    }
+
+    /// New tokens for the volumes of a pod.
+    pub(crate) async fn tokens(&self, placement: &str) -> Result<Value, SessionError> {
+        let path = self.path(&format!("/placements/{placement}/tokens"));
+        Ok(self.send(ApiRequest::post(path, Value::Null)).await?.body)
     }
 
     pub(crate) async fn report_events(&self, body: Value) -> Result<(), SessionError> {

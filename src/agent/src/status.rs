@@ -81,6 +81,9 @@ pub(crate) struct Termination {
     pub(crate) container_id: Option<String>,
 }
 
+/// Message of a Pod that was stopped at its deadline.
+pub(crate) const DEADLINE_EXCEEDED: &str = "Pod was active on the node longer than the specified deadline";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) enum Progress {
     /// Its containers run, or will be started. The name on disk is from an earlier release.
@@ -89,6 +92,8 @@ pub(crate) enum Progress {
     Active,
     /// Its containers have exited, and will not be restarted.
     Done,
+    /// Its containers were stopped because it was active for longer than its `activeDeadlineSeconds`.
+    DeadlineExceeded,
     /// It was stopped, and no process is left.
     Stopped,
 }
@@ -97,8 +102,18 @@ pub(crate) enum Progress {
 pub(crate) struct Observation {
     pub(crate) init: Vec<ContainerRecord>,
     pub(crate) containers: Vec<ContainerRecord>,
+    /// In the order in which they were added.
+    #[serde(default)]
+    pub(crate) ephemeral: Vec<ContainerRecord>,
     pub(crate) started_at: String,
     pub(crate) progress: Progress,
+}
+
+impl Observation {
+    /// The containers of all kinds.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &ContainerRecord> {
+        self.init.iter().chain(&self.containers).chain(&self.ephemeral)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -164,11 +179,20 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
         "startTime": seen.started_at,
         "containerStatuses": seen.containers.iter().map(container_status).collect::<Vec<_>>(),
     });
-    let message = message(pod, seen);
+    let is_overdue = phase == "Failed" && seen.progress == Progress::DeadlineExceeded;
+    let message = if is_overdue { DEADLINE_EXCEEDED.to_owned() } else { message(pod, seen) };
     // An empty message replaces an earlier one. An absent message would not.
     status["message"] = json!(message);
+    if is_overdue {
+        status["reason"] = json!("DeadlineExceeded");
+    }
     if !seen.init.is_empty() {
         status["initContainerStatuses"] = seen.init.iter().map(container_status).collect();
+    }
+    if !seen.ephemeral.is_empty() {
+        // As on a kubelet, these are never ready: nothing waits for them.
+        let never_ready = seen.ephemeral.iter().map(|record| ContainerRecord { ready: false, ..record.clone() });
+        status["ephemeralContainerStatuses"] = never_ready.map(|record| container_status(&record)).collect();
     }
     Report {
         state: state(phase, seen),
@@ -183,6 +207,9 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
 /// matter.
 fn phase(pod: &Pod, seen: &Observation) -> &'static str {
     let failed = |record: &ContainerRecord| record.termination().is_none_or(|end| end.exit_code != 0);
+    if seen.progress == Progress::DeadlineExceeded {
+        return "Failed";
+    }
     if seen.progress == Progress::Stopped {
         return if seen.containers.iter().any(failed) { "Failed" } else { "Succeeded" };
     }

@@ -15,21 +15,40 @@ use crate::client::RetryBackoff;
 use crate::error::AgentError;
 use crate::logs::PodLogs;
 use crate::report;
+use crate::runtime::process::PodCommands;
 use crate::runtime::{PodHandle, Runtime, StopCause};
 use crate::session::{Session, SessionError};
-use crate::status::{Observation, Progress};
+use crate::status::{ContainerState, Observation, Progress};
+use crate::tokens;
+use crate::usage::RunningContainer;
 
 /// Limits the grace period of pods when the agent stops with them, because a service manager may be waiting.
 const SHUTDOWN_GRACE_MAX: Duration = Duration::from_secs(10);
 /// A refused request is likely to be refused again, so it is retried slowly.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A pod for the log endpoint.
+/// A pod for the endpoint of the control plane.
 #[derive(Debug, Clone)]
 pub(crate) struct PodEntry {
-    uid: String,
+    pub(crate) uid: String,
     pub(crate) logs: PodLogs,
+    pub(crate) commands: Option<PodCommands>,
     pub(crate) observed: watch::Receiver<Observation>,
+}
+
+impl PodEntry {
+    /// The containers that are running.
+    pub(crate) fn running(&self) -> Vec<RunningContainer> {
+        let mut running = Vec::new();
+        let seen = self.observed.borrow();
+        for container in seen.records() {
+            if let ContainerState::Running { process: Some(process), .. } = &container.state {
+                let (pod, name) = (self.uid.clone(), container.name.clone());
+                running.push(RunningContainer { pod, name, process: (process.pid, process.start_ticks) });
+            }
+        }
+        running
+    }
 }
 
 /// The pods on this host by namespace and name. Cheap to clone.
@@ -44,9 +63,20 @@ impl PodTable {
         pods.get(&(namespace.to_owned(), name.to_owned())).cloned()
     }
 
+    /// The containers that are running.
+    pub(crate) fn running(&self) -> Vec<RunningContainer> {
+        let pods = self.pods.lock().unwrap_or_else(PoisonError::into_inner);
+        pods.values().flat_map(PodEntry::running).collect()
+    }
+
     fn insert(&self, assignment: &Assignment, handle: &PodHandle) {
         let pod = &assignment.pod;
-        let entry = PodEntry { uid: pod.uid.clone(), logs: handle.logs.clone(), observed: handle.observed.clone() };
+        let entry = PodEntry {
+            uid: pod.uid.clone(),
+            logs: handle.logs.clone(),
+            commands: handle.commands.clone(),
+            observed: handle.observed.clone(),
+        };
         let mut pods = self.pods.lock().unwrap_or_else(PoisonError::into_inner);
         pods.insert((pod.namespace.clone(), pod.name.clone()), entry);
     }
@@ -168,13 +198,7 @@ impl Sync {
     fn apply(&mut self, assignment: &Assignment) {
         let pod = &assignment.pod;
         if let Some(managed) = self.pods.get(&pod.uid) {
-            managed.handle.assignment.send_if_modified(|current| {
-                let differs = current != assignment;
-                if differs {
-                    current.clone_from(assignment);
-                }
-                differs
-            });
+            managed.handle.assignment.send_if_modified(|current| current.update(assignment));
             if assignment.terminating {
                 managed.handle.stop(pod.grace(), StopCause::Removed);
             }
@@ -221,6 +245,9 @@ impl Sync {
             handle.observed.clone(),
             self.node,
         ));
+        if assignment.pod.needs_tokens() {
+            tokio::spawn(tokens::run(self.session.clone(), handle.assignment.clone(), handle.observed.clone()));
+        }
         let uid = assignment.pod.uid.clone();
         let sender = self.stopped_sender.clone();
         let mut observed = handle.observed.clone();

@@ -3,59 +3,137 @@
 //! All of it is synchronous and reads only that view. So a refusal can be repeated on a linearizable view, and a write
 //! checks its credential in the same state as its object.
 
-use http::{HeaderMap, Method};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::HeaderMap;
 use quilt_proto::{ClusterId, Compare};
 use quilt_raft::View;
 
+use crate::audit::Trail;
+use crate::authn::bootstrap_token::BootstrapToken;
+use crate::authn::credential::{active_tenant, bearer};
+use crate::authn::logins::Method;
 use crate::authn::{PresentedKeys, Principal};
-use crate::authz::{self, Attributes};
-use crate::directory;
-use crate::identity::{AUTHENTICATED, Identity, IdentityKind, MASTERS, TENANT_ADMINS};
+use crate::authz::{self, Attributes, Impersonation};
+use crate::context::Api;
+use crate::directory::{self, Entry};
+use crate::identity::{AUTHENTICATED, Identity, IdentityKind, MASTERS, PeerCertificate, Scope, TENANT_ADMINS};
 use crate::problem::Problem;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
     presented: PresentedKeys,
-    certificate: Option<Identity>,
+    /// Whom the bearer token belongs to, if another service has issued or reviewed it.
+    reviewed: Option<Identity>,
+    trail: Trail,
+    /// The user that the client acts as.
+    impersonation: Option<Arc<Impersonation>>,
 }
 
 impl Credentials {
-    /// `certificate` is the identity of a verified client certificate.
-    pub(crate) fn new(headers: &HeaderMap, certificate: Option<Identity>) -> Self {
-        Self { presented: PresentedKeys::any(headers), certificate }
+    /// `now_ms` is cluster time. `reviewed` is resolved before the first view, because that may need the network.
+    pub(crate) fn new(headers: &HeaderMap, now_ms: u64, reviewed: Option<Identity>) -> Self {
+        Self { presented: PresentedKeys::any(headers, now_ms), reviewed, trail: Trail::default(), impersonation: None }
+    }
+
+    pub(crate) fn acting_as(self, user: Option<Impersonation>) -> Self {
+        Self { impersonation: user.map(Arc::new), ..self }
+    }
+
+    /// Whether the client acts as another user.
+    pub(crate) const fn is_impersonating(&self) -> bool {
+        self.impersonation.is_some()
+    }
+
+    /// The kind of credential, for metrics.
+    pub(crate) fn method(&self) -> Method {
+        if self.reviewed.is_some() { Method::External } else { self.presented.method() }
+    }
+
+    /// Whether another service has issued or reviewed the credential.
+    pub(crate) const fn is_reviewed(&self) -> bool {
+        self.reviewed.is_some()
+    }
+
+    /// The same credentials now, when they may have expired since the request began.
+    pub(crate) fn now(self, api: &Api) -> Self {
+        self.after(api, Duration::ZERO)
+    }
+
+    /// The same credentials `time` from now.
+    pub(crate) fn after(self, api: &Api, time: Duration) -> Self {
+        let now_ms = api.replica.cluster_time_ms().saturating_add(time.as_secs().saturating_mul(1000));
+        let now_secs = (api.replica.wall_ms() / 1000).saturating_add(time.as_secs());
+        Self { presented: self.presented.at(now_ms, now_secs), ..self }
+    }
+
+    /// Whom they belong to is recorded in `trail`.
+    pub(crate) fn with_trail(self, trail: Trail) -> Self {
+        Self { trail, ..self }
+    }
+
+    pub(crate) const fn trail(&self) -> &Trail {
+        &self.trail
+    }
+
+    /// Adds the client certificate of the connection. `now_secs` is wall time.
+    pub(crate) fn or_certificate(self, peer: Option<&PeerCertificate>, now_secs: u64) -> Self {
+        // A token of another service is a credential too.
+        let peer = peer.filter(|_| self.reviewed.is_none());
+        Self { presented: self.presented.or_certificate(peer, now_secs), ..self }
+    }
+
+    /// Adds the bearer token, if it has the form of a bootstrap token. Only `cluster` knows it, by default the built-in one.
+    pub(crate) fn or_bootstrap_token(self, headers: &HeaderMap, cluster: Option<&str>, api: &Api) -> Self {
+        let built_in = ClusterId::built_in();
+        let cluster = cluster.unwrap_or_else(|| built_in.as_str());
+        let token = bearer(headers).and_then(|text| BootstrapToken::parse(text, cluster, api));
+        Self { presented: self.presented.or_bootstrap_token(token), ..self }
     }
 
     /// Whether there is no credential at all, so that the request can be refused without reading state.
     pub(crate) fn is_empty(&self) -> bool {
-        self.presented.is_empty() && self.certificate.is_none()
+        self.presented.is_empty() && self.reviewed.is_none()
     }
 
-    fn identify(&self, view: &View) -> Result<Option<Identity>, Problem> {
-        if let Some(authenticated) = self.presented.authenticate(view, |_| true)? {
-            return Ok(Some(identity(authenticated.principal, authenticated.compares)));
+    /// The cluster whose authority has issued the credential. The root paths mean that cluster: programs in Pods know no
+    /// other path.
+    pub(crate) fn home(&self) -> Option<&str> {
+        self.presented.home().or_else(|| self.reviewed.as_ref()?.scope.home())
+    }
+
+    pub(crate) fn identify(&self, view: &View) -> Result<Option<Identity>, Problem> {
+        let authenticated = self.presented.authenticate(view, |_| true)?;
+        let identity = authenticated
+            .map(|authenticated| identity(authenticated.principal, authenticated.compares))
+            .or_else(|| self.reviewed.clone());
+        if let Some(identity) = &identity {
+            self.trail.sent_by(identity);
         }
-        // An invalid key is refused even if the client certificate is valid.
-        Ok(if self.presented.is_empty() { self.certificate.clone() } else { None })
+        Ok(identity)
     }
 }
 
 /// The identity of an authenticated principal.
 pub(crate) fn identity(principal: Principal, guards: Vec<Compare>) -> Identity {
-    match principal {
-        Principal::Admin => Identity {
-            user: "quilt:admin".into(),
-            groups: vec![MASTERS.into(), AUTHENTICATED.into()],
-            tenant: None,
-            kind: IdentityKind::Admin,
-            guards,
-        },
-        Principal::Tenant { id } => Identity {
-            user: format!("quilt:tenant:{id}"),
-            groups: vec![TENANT_ADMINS.into(), AUTHENTICATED.into()],
-            tenant: Some(id),
-            kind: IdentityKind::Tenant,
-            guards,
-        },
+    let (user, group, scope, kind) = match principal {
+        Principal::Admin => ("quilt:admin".into(), MASTERS, Scope::ControlPlane, IdentityKind::Admin),
+        Principal::Tenant { id } => {
+            (format!("quilt:tenant:{id}"), TENANT_ADMINS, Scope::Tenant(id), IdentityKind::Tenant)
+        }
+        Principal::Limited(key) => return key.identity(guards),
+        Principal::User(identity) => return Identity { guards, ..*identity },
+    };
+    Identity {
+        user,
+        uid: String::new(),
+        groups: vec![group.into(), AUTHENTICATED.into()],
+        extra: BTreeMap::new(),
+        scope,
+        kind,
+        guards,
     }
 }
 
@@ -63,15 +141,17 @@ pub(crate) fn identity(principal: Principal, guards: Vec<Compare>) -> Identity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterPath {
     pub(crate) id: ClusterId,
-    /// Whether the path names the cluster. Root paths mean the built-in one.
+    /// Whether the path names the cluster. Root paths mean the client's own, or else the built-in one.
     pub(crate) named: bool,
 }
 
 impl ClusterPath {
-    pub(crate) fn of(named: Option<&str>) -> Self {
-        match named {
-            Some(id) => Self { id: ClusterId(id.to_owned()), named: true },
-            None => Self { id: ClusterId::built_in(), named: false },
+    /// `home` is the cluster whose authority has issued the client's credential.
+    pub(crate) fn of(named: Option<&str>, home: Option<&str>) -> Self {
+        match (named, home) {
+            (Some(id), _) => Self { id: ClusterId(id.to_owned()), named: true },
+            (None, Some(id)) => Self { id: ClusterId(id.to_owned()), named: false },
+            (None, None) => Self { id: ClusterId::built_in(), named: false },
         }
     }
 
@@ -88,35 +168,33 @@ pub(crate) struct Authorized {
     pub(crate) cluster: directory::Cluster,
 }
 
-/// Checks the credentials, that the cluster exists and is visible to them, and that they permit the request.
+/// Checks the credentials, that the cluster exists and is visible to them, and that they permit the request. What that
+/// rests on becomes part of the identity's guards.
 pub(crate) fn authorize(
+    api: &Api,
     view: &View,
     credentials: &Credentials,
     path: &ClusterPath,
     attributes: &Attributes,
 ) -> Result<Authorized, Problem> {
-    let identity = credentials.identify(view)?.ok_or_else(Problem::unauthorized)?;
+    let mut identity = credentials.identify(view)?.ok_or_else(Problem::unauthorized)?;
     let found = directory::find(view, path.id.as_str())?;
-    let Some(entry) = found else { return Err(Problem::no_such_path()) };
-    let foreign = identity.tenant.as_ref().is_some_and(|tenant| *tenant != entry.cluster.tenant_id);
-    if foreign && path.named {
+    let Some(Entry { cluster, .. }) = found else { return Err(Problem::no_such_path()) };
+    // Anybody can write a token that names a cluster as its issuer, and send it next to a valid key.
+    let is_named = path.named || path.id != ClusterId::built_in();
+    if is_named && !identity.scope.covers(&cluster) {
         return Err(Problem::no_such_path());
     }
-    authz::check(&identity, &entry.cluster.tenant_id, attributes)?;
-    Ok(Authorized { identity, cluster: entry.cluster })
-}
-
-/// RBAC's verb for a request on a resource.
-pub(crate) fn verb(method: &Method, names_object: bool, watch: bool) -> Option<&'static str> {
-    Some(match *method {
-        Method::GET | Method::HEAD if watch => "watch",
-        Method::GET | Method::HEAD if names_object => "get",
-        Method::GET | Method::HEAD => "list",
-        Method::POST => "create",
-        Method::PUT => "update",
-        Method::PATCH => "patch",
-        Method::DELETE if names_object => "delete",
-        Method::DELETE => "deletecollection",
-        _ => return None,
-    })
+    // Other services, whose users have no guards, do not know that a tenant is disabled.
+    if identity.guards.is_empty() {
+        let tenant = active_tenant(view, &cluster.tenant_id)?.ok_or_else(Problem::unauthorized)?;
+        identity.guards.push(tenant.unchanged);
+    }
+    if let Some(user) = &credentials.impersonation {
+        identity = user.assume(api, view, &cluster, &identity)?;
+        credentials.trail.impersonates(&identity);
+    }
+    let grant = authz::check(api, view, &cluster, &identity, attributes)?;
+    identity.guards.extend(grant.compares);
+    Ok(Authorized { identity, cluster })
 }

@@ -1,4 +1,9 @@
-//! Admission of a decoded object: defaults, derived fields and validation.
+//! Admission of a decoded object: defaults, derived fields and validation. The limits and quotas of its namespace are
+//! in the submodules.
+
+pub(crate) mod limits;
+pub(crate) mod quota;
+pub(crate) mod turns;
 
 use quilt_objects::hooks;
 use quilt_objects::kind::Kind;
@@ -15,6 +20,10 @@ pub(crate) enum Part {
     Main,
     /// The status, and the metadata that the kind updates with it.
     Status,
+    /// The same for the subresource `approval`, which is for the conditions that approve or deny a request.
+    Approval,
+    /// The subresource of Pods for the containers that users add to a running one.
+    EphemeralContainers,
     /// Metadata, spec and status at once. Only the control plane does this, with what an agent reports about its node.
     Whole,
     /// Whatever a subresource changed. The subresource has validated it.
@@ -45,13 +54,18 @@ pub(crate) fn update(kind: &Kind, part: Part, old: &Value, new: &mut Value) -> R
     let mut old = old.clone();
     hooks::complete(kind, &mut old);
     let status = (part == Part::Whole).then(|| place::get(new, &["status"]).cloned()).flatten();
-    let prepared = if part == Part::Status { hooks::Part::Status } else { hooks::Part::Main };
+    let is_status = matches!(part, Part::Status | Part::Approval);
+    let prepared = match part {
+        Part::EphemeralContainers => hooks::Part::EphemeralContainers,
+        _ if is_status => hooks::Part::Status,
+        _ => hooks::Part::Main,
+    };
     hooks::prepare_for_update(kind, new, &old, prepared);
     if let Some(status) = status {
         place::set(new, &["status"], status);
     }
     place::keep(new, &old, &["metadata", "resourceVersion"]);
-    if part == Part::Status {
+    if is_status {
         return refuse(kind, new, &validate::update_status(kind, new, &old));
     }
     refuse(kind, new, &validate::update(kind, new, &old))

@@ -2,17 +2,19 @@
 //!
 //! It can run again at any time and on any replica: what exists already is left as it is.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
+use quilt_objects::place;
 use quilt_objects::system_objects;
 use quilt_objects::timestamp::Timestamp;
-use quilt_proto::{ClusterId, Compare, Key, Op};
+use quilt_proto::{ClusterId, Compare, Key, KeyPrefix, Op};
 use quilt_raft::{Consistency, ProposeError, ReadError, Replica, View};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::authn::Digest;
-use crate::authn::credential::{admin_key_record, api_key_record, tenant_range};
+use crate::authn::credential::{TENANT_RANGE_GROUP, admin_key_record, api_key_record, tenant_range};
 use crate::authn::secret::fresh_id;
 use crate::authn::token::internal;
 use crate::cidr::Ipv4Block;
@@ -20,9 +22,10 @@ use crate::commit::{WritePlan, plan_and_commit};
 use crate::directory::{
     Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, SERVICE_CIDR,
 };
+use crate::limits::Settings;
 use crate::problem::Refusal;
 use crate::query::DryRun;
-use crate::store::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS, SERVICES, put, put_record};
+use crate::store::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS, SERVICES, put, put_record, visit};
 
 /// Namespaces every cluster has.
 pub const NAMESPACE_NAMES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
@@ -73,6 +76,8 @@ pub struct ControlPlane {
     pub pod_cidr: String,
     /// Signs the serving certificates.
     pub serving_ca_pem: String,
+    /// What users may ask of it.
+    pub limits: Settings,
 }
 
 /// Creates tenant `default`, cluster `default` with its objects, and the first keys.
@@ -102,6 +107,8 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
     let until = Instant::now() + deadline;
     cluster_objects(replica, &cluster, &first.serving_ca_pem, deadline).await?;
     let tenant = json!({"id": DEFAULT_TENANT, "name": DEFAULT_TENANT, "disabled": false, "token_epoch": 0, "created_at": created_at});
+    // Only with the first tenant: a control plane that is older than the limits keeps working without them.
+    let limits = Settings::key().map(|key| (key, json!(first.limits))).into_iter().collect();
     let tenant_key = first.tenant_key.as_ref().map(|digest| {
         (tenant_range("credentials", "", digest.as_str()), api_key_record(DEFAULT_TENANT, &fresh_id(), created_at))
     });
@@ -112,11 +119,14 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
         (tenant_range("clusternames", DEFAULT_TENANT, &id), json!({"cluster_id": id})),
         (tenant_range("credentials", "", first.admin_key.as_str()), admin_key_record(&fresh_id(), created_at)),
     ];
-    let wanted: Vec<Wanted> = records
+    let mut wanted: Vec<Wanted> = records
         .into_iter()
         .chain(tenant_key)
         .filter_map(|(key, record)| key.map(|key| Wanted { op: put_record(&key, &record), key, records: Vec::new() }))
         .collect();
+    if let Some(tenant) = wanted.first_mut() {
+        tenant.records = limits;
+    }
     create_missing(replica, &wanted, until).await
 }
 
@@ -167,6 +177,10 @@ pub async fn cluster_objects(
             .map(|key| (key, json!({"namespace": namespace, "name": name})));
         want(SERVICES.key(&cluster.id, namespace, name), &service, taken.into_iter().collect());
     }
+    for own in system_objects::cluster_objects() {
+        let key = Key::new(&cluster.id, own.group, own.resource, own.namespace, own.name).ok();
+        want(key, &own.create(&metadata(own.name, Some(own.namespace))), Vec::new());
+    }
     let view = replica.read(Consistency::Linearizable, deadline).await?;
     for (resource, name, mut object) in crate::endpoints::initial_objects(&view)? {
         let labels = object["metadata"]["labels"].take();
@@ -175,6 +189,46 @@ pub async fn cluster_objects(
         want(resource.key(&cluster.id, "default", &name), &object, Vec::new());
     }
     create_missing(replica, &wanted, Instant::now() + deadline).await
+}
+
+/// Puts the CAs of the serving certificates into the ConfigMap `kube-root-ca.crt` of every namespace that has one.
+///
+/// # Errors
+/// See [`BootstrapError`]. Another call continues where this one stopped.
+pub async fn publish_ca(replica: &Replica, serving_ca_pem: &str, deadline: Duration) -> Result<(), BootstrapError> {
+    let view = replica.read(Consistency::Linearizable, deadline).await?;
+    let clusters = KeyPrefix::resource("", TENANT_RANGE_GROUP, "clusters");
+    let mut ids = Vec::new();
+    if let Ok(clusters) = clusters {
+        visit(&view, &clusters, |key, _| {
+            ids.push(key.parts().name.to_owned());
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    for id in ids {
+        let view = replica.read(Consistency::Stale, deadline).await?;
+        let mut namespaces = Vec::new();
+        NAMESPACES.each(&view, &id, |namespace| namespaces.push(namespace.name().to_owned()))?;
+        // New namespaces copy it from this one.
+        namespaces.sort_by_key(|name| name != "kube-system");
+        for namespace in namespaces {
+            let plan = |view: &View| plan_ca(view, &id, &namespace, serving_ca_pem);
+            let until = Instant::now() + deadline;
+            plan_and_commit(replica, until, DryRun::Off, plan, || BootstrapError::Deadline).await?;
+        }
+    }
+    Ok(())
+}
+
+fn plan_ca(view: &View, cluster: &str, namespace: &str, pem: &str) -> Result<WritePlan<()>, BootstrapError> {
+    let Some(mut map) = CONFIG_MAPS.get(view, cluster, namespace, system_objects::ROOT_CA)? else {
+        return Ok(WritePlan::Unchanged(()));
+    };
+    if map.text(&["data", "ca.crt"]) == pem {
+        return Ok(WritePlan::Unchanged(()));
+    }
+    place::set(&mut map.value, &["data", "ca.crt"], pem);
+    Ok(WritePlan::commit(vec![Compare::at(&map.key, map.revision)], vec![map.put().into()], ()))
 }
 
 /// An object that has to exist, and the records that are created together with it.

@@ -63,6 +63,11 @@ impl Ipv4Block {
     pub(crate) fn contains(self, address: Ipv4Addr) -> bool {
         u32::from(address) & mask(self.prefix) == self.base
     }
+
+    /// Whether `other` is this network or a part of it.
+    pub(crate) fn includes(self, other: Self) -> bool {
+        self.prefix <= other.prefix && self.contains(other.address(0))
+    }
 }
 
 impl fmt::Display for Ipv4Block {

@@ -17,8 +17,6 @@ use serde_json::Value;
 use tokio::sync::OnceCell;
 
 use crate::context::Api;
-use crate::documents;
-use crate::offload::offload;
 use crate::problem::Problem;
 use crate::query::ReadAt;
 use crate::request::KubeRequest;
@@ -76,7 +74,7 @@ impl DefinitionVersion {
 }
 
 /// A kind and the definition that it was made from.
-type CustomKind = (Arc<Kind>, Option<DefinitionVersion>);
+pub(crate) type CustomKind = (Arc<Kind>, Option<DefinitionVersion>);
 
 /// The kinds of one version of a definition. Empty unless it is established.
 #[derive(Debug)]
@@ -188,13 +186,56 @@ impl ParsedDefinitions {
             let (bytes, memory) = (record.value.len(), memory(&record.value));
             let before = self.before(key, &cell);
             let parse = async move { Arc::new(Parsed::new(&record, before)) };
-            let parsed = offload(api.options.parsers.as_ref(), bytes, parse);
+            let parsed = api.parsers.place(Some(key.parts().cluster), bytes).run(parse);
             let parsed = parsed.await.ok_or_else(|| Problem::internal("a definition could not be parsed"))?;
             self.account(key, &cell, memory);
             Ok::<_, Problem>(parsed)
         };
         cell.get_or_try_init(|| parse).await.cloned()
     }
+
+    /// As [`Self::parsed`], on this thread.
+    fn parsed_here(&self, view: &View, key: &Key, revision: Revision) -> Result<Arc<Parsed>, Problem> {
+        let cell = self.cell(key, revision);
+        if let Some(parsed) = cell.get() {
+            return Ok(Arc::clone(parsed));
+        }
+        let record = view.get(key)?.ok_or_else(Problem::no_such_path)?;
+        let parsed = Arc::new(Parsed::new(&record, self.before(key, &cell)));
+        // Another request may have been faster.
+        if cell.set(Arc::clone(&parsed)).is_ok() {
+            self.account(key, &cell, memory(&record.value));
+        }
+        Ok(parsed)
+    }
+}
+
+/// The custom kinds of an API group in `view`. The definition of a kind is `None` if the view shows a version that is not
+/// committed yet.
+///
+/// Parses definitions at once, so it is for callers on threads that may work for long.
+pub(crate) fn kinds_of_group(api: &Api, view: &View, cluster: &str, group: &str) -> Result<Vec<CustomKind>, Problem> {
+    let mut found = Vec::new();
+    if !api.replica.is_active(Feature::CustomResources) {
+        return Ok(found);
+    }
+    let Ok(prefix) = KeyPrefix::resource(cluster, GROUP, RESOURCE) else { return Ok(found) };
+    for (key, revision) in view.revisions(&prefix)? {
+        if key.parts().name.split_once('.').is_none_or(|(_, of)| of != group) {
+            continue;
+        }
+        let is_pending = view.is_pending(&key);
+        let parsed = if is_pending {
+            let record = view.get(&key)?.ok_or_else(Problem::no_such_path)?;
+            Arc::new(Parsed::new(&record, None))
+        } else {
+            api.definitions.parsed_here(view, &key, revision)?
+        };
+        let definition = DefinitionVersion { key, revision: parsed.revision, schema_since: parsed.spec.since };
+        let definition = (!is_pending).then_some(definition);
+        found.extend(parsed.kinds.iter().map(|kind| (Arc::clone(kind), definition.clone())));
+    }
+    Ok(found)
 }
 
 fn is_at(kind: &Kind, group: &str, version: &str, plural: &str) -> bool {
@@ -208,13 +249,17 @@ impl KubeRequest {
     /// 404 if it is not served or does not have the scope that the path implies.
     pub(crate) async fn find_kind(&mut self, path: &ResourcePath) -> Result<(), Problem> {
         let found = match registry().resource(&path.group, &path.version, &path.resource) {
-            Some(kind) => documents::is_served(&kind.group).then(|| (Arc::clone(kind), None)),
+            Some(kind) => Some((Arc::clone(kind), None)),
             None if is_built_in(&path.group, &path.version) => None,
-            None => match Box::pin(self.find_custom(path, &self.view(ReadAt::Any).await?)).await? {
-                Some(found) => Some(found),
-                // This replica may not have applied the definition yet.
-                None => Box::pin(self.find_custom(path, &self.view(ReadAt::Latest).await?)).await?,
-            },
+            None => {
+                let (view, authorized) = self.authorized_view(ReadAt::Any).await?;
+                self.authorized = Some(Arc::new(authorized));
+                match Box::pin(self.find_custom(path, &view)).await? {
+                    Some(found) => Some(found),
+                    // This replica may not have applied the definition yet.
+                    None => Box::pin(self.find_custom(path, &self.view(ReadAt::Latest).await?)).await?,
+                }
+            }
         };
         let Some((kind, definition)) = found.filter(|(kind, _)| has_scope(kind, path)) else {
             return self.refuse(Problem::no_such_path()).await;

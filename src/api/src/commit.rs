@@ -1,9 +1,12 @@
 //! The path of every write: plan it on a local view, commit the plan as one compare-and-set transaction, and plan again
 //! when another write came first. A refusal is only returned after it was repeated on a linearizable view.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quilt_proto::{Compare, Op, Revision, Txn};
+use bytes::Bytes;
+use quilt_proto::state::op;
+use quilt_proto::{Compare, Key, Op, Revision, Txn};
 use quilt_raft::{Consistency, Decision, ProposeError, Replica, View};
 use tokio::time::Instant;
 
@@ -52,6 +55,46 @@ pub(crate) struct Change<T> {
     pub(crate) compares: Vec<Compare>,
     pub(crate) ops: Vec<Op>,
     pub(crate) answer: T,
+}
+
+/// The compares of a transaction that is planned in parts.
+#[derive(Default)]
+pub(crate) struct Compares {
+    by_key: BTreeMap<Bytes, Vec<Compare>>,
+    count: usize,
+}
+
+impl Compares {
+    /// Adds compares of a change that was planned on `view`. What the transaction itself writes is not compared, and
+    /// nothing is compared twice.
+    pub(crate) fn add(&mut self, view: &View, compares: Vec<Compare>) {
+        for compare in compares {
+            if Key::from_bytes(compare.key.clone()).is_ok_and(|key| view.is_pending(&key)) {
+                continue;
+            }
+            let known = self.by_key.entry(compare.key.clone()).or_default();
+            if !known.contains(&compare) {
+                known.push(compare);
+                self.count += 1;
+            }
+        }
+    }
+
+    pub(crate) const fn count(&self) -> usize {
+        self.count
+    }
+
+    pub(crate) fn into_list(self) -> Vec<Compare> {
+        self.by_key.into_values().flatten().collect()
+    }
+}
+
+/// The size of what an operation stores.
+pub(crate) fn op_bytes(op: &Op) -> usize {
+    match &op.kind {
+        Some(op::Kind::Put(put)) => put.value.len() + put.sealed.len(),
+        _ => 0,
+    }
 }
 
 /// The result of a write that was not refused.

@@ -56,7 +56,7 @@ impl Entry {
 /// When `view` cannot be read.
 pub fn find(view: &View, id: &str) -> Result<Option<Entry>, ReadError> {
     let Some(key) = tenant_range("clusters", "", id) else { return Ok(None) };
-    let Some(record) = view.get(&key)? else { return Ok(None) };
+    let Some(record) = view.get_cached(&key)? else { return Ok(None) };
     let cluster = serde_json::from_slice(&record.value)
         .map_err(|error| ReadError::Storage(format!("{key:?} is not a cluster: {error}")))?;
     Ok(Some(Entry { cluster, revision: Revision::new(record.mod_revision), key }))

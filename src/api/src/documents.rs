@@ -4,6 +4,7 @@
 
 mod cache;
 mod definitions;
+pub(crate) mod open_id;
 mod packed;
 
 use std::io;
@@ -39,14 +40,6 @@ use packed::{Document, Packer};
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 /// Content type of OpenAPI v2 as protobuf. Clients may request it in other spellings.
 const OPEN_API_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
-
-/// Groups of the kinds table that are not served. There are no metrics of nodes and Pods, but a client that finds the
-/// group in discovery would report that they are not available *yet*.
-const UNSERVED: [&str; 1] = ["metrics.k8s.io"];
-
-pub(crate) fn is_served(group: &str) -> bool {
-    !UNSERVED.contains(&group)
-}
 
 /// Maximum memory for the compressed parts of OpenAPI documents. Those of built-in kinds take about one MiB.
 const PARTS_BYTES_MAX: usize = 32 << 20;
@@ -247,7 +240,9 @@ pub(crate) async fn paths(request: &KubeRequest) -> Result<Response<Body>, Probl
         }
         paths.push(format!("/apis/{group}/{version}"));
     }
-    paths.extend(["/healthz", "/livez", "/openapi/v2", "/openapi/v3", "/readyz", "/version"].map(str::to_owned));
+    let others = ["/healthz", "/livez", "/openapi/v2", "/openapi/v3", "/openid/v1/jwks", "/readyz", "/version"];
+    paths.extend(others.map(str::to_owned));
+    paths.insert(0, "/.well-known/openid-configuration".to_owned());
     respond_value(StatusCode::OK, Encoding::Json, &json!({"paths": paths}))
 }
 

@@ -1,23 +1,35 @@
 //! [`KubeletEndpoint`]: the kubelet-compatible endpoint of a node, over mutual TLS. The node's certificate has to be the one
-//! whose hash the Node object announces.
+//! whose hash the Node object announces, as agents do, or one that the cluster has issued to the kubelet of that node.
+//!
+//! Tenants can write the Nodes of their clusters, and register any address as a node. So the control plane connects only to
+//! addresses that other hosts can have, unless it runs on a single host itself. What it asks for names the uid of a Pod,
+//! which agents of other clusters do not have. Kubelets look only at its name, but are reached only by a certificate of
+//! their own cluster.
 
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::Response;
+use http::request::Builder;
 use http_body_util::Empty;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use quilt_objects::place;
 use quilt_objects::well_known::KUBELET_CERT_SHA256;
+use quilt_proto::ClusterId;
+use quilt_raft::View;
 use rustls::ClientConfig;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use crate::authn::certificate_authority::certificates;
 use crate::context::Api;
+use crate::identity::NODE_USER;
 use crate::leaf::AcceptedLeaf;
 use crate::problem::Problem;
 
@@ -31,14 +43,16 @@ pub(crate) struct KubeletEndpoint {
     node: String,
     host: String,
     port: u16,
-    certificate_sha256: [u8; 32],
+    certificate: Arc<AcceptedLeaf>,
+    /// Whether a tenant can have written the address. Then errors do not say what is there.
+    is_of_tenant: bool,
 }
 
 impl KubeletEndpoint {
-    /// The endpoint that a Node object announces.
-    pub(crate) fn of(node: &Value) -> Result<Self, Problem> {
+    /// The endpoint that a Node object of `cluster` announces.
+    pub(crate) fn of(view: &View, cluster: &ClusterId, node: &Value) -> Result<Self, Problem> {
         let name = place::text_or_empty(node, &["metadata", "name"]);
-        let missing = |what: &str| Problem::unavailable(format!("node {name:?} announces no {what} for logs"));
+        let missing = |what: &str| Problem::unavailable(format!("node {name:?} announces no {what} of its kubelet"));
         let address = |kind: &str| {
             place::items(node, &["status", "addresses"])
                 .iter()
@@ -48,7 +62,12 @@ impl KubeletEndpoint {
         let host = ["InternalIP", "ExternalIP", "Hostname"].into_iter().find_map(address);
         let port = place::int(node, &["status", "daemonEndpoints", "kubeletEndpoint", "Port"]);
         let digest = place::text(node, &["metadata", "annotations", KUBELET_CERT_SHA256]);
-        let digest = digest.and_then(|text| hex::decode(text).ok()).and_then(|bytes| bytes.try_into().ok());
+        let parse = |text: &str| hex::decode(text).ok().and_then(|bytes| bytes.try_into().ok());
+        let certificate = AcceptedLeaf::Node {
+            sha256: digest.map(|text| parse(text).ok_or_else(|| missing("valid certificate"))).transpose()?,
+            user: format!("{NODE_USER}{name}"),
+            authorities: certificates(view, cluster.as_str())?,
+        };
         Ok(Self {
             node: name.to_owned(),
             host: host.ok_or_else(|| missing("address"))?.to_owned(),
@@ -56,26 +75,37 @@ impl KubeletEndpoint {
                 .and_then(|port| u16::try_from(port).ok())
                 .filter(|port| *port > 0)
                 .ok_or_else(|| missing("port"))?,
-            certificate_sha256: digest.ok_or_else(|| missing("certificate"))?,
+            certificate: Arc::new(certificate),
+            is_of_tenant: *cluster != ClusterId::built_in(),
         })
     }
 
-    /// GET of `path` with its query; the body streams.
-    pub(crate) async fn get(&self, api: &Arc<Api>, path: &str) -> Result<Response<Incoming>, Problem> {
-        let failed =
-            |why: String| Problem::unavailable(format!("fetching logs from node {:?} failed: {why}", self.node));
-        let connect = tokio::time::timeout(CONNECT_TIMEOUT, self.connect(api));
-        let stream = connect.await.map_err(|_| failed("connecting timed out".into()))?.map_err(failed)?;
+    /// The name of the node.
+    pub(crate) fn name(&self) -> &str {
+        &self.node
+    }
+
+    /// Sends a request without a body. The body of the response streams, and after a 101 the response has the connection.
+    pub(crate) async fn send(&self, api: &Arc<Api>, request: Builder) -> Result<Response<Incoming>, Problem> {
+        let failed = |why: String| Problem::unavailable(format!("the request to node {:?} failed: {why}", self.node));
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect(api)).await;
+        let stream = connected.unwrap_or_else(|_| Err("connecting timed out".into())).map_err(|why| {
+            if !self.is_of_tenant {
+                return failed(why);
+            }
+            tracing::info!(node = %self.node, host = %self.host, port = self.port, %why, "cannot connect to a node");
+            failed("no connection to the address and with the certificate that the Node announces".into())
+        })?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| failed(error.to_string()))?;
         // This task ends once the body was read or dropped, or the node closes the connection.
         tokio::spawn(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "the connection to a node's log endpoint failed");
+            if let Err(error) = connection.with_upgrades().await {
+                tracing::debug!(%error, "the connection to a node failed");
             }
         });
-        let request = Request::get(path)
+        let request = request
             .header(http::header::HOST, format!("{}:{}", self.host, self.port))
             .body(Empty::<Bytes>::new())
             .map_err(|error| failed(error.to_string()))?;
@@ -93,11 +123,47 @@ impl KubeletEndpoint {
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AcceptedLeaf::Pinned(self.certificate_sha256)))
-            .with_client_auth_cert(credential.chain.clone(), credential.key.clone_key())
-            .map_err(|error| error.to_string())?;
-        let stream = TcpStream::connect((self.host.as_str(), self.port)).await.map_err(|error| error.to_string())?;
+            .with_custom_certificate_verifier(Arc::clone(&self.certificate) as Arc<dyn ServerCertVerifier>)
+            .with_client_cert_resolver(Arc::clone(credential));
+        let found =
+            tokio::net::lookup_host((self.host.as_str(), self.port)).await.map_err(|error| error.to_string())?;
+        let is_on_one_host = api.options.advertise.is_some_and(|own| own.ip().is_loopback());
+        let may_be_local = !self.is_of_tenant || is_on_one_host;
+        let allowed: Vec<SocketAddr> = found.filter(|address| may_connect(address.ip(), may_be_local)).collect();
+        if allowed.is_empty() {
+            return Err(format!("{} is not an address of a host", self.host));
+        }
+        let stream = TcpStream::connect(allowed.as_slice()).await.map_err(|error| error.to_string())?;
         let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
         TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| error.to_string())
+    }
+}
+
+/// Whether a node can have this address.
+fn may_connect(address: IpAddr, may_be_local: bool) -> bool {
+    let address = address.to_canonical();
+    let is_link_local = match address {
+        IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    !(address.is_unspecified() || address.is_multicast() || is_link_local) && (may_be_local || !address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_hosts_are_nodes() {
+        let may = |text: &str, may_be_local| may_connect(text.parse().expect(text), may_be_local);
+        for host in ["10.0.0.5", "192.168.1.2", "203.0.113.9", "fd00::1", "2001:db8::1"] {
+            assert!(may(host, false), "{host}");
+        }
+        for local in ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1"] {
+            assert!(may(local, true) && !may(local, false), "{local}");
+        }
+        for never in ["0.0.0.0", "::", "169.254.169.254", "::ffff:169.254.169.254", "224.0.0.1", "fe80::1", "ff02::1"] {
+            assert!(!may(never, true), "{never}");
+        }
     }
 }

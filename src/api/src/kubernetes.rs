@@ -4,37 +4,61 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http::header::ACCEPT;
+use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderMap, Method, Request, Response};
 use quilt_objects::kind::{Kind, Verb};
 
-use crate::access::{self, ClusterPath, Credentials};
+use crate::access::{ClusterPath, Credentials};
 use crate::admission::Part;
-use crate::authz::Attributes;
+use crate::audit::Trail;
+use crate::authn::logins::Method as Login;
+use crate::authz::{self, Attributes, Impersonation};
 use crate::compress::{accepts_gzip, compress};
 use crate::context::Api;
-use crate::offload::offload;
+use crate::limits::{self, Admission};
 use crate::problem::{Problem, Refusal};
 use crate::query::{Query, ReadAt};
 use crate::render::warn;
 use crate::request::KubeRequest;
 use crate::route::{self, ResourcePath, RouteError, Target};
-use crate::subresources::{binding, eviction, finalize, log, review, scale};
+use crate::subresources::{binding, eviction, finalize, log, review, scale, token, token_review};
 use crate::verbs::{create, delete, get, list, patch, update, watch};
-use crate::{cluster_kinds, documents, health};
+use crate::{cluster_kinds, documents, health, metrics_api, streaming};
 
 /// Subresources that are served. The table of kinds has more.
-pub(crate) const SUBRESOURCES: [&str; 6] = ["binding", "eviction", "finalize", "log", "scale", "status"];
+pub const SUBRESOURCES: [&str; 12] = [
+    "approval",
+    "attach",
+    "binding",
+    "ephemeralcontainers",
+    "eviction",
+    "exec",
+    "finalize",
+    "log",
+    "portforward",
+    "scale",
+    "status",
+    "token",
+];
 
 /// Whether a kind is served: its objects are stored, or code of its own answers requests. Discovery lists only these.
-pub(crate) fn serves(kind: &Kind) -> bool {
-    documents::is_served(&kind.group) && (kind.allows(Verb::Get) || kind.kind == "Binding" || review::is_review(kind))
+#[must_use]
+pub fn serves(kind: &Kind) -> bool {
+    let is_answered = || kind.kind == "Binding" || review::is_review(kind) || token_review::is_token_review(kind);
+    kind.allows(Verb::Get) || is_answered()
 }
 
 pub(crate) async fn serve(api: &Arc<Api>, request: Request<Body>) -> Response<Body> {
     let gzip = accepts_gzip(request.headers());
+    let trail = Trail::of(request.extensions());
+    let mut login = None;
     // The states of all verbs together are too large to be moved around.
-    let response = Box::pin(route_request(api, request)).await.unwrap_or_else(|problem| problem.response());
+    let response = Box::pin(route_request(api, request, &mut login)).await;
+    let response = response.unwrap_or_else(|problem| problem.response());
+    if let Some(method) = login {
+        api.logins.note(method, response.status());
+    }
+    let response = trail.keep(response);
     if gzip { compress(response) } else { response }
 }
 
@@ -47,8 +71,16 @@ impl From<RouteError> for Problem {
     }
 }
 
-async fn route_request(api: &Arc<Api>, request: Request<Body>) -> Result<Response<Body>, Problem> {
-    let (parts, body) = request.into_parts();
+/// `login` is set to the kind of the credential, unless the request needs none.
+async fn route_request(
+    api: &Arc<Api>,
+    request: Request<Body>,
+    login: &mut Option<Login>,
+) -> Result<Response<Body>, Problem> {
+    let (mut parts, body) = request.into_parts();
+    if let Some(token) = streaming::token_of_protocol(&parts.headers) {
+        parts.headers.insert(AUTHORIZATION, token);
+    }
     let path = parts.uri.path();
     let query = Query::parse(parts.uri.query())?;
     let parsed = route::parse(path);
@@ -63,14 +95,24 @@ async fn route_request(api: &Arc<Api>, request: Request<Body>) -> Result<Respons
             _ => {}
         }
     }
-    let credentials = Credentials::new(&parts.headers, None);
+    let reviewed = match &api.options.external {
+        Some(external) => Box::pin(external.identify(api, &parts.headers)).await,
+        None => None,
+    };
+    let named = parsed.as_ref().ok().and_then(|route| route.cluster.as_deref());
+    let credentials = Credentials::new(&parts.headers, api.replica.cluster_time_ms(), reviewed)
+        .or_bootstrap_token(&parts.headers, named, api)
+        .or_certificate(parts.extensions.get(), api.replica.wall_ms() / 1000)
+        .with_trail(Trail::of(&parts.extensions));
+    *login = Some(credentials.method());
     if credentials.is_empty() {
         return Err(Problem::unauthorized());
     }
+    let credentials = credentials.acting_as(Impersonation::parse(&parts.headers)?);
     // Even an invalid path gets its 404 only after authentication.
     let (cluster, target) = match parsed {
-        Ok(route) => (ClusterPath::of(route.cluster.as_deref()), Ok(route.target)),
-        Err(error) => (ClusterPath::of(None), Err(error)),
+        Ok(route) => (ClusterPath::of(route.cluster.as_deref(), credentials.home()), Ok(route.target)),
+        Err(error) => (ClusterPath::of(None, credentials.home()), Err(error)),
     };
     let deadline = query.deadline(api.options.deadline)?;
     let mut request = KubeRequest {
@@ -83,8 +125,10 @@ async fn route_request(api: &Arc<Api>, request: Request<Body>) -> Result<Respons
         query,
         headers: parts.headers,
         credentials,
-        attributes: Attributes::path(path),
+        attributes: Arc::new(Attributes::path(&parts.method.as_str().to_lowercase(), &route::in_cluster(path))),
+        authorized: None,
         deadline,
+        upgrade: parts.extensions.remove(),
     };
     let resource = match target {
         Ok(Target::Resource(resource)) => resource,
@@ -100,8 +144,10 @@ async fn route_request(api: &Arc<Api>, request: Request<Body>) -> Result<Respons
         }
         Err(error) => return request.refuse(error.into()).await,
     };
+    // Whoever has no access to a resource does not find out whether it exists.
+    request.attributes = Arc::new(Attributes::of(&parts.method, &resource, &request.query));
     request.find_kind(&resource).await?;
-    dispatch(request, resource, &parts.method, body).await
+    Box::pin(dispatch(request, resource, &parts.method, body)).await
 }
 
 /// Discovery, OpenAPI, health and version of a cluster.
@@ -121,25 +167,45 @@ async fn document(request: &KubeRequest, target: Target) -> Result<Response<Body
         Target::OpenApiV2 => documents::open_api_v2(request).await,
         Target::OpenApiIndex => documents::open_api_index(request).await,
         Target::OpenApiDocument(name) => documents::open_api(request, &name).await,
+        Target::OpenIdConfiguration => documents::open_id::configuration(request).await,
+        Target::OpenIdKeys => documents::open_id::key_set(request).await,
         Target::Resource(_) => Err(Problem::no_such_path()),
     }
 }
 
 async fn dispatch(
     mut request: KubeRequest,
-    path: ResourcePath,
+    mut path: ResourcePath,
     method: &Method,
     body: Body,
 ) -> Result<Response<Body>, Problem> {
-    request.namespace = path.namespace.unwrap_or_default();
-    request.name = path.name.unwrap_or_default();
-    let subresource = path.subresource.unwrap_or_default();
-    let reads = matches!(*method, Method::GET | Method::HEAD);
-    let watches =
-        reads && subresource.is_empty() && (path.watch || (request.name.is_empty() && request.query.flag("watch")?));
-    let verb = access::verb(method, !request.name.is_empty(), watches)
+    let watches = authz::watches(method, &path, &request.query)?;
+    request.credentials.trail().about(request.cluster.id.as_str(), &request.kind);
+    request.namespace = path.namespace.take().unwrap_or_default();
+    request.name = path.name.take().unwrap_or_default();
+    let subresource = path.subresource.take().unwrap_or_default();
+    let verb = authz::verb(method, !request.name.is_empty(), watches)
         .ok_or_else(|| Problem::method_not_allowed(Some(&request.kind), method.as_str()))?;
-    request.attributes = Attributes::resource(verb, &request.kind, &request.namespace, &request.name, &subresource);
+    let api = Arc::clone(&request.api);
+    let admission = match limits::admit(&mut request).await {
+        Ok(admission) => admission,
+        Err(refused) => return Ok(refused.response(api.replica.wall_ms())),
+    };
+    let response = Box::pin(admitted(request, &path, subresource, verb, method, body, &admission)).await;
+    Ok(admission.finish(response.unwrap_or_else(|problem| problem.response()), api.replica.wall_ms()))
+}
+
+/// Serves a request that is within the limits of its user.
+async fn admitted(
+    mut request: KubeRequest,
+    path: &ResourcePath,
+    subresource: String,
+    verb: &'static str,
+    method: &Method,
+    body: Body,
+    admission: &Admission,
+) -> Result<Response<Body>, Problem> {
+    let reads = matches!(*method, Method::GET | Method::HEAD);
     // The old `/watch/` paths are only for watching objects.
     if path.rest.is_some() || path.watch && !subresource.is_empty() {
         return request.refuse(Problem::no_such_path()).await;
@@ -148,6 +214,8 @@ async fn dispatch(
         return request.refuse(Problem::method_not_allowed(Some(&request.kind), verb)).await;
     }
     let body = if reads { Bytes::new() } else { request.read_body(body).await? };
+    request.credentials.trail().received(&body);
+    let _seat = admission.begin().await?;
     let mut starts = 1;
     loop {
         // Only the definition of a custom kind can change while a request is served.
@@ -193,9 +261,9 @@ async fn run(
     method: Method,
     body: Bytes,
 ) -> Result<Response<Body>, Problem> {
-    let api = Arc::clone(&request.api);
     let weight = weight(&request, &method, &body);
-    let response = offload(api.options.parsers.as_ref(), weight, async move {
+    let place = request.api.parsers.place(Some(request.cluster.id.as_str()), weight);
+    let response = place.run(async move {
         if subresource.is_empty() {
             main_resource(request, verb, body).await
         } else {
@@ -229,12 +297,16 @@ async fn main_resource(request: KubeRequest, verb: &str, body: Bytes) -> Result<
         return request.refuse(Problem::method_not_allowed(Some(kind), verb)).await;
     }
     match verb {
+        "get" if metrics_api::is_metrics(kind) => Box::pin(metrics_api::get(&request)).await,
+        "list" if metrics_api::is_metrics(kind) => Box::pin(metrics_api::list(&request)).await,
         "get" => get::get(&request).await,
         "list" => list::list(&request).await,
         "watch" => watch::watch(&request).await,
         "create" => {
             if review::is_review(kind) {
                 review::create(&request, body).await
+            } else if token_review::is_token_review(kind) {
+                token_review::create(&request, body).await
             } else if kind.kind == "Binding" {
                 binding::create_in_collection(&request, body).await
             } else {
@@ -259,15 +331,21 @@ async fn sub_resource(
         return request.refuse(Problem::no_such_path()).await;
     }
     match (subresource, method.as_str()) {
-        ("status", "GET" | "HEAD") => get::get(&request).await,
+        ("status" | "approval" | "ephemeralcontainers", "GET" | "HEAD") => get::get(&request).await,
         ("status", "PUT") => update::update(&request, body, Part::Status).await,
         ("status", "PATCH") => patch::patch(&request, body, Part::Status).await,
+        ("approval", "PUT") => update::update(&request, body, Part::Approval).await,
+        ("approval", "PATCH") => patch::patch(&request, body, Part::Approval).await,
+        ("ephemeralcontainers", "PUT") => update::update(&request, body, Part::EphemeralContainers).await,
+        ("ephemeralcontainers", "PATCH") => patch::patch(&request, body, Part::EphemeralContainers).await,
         ("scale", "GET" | "HEAD") => scale::get(&request).await,
         ("scale", "PUT") => scale::update(&request, body).await,
         ("scale", "PATCH") => scale::patch(&request, body).await,
         ("binding", "POST") => binding::create(&request, body).await,
         ("eviction", "POST") => eviction::create(&request, body).await,
         ("log", "GET") => log::get(&request).await,
+        ("exec" | "attach" | "portforward", "GET" | "POST") => streaming::connect(&request, subresource, method).await,
+        ("token", "POST") => token::create(&request, body).await,
         ("finalize", "PUT") => finalize::update(&request, body).await,
         (name, _) if SUBRESOURCES.contains(&name) => {
             request.refuse(Problem::method_not_allowed(Some(&request.kind), method.as_str())).await

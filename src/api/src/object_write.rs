@@ -14,6 +14,7 @@ use crate::field_manager::FieldManager;
 use crate::identity::Identity;
 use crate::lifecycle::AllocationContext;
 use crate::problem::Problem;
+use crate::query::DryRun;
 use crate::records;
 
 #[derive(Clone, Copy)]
@@ -29,6 +30,7 @@ pub(crate) struct ObjectWrite<'a> {
     pub(crate) name: &'a str,
     /// The owner of the fields that the write changes. `None` if the new version already has its `managedFields`.
     pub(crate) field_manager: Option<FieldManager<'a>>,
+    pub(crate) dry_run: DryRun,
 }
 
 impl ObjectWrite<'_> {
@@ -54,8 +56,15 @@ impl ObjectWrite<'_> {
     /// What the kind's allocations are decided on.
     pub(crate) fn allocation<'v>(&'v self, view: &'v View) -> AllocationContext<'v> {
         let replica = &self.api.replica;
-        let pod_admission = replica.is_active(Feature::PodAdmission);
-        AllocationContext { view, cluster: self.cluster, now_ms: replica.wall_ms(), pod_admission }
+        AllocationContext {
+            api: self.api,
+            view,
+            cluster: self.cluster,
+            now_ms: replica.wall_ms(),
+            pod_admission: replica.is_active(Feature::PodAdmission),
+            optional_command: replica.is_active(Feature::OptionalCommand),
+            service_account_tokens: replica.is_active(Feature::ServiceAccountTokens),
+        }
     }
 }
 

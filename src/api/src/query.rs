@@ -12,8 +12,8 @@ use crate::route::percent_decode;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Query(Vec<(String, String)>);
 
-/// More parameters than any real client sends.
-const PAIRS_MAX: usize = 256;
+/// More parameters than any real client sends. `exec` has one for each argument of its command.
+const PAIRS_MAX: usize = 4_096;
 
 impl Query {
     /// Stray `&` are ignored.

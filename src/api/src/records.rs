@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use quilt_objects::convert::{self, Conversion};
-use quilt_objects::kind::Kind;
+use quilt_objects::kind::{Kind, api_version};
+use quilt_objects::stored::StoredObject;
 use quilt_objects::well_known::LAST_APPLIED;
 use quilt_objects::{always_written, canonical, place, stored};
 use quilt_proto::{Key, Op, Record};
@@ -18,14 +19,51 @@ pub(crate) const OBJECT_BYTES_MAX: usize = 3 << 19;
 
 /// Parses a record into the served form of `kind` and decrypts its sensitive fields.
 pub(crate) fn parse(root: &RootKey, kind: &Kind, record: &Record) -> Result<Value, Problem> {
-    let corrupt = |why: String| Problem::internal(&format!("a stored object of {} is corrupt: {why}", kind.plural));
-    let mut object = canonical::parse(kind, &record.value).map_err(|error| corrupt(error.to_string()))?;
-    convert::to_served(kind, &mut object);
+    read(root, kind, record, decode(kind, record)?)
+}
+
+/// As [`parse`], but an object that a webhook would have to convert stays in the version that it is stored in, so that a
+/// broken webhook does not prevent its deletion.
+pub(crate) fn parse_any_version(root: &RootKey, kind: &Kind, record: &Record) -> Result<Value, Problem> {
+    let object = decode(kind, record)?;
+    if is_unconverted(kind, &object) { Ok(object) } else { read(root, kind, record, object) }
+}
+
+/// As [`put`], but without converting the object if that takes a webhook.
+pub(crate) fn put_any_version(api: &Api, kind: &Kind, key: &Key, object: &Value) -> Result<Op, Problem> {
+    if kind.has_webhook() {
+        Ok(StoredObject::new(key.clone(), object.clone()).put().into())
+    } else {
+        put(api, kind, key, object)
+    }
+}
+
+/// Whether an object is still in its stored version, and only a webhook can convert it.
+pub(crate) fn is_unconverted(kind: &Kind, object: &Value) -> bool {
+    convert::is_for_webhook(kind, object, &kind.api_version())
+}
+
+/// Whether a record is in the version in which new objects are stored. If not, even an update without a change writes it:
+/// that is how clients migrate objects to another version.
+pub(crate) fn is_in_storage_version(kind: &Kind, record: &Record) -> bool {
+    kind.custom.is_none()
+        || canonical::is_in_version(&record.value, &api_version(&kind.storage_group, &kind.storage_version))
+}
+
+fn corrupt(kind: &Kind, why: &dyn std::fmt::Display) -> Problem {
+    Problem::internal(&format!("a stored object of {} is corrupt: {why}", kind.plural))
+}
+
+fn decode(kind: &Kind, record: &Record) -> Result<Value, Problem> {
+    canonical::parse(kind, &record.value).map_err(|error| corrupt(kind, &error))
+}
+
+fn read(root: &RootKey, kind: &Kind, record: &Record, mut object: Value) -> Result<Value, Problem> {
+    convert::to_served(kind, &mut object)?;
     if !record.sealed.is_empty() {
         let plain = seal::open(root, &bound_to(kind, &object), &record.sealed)
             .map_err(|error| Problem::internal(&error.to_string()))?;
-        let mut fields: Map<String, Value> =
-            serde_json::from_slice(&plain).map_err(|error| corrupt(error.to_string()))?;
+        let mut fields: Map<String, Value> = serde_json::from_slice(&plain).map_err(|error| corrupt(kind, &error))?;
         if let Some(metadata) = fields.remove("metadata") {
             for path in SENSITIVE_METADATA {
                 if let Some(value) = place::get(&metadata, path) {
@@ -49,7 +87,7 @@ pub(crate) fn put(api: &Api, kind: &Kind, key: &Key, object: &Value) -> Result<O
         stored::put(key, object, Bytes::new())
     } else {
         let mut plain = object.clone();
-        convert::to_stored(kind, &mut plain);
+        convert::to_stored(kind, &mut plain)?;
         let mut fields = Map::new();
         if let Some(map) = plain.as_object_mut() {
             fields.extend(names.into_iter().filter_map(|name| map.remove_entry(name)));

@@ -1,25 +1,26 @@
-//! Headers that impersonate another user or make a change conditional. They are not supported, and a request with one
-//! is refused: without the header it would do more than the client asked for.
+//! Headers that make a change conditional, and on the Quilt API those that impersonate another user. They are not
+//! supported, and a request with one is refused: without the header it would do more than the client asked for.
 //!
 //! Other unsupported headers are ignored, as in upstream: `X-HTTP-Method-Override`, and those of an authenticating
 //! proxy such as `X-Remote-User`, which are not trusted.
 
 use axum::body::Body;
-use http::{HeaderMap, Method, Request, Response};
+use http::{HeaderMap, HeaderName, Method, Request, Response};
 use quilt_objects::status::{Reason, Status};
 
+use crate::authz::IMPERSONATE;
 use crate::kubernetes::accepts_aggregated_discovery;
 use crate::problem::{Code, Envelope, Problem};
 use crate::quilt::refusal_of;
 use crate::route;
 
-const IMPERSONATE: &str = "impersonate-";
 const CONDITIONS: [&str; 3] = ["if-match", "if-none-match", "if-unmodified-since"];
 
 /// The error response to a request with such a header; `None` for all other requests.
 pub(crate) fn refusal(request: &Request<Body>) -> Option<Response<Body>> {
-    let problem = check(request.method(), request.headers())?;
-    Some(if !route::is_kubernetes(request.uri().path()) {
+    let is_kubernetes = route::is_kubernetes(request.uri().path());
+    let problem = check(request.method(), request.headers(), is_kubernetes)?;
+    Some(if !is_kubernetes {
         refusal_of(&problem, request.headers())
     } else if accepts_aggregated_discovery(request.headers()) {
         problem.as_text()
@@ -28,11 +29,12 @@ pub(crate) fn refusal(request: &Request<Body>) -> Option<Response<Body>> {
     })
 }
 
-fn check(method: &Method, headers: &HeaderMap) -> Option<Problem> {
-    if let Some(name) = headers.keys().find(|name| name.as_str().starts_with(IMPERSONATE)) {
+fn check(method: &Method, headers: &HeaderMap, is_kubernetes: bool) -> Option<Problem> {
+    let impersonates = |name: &&HeaderName| !is_kubernetes && name.as_str().starts_with(IMPERSONATE);
+    if let Some(name) = headers.keys().find(impersonates) {
         let message = format!(
-            "impersonation is not supported, nothing was done: use the credentials of that user instead of --as \
-             (header {name})"
+            "the Quilt API does not support impersonation, nothing was done: use the credentials of that user, or the \
+             Kubernetes API (header {name})"
         );
         let envelope = Envelope::new(Code::Forbidden, message.as_str());
         return Some(Problem::from(Status::new(Reason::Forbidden, message)).with_envelope(envelope));
@@ -69,11 +71,13 @@ mod tests {
         ];
         for (name, read, change) in cases {
             let headers = HeaderMap::from_iter([(
-                name.parse::<http::HeaderName>().expect("a name"),
+                name.parse::<HeaderName>().expect("a name"),
                 http::HeaderValue::from_static("nobody"),
             )]);
-            let code = |method| check(&method, &headers).map(|problem| problem.code());
+            let code = |method| check(&method, &headers, false).map(|problem| problem.code());
             assert_eq!(code(Method::GET), read, "GET with {name}");
+            let on_kubernetes = check(&Method::GET, &headers, true).map(|problem| problem.code());
+            assert_eq!(on_kubernetes, None, "the Kubernetes API supports {name}, or ignores it");
             for method in [Method::POST, Method::PUT, Method::PATCH, Method::DELETE] {
                 assert_eq!(code(method.clone()), change, "{method} with {name}");
             }

@@ -3,6 +3,7 @@
 //! Objects of a kind without sensitive fields are sent as JSON without parsing them: a constant prefix, then the stored
 //! bytes.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -160,6 +161,29 @@ impl Renderer {
         metadata.map_or_else(|| "]}\n".to_owned(), |metadata| format!("],\"metadata\":{metadata}}}\n"))
     }
 
+    /// A list of objects that were not read from records.
+    pub(crate) fn list_of(&self, objects: Vec<Value>) -> Bytes {
+        let mut out = BytesMut::from(self.list_head(Some(&json!({}))).as_bytes());
+        for (at, mut object) in objects.into_iter().enumerate() {
+            if at > 0 {
+                out.extend_from_slice(b",");
+            }
+            match self.form.shape {
+                Shape::Object => {
+                    if let Some(map) = object.as_object_mut() {
+                        map.remove("apiVersion");
+                        map.remove("kind");
+                    }
+                    append(&mut out, &object);
+                }
+                Shape::Metadata => append(&mut out, &table::partial_metadata(&object, self.form.meta)),
+                Shape::Table => append(&mut out, &self.row(&object)),
+            }
+        }
+        out.extend_from_slice(Self::list_tail(None).as_bytes());
+        out.freeze()
+    }
+
     fn whole(&self, record: &Record, typed: Typed, out: &mut BytesMut) -> Result<(), Problem> {
         if record.sealed.is_empty()
             && self.is_served_as_stored(record)
@@ -213,11 +237,11 @@ impl Renderer {
     }
 
     /// An object that was not read from a record, in the negotiated shape.
-    pub(crate) fn value(&self, object: &Value) -> Value {
+    pub(crate) fn value<'a>(&self, object: &'a Value) -> Cow<'a, Value> {
         match self.form.shape {
-            Shape::Object => object.clone(),
-            Shape::Metadata => table::partial_metadata(object, self.form.meta),
-            Shape::Table => self.table(object, Definitions::Shown),
+            Shape::Object => Cow::Borrowed(object),
+            Shape::Metadata => Cow::Owned(table::partial_metadata(object, self.form.meta)),
+            Shape::Table => Cow::Owned(self.table(object, Definitions::Shown)),
         }
     }
 

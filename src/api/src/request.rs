@@ -1,14 +1,18 @@
 //! [`KubeRequest`]: one request on a Kubernetes path, with the ways it reads and writes state.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
 use http::HeaderMap;
+use hyper::upgrade::OnUpgrade;
+use quilt_objects::convert::Unconverted;
 use quilt_objects::kind::Kind;
 use quilt_proto::{Key, KeyPrefix};
 use quilt_raft::{Consistency, ReadError, View};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use crate::access::{Authorized, ClusterPath, Credentials, authorize};
@@ -16,7 +20,9 @@ use crate::authz::Attributes;
 use crate::cluster_kinds::DefinitionVersion;
 use crate::commit::{WriteOutcome, WritePlan, plan_and_commit};
 use crate::context::Api;
+use crate::conversion::{Hook, Planning};
 use crate::field_manager::FieldManager;
+use crate::identity::{Identity, IdentityKind};
 use crate::object_write::{ObjectWrite, object_key};
 use crate::problem::{Problem, Refusal};
 use crate::query::{DryRun, Query, ReadAt};
@@ -41,14 +47,19 @@ pub(crate) struct KubeRequest {
     pub(crate) headers: HeaderMap,
     pub(crate) credentials: Credentials,
     /// What authorization decides on.
-    pub(crate) attributes: Attributes,
+    pub(crate) attributes: Arc<Attributes>,
+    /// Who sent the request and in which cluster, once it was authorized. A write can be planned on it, because its
+    /// transaction requires that the credential has not changed.
+    pub(crate) authorized: Option<Arc<Authorized>>,
     /// How long the request may wait for the replicas.
     pub(crate) deadline: Duration,
+    /// The connection, if the client asks for another protocol on it.
+    pub(crate) upgrade: Option<OnUpgrade>,
 }
 
 impl KubeRequest {
     pub(crate) fn authorize(&self, view: &View) -> Result<Authorized, Problem> {
-        authorize(view, &self.credentials, &self.cluster, &self.attributes)
+        authorize(&self.api, view, &self.credentials, &self.cluster, &self.attributes)
     }
 
     /// Checks that the definition of a custom kind has not changed since the request found it.
@@ -113,29 +124,62 @@ impl KubeRequest {
         }
     }
 
-    /// The view that a read asks for, once the request is authorized. A refusal that depends on state is only returned
-    /// from a linearizable view.
+    /// The view that a read asks for, once the request is authorized.
     pub(crate) async fn view(&self, at: ReadAt) -> Result<View, Problem> {
+        Ok(self.authorized_view(at).await?.0)
+    }
+
+    /// As [`KubeRequest::view`], with the authorized client. A refusal that depends on state is only returned from a
+    /// linearizable view.
+    pub(crate) async fn authorized_view(&self, at: ReadAt) -> Result<(View, Authorized), Problem> {
         let view = match at {
             ReadAt::Latest => self.linearizable_view().await?,
             ReadAt::Any => self.stale_view().await?,
             ReadAt::NotOlderThan(version) | ReadAt::Exact(version) => self.view_not_older_than(version).await?,
         };
         let check = |view: &View| {
-            self.authorize(view)?;
+            let authorized = self.authorize(view)?;
             // The kind is from a state of this replica, which is sufficient for a read of any state.
-            if at == ReadAt::Any { Ok(()) } else { self.check_definition(view) }
-        };
-        if let Err(refusal) = check(&view) {
-            if at == ReadAt::Latest || !refusal.rests_on_state() {
-                return Err(refusal);
+            if at != ReadAt::Any {
+                self.check_definition(view)?;
             }
-            check(&self.linearizable_view().await?)?;
-        }
+            Ok::<_, Problem>(authorized)
+        };
+        let authorized = match check(&view) {
+            Ok(authorized) => authorized,
+            Err(refusal) if at == ReadAt::Latest || !refusal.rests_on_state() => return Err(refusal),
+            Err(_) => check(&self.linearizable_view().await?)?,
+        };
         // The past is read with the permissions of the present.
-        match at {
-            ReadAt::Exact(version) => Ok(view.at(version.into())?),
-            _ => Ok(view),
+        let view = match at {
+            ReadAt::Exact(version) => view.at(version.into())?,
+            _ => view,
+        };
+        Ok((view, authorized))
+    }
+
+    /// Who sends the request, for what does not depend on permissions. `None` if this replica does not know the
+    /// credential. A write needs its authorization anyway, so that is kept.
+    ///
+    /// Whoever acts as another user is still the sender, so that nobody gets the limits of others. Only operators count as
+    /// that user: they have no limits themselves.
+    pub(crate) async fn sender(&mut self, writes: bool) -> Result<Option<Identity>, Problem> {
+        if self.credentials.is_impersonating() {
+            let client = self.credentials.identify(&self.stale_view().await?)?;
+            if client.as_ref().is_none_or(|client| client.kind != IdentityKind::Admin) {
+                return Ok(client);
+            }
+        }
+        if self.authorized.is_none() && (writes || self.credentials.is_impersonating()) {
+            match self.authorized_view(ReadAt::Any).await {
+                Ok((_, authorized)) => self.authorized = Some(Arc::new(authorized)),
+                Err(refusal) if refusal.code() == 403 => {}
+                Err(refusal) => return Err(refusal),
+            }
+        }
+        match &self.authorized {
+            Some(known) => Ok(Some(known.identity.clone())),
+            None => self.credentials.identify(&self.stale_view().await?),
         }
     }
 
@@ -146,36 +190,81 @@ impl KubeRequest {
     }
 
     /// Receives the body. Only an authorized client can make the replica spend memory on one.
-    pub(crate) async fn read_body(&self, body: Body) -> Result<Bytes, Problem> {
-        self.view(ReadAt::Any).await?;
+    pub(crate) async fn read_body(&mut self, body: Body) -> Result<Bytes, Problem> {
+        // The lookup of a custom kind has authorized the client already.
+        if self.authorized.is_none() {
+            self.authorized = Some(Arc::new(self.authorized_view(ReadAt::Any).await?.1));
+        }
         Ok(self.api.read_body(body, BODY_BYTES_MAX).await?)
     }
 
-    /// Commits what `plan` decides. Authorization is repeated on every view that is planned on, and the transaction
-    /// requires that the credential is still valid.
+    /// Commits what `plan` decides. The first plan uses the authorization from before the body was read. It is repeated
+    /// on every later view, and the transaction requires that the credential is still valid.
     pub(crate) async fn write<T: Send>(
         &self,
         dry_run: DryRun,
         mut plan: impl FnMut(&ObjectWrite<'_>, &View) -> Result<WritePlan<T>, Problem> + Send,
     ) -> Result<WriteOutcome<T>, Problem> {
-        let until = Instant::now() + self.deadline;
-        let authorized_plan = |view: &View| {
-            let Authorized { identity, cluster } = self.authorize(view)?;
+        let mut until = Instant::now() + self.deadline;
+        let mut turn = self.turn(until).await;
+        let conversions = Planning::of(self);
+        let kind = Hook::of(self).map_or_else(|| Arc::clone(&self.kind), |hook| conversions.kind(hook));
+        let mut known = self.authorized.clone();
+        let mut authorized_plan = |view: &View| {
+            let authorized = match known.take() {
+                Some(known) => known,
+                None => Arc::new(self.authorize(view)?),
+            };
+            let Authorized { identity, cluster } = &*authorized;
             self.check_definition(view)?;
             let write = ObjectWrite {
                 api: &self.api,
-                identity: &identity,
-                cluster: &cluster,
-                kind: &self.kind,
+                identity,
+                cluster,
+                kind: &kind,
                 namespace: &self.namespace,
                 name: &self.name,
                 field_manager: Some(FieldManager::of(self)?),
+                dry_run,
             };
             let definition = self.definition.iter().map(DefinitionVersion::unchanged).collect();
-            Ok(plan(&write, view)?.with_compares(identity.guards).with_compares(definition))
+            let planned = plan(&write, view);
+            if conversions.is_incomplete() {
+                return Err(Unconverted.into());
+            }
+            Ok(planned?.with_compares(identity.guards.clone()).with_compares(definition))
         };
-        let contended =
-            || Problem::conflict(&self.kind, &self.name, "too many other writers changed it at the same time");
-        plan_and_commit(&self.api.replica, until, dry_run, authorized_plan, contended).await
+        loop {
+            let was_contended = AtomicBool::new(false);
+            let contended = || {
+                was_contended.store(true, Ordering::Relaxed);
+                Problem::conflict(&self.kind, &self.name, "too many other writers changed it at the same time")
+            };
+            let outcome = plan_and_commit(&self.api.replica, until, dry_run, &mut authorized_plan, contended).await;
+            if outcome.is_ok() {
+                return outcome;
+            }
+            if conversions.is_incomplete() {
+                // The deadline is for the replicas only. The webhook has its own.
+                until += Box::pin(conversions.complete()).await?;
+            } else if was_contended.into_inner() && turn.is_none() {
+                // Others have charged the same quota, and the next ones take turns.
+                turn = self.turn(until).await;
+                if turn.is_none() {
+                    return outcome;
+                }
+            } else {
+                return outcome;
+            }
+        }
+    }
+
+    /// Waits for this request's turn, if it may create an object in a namespace with quotas. One that names its object
+    /// seldom competes with others.
+    async fn turn(&self, until: Instant) -> Option<OwnedMutexGuard<()>> {
+        if !self.name.is_empty() {
+            return None;
+        }
+        self.api.turns.take(self.cluster.id.as_str(), &self.namespace, until).await
     }
 }

@@ -3,18 +3,19 @@
 //!
 //! Handlers authenticate a request before they read its body, so only clients with a valid credential use the budget.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::Poll;
 use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http_body::{Body as _, Frame, SizeHint};
+use http_body::Body as _;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
+
+use crate::followed_body::{FollowedBody, Follower, Polled};
 
 /// Most bytes of an unread body that are received and discarded. Many clients only read the response after they have
 /// sent the whole body, and closing the connection earlier would reset it before they see the response.
@@ -125,7 +126,7 @@ impl UnreadBody {
         if body.is_end_stream() {
             return body;
         }
-        Body::new(CapturedBody { body, ended: expects_continue, unread: self.clone() })
+        FollowedBody::wrap(body, Capture { ended: expects_continue, unread: self.clone() })
     }
 
     pub(crate) fn take(&self) -> Option<Body> {
@@ -169,39 +170,21 @@ async fn discard_within(body: &mut Body, left: &mut u64, (pause, whole): (Durati
     false
 }
 
-struct CapturedBody {
-    body: Body,
+/// Puts the rest of a body into `unread`.
+struct Capture {
     /// Whether there is no rest to discard.
     ended: bool,
     unread: UnreadBody,
 }
 
-impl http_body::Body for CapturedBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let frame = Pin::new(&mut self.body).poll_frame(context);
-        self.ended = matches!(frame, Poll::Ready(None | Some(Err(_))));
-        frame
+impl Follower for Capture {
+    fn polled(&mut self, polled: &Polled) {
+        self.ended = matches!(polled, Poll::Ready(None | Some(Err(_))));
     }
 
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-impl Drop for CapturedBody {
-    fn drop(&mut self) {
-        if !self.ended && !self.body.is_end_stream() {
-            *self.unread.0.lock() = Some(std::mem::take(&mut self.body));
+    fn left(&mut self, rest: &mut Body) {
+        if !self.ended && !rest.is_end_stream() {
+            *self.unread.0.lock() = Some(std::mem::take(rest));
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
-use quilt_objects::well_known::{APPLICATION, PREFIX};
+use quilt_objects::well_known::{APPLICATION, GPU_IDS, PREFIX, REPLICA_INDEX};
 use serde_json::Value;
 
 use crate::identity::{Identity, IdentityKind};
@@ -37,6 +37,21 @@ const RESERVED: [Reserved; 10] = [
     Reserved { group: "", resource: "replicationcontrollers", metadata: TEMPLATE, fields: &[] },
     Reserved { group: "", resource: "podtemplates", metadata: &[&["template", "metadata"]], fields: &[] },
 ];
+
+/// Removes what the scheduler wrote into the Pod from which a new one is copied: `kubectl debug --copy-to`,
+/// `kubectl replace --force` and restored backups send it back.
+pub(crate) fn forget_placement(identity: &Identity, kind: &Kind, new: &mut Value) {
+    if identity.kind == IdentityKind::ControlPlane || kind.plural != "pods" || !kind.group.is_empty() {
+        return;
+    }
+    for name in [REPLICA_INDEX, GPU_IDS] {
+        place::remove(new, &["metadata", "annotations", name]);
+    }
+    let annotations = ["metadata", "annotations"];
+    if place::map(new, &annotations).is_some_and(Map::is_empty) {
+        place::remove(new, &annotations);
+    }
+}
 
 /// Refuses a change of a reserved field unless the control plane makes it.
 pub(crate) fn check(identity: &Identity, kind: &Kind, old: Option<&Value>, new: &Value) -> Result<(), Problem> {

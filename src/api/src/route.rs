@@ -38,6 +38,10 @@ pub enum Target {
     OpenApiIndex,
     /// `/openapi/v3/{api/v1 | apis/group/version | version …}`.
     OpenApiDocument(String),
+    /// `/.well-known/openid-configuration`.
+    OpenIdConfiguration,
+    /// `/openid/v1/jwks`.
+    OpenIdKeys,
     /// A resource, an object, or one of its subresources.
     Resource(ResourcePath),
 }
@@ -94,12 +98,25 @@ pub fn parse(path: &str) -> Result<Route, RouteError> {
     Ok(Route { cluster, target: target(segments)? })
 }
 
+/// The path without its cluster, decoded, and without empty segments: what roles name in `nonResourceURLs`.
+#[must_use]
+pub(crate) fn in_cluster(path: &str) -> String {
+    let segments: Result<Vec<String>, RouteError> =
+        path.split('/').filter(|segment| !segment.is_empty()).map(decode_segment).collect();
+    let Ok(segments) = segments else { return path.to_owned() };
+    match segments.as_slice() {
+        [first, _, rest @ ..] if first == "clusters" => format!("/{}", rest.join("/")),
+        all => format!("/{}", all.join("/")),
+    }
+}
+
 /// Whether a path belongs to the Kubernetes API, and not to the Quilt API.
 #[must_use]
 pub fn is_kubernetes(path: &str) -> bool {
     let mut segments = path.split('/').filter(|segment| !segment.is_empty());
     match segments.next() {
         Some("api") => matches!(segments.next(), None | Some("v1")),
+        Some("openapi") => segments.next() != Some("quilt.json"),
         Some("health") => false,
         _ => true,
     }
@@ -118,6 +135,8 @@ fn target(segments: &[String]) -> Result<Target, RouteError> {
         ["openapi", "v2"] => Ok(Target::OpenApiV2),
         ["openapi", "v3"] => Ok(Target::OpenApiIndex),
         ["openapi", "v3", rest @ ..] => Ok(Target::OpenApiDocument(rest.join("/"))),
+        [".well-known", "openid-configuration"] => Ok(Target::OpenIdConfiguration),
+        ["openid", "v1", "jwks"] => Ok(Target::OpenIdKeys),
         ["apis", group] => Ok(Target::Group((*group).into())),
         ["api", version, rest @ ..] => versioned("", version, rest),
         ["apis", group, version, rest @ ..] => versioned(group, version, rest),
@@ -270,6 +289,16 @@ mod tests {
         assert!(matches!(target("/api/v1/pods/%00"), Err(RouteError::Encoding(_))));
         assert!(matches!(target("/api/v1/pods/a%2Fb"), Err(RouteError::Encoding(_))));
         assert!(matches!(target("/api/v1/pods/%ff"), Err(RouteError::Encoding(_))));
+    }
+
+    /// However a path is written, roles see it as it is routed.
+    #[test]
+    fn paths_in_a_cluster() {
+        for path in ["/apis/apps", "/apis/apps/", "//apis//apps", "/%61pis/apps", "/clusters/c/apis/apps"] {
+            assert_eq!(in_cluster(path), "/apis/apps", "{path}");
+        }
+        assert_eq!((in_cluster("/"), in_cluster("/clusters/c")), ("/".into(), "/".into()));
+        assert_eq!(in_cluster("/a%2Fb"), "/a%2Fb", "no route decodes it");
     }
 
     /// Quilt's routes are under `/api` too, beside the core group.

@@ -68,6 +68,11 @@ impl Selection {
         self.labels.is_everything() && self.fields.is_everything()
     }
 
+    /// Whether the selectors depend on more than the metadata.
+    pub(crate) const fn needs_document(&self) -> bool {
+        self.needs_document
+    }
+
     /// Refuses field selectors that do not match the object that the path names.
     pub(crate) fn agrees_with_name(&self, name: &str) -> Result<(), Problem> {
         if name.is_empty() || self.fields.is_everything() || self.fields.required("metadata.name") == Some(name) {
@@ -101,7 +106,7 @@ impl Selection {
                 return Ok(false);
             }
             let mut object: Value = serde_json::from_slice(&record.value).map_err(corrupt)?;
-            convert::to_served(&self.kind, &mut object);
+            convert::to_served(&self.kind, &mut object)?;
             return Ok(self.labels.matches_object(&object) && self.fields.matches(&object));
         }
         let parts = key.parts();

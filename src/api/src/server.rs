@@ -18,11 +18,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::OwnedSemaphorePermit;
 use tower::{Service, ServiceExt};
 
+use crate::audit::Trail;
+use crate::authn::logins::Method as Login;
 use crate::authn::secret::fresh_id;
 use crate::context::Api;
 use crate::identity::PeerCertificate;
 use crate::kubernetes;
 use crate::problem::{Abandon, Problem};
+use crate::quilt::refusal_of;
 use crate::refused_headers;
 use crate::request_body::{UnreadBody, discard};
 use crate::route;
@@ -69,7 +72,9 @@ impl Server {
         // On HTTP/2 closing the stream is enough: the client notices while it is still sending.
         let must_discard = request.version() < Version::HTTP_2;
         let expects_continue = request.headers().contains_key(EXPECT);
-        let request = request.map(|body| unread.capture(body, expects_continue));
+        let mut request = request.map(|body| unread.capture(body, expects_continue));
+        let id = audit_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or_default();
+        let trail = Trail::begin(&self.api, &mut request, id);
         let mut response = self.respond(request).await;
         if response.extensions().get::<Abandon>().is_some() {
             return Err(Abandoned);
@@ -79,10 +84,11 @@ impl Server {
         {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        if let Some(audit_id) = audit_id {
+        if let Some(mut audit_id) = audit_id {
+            mark_unique(&mut audit_id);
             response.headers_mut().insert(AUDIT_ID, audit_id);
         }
-        Ok(response)
+        Ok(trail.answer(response))
     }
 
     async fn respond(&self, request: Request<Body>) -> Response<Body> {
@@ -90,6 +96,11 @@ impl Server {
             return refusal;
         }
         let is_kubernetes = route::is_kubernetes(request.uri().path());
+        if let Some(audit) = self.api.options.audit.as_ref().filter(|_| !is_always_served(request.uri().path()))
+            && let Err(problem) = audit.admit().await
+        {
+            return if is_kubernetes { problem.response() } else { refusal_of(&problem, request.headers()) };
+        }
         let _memory = match self.api.reserve_header(header_bytes(&request)) {
             Ok(memory) => memory,
             Err(problem) if is_kubernetes => return problem.response(),
@@ -98,8 +109,10 @@ impl Server {
         if is_kubernetes {
             return kubernetes::serve(&self.api, request).await;
         }
+        let login = Login::of_quilt(request.headers());
         let result: Result<Response<Body>, Infallible> = self.quilt.clone().oneshot(request).await;
         let Ok(response) = result;
+        self.api.logins.note(login, response.status());
         response
     }
 
@@ -126,6 +139,14 @@ impl Server {
     }
 }
 
+/// Whether a request is served even if it cannot be recorded: health checks and the status show what is wrong, and the
+/// placements of a silent node would move.
+fn is_always_served(path: &str) -> bool {
+    const ALWAYS: [&str; 7] =
+        ["/health", "/healthz", "/livez", "/readyz", "/api/admin/status", "/api/admin/metrics", "/api/agent/"];
+    ALWAYS.iter().any(|prefix| path.starts_with(prefix))
+}
+
 impl Api {
     /// Reserves memory for a large header while its request is served.
     fn reserve_header(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, Problem> {
@@ -134,6 +155,12 @@ impl Api {
         }
         if bytes <= SMALL_HEADER_BYTES { Ok(None) } else { Ok(Some(self.bodies.reserve(bytes)?)) }
     }
+}
+
+/// Keeps a value that no other response has out of the connection's HPACK table, which remembers the latest values. With
+/// thousands of connections, ids of old responses would take megabytes.
+pub(crate) fn mark_unique(value: &mut HeaderValue) {
+    value.set_sensitive(true);
 }
 
 fn header_bytes(request: &Request<Body>) -> usize {
@@ -202,5 +229,13 @@ mod tests {
         assert!(answered.starts_with("HTTP/1.1 503 "), "{answered}");
         let busy = exchange(ProposeError::Overloaded { limit: "requests" }).await;
         assert!(busy.starts_with("HTTP/1.1 429 ") && busy.to_lowercase().contains("\r\nretry-after: 1\r\n"), "{busy}");
+    }
+
+    /// Ids of single requests are not remembered for the compression of headers.
+    #[tokio::test]
+    async fn ids_of_requests_stay_out_of_the_header_table() {
+        let server = server(ProposeError::NotApplied).await;
+        let response = server.handle(Request::new(Body::empty())).await.expect("answered");
+        assert!(response.headers()[&AUDIT_ID].is_sensitive());
     }
 }

@@ -12,7 +12,7 @@ use quilt_objects::stored;
 use quilt_proto::{Key, KeyPrefix, Op, Put, Record, Revision};
 use quilt_raft::{Limit, ReadError, View};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 pub(crate) use quilt_objects::stored::{Owner, StoredObject};
 
@@ -45,6 +45,11 @@ resource_kinds! {
     SERVICE_ACCOUNTS = "" "serviceaccounts" "v1" "ServiceAccount";
     CONFIG_MAPS = "" "configmaps" "v1" "ConfigMap";
     SECRETS = "" "secrets" "v1" "Secret";
+    RESOURCE_QUOTAS = "" "resourcequotas" "v1" "ResourceQuota";
+    LIMIT_RANGES = "" "limitranges" "v1" "LimitRange";
+    PRIORITY_CLASSES = "scheduling.k8s.io" "priorityclasses" "scheduling.k8s.io/v1" "PriorityClass";
+    PERSISTENT_VOLUME_CLAIMS = "" "persistentvolumeclaims" "v1" "PersistentVolumeClaim";
+    PERSISTENT_VOLUMES = "" "persistentvolumes" "v1" "PersistentVolume";
     WORKLOADS = "quilt.sh" "workloads" "quilt.sh/v1" "Workload";
     DEPLOYMENTS = "apps" "deployments" "apps/v1" "Deployment";
     REPLICA_SETS = "apps" "replicasets" "apps/v1" "ReplicaSet";
@@ -105,11 +110,37 @@ impl ResourceKind {
         Ok(found)
     }
 
-    /// The object with `metadata.uid` equal to `uid`.
+    /// All objects of a namespace.
+    pub(crate) fn in_namespace(
+        &self,
+        view: &View,
+        cluster: &str,
+        namespace: &str,
+    ) -> Result<Vec<StoredObject>, ReadError> {
+        let mut found = Vec::new();
+        let Ok(prefix) = KeyPrefix::namespace(cluster, self.group, self.resource, namespace) else { return Ok(found) };
+        visit(view, &prefix, |key, record| {
+            found.push(parse(key, record)?);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
+    }
+
+    /// Calls `each` for every object, one at a time.
+    pub(crate) fn each(&self, view: &View, cluster: &str, mut each: impl FnMut(StoredObject)) -> Result<(), ReadError> {
+        let Some(prefix) = self.prefix(cluster) else { return Ok(()) };
+        visit(view, &prefix, |key, record| {
+            each(parse(key, record)?);
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+
+    /// The object with `metadata.uid` equal to `uid`. Looks at all of them: see [`crate::uids`] for an index.
+    #[cfg(test)]
     pub(crate) fn by_uid(&self, view: &View, cluster: &str, uid: &str) -> Result<Option<StoredObject>, ReadError> {
         let mut found = None;
         let Some(prefix) = self.prefix(cluster) else { return Ok(found) };
-        let needle = format!("\"uid\":{}", json!(uid));
+        let needle = format!("\"uid\":{}", Value::from(uid));
         visit(view, &prefix, |key, record| {
             if !contains(&record.value, needle.as_bytes()) {
                 return Ok(ControlFlow::Continue(()));
@@ -233,10 +264,18 @@ pub(crate) fn put_expiring_record(key: &Key, value: &Value, ttl_ms: u64) -> Op {
 
 /// Reads one of the control plane's own records, with its revision.
 pub(crate) fn record(view: &View, key: &Key) -> Result<Option<(Value, Revision)>, ReadError> {
-    let Some(record) = view.get(key)? else { return Ok(None) };
+    view.get(key)?.map(|record| parse_record(key, &record)).transpose()
+}
+
+/// As [`record`], for records that most requests read.
+pub(crate) fn cached_record(view: &View, key: &Key) -> Result<Option<(Value, Revision)>, ReadError> {
+    view.get_cached(key)?.map(|record| parse_record(key, &record)).transpose()
+}
+
+fn parse_record(key: &Key, record: &Record) -> Result<(Value, Revision), ReadError> {
     let value = serde_json::from_slice(&record.value)
         .map_err(|error| ReadError::Storage(format!("{key:?} is not a record: {error}")))?;
-    Ok(Some((value, Revision::new(record.mod_revision))))
+    Ok((value, Revision::new(record.mod_revision)))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! [`Definition`]: the part of a `CustomResourceDefinition` that controllers cache. It has no schemas, which may be one
 //! megabyte large each.
 
+use quilt_objects::custom::ca_bundle;
 use quilt_objects::kind::Scope;
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::{condition, place};
@@ -8,10 +9,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+pub use quilt_objects::custom::establish::FINALIZER;
+
 pub const GROUP: &str = "apiextensions.k8s.io";
 pub const RESOURCE: &str = "customresourcedefinitions";
-/// Keeps a definition until its objects are deleted.
-pub const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 #[derive(Clone, Debug)]
 pub struct Definition {
@@ -24,6 +25,8 @@ pub struct Definition {
     pub versions: Vec<Version>,
     /// `metadata.generation`.
     pub generation: i64,
+    /// Whether the certificates for its conversion webhook can be read, if it has any.
+    pub has_valid_ca_bundle: bool,
     /// A JSON object with only the status of the definition.
     pub outline: Value,
 }
@@ -70,6 +73,29 @@ struct RawSpec {
     names: Names,
     #[serde(default, deserialize_with = "or_default")]
     versions: Vec<Version>,
+    #[serde(default, deserialize_with = "or_default")]
+    conversion: RawConversion,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RawConversion {
+    #[serde(default, deserialize_with = "or_default")]
+    webhook: RawWebhook,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RawWebhook {
+    #[serde(default, deserialize_with = "or_default")]
+    client_config: RawClientConfig,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RawClientConfig {
+    #[serde(default, deserialize_with = "or_default")]
+    ca_bundle: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -85,11 +111,13 @@ impl Definition {
         spec: Option<&RawValue>,
         status: Option<&RawValue>,
     ) -> Result<Self, serde_json::Error> {
-        let RawSpec { group, scope, names, versions } =
+        let RawSpec { group, scope, names, versions, conversion } =
             spec.map_or_else(|| Ok(RawSpec::default()), |spec| serde_json::from_str(spec.get()))?;
         let accepted = status.map_or_else(|| Ok(RawStatus::default()), |status| serde_json::from_str(status.get()))?;
         let status: Value = status.map_or(Ok(Value::Null), |status| serde_json::from_str(status.get()))?;
+        let ca_bundle = conversion.webhook.client_config.ca_bundle;
         Ok(Self {
+            has_valid_ca_bundle: ca_bundle.is_empty() || ca_bundle::certificates(&ca_bundle).is_ok(),
             group,
             scope: if scope == "Namespaced" { Scope::Namespaced } else { Scope::Cluster },
             names,

@@ -1,12 +1,14 @@
 //! Deletes objects as the API does: Pods with their grace period, objects with finalizers by setting their deletion
 //! timestamp, the rest at once.
 
+use quilt_objects::disruption::Disruption;
 use quilt_objects::place;
 use quilt_objects::stored::StoredObject;
+pub use quilt_objects::stored::mark_deleted;
 use quilt_objects::system_objects::SYSTEM_NAMESPACES;
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Key;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::object::{Object, Phase};
 use crate::plan::{Plan, Write};
@@ -20,6 +22,30 @@ const INTERNAL: &str = quilt_objects::well_known::INTERNAL_GROUP;
 /// # Errors
 /// The Pod cannot be loaded.
 pub fn delete_pod(plan: &mut Plan, view: &View<'_>, pod: &Object, now: Timestamp) -> Result<(), LoadError> {
+    delete_pod_with(plan, view, pod, now, |_| {})
+}
+
+/// Deletes a Pod like [`delete_pod`]. While it still exists, its status says why.
+///
+/// # Errors
+/// The Pod cannot be loaded.
+pub fn disrupt_pod(
+    plan: &mut Plan,
+    view: &View<'_>,
+    pod: &Object,
+    disruption: Disruption<'_>,
+    now: Timestamp,
+) -> Result<(), LoadError> {
+    delete_pod_with(plan, view, pod, now, |pod| disruption.record(pod, &now.rfc3339()))
+}
+
+fn delete_pod_with(
+    plan: &mut Plan,
+    view: &View<'_>,
+    pod: &Object,
+    now: Timestamp,
+    change: impl FnOnce(&mut Value),
+) -> Result<(), LoadError> {
     if pod.deletion.is_some() {
         return Ok(());
     }
@@ -32,6 +58,7 @@ pub fn delete_pod(plan: &mut Plan, view: &View<'_>, pod: &Object, now: Timestamp
     if let Some(mut loaded) = view.load_if_current(pod)? {
         let grace = place::int(&loaded.value, &["spec", "terminationGracePeriodSeconds"]).unwrap_or(30).max(0);
         mark_deleted(&mut loaded.value, now, if runs { u64::try_from(grace).unwrap_or_default() } else { 0 });
+        change(&mut loaded.value);
         plan.update(loaded);
     }
     Ok(())
@@ -104,16 +131,6 @@ pub fn remove_finalizer(plan: &mut Plan, cluster: &Cluster, mut loaded: StoredOb
         remove(plan, cluster, &loaded);
     } else {
         plan.update(loaded);
-    }
-}
-
-/// Marks an object as being deleted, with its end in `grace_secs`.
-pub fn mark_deleted(object: &mut Value, now: Timestamp, grace_secs: u64) {
-    place::set(object, &["metadata", "deletionTimestamp"], now.plus_secs(grace_secs).rfc3339());
-    place::set(object, &["metadata", "deletionGracePeriodSeconds"], json!(grace_secs));
-    let generation = place::int(object, &["metadata", "generation"]);
-    if let Some(generation) = generation {
-        place::set(object, &["metadata", "generation"], generation + 1);
     }
 }
 

@@ -10,8 +10,10 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::leader_service::{HeartbeatsReply, HeartbeatsRequest, NodeName};
+use quilt_proto::usage::{Measured, PodUsage, UsageReply, UsageRequest};
 
 use crate::object::{Object, Ready};
+use crate::usage::UsageTable;
 
 /// Most nodes of all clusters in the table. More are refused until others are removed.
 const NODES_MAX: usize = 200_000;
@@ -28,6 +30,7 @@ struct Table {
     since_cluster_ms: u64,
     /// By cluster and name.
     nodes: HashMap<(String, String), Entry>,
+    usage: UsageTable,
 }
 
 #[derive(Debug, Default)]
@@ -68,7 +71,8 @@ impl Table {
 impl Heartbeats {
     /// To be called when this replica becomes leader: every node has its full timeout from `cluster_ms` on.
     pub fn gained(&self, cluster_ms: u64) {
-        *self.table.lock() = Some(Table { since_cluster_ms: cluster_ms, nodes: HashMap::new() });
+        *self.table.lock() =
+            Some(Table { since_cluster_ms: cluster_ms, nodes: HashMap::new(), usage: UsageTable::default() });
     }
 
     /// To be called when this replica no longer leads.
@@ -124,6 +128,7 @@ impl Heartbeats {
     pub fn forget(&self, cluster: &str, node: &str) {
         if let Some(table) = self.table.lock().as_mut() {
             table.nodes.remove(&(cluster.to_owned(), node.to_owned()));
+            table.usage.forget(cluster, node);
         }
     }
 
@@ -131,6 +136,7 @@ impl Heartbeats {
     pub fn forget_cluster(&self, cluster: &str) {
         if let Some(table) = self.table.lock().as_mut() {
             table.nodes.retain(|(of, _), _| of != cluster);
+            table.usage.forget_cluster(cluster);
         }
     }
 
@@ -150,8 +156,31 @@ impl Heartbeats {
         for NodeName { cluster, node } in &request.beat {
             self.beat(cluster, node, cluster_ms, wall_ms)?;
         }
+        if let Some(table) = self.table.lock().as_mut() {
+            for report in &request.usage {
+                // A node that was removed meanwhile, or has no room in the table, has no usage either.
+                if table.nodes.contains_key(&(report.cluster.clone(), report.node.clone())) {
+                    table.usage.record(report, cluster_ms, wall_ms);
+                }
+            }
+        }
         let last = request.last.iter().map(|NodeName { cluster, node }| self.last_secs(cluster, node)).collect();
         Ok(HeartbeatsReply { last })
+    }
+
+    /// What a Pod uses, as its node has reported it. `None` without a recent report.
+    #[must_use]
+    pub fn usage_of_pod(&self, cluster: &str, node: &str, uid: &str, cluster_ms: u64) -> Option<Measured<PodUsage>> {
+        self.table.lock().as_ref()?.usage.pod(cluster, node, uid, cluster_ms)
+    }
+
+    /// Answers a request of any replica for the usage of nodes and Pods.
+    ///
+    /// # Errors
+    /// This replica does not lead.
+    pub fn usage(&self, request: &UsageRequest, cluster_ms: u64) -> Result<UsageReply, HeartbeatError> {
+        let table = self.table.lock();
+        Ok(table.as_ref().ok_or(HeartbeatError::NotLeading)?.usage.answer(request, cluster_ms))
     }
 }
 
@@ -164,14 +193,14 @@ mod tests {
     fn heartbeats_are_kept_as_long_as_the_leadership() {
         let table = Heartbeats::default();
         let node = |node: &str| NodeName { cluster: "c".into(), node: node.into() };
-        let beat = HeartbeatsRequest { beat: vec![node("n")], last: vec![] };
+        let beat = HeartbeatsRequest { beat: vec![node("n")], ..HeartbeatsRequest::default() };
         assert!(matches!(table.answer(&beat, 5, 5), Err(HeartbeatError::NotLeading)));
         table.gained(1_000);
         assert_eq!(table.last_alive_ms("c", "n"), Some(1_000));
         let reply = table.answer(&beat, 9_000, 1_767_866_400_000).expect("leads");
         assert_eq!(reply, HeartbeatsReply::default());
         assert_eq!(table.last_alive_ms("c", "n"), Some(9_000));
-        let last = HeartbeatsRequest { beat: vec![], last: vec![node("n"), node("x")] };
+        let last = HeartbeatsRequest { last: vec![node("n"), node("x")], ..HeartbeatsRequest::default() };
         assert_eq!(table.answer(&last, 0, 0).expect("leads").last, [Some(1_767_866_400), None]);
         table.lost();
         assert_eq!(table.last_alive_ms("c", "n"), None);

@@ -5,6 +5,7 @@
 //! and the object model.
 #![forbid(unsafe_code)]
 
+pub mod admission;
 pub mod definition;
 pub mod deletion;
 pub mod entropy;
@@ -15,6 +16,8 @@ pub mod pods;
 pub mod reconcile;
 pub mod route;
 pub mod runtime;
+pub mod scaling;
+mod usage;
 pub mod view;
 #[cfg(test)]
 mod world;

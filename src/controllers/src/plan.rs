@@ -1,6 +1,7 @@
 //! [`Plan`]: the result of a reconcile. A plan is one transaction, and each write has the version it was decided on as
 //! its precondition: a plan made from an outdated view is rejected as a whole.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
@@ -31,6 +32,12 @@ pub struct Plan {
     pub requeue_at: Option<Timestamp>,
     /// More is left to do than fits into one plan: reconcile again as soon as the view shows the writes.
     pub more: bool,
+    /// The writes only count what others have done. Several such plans for one key in a row may become one.
+    pub can_wait: bool,
+    /// Why the plan does not create all that it should: the limits of a namespace.
+    pub refusal: Option<String>,
+    /// Created objects for which the quotas are charged.
+    pub(crate) charged: BTreeSet<Key>,
     /// The approximate size of the updated objects.
     bytes: usize,
 }

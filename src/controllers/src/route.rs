@@ -1,33 +1,72 @@
 //! Which keys to reconcile after a change.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
+use quilt_objects::admission::quota;
 use quilt_objects::kind::split_api_version;
 use quilt_objects::system_objects;
 use quilt_proto::Key;
 
 use crate::definition;
-use crate::object::{Facts, Object, Owner};
-use crate::reconcile::Controller;
+use crate::object::{Facts, Labels, Object, Owner, Phase};
+use crate::reconcile::{Controller, aggregation, job, taint};
 use crate::view::{Change, Cluster};
 
 /// A controller, and the key it is to reconcile.
 pub type Work = (Controller, Key);
 
+/// Whether controllers act on a kind. `group` is the one that it is stored in.
+#[must_use]
+pub fn acts_on(group: &str, resource: &str) -> bool {
+    matches!(
+        (group, resource),
+        (
+            "",
+            "pods"
+                | "nodes"
+                | "services"
+                | "namespaces"
+                | "replicationcontrollers"
+                | "persistentvolumeclaims"
+                | "persistentvolumes"
+                | "resourcequotas"
+                | "limitranges"
+        ) | ("apps", "deployments" | "replicasets" | "statefulsets" | "daemonsets" | "controllerrevisions")
+            | ("batch", "jobs" | "cronjobs")
+            | ("autoscaling", "horizontalpodautoscalers")
+            | ("policy", "poddisruptionbudgets")
+            | ("scheduling.k8s.io", "priorityclasses")
+            | ("quilt.sh", "workloads")
+            | ("storage.k8s.io", "storageclasses")
+            | (definition::GROUP, definition::RESOURCE)
+    )
+}
+
+fn is_acted_on(key: &Key) -> bool {
+    let parts = key.parts();
+    acts_on(parts.group, parts.resource)
+}
+
 /// Whether an object is cached: kinds that controllers act on, and any object that has owners or finalizers or is being
 /// deleted.
 #[must_use]
 pub fn is_cached(object: &Object) -> bool {
-    let parts = object.key.parts();
-    let acted_on = matches!(
-        (parts.group, parts.resource),
-        ("", "pods" | "nodes" | "services" | "namespaces")
-            | ("apps", "deployments" | "replicasets")
-            | ("policy", "poddisruptionbudgets")
-            | ("quilt.sh", "workloads")
-            | (definition::GROUP, definition::RESOURCE)
-    );
-    acted_on || !object.owners.is_empty() || !object.finalizers.is_empty() || object.deletion.is_some()
+    let is_gathered = is_followed(&object.key) && aggregation::is_cached(&object.labels, &object.facts);
+    is_acted_on(&object.key)
+        || is_gathered
+        || !object.owners.is_empty()
+        || !object.finalizers.is_empty()
+        || object.deletion.is_some()
+}
+
+/// Whether the stored bytes show that an object is neither cached nor followed. Most objects are like that, and parsing
+/// them takes much longer.
+#[must_use]
+pub fn is_plain(key: &Key, stored: &[u8]) -> bool {
+    const REASONS: [&str; 3] = ["\"ownerReferences\"", "\"finalizers\"", "\"deletionTimestamp\""];
+    let lacks_reasons = |text: &str| !REASONS.iter().any(|reason| text.contains(reason));
+    !is_acted_on(key) && !is_followed(key) && std::str::from_utf8(stored).is_ok_and(lacks_reasons)
 }
 
 /// Records that no controller reads: the control plane's own, and kinds that change often and matter to no controller.
@@ -38,6 +77,13 @@ pub fn is_ignored(key: &Key) -> bool {
         (parts.group, parts.resource),
         ("internal.quilt.sh", _) | ("", "events") | ("coordination.k8s.io", "leases")
     )
+}
+
+/// Whether changes of this object cause work even if it is not cached: the roles that an aggregated one may gather.
+#[must_use]
+pub fn is_followed(key: &Key) -> bool {
+    let parts = key.parts();
+    (parts.group, parts.resource) == (aggregation::GROUP, aggregation::RESOURCE)
 }
 
 /// Adds the work that a change causes. `deleted_uid` is the uid of an object that was deleted, cached or not.
@@ -53,7 +99,7 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
         }
         if after.deletion.is_some() && change.before.as_ref().is_none_or(|before| before.deletion.is_none()) {
             // Other dependents of its owners that are being deleted are checked again.
-            for owner in &after.owners {
+            for owner in after.owners.iter() {
                 terminating_dependents(cluster, &owner.uid, into);
             }
         }
@@ -64,12 +110,125 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
         }
     }
     affected_by_definition(cluster, change, into);
+    affected_by_role(cluster, change, into);
+    affected_by_rules(cluster, change, into);
+    affected_by_limits(cluster, change, into);
+    count_again(cluster, change, into);
     if change.after.is_none() {
         continue_definition_deletion(cluster, &change.key, into);
         continue_namespace_deletion(cluster, &change.key, into);
         restore_defaults(cluster, &change.key, into);
+        wake_stateful_set(cluster, &change.key, into);
+        release_volumes(cluster, change, into);
     }
     wake_waiting_owners(cluster, change, into);
+}
+
+/// Adds the work after a change of kinds that are not cached. The controller of their Service corrects what others write
+/// into Endpoints, or mirrors it. Pods may wait for their service account.
+pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
+    let parts = key.parts();
+    match (parts.group, parts.resource) {
+        ("", "endpoints") => {
+            let service = cluster.key("", "services", parts.namespace, parts.name);
+            into.extend(service.filter(|key| cluster.get(key).is_some()).map(|key| (Controller::Endpoints, key)));
+        }
+        ("", "serviceaccounts") => wake_owners(cluster, parts.namespace, into),
+        _ => {}
+    }
+}
+
+/// Queues all DaemonSets when a node comes or goes, or may begin or cease to match their rules.
+fn affected_by_rules(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+    let mut nodes = change.versions().filter_map(|object| Some((&object.labels, &object.node()?.taints)));
+    let (Some(one), other) = (nodes.next(), nodes.next()) else { return };
+    if other != Some(one) {
+        let sets = cluster.resource("apps", "daemonsets", "");
+        into.extend(sets.map(|set| (Controller::DaemonSet, set.key.clone())));
+    }
+}
+
+/// Queues all who may create now what was refused before, in `namespace` or, when that is empty, in all.
+fn wake_owners(cluster: &Cluster, namespace: &str, into: &mut BTreeSet<Work>) {
+    const OWNERS: [(Controller, &str, &str); 8] = [
+        (Controller::Workload, "quilt.sh", "workloads"),
+        (Controller::Deployment, "apps", "deployments"),
+        (Controller::ReplicaSet, "apps", "replicasets"),
+        (Controller::ReplicaSet, "", "replicationcontrollers"),
+        (Controller::StatefulSet, "apps", "statefulsets"),
+        (Controller::DaemonSet, "apps", "daemonsets"),
+        (Controller::CronJob, "batch", "cronjobs"),
+        (Controller::Job, "batch", "jobs"),
+    ];
+    for (controller, group, resource) in OWNERS {
+        let owners = cluster.resource(group, resource, namespace);
+        into.extend(owners.map(|owner| (controller, owner.key.clone())));
+    }
+}
+
+/// Queues a new or changed quota, and those whom a change of limits concerns.
+fn affected_by_limits(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+    let parts = change.key.parts();
+    let facts = |version: &Option<Arc<Object>>| match version.as_ref().map(|object| &object.facts) {
+        Some(Facts::Quota(facts)) => Some(facts.clone()),
+        _ => None,
+    };
+    let permits_more = match (parts.group, parts.resource, facts(&change.before), facts(&change.after)) {
+        ("", "limitranges", ..) => change.before.is_some(),
+        ("scheduling.k8s.io", "priorityclasses", ..) => change.before.is_none(),
+        (_, _, Some(_), None) => true,
+        (_, _, before, Some(after)) => {
+            let is_same = before.as_ref().is_some_and(|before| before.spec == after.spec);
+            if !is_same || !quota::is_counted(&after.spec, &after.status) {
+                into.insert((Controller::Quota, change.key.clone()));
+            }
+            before.is_some_and(|before| quota::frees(&before.status, &after.status))
+        }
+        _ => false,
+    };
+    if permits_more {
+        wake_owners(cluster, parts.namespace, into);
+    }
+}
+
+/// Queues the quotas of which a deleted object, a Pod that has ended or a changed Service may use less.
+fn count_again(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+    let has_ended = |object: &Object| object.pod().is_some_and(|pod| pod.phase >= Phase::Succeeded);
+    let parts = change.key.parts();
+    let uses_less = match (&change.before, &change.after) {
+        (_, None) => true,
+        (Some(before), Some(after)) => {
+            (has_ended(after) && !has_ended(before)) || (parts.group, parts.resource) == ("", "services")
+        }
+        (None, Some(_)) => false,
+    };
+    if !uses_less || parts.namespace.is_empty() {
+        return;
+    }
+    for quota in cluster.resource("", "resourcequotas", parts.namespace) {
+        if let Facts::Quota(facts) = &quota.facts
+            && quota::users(&facts.spec).contains(&(parts.group.to_owned(), parts.resource.to_owned()))
+        {
+            into.insert((Controller::Quota, quota.key.clone()));
+        }
+    }
+}
+
+/// Queues the aggregated roles that gather the rules of a changed one, and a changed aggregated role itself.
+fn affected_by_role(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+    if !is_followed(&change.key) {
+        return;
+    }
+    for role in cluster.resource(aggregation::GROUP, aggregation::RESOURCE, "") {
+        let Facts::Gathers(selectors) = &role.facts else { continue };
+        let gathers = |labels: &Labels| selectors.iter().any(|selector| selector.matches_labels(labels));
+        if role.key == change.key
+            || change.versions().any(|version| gathers(&version.labels))
+            || aggregation::matches_uncached(selectors)
+        {
+            into.insert((Controller::Aggregation, role.key.clone()));
+        }
+    }
 }
 
 /// Queues the work after a change of a definition, which may take or release names that others in its group request.
@@ -137,9 +296,25 @@ fn own_controller(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>)
     let controller = match (parts.group, parts.resource) {
         ("quilt.sh", "workloads") => Controller::Workload,
         ("apps", "deployments") => Controller::Deployment,
-        ("apps", "replicasets") => Controller::ReplicaSet,
+        ("apps", "replicasets") | ("", "replicationcontrollers") => Controller::ReplicaSet,
+        ("apps", "statefulsets") => Controller::StatefulSet,
+        ("apps", "daemonsets") => Controller::DaemonSet,
+        ("batch", "jobs") => Controller::Job,
+        ("batch", "cronjobs") => Controller::CronJob,
+        ("autoscaling", "horizontalpodautoscalers") => Controller::Autoscaler,
         ("policy", "poddisruptionbudgets") => Controller::Budget,
         ("", "services") => Controller::Endpoints,
+        ("", "persistentvolumeclaims") => Controller::Claim,
+        ("", "persistentvolumes") => {
+            if matches!(object.facts, Facts::Volume { is_free: true }) {
+                wake_claims(cluster, object.name(), into);
+            }
+            Controller::Volume
+        }
+        ("storage.k8s.io", "storageclasses") => {
+            wake_claims(cluster, "", into);
+            return;
+        }
         ("", "namespaces") => {
             let controller =
                 if object.deletion.is_some() { Controller::Namespace } else { Controller::NamespaceDefaults };
@@ -171,14 +346,18 @@ fn affected_by_node(cluster: &Cluster, node: &str, into: &mut BTreeSet<Work>) {
 fn affected_by_pod(cluster: &Cluster, pod: &Object, into: &mut BTreeSet<Work>) {
     let facts = pod.pod();
     let node_removed = facts.is_some_and(|facts| !facts.node.is_empty() && cluster.node(&facts.node).is_none());
-    if pod.deletion.is_some() || node_removed {
+    if pod.deletion.is_some() || node_removed || job::is_abandoned(cluster, pod) {
         into.insert((Controller::Termination, pod.key.clone()));
     }
     if let Some(facts) = facts
         && let Some(node) = cluster.node(&facts.node)
-        && node.node().is_some_and(|node| node.draining || node.unavailable_since.is_some())
+        && node.node().is_some_and(|node| node.draining || taint::evicts(node))
     {
         into.insert((Controller::Node, node.key.clone()));
+    }
+    for claim in facts.into_iter().flat_map(|facts| facts.claims.iter()) {
+        let claim = cluster.key("", "persistentvolumeclaims", pod.namespace(), claim);
+        into.extend(claim.map(|claim| (Controller::Claim, claim)));
     }
     let selecting = [(Controller::Endpoints, "", "services"), (Controller::Budget, "policy", "poddisruptionbudgets")];
     for (controller, group, resource) in selecting {
@@ -191,11 +370,21 @@ fn affected_by_pod(cluster: &Cluster, pod: &Object, into: &mut BTreeSet<Work>) {
         }
     }
     if pod.controller().is_none() {
-        for set in cluster.resource("apps", "replicasets", pod.namespace()) {
-            if let Facts::Selects(Some(selector)) = &set.facts
-                && selector.matches_labels(&pod.labels)
-            {
-                into.insert((Controller::ReplicaSet, set.key.clone()));
+        // It may be adopted.
+        let adopting = [
+            (Controller::ReplicaSet, "apps", "replicasets"),
+            (Controller::ReplicaSet, "", "replicationcontrollers"),
+            (Controller::StatefulSet, "apps", "statefulsets"),
+            (Controller::DaemonSet, "apps", "daemonsets"),
+            (Controller::Job, "batch", "jobs"),
+        ];
+        for (controller, group, resource) in adopting {
+            for owner in cluster.resource(group, resource, pod.namespace()) {
+                if let Facts::Selects(Some(selector)) = &owner.facts
+                    && selector.matches_labels(&pod.labels)
+                {
+                    into.insert((controller, owner.key.clone()));
+                }
             }
         }
     }
@@ -217,16 +406,56 @@ fn owning_controllers(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Wo
         ("quilt.sh", "Workload") => (Controller::Workload, "quilt.sh", "workloads"),
         ("apps", "Deployment") => (Controller::Deployment, "apps", "deployments"),
         ("apps", "ReplicaSet") => (Controller::ReplicaSet, "apps", "replicasets"),
-        ("", "Service") => (Controller::Endpoints, "", "services"),
+        ("", "ReplicationController") => (Controller::ReplicaSet, "", "replicationcontrollers"),
+        ("apps", "StatefulSet") => (Controller::StatefulSet, "apps", "statefulsets"),
+        ("apps", "DaemonSet") => (Controller::DaemonSet, "apps", "daemonsets"),
+        ("batch", "Job") => (Controller::Job, "batch", "jobs"),
+        ("batch", "CronJob") => (Controller::CronJob, "batch", "cronjobs"),
+        // The Endpoints of a Service have its name.
+        ("", "Service" | "Endpoints") => (Controller::Endpoints, "", "services"),
+        ("", "PersistentVolume") => (Controller::Volume, "", "persistentvolumes"),
         _ => return,
     };
-    let Some(key) = cluster.key(group, resource, object.namespace(), &owner.name) else { return };
+    let namespace = if controller == Controller::Volume { "" } else { object.namespace() };
+    let Some(key) = cluster.key(group, resource, namespace, &owner.name) else { return };
     if controller == Controller::ReplicaSet
         && let Some(set) = cluster.get(&key)
     {
         owning_controllers(cluster, set, into);
     }
     into.insert((controller, key));
+}
+
+/// Queues the claims that may get a new volume: those that wait for any, and those that wait for this one.
+fn wake_claims(cluster: &Cluster, volume: &str, into: &mut BTreeSet<Work>) {
+    for claim in cluster.resource("", "persistentvolumeclaims", "") {
+        if matches!(&claim.facts, Facts::Claim { volume: wanted } if wanted.is_empty() || **wanted == *volume) {
+            into.insert((Controller::Claim, claim.key.clone()));
+        }
+    }
+}
+
+/// Queues the volume of a deleted claim, and all volumes when a node was deleted, which may have had their directories.
+fn release_volumes(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+    let Some(before) = &change.before else { return };
+    if let Facts::Claim { volume } = &before.facts {
+        into.extend(cluster.key("", "persistentvolumes", "", volume).map(|volume| (Controller::Volume, volume)));
+    }
+    if before.node().is_some() {
+        let volumes = cluster.resource("", "persistentvolumes", "");
+        into.extend(volumes.map(|volume| (Controller::Volume, volume.key.clone())));
+    }
+}
+
+/// A StatefulSet may wait for the name of a Pod or of a claim that was deleted.
+fn wake_stateful_set(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
+    let parts = key.parts();
+    if !matches!((parts.group, parts.resource), ("", "pods" | "persistentvolumeclaims")) {
+        return;
+    }
+    let Some((owner, _)) = parts.name.rsplit_once('-') else { return };
+    let sets = cluster.resource("apps", "statefulsets", parts.namespace);
+    into.extend(sets.filter(|set| owner.ends_with(set.name())).map(|set| (Controller::StatefulSet, set.key.clone())));
 }
 
 /// Restores what every namespace has by default. Any deleted Service may have held the address of Service
@@ -258,5 +487,38 @@ fn continue_namespace_deletion(cluster: &Cluster, key: &Key, into: &mut BTreeSet
         && let Some(key) = cluster.key("", "namespaces", "", namespace)
     {
         into.insert((Controller::Namespace, key));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_proto::Revision;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// An object that is taken for plain would not be cached. User data that looks like metadata only costs time.
+    #[test]
+    fn plain_objects_are_not_cached() {
+        let check = |group: &str, resource: &str, object: &Value, expected: bool| {
+            let key = Key::new("c", group, resource, "n", "x").expect("valid");
+            let stored = object.to_string();
+            assert_eq!(is_plain(&key, stored.as_bytes()), expected, "{key:?} {stored}");
+            let cached = is_cached(&Object::read(&key, Revision::new(1), stored.as_bytes()).expect("an object"));
+            assert!(!(expected && cached), "{key:?} {stored}");
+        };
+        let managed = json!([{"fieldsV1": {"f:metadata": {"f:finalizers": {}, "f:ownerReferences": {}}}}]);
+        check("", "configmaps", &json!({"metadata": {"uid": "u", "managedFields": managed}}), true);
+        check("", "configmaps", &json!({"data": {"finalizers": "a"}, "metadata": {}}), false);
+        let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u"});
+        for metadata in [
+            json!({"finalizers": ["a/b"]}),
+            json!({"ownerReferences": [owner]}),
+            json!({"deletionTimestamp": "2026-01-01T00:00:00Z"}),
+        ] {
+            check("example.com", "things", &json!({"metadata": metadata}), false);
+        }
+        check("", "pods", &json!({"metadata": {}}), false);
+        check(aggregation::GROUP, aggregation::RESOURCE, &json!({"metadata": {}}), false);
     }
 }

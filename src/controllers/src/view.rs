@@ -19,6 +19,7 @@ use crate::definition::{self, Definition};
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
 use crate::object::{Object, Owner, Ready};
+use crate::scaling::ScalingHistory;
 
 /// The cached objects of one cluster, as of one revision.
 #[derive(Debug, Default)]
@@ -72,8 +73,12 @@ impl Cluster {
         self.revision = self.revision.max(revision);
     }
 
-    pub fn put(&mut self, object: Object) -> Change {
+    pub fn put(&mut self, mut object: Object) -> Change {
         let key = object.key.clone();
+        let siblings = object.owners.first().and_then(|owner| self.by_owner.get(&owner.uid));
+        if let Some(sibling) = siblings.and_then(|siblings| self.objects.get(siblings.first()?)) {
+            object.share(sibling);
+        }
         let object = Arc::new(object);
         let before = self.objects.insert(key.clone(), Arc::clone(&object));
         if let Some(before) = &before {
@@ -92,7 +97,7 @@ impl Cluster {
     }
 
     fn index(&mut self, object: &Object) {
-        for owner in &object.owners {
+        for owner in object.owners.iter() {
             self.by_owner.entry(owner.uid.clone()).or_default().insert(object.key.clone());
         }
         if let Some(definition) = object.definition() {
@@ -109,7 +114,7 @@ impl Cluster {
     }
 
     fn unindex(&mut self, object: &Object) {
-        for owner in &object.owners {
+        for owner in object.owners.iter() {
             remove_from_index(&mut self.by_owner, &owner.uid, &object.key);
         }
         if let Some(definition) = object.definition() {
@@ -318,6 +323,7 @@ pub struct View<'a> {
     pub source: &'a dyn Source,
     pub settings: Settings,
     pub heartbeats: &'a Heartbeats,
+    pub scaling: &'a ScalingHistory,
     pub urgency: Urgency,
 }
 
@@ -334,6 +340,26 @@ pub struct Settings {
     pub custom_resources: bool,
     /// Whether every replica removes the taints of nodes under pressure.
     pub pressure_taints: bool,
+    /// Whether every replica has a controller of autoscalers.
+    pub autoscaling: bool,
+    /// Whether every replica accepts the tokens of service accounts.
+    pub service_account_tokens: bool,
+    /// Whether every replica has a controller of `ReplicationControllers`.
+    pub replication_controllers: bool,
+    /// Whether every replica has a controller of StatefulSets.
+    pub stateful_sets: bool,
+    /// Whether every replica has a controller of DaemonSets.
+    pub daemon_sets: bool,
+    /// Whether every replica runs Jobs and CronJobs.
+    pub jobs: bool,
+    /// Whether every replica evicts Pods because of taints that users set.
+    pub taint_eviction: bool,
+    /// Whether every replica mirrors Endpoints to EndpointSlices.
+    pub endpoint_mirroring: bool,
+    /// Whether every replica charges quotas.
+    pub quotas: bool,
+    /// Whether every replica binds volumes to claims.
+    pub volumes: bool,
 }
 
 impl Default for Settings {
@@ -344,6 +370,16 @@ impl Default for Settings {
             api_address: None,
             custom_resources: true,
             pressure_taints: true,
+            autoscaling: true,
+            service_account_tokens: true,
+            replication_controllers: true,
+            stateful_sets: true,
+            daemon_sets: true,
+            jobs: true,
+            taint_eviction: true,
+            endpoint_mirroring: true,
+            quotas: true,
+            volumes: true,
         }
     }
 }

@@ -13,13 +13,15 @@ use crate::heartbeats::Heartbeats;
 use crate::object::Object;
 use crate::plan::Plan;
 use crate::reconcile::Controller;
-use crate::route::{Work, is_cached, is_ignored, work_of};
+use crate::route::{Work, is_cached, is_ignored, work_of, work_of_uncached};
+use crate::scaling::ScalingHistory;
 use crate::view::{Change, Cluster, LoadError, ReconcileContext, Settings, Source, Urgency, View};
 
 pub(crate) struct World {
     pub(crate) cluster: Cluster,
     pub(crate) records: Records,
     pub(crate) heartbeats: Heartbeats,
+    scaling: ScalingHistory,
     pub(crate) now: Timestamp,
     pub(crate) cluster_ms: u64,
     pub(crate) urgency: Urgency,
@@ -53,6 +55,7 @@ impl World {
             cluster: Cluster::new("c"),
             records: Records::default(),
             heartbeats,
+            scaling: ScalingHistory::default(),
             now: START,
             cluster_ms: 0,
             urgency: Urgency::Normal,
@@ -103,6 +106,7 @@ impl World {
         self.heartbeats.observe("c", &object, self.cluster_ms);
         let change = if is_cached(&object) { self.cluster.put(object) } else { self.cluster.remove(key) };
         work_of(&self.cluster, &change, None, &mut self.work);
+        work_of_uncached(&self.cluster, key, &mut self.work);
         self.cluster.advance_to(Revision::new(self.revision));
     }
 
@@ -112,6 +116,7 @@ impl World {
         let change = self.cluster.remove(key);
         let value: Value = serde_json::from_slice(&record.value).expect("json");
         work_of(&self.cluster, &change, value["metadata"]["uid"].as_str(), &mut self.work);
+        work_of_uncached(&self.cluster, key, &mut self.work);
         self.cluster.advance_to(Revision::new(self.revision));
     }
 
@@ -140,6 +145,7 @@ impl World {
             source: &self.records,
             settings: self.settings,
             heartbeats: &self.heartbeats,
+            scaling: &self.scaling,
             urgency: self.urgency,
         };
         let mut context = ReconcileContext {
@@ -261,6 +267,15 @@ impl World {
             if pod["metadata"]["deletionTimestamp"].is_string() {
                 self.delete(&key);
             } else if pod["status"]["phase"] == "Pending" {
+                self.run_pod(&key, node);
+            }
+        }
+    }
+
+    /// Binds and starts every pending Pod.
+    pub(crate) fn run_new_pods(&mut self, node: &str) {
+        for (key, pod) in self.all("", "pods") {
+            if pod["status"]["phase"] == "Pending" && pod["metadata"]["deletionTimestamp"].is_null() {
                 self.run_pod(&key, node);
             }
         }

@@ -89,6 +89,17 @@ fn custom_head(api_version: &str) -> Vec<u8> {
     head
 }
 
+/// Whether a custom resource is stored in this version.
+#[must_use]
+pub fn is_in_version(stored: &[u8], api_version: &str) -> bool {
+    // It is the first field, or the last one in objects of controllers.
+    let head = custom_head(api_version);
+    let field = head.get(1..head.len() - 1).unwrap_or_default();
+    let is_last =
+        || stored.strip_suffix(b"}").and_then(|rest| rest.strip_suffix(field)).is_some_and(|rest| rest.ends_with(b","));
+    stored.starts_with(&head) || is_last()
+}
+
 /// Writes `map` sorted and without the keys in `skip`. `write_own` writes the value of the key `own`.
 fn write_map(
     out: &mut Vec<u8>,
@@ -286,6 +297,9 @@ mod tests {
         let prefix = Prefix { stored: custom_head("x.io/v1").into(), ..Prefix::new("x.io/v1", "Db") };
         assert!(prefix.serve(&stored).is_some());
         let unread = encode_unread(&object).splice(12);
+        for record in [&stored, &unread] {
+            assert!(is_in_version(record, "x.io/v1") && !is_in_version(record, "x.io/v2"));
+        }
         assert_eq!(prefix.serve(&unread), None);
         assert_eq!(parse_as("x.io/v2", "Db", &unread).expect("parses"), parse_as("", "Db", &stored).expect("parses"));
         assert_eq!(

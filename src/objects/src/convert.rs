@@ -4,15 +4,18 @@
 //! built-in kinds are stored as served. Values for which `autoscaling/v1` has no field are in annotations, as upstream.
 //!
 //! A custom resource may be stored in any version of its definition. With the strategy `None` only its `apiVersion` changes, and
-//! fields that the other version does not have are lost. With `Webhook` only the storage version is served.
+//! fields that the other version does not have are lost. With `Webhook`, its [`Converter`](crate::custom::Converter) has to have
+//! asked the webhook before.
 
 mod autoscaler;
 mod event;
 
 use serde_json::{Map, Value};
+use thiserror::Error;
 
-use crate::custom;
+use crate::custom::{self, Purpose};
 use crate::kind::{Kind, api_version};
+use crate::place;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conversion {
@@ -41,7 +44,16 @@ impl Conversion {
     }
 }
 
-pub fn to_stored(kind: &Kind, object: &mut Value) {
+/// The webhook of the definition has to convert the object first.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[error("a webhook has to convert the object first")]
+pub struct Unconverted;
+
+pub fn to_stored(kind: &Kind, object: &mut Value) -> Result<(), Unconverted> {
+    if kind.custom.is_some() {
+        let stored = api_version(&kind.storage_group, &kind.storage_version);
+        return if stored == kind.api_version() { Ok(()) } else { to_version(kind, object, &stored, Purpose::Store) };
+    }
     if let Some(map) = open(kind, object, &kind.storage_group, &kind.storage_version) {
         match Conversion::of(kind) {
             Conversion::None | Conversion::Custom => {}
@@ -49,12 +61,13 @@ pub fn to_stored(kind: &Kind, object: &mut Value) {
             Conversion::Autoscaler => autoscaler::to_v2(map),
         }
     }
-    if let Some(stored) = kind.custom.as_ref().and_then(|version| version.stored.as_ref()) {
-        custom::read(&stored.schema, object);
-    }
+    Ok(())
 }
 
-pub fn to_served(kind: &Kind, object: &mut Value) {
+pub fn to_served(kind: &Kind, object: &mut Value) -> Result<(), Unconverted> {
+    if kind.custom.is_some() {
+        return to_version(kind, object, &kind.api_version(), Purpose::Read);
+    }
     if let Some(map) = open(kind, object, &kind.group, &kind.version) {
         match Conversion::of(kind) {
             Conversion::None | Conversion::Custom => {}
@@ -62,9 +75,52 @@ pub fn to_served(kind: &Kind, object: &mut Value) {
             Conversion::Autoscaler => autoscaler::to_v1(map),
         }
     }
-    if let Some(version) = &kind.custom {
-        custom::read(&version.schema, object);
+    Ok(())
+}
+
+/// Changes a custom resource to the version `to`, and applies the schema of that version.
+fn to_version(kind: &Kind, object: &mut Value, to: &str, purpose: Purpose) -> Result<(), Unconverted> {
+    if is_for_webhook(kind, object, to) {
+        if purpose == Purpose::Read {
+            as_stored(kind, object);
+        }
+        *object = kind.versions.convert(object, to, purpose).ok_or(Unconverted)?;
+    } else if let Some(present) = object.get_mut("apiVersion") {
+        *present = to.into();
     }
+    if let Some(version) = kind.versions.get(to) {
+        custom::read(&version.structural, object);
+    }
+    Ok(())
+}
+
+/// Applies the schema of the version in which a custom resource is stored, as before every conversion.
+pub fn as_stored(kind: &Kind, object: &mut Value) {
+    let stored = place::text(object, &["apiVersion"]).and_then(|stored| kind.versions.get(stored));
+    if let Some(version) = stored {
+        custom::read(&version.structural, object);
+    }
+}
+
+/// Whether a custom resource is in another version than `to`, and a webhook has to convert it.
+#[must_use]
+pub fn is_for_webhook(kind: &Kind, object: &Value, to: &str) -> bool {
+    kind.has_webhook() && place::text(object, &["apiVersion"]).is_some_and(|from| from != to)
+}
+
+/// A custom resource in the version `to`, to compare it with what field managers own there. No schema is applied, so that
+/// converting it back loses nothing.
+pub(crate) fn for_comparison(kind: &Kind, object: &Value, to: &str) -> Option<Value> {
+    let is_empty = place::map(object, &["metadata"]).is_none_or(Map::is_empty)
+        && object.as_object().is_none_or(|map| map.keys().all(|key| custom::prune::OWN_MEMBERS.contains(&&**key)));
+    if !is_empty && is_for_webhook(kind, object, to) {
+        return kind.versions.convert(object, to, Purpose::Compare);
+    }
+    let mut object = object.clone();
+    if let Some(present) = object.get_mut("apiVersion") {
+        *present = to.into();
+    }
+    Some(object)
 }
 
 /// The fields of an object that needs a conversion, with `apiVersion` already changed.

@@ -9,6 +9,7 @@ mod json;
 mod parse;
 mod protobuf;
 mod scalar;
+mod syntax;
 mod text;
 mod wire;
 mod yaml;
@@ -23,10 +24,11 @@ use crate::status::Status;
 
 pub(crate) use check::zero;
 pub use json::{json, parsed, value};
-pub use parse::{Parsed, parse};
+pub use parse::{Parsed, parse, parse_long, parse_unique};
 pub use protobuf::{is_protobuf, protobuf};
 pub use text::utf8;
-pub use yaml::{YamlDocument, yaml, yaml_documents};
+pub(crate) use yaml::documents_up_to;
+pub use yaml::{YamlDocument, YamlStep, yaml, yaml_documents, yaml_line};
 
 /// As upstream.
 pub const MAX_BODY_BYTES: usize = 3 * 1024 * 1024;

@@ -36,7 +36,17 @@ pub struct PendingEvent {
 }
 
 /// Reasons that nodes use in Events about their Pods, as kubelets do.
-const REASONS_OF_NODES: [&str; 6] = ["Created", "Started", "Killing", "BackOff", "Unhealthy", "Failed"];
+const REASONS_OF_NODES: [&str; 9] = [
+    "Created",
+    "Started",
+    "Killing",
+    "BackOff",
+    "Unhealthy",
+    "Failed",
+    "FailedPostStartHook",
+    "FailedPreStopHook",
+    "DeadlineExceeded",
+];
 
 impl PendingEvent {
     /// The Event that a node reports about a Pod.

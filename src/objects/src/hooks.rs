@@ -1,6 +1,7 @@
 //! Everything special about a kind: computed defaults, fields that create and update reset, extra validation, printer
 //! columns. Verbs call [`of`] and never compare kinds themselves.
 
+mod api_access;
 mod apps;
 mod batch;
 mod cluster;
@@ -9,9 +10,11 @@ mod pod;
 pub mod scale;
 mod service;
 
+pub use api_access::{API_ACCESS_PATH, join_service_account};
+pub use batch::JOB_LABELS;
 pub use pod::{default_host_ports, default_service_account, default_tolerations, initial_status as initial_pod_status};
 
-pub(crate) use pod::CONTAINER_LISTS;
+pub(crate) use pod::{CONTAINER_LISTS, quality_of_service};
 
 use std::collections::BTreeMap;
 
@@ -185,10 +188,24 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         Hooks::plain(&table::storage::PERSISTENT_VOLUME_CLAIMS)
             .defaults(core::claim_defaults)
             .status(InitialStatus::Computed(|_| serde_json::json!({"phase": "Pending"})))
-            .validate(validate::core::claim),
+            .validate(validate::core::claim)
+            .on_update(validate::core::claim_update),
     ),
-    ("", "LimitRange", Hooks::plain(&table::cluster::LIMIT_RANGES).defaults(core::limit_range_defaults)),
-    ("", "ResourceQuota", Hooks::plain(&table::cluster::RESOURCE_QUOTAS)),
+    (
+        "",
+        "LimitRange",
+        Hooks::plain(&table::cluster::LIMIT_RANGES)
+            .defaults(core::limit_range_defaults)
+            .validate(validate::policy::limit_range),
+    ),
+    (
+        "",
+        "ResourceQuota",
+        Hooks::plain(&table::cluster::RESOURCE_QUOTAS)
+            .defaults(core::quota_defaults)
+            .validate(validate::policy::quota)
+            .on_update(validate::policy::quota_update),
+    ),
     (
         "",
         "ReplicationController",
@@ -241,13 +258,13 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         Hooks::plain(&table::apps::JOBS)
             .defaults(batch::job_defaults)
             .prepare(batch::job_prepare)
-            .validate(validate::apps::job)
-            .on_update(validate::apps::job_update),
+            .validate(validate::batch::job)
+            .on_update(validate::batch::job_update),
     ),
     (
         "batch",
         "CronJob",
-        Hooks::plain(&table::apps::CRON_JOBS).defaults(batch::cron_job_defaults).validate(validate::apps::cron_job),
+        Hooks::plain(&table::apps::CRON_JOBS).defaults(batch::cron_job_defaults).validate(validate::batch::cron_job),
     ),
     (
         "discovery.k8s.io",
@@ -276,7 +293,9 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
     (
         "autoscaling",
         "HorizontalPodAutoscaler",
-        Hooks::plain(&table::cluster::HORIZONTAL_POD_AUTOSCALERS).defaults(cluster::autoscaler_defaults),
+        Hooks::plain(&table::cluster::HORIZONTAL_POD_AUTOSCALERS)
+            .defaults(cluster::autoscaler_defaults)
+            .validate(validate::autoscaling::autoscaler),
     ),
     (
         "flowcontrol.apiserver.k8s.io",
@@ -293,7 +312,10 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
     (
         "scheduling.k8s.io",
         "PriorityClass",
-        Hooks::plain(&table::cluster::PRIORITY_CLASSES).defaults(cluster::priority_class_defaults),
+        Hooks::plain(&table::cluster::PRIORITY_CLASSES)
+            .defaults(cluster::priority_class_defaults)
+            .validate(validate::policy::priority_class)
+            .on_update(validate::policy::priority_class_update),
     ),
     ("node.k8s.io", "RuntimeClass", Hooks::plain(&table::cluster::RUNTIME_CLASSES)),
     ("rbac.authorization.k8s.io", "Role", Hooks::plain(&table::cluster::ROLES).named(crate::names::path_segment)),
@@ -343,7 +365,11 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         "APIService",
         Hooks::plain(&table::cluster::API_SERVICES).status_leaves(&STATUS_METADATA),
     ),
-    ("certificates.k8s.io", "CertificateSigningRequest", Hooks::plain(&table::cluster::SIGNING_REQUESTS)),
+    (
+        "certificates.k8s.io",
+        "CertificateSigningRequest",
+        Hooks::plain(&table::cluster::SIGNING_REQUESTS).prepare(cluster::signing_request_prepare),
+    ),
     (
         "quilt.sh",
         "Workload",
@@ -389,6 +415,8 @@ pub enum Part {
     Main,
     /// The `status` subresource: the status, and as much metadata as the kind allows.
     Status,
+    /// The subresource of Pods for `spec.ephemeralContainers`, and only these.
+    EphemeralContainers,
 }
 
 /// Fields of metadata that only the control plane writes.
@@ -447,6 +475,12 @@ pub fn prepare_for_update(kind: &Kind, new: &mut Value, old: &Value, part: Part)
             for part in STATUS_METADATA.into_iter().filter(|part| !leaves.contains(part)) {
                 place::keep(new, &sent, &["metadata", part]);
             }
+        }
+        Part::EphemeralContainers => {
+            let sent = std::mem::replace(new, old.clone());
+            place::keep(new, &sent, &["spec", "ephemeralContainers"]);
+            place::keep(new, &sent, &["metadata", "managedFields"]);
+            raise_generation(kind, new, old);
         }
         Part::Main => {
             place::remove(new, &["metadata", "selfLink"]);

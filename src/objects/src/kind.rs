@@ -47,6 +47,7 @@ pub struct Kind {
     pub schema: TypeId,
     /// Set only for custom kinds.
     pub custom: Option<Arc<custom::Version>>,
+    pub versions: custom::Versions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,8 +168,13 @@ impl Kind {
         self.scope == Scope::Namespaced
     }
 
+    /// Whether a webhook converts its objects from one version to another.
+    pub fn has_webhook(&self) -> bool {
+        self.custom.as_ref().is_some_and(|version| version.conversion != custom::Conversion::None)
+    }
+
     pub fn target(&self) -> Target<'_> {
-        let custom = self.custom.as_ref().map(|version| &version.schema);
+        let custom = self.custom.as_ref().map(|version| &*version.schema);
         Target { group: &self.group, version: &self.version, kind: &self.kind, node: self.node(), custom }
     }
 }

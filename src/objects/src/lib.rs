@@ -4,7 +4,9 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::float_arithmetic, clippy::cast_possible_truncation, clippy::indexing_slicing)]
 
+pub mod admission;
 pub mod always_written;
+pub mod amounts;
 pub mod apply;
 pub mod canonical;
 pub mod condition;
@@ -13,18 +15,22 @@ pub mod custom;
 pub mod decode;
 pub mod default;
 pub mod discovery;
+pub mod disruption;
 pub mod event;
 pub mod hooks;
 pub mod int_or_string;
 pub mod jsonpath;
 pub mod kind;
+pub mod manifest;
 pub mod names;
+pub mod node_rules;
 pub mod openapi;
 pub mod patch;
 pub mod phase;
 pub mod place;
 pub mod quantity;
 pub mod registry;
+pub mod schedule;
 pub mod schema;
 pub mod select;
 mod shorten;

@@ -83,6 +83,8 @@ pub enum Reason {
     InternalError,
     /// 500: the server could not finish in time; the client may retry.
     ServerTimeout,
+    /// 500: a webhook failed. Kubernetes has no reason for it.
+    WebhookFailed,
     /// 503.
     ServiceUnavailable,
     /// 504.
@@ -112,7 +114,7 @@ impl Reason {
             Self::ServerTimeout => "ServerTimeout",
             Self::ServiceUnavailable => "ServiceUnavailable",
             Self::Timeout => "Timeout",
-            Self::BodyTimeout | Self::HeaderTooLarge => "",
+            Self::BodyTimeout | Self::HeaderTooLarge | Self::WebhookFailed => "",
         }
     }
 
@@ -134,7 +136,7 @@ impl Reason {
             Self::Invalid => 422,
             Self::TooManyRequests => 429,
             Self::HeaderTooLarge => 431,
-            Self::InternalError | Self::ServerTimeout => 500,
+            Self::InternalError | Self::ServerTimeout | Self::WebhookFailed => 500,
             Self::ServiceUnavailable => 503,
             Self::Timeout => 504,
         }

@@ -11,6 +11,9 @@ use crate::{canonical, place};
 
 /// How long an Event is kept, in cluster time.
 const EVENT_TTL_MS: u64 = 3_600_000;
+/// A signing request is deleted this long after its last change: later if nobody has decided on it yet.
+const DECIDED_REQUEST_TTL_MS: u64 = 3_600_000;
+const PENDING_REQUEST_TTL_MS: u64 = 24 * 3_600_000;
 
 /// The operation that stores `object` under `key`.
 ///
@@ -33,6 +36,10 @@ fn put_encoded(key: &Key, object: &Value, encoded: Canonical, sealed: Bytes) -> 
     let (tags, ttl_ms) = match (parts.group, parts.resource) {
         ("", "pods") if !node.is_empty() => (vec![node_tag(node)], 0),
         ("", "events") => (Vec::new(), EVENT_TTL_MS),
+        ("certificates.k8s.io", "certificatesigningrequests") => {
+            let is_pending = place::items(object, &["status", "conditions"]).is_empty();
+            (Vec::new(), if is_pending { PENDING_REQUEST_TTL_MS } else { DECIDED_REQUEST_TTL_MS })
+        }
         _ => (Vec::new(), 0),
     };
     Put { key: key.bytes().clone(), value: encoded.bytes, splice_at: encoded.splice_at, sealed, ttl_ms, tags }
@@ -138,6 +145,15 @@ impl StoredObject {
     }
 }
 
+/// Marks an object as being deleted, with its end in `grace_secs`.
+pub fn mark_deleted(object: &mut Value, now: Timestamp, grace_secs: u64) {
+    place::set(object, &["metadata", "deletionTimestamp"], now.plus_secs(grace_secs).rfc3339());
+    place::set(object, &["metadata", "deletionGracePeriodSeconds"], grace_secs);
+    if let Some(generation) = place::int(object, &["metadata", "generation"]) {
+        place::set(object, &["metadata", "generation"], generation + 1);
+    }
+}
+
 /// A reference to an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner<'a> {
@@ -199,5 +215,10 @@ mod tests {
             let put = put(&key(resource), object, Bytes::new());
             assert_eq!((put.tags, put.ttl_ms), (tags, ttl_ms), "{resource}");
         }
+        let requests =
+            Key::new("c", "certificates.k8s.io", "certificatesigningrequests", "", "a").expect("a valid key");
+        let decided = json!({"status": {"conditions": [{"type": "Denied"}]}});
+        assert_eq!(put(&requests, &json!({}), Bytes::new()).ttl_ms, PENDING_REQUEST_TTL_MS);
+        assert_eq!(put(&requests, &decided, Bytes::new()).ttl_ms, DECIDED_REQUEST_TTL_MS);
     }
 }

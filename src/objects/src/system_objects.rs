@@ -1,10 +1,14 @@
 //! Objects that every cluster has. They are created with the cluster or namespace, and again if they are deleted.
 
+mod roles;
+
 use std::net::Ipv4Addr;
+use std::sync::LazyLock;
 
 use serde_json::{Value, json};
 
 use crate::place;
+use crate::well_known::{DEFAULT_CLASS, LOCAL_VOLUMES};
 
 /// Port of the API on the replicas.
 const API_PORT: u16 = 6443;
@@ -15,6 +19,8 @@ pub const SYSTEM_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public
 pub const SERVICE_ACCOUNT: &str = "default";
 /// Name of the ConfigMap with the CA of the API's certificates. Every namespace has it, for its Pods.
 pub const ROOT_CA: &str = "kube-root-ca.crt";
+/// The issuer of service-account tokens in the built-in cluster, and an audience of the API in every cluster.
+pub const API_ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 /// Namespace and name of the Service of the API.
 pub const API_SERVICE: (&str, &str) = ("default", "kubernetes");
 
@@ -56,92 +62,141 @@ pub fn api_service(mut metadata: Value, address: Ipv4Addr) -> Value {
 /// The [`cluster_objects`] exist as long as this namespace does.
 pub const CLUSTER_OBJECTS_NAMESPACE: &str = "kube-system";
 
-const RBAC: &str = "rbac.authorization.k8s.io";
-/// Roles that tools look up or bind. They have no rules, because access does not depend on roles.
-const CLUSTER_ROLES: [&str; 19] = [
-    "admin",
-    "cluster-admin",
-    "edit",
-    "system:aggregate-to-admin",
-    "system:aggregate-to-edit",
-    "system:aggregate-to-view",
-    "system:auth-delegator",
-    "system:basic-user",
-    "system:discovery",
-    "system:kube-controller-manager",
-    "system:kube-dns",
-    "system:kube-scheduler",
-    "system:kubelet-api-admin",
-    "system:monitoring",
-    "system:node",
-    "system:node-bootstrapper",
-    "system:node-proxier",
-    "system:public-info-viewer",
-    "view",
-];
-/// Roles with a binding of the same name, and the kind and name of its subject.
-const CLUSTER_ROLE_BINDINGS: [(&str, &str, &str); 8] = [
-    ("cluster-admin", "Group", "system:masters"),
-    ("system:basic-user", "Group", "system:authenticated"),
-    ("system:discovery", "Group", "system:authenticated"),
-    ("system:kube-controller-manager", "User", "system:kube-controller-manager"),
-    ("system:kube-scheduler", "User", "system:kube-scheduler"),
-    ("system:monitoring", "Group", "system:monitoring"),
-    ("system:node-proxier", "User", "system:kube-proxy"),
-    ("system:public-info-viewer", "Group", "system:authenticated"),
-];
+/// Default roles have this annotation. Without it, or with another value than `false`, later releases add what is missing.
+const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
+
 /// Priority classes and their values.
 pub const PRIORITY_CLASSES: [(&str, i64); 2] =
     [("system-cluster-critical", 2_000_000_000), ("system-node-critical", 2_000_001_000)];
 
-/// A cluster-scoped object that every cluster has.
-pub struct ClusterObject {
+/// The class of volumes in directories of nodes, with the name that k3s gives it.
+const STORAGE_CLASS: &str = "local-path";
+
+/// An object that every cluster has.
+#[derive(Debug)]
+pub struct SystemObject {
     pub group: &'static str,
     pub resource: &'static str,
+    /// Empty for cluster-scoped kinds.
+    pub namespace: &'static str,
     pub name: &'static str,
-    /// Everything except the name, the uid and the time of creation.
+    /// Everything except the name, the namespace, the uid and the time of creation.
     pub content: Value,
+    /// Texts that a stored role or binding has if nothing is missing in it.
+    marks: Vec<String>,
 }
 
-/// Roles, their bindings and priority classes.
-pub fn cluster_objects() -> impl Iterator<Item = ClusterObject> {
-    // As in Kubernetes, this annotation allows later releases to update the objects.
-    let metadata = json!({
-        "annotations": {"rbac.authorization.kubernetes.io/autoupdate": "true"},
-        "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"},
-    });
-    let own = metadata.clone();
-    let roles = CLUSTER_ROLES.into_iter().map(move |name| {
-        let content = json!({"metadata": own, "rules": []});
-        ClusterObject { group: RBAC, resource: "clusterroles", name, content }
-    });
-    let bindings = CLUSTER_ROLE_BINDINGS.into_iter().map(move |(name, kind, subject)| {
-        let content = json!({
-            "metadata": metadata,
-            "roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": name},
-            "subjects": [{"apiGroup": RBAC, "kind": kind, "name": subject}],
-        });
-        ClusterObject { group: RBAC, resource: "clusterrolebindings", name, content }
-    });
-    let classes = PRIORITY_CLASSES.into_iter().map(|(name, value)| {
+static OBJECTS: LazyLock<Vec<SystemObject>> = LazyLock::new(|| {
+    let classes = PRIORITY_CLASSES.iter().map(|(name, value)| {
         let content = json!({
             "metadata": {"generation": 1}, "value": value, "preemptionPolicy": "PreemptLowerPriority",
             "description": "For Pods that the cluster needs in order to work.",
         });
-        ClusterObject { group: "scheduling.k8s.io", resource: "priorityclasses", name, content }
+        SystemObject::new("scheduling.k8s.io", "priorityclasses", name, content)
     });
-    roles.chain(bindings).chain(classes)
+    let volumes = json!({
+        "metadata": {"annotations": {(DEFAULT_CLASS): "true"}}, "provisioner": LOCAL_VOLUMES,
+        "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
+    });
+    let volumes = SystemObject::new("storage.k8s.io", "storageclasses", STORAGE_CLASS, volumes);
+    roles::all().into_iter().chain(classes).chain([volumes]).collect()
+});
+
+/// Roles, their bindings, priority classes and the storage class.
+#[must_use]
+pub fn cluster_objects() -> &'static [SystemObject] {
+    &OBJECTS
 }
 
 /// Whether this is one of the [`cluster_objects`].
 #[must_use]
 pub fn is_cluster_object(group: &str, resource: &str, name: &str) -> bool {
-    match (group, resource) {
-        (RBAC, "clusterroles") => CLUSTER_ROLES.contains(&name),
-        (RBAC, "clusterrolebindings") => CLUSTER_ROLE_BINDINGS.iter().any(|(own, ..)| *own == name),
-        ("scheduling.k8s.io", "priorityclasses") => PRIORITY_CLASSES.iter().any(|(own, _)| *own == name),
-        _ => false,
+    OBJECTS.iter().any(|own| own.name == name && own.resource == resource && own.group == group)
+}
+
+impl SystemObject {
+    fn new(group: &'static str, resource: &'static str, name: &'static str, content: Value) -> Self {
+        let fields = |value: Option<&Value>, except: &[&str]| {
+            let fields = value.and_then(Value::as_object).into_iter().flatten();
+            let fields = fields.filter(|(field, _)| !except.contains(&field.as_str()));
+            fields.map(|(field, value)| format!("\"{field}\":{value}")).collect::<Vec<_>>()
+        };
+        // The rules of an aggregated role are those of others.
+        let except: &[&str] =
+            if content.get("aggregationRule").is_some() { &["metadata", "rules"] } else { &["metadata"] };
+        let marks = match group {
+            roles::GROUP => {
+                [fields(place::get(&content, &["metadata", "labels"]), &[]), fields(Some(&content), except)]
+            }
+            _ => [Vec::new(), Vec::new()],
+        };
+        Self { group, resource, namespace: "", name, content, marks: marks.concat() }
     }
+
+    /// The object as it is created. `own` has its name, uid and time of creation.
+    #[must_use]
+    pub fn create(&self, own: &Value) -> Value {
+        let mut object = self.content.clone();
+        let namespace = Some("namespace").filter(|_| !self.namespace.is_empty());
+        for field in ["name", "uid", "creationTimestamp"].into_iter().chain(namespace) {
+            place::set_or_remove(&mut object, &["metadata", field], own.get(field).cloned());
+        }
+        object
+    }
+
+    /// Whether nothing is missing in the stored object, as far as a quick look can say. Parsing the default roles of all
+    /// clusters would take a new leader too long.
+    #[must_use]
+    pub fn is_intact(&self, stored: &[u8]) -> bool {
+        std::str::from_utf8(stored).is_ok_and(|stored| self.marks.iter().all(|mark| stored.contains(mark)))
+    }
+
+    /// Adds what is missing in a stored role or binding, as upstream does at each start. What users have added stays.
+    /// Returns false if there is nothing to add, or if an annotation forbids it.
+    #[must_use]
+    pub fn repair(&self, stored: &mut Value) -> bool {
+        if self.group != roles::GROUP || place::text(stored, &["metadata", "annotations", AUTO_UPDATE]) == Some("false")
+        {
+            return false;
+        }
+        let before = stored.clone();
+        for part in ["labels", "annotations"] {
+            for (key, value) in place::map(&self.content, &["metadata", part]).into_iter().flatten() {
+                place::set(stored, &["metadata", part, key], value.clone());
+            }
+        }
+        // A controller keeps the rules of aggregated roles.
+        let is_aggregated = self.content.get("aggregationRule").is_some();
+        let lists = [&["aggregationRule", "clusterRoleSelectors"][..], &["subjects"], &["rules"]];
+        for path in lists.into_iter().filter(|path| !(is_aggregated && path.contains(&"rules"))) {
+            for wanted in place::items(&self.content, path) {
+                if !place::items(stored, path).iter().any(|own| own == wanted || covers(own, wanted)) {
+                    place::push(stored, path, wanted.clone());
+                }
+            }
+        }
+        *stored != before
+    }
+
+    /// Whether the stored binding binds another role. A binding cannot change its role, so it has to be replaced.
+    #[must_use]
+    pub fn binds_another_role(&self, stored: &Value) -> bool {
+        let is_protected = place::text(stored, &["metadata", "annotations", AUTO_UPDATE]) == Some("false");
+        !is_protected && place::get(&self.content, &["roleRef"]) != place::get(stored, &["roleRef"])
+    }
+}
+
+/// Whether one rule of a role grants all that `wanted` grants.
+fn covers(rule: &Value, wanted: &Value) -> bool {
+    let has = |field: &str| {
+        let (own, wanted) = (place::items(rule, &[field]), place::items(wanted, &[field]));
+        own.iter().any(|item| item == "*") || wanted.iter().all(|item| own.contains(item))
+    };
+    let names = |rule: &Value| place::items(rule, &["resourceNames"]).len();
+    let all_names = names(rule) == 0 || names(wanted) > 0 && has("resourceNames");
+    place::get(rule, &["verbs"]).is_some()
+        && ["verbs", "apiGroups", "resources", "nonResourceURLs"].into_iter().all(has)
+        && all_names
 }
 
 #[cfg(test)]
@@ -149,19 +204,70 @@ mod tests {
     use super::*;
     use crate::registry::registry;
 
-    /// The objects of every cluster are valid.
+    fn object(resource: &str, name: &str) -> &'static SystemObject {
+        let found = cluster_objects().iter().find(|object| object.resource == resource && object.name == name);
+        found.expect("in the table")
+    }
+
+    /// The objects of every cluster are valid, and recognised in the form in which they are stored.
     #[test]
     fn cluster_objects_are_valid() {
-        for ClusterObject { group, resource, name, mut content } in cluster_objects() {
+        for own in cluster_objects() {
+            let SystemObject { group, resource, namespace, name, .. } = own;
             assert!(is_cluster_object(group, resource, name), "{resource} {name}");
             assert!(!is_cluster_object(group, resource, "other"));
             let kind = registry().stored(group, resource).expect("a kind");
-            place::set(&mut content, &["metadata", "name"], name);
-            let stored = content.clone();
+            let mut content = own.content.clone();
+            place::set(&mut content, &["metadata", "name"], *name);
+            if kind.is_namespaced() {
+                place::set(&mut content, &["metadata", "namespace"], *namespace);
+            }
+            let mut stored = content.clone();
             crate::hooks::complete(kind, &mut content);
             assert_eq!(content, stored, "{resource} {name} has all defaults");
             assert_eq!(crate::validate::create(kind, &content), [], "{resource} {name}");
+            assert!(own.is_intact(&crate::canonical::encode(&stored).bytes), "{resource} {name}");
+            assert!(!own.repair(&mut stored), "{resource} {name}");
         }
+    }
+
+    /// Each role with a binding exists, and each list of words has no word twice.
+    #[test]
+    fn bindings_have_roles() {
+        for own in cluster_objects().iter().filter(|own| own.resource == "clusterrolebindings") {
+            object("clusterroles", place::text_or_empty(&own.content, &["roleRef", "name"]));
+        }
+        for rule in cluster_objects().iter().flat_map(|own| place::items(&own.content, &["rules"])) {
+            for list in rule.as_object().into_iter().flat_map(|rule| rule.values()).filter_map(Value::as_array) {
+                assert!(list.iter().enumerate().all(|(at, word)| !list[..at].contains(word)), "{rule}");
+            }
+        }
+    }
+
+    /// Released control planes have stored the roles without rules. What users have added to a role stays.
+    #[test]
+    fn roles_are_repaired() {
+        let view = object("clusterroles", "system:aggregate-to-view");
+        let mut stored = json!({"metadata": {"labels": {"own": "x"}}, "rules": [{"verbs": ["get"], "apiGroups": ["a"], "resources": ["b"]}]});
+        assert!(!view.is_intact(&crate::canonical::encode(&stored).bytes));
+        assert!(view.repair(&mut stored));
+        assert_eq!(stored["metadata"]["labels"]["rbac.authorization.k8s.io/aggregate-to-view"], "true");
+        assert_eq!(stored["metadata"]["labels"]["own"], "x");
+        assert_eq!(place::items(&stored, &["rules"]).len(), place::items(&view.content, &["rules"]).len() + 1);
+        assert!(!view.repair(&mut stored), "nothing is missing any more");
+        let mut protected = json!({"metadata": {"annotations": {(AUTO_UPDATE): "false"}}, "rules": []});
+        assert!(!view.repair(&mut protected));
+        let mut all = json!({"rules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]});
+        assert!(view.repair(&mut all), "its labels are missing");
+        assert_eq!(place::items(&all, &["rules"]).len(), 1, "one rule covers the others");
+        let binding = object("clusterrolebindings", "system:discovery");
+        let mut stored = binding.content.clone();
+        assert!(!binding.binds_another_role(&stored));
+        stored["subjects"] = json!([]);
+        assert!(binding.repair(&mut stored));
+        assert_eq!(stored["subjects"], binding.content["subjects"]);
+        stored["roleRef"]["name"] = json!("view");
+        assert!(binding.binds_another_role(&stored));
     }
 
     /// The first address of a range, also if the CIDR is written with another address of the range.

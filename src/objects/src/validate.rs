@@ -4,10 +4,14 @@
 //! call. Objects are decoded and have their defaults, so types are correct and enums are set.
 
 pub(crate) mod apps;
+pub(crate) mod autoscaling;
+pub(crate) mod batch;
 pub(crate) mod core;
 mod declared;
 mod field_error;
+mod job_policy;
 pub(crate) mod pod;
+pub(crate) mod policy;
 pub(crate) mod service;
 pub(crate) mod workload;
 
@@ -160,7 +164,7 @@ pub(crate) fn labels(labels: Option<&Value>, at: &Path, errors: &mut Vec<FieldEr
     }
 }
 
-fn annotations(object: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+pub(crate) fn annotations(object: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let mut bytes = 0;
     for (key, value) in place::map(object, &["metadata", "annotations"]).into_iter().flatten() {
         invalid(errors, at, key, names::qualified_name(&key.to_lowercase()));

@@ -24,6 +24,8 @@ pub const GPU_INVENTORY: &str = "quilt.sh/gpu-inventory";
 pub const GPU_RUNTIME: &str = "quilt.sh/gpu-runtime";
 /// Node: facts about its VM runtime, as JSON.
 pub const VMM_RUNTIME: &str = "quilt.sh/vmm-runtime";
+/// Node: SHA-256 of the `ca.crt` that its agent has, in hex.
+pub const CA_SHA256: &str = "quilt.sh/ca-sha256";
 /// Node: SHA-256 of the certificate of its agent's kubelet-compatible endpoint, in hex.
 pub const KUBELET_CERT_SHA256: &str = "quilt.sh/kubelet-cert-sha256";
 /// Node: `true` if its agent terminates deleted Pods itself and reports when they have ended.
@@ -35,6 +37,9 @@ pub const PLACEMENT_ID: &str = "quilt.sh/placement-id";
 pub const REPLICA_INDEX: &str = "quilt.sh/replica-index";
 /// Pod: uid of the Pod that is deleted when this one is bound.
 pub const REPLACES: &str = "quilt.sh/replaces";
+/// Workload: how many of its Pods are still to move, one after the other, to nodes that hold fewer of them. Pod: it was
+/// created for such a move.
+pub const SPREAD: &str = "quilt.sh/spread";
 /// Pod: hash of the Workload spec it was created from.
 pub const SPEC_HASH: &str = "quilt.sh/spec-hash";
 /// Pod: why its placement was moved.
@@ -62,9 +67,15 @@ pub const TAINT_DRAINING: &str = "quilt.sh/draining";
 pub const TAINT_NOT_READY: &str = "node.kubernetes.io/not-ready";
 /// Taint of a node that has stopped sending heartbeats.
 pub const TAINT_UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+/// Taint that users set on a node that is not ready and whose Pods have certainly stopped.
+pub const TAINT_OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// Taint of a cordoned node.
 pub const TAINT_UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
+/// `StorageClass`, annotation: `true` for the class of claims that name none.
+pub const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+/// Provisioner of volumes that are directories of nodes, and the driver that their PersistentVolumes name.
+pub const LOCAL_VOLUMES: &str = "volumes.quilt.sh";
 /// Node, label: its host name.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Pod: its cost of deletion; a `ReplicaSet` that shrinks deletes cheap Pods first.
@@ -73,8 +84,28 @@ pub const POD_DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost"
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// `EndpointSlice`, label: the controller that maintains it.
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+/// Secret with a service-account token: the name of the service account.
+pub const SERVICE_ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
+/// Secret with a service-account token: the uid of the service account.
+pub const SERVICE_ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
+/// Secret with a service-account token: the id of the token, which is no secret.
+pub const SERVICE_ACCOUNT_TOKEN_ID: &str = "quilt.sh/token-id";
+/// The type of Secrets with a service-account token.
+pub const SERVICE_ACCOUNT_TOKEN: &str = "kubernetes.io/service-account-token";
 /// The whole manifest that `kubectl apply` sent last.
 pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+/// Reasons of a waiting container that has failed and will be started again.
+pub const FAILING_REASONS: [&str; 8] = [
+    "CrashLoopBackOff",
+    "Error",
+    "RunContainerError",
+    "CreateContainerError",
+    "CreateContainerConfigError",
+    "ErrImagePull",
+    "ImagePullBackOff",
+    "InvalidImageName",
+];
 
 /// Group of the control plane's own records, such as join tokens. No object of it is served.
 pub const INTERNAL_GROUP: &str = "internal.quilt.sh";

@@ -215,6 +215,13 @@ impl Drop for Connection {
 /// Held while a request is being served.
 pub(crate) struct InRequest(Arc<Connection>);
 
+impl InRequest {
+    /// Lets the connection count as busy until it is closed: it has switched to another protocol.
+    pub(crate) fn keep_busy(&self) {
+        self.0.activity.lock().requests += 1;
+    }
+}
+
 impl Drop for InRequest {
     fn drop(&mut self) {
         let mut activity = self.0.activity.lock();

@@ -61,6 +61,42 @@ fn with_causes(error: &anyhow::Error) -> String {
     text
 }
 
+/// The text of an error as it is printed.
+fn text(error: &anyhow::Error) -> String {
+    error.downcast_ref::<Rendered>().map_or_else(|| with_causes(error), ToString::to_string)
+}
+
+/// The text of an error without its hint.
+pub(crate) fn first_line(error: &anyhow::Error) -> String {
+    text(error).lines().next().unwrap_or_default().to_owned()
+}
+
+/// Changes the text of an error. The exit code stays the same.
+pub(crate) fn reworded(error: anyhow::Error, change: impl FnOnce(&str) -> String) -> anyhow::Error {
+    let text = change(&text(&error));
+    error.context(Rendered(text))
+}
+
+/// Whether the same request may succeed later or at another replica.
+pub(crate) fn is_temporary(error: &anyhow::Error) -> bool {
+    let failure = error.chain().find_map(|cause| cause.downcast_ref::<Failure>());
+    matches!(failure, Some(Failure::Unavailable(_) | Failure::TimedOut(_)))
+}
+
+/// Exit code 1 of `quiltd diff`, as of diff(1). There is nothing to report.
+#[derive(Debug, thiserror::Error)]
+#[error("there are differences")]
+pub(crate) struct Differences;
+
+/// Gives an error of `quiltd diff` an exit code above 1.
+pub(crate) fn above_one(error: anyhow::Error) -> anyhow::Error {
+    if code(&error) > 1 || error.is::<Differences>() {
+        return error;
+    }
+    let text = text(&error);
+    anyhow::Error::new(Failure::Usage(String::new())).context(Rendered(text))
+}
+
 /// Adds a hint: what the operator can type or change. The exit code stays that of the original error.
 pub(crate) fn hinted(error: impl Into<anyhow::Error>, hint: impl Into<String>) -> anyhow::Error {
     let error = error.into();
@@ -81,11 +117,9 @@ impl<T, E: Into<anyhow::Error>> Hinted<T> for Result<T, E> {
 
 /// Prints the error on stderr and returns the exit code.
 pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
-    let text = match error.downcast_ref::<Rendered>() {
-        Some(rendered) => rendered.to_string(),
-        None => with_causes(error),
-    };
-    output::note(&format!("error: {text}"));
+    if !error.is::<Differences>() {
+        output::note(&format!("error: {}", text(error)));
+    }
     ExitCode::from(code(error))
 }
 
@@ -104,6 +138,29 @@ mod tests {
             with_causes(&cause.context("/x: no such file").context("the backup cannot be read")),
             "the backup cannot be read: /x: no such file"
         );
+    }
+
+    #[test]
+    fn only_the_control_plane_may_recover() {
+        let error = hinted(Failure::TimedOut("too slow\nfor this".into()), "wait");
+        assert!(is_temporary(&error) && !is_temporary(&Failure::NotFound("x".into()).into()));
+        assert_eq!(first_line(&error), "too slow");
+    }
+
+    /// `quiltd diff` ends with 1 only for differences.
+    #[test]
+    fn errors_of_diff_are_above_one() {
+        let invalid = above_one(hinted(anyhow::anyhow!("invalid"), "correct it"));
+        assert_eq!((code(&invalid), text(&invalid).as_str()), (2, "invalid\nhint: correct it"));
+        assert_eq!(code(&above_one(Failure::Unavailable("no leader".into()).into())), 4);
+        assert_eq!(code(&above_one(Differences.into())), 1);
+    }
+
+    #[test]
+    fn a_reworded_error_keeps_the_exit_code() {
+        let error =
+            reworded(hinted(Failure::NotFound("line 3".into()), "x"), |text| text.replace("line 3", "a.yaml:1"));
+        assert_eq!((code(&error), text(&error).as_str()), (3, "a.yaml:1\nhint: x"));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf, Take};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::PollSemaphore;
 
@@ -21,7 +21,8 @@ const SMALL_HEADER_BYTES: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 16 << 10;
 
 pub(crate) struct HeaderLimit<S> {
-    stream: S,
+    /// Its limit is the length of the next read.
+    stream: Take<S>,
     connection: Arc<Connection>,
     permits: PollSemaphore,
     /// Held while a large header is being received.
@@ -32,10 +33,10 @@ pub(crate) struct HeaderLimit<S> {
     bytes: usize,
 }
 
-impl<S> HeaderLimit<S> {
+impl<S: AsyncRead> HeaderLimit<S> {
     pub(crate) fn new(stream: S, connection: Arc<Connection>) -> Self {
         let permits = PollSemaphore::new(connection.large_headers());
-        Self { stream, connection, permits, permit: None, served: 0, bytes: 0 }
+        Self { stream: stream.take(0), connection, permits, permit: None, served: 0, bytes: 0 }
     }
 }
 
@@ -61,27 +62,25 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeaderLimit<S> {
                 length = SMALL_HEADER_BYTES.saturating_sub(self.bytes);
             }
         }
-        let length = length.min(buffer.remaining());
-        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(length));
-        ready!(Pin::new(&mut self.stream).poll_read(context, &mut part))?;
-        let read = part.filled().len();
-        buffer.advance(read);
-        self.bytes += read;
+        self.stream.set_limit(length as u64);
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        self.bytes += buffer.filled().len() - before;
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderLimit<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HeaderLimit<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        Pin::new(self.stream.get_mut()).poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        Pin::new(self.stream.get_mut()).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        Pin::new(self.stream.get_mut()).poll_shutdown(context)
     }
 
     fn poll_write_vectored(
@@ -89,10 +88,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderLimit<S> {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
+        Pin::new(self.stream.get_mut()).poll_write_vectored(context, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        self.stream.get_ref().is_write_vectored()
     }
 }

@@ -11,6 +11,9 @@ use rustls_pki_types::CertificateDer;
 
 use crate::exit::{Failure, hinted};
 
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A client that trusts only `ca_pem`, or no certificate at all without it.
 pub(crate) fn client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<reqwest::Client> {
     Ok(trusting(ca_pem)?.timeout(timeout).build()?)
@@ -19,6 +22,15 @@ pub(crate) fn client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<
 /// The same for large responses: `timeout` limits the time without any data.
 pub(crate) fn download_client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<reqwest::Client> {
     Ok(trusting(ca_pem)?.connect_timeout(timeout).read_timeout(timeout).build()?)
+}
+
+/// The same for watches, which take any time: requests share one HTTP/2 connection, and pings notice when the replica
+/// stops responding.
+pub(crate) fn watch_client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<reqwest::Client> {
+    let mut config = tls_config(ca_pem)?;
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    let client = reqwest::Client::builder().use_preconfigured_tls(config).connect_timeout(timeout);
+    Ok(client.http2_keep_alive_interval(PING_INTERVAL).http2_keep_alive_timeout(PING_TIMEOUT).build()?)
 }
 
 /// A client that does not verify certificates. What it receives must be verified by other means.
@@ -31,14 +43,17 @@ pub(crate) fn unverified_client(timeout: Duration) -> anyhow::Result<reqwest::Cl
 }
 
 fn trusting(ca_pem: Option<&str>) -> anyhow::Result<reqwest::ClientBuilder> {
+    Ok(reqwest::Client::builder().use_preconfigured_tls(tls_config(ca_pem)?))
+}
+
+fn tls_config(ca_pem: Option<&str>) -> anyhow::Result<rustls::ClientConfig> {
     let mut roots = rustls::RootCertStore::empty();
     if let Some(pem) = ca_pem {
         for certificate in certificates(pem)? {
             roots.add(certificate).context("invalid CA certificate")?;
         }
     }
-    let config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
-    Ok(reqwest::Client::builder().use_preconfigured_tls(config))
+    Ok(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
 }
 
 pub(crate) fn certificates(pem: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
@@ -62,15 +77,19 @@ pub(crate) fn unreachable(address: &str, ca_pem: Option<&str>, error: &reqwest::
         next = error.source();
     }
     if error.is_timeout() {
-        let text = format!("replica at '{address}' did not respond in time");
-        let hint = "use another replica with --address URL, or increase --timeout";
-        return hinted(Failure::TimedOut(text), hint);
+        return too_slow(address);
     }
     if cause.is_empty() {
         cause = error.to_string();
     }
     let (reason, hint) = reason(&cause, ca_pem.is_some());
     hinted(Failure::Unavailable(format!("cannot reach the replica at '{address}': {reason}")), hint)
+}
+
+/// The replica at `address` did not respond in time.
+pub(crate) fn too_slow(address: &str) -> anyhow::Error {
+    let text = format!("replica at '{address}' did not respond in time");
+    hinted(Failure::TimedOut(text), "use another replica with --address URL, or increase --timeout")
 }
 
 /// Reason and hint for an operator, from the error text of hyper or rustls.
@@ -95,7 +114,10 @@ fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
             "use an address that is in the certificate: those of `quiltd init`, including --name HOST",
         )
     } else if has(&["Expired"]) {
-        ("its certificate has expired", "create new certificates for this replica, and check this host's clock")
+        (
+            "its certificate has expired",
+            "check the clocks of both hosts; the log of the replica says why the certificate was not renewed",
+        )
     } else if has(&["InvalidContentType", "invalid HTTP version", "CertificateRequired"]) {
         ("the server there does not serve the API over TLS", OTHER)
     } else if has(&["lookup address", "dns error"]) {

@@ -13,7 +13,7 @@ use futures::FutureExt;
 use futures::future::Either;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper::{Request, Response};
+use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use quilt_api::{Abandoned, HEADER_BYTES_MAX, PeerCertificate, Server};
@@ -27,6 +27,7 @@ use tokio_util::task::TaskTracker;
 use crate::connections::{CloseReason, Connection, ConnectionLimits, Connections};
 use crate::header_limit::HeaderLimit;
 use crate::kv::Kv;
+use crate::multiplexed::Multiplexed;
 use crate::response_body::ResponseBody;
 
 /// Fields of an HTTP/1 header. hyper allocates room for all of them for each request.
@@ -105,16 +106,22 @@ pub(crate) async fn serve(
         let (tls, services, builder, mut stop) = (tls.clone(), services.clone(), Arc::clone(&builder), stop.clone());
         tasks.spawn(async move {
             let Some(acceptor) = tls else {
-                return serve_stream(&builder, stream, services, peer, None, connection, stop).await;
+                let client = Client { address: peer, certificate: PeerCertificate::default(), http2: false };
+                return serve_stream(&builder, stream, services, client, connection, stop).await;
             };
+            // Boxed, since this task exists as long as the connection, and would always have room for both.
+            let accepted = Box::pin(async move { acceptor.accept(stream).await.map(Box::new) });
             let handshake = tokio::select! {
-                result = tokio::time::timeout(connection.limits().handshake, acceptor.accept(stream)) => result,
+                result = tokio::time::timeout(connection.limits().handshake, accepted) => result,
                 _ = connection.must_close() => return,
                 () = stopped(&mut stop) => return,
             };
             let Ok(Ok(stream)) = handshake else { return };
-            let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()).cloned();
-            serve_stream(&builder, stream, services, peer, certificate, connection, stop).await;
+            let session = stream.get_ref().1;
+            let http2 = session.alpn_protocol() == Some(b"h2");
+            let certificate = session.peer_certificates().and_then(|chain| chain.first()).cloned();
+            let client = Client { address: peer, certificate: PeerCertificate::new(certificate), http2 };
+            serve_stream(&builder, stream, services, client, connection, stop).await;
         });
     }
     // From now on connections are refused, so that clients try another replica at once.
@@ -163,27 +170,41 @@ async fn leaderless(replica: &Replica) {
     }
 }
 
+/// The other end of a connection.
+struct Client {
+    address: SocketAddr,
+    certificate: PeerCertificate,
+    http2: bool,
+}
+
 async fn serve_stream<S>(
     builder: &Builder<TokioExecutor>,
     stream: S,
     services: Services,
-    peer: SocketAddr,
-    certificate: Option<rustls_pki_types::CertificateDer<'static>>,
+    client: Client,
     connection: Connection,
     mut stop: watch::Receiver<bool>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let certificate = PeerCertificate(certificate);
+    let Client { address: peer, certificate, http2 } = client;
     let connection = Arc::new(connection);
     let stream = HeaderLimit::new(stream, Arc::clone(&connection));
     let requests = Arc::clone(&connection);
     let service = service_fn(move |request| {
         let guard = requests.request();
         let handled = services.handle(request, peer, &certificate);
-        handled.map(|result| result.map(|response| response.map(|body| ResponseBody::wrap(body, guard))))
+        handled.map(|result| {
+            result.map(|response| {
+                if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                    guard.keep_busy();
+                }
+                response.map(|body| ResponseBody::new(body, guard))
+            })
+        })
     });
-    let mut served = Box::pin(builder.serve_connection_with_upgrades(TokioIo::new(stream), service).into_owned());
+    let served = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).into_owned();
+    let mut served = Multiplexed::new(served, http2);
     let reason = tokio::select! {
         result = &mut served => {
             if let Err(error) = result {
@@ -198,7 +219,7 @@ async fn serve_stream<S>(
         return;
     }
     // Sends GOAWAY to an HTTP/2 client, and completes the requests that it has sent before.
-    served.as_mut().graceful_shutdown();
+    served.connection().graceful_shutdown();
     while tokio::time::timeout(CLOSE_TIMEOUT, &mut served).await.is_err() {
         if !connection.is_busy() {
             return;

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod assemble;
+mod audit;
 mod cli;
 mod connections;
 mod dev;
@@ -16,9 +17,11 @@ mod join;
 mod kv;
 mod listener;
 mod log;
-mod malloc;
+mod multiplexed;
 mod operator;
 mod output;
+#[cfg(test)]
+mod reference;
 mod response_body;
 mod secret;
 mod signals;
@@ -26,6 +29,10 @@ mod tls;
 
 use clap::Parser;
 use std::process::ExitCode;
+
+/// All memory, also that of C and C++ libraries (decision 33).
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     // A keeper has the environment of its container, where QUILTD_* variables are not options of quiltd.

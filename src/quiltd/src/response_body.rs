@@ -19,14 +19,14 @@ pub(crate) struct ResponseBody {
     body: Body,
     /// The rest of a frame of `body`.
     rest: Bytes,
-    _request: InRequest,
+    /// `None` for a short body, which ends the request at once.
+    _request: Option<InRequest>,
 }
 
 impl ResponseBody {
-    /// A short body is passed on as it is, and ends the request at once.
-    pub(crate) fn wrap(body: Body, request: InRequest) -> Body {
+    pub(crate) fn new(body: Body, request: InRequest) -> Self {
         let short = body.size_hint().upper().is_some_and(|bytes| bytes <= CHUNK_BYTES as u64);
-        if short { body } else { Body::new(Self { body, rest: Bytes::new(), _request: request }) }
+        Self { body, rest: Bytes::new(), _request: (!short).then_some(request) }
     }
 }
 

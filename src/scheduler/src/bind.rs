@@ -1,9 +1,9 @@
 //! Bindings as one transaction: Pods get their nodes, replaced Pods are deleted and slots get their new Pods. The
 //! preconditions are the versions that the decisions were made on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
-use quilt_objects::stored::StoredObject;
+use quilt_objects::stored::{StoredObject, mark_deleted};
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::well_known::{GPU_IDS, PLACEMENT_ID, REPLACES, REPLICA_INDEX};
 use quilt_objects::{condition, place};
@@ -35,9 +35,11 @@ pub enum Basis {
 #[derive(Debug, Default)]
 pub struct Batch {
     bases: Vec<Basis>,
+    known: HashSet<Key>,
     compares: Vec<Compare>,
     ops: Vec<Op>,
-    workloads: BTreeMap<Key, StoredObject>,
+    /// Objects that several changes may be about. They are written once.
+    shared: BTreeMap<Key, StoredObject>,
     bytes: usize,
 }
 
@@ -62,6 +64,7 @@ impl Batch {
         let Some(node) = snapshot.node(&binding.node) else { return false };
         place::set(&mut pod.value, &["spec", "nodeName"], binding.node.as_str());
         scheduled(&mut pod.value, now);
+        place::remove(&mut pod.value, &["status", "nominatedNodeName"]);
         let annotations = ["metadata", "annotations"];
         if let Some(index) = binding.index {
             place::set(&mut pod.value, &["metadata", "annotations", REPLICA_INDEX], index.to_string());
@@ -105,10 +108,7 @@ impl Batch {
             if (old.node.is_empty() || old.ended || !node_exists) && !is_held {
                 self.ops.push(Op::delete(key));
             } else {
-                let grace = place::int(&pod.value, &["spec", "terminationGracePeriodSeconds"]).unwrap_or(30);
-                let deadline = now.plus_secs(u64::try_from(grace).unwrap_or_default());
-                place::set(&mut pod.value, &["metadata", "deletionTimestamp"], deadline);
-                place::set(&mut pod.value, &["metadata", "deletionGracePeriodSeconds"], grace);
+                end_gracefully(&mut pod.value, now);
                 self.put(&pod);
             }
         }
@@ -116,27 +116,31 @@ impl Batch {
         let Some(placement) = placement.filter(|_| owner.kind == "Workload") else { return };
         let parts = pod.parts();
         let Ok(key) = Key::new(parts.cluster, "quilt.sh", "workloads", parts.namespace, &owner.name) else { return };
-        if !self.workloads.contains_key(&key) {
-            let Some(record) = read(&key) else { return };
-            let Ok(workload) = StoredObject::parse(key.clone(), &record) else { return };
-            self.compare(Basis::Shared(key.clone()), &key, workload.revision);
-            self.workloads.insert(key.clone(), workload);
-        }
-        let Some(workload) = self.workloads.get_mut(&key) else { return };
+        let Some(workload) = self.shared(&key, read) else { return };
         let mut slots = place::items_mut(&mut workload.value, &["status", "slots"]).iter_mut();
         if let Some(slot) = slots.find(|slot| slot["placementId"] == placement) {
             slot["podName"] = json!(parts.name);
         }
     }
 
-    fn compare(&mut self, basis: Basis, key: &Key, at: Revision) {
-        if !self.bases.contains(&basis) {
+    /// An object that other changes may be about too. It is written in the end.
+    pub(crate) fn shared(&mut self, key: &Key, read: Read<'_>) -> Option<&mut StoredObject> {
+        if !self.shared.contains_key(key) {
+            let object = StoredObject::parse(key.clone(), &read(key)?).ok()?;
+            self.compare(Basis::Shared(key.clone()), key, object.revision);
+            self.shared.insert(key.clone(), object);
+        }
+        self.shared.get_mut(key)
+    }
+
+    pub(crate) fn compare(&mut self, basis: Basis, key: &Key, at: Revision) {
+        if self.known.insert(key.clone()) {
             self.bases.push(basis);
             self.compares.push(Compare::at(key, at));
         }
     }
 
-    fn put(&mut self, object: &StoredObject) {
+    pub(crate) fn put(&mut self, object: &StoredObject) {
         let put = object.put();
         self.bytes += put.key.len() + put.value.len();
         self.ops.push(put.into());
@@ -145,8 +149,8 @@ impl Batch {
     /// The transaction, and what each of its compares is about.
     #[must_use]
     pub fn finish(mut self) -> (Txn, Vec<Basis>) {
-        for workload in std::mem::take(&mut self.workloads).into_values() {
-            self.put(&workload);
+        for object in std::mem::take(&mut self.shared).into_values() {
+            self.put(&object);
         }
         (Txn::new(self.compares, self.ops), self.bases)
     }
@@ -156,6 +160,12 @@ impl Batch {
 pub(crate) fn load(read: Read<'_>, key: &Key, revision: Revision) -> Option<StoredObject> {
     let record = read(key).filter(|record| record.mod_revision == revision.get())?;
     StoredObject::parse(key.clone(), &record).ok()
+}
+
+/// Marks a Pod as being deleted, with its grace period.
+pub(crate) fn end_gracefully(pod: &mut Value, now: Timestamp) {
+    let grace = place::int(pod, &["spec", "terminationGracePeriodSeconds"]).unwrap_or(30);
+    mark_deleted(pod, now, u64::try_from(grace).unwrap_or_default());
 }
 
 /// Sets the condition `PodScheduled` of a bound Pod.

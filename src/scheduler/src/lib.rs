@@ -7,12 +7,24 @@
 pub mod bind;
 pub mod decide;
 pub mod filter;
+mod indexes;
 pub mod node;
+pub mod order;
+pub mod others;
+mod peers;
 pub mod pod;
+pub mod preempt;
+mod refusals;
+mod requests;
 pub mod resources;
+pub mod rules;
 pub mod runtime;
 pub mod score;
+mod search;
 pub mod snapshot;
+pub mod soft_rules;
+pub mod spread;
+pub mod volumes;
 
 #[cfg(test)]
 mod tests;

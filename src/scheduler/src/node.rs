@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quilt_objects::node_rules::Toleration;
 use quilt_objects::well_known::{AGENT, GPU, GPU_INVENTORY};
 use quilt_proto::{Key, Record, Revision};
 use serde::Deserialize;
@@ -33,7 +34,7 @@ pub struct Node {
     pub gpus: Vec<String>,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub struct Taint {
     pub key: String,
     #[serde(default)]
@@ -41,6 +42,20 @@ pub struct Taint {
     /// `NoSchedule`, `PreferNoSchedule` or `NoExecute`.
     #[serde(default)]
     pub effect: String,
+}
+
+impl Taint {
+    /// Whether it keeps Pods away, rather than only preferring others.
+    #[must_use]
+    pub fn is_hard(&self) -> bool {
+        self.effect == "NoSchedule" || self.effect == "NoExecute"
+    }
+
+    #[must_use]
+    pub fn is_tolerated(&self, tolerations: &[Toleration]) -> bool {
+        let value = self.value.as_deref().unwrap_or_default();
+        tolerations.iter().any(|toleration| toleration.tolerates(&self.key, value, &self.effect))
+    }
 }
 
 impl Node {
@@ -53,6 +68,23 @@ impl Node {
             None if self.unreported_is_unlimited && ["cpu", "memory", "ephemeral-storage"].contains(&resource) => None,
             None => Some(0),
         }
+    }
+
+    /// The first taint that keeps Pods with these tolerations away.
+    #[must_use]
+    pub fn untolerated_taint(&self, tolerations: &[Toleration]) -> Option<&Taint> {
+        self.taints.iter().find(|taint| taint.is_hard() && !taint.is_tolerated(tolerations))
+    }
+
+    /// Whether the same Pods fit on both, as far as it depends on the nodes.
+    #[must_use]
+    pub fn offers_the_same(&self, other: &Self) -> bool {
+        let conditions = |node: &Self| (node.ready, node.cordoned, node.unreported_is_unlimited);
+        conditions(self) == conditions(other)
+            && self.allocatable == other.allocatable
+            && self.taints == other.taints
+            && self.labels == other.labels
+            && self.gpus == other.gpus
     }
 
     /// Reads a stored Node.

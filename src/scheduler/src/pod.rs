@@ -1,14 +1,19 @@
 //! [`Pod`]: what the scheduler knows of one Pod, read from stored bytes without building a document.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use quilt_objects::node_rules::{Term, Toleration};
 use quilt_objects::phase;
-use quilt_objects::well_known::{GPU, GPU_IDS, REPLACES, REPLICA_INDEX};
+use quilt_objects::timestamp::Timestamp;
+use quilt_objects::well_known::{GPU, GPU_IDS, REPLACES, REPLICA_INDEX, SPREAD};
 use quilt_proto::{Key, Record, Revision};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::resources::Resources;
+use crate::requests::{RawContainer, RawResources, Requests};
+use crate::resources::{Footprint, Resources};
+use crate::rules::{Hashed, RawAffinity, RawConstraint, Reader, Rules};
 
 #[derive(Clone, Debug, Default)]
 pub struct Pod {
@@ -18,33 +23,49 @@ pub struct Pod {
     /// Revision at which it was created.
     pub created: Revision,
     /// `metadata.uid`.
-    pub uid: String,
-    pub owner: Option<Owner>,
+    pub uid: Arc<str>,
+    pub owner: Option<Arc<Owner>>,
+    pub labels: Arc<BTreeMap<String, String>>,
     /// `spec.nodeName`, empty while unbound.
     pub node: String,
+    /// `status.nominatedNodeName`: the node where Pods were evicted for it.
+    pub nominated: Option<String>,
+    /// `status.startTime`
+    pub started: Option<Timestamp>,
     /// All its containers have ended.
     pub ended: bool,
     /// It is being deleted.
     pub terminating: bool,
-    pub requests: Resources,
-    pub tolerations: Vec<Toleration>,
+    pub requests: Arc<Resources>,
+    pub footprint: Footprint,
+    pub tolerations: Arc<[Toleration]>,
     /// Labels its node must have.
-    pub node_selector: BTreeMap<String, String>,
+    pub node_selector: Arc<BTreeMap<String, String>>,
     /// Required node affinity: any of these terms must hold, if there are any.
-    pub node_terms: Option<Vec<Term>>,
+    pub node_terms: Option<Arc<[Term]>>,
+    /// What it asks of other Pods, and what it prefers.
+    pub rules: Arc<Hashed<Rules>>,
     /// Host ports: protocol, address, port.
     pub host_ports: Vec<(String, String, i64)>,
+    /// The claims whose volumes it uses.
+    pub claims: Arc<[Key]>,
     /// Ids of devices that it requests, or has.
     pub gpu_ids: Vec<String>,
     /// Uid of the Pod it replaces.
     pub replaces: Option<String>,
+    /// It replaces that Pod only to spread the Pods of their owner more evenly.
+    pub spreads: bool,
     /// Index among its owner's Pods, once assigned.
     pub replica_index: Option<u32>,
-    pub scheduler: String,
+    /// Another scheduler binds it.
+    pub foreign: bool,
     /// It has scheduling gates.
     pub gated: bool,
-    /// `spec.priority`.
+    /// `spec.priority`. A running Pod of an earlier release may have a class without its value: it has the highest, so that
+    /// it is not evicted for Pods that may be less important.
     pub priority: i64,
+    /// Pods of lower priority may be evicted for it: `spec.preemptionPolicy` is not `Never`.
+    pub preempts: bool,
 }
 
 /// The managing controller of a Pod.
@@ -55,80 +76,37 @@ pub struct Owner {
     pub uid: String,
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-pub struct Toleration {
-    #[serde(default)]
-    key: Option<String>,
-    #[serde(default)]
-    operator: Option<String>,
-    #[serde(default)]
-    value: Option<String>,
-    #[serde(default)]
-    effect: Option<String>,
-}
-
-impl Toleration {
-    /// Whether it tolerates this taint.
-    #[must_use]
-    pub fn tolerates(&self, key: &str, value: &str, effect: &str) -> bool {
-        let own_effect = self.effect.as_deref().unwrap_or_default();
-        let own_key = self.key.as_deref().unwrap_or_default();
-        let exists = self.operator.as_deref() == Some("Exists");
-        (own_effect.is_empty() || own_effect == effect)
-            && ((own_key.is_empty() && exists) || own_key == key)
-            && (exists || self.value.as_deref().unwrap_or_default() == value)
-    }
-}
-
-/// One term of required node affinity: all its requirements must hold.
-#[derive(Clone, Debug, Default)]
-pub struct Term {
-    pub labels: Vec<Requirement>,
-    /// Requirements on `metadata.name`.
-    pub fields: Vec<Requirement>,
-}
-
-/// One requirement of a term.
-#[derive(Clone, Debug, Deserialize)]
-pub struct Requirement {
-    pub key: String,
-    /// `In`, `NotIn`, `Exists`, `DoesNotExist`, `Gt`, `Lt`.
-    pub operator: String,
-    #[serde(default)]
-    pub values: Option<Vec<String>>,
-}
-
-impl Requirement {
-    /// Whether `value` meets it; `None` when the node has no such label. An unknown operator is never met.
-    #[must_use]
-    pub fn holds(&self, value: Option<&str>) -> bool {
-        let values = self.values.as_deref().unwrap_or_default();
-        let listed = || value.is_some_and(|value| values.iter().any(|wanted| wanted == value));
-        let numbers = || {
-            let bound: i64 = values.first()?.parse().ok()?;
-            Some((value?.parse::<i64>().ok()?, bound))
-        };
-        match self.operator.as_str() {
-            "In" => listed(),
-            "NotIn" => !listed(),
-            "Exists" => value.is_some(),
-            "DoesNotExist" => value.is_none(),
-            "Gt" => numbers().is_some_and(|(value, bound)| value > bound),
-            "Lt" => numbers().is_some_and(|(value, bound)| value < bound),
-            _ => false,
-        }
-    }
-}
-
 impl Pod {
     /// Whether it is pending and this scheduler's to bind.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
-        self.node.is_empty()
-            && !self.terminating
-            && !self.ended
-            && !self.gated
-            && (self.scheduler.is_empty() || self.scheduler == "default-scheduler")
+        self.node.is_empty() && !self.terminating && !self.ended && !self.gated && !self.foreign
+    }
+
+    /// The node where Pods were evicted for it, as long as it waits for a node.
+    #[must_use]
+    pub fn nomination(&self) -> Option<&str> {
+        self.nominated.as_deref().filter(|_| self.is_waiting())
+    }
+
+    /// Empty for hypothetical Pods.
+    #[must_use]
+    pub fn namespace(&self) -> &str {
+        self.key.as_ref().map_or("", |key| key.parts().namespace)
+    }
+
+    /// The uid of its owner, if Pods of such owners are spread without a constraint that says so.
+    #[must_use]
+    pub fn spread_owner(&self) -> Option<&str> {
+        let spread =
+            |owner: &&Arc<Owner>| ["ReplicaSet", "StatefulSet", "ReplicationController"].contains(&owner.kind.as_str());
+        self.owner.as_ref().filter(spread).map(|owner| owner.uid.as_str())
+    }
+
+    /// The names of the nodes that its required affinity permits, if it names them, as for Pods of a `DaemonSet`.
+    #[must_use]
+    pub fn only_nodes(&self) -> Option<Vec<&str>> {
+        self.node_terms.as_ref()?.iter().map(Term::only_node).collect()
     }
 
     /// The number of devices it requests.
@@ -137,19 +115,63 @@ impl Pod {
         usize::try_from(self.requests.get(GPU).unwrap_or_default()).unwrap_or_default()
     }
 
+    /// Uses the memory of another Pod for what is the same in both, as in most Pods of one owner.
+    pub(crate) fn share(&mut self, other: &Self) {
+        fn share<T: PartialEq + Clone>(own: &mut T, other: &T) {
+            if own == other {
+                own.clone_from(other);
+            }
+        }
+        share(&mut self.owner, &other.owner);
+        share(&mut self.labels, &other.labels);
+        share(&mut self.requests, &other.requests);
+        share(&mut self.tolerations, &other.tolerations);
+        share(&mut self.node_selector, &other.node_selector);
+        share(&mut self.node_terms, &other.node_terms);
+        share(&mut self.rules, &other.rules);
+        share(&mut self.claims, &other.claims);
+    }
+
     /// Reads a stored Pod.
     ///
     /// # Errors
     /// The record is corrupt.
     pub fn read(key: &Key, record: &Record) -> Result<Self, serde_json::Error> {
+        Self::read_with(key, record, true)
+    }
+
+    /// Reads a stored Pod, with or without what had no effect before [`Feature::SchedulingRules`].
+    ///
+    /// # Errors
+    /// The record is corrupt.
+    ///
+    /// [`Feature::SchedulingRules`]: quilt_raft::Feature::SchedulingRules
+    pub fn read_with(key: &Key, record: &Record, has_rules: bool) -> Result<Self, serde_json::Error> {
         let raw: Raw = serde_json::from_slice(&record.value)?;
         let spec = raw.spec.unwrap_or_default();
         let meta = raw.metadata.unwrap_or_default();
         let annotations = meta.annotations.unwrap_or_default();
         let owner = meta.owner_references.unwrap_or_default().into_iter().find(|owner| owner.controller == Some(true));
-        let phase = raw.status.and_then(|status| status.phase).unwrap_or_default();
-        let affinity = spec.affinity.and_then(|affinity| affinity.node_affinity);
-        let terms = affinity.and_then(|affinity| affinity.required).and_then(|required| required.terms);
+        let status = raw.status.unwrap_or_default();
+        let phase = status.phase.unwrap_or_default();
+        let mut affinity = spec.affinity.unwrap_or_default();
+        let node_terms = affinity.required_node_terms().map(Arc::from);
+        let (node_selector, tolerations) =
+            (Arc::new(spec.node_selector.unwrap_or_default()), Arc::from(spec.tolerations.unwrap_or_default()));
+        let labels = Arc::new(meta.labels.unwrap_or_default());
+        let reader = Reader {
+            namespace: key.parts().namespace,
+            labels: &labels,
+            node_selector: &node_selector,
+            node_terms: node_terms.as_ref(),
+            tolerations: &tolerations,
+        };
+        let constraints = spec.topology_spread_constraints.unwrap_or_default();
+        let rules = if has_rules { reader.rules(affinity, constraints) } else { Rules::default() };
+        let claims = spec.volumes.unwrap_or_default().into_iter().filter(|_| has_rules).filter_map(|volume| {
+            let (at, claim) = (key.parts(), volume.persistent_volume_claim?.claim_name);
+            Key::new(at.cluster, "", "persistentvolumeclaims", at.namespace, &claim).ok()
+        });
         let gpu_ids = annotations.get(GPU_IDS).map(|ids| ids.split(',').map(str::to_owned).collect());
         let containers = spec.containers.unwrap_or_default();
         let init_containers = spec.init_containers.unwrap_or_default();
@@ -160,68 +182,50 @@ impl Pod {
                 host_ports.push((protocol, port.host_ip.clone().unwrap_or_default(), number));
             }
         }
+        let requests = Requests {
+            containers: &containers,
+            init_containers: &init_containers,
+            pod: spec.resources.as_ref().filter(|_| has_rules),
+            overhead: spec.overhead.as_ref(),
+        };
+        let is_bound = spec.node_name.as_deref().is_some_and(|node| !node.is_empty());
+        let has_class = spec.priority_class_name.as_deref().is_some_and(|class| !class.is_empty());
         Ok(Self {
             key: Some(key.clone()),
             revision: Revision::new(record.mod_revision),
             created: Revision::new(record.create_revision),
-            uid: meta.uid.unwrap_or_default(),
-            owner: owner.map(|owner| Owner {
-                kind: owner.kind.unwrap_or_default(),
-                name: owner.name.unwrap_or_default(),
-                uid: owner.uid.unwrap_or_default(),
+            uid: meta.uid.unwrap_or_default().into(),
+            owner: owner.map(|owner| {
+                Arc::new(Owner {
+                    kind: owner.kind.unwrap_or_default(),
+                    name: owner.name.unwrap_or_default(),
+                    uid: owner.uid.unwrap_or_default(),
+                })
             }),
+            labels,
             node: spec.node_name.unwrap_or_default(),
+            nominated: status.nominated_node_name.filter(|node| !node.is_empty()),
+            started: status.start_time.as_deref().and_then(Timestamp::parse),
             ended: phase::terminal(&phase).is_some(),
             terminating: meta.deletion_timestamp.is_some(),
-            requests: requests(&containers, &init_containers, spec.overhead.as_ref()),
-            tolerations: spec.tolerations.unwrap_or_default(),
-            node_selector: spec.node_selector.unwrap_or_default(),
-            node_terms: terms.map(|terms| terms.into_iter().map(Term::from).collect()),
+            requests: Arc::new(requests.total()),
+            footprint: requests.footprint(),
+            tolerations,
+            node_selector,
+            node_terms,
+            rules: Arc::new(Hashed::new(rules)),
+            claims: claims.collect(),
             host_ports,
             gpu_ids: gpu_ids.unwrap_or_default(),
             replaces: annotations.get(REPLACES).cloned(),
+            spreads: annotations.contains_key(SPREAD),
             replica_index: annotations.get(REPLICA_INDEX).and_then(|index| index.parse().ok()),
-            scheduler: spec.scheduler_name.unwrap_or_default(),
+            foreign: spec.scheduler_name.is_some_and(|name| !name.is_empty() && name != "default-scheduler"),
             gated: spec.scheduling_gates.is_some_and(|gates| !gates.is_empty()),
-            priority: spec.priority.unwrap_or_default(),
+            priority: spec.priority.unwrap_or(if is_bound && has_class { i64::MAX } else { 0 }),
+            preempts: spec.preemption_policy.is_none_or(|policy| policy != "Never"),
         })
     }
-}
-
-/// What all containers request together: the sum of those that run at the same time, or the largest init container if
-/// that is more. Sidecars, which are init containers that keep running, count as both.
-fn requests(
-    containers: &[RawContainer],
-    init_containers: &[RawContainer],
-    overhead: Option<&BTreeMap<String, Value>>,
-) -> Resources {
-    let of = |container: &RawContainer| {
-        let Some(resources) = &container.resources else { return Resources::default() };
-        // A limit without a request counts as the request.
-        let mut requested = resources.limits.clone().unwrap_or_default();
-        requested.extend(resources.requests.clone().unwrap_or_default());
-        Resources::read(&requested)
-    };
-    let mut running = Resources::default();
-    for container in containers {
-        running.add(&of(container));
-    }
-    let mut sidecars = Resources::default();
-    let mut largest = Resources::default();
-    for container in init_containers {
-        let mut together = sidecars.clone();
-        together.add(&of(container));
-        largest.at_least(&together);
-        if container.restart_policy.as_deref() == Some("Always") {
-            sidecars = together;
-        }
-    }
-    running.add(&sidecars);
-    running.at_least(&largest);
-    if let Some(overhead) = overhead {
-        running.add(&Resources::read(overhead));
-    }
-    running
 }
 
 #[derive(Deserialize)]
@@ -235,6 +239,7 @@ struct Raw {
 #[serde(rename_all = "camelCase")]
 struct RawMeta {
     uid: Option<String>,
+    labels: Option<BTreeMap<String, String>>,
     annotations: Option<BTreeMap<String, String>>,
     owner_references: Option<Vec<RawOwner>>,
     deletion_timestamp: Option<String>,
@@ -259,65 +264,32 @@ struct RawSpec {
     containers: Option<Vec<RawContainer>>,
     init_containers: Option<Vec<RawContainer>>,
     overhead: Option<BTreeMap<String, Value>>,
+    resources: Option<RawResources>,
+    volumes: Option<Vec<RawVolume>>,
+    topology_spread_constraints: Option<Vec<RawConstraint>>,
     scheduling_gates: Option<Vec<Value>>,
     priority: Option<i64>,
+    priority_class_name: Option<String>,
+    preemption_policy: Option<String>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct RawAffinity {
-    node_affinity: Option<RawNodeAffinity>,
-}
-
-#[derive(Deserialize)]
-struct RawNodeAffinity {
-    #[serde(rename = "requiredDuringSchedulingIgnoredDuringExecution")]
-    required: Option<RawNodeSelector>,
-}
-
-#[derive(Deserialize)]
-struct RawNodeSelector {
-    #[serde(rename = "nodeSelectorTerms")]
-    terms: Option<Vec<RawTerm>>,
+struct RawVolume {
+    persistent_volume_claim: Option<RawClaim>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct RawTerm {
-    match_expressions: Option<Vec<Requirement>>,
-    match_fields: Option<Vec<Requirement>>,
+struct RawClaim {
+    #[serde(default)]
+    claim_name: String,
 }
 
-impl From<RawTerm> for Term {
-    fn from(raw: RawTerm) -> Self {
-        Self { labels: raw.match_expressions.unwrap_or_default(), fields: raw.match_fields.unwrap_or_default() }
-    }
-}
-
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct RawContainer {
-    resources: Option<RawResources>,
-    ports: Option<Vec<RawPort>>,
-    restart_policy: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct RawResources {
-    requests: Option<BTreeMap<String, Value>>,
-    limits: Option<BTreeMap<String, Value>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct RawPort {
-    host_port: Option<i64>,
-    #[serde(rename = "hostIP")]
-    host_ip: Option<String>,
-    protocol: Option<String>,
-}
-
-#[derive(Deserialize)]
 struct RawStatus {
     phase: Option<String>,
+    start_time: Option<String>,
+    nominated_node_name: Option<String>,
 }

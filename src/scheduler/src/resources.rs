@@ -10,6 +10,26 @@ pub const PODS: &str = "pods";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resources(BTreeMap<String, i64>);
 
+/// What scores count for Pods: also those that request nothing use something.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Footprint {
+    /// In thousandths.
+    pub cpu: i64,
+    pub memory: i64,
+}
+
+impl Footprint {
+    #[must_use]
+    pub const fn plus(self, other: Self) -> Self {
+        Self { cpu: self.cpu.saturating_add(other.cpu), memory: self.memory.saturating_add(other.memory) }
+    }
+
+    #[must_use]
+    pub const fn minus(self, other: Self) -> Self {
+        Self { cpu: self.cpu.saturating_sub(other.cpu), memory: self.memory.saturating_sub(other.memory) }
+    }
+}
+
 impl Resources {
     /// Reads a map of quantities. Malformed ones, which validation does not let in, count as 0.
     #[must_use]
@@ -28,6 +48,16 @@ impl Resources {
 
     pub fn set(&mut self, name: &str, amount: i64) {
         self.0.insert(name.to_owned(), amount);
+    }
+
+    /// Takes over all amounts of `other`.
+    pub fn put_all(&mut self, other: &Self) {
+        self.0.extend(other.0.iter().map(|(name, amount)| (name.clone(), *amount)));
+    }
+
+    /// Keeps the resources whose names pass.
+    pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
+        self.0.retain(|name, _| keep(name));
     }
 
     /// All amounts above zero.

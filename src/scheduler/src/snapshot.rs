@@ -1,19 +1,27 @@
 //! [`Snapshot`]: nodes, Pods, and what the Pods use on each node. Kept up to date change by change.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
-use quilt_proto::{Key, Revision};
+use quilt_proto::Key;
 
+use crate::indexes::Indexes;
 use crate::node::Node;
+use crate::order::{Group, Order, Turn};
+use crate::peers::PeerIndex;
 use crate::pod::{Owner, Pod};
-use crate::resources::Resources;
+use crate::resources::{Footprint, Resources};
+use crate::rules::Peers;
+use crate::volumes::{Claim, Volume, VolumeIndex};
 
 /// What the Pods bound to one node use, whether the node exists or not.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     /// Requests of Pods that have not ended.
     pub requested: Resources,
+    /// The same for scores.
+    pub footprint: Footprint,
     /// Pods that have not ended.
     pub pods: i64,
     /// Pods that are not being deleted.
@@ -30,12 +38,30 @@ pub struct Ledger {
 /// The cluster as the scheduler sees it.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
-    nodes: BTreeMap<String, Node>,
-    /// Node names by creation, which decides between equal nodes.
-    by_creation: BTreeSet<(Revision, String)>,
-    pods: HashMap<Key, Pod>,
-    by_uid: HashMap<String, Key>,
+    nodes: HashMap<Arc<str>, Node>,
+    order: Order,
+    /// What the rules of Pods about others refer to.
+    peers: PeerIndex,
+    volumes: VolumeIndex,
+    /// The nodes by their last change, and the numbers of these changes.
+    by_change: BTreeMap<u64, Arc<str>>,
+    changes: HashMap<Arc<str>, u64>,
+    last_change: u64,
+    /// How many nodes have been removed.
+    removed: u64,
+    pods: HashMap<Key, Box<Pod>>,
+    /// The Pod that was put last.
+    recent: Option<Key>,
+    by_uid: HashMap<Arc<str>, Key>,
     by_owner: HashMap<String, BTreeSet<Key>>,
+    /// The indexes that the Pods of each owner have.
+    indexes: HashMap<String, Indexes>,
+    /// The Pods that are bound to each node.
+    by_node: HashMap<String, BTreeSet<Key>>,
+    /// The pending Pods for which others were evicted, by the node where that was.
+    nominated: HashMap<String, BTreeSet<Key>>,
+    /// The number of bound Pods of each priority, without ended ones.
+    priorities: BTreeMap<i64, usize>,
     ledgers: HashMap<String, Ledger>,
     /// Uids of each `ReplicaSet`'s Deployment, and of each Deployment's sets: all Pods of a Deployment share one
     /// sequence of indexes.
@@ -47,33 +73,150 @@ static EMPTY: LazyLock<Ledger> = LazyLock::new(Ledger::default);
 
 impl Snapshot {
     pub fn put_node(&mut self, node: Node) {
-        self.remove_node(&node.name);
-        self.by_creation.insert((node.created, node.name.clone()));
-        self.nodes.insert(node.name.clone(), node);
+        let (name, known) = match self.nodes.remove_entry(node.name.as_str()) {
+            Some((name, known)) => (name, Some(known)),
+            None => (node.name.as_str().into(), None),
+        };
+        self.note_change(&name);
+        self.order.put(&name, &node, self.ledgers.get(node.name.as_str()).unwrap_or(&EMPTY));
+        self.count_peers_again(&name, known.as_ref(), Some(&node));
+        self.nodes.insert(name, node);
     }
 
     /// Removes a node. What its Pods use is kept as long as they exist.
     pub fn remove_node(&mut self, name: &str) {
-        if let Some(node) = self.nodes.remove(name) {
-            self.by_creation.remove(&(node.created, node.name));
+        let Some((name, node)) = self.nodes.remove_entry(name) else { return };
+        self.order.remove(&name);
+        self.count_peers_again(&name, Some(&node), None);
+        self.removed += 1;
+        if let Some(change) = self.changes.remove(&name) {
+            self.by_change.remove(&change);
         }
     }
 
-    pub fn put_pod(&mut self, key: &Key, pod: Pod) {
+    /// Counts the Pods of a node in the domains where it is now, and no longer where it was.
+    fn count_peers_again(&mut self, name: &Arc<str>, old: Option<&Node>, new: Option<&Node>) {
+        if old.zip(new).is_some_and(|(old, new)| old.labels == new.labels && old.taints == new.taints) {
+            return;
+        }
+        self.peers.change_node(old, new);
+        let pods = self.by_node.get(&**name).into_iter().flatten().filter_map(|key| self.pods.get(key));
+        for pod in pods.filter(|pod| !pod.ended) {
+            if let Some(old) = old {
+                self.peers.remove(pod, name, old);
+            }
+            if let Some(new) = new {
+                self.peers.add(pod, name, new);
+            }
+        }
+    }
+
+    /// Sets the labels of a namespace. Returns whether they have changed.
+    pub fn put_namespace(&mut self, name: &str, labels: Option<BTreeMap<String, String>>) -> bool {
+        if self.peers.namespace(name) == labels.as_ref() {
+            return false;
+        }
+        let counted = self.pods.values().filter(|pod| !pod.ended && pod.namespace() == name);
+        let counted = counted.filter_map(|pod| Some((pod, self.nodes.get_key_value(pod.node.as_str())?)));
+        let counted: Vec<_> = counted.collect();
+        for (pod, (node_name, node)) in &counted {
+            self.peers.remove(pod, node_name, node);
+        }
+        self.peers.set_namespace(name, labels);
+        for (pod, (node_name, node)) in &counted {
+            self.peers.add(pod, node_name, node);
+        }
+        self.last_change += 1;
+        true
+    }
+
+    /// Sets a claim, or removes it. Returns whether it has changed.
+    pub fn put_claim(&mut self, key: &Key, claim: Option<Claim>) -> bool {
+        let is_changed = self.volumes.put_claim(key, claim);
+        self.last_change += u64::from(is_changed);
+        is_changed
+    }
+
+    /// Sets a volume, or removes it. Returns whether it has changed.
+    pub fn put_volume(&mut self, name: &str, volume: Option<Volume>) -> bool {
+        let is_changed = self.volumes.put_volume(name, volume);
+        self.last_change += u64::from(is_changed);
+        is_changed
+    }
+
+    /// Records that a node, or what Pods use there, has changed.
+    fn note_change(&mut self, node: &Arc<str>) {
+        self.last_change += 1;
+        if let Some(before) = self.changes.insert(Arc::clone(node), self.last_change) {
+            self.by_change.remove(&before);
+        }
+        self.by_change.insert(self.last_change, Arc::clone(node));
+    }
+
+    /// The number of the last change of a node, or of what Pods use there.
+    #[must_use]
+    pub const fn last_change(&self) -> u64 {
+        self.last_change
+    }
+
+    /// The nodes that changed after the change with this number, except those that were removed.
+    pub fn changed_nodes(&self, after: u64) -> impl Iterator<Item = &Arc<str>> {
+        self.by_change.range(after + 1..).map(|(_, name)| name)
+    }
+
+    /// How many nodes have been removed so far.
+    #[must_use]
+    pub const fn removed_nodes(&self) -> u64 {
+        self.removed
+    }
+
+    #[must_use]
+    pub fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    pub(crate) fn zone_count(&self) -> usize {
+        self.order.zones()
+    }
+
+    pub fn put_pod(&mut self, key: &Key, mut pod: Pod) {
         self.remove_pod(key);
-        self.by_uid.insert(pod.uid.clone(), key.clone());
+        self.by_uid.insert(Arc::clone(&pod.uid), key.clone());
+        let siblings = pod.owner.as_ref().and_then(|owner| self.by_owner.get(&owner.uid));
+        let similar = siblings.and_then(BTreeSet::first).or(self.recent.as_ref());
+        if let Some(similar) = similar.and_then(|key| self.pods.get(key)) {
+            pod.share(similar);
+        }
+        self.recent = Some(key.clone());
         if let Some(owner) = &pod.owner {
             self.by_owner.entry(owner.uid.clone()).or_default().insert(key.clone());
+            if let Some(index) = held_index(&pod) {
+                self.indexes.entry(owner.uid.clone()).or_default().hold(index);
+            }
         }
         if !pod.node.is_empty() {
-            self.ledgers.entry(pod.node.clone()).or_default().add(&pod);
+            insert(&mut self.by_node, &pod.node, key);
+            if !pod.ended {
+                *self.priorities.entry(pod.priority).or_default() += 1;
+            }
+            self.change_ledger(&pod.node, |ledger| ledger.add(&pod));
+        } else if let Some(node) = pod.nomination() {
+            insert(&mut self.nominated, node, key);
+            self.note_change_of(node);
         }
-        self.pods.insert(key.clone(), pod);
+        self.peers.register(&pod.rules);
+        if let Some((name, node)) = self.nodes.get_key_value(pod.node.as_str()).filter(|_| !pod.ended) {
+            self.peers.add(&pod, name, node);
+        }
+        if !pod.node.is_empty() && !pod.ended {
+            self.volumes.add(&pod);
+        }
+        self.pods.insert(key.clone(), Box::new(pod));
     }
 
     /// Removes a Pod, and what it uses on its node.
     pub fn remove_pod(&mut self, key: &Key) -> Option<Pod> {
-        let pod = self.pods.remove(key)?;
+        let pod = *self.pods.remove(key)?;
         self.by_uid.remove(&pod.uid);
         if let Some(owner) = &pod.owner
             && let Some(keys) = self.by_owner.get_mut(&owner.uid)
@@ -83,13 +226,57 @@ impl Snapshot {
                 self.by_owner.remove(&owner.uid);
             }
         }
-        if let Some(ledger) = self.ledgers.get_mut(&pod.node) {
-            ledger.remove(&pod);
-            if ledger.pods == 0 && ledger.placements == 0 && ledger.by_owner.is_empty() {
-                self.ledgers.remove(&pod.node);
+        if let Some((owner, index)) = pod.owner.as_ref().zip(held_index(&pod))
+            && let Some(indexes) = self.indexes.get_mut(&owner.uid)
+        {
+            indexes.release(index);
+            if indexes.is_empty() {
+                self.indexes.remove(&owner.uid);
             }
         }
+        if !pod.node.is_empty() {
+            remove(&mut self.by_node, &pod.node, key);
+            if !pod.ended
+                && let Some(count) = self.priorities.get_mut(&pod.priority)
+            {
+                *count -= 1;
+                if *count == 0 {
+                    self.priorities.remove(&pod.priority);
+                }
+            }
+            self.change_ledger(&pod.node, |ledger| ledger.remove(&pod));
+        } else if let Some(node) = pod.nomination() {
+            remove(&mut self.nominated, node, key);
+            self.note_change_of(node);
+        }
+        if let Some((name, node)) = self.nodes.get_key_value(pod.node.as_str()).filter(|_| !pod.ended) {
+            self.peers.remove(&pod, name, node);
+        }
+        if !pod.node.is_empty() && !pod.ended {
+            self.volumes.remove(&pod);
+        }
+        self.peers.release(&pod.rules);
         Some(pod)
+    }
+
+    fn note_change_of(&mut self, node: &str) {
+        if let Some((name, _)) = self.nodes.get_key_value(node) {
+            let name = Arc::clone(name);
+            self.note_change(&name);
+        }
+    }
+
+    /// Changes what Pods use on a node, and keeps the order of the nodes.
+    fn change_ledger(&mut self, node: &str, change: impl FnOnce(&mut Ledger)) {
+        let ledger = self.ledgers.entry(node.to_owned()).or_default();
+        change(ledger);
+        if let Some((name, node)) = self.nodes.get_key_value(node) {
+            self.order.put(name, node, ledger);
+        }
+        if ledger.pods == 0 && ledger.placements == 0 && ledger.by_owner.is_empty() {
+            self.ledgers.remove(node);
+        }
+        self.note_change_of(node);
     }
 
     /// Records that `ReplicaSet` `set` belongs to `deployment`, or to none.
@@ -110,26 +297,60 @@ impl Snapshot {
 
     #[must_use]
     pub fn pod(&self, key: &Key) -> Option<&Pod> {
-        self.pods.get(key)
+        self.pods.get(key).map(|pod| &**pod)
+    }
+
+    /// The Pods whose managing controller is `uid`.
+    pub fn pods_of(&self, uid: &str) -> impl Iterator<Item = &Pod> {
+        self.by_owner.get(uid).into_iter().flatten().filter_map(|key| self.pod(key))
     }
 
     #[must_use]
     pub fn pod_by_uid(&self, uid: &str) -> Option<&Pod> {
-        self.pods.get(self.by_uid.get(uid)?)
+        self.pod(self.by_uid.get(uid)?)
     }
 
     pub fn pods(&self) -> impl Iterator<Item = &Pod> {
-        self.pods.values()
+        self.pods.values().map(|pod| &**pod)
     }
 
-    /// All nodes, oldest first.
-    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
-        self.by_creation.iter().filter_map(|(_, name)| self.nodes.get(name))
+    /// All nodes: those with the fewest placements first, and the oldest first of those.
+    pub fn nodes_by_load(&self) -> impl Iterator<Item = &Node> {
+        self.order.by_load().filter_map(|name| self.nodes.get(name))
+    }
+
+    /// One node of each group after the other, the least used first.
+    pub fn nodes_in_turns(&self, turn: impl Fn(&Group) -> Turn) -> impl Iterator<Item = &Node> {
+        self.order.in_turns(turn, self.last_change).filter_map(|name| self.nodes.get(name))
+    }
+
+    pub(crate) const fn nodes_by_name(&self) -> &HashMap<Arc<str>, Node> {
+        &self.nodes
+    }
+
+    pub(crate) const fn peers(&self) -> &PeerIndex {
+        &self.peers
+    }
+
+    pub(crate) const fn volumes(&self) -> &VolumeIndex {
+        &self.volumes
+    }
+
+    /// Whether a rule about `peers` is about `pod`.
+    pub(crate) fn is_peer(&self, pod: &Pod, peers: &Peers) -> bool {
+        peers.include(pod.namespace(), self.peers.namespace(pod.namespace()), &pod.labels)
     }
 
     #[must_use]
     pub fn node(&self, name: &str) -> Option<&Node> {
         self.nodes.get(name)
+    }
+
+    /// All nodes, oldest first.
+    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
+        let mut nodes: Vec<&Node> = self.nodes.values().collect();
+        nodes.sort_by_key(|node| (node.created, &node.name));
+        nodes.into_iter()
     }
 
     /// What Pods use on the node named `name`.
@@ -138,8 +359,38 @@ impl Snapshot {
         self.ledgers.get(name).unwrap_or(&EMPTY)
     }
 
+    /// What the node named `name` has no more for `pod`: what its Pods use, and what those Pods will use for which others
+    /// were evicted there, unless their priority is lower.
+    #[must_use]
+    pub fn ledger_for(&self, pod: &Pod, name: &str) -> Cow<'_, Ledger> {
+        let mut ledger = Cow::Borrowed(self.ledger(name));
+        for other in self.nominated_on(name) {
+            if other.uid != pod.uid && other.priority >= pod.priority {
+                ledger.to_mut().add(other);
+            }
+        }
+        ledger
+    }
+
+    /// The Pods that are bound to the node named `name`, ended ones included.
+    pub fn pods_on(&self, name: &str) -> impl Iterator<Item = &Pod> {
+        self.by_node.get(name).into_iter().flatten().filter_map(|key| self.pod(key))
+    }
+
+    /// The lowest priority among the Pods that use something on a node.
+    #[must_use]
+    pub fn lowest_priority(&self) -> Option<i64> {
+        self.priorities.first_key_value().map(|(priority, _)| *priority)
+    }
+
+    /// The pending Pods for which others were evicted on the node named `name`.
+    pub fn nominated_on(&self, name: &str) -> impl Iterator<Item = &Pod> {
+        self.nominated.get(name).into_iter().flatten().filter_map(|key| self.pod(key))
+    }
+
     /// The lowest index that no other Pod of the same owner has. For Pods of a Deployment the owner is the Deployment,
-    /// not the `ReplicaSet`; a `StatefulSet`'s Pod has the ordinal in its name as its index.
+    /// not the `ReplicaSet`; a `StatefulSet`'s Pod has the ordinal in its name as its index. Ended Pods of a Job stay
+    /// beside those that follow, so they keep theirs.
     #[must_use]
     pub fn free_index(&self, pod: &Pod) -> u32 {
         let Some(owner) = &pod.owner else { return 0 };
@@ -148,15 +399,8 @@ impl Snapshot {
         {
             return ordinal;
         }
-        let mut held = BTreeSet::new();
-        for uid in self.owner_uids(owner) {
-            for key in self.by_owner.get(uid).into_iter().flatten() {
-                let other =
-                    self.pods.get(key).filter(|other| other.uid != pod.uid && !other.terminating && !other.ended);
-                held.extend(other.and_then(|other| other.replica_index));
-            }
-        }
-        (0..=u32::MAX).find(|index| !held.contains(index)).unwrap_or(u32::MAX)
+        let owners = self.owner_uids(owner);
+        Indexes::lowest_free(&owners.iter().filter_map(|uid| self.indexes.get(*uid)))
     }
 
     fn owner_uids<'a>(&'a self, owner: &'a Owner) -> Vec<&'a str> {
@@ -165,17 +409,43 @@ impl Snapshot {
     }
 }
 
+fn insert(index: &mut HashMap<String, BTreeSet<Key>>, node: &str, key: &Key) {
+    index.entry(node.to_owned()).or_default().insert(key.clone());
+}
+
+fn remove(index: &mut HashMap<String, BTreeSet<Key>>, node: &str, key: &Key) {
+    if let Some(keys) = index.get_mut(node) {
+        keys.remove(key);
+        if keys.is_empty() {
+            index.remove(node);
+        }
+    }
+}
+
+/// The index that no other Pod of its owner can get.
+fn held_index(pod: &Pod) -> Option<u32> {
+    let is_of_job = || pod.owner.as_ref().is_some_and(|owner| owner.kind == "Job");
+    pod.replica_index.filter(|_| !pod.terminating && (!pod.ended || is_of_job()))
+}
+
 fn ordinal(pod: &Pod) -> Option<u32> {
     pod.key.as_ref()?.parts().name.rsplit_once('-')?.1.parse().ok()
 }
 
 impl Ledger {
-    fn add(&mut self, pod: &Pod) {
+    /// How many Pods of the owner `uid` the node holds.
+    #[must_use]
+    pub fn held(&self, uid: &str) -> u32 {
+        self.by_owner.get(uid).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn add(&mut self, pod: &Pod) {
         if !pod.ended {
             self.requested.add(&pod.requests);
+            self.footprint = self.footprint.plus(pod.footprint);
             self.pods += 1;
             for id in pod.gpu_ids.iter().filter(|_| pod.gpus() > 0) {
-                self.gpus.insert(id.clone(), pod.uid.clone());
+                self.gpus.insert(id.clone(), pod.uid.to_string());
             }
             self.gpus_unnamed += pod.gpus().saturating_sub(pod.gpu_ids.len());
             self.ports.extend(pod.host_ports.iter().cloned());
@@ -191,8 +461,9 @@ impl Ledger {
     pub fn remove(&mut self, pod: &Pod) {
         if !pod.ended {
             self.requested.subtract(&pod.requests);
+            self.footprint = self.footprint.minus(pod.footprint);
             self.pods -= 1;
-            self.gpus.retain(|_, holder| *holder != pod.uid);
+            self.gpus.retain(|_, holder| **holder != *pod.uid);
             self.gpus_unnamed -= pod.gpus().saturating_sub(pod.gpu_ids.len()).min(self.gpus_unnamed);
             for port in &pod.host_ports {
                 if let Some(at) = self.ports.iter().position(|held| held == port) {

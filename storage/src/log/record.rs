@@ -110,3 +110,34 @@ pub(super) fn decode_loss(bytes: &[u8]) -> Result<Loss, LogError> {
     })?;
     Ok(stored.upto.map_or(Loss::Unknown, Loss::Upto))
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// A damaged row is an error, or another record, but never a panic.
+        #[test]
+        fn damaged_rows_do_not_panic(noise in prop::collection::vec(any::<u8>(), 0..200), at: usize, byte: u8) {
+            let payload = Bytes::from(noise.clone());
+            let placed = Placed { record: LogRecord { index: 7, term: 3, leader: 0, payload }, end_offset: 99 };
+            let mut entry = Vec::new();
+            encode_entry(&placed, &mut entry);
+            let position = LogPosition { index: 7, term: 3, leader: 0 };
+            for mut row in [entry, encode_purge(position, 99), encode_loss(Loss::Upto(7)), noise] {
+                let length = row.len().max(1);
+                if let Some(changed) = row.get_mut(at % length) {
+                    *changed = byte;
+                }
+                for row in [&row[..], &row[..at % length]] {
+                    if let Ok(placed) = decode_entry(7, row) {
+                        prop_assert!(placed.record.payload.len() <= row.len());
+                    }
+                    let _ = (decode_purge(row).is_ok(), decode_loss(row).is_ok());
+                }
+            }
+        }
+    }
+}

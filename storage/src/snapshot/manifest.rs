@@ -230,6 +230,20 @@ mod tests {
     use super::*;
     use crate::format::Identity;
 
+    /// A manifest with any changed byte, or without its end, is refused.
+    #[test]
+    fn damaged_manifests_are_refused() {
+        let stored = Stored { identity: Identity { cluster: "plane-1".into(), replica: 1 }, epoch: 0 };
+        let whole = Manifest::of(&MachineState::default(), &stored).encode();
+        assert!(Manifest::decode(&whole).is_ok());
+        for at in 0..whole.len() {
+            let mut changed = whole.to_vec();
+            changed[at] ^= 0x20;
+            assert!(Manifest::decode(&changed).is_err(), "byte {at}");
+            assert!(Manifest::decode(&whole[..at]).is_err(), "{at} bytes");
+        }
+    }
+
     /// The first release can read snapshots at level 0. Later ones contain their level, and an unsupported level is
     /// refused with an error that names the release to start.
     #[test]

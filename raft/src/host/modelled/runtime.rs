@@ -21,6 +21,14 @@ pub(crate) struct Runtime {
     runtime: SimRuntime,
 }
 
+/// Runs work that takes long on another thread.
+///
+/// # Errors
+/// The work panicked, or the replica is stopping.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    Runtime::spawn_blocking(work).await
+}
+
 /// Converts a duration by the current host's clock to true time.
 fn true_span(local: Duration) -> Duration {
     match Host::current() {

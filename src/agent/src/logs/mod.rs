@@ -1,25 +1,27 @@
-//! Container logs: their files, and the endpoint that serves them to the control plane.
+//! Container logs: their files, and requests for them.
 //!
 //! Each line of a file is `<time> <stdout|stderr> <F|P> <text>`, the format of container runtimes (CRI). `P` marks a
 //! partial line, because the line was too long. Each run of a container has its own file `<restart count>.log`, which
 //! is rotated to `<restart count>.log.1`.
 
-mod request;
-mod server;
+pub(crate) mod request;
 pub(crate) mod stream;
 pub(crate) mod write;
-
-pub(crate) use server::LogServer;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::watch;
+use bytes::Bytes;
+use tokio::sync::{broadcast, watch};
 
 use crate::durable;
+use crate::logs::write::Stream;
 use crate::pod::Container;
+
+/// Parts of the output that wait for attached clients. Each has up to 16 KiB.
+const LIVE_PARTS_MAX: usize = 32;
 
 /// The state of the newest log of a container, which followers watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -37,9 +39,15 @@ pub(crate) struct Written {
 pub(crate) struct ContainerLog {
     pub(crate) directory: PathBuf,
     pub(crate) written: watch::Sender<Written>,
+    /// The output as it is written, for attached clients. One that is too slow misses a part.
+    pub(crate) live: broadcast::Sender<(Stream, Bytes)>,
 }
 
 impl ContainerLog {
+    pub(crate) fn new(directory: PathBuf) -> Self {
+        Self { directory, written: watch::Sender::default(), live: broadcast::Sender::new(LIVE_PARTS_MAX) }
+    }
+
     pub(crate) fn file(&self, run: u32) -> PathBuf {
         self.directory.join(format!("{run}.log"))
     }
@@ -57,7 +65,7 @@ impl ContainerLog {
 /// The logs of a pod by container. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct PodLogs {
-    containers: Arc<BTreeMap<String, Arc<ContainerLog>>>,
+    containers: Arc<Mutex<BTreeMap<String, Arc<ContainerLog>>>>,
 }
 
 impl PodLogs {
@@ -67,17 +75,26 @@ impl PodLogs {
     }
 
     pub(crate) fn new<'a>(pod: &Path, containers: impl Iterator<Item = &'a Container>) -> io::Result<Self> {
-        let mut logs = BTreeMap::new();
+        let logs = Self::none();
         for container in containers {
-            let directory = pod.join("containers").join(&container.name);
-            durable::private_directory(&directory)?;
-            let log = ContainerLog { directory, written: watch::Sender::default() };
-            logs.insert(container.name.clone(), Arc::new(log));
+            logs.add(pod, container)?;
         }
-        Ok(Self { containers: Arc::new(logs) })
+        Ok(logs)
+    }
+
+    /// Adds a container, unless it is there already.
+    pub(crate) fn add(&self, pod: &Path, container: &Container) -> io::Result<()> {
+        let directory = pod.join("containers").join(&container.name);
+        durable::private_directory(&directory)?;
+        self.lock().entry(container.name.clone()).or_insert_with(|| Arc::new(ContainerLog::new(directory)));
+        Ok(())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ContainerLog>>> {
+        self.containers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn container(&self, name: &str) -> Option<Arc<ContainerLog>> {
-        self.containers.get(name).cloned()
+        self.lock().get(name).cloned()
     }
 }

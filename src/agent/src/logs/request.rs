@@ -8,6 +8,8 @@ use crate::clock;
 pub(crate) struct LogRequest {
     pub(crate) namespace: String,
     pub(crate) pod: String,
+    /// Control planes of earlier releases do not send it.
+    pub(crate) uid: Option<String>,
     pub(crate) container: String,
     /// The log of the previous run of the container.
     pub(crate) previous: bool,
@@ -53,6 +55,7 @@ pub(crate) fn parse(path: &str, query: &str, now: Timestamp) -> Option<Result<Lo
 fn set(request: &mut LogRequest, name: &str, value: &str, now: Timestamp) -> Result<(), &'static str> {
     let read = &mut request.read;
     match name {
+        "uid" => request.uid = Some(value.to_owned()),
         "follow" => read.follow = boolean(value)?,
         "previous" => request.previous = boolean(value)?,
         "timestamps" => read.timestamps = boolean(value)?,
@@ -133,12 +136,13 @@ mod tests {
     fn all_parameters_are_parsed() {
         let request = parse(
             "/containerLogs/default/web/main",
-            "follow=true&tailLines=5&limitBytes=10&sinceSeconds=60&timestamps=true&previous=false&stream=Stderr",
+            "uid=u-1&follow=true&tailLines=5&limitBytes=10&sinceSeconds=60&timestamps=true&previous=false&stream=Stderr",
             now(),
         )
         .expect("a path for logs")
         .expect("valid");
         assert_eq!((request.pod.as_str(), request.container.as_str()), ("web", "main"));
+        assert_eq!(request.uid.as_deref(), Some("u-1"));
         assert!(request.read.follow && request.read.timestamps && !request.previous);
         assert_eq!(request.read.tail_lines, Some(5));
         assert_eq!(request.read.since.as_deref(), Some("2026-01-08T09:59:00.000000000Z"));

@@ -213,7 +213,7 @@ impl<'a> Filter<'a> {
 mod tests {
     use std::sync::Arc;
 
-    use tokio::sync::{mpsc, watch};
+    use tokio::sync::mpsc;
 
     use super::send;
     use crate::logs::ContainerLog;
@@ -221,7 +221,7 @@ mod tests {
     use crate::logs::write::{LogWriter, Stream};
 
     fn log(directory: &std::path::Path) -> Arc<ContainerLog> {
-        Arc::new(ContainerLog { directory: directory.to_owned(), written: watch::Sender::default() })
+        Arc::new(ContainerLog::new(directory.to_owned()))
     }
 
     async fn read_all(log: &Arc<ContainerLog>, read: ReadOptions) -> String {

@@ -4,7 +4,7 @@
 pub(crate) mod process;
 mod simulated;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +14,10 @@ use tokio::time::Instant;
 
 use crate::assignment::Assignment;
 use crate::events::EventReporter;
+use crate::host;
 use crate::logs::PodLogs;
 use crate::options::{AgentOptions, RuntimeKind};
-use crate::runtime::process::{ProcessConfig, ProcessRuntime};
+use crate::runtime::process::{PodCommands, ProcessConfig, ProcessRuntime};
 use crate::status::Observation;
 
 /// The longest grace period. A clock cannot tell every time that a Pod can name.
@@ -66,6 +67,8 @@ pub(crate) struct PodHandle {
     pub(crate) stop: watch::Sender<Option<Stop>>,
     pub(crate) observed: watch::Receiver<Observation>,
     pub(crate) logs: PodLogs,
+    /// `None` for a simulated pod.
+    pub(crate) commands: Option<PodCommands>,
     pub(crate) task: JoinHandle<()>,
 }
 
@@ -91,20 +94,24 @@ impl Runtime {
         options: &AgentOptions,
         node_name: &str,
         node: IpAddr,
+        api: SocketAddr,
         pods: std::path::PathBuf,
         events: EventReporter,
     ) -> Self {
         match options.runtime {
             RuntimeKind::Simulated => Self::Simulated,
             RuntimeKind::Process => Self::Process(ProcessRuntime::new(Arc::new(ProcessConfig {
+                volumes: pods.with_file_name("volumes"),
                 pods,
                 node_name: node_name.to_owned(),
                 node,
+                api,
                 search_path: options.search_path.clone(),
                 backoff: options.restart_backoff,
                 log_bytes_max: options.log_bytes_max,
                 keeper: options.keeper.clone(),
                 events,
+                capacity: host::capacity(&options.data_dir),
             }))),
         }
     }

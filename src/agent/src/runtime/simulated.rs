@@ -33,6 +33,7 @@ pub(crate) fn start(assignment: Assignment) -> PodHandle {
     let seen = Observation {
         init: init.collect(),
         containers: containers.collect(),
+        ephemeral: Vec::new(),
         started_at: now.clone(),
         progress: Progress::Active,
     };
@@ -55,7 +56,7 @@ pub(crate) fn start(assignment: Assignment) -> PodHandle {
             seen.progress = Progress::Stopped;
         });
     });
-    PodHandle { assignment: watch::channel(assignment).0, stop, observed, logs: PodLogs::none(), task }
+    PodHandle { assignment: watch::channel(assignment).0, stop, observed, logs: PodLogs::none(), commands: None, task }
 }
 
 fn exited(record: &ContainerRecord, now: &str) -> ContainerState {

@@ -116,3 +116,27 @@ async fn a_slow_hook_leaves_time_to_exit() {
     assert!(clean.exists());
     agent.stop().await.expect("stops");
 }
+
+/// A pod that is active for longer than its `activeDeadlineSeconds` is stopped and has failed, and is not started again.
+#[tokio::test]
+async fn a_pod_is_stopped_at_its_deadline() {
+    let plane = FakeControlPlane::start(1).await;
+    let agent = Agent::start(plane.options("data"));
+    plane.place_spec(
+        "p",
+        json!({"activeDeadlineSeconds": 1, "terminationGracePeriodSeconds": 5,
+            "containers": [{"name": "main", "command": ["/bin/sleep", "1000"]}]}),
+        json!({}),
+    );
+    let is_overdue = |report: &Value| report["pod_status"]["reason"] == "DeadlineExceeded";
+    let report = plane.report("p", "it is overdue", is_overdue).await;
+    let status = &report["pod_status"];
+    assert_eq!(status["phase"], "Failed");
+    assert_eq!(status["message"], "Pod was active on the node longer than the specified deadline");
+    agent.stop().await.expect("stops");
+    plane.change(|state| state.reports.clear());
+    let agent = Agent::start(plane.options("data"));
+    let report = plane.report("p", "it is still overdue", is_overdue).await;
+    assert_eq!(report["pod_status"]["containerStatuses"][0]["restartCount"], 0);
+    agent.stop().await.expect("stops");
+}

@@ -198,3 +198,31 @@ async fn readiness_depends_on_readiness_gates() {
     plane.report("p", "ended", |report| report["state"] == "failed").await;
     agent.stop().await.expect("stops");
 }
+
+/// A container is ready only once its postStart hook has succeeded. If the hook fails, the container is stopped and
+/// restarted.
+#[tokio::test]
+async fn the_hook_after_the_start_decides() {
+    let plane = FakeControlPlane::start(1).await;
+    let agent = Agent::start(plane.options("data"));
+    let go = plane.directory.path().join("go");
+    let hook = |script: String| json!({"postStart": {"exec": {"command": ["/bin/sh", "-c", script]}}});
+    for (id, script) in
+        [("good", format!("until [ -e {} ]; do sleep 0.05; done", go.display())), ("bad", "exit 3".into())]
+    {
+        plane.place_spec(
+            id,
+            json!({"terminationGracePeriodSeconds": 1,
+                "containers": [{"name": "main", "command": ["/bin/sleep", "1000"], "lifecycle": hook(script)}]}),
+            json!({}),
+        );
+    }
+    let main = |report: &Value| report["pod_status"]["containerStatuses"][0].clone();
+    let running = plane.report("good", "runs", |report| main(report)["state"]["running"].is_object()).await;
+    assert_eq!((&main(&running)["ready"], &main(&running)["started"]), (&json!(false), &json!(false)));
+    std::fs::write(&go, "").expect("written");
+    plane.report("good", "is ready", |report| main(report)["ready"] == true).await;
+    let failed = |report: &Value| main(report)["lastState"]["terminated"]["message"] == "PostStartHook failed";
+    plane.report("bad", "is restarted", failed).await;
+    agent.stop().await.expect("stops");
+}

@@ -1,4 +1,4 @@
-//! The process runtime, observed through its reports and the log endpoint.
+//! The process runtime, observed through its reports and the kubelet endpoint.
 //!
 //! In the command of a Pod, `$$` means `$`. So the pid of a shell, `$$`, is written as `$$$$`.
 
@@ -24,7 +24,7 @@ fn parent_of(pid: i32) -> i32 {
 
 async fn output(plane: &FakeControlPlane, tail: &str) -> (u16, String) {
     let client = plane.log_client(Some(&plane.authority));
-    let answer = client.get(plane.log_url(tail)).send().await.expect("a response");
+    let answer = client.get(plane.log_url(tail).await).send().await.expect("a response");
     (answer.status().as_u16(), answer.text().await.expect("text"))
 }
 
@@ -46,6 +46,31 @@ async fn a_running_container_is_reported() {
     let report = plane.report("p", "ended", |report| report["state"] == "failed").await;
     assert_eq!(container(&report)["state"]["terminated"]["exitCode"], 143);
     assert_eq!(report["pod_status"]["phase"], "Failed");
+    agent.stop().await.expect("stops");
+}
+
+/// Heartbeats report what the host and the containers use, with the processes that a container has started.
+#[tokio::test]
+async fn heartbeats_report_usage() {
+    let plane = FakeControlPlane::start(1).await;
+    let mut options = plane.options("data");
+    options.heartbeat = Duration::from_millis(500);
+    let agent = Agent::start(options);
+    plane.place("p", "Always", &["/bin/sh", "-c", "(while :; do :; done) & wait"]);
+    let used = |state: &mut State| {
+        let reported = state.heartbeats.iter().map(|beat| &beat["metrics"]);
+        let mut busy = reported.filter(|metrics| {
+            let pod = &metrics["pods"][0];
+            pod["uid"] == "uid-p" && pod["containers"][0]["cpu_nano"].as_u64().is_some_and(|cpu| cpu > 10_000_000)
+        });
+        busy.next().cloned()
+    };
+    let metrics = plane.until("a busy container", used).await;
+    assert!(metrics["pods"][0]["containers"][0]["memory_kib"].as_u64().is_some_and(|memory| memory > 0), "{metrics}");
+    assert!(metrics["memory_kib"].as_u64() > metrics["pods"][0]["containers"][0]["memory_kib"].as_u64(), "{metrics}");
+    assert!(metrics["window_ms"].as_u64().is_some_and(|window| window >= 1_000), "{metrics}");
+    plane.terminate("p");
+    plane.report("p", "ended", |report| matches!(report["state"].as_str(), Some("failed" | "stopped"))).await;
     agent.stop().await.expect("stops");
 }
 
@@ -163,7 +188,7 @@ async fn processes_are_killed_after_the_grace_period() {
     let client = plane.log_client(Some(&plane.authority));
     plane.report("polite", "running", |report| report["state"] == "running").await;
     let mut following = client
-        .get(plane.log_url("/containerLogs/default/polite/main?follow=true&stream=Stdout"))
+        .get(plane.log_url("/containerLogs/default/polite/main?follow=true&stream=Stdout").await)
         .send()
         .await
         .expect("a response");
@@ -213,7 +238,7 @@ async fn a_container_has_its_environment_and_volumes() {
     let expected = "hello-p-value-127.0.0.1\ncontent\ncontent\nx\n/tmp\narg:hello!\n0\n";
     let client = plane.log_client(Some(&plane.authority));
     let mut answer =
-        client.get(plane.log_url("/containerLogs/default/p/main?follow=true")).send().await.expect("a response");
+        client.get(plane.log_url("/containerLogs/default/p/main?follow=true").await).send().await.expect("a response");
     let mut text = String::new();
     while text.len() < expected.len() {
         let part = tokio::time::timeout(LIMIT, answer.chunk()).await.expect("in time").expect("readable");
@@ -363,8 +388,11 @@ async fn containers_survive_a_restart_of_the_agent() {
     let terminated = &container(&report)["state"]["terminated"];
     assert_eq!((&terminated["exitCode"], &terminated["signal"]), (&json!(137), &json!(9)), "{report}");
     let client = plane.log_client(Some(&plane.authority));
-    let mut answer =
-        client.get(plane.log_url("/containerLogs/default/kept/main?follow=true")).send().await.expect("a response");
+    let mut answer = client
+        .get(plane.log_url("/containerLogs/default/kept/main?follow=true").await)
+        .send()
+        .await
+        .expect("a response");
     let mut text = String::new();
     while text.len() < "before\nafter\n".len() {
         let part = tokio::time::timeout(LIMIT, answer.chunk()).await.expect("in time").expect("readable");
@@ -425,12 +453,12 @@ async fn only_the_control_plane_can_read_logs() {
     let agent = Agent::start(plane.options("data"));
     plane.place("p", "Always", &["/bin/sh", "-c", "echo secret; sleep 1000"]);
     plane.report("p", "running", |report| report["state"] == "running").await;
-    let url = plane.log_url("/containerLogs/default/p/main");
+    let url = plane.log_url("/containerLogs/default/p/main").await;
     let anonymous = plane.log_client(None).get(&url).send().await.expect("a response");
     assert_eq!(anonymous.status().as_u16(), 401);
     let foreign = plane.log_client(Some(&stranger.authority)).get(&url).send().await;
     assert!(foreign.is_err(), "a certificate of another CA is refused");
-    let health = plane.log_client(None).get(plane.log_url("/healthz")).send().await.expect("a response");
+    let health = plane.log_client(None).get(plane.log_url("/healthz").await).send().await.expect("a response");
     assert_eq!(health.text().await.expect("text"), "ok");
     assert_eq!(output(&plane, "/containerLogs/default/nobody/main").await.0, 404);
     assert_eq!(output(&plane, "/containerLogs/default/p/main?tailLines=x").await.0, 400);

@@ -50,6 +50,12 @@ pub(crate) struct State {
     pub(crate) assignments: BTreeMap<String, Value>,
     /// Placement id to reports.
     pub(crate) reports: BTreeMap<String, Vec<Value>>,
+    /// How often an agent has requested tokens.
+    pub(crate) token_requests: usize,
+    /// The CA file that the control plane has now.
+    pub(crate) ca: Option<String>,
+    /// The digest of the CA file that the last heartbeat has reported.
+    pub(crate) reported_ca: String,
 }
 
 pub(crate) struct FakeControlPlane {
@@ -90,11 +96,16 @@ fn tls_of(certificate: &rcgen::Certificate, key: &KeyPair) -> ServerConfig {
     tls
 }
 
+/// A new CA.
+pub(crate) fn authority() -> CertifiedIssuer<'static, KeyPair> {
+    let mut params = CertificateParams::new(Vec::<String>::new()).expect("params");
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    CertifiedIssuer::self_signed(params, KeyPair::generate().expect("key")).expect("ca")
+}
+
 impl FakeControlPlane {
     pub(crate) async fn start(servers: usize) -> Self {
-        let mut params = CertificateParams::new(Vec::<String>::new()).expect("params");
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().expect("key")).expect("ca");
+        let authority = authority();
         let directory = tempfile::tempdir().expect("a directory");
         std::fs::write(directory.path().join("ca.crt"), authority.pem()).expect("writes");
         std::fs::write(directory.path().join("token"), "qj_good\n").expect("writes");
@@ -243,9 +254,9 @@ impl FakeControlPlane {
         .await
     }
 
-    /// A client for the log endpoint, with a certificate signed by `issuer`.
+    /// A client for the kubelet endpoint, with a certificate signed by `issuer`.
     pub(crate) fn log_client(&self, issuer: Option<&CertifiedIssuer<'static, KeyPair>>) -> reqwest::Client {
-        let mut builder = reqwest::Client::builder().no_proxy().danger_accept_invalid_certs(true);
+        let mut builder = reqwest::Client::builder().no_proxy().http1_only().danger_accept_invalid_certs(true);
         if let Some(issuer) = issuer {
             let mut params = CertificateParams::new(Vec::<String>::new()).expect("params");
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -257,11 +268,10 @@ impl FakeControlPlane {
         builder.build().expect("a client")
     }
 
-    pub(crate) fn log_url(&self, tail: &str) -> String {
-        let port = self.state(|state| {
-            let port = state.heartbeats.iter().rev().find_map(|beat| beat["kubelet_port"].as_u64());
-            port.expect("the first heartbeat has the port")
-        });
+    /// A URL of the agent's server, whose port is in the first heartbeat.
+    pub(crate) async fn log_url(&self, tail: &str) -> String {
+        let port = |state: &mut State| state.heartbeats.iter().rev().find_map(|beat| beat["kubelet_port"].as_u64());
+        let port = self.until("the port of the agent", port).await;
         format!("https://127.0.0.1:{port}{tail}")
     }
 }
@@ -335,6 +345,10 @@ async fn route(
     state: &Mutex<State>,
     version: &watch::Sender<u64>,
 ) -> Option<Response<Full<Bytes>>> {
+    if path == "/api/admin/ca" {
+        let ca = state.lock().expect("lock").ca.clone()?;
+        return Some(Response::new(Full::new(Bytes::from(ca))));
+    }
     let Some(tail) = path.strip_prefix("/api/agent/clusters/c-1/nodes/") else {
         return refuse(404, "NOT_FOUND");
     };
@@ -372,8 +386,14 @@ async fn route(
     match tail.strip_prefix("n-1/")? {
         "allocation" => json_answer(200, &json!({"node_id": "n-1"})),
         "heartbeat" => {
-            state.lock().expect("lock").heartbeats.push(body);
-            json_answer(200, &json!({"success": true}))
+            let mut state = state.lock().expect("lock");
+            state.heartbeats.push(body);
+            state.reported_ca = header("x-quilt-ca-sha256");
+            let mut answer = json_answer(200, &json!({"success": true}))?;
+            if let Some(ca) = &state.ca {
+                answer.headers_mut().insert("x-quilt-ca-sha256", sha256(ca).parse().expect("a header"));
+            }
+            Some(answer)
         }
         "events" => {
             let events = body["events"].as_array().cloned().unwrap_or_default();
@@ -381,6 +401,13 @@ async fn route(
             json_answer(200, &json!({"success": true}))
         }
         "placements" => placements(query, &header("if-none-match"), state, version).await,
+        other if other.ends_with("/tokens") => {
+            let mut state = state.lock().expect("lock");
+            state.token_requests += 1;
+            let token = format!("token {}", state.token_requests);
+            let token = json!({"volume": "access", "path": "token", "token": token, "ttl_secs": 3600});
+            json_answer(200, &json!({"tokens": [token]}))
+        }
         other => {
             let id = other.strip_prefix("placements/")?.strip_suffix("/report")?.to_owned();
             let mut state = state.lock().expect("lock");
@@ -426,6 +453,10 @@ async fn placements(
             return json_answer(304, &Value::Null);
         }
     }
+}
+
+pub(crate) fn sha256(text: &str) -> String {
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
 }
 
 fn hash(text: &str) -> u64 {

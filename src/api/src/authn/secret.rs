@@ -25,6 +25,13 @@ pub enum SecretKind {
 }
 
 impl SecretKind {
+    const ALL: [Self; 5] = [Self::ApiKey, Self::AdminKey, Self::JoinToken, Self::NodeToken, Self::ReplicaToken];
+
+    /// The kind of a text that has the prefix of one.
+    pub(super) fn of(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| text.starts_with(kind.prefix()))
+    }
+
     const fn prefix(self) -> &'static str {
         match self {
             Self::ApiKey => "qk_",
@@ -76,7 +83,7 @@ pub struct Digest(String);
 impl Digest {
     #[must_use]
     pub fn of(plain: &str) -> Self {
-        Self(hex::encode(ring::digest::digest(&ring::digest::SHA256, plain.as_bytes())))
+        Self(sha256_hex(plain.as_bytes()))
     }
 
     /// A digest that was computed elsewhere; `None` unless it is 64 lower-case hexadecimal digits.
@@ -91,6 +98,12 @@ impl Digest {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+}
+
+/// The SHA-256 of `bytes` in lower-case hexadecimal.
+#[must_use]
+pub(crate) fn sha256_hex(bytes: &[u8]) -> String {
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
 }
 
 /// A new UUID.

@@ -9,12 +9,15 @@ use quilt_raft::{ReadError, View};
 use serde_json::Value;
 
 use super::credential::TENANT_RANGE_GROUP;
+use super::issuer::{ISSUERS, SIGNING_KEYS};
 use super::secret::Digest;
 
 pub use quilt_objects::well_known::INTERNAL_GROUP;
 
 pub const JOIN_TOKEN_HEADER: &str = "x-quilt-join-token";
 pub const NODE_TOKEN_HEADER: &str = "x-quilt-node-token";
+/// In heartbeats the SHA-256 of the `ca.crt` that the agent has, and in their responses that of the current one.
+pub(crate) const CA_HEADER: &str = "x-quilt-ca-sha256";
 
 /// A valid join token.
 #[derive(Clone, Debug)]
@@ -48,11 +51,15 @@ const JOIN_TOKENS: &str = "jointokens";
 /// Resource of the tokens by which replicas join.
 pub(crate) const REPLICA_TOKENS: &str = "replicatokens";
 
-/// Whether a restore must leave out this record: it is a token that may have been used up since the backup.
+/// Whether a restore must leave out this record: a token that may have been used up since the backup, or a key that
+/// signs tokens. Some of these may have been revoked since, which a restored record of their tenant does not show.
 #[must_use]
 pub fn spent_by_restore(key: &Key) -> bool {
     let parts = key.parts();
-    matches!((parts.group, parts.resource), (INTERNAL_GROUP, JOIN_TOKENS) | (TENANT_RANGE_GROUP, REPLICA_TOKENS))
+    matches!(
+        (parts.group, parts.resource),
+        (INTERNAL_GROUP, JOIN_TOKENS) | (TENANT_RANGE_GROUP, REPLICA_TOKENS | ISSUERS | SIGNING_KEYS)
+    )
 }
 
 /// The digest of the token in `header`.

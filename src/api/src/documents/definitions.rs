@@ -7,6 +7,7 @@ use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
+use quilt_objects::custom::Versions;
 use quilt_objects::custom::kind::{is_established, kinds};
 use quilt_objects::discovery::Catalogue;
 use quilt_objects::kind::Kind;
@@ -110,7 +111,8 @@ fn served(definition: &Value) -> Vec<Arc<Kind>> {
 
 fn without_types(kind: &Kind) -> Arc<Kind> {
     let any = registry().delete_options().node.id();
-    Arc::new(Kind { types: Arc::clone(registry().types()), schema: any, ..kind.clone() })
+    let versions = Versions::default();
+    Arc::new(Kind { types: Arc::clone(registry().types()), schema: any, versions, ..kind.clone() })
 }
 
 /// A definition without metadata and schemas, which are skipped without parsing them into values.

@@ -293,7 +293,8 @@ fn object_write<'a>(
     kind: &'static Kind,
     name: &'a str,
 ) -> ObjectWrite<'a> {
-    ObjectWrite { api, identity, cluster, kind, namespace: NAMESPACE, name, field_manager: Some(field_manager::QUILT) }
+    let field_manager = Some(field_manager::QUILT);
+    ObjectWrite { api, identity, cluster, kind, namespace: NAMESPACE, name, field_manager, dry_run: DryRun::Off }
 }
 
 /// `old` with the fields and labels of `wanted`. Labels and annotations that others have set stay.
@@ -344,6 +345,7 @@ mod tests {
     use crate::authn::Digest;
     use crate::bootstrap::{ControlPlane, control_plane};
     use crate::context::{ApiOptions, RootKey};
+    use crate::limits::Settings;
     use crate::store::ENDPOINTS;
 
     const DEADLINE: Duration = Duration::from_secs(10);
@@ -355,6 +357,7 @@ mod tests {
             tenant_key: None,
             pod_cidr: "10.244.0.0/16".into(),
             serving_ca_pem: String::new(),
+            limits: Settings::default(),
         };
         control_plane(&replica, &first, DEADLINE).await.expect("bootstrap");
         let advertise = Some(address.parse().expect("an address"));

@@ -1,14 +1,13 @@
 //! Definitions of custom resources. A controller deletes the objects of a definition first, so clients cannot remove
 //! its finalizer before the definition is deleted.
 
+use quilt_objects::custom::establish::FINALIZER;
 use quilt_objects::{condition, place};
 use serde_json::{Value, json};
 
 use super::{AllocationContext, Claims, Deletion};
 use crate::metadata;
 use crate::problem::Problem;
-
-const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 fn has_finalizer(definition: &Value) -> bool {
     metadata::finalizers(definition).iter().any(|finalizer| finalizer == FINALIZER)

@@ -5,6 +5,9 @@ mod definitions;
 pub(crate) mod namespaces;
 pub(crate) mod nodes;
 pub(crate) mod pods;
+mod priorities;
+mod quotas;
+mod secrets;
 pub(crate) mod services;
 pub(crate) mod workloads;
 
@@ -13,7 +16,12 @@ use quilt_proto::{Compare, Op};
 use quilt_raft::View;
 use serde_json::Value;
 
+use crate::admission::Part;
+use crate::authz;
+use crate::certificates;
+use crate::context::Api;
 use crate::directory::Cluster;
+use crate::object_write::ObjectWrite;
 use crate::problem::Problem;
 
 pub(crate) struct Lifecycle {
@@ -29,12 +37,16 @@ pub(crate) struct Lifecycle {
     pub(crate) removed_kind: &'static str,
     /// Allocates what the object needs from the cluster's pools, and releases what it no longer needs.
     pub(crate) allocate: Allocate,
+    /// Completes and checks a write by who makes it. `old` is `None` for a new object.
+    pub(crate) admit: Admit,
     /// Releases what becomes free when the object is marked as deleted, even if a finalizer still keeps it.
     pub(crate) release_when_marked: fn(&AllocationContext<'_>, &Value) -> Result<Claims, Problem>,
 }
 
 /// Takes the old object (`None` when it is created) and the new one (`None` when it is removed).
 type Allocate = fn(&AllocationContext<'_>, Option<&Value>, Option<&mut Value>) -> Result<Claims, Problem>;
+
+type Admit = fn(&ObjectWrite<'_>, &View, Part, old: Option<&Value>, new: &mut Value) -> Result<Claims, Problem>;
 
 /// How an object is deleted, apart from its finalizers.
 #[derive(Clone, Debug, PartialEq)]
@@ -60,12 +72,17 @@ pub(crate) enum Dependents {
 
 /// What an allocation can depend on.
 pub(crate) struct AllocationContext<'a> {
+    pub(crate) api: &'a Api,
     pub(crate) view: &'a View,
     pub(crate) cluster: &'a Cluster,
     /// The wall time of the write.
     pub(crate) now_ms: u64,
     /// Whether every replica checks and completes new Pods.
     pub(crate) pod_admission: bool,
+    /// Whether every replica accepts Workloads without a command.
+    pub(crate) optional_command: bool,
+    /// Whether every replica accepts the tokens of service accounts.
+    pub(crate) service_account_tokens: bool,
 }
 
 /// What the object's allocations add to the transaction that writes it.
@@ -83,17 +100,24 @@ const PLAIN: Lifecycle = Lifecycle {
     is_removable: |_| true,
     removed_kind: "",
     allocate: |_, _, _| Ok(NOTHING),
+    admit: |_, _, _, _, _| Ok(NOTHING),
     release_when_marked: |_, _| Ok(NOTHING),
 };
 
 const NOTHING: Claims = Claims { compares: Vec::new(), ops: Vec::new() };
 
-static ENTRIES: [Lifecycle; 10] = [
+static ENTRIES: [Lifecycle; 18] = [
     Lifecycle {
         group: "apiextensions.k8s.io",
         resource: "customresourcedefinitions",
         deletion: definitions::deletion,
         allocate: definitions::allocate,
+        ..PLAIN
+    },
+    Lifecycle {
+        group: "certificates.k8s.io",
+        resource: "certificatesigningrequests",
+        admit: certificates::admit,
         ..PLAIN
     },
     Lifecycle { resource: "nodes", allocate: nodes::allocate, release_when_marked: nodes::release, ..PLAIN },
@@ -105,13 +129,24 @@ static ENTRIES: [Lifecycle; 10] = [
         ..PLAIN
     },
     Lifecycle { resource: "pods", deletion: pods::deletion, removed_kind: "Pod", allocate: pods::allocate, ..PLAIN },
+    Lifecycle { resource: "resourcequotas", allocate: quotas::allocate, ..PLAIN },
+    Lifecycle { group: "scheduling.k8s.io", resource: "priorityclasses", allocate: priorities::allocate, ..PLAIN },
+    Lifecycle { resource: "secrets", allocate: secrets::allocate, ..PLAIN },
     Lifecycle { resource: "services", allocate: services::allocate, ..PLAIN },
     Lifecycle { resource: "events", dependents: Dependents::None, ..PLAIN },
     Lifecycle { group: "events.k8s.io", resource: "events", dependents: Dependents::None, ..PLAIN },
     // Both are older than garbage collection: their clients delete the Pods themselves, or want to keep them.
     Lifecycle { group: "batch", resource: "jobs", dependents: Dependents::Orphaned, ..PLAIN },
     Lifecycle { resource: "replicationcontrollers", dependents: Dependents::Orphaned, ..PLAIN },
+    roles("clusterroles"),
+    roles("clusterrolebindings"),
+    roles("roles"),
+    roles("rolebindings"),
 ];
+
+const fn roles(resource: &'static str) -> Lifecycle {
+    Lifecycle { group: authz::GROUP, resource, admit: authz::admit, ..PLAIN }
+}
 
 static DEFAULT: Lifecycle = PLAIN;
 

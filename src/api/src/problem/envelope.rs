@@ -16,7 +16,7 @@ pub(crate) enum Code {
     /// The type is right, but the value is out of range.
     ValidationFailed,
     Unauthorized,
-    /// Nobody may do this.
+    /// The key of the request has a lower role, or nobody may do this.
     Forbidden,
     /// It does not exist, or belongs to another tenant.
     NotFound,
@@ -67,6 +67,15 @@ impl Code {
         Self::RECORDED.contains(&self)
     }
 
+    pub(crate) const fn status(self) -> StatusCode {
+        self.parts().0
+    }
+
+    /// The value of `error_code`.
+    pub(crate) const fn word(self) -> &'static str {
+        self.parts().1
+    }
+
     const fn parts(self) -> (StatusCode, &'static str) {
         match self {
             Self::BadRequest => (StatusCode::BAD_REQUEST, "BAD_REQUEST"),
@@ -102,7 +111,7 @@ pub(crate) struct Envelope {
     /// What the client can do about it.
     pub(crate) hint: Option<String>,
     /// The methods that the route allows, for a 405.
-    pub(crate) allow: Option<&'static str>,
+    pub(crate) allow: Option<String>,
     /// Whether it is the stored answer to an earlier request with the same idempotency key.
     pub(crate) replayed: bool,
 }
@@ -127,18 +136,22 @@ impl Envelope {
 
     /// What is stored with an idempotency key. [`Envelope::recorded`] reads it.
     pub(crate) fn record(&self) -> Value {
-        json!({"code": self.code.parts().1, "message": self.message, "details": self.details, "hint": self.hint})
+        json!({"code": self.code.word(), "message": self.message, "details": self.details, "hint": self.hint})
     }
 
     pub(crate) fn recorded(kept: &Map<String, Value>) -> Option<Self> {
         let word = kept.get("code")?.as_str()?;
-        let code = Code::RECORDED.into_iter().find(|code| code.parts().1 == word)?;
+        let code = Code::RECORDED.into_iter().find(|code| code.word() == word)?;
         let hint = kept.get("hint").and_then(Value::as_str).map(str::to_owned);
         let details = kept.get("details").cloned().unwrap_or_default();
         Some(Self { details, hint, replayed: true, ..Self::new(code, kept.get("message")?.as_str()?) })
     }
 
     pub(crate) fn of(status: &Status) -> Self {
+        if status.reason == Some(Reason::WebhookFailed) {
+            // Unlike other internal errors, this one is for the user, whose webhook it is.
+            return Self::new(Code::Internal, status.message.clone());
+        }
         let cause = status.details.as_ref().and_then(|details| details.causes.first());
         let code = match status.reason {
             // Admission forbids an object. The client of a Quilt route only sent a value that led to it.
@@ -152,7 +165,7 @@ impl Envelope {
             Some(Reason::HeaderTooLarge) => Code::HeaderTooLarge,
             Some(Reason::TooManyRequests | Reason::Conflict) => Code::RateLimited,
             Some(Reason::ServiceUnavailable | Reason::Timeout | Reason::ServerTimeout) => Code::NoLeader,
-            Some(Reason::InternalError) | None => Code::Internal,
+            Some(Reason::InternalError | Reason::WebhookFailed) | None => Code::Internal,
             Some(Reason::BadRequest | Reason::NotAcceptable | Reason::UnsupportedMediaType) => Code::BadRequest,
         };
         if code == Code::Internal {
@@ -215,8 +228,8 @@ impl Envelope {
         if self.replayed {
             headers.insert(REPLAYED, HeaderValue::from_static("true"));
         }
-        if let Some(allow) = self.allow {
-            headers.insert(header::ALLOW, HeaderValue::from_static(allow));
+        if let Some(Ok(allow)) = self.allow.map(|allow| HeaderValue::from_str(&allow)) {
+            headers.insert(header::ALLOW, allow);
         }
         response
     }
@@ -263,7 +276,7 @@ mod tests {
         ];
         for (problem, code, field) in cases {
             let envelope = problem.envelope();
-            assert_eq!(envelope.code.parts().1, code, "{problem}");
+            assert_eq!(envelope.code.word(), code, "{problem}");
             assert_eq!(envelope.details["field"].as_str().unwrap_or_default(), field, "{problem}");
             assert_eq!(envelope.retry_after.is_some(), envelope.hint.is_some());
         }

@@ -6,6 +6,7 @@ mod envelope;
 use axum::body::Body;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
+use quilt_objects::convert::Unconverted;
 use quilt_objects::kind::Kind;
 use quilt_objects::status::{Reason, Resource, Status};
 use quilt_objects::validate::{FieldError, Path};
@@ -73,6 +74,10 @@ impl Refusal for Problem {
 impl Problem {
     pub(crate) fn code(&self) -> u16 {
         self.status.code()
+    }
+
+    pub(crate) fn status(&self) -> &Status {
+        &self.status
     }
 
     /// Whether the client may get a response at all.
@@ -192,6 +197,11 @@ impl Problem {
         Status::internal(why).into()
     }
 
+    /// 500: a webhook of the user failed.
+    pub(crate) fn webhook(message: String) -> Self {
+        Status::new(Reason::WebhookFailed, message).into()
+    }
+
     /// 429: the queue of reads or writes is full.
     fn busy(limit: &str) -> Self {
         Status::too_many_requests(format!("the control plane is busy: limit {limit} is reached"), 1).into()
@@ -237,6 +247,13 @@ impl Problem {
             response.extensions_mut().insert(Abandon);
         }
         response
+    }
+}
+
+/// Reads and writes convert objects before. So clients never see this.
+impl From<Unconverted> for Problem {
+    fn from(error: Unconverted) -> Self {
+        Self::webhook(error.to_string())
     }
 }
 

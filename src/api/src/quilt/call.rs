@@ -9,15 +9,16 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use quilt_proto::Compare;
-use quilt_raft::{Consistency, Replica, View};
+use quilt_raft::{Consistency, Feature, Replica, View};
 use tokio::time::Instant;
 
 use super::idempotency::{Completeness, IdempotentRequest};
 use super::refuse;
 use super::reply::Reply;
 use crate::access::{self, Authorized};
+use crate::audit::Trail;
 use crate::authn::token::{self, JOIN_TOKEN_HEADER, JoinToken, NODE_TOKEN_HEADER, NodeToken};
-use crate::authn::{Authenticated, PresentedKeys, Principal};
+use crate::authn::{Authenticated, PresentedKeys, Principal, Role};
 use crate::commit::{WriteOutcome, WritePlan, plan_and_commit};
 use crate::context::Api;
 use crate::directory::{self, Entry};
@@ -28,15 +29,69 @@ use crate::query::DryRun;
 pub(crate) struct Call<'a> {
     pub(crate) api: &'a Arc<Api>,
     pub(crate) headers: &'a HeaderMap,
+    /// The credentials for routes of tenants.
+    pub(crate) tenant_keys: &'a PresentedKeys,
     /// When the request fails because there is no leader.
     pub(crate) deadline: Instant,
     /// Whether the client accepts a stale read of local state.
     pub(crate) stale: bool,
     /// Set for requests with an idempotency key.
-    pub(crate) idempotency: Option<IdempotentRequest>,
+    pub(crate) idempotency: Option<Arc<IdempotentRequest>>,
+    pub(crate) trail: &'a Trail,
+    /// The least role that the route needs.
+    pub(crate) role: Role,
+}
+
+/// What a [`Call`] needs to continue on another thread.
+pub(crate) struct OwnedCall {
+    api: Arc<Api>,
+    headers: HeaderMap,
+    tenant_keys: PresentedKeys,
+    deadline: Instant,
+    stale: bool,
+    idempotency: Option<Arc<IdempotentRequest>>,
+    trail: Trail,
+    role: Role,
+}
+
+impl OwnedCall {
+    pub(crate) fn replica(&self) -> &Replica {
+        &self.api.replica
+    }
+
+    pub(crate) fn call(&self) -> Call<'_> {
+        Call {
+            api: &self.api,
+            headers: &self.headers,
+            tenant_keys: &self.tenant_keys,
+            deadline: self.deadline,
+            stale: self.stale,
+            idempotency: self.idempotency.clone(),
+            trail: &self.trail,
+            role: self.role,
+        }
+    }
 }
 
 impl Call<'_> {
+    /// Whether a feature is active, after waiting for it a moment.
+    pub(crate) async fn has_feature(&self, feature: Feature) -> bool {
+        self.api.has_feature(feature).await
+    }
+
+    pub(crate) fn owned(&self) -> OwnedCall {
+        OwnedCall {
+            api: Arc::clone(self.api),
+            headers: self.headers.clone(),
+            tenant_keys: self.tenant_keys.clone(),
+            deadline: self.deadline,
+            stale: self.stale,
+            idempotency: self.idempotency.clone(),
+            trail: self.trail.clone(),
+            role: self.role,
+        }
+    }
+
     pub(crate) fn replica(&self) -> &Replica {
         &self.api.replica
     }
@@ -110,19 +165,25 @@ impl Call<'_> {
     }
 
     /// The tenant of this request in `view`.
+    ///
+    /// # Errors
+    /// 401, and 403 if the key may not use this route.
     pub(crate) fn tenant(&self, view: &View) -> Result<Tenant, Problem> {
-        let presented = PresentedKeys::for_tenant(self.headers);
-        let authenticated = presented.authenticate(view, |principal| matches!(principal, Principal::Tenant { .. }))?;
-        match authenticated {
-            Some(Authenticated { principal: Principal::Tenant { id }, compares }) => Ok(Tenant { id, compares }),
-            _ => Err(refuse::unauthorized()),
+        let accepts = |principal: &Principal| matches!(principal, Principal::Tenant { .. } | Principal::Limited(_));
+        let authenticated = self.tenant_keys.authenticate(view, accepts)?;
+        let tenant = authenticated.and_then(Tenant::of).ok_or_else(refuse::unauthorized)?;
+        if self.trail.is_on() {
+            self.trail.sent_by(&tenant.identity());
         }
+        tenant.must_have(self.role)?;
+        Ok(tenant)
     }
 
     /// The tenant of this request and its cluster `id`.
     pub(crate) fn tenant_cluster(&self, view: &View, id: &str) -> Result<(Tenant, Entry), Problem> {
         let mut tenant = self.tenant(view)?;
-        let entry = directory::find_owned(view, id, &tenant.id)?.ok_or_else(|| refuse::not_found("cluster"))?;
+        let entry = directory::find_owned(view, id, &tenant.id)?.filter(|_| tenant.sees(id));
+        let entry = entry.ok_or_else(|| refuse::not_found("cluster"))?;
         tenant.compares.push(entry.exists());
         Ok((tenant, entry))
     }
@@ -154,6 +215,7 @@ impl Call<'_> {
             .map_err(dropped_is_unauthorized)?
             .filter(|stored| stored.uid() == node)
             .ok_or_else(refuse::unauthorized)?;
+        self.trail.sent_by_node(node);
         Ok(Agent { entry, token, node: stored })
     }
 }
@@ -168,15 +230,53 @@ fn dropped_is_unauthorized(error: quilt_raft::ReadError) -> Problem {
 /// An authenticated tenant.
 pub(crate) struct Tenant {
     pub(crate) id: String,
-    /// Compares for the transaction: API key, tenant, and the cluster if the path names one.
+    principal: Principal,
+    /// Compares for the transaction: credential, tenant, and the cluster if the path names one.
     pub(crate) compares: Vec<Compare>,
 }
 
 impl Tenant {
+    fn of(Authenticated { principal, compares }: Authenticated) -> Option<Self> {
+        let id = match &principal {
+            Principal::Tenant { id } => id.clone(),
+            Principal::Limited(key) => key.tenant.clone(),
+            Principal::Admin | Principal::User(_) => return None,
+        };
+        Some(Self { id, principal, compares })
+    }
+
+    /// Whom idempotency keys belong to. A key with a role must not get the answers that others got.
+    pub(crate) fn sender(&self) -> String {
+        match &self.principal {
+            Principal::Limited(key) => format!("key:{}", key.id),
+            _ => format!("tenant:{}", self.id),
+        }
+    }
+
+    /// Whether the key opens this cluster of the tenant.
+    pub(crate) fn sees(&self, cluster: &str) -> bool {
+        match &self.principal {
+            Principal::Limited(key) => key.cluster.as_deref().is_none_or(|own| own == cluster),
+            _ => true,
+        }
+    }
+
+    /// # Errors
+    /// 403 if the key has a lower role.
+    pub(crate) fn must_have(&self, role: Role) -> Result<(), Problem> {
+        match &self.principal {
+            Principal::Limited(key) if key.role < role => Err(refuse::role(key.role, role)),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        access::identity(self.principal.clone(), self.compares.clone())
+    }
+
     /// Authorizes writes of Kubernetes objects in the tenant's cluster.
     pub(crate) fn authorized(self, entry: Entry) -> Authorized {
-        let identity = access::identity(Principal::Tenant { id: self.id }, self.compares);
-        Authorized { identity, cluster: entry.cluster }
+        Authorized { identity: access::identity(self.principal, self.compares), cluster: entry.cluster }
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) fn render(cluster: &Cluster) -> Value {
 }
 
 /// All clusters for which `wanted` returns true.
-fn all(view: &View, wanted: impl Fn(&Cluster) -> bool) -> Result<Vec<Cluster>, Problem> {
+pub(crate) fn all(view: &View, wanted: impl Fn(&Cluster) -> bool) -> Result<Vec<Cluster>, Problem> {
     let mut found = Vec::new();
     let Ok(prefix) = quilt_proto::KeyPrefix::resource("", "quilt.sh", "clusters") else { return Ok(found) };
     visit(view, &prefix, |key, record| {
@@ -46,7 +46,7 @@ fn all(view: &View, wanted: impl Fn(&Cluster) -> bool) -> Result<Vec<Cluster>, P
 pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
     call.read(|view| {
         let tenant = call.tenant(view)?;
-        let mut clusters = all(view, |cluster| cluster.tenant_id == tenant.id)?;
+        let mut clusters = all(view, |cluster| cluster.tenant_id == tenant.id && tenant.sees(&cluster.id))?;
         clusters.sort_by(|one, two| two.created_at.cmp(&one.created_at).then_with(|| one.id.cmp(&two.id)));
         Ok(Reply::ok(json!({"clusters": clusters.iter().map(render).collect::<Vec<_>>()})))
     })
@@ -132,7 +132,7 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
     })
     .await?;
     // Create the objects first: the cluster is not accessible until it is in the directory.
-    bootstrap::cluster_objects(call.replica(), &cluster, &quilt.api.options.serving_ca_pem, call.remaining()).await?;
+    bootstrap::cluster_objects(call.replica(), &cluster, &quilt.api.options.serving_ca.get(), call.remaining()).await?;
     let entered = call
         .write(|view| {
             let tenant = call.tenant(view)?;

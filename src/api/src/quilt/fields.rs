@@ -47,6 +47,8 @@ impl<'a> Fields<'a> {
     }
 
     fn read<T>(&mut self, field: &str, expected: &str, read: impl FnOnce(&'a Value) -> Option<T>) -> Option<T> {
+        #[cfg(test)]
+        super::tests::contract::note_field(field, expected, false);
         let value = self.value(field)?;
         let read = read(value);
         if read.is_none() {
@@ -56,6 +58,8 @@ impl<'a> Fields<'a> {
     }
 
     fn require<T>(&mut self, field: &str, expected: &str, read: impl FnOnce(&'a Value) -> Option<T>) -> Option<T> {
+        #[cfg(test)]
+        super::tests::contract::note_field(field, expected, true);
         if self.value(field).is_none() {
             self.fault(field, expected, "null");
         }
@@ -189,6 +193,8 @@ pub(crate) fn clip(text: &str) -> String {
 /// # Errors
 /// 400 naming the field.
 pub(crate) fn in_range(field: &str, value: i64, min: i64, max: i64) -> Result<i64, Problem> {
+    #[cfg(test)]
+    super::tests::contract::note_range(field, min, max);
     if (min..=max).contains(&value) {
         Ok(value)
     } else {
@@ -202,6 +208,8 @@ pub(crate) fn in_range(field: &str, value: i64, min: i64, max: i64) -> Result<i6
 /// # Errors
 /// 400 naming the field.
 pub(crate) fn of_length(field: &str, value: &str, max: usize) -> Result<(), Problem> {
+    #[cfg(test)]
+    super::tests::contract::note_range(field, 1, i64::try_from(max).unwrap_or(i64::MAX));
     let length = value.chars().count();
     if length == 0 || length > max || value.chars().any(char::is_control) {
         let range = format!("1 to {max} printable characters");

@@ -15,6 +15,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::call::Call;
+use super::clusters;
 use super::refuse;
 use super::reply::Reply;
 use crate::authn::Digest;
@@ -36,7 +37,7 @@ const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 const FINAL_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Fields with secrets.
-const SECRETS: [&str; 3] = ["api_key", "join_token", "node_token"];
+const SECRETS: [&str; 5] = ["api_key", "join_token", "node_token", "token", "tokens"];
 /// Separates these keys from others that are derived from the same input.
 const SALT: &[u8] = b"quiltd idempotency v1";
 
@@ -67,7 +68,7 @@ pub(crate) struct Scope<'a> {
     pub(crate) principal: &'a str,
     pub(crate) path: &'a str,
     pub(crate) key: &'a str,
-    /// The cluster in the path.
+    /// The cluster in the path or in the body.
     pub(crate) cluster: Option<&'a str>,
 }
 
@@ -140,6 +141,20 @@ impl IdempotentRequest {
     /// There is one. The caller has to return it with [`IdempotentRequest::first_reply`].
     pub(crate) fn must_be_first(&self, view: &View) -> Result<(), Problem> {
         if self.find(view)?.is_some() { Err(reused()) } else { Ok(()) }
+    }
+
+    /// Checks that the key was not used for another cluster of the tenant. Each cluster has its own records, and the body
+    /// names the cluster.
+    pub(crate) fn must_be_unused_elsewhere(&self, view: &View, tenant: &str, cluster: &str) -> Result<(), Problem> {
+        for other in clusters::all(view, |other| other.tenant_id == tenant && other.id != cluster)? {
+            let Some(key) = internal(&other.id, RECORDS, &self.name) else { continue };
+            match view.revision_of(&key) {
+                Ok(Some(_)) => return Err(reused()),
+                Ok(None) | Err(ReadError::Dropped) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
     }
 
     /// Whether a reply is recorded, for whatever body.

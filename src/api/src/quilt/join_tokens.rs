@@ -13,13 +13,16 @@ use crate::commit::WritePlan;
 use crate::problem::Problem;
 use crate::store::put_expiring_record;
 
-const TTL_SECS: i64 = 600;
+/// Default of `ttl_secs`.
+pub(super) const TTL_SECS: i64 = 600;
+/// Default of `max_uses`.
+pub(super) const MAX_USES: i64 = 1;
 
 pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
     let mut fields = Fields::of(body);
     let ttl_secs = fields.integer("ttl_secs").unwrap_or(TTL_SECS);
-    let max_uses = fields.integer("max_uses").unwrap_or(1);
+    let max_uses = fields.integer("max_uses").unwrap_or(MAX_USES);
     fields.finish()?;
     let (secret, token_id) = (Secret::generate(SecretKind::JoinToken), fresh_id());
     let written = call

@@ -5,34 +5,38 @@
 
 mod admin;
 mod agent;
-mod bound;
+pub(crate) mod bound;
 mod call;
 mod capabilities;
 mod clusters;
+mod drops;
 mod fields;
 mod heartbeats;
 mod idempotency;
 mod join_tokens;
-mod leader;
+pub(crate) mod leader;
+mod limited;
+mod manifests;
 mod naming;
 mod node_report;
 mod nodes;
 mod objects;
-mod path;
+pub(crate) mod openapi;
+pub(crate) mod path;
 mod placements;
 mod projection;
+mod rebalance;
 mod reconcile;
-mod refuse;
+pub(crate) mod refuse;
 mod reply;
+mod sender;
 #[cfg(test)]
 pub(crate) mod tests;
 mod view;
 mod workload_spec;
 mod workloads;
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -40,37 +44,41 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response};
 use quilt_objects::decode;
-use quilt_proto::leader_service::{Done, DropClusterRequest};
-use quilt_proto::{ClusterId, Op, Txn};
-use quilt_raft::{Replica, View};
+use quilt_raft::View;
 use serde_json::{Map, Value, json};
-use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use self::bound::BoundPods;
+use self::admin::keys::Keys;
+use self::agent::peers::Peers;
+use self::agent::together::Registrations;
+use self::agent::unchanged::UnchangedHeartbeats;
+use self::bound::PodsByNode;
 use self::call::Call;
+use self::drops::serve_drops;
 use self::fields::{clip, type_name};
 use self::heartbeats::HeartbeatBatcher;
-use self::idempotency::{IdempotentRequest, Scope};
+use self::manifests::Request as ManifestRequest;
 use self::path::{AgentVerb, Route};
 use self::reply::Reply;
+use self::sender::{
+    authorize_cluster, check_credential, check_sender, cluster_of, has_credential, identify, with_credential_hint,
+};
+use crate::audit::Trail;
 use crate::authn::PresentedKeys;
-use crate::authn::credential::tenant_range;
-use crate::authn::token::{self, JOIN_TOKEN_HEADER, NODE_TOKEN_HEADER};
+use crate::authn::token::CA_HEADER;
 use crate::context::Api;
-use crate::offload::offload;
+use crate::index::Indexes;
+use crate::limits::Standing;
 use crate::problem::{Abandon, Code, Envelope, Problem};
 use crate::request_body::BodyError;
+use crate::server::mark_unique;
 
-pub use self::path::is_quilt;
+pub use self::drops::finish_drops;
 
 /// Largest request body.
 const BODY_BYTES_MAX: usize = 4 << 20;
 /// Longest request id that is accepted from a client.
 const REQUEST_ID_BYTES_MAX: usize = 256;
-/// Number of locks that clusters share. Registrations in one cluster wait for each other, and rarely for those in
-/// others.
-const CLUSTER_LOCKS: usize = 64;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const STALE: HeaderName = HeaderName::from_static("x-quilt-stale");
@@ -79,8 +87,10 @@ const STALE: HeaderName = HeaderName::from_static("x-quilt-stale");
 pub struct Quilt {
     api: Arc<Api>,
     heartbeats: HeartbeatBatcher,
-    bound: BoundPods,
-    cluster_locks: [Mutex<()>; CLUSTER_LOCKS],
+    unchanged: UnchangedHeartbeats,
+    bound: Arc<Indexes<PodsByNode>>,
+    peers: Indexes<Peers>,
+    registrations: Registrations,
 }
 
 /// A router that serves the Quilt API at every path.
@@ -100,19 +110,24 @@ impl Quilt {
         Self {
             api,
             heartbeats: HeartbeatBatcher::default(),
-            bound: BoundPods::default(),
-            cluster_locks: std::array::from_fn(|_| Mutex::new(())),
+            unchanged: UnchangedHeartbeats::default(),
+            bound: Arc::default(),
+            peers: Indexes::default(),
+            registrations: Registrations::default(),
         }
     }
 
-    /// Serves one request whose path [`is_quilt`].
+    /// Serves one request whose path does not belong to the Kubernetes API.
     pub async fn serve(&self, request: Request<Body>) -> Response<Body> {
         let (parts, body) = request.into_parts();
         let request_id = request_id(&parts.headers);
         let stale = parts.uri.query().is_some_and(|query| query_value(query, "consistency") == Some("stale"));
-        let mut response = match self.answer(&parts, body).await {
+        let mut standing = None;
+        let mut response = match self.answer(&parts, body, &mut standing).await {
             Ok(reply) => reply.into_response(),
             Err(problem) => {
+                let problem =
+                    if problem.code() == 401 { with_credential_hint(problem, parts.uri.path()) } else { problem };
                 let mut response = problem.envelope().into_response(&request_id);
                 if !problem.is_answerable() {
                     response.extensions_mut().insert(Abandon);
@@ -120,34 +135,55 @@ impl Quilt {
                 response
             }
         };
+        if let Some(standing) = standing {
+            standing.show(&mut response, self.api.replica.wall_ms());
+        }
+        let is_accepted = response.status().is_success();
         let headers = response.headers_mut();
-        if let Ok(value) = HeaderValue::from_str(&request_id) {
+        if let Ok(mut value) = HeaderValue::from_str(&request_id) {
+            mark_unique(&mut value);
             headers.insert(REQUEST_ID, value);
+        }
+        // An agent that has another CA reads this one.
+        if is_accepted
+            && parts.uri.path().ends_with("/heartbeat")
+            && let Some(ca) =
+                HeaderValue::from_str(&self.api.options.serving_ca.sha256()).ok().filter(|ca| !ca.is_empty())
+        {
+            headers.insert(CA_HEADER, ca);
         }
         if stale && parts.method == Method::GET {
             headers.insert(STALE, HeaderValue::from_static("true"));
         }
-        response
+        Trail::of(&parts.extensions).keep(response)
     }
 
-    async fn answer(&self, parts: &Parts, body: Body) -> Result<Reply, Problem> {
-        let Some(route) = Route::of(parts.uri.path()) else { return Err(refuse::not_found("route")) };
+    /// `standing` is set when the request counts against a limit.
+    async fn answer(&self, parts: &Parts, body: Body, standing: &mut Option<Standing>) -> Result<Reply, Problem> {
+        let Some((path, route)) = openapi::find(parts.uri.path()) else { return Err(refuse::not_found("route")) };
         // HEAD is served like GET; the HTTP server omits the body.
         let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
-        if !route.allows(method) {
-            return Err(refuse::method_not_allowed(clip(method.as_str()).as_str(), route.allow()));
+        if !path.allows(method.as_str()) {
+            return Err(refuse::method_not_allowed(clip(method.as_str()).as_str(), path.allow()));
         }
-        if route == Route::Health {
-            return Ok(Reply::ok(json!({"status": "ok"})));
+        match route {
+            Route::Health => return Ok(Reply::ok(json!({"status": "ok"}))),
+            Route::OpenApiDocument => return Ok(openapi::get(&parts.headers)),
+            _ => {}
         }
+        let tenant_keys = PresentedKeys::for_tenant(&parts.headers, self.api.replica.cluster_time_ms());
+        let trail = Trail::of(&parts.extensions);
         let mut call = Call {
             api: &self.api,
             headers: &parts.headers,
+            tenant_keys: &tenant_keys,
             deadline: Instant::now() + self.api.options.deadline,
             stale: false,
             idempotency: None,
+            trail: &trail,
+            role: path.role(method.as_str()),
         };
-        if !has_credential(&route, &parts.headers) {
+        if !has_credential(&call, &route) {
             return Err(refuse::unauthorized());
         }
         let query = parts.uri.query().unwrap_or_default();
@@ -161,19 +197,55 @@ impl Quilt {
                 return Err(refuse::invalid("consistency", message, &expected, json!(clip(other))));
             }
         };
+        let admission = limited::admit_tenant(&call, &route, method, standing).await?;
+        // Boxed, so that polls, which wait most of the time, do not have room for everything that others need.
         if *method == Method::GET {
-            return self.read(&call, route, query).await;
+            let _seat = admission.begin().await?;
+            let reply = Box::pin(self.read(&call, route, query)).await?;
+            limited::admit_node(&call, &route, method, standing).await?;
+            return Ok(reply);
         }
         if *method == Method::DELETE {
-            return self.delete(&call, route).await;
+            let _seat = admission.begin().await?;
+            return Box::pin(self.delete(&call, route, query)).await;
         }
-        // Check the credential before reading any of the body.
-        check_sender(&call, &route, parts).await?;
-        let body = read_object(&self.api, body).await?;
-        if let Some(key) = idempotency::key_of(method, &parts.headers)? {
-            call.idempotency = Some(identify(&call, &route, parts.uri.path(), key, &body).await?);
+        // Check the credential before reading any of the body. The tokens of most heartbeats were valid a few seconds
+        // ago. Whether they still are is checked afterwards, with those of many other nodes.
+        let body = if self.is_usual_heartbeat(&call, &route, parts) {
+            let body = match read_object(&self.api, body).await {
+                Ok(body) => body,
+                Err(problem) => {
+                    check_sender(&call, &route, parts).await?;
+                    return Err(problem);
+                }
+            };
+            if agent::heartbeat::repeats(self, &call, &route, &body).await? {
+                if let Route::Agent { node, .. } = route {
+                    trail.sent_by_node(node);
+                }
+                return Ok(Reply::success());
+            }
+            body
+        } else {
+            check_sender(&call, &route, parts).await?;
+            limited::admit_node(&call, &route, method, standing).await?;
+            read_object(&self.api, body).await?
+        };
+        trail.received_fields(&body);
+        // The others change nothing, so they can be repeated anyway.
+        let changes_state = !matches!(route, Route::Validate | Route::Diff | Route::Export);
+        if let Some(key) = idempotency::key_of(method, &parts.headers)?.filter(|_| changes_state) {
+            call.idempotency = Some(Arc::new(identify(&call, &route, parts.uri.path(), key, &body).await?));
         }
-        self.execute(&call, route, &body).await
+        let _seat = admission.begin().await?;
+        Box::pin(self.execute(&call, route, &body)).await
+    }
+
+    /// Whether a request is a heartbeat of a node whose last one was accepted.
+    fn is_usual_heartbeat(&self, call: &Call<'_>, route: &Route<'_>, parts: &Parts) -> bool {
+        let Route::Agent { cluster, node, verb: AgentVerb::Heartbeat } = *route else { return false };
+        let is_plain = matches!(idempotency::key_of(&parts.method, &parts.headers), Ok(None));
+        is_plain && self.unchanged.knows(call.headers, cluster, node)
     }
 
     async fn read(&self, call: &Call<'_>, route: Route<'_>, query: &str) -> Result<Reply, Problem> {
@@ -187,10 +259,19 @@ impl Quilt {
             Route::Workload { cluster, workload } => workloads::get(call, cluster, workload).await,
             Route::Placements { cluster } => placements::list(call, cluster).await,
             Route::Tenants => admin::tenants::list(call).await,
+            Route::TenantKeys { tenant } => admin::keys::list(call, Keys::Of(tenant)).await,
+            Route::OwnKeys => admin::keys::list(call, Keys::Own).await,
+            Route::TokenKeys { cluster } => admin::token_keys::list(call, cluster).await,
+            Route::Schema => manifests::schema(call).await,
+            Route::Applied { id } => manifests::serve(call, ManifestRequest::Applied(query.into(), id.into())).await,
+            Route::Resources => manifests::serve(call, ManifestRequest::Resources(query.into())).await,
+            Route::Resource { id } => manifests::serve(call, ManifestRequest::Resource(query.into(), id.into())).await,
             Route::Agent { cluster, node, verb: AgentVerb::Allocation } => {
                 agent::allocation::get(call, cluster, node).await
             }
-            Route::Agent { cluster, node, verb: AgentVerb::Peers } => agent::peers::list(call, cluster, node).await,
+            Route::Agent { cluster, node, verb: AgentVerb::Peers } => {
+                agent::peers::list(self, call, cluster, node).await
+            }
             Route::Agent { cluster, node, verb: AgentVerb::Placements } => {
                 let wait_secs = match wait_secs(query) {
                     Ok(wait_secs) => wait_secs,
@@ -205,13 +286,17 @@ impl Quilt {
         }
     }
 
-    async fn delete(&self, call: &Call<'_>, route: Route<'_>) -> Result<Reply, Problem> {
+    async fn delete(&self, call: &Call<'_>, route: Route<'_>, query: &str) -> Result<Reply, Problem> {
         match route {
             Route::Cluster { cluster } => clusters::delete(self, call, cluster).await,
             Route::Node { cluster, node } => nodes::delete(call, cluster, node).await,
             Route::Workload { cluster, workload } => workloads::delete(call, cluster, workload).await,
             Route::Tenant { tenant } => admin::tenants::delete(self, call, tenant).await,
-            Route::TenantKey { tenant, key } => admin::keys::revoke(call, tenant, key).await,
+            Route::TenantKey { tenant, key } => admin::keys::revoke(call, Keys::Of(tenant), key).await,
+            Route::OwnKey { key } => admin::keys::revoke(call, Keys::Own, key).await,
+            Route::TenantTokens { tenant } => admin::tokens::revoke_all(call, tenant).await,
+            Route::TokenKey { cluster, key } => admin::token_keys::retire(call, cluster, key).await,
+            Route::Resource { id } => manifests::serve(call, ManifestRequest::Delete(query.into(), id.into())).await,
             _ => Err(refuse::not_found("route")),
         }
     }
@@ -239,7 +324,7 @@ impl Quilt {
         }
         let envelope = problem.envelope();
         if envelope.code.is_recorded() {
-            let admits = |view: &View| authorize_cluster(call, &route, view).is_ok();
+            let admits = |view: &View| authorize_cluster(call, &route, cluster_of(&route, body), view).is_ok();
             if let Err(error) = request.record_refusal(call, &envelope, admits).await {
                 return request.first_reply(call).await?.unwrap_or(Err(error));
             }
@@ -253,14 +338,19 @@ impl Quilt {
             Route::Reconcile { cluster } => reconcile::run(call, cluster).await,
             Route::JoinTokens { cluster } => join_tokens::create(call, cluster, body).await,
             Route::Drain { cluster, node } => nodes::drain(call, cluster, node).await,
+            Route::Uncordon { cluster, node } => nodes::uncordon(call, cluster, node).await,
             Route::Workloads { cluster } => workloads::create(call, cluster, body).await,
             Route::Workload { cluster, workload } => workloads::replace(call, cluster, workload, body).await,
+            Route::Rebalance { cluster, workload } => rebalance::start(call, cluster, workload).await,
             Route::Register { cluster } => agent::register::register(self, call, cluster, body).await,
             Route::Agent { cluster, node, verb: AgentVerb::Heartbeat } => {
                 agent::heartbeat::heartbeat(self, call, cluster, node, body).await
             }
             Route::Agent { cluster, node, verb: AgentVerb::Report { placement } } => {
                 agent::report::report(self, call, cluster, node, placement, body).await
+            }
+            Route::Agent { cluster, node, verb: AgentVerb::Tokens { placement } } => {
+                agent::tokens::create(self, call, cluster, node, placement, body).await
             }
             Route::Agent { cluster, node, verb: AgentVerb::Events } => {
                 agent::events::report(call, cluster, node, body).await
@@ -270,148 +360,29 @@ impl Quilt {
             }
             Route::Tenants => admin::tenants::create(call, body).await,
             Route::Tenant { tenant } => admin::tenants::set(call, tenant, body).await,
-            Route::TenantKeys { tenant } => admin::keys::create(call, tenant).await,
+            Route::TenantKeys { tenant } => admin::keys::create(call, Keys::Of(tenant), body).await,
+            Route::OwnKeys => admin::keys::create(call, Keys::Own, body).await,
+            Route::TenantTokens { tenant } => admin::tokens::create(call, tenant, body).await,
             Route::AdminCluster { cluster } => clusters::set(call, cluster, body).await,
+            Route::TokenKeys { cluster } => admin::token_keys::rotate(call, cluster).await,
+            Route::Validate => manifests::serve(call, ManifestRequest::Validate(body.clone())).await,
+            Route::Diff => manifests::serve(call, ManifestRequest::Diff(body.clone())).await,
+            Route::Apply => manifests::serve(call, ManifestRequest::Apply(body.clone())).await,
+            Route::Export => manifests::serve(call, ManifestRequest::Export(body.clone())).await,
             _ => Err(refuse::not_found("route")),
         }
     }
 
-    /// Serializes requests on this replica that change the same records of `cluster`.
-    async fn lock_cluster(&self, cluster: &str) -> MutexGuard<'_, ()> {
-        let mut hasher = DefaultHasher::new();
-        cluster.hash(&mut hasher);
-        let index = usize::try_from(hasher.finish() % CLUSTER_LOCKS as u64).unwrap_or_default();
-        self.cluster_locks[index].lock().await
-    }
-
-    /// Deletes the data of a cluster that is no longer in the directory, and thus not accessible. After an error,
-    /// [`finish_drops`] tries again.
-    async fn drop_range(&self, cluster: &str, deadline: Duration) {
-        drop_one(&self.api.replica, cluster, deadline).await;
-    }
-}
-
-/// Finishes interrupted deletions of clusters. Has to be called periodically.
-pub async fn finish_drops(replica: &Replica, deadline: Duration) {
-    let Ok(view) = replica.read(quilt_raft::Consistency::Stale, deadline).await else { return };
-    let Ok(deleted) = admin::tenants::all(&view, "doomedclusters") else { return };
-    for (key, _, _) in deleted {
-        drop_one(replica, key.parts().name, deadline).await;
-    }
-}
-
-async fn drop_one(replica: &Replica, cluster: &str, deadline: Duration) {
-    let request = DropClusterRequest { cluster: cluster.to_owned() };
-    match replica.request_leader(&request, deadline).await {
-        Ok(_) => {
-            if let Some(key) = tenant_range("doomedclusters", "", cluster)
-                && let Err(error) = replica.propose(Txn::new(vec![], vec![Op::delete(&key)]), deadline).await
-            {
-                tracing::debug!(
-                    ?error,
-                    cluster,
-                    "cannot delete the record of a finished cluster deletion; retrying later"
-                );
-            }
+    /// Builds the index of Pods, if this is the first request that needs it. For requests of nodes.
+    async fn index_pods(&self, call: &Call<'_>, cluster: &str, node: &str) -> Result<(), Problem> {
+        if !self.bound.is_built(cluster) {
+            call.check(|view| call.agent(view, cluster, node).map(drop)).await?;
+            let view = call.replica().read(quilt_raft::Consistency::Stale, call.remaining()).await?;
+            let place = self.api.parsers.place(Some(cluster), usize::MAX);
+            self.bound.build(place, &view, cluster).await;
         }
-        Err(error) => tracing::warn!(%error, cluster, "cannot delete the data of a deleted cluster; retrying later"),
+        Ok(())
     }
-}
-
-fn serve_drops(replica: &Replica) {
-    let own = replica.clone();
-    replica.serve_requests(move |DropClusterRequest { cluster }| {
-        let replica = own.clone();
-        async move {
-            replica.admin().drop_cluster(ClusterId(cluster)).await.map_err(|error| error.to_string())?;
-            Ok(Done {})
-        }
-    });
-}
-
-/// Whether a request has a credential of the kind that `route` requires. If not, it is refused without reading any
-/// state.
-fn has_credential(route: &Route<'_>, headers: &HeaderMap) -> bool {
-    match route {
-        Route::Health => true,
-        Route::Register { .. } => token::presented(headers, JOIN_TOKEN_HEADER).is_some(),
-        Route::Agent { .. } => token::presented(headers, NODE_TOKEN_HEADER).is_some(),
-        Route::Tenants
-        | Route::Tenant { .. }
-        | Route::TenantKeys { .. }
-        | Route::TenantKey { .. }
-        | Route::AdminCluster { .. } => !PresentedKeys::for_admin(headers).is_empty(),
-        _ => !PresentedKeys::for_tenant(headers).is_empty(),
-    }
-}
-
-/// Identifies a request with an idempotency key. Tokens are identified by their digest, because the first request may
-/// have used up the token.
-async fn identify(
-    call: &Call<'_>,
-    route: &Route<'_>,
-    path: &str,
-    key: &str,
-    body: &Map<String, Value>,
-) -> Result<IdempotentRequest, Problem> {
-    let token = |kind: &str, header: &str| {
-        let digest = token::presented(call.headers, header).ok_or_else(refuse::unauthorized)?;
-        Ok::<_, Problem>(format!("{kind}:{}", digest.as_str()))
-    };
-    let principal = match route {
-        Route::Register { .. } => token("join", JOIN_TOKEN_HEADER)?,
-        Route::Agent { .. } => token("node", NODE_TOKEN_HEADER)?,
-        Route::Tenants
-        | Route::Tenant { .. }
-        | Route::TenantKeys { .. }
-        | Route::TenantKey { .. }
-        | Route::AdminCluster { .. } => {
-            check_credential(call, route).await?;
-            "operator".to_owned()
-        }
-        _ => format!("tenant:{}", call.check(|view| call.tenant(view)).await?.id),
-    };
-    IdempotentRequest::new(&Scope { principal: &principal, path, key, cluster: route.cluster() }, body)
-}
-
-/// Checks that the request may write in the cluster of `route`.
-fn authorize_cluster(call: &Call<'_>, route: &Route<'_>, view: &View) -> Result<(), Problem> {
-    match *route {
-        Route::Register { cluster } => call.joining(view, cluster).map(|_| ()),
-        Route::Agent { cluster, node, .. } => call.agent(view, cluster, node).map(|_| ()),
-        _ => match route.cluster() {
-            Some(cluster) => call.tenant_cluster(view, cluster).map(|_| ()),
-            None => Ok(()),
-        },
-    }
-}
-
-/// Checks the credential before the body is read. A token that has been used up is accepted for a repetition of the
-/// request that used it.
-async fn check_sender(call: &Call<'_>, route: &Route<'_>, parts: &Parts) -> Result<(), Problem> {
-    let Err(refusal) = check_credential(call, route).await else { return Ok(()) };
-    if refusal.code() != 401 || !matches!(route, Route::Register { .. } | Route::Agent { .. }) {
-        return Err(refusal);
-    }
-    let Ok(Some(key)) = idempotency::key_of(&parts.method, &parts.headers) else { return Err(refusal) };
-    let request = identify(call, route, parts.uri.path(), key, &Map::new()).await?;
-    if request.has_reply(call).await? { Ok(()) } else { Err(refusal) }
-}
-
-/// Checks only the credential, for errors that are found before the handler of the route runs.
-async fn check_credential(call: &Call<'_>, route: &Route<'_>) -> Result<(), Problem> {
-    call.check(|view| match *route {
-        Route::Health => Ok(()),
-        Route::Register { cluster } => call.joining(view, cluster).map(|_| ()),
-        Route::Agent { cluster, node, .. } => call.agent(view, cluster, node).map(|_| ()),
-        Route::Tenants
-        | Route::Tenant { .. }
-        | Route::TenantKeys { .. }
-        | Route::TenantKey { .. }
-        | Route::AdminCluster { .. } => call.operator(view).map(|_| ()),
-        _ => call.tenant(view).map(|_| ()),
-    })
-    .await
 }
 
 /// Reads the body as a JSON object. An empty body means `{}`.
@@ -424,25 +395,25 @@ async fn read_object(api: &Api, body: Body) -> Result<Map<String, Value>, Proble
             problem.with_envelope(envelope)
         }
     })?;
-    let parsed = offload(api.options.parsers.as_ref(), bytes.len(), async move { parse_object(&bytes) });
+    let parsed = api.parsers.place(None, bytes.len()).run(async move { parse_object(&bytes) });
     parsed.await.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
 }
 
+/// Errors name the line, the column and the cause. The last of duplicate keys counts.
 fn parse_object(bytes: &Bytes) -> Result<Map<String, Value>, Problem> {
+    let invalid = |message: &str, received: &str| {
+        let details = json!({"field": "body", "expected": ["a JSON object"], "received": received});
+        refuse::with(Code::BadRequest, message).details(details)
+    };
     if bytes.iter().all(u8::is_ascii_whitespace) {
         return Ok(Map::new());
     }
-    let details = |received: &str| json!({"field": "body", "expected": ["a JSON object"], "received": received});
-    let bytes = decode::utf8(bytes)
-        .map_err(|error| refuse::with(Code::BadRequest, error.to_string()).details(details("another encoding")))?;
-    match serde_json::from_slice(&bytes) {
+    let text = decode::utf8(bytes).map_err(|error| invalid(&error.to_string(), "another encoding"))?;
+    match decode::parse_long(&text).map(|parsed| parsed.value) {
         Ok(Value::Object(object)) => Ok(object),
         Ok(Value::Null) => Ok(Map::new()),
-        Ok(other) => {
-            Err(refuse::with(Code::BadRequest, "the body must be a JSON object").details(details(type_name(&other))))
-        }
-        Err(error) => Err(refuse::with(Code::BadRequest, format!("the body is not valid JSON: {error}"))
-            .details(details("invalid JSON"))),
+        Ok(other) => Err(invalid("the body must be a JSON object", type_name(&other))),
+        Err(error) => Err(invalid(&error.to_string(), "invalid JSON")),
     }
 }
 

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use quilt_objects::{condition, names, place, quantity, well_known};
+use quilt_proto::usage::NodeUsage;
 use serde_json::{Map, Value, json};
 
+use super::agent::usage;
 use super::fields::{Fields, clip, in_range, string_map, type_name};
 use super::refuse;
 use super::view::node as view;
@@ -31,6 +33,8 @@ pub(crate) struct NodeReport {
     capacity: Option<BTreeMap<String, String>>,
     kubelet_port: Option<i64>,
     kubelet_cert_sha256: Option<String>,
+    /// What the node has measured. It does not change the Node.
+    pub(crate) measured: Option<NodeUsage>,
 }
 
 impl NodeReport {
@@ -54,6 +58,7 @@ impl NodeReport {
             capacity: fields.string_map("capacity"),
             kubelet_port: fields.integer("kubelet_port"),
             kubelet_cert_sha256: fields.string("kubelet_cert_sha256"),
+            measured: usage::read(fields),
         };
         // Only the type of `usage` is checked. It is not stored.
         fields.string_map("usage");
@@ -390,6 +395,15 @@ pub(crate) fn drain(node: &mut Value, now: &str) {
     }
 }
 
+/// Ends a drain or a cordon.
+pub(crate) fn uncordon(node: &mut Value) {
+    place::remove(node, &["spec", "unschedulable"]);
+    place::retain(node, &["spec", "taints"], |taint| {
+        let key = place::text_or_empty(taint, &["key"]);
+        ![well_known::TAINT_DRAINING, well_known::TAINT_UNSCHEDULABLE].contains(&key)
+    });
+}
+
 /// Sets the condition Ready. Changes nothing if status and reason are the same and it already has a heartbeat.
 pub(crate) fn set_ready(node: &mut Value, status: &str, reason: &str, message: &str, now: &str) {
     if let Some(ready) = condition::get(node, "Ready")
@@ -460,8 +474,13 @@ mod tests {
         assert_eq!(view::state(&node), "draining");
         ReportedState::NotReady.apply(&mut node, "t");
         assert_eq!(view::state(&node), "draining");
-        node["spec"]["unschedulable"] = json!(false);
+        let mut by_kubectl = node.clone();
+        by_kubectl["spec"]["unschedulable"] = json!(false);
+        assert_eq!(view::state(&by_kubectl), "not_ready");
+        place::push(&mut node, &["spec", "taints"], json!({"key": "own", "effect": "NoSchedule"}));
+        uncordon(&mut node);
         assert_eq!(view::state(&node), "not_ready");
+        assert_eq!(node["spec"], json!({"taints": [{"key": "own", "effect": "NoSchedule"}]}));
     }
 
     #[test]

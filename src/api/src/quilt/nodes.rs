@@ -1,4 +1,4 @@
-//! `/api/clusters/{c}/nodes`: lists, deletes and drains the nodes of a tenant's cluster.
+//! `/api/clusters/{c}/nodes`: lists, deletes, drains and uncordons the nodes of a tenant's cluster.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::call::Call;
 use super::heartbeats::last_heartbeats;
-use super::node_report::drain as mark_draining;
+use super::node_report;
 use super::objects::Target;
 use super::refuse;
 use super::reply::Reply;
@@ -21,8 +21,8 @@ use crate::problem::Problem;
 use crate::store::{NODES, StoredObject};
 use crate::verbs::delete::DeleteOptions;
 
-fn find(view: &View, cluster: &str, id: &str) -> Result<StoredObject, Problem> {
-    NODES.by_uid(view, cluster, id)?.filter(is_live).ok_or_else(|| refuse::not_found("node"))
+fn find(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<StoredObject, Problem> {
+    call.api.by_uid.node(view, cluster, id)?.filter(is_live).ok_or_else(|| refuse::not_found("node"))
 }
 
 /// Quilt does not show nodes that are being deleted, which can only be nodes of kubelets.
@@ -30,59 +30,73 @@ fn is_live(node: &StoredObject) -> bool {
     !node.is_terminating()
 }
 
-/// The last heartbeats of `nodes`, from the memory of the leader. Without a leader, those in the Node objects.
-async fn heartbeats(call: &Call<'_>, cluster: &str, nodes: &[StoredObject]) -> BTreeMap<String, u64> {
-    let replicated = nodes.iter().filter_map(|node| {
-        let ready = condition::get(&node.value, "Ready")?;
-        Some((node.name().to_owned(), Timestamp::parse(ready["lastHeartbeatTime"].as_str()?)?.unix_secs()))
-    });
-    let mut last: BTreeMap<String, u64> = replicated.collect();
-    if !call.stale {
-        let names: Vec<String> = nodes.iter().map(|node| node.name().to_owned()).collect();
-        if let Ok(received) = last_heartbeats(call.replica(), cluster, &names, call.remaining()).await {
-            for (node, at) in received {
-                let best = last.entry(node).or_default();
-                *best = (*best).max(at);
-            }
-        }
+/// A node as it is shown, except for its last heartbeat.
+struct Shown {
+    /// The name of its object.
+    name: String,
+    /// The last heartbeat in its object, in Unix seconds.
+    heartbeat: Option<u64>,
+    document: Value,
+}
+
+impl Shown {
+    fn of(cluster: &str, node: &StoredObject) -> Self {
+        let ready = condition::get(&node.value, "Ready");
+        let heartbeat = ready.and_then(|ready| Timestamp::parse(ready["lastHeartbeatTime"].as_str()?));
+        let document = view_of::render(cluster, node);
+        Self { name: node.name().to_owned(), heartbeat: heartbeat.map(Timestamp::unix_secs), document }
     }
-    last
+}
+
+/// Adds the last heartbeats, from the memory of the leader. Without a leader, those in the Node objects.
+async fn with_heartbeats(call: &Call<'_>, cluster: &str, nodes: Vec<Shown>) -> Vec<Value> {
+    let received = if call.stale {
+        BTreeMap::new()
+    } else {
+        let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
+        last_heartbeats(call.replica(), cluster, &names, call.remaining()).await.unwrap_or_default()
+    };
+    let shown = nodes.into_iter().map(|Shown { name, heartbeat, mut document }| {
+        document["last_heartbeat_at"] = json!(heartbeat.max(received.get(&name).copied()));
+        document
+    });
+    shown.collect()
 }
 
 pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Problem> {
     let mut nodes = call
         .read(|view| {
             let (_, entry) = call.tenant_cluster(view, cluster)?;
-            Ok(NODES.list(view, &entry.cluster.id, |_| true)?)
+            let mut nodes = Vec::new();
+            NODES.each(view, &entry.cluster.id, |node| {
+                if is_live(&node) {
+                    nodes.push((node.created_at(), node.uid().to_owned(), Shown::of(cluster, &node)));
+                }
+            })?;
+            Ok(nodes)
         })
         .await?;
-    nodes.retain(is_live);
-    nodes.sort_by(|one, two| one.created_at().cmp(&two.created_at()).then_with(|| one.uid().cmp(two.uid())));
-    let last = heartbeats(call, cluster, &nodes).await;
-    let shown: Vec<Value> =
-        nodes.iter().map(|node| view_of::render(cluster, node, last.get(node.name()).copied())).collect();
-    Ok(Reply::ok(json!({"nodes": shown})))
+    nodes.sort_by(|one, two| (one.0, &one.1).cmp(&(two.0, &two.1)));
+    let nodes = nodes.into_iter().map(|(_, _, shown)| shown).collect();
+    Ok(Reply::ok(json!({"nodes": with_heartbeats(call, cluster, nodes).await})))
 }
 
 pub(crate) async fn get(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
-    let (entry, node) = call
+    let (shown, allocation) = call
         .read(|view| {
             let (_, entry) = call.tenant_cluster(view, cluster)?;
-            let node = find(view, &entry.cluster.id, id)?;
-            Ok((entry, node))
+            let node = find(call, view, &entry.cluster.id, id)?;
+            Ok((Shown::of(cluster, &node), view_of::allocation(&entry.cluster.id, &node)))
         })
         .await?;
-    let last = heartbeats(call, cluster, std::slice::from_ref(&node)).await;
-    Ok(Reply::ok(json!({
-        "node": view_of::render(cluster, &node, last.get(node.name()).copied()),
-        "allocation": view_of::allocation(&entry.cluster, &node),
-    })))
+    let node = with_heartbeats(call, cluster, vec![shown]).await.pop();
+    Ok(Reply::ok(json!({"node": node, "allocation": allocation})))
 }
 
 pub(crate) async fn delete(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
     call.write(|view| {
         let (tenant, entry) = call.tenant_cluster(view, cluster)?;
-        let node = find(view, &entry.cluster.id, id)?;
+        let node = find(call, view, &entry.cluster.id, id)?;
         removal(call, view, tenant.authorized(entry), &node)
     })
     .await?;
@@ -101,15 +115,30 @@ pub(crate) fn removal(
 
 pub(crate) async fn drain(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
     let now = Timestamp(call.replica().wall_ms()).rfc3339();
+    change(call, cluster, id, |node| node_report::drain(node, &now)).await
+}
+
+/// Ends a drain or a cordon. The node then has the state that its agent reported last, since that is in its condition
+/// `Ready`.
+pub(crate) async fn uncordon(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
+    change(call, cluster, id, node_report::uncordon).await
+}
+
+async fn change(
+    call: &Call<'_>,
+    cluster: &str,
+    id: &str,
+    change: impl Fn(&mut Value) + Sync,
+) -> Result<Reply, Problem> {
     call.write(|view| {
         let (tenant, entry) = call.tenant_cluster(view, cluster)?;
-        let node = find(view, &entry.cluster.id, id)?;
+        let node = find(call, view, &entry.cluster.id, id)?;
         let target = Target::new(call, tenant.authorized(entry), NODES.kind(), "", node.name());
-        let drained = |node: &mut Value| {
-            mark_draining(node, &now);
+        let changed = |node: &mut Value| {
+            change(node);
             Ok(())
         };
-        call.record_reply(target.update(view, Part::Main, drained)?.map(drop), |()| Reply::success())
+        call.record_reply(target.update(view, Part::Main, changed)?.map(drop), |()| Reply::success())
     })
     .await?;
     Ok(Reply::success())

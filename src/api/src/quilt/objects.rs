@@ -18,6 +18,7 @@ use crate::context::Api;
 use crate::field_manager;
 use crate::object_write::ObjectWrite;
 use crate::problem::Problem;
+use crate::query::DryRun;
 use crate::verbs::delete::DeleteOptions;
 use crate::verbs::{create, delete, update};
 
@@ -51,6 +52,7 @@ impl Target {
             namespace: &self.namespace,
             name: &self.name,
             field_manager: Some(field_manager::QUILT),
+            dry_run: DryRun::Off,
         }
     }
 

@@ -1,11 +1,10 @@
-//! [`Route`]: the routes of the Quilt API, and their methods.
-
-use http::Method;
+//! [`Route`]: the routes of the Quilt API. Their paths and methods are in [`super::openapi::routes`].
 
 /// A route, with the ids in its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route<'a> {
     Health,
+    OpenApiDocument,
     Clusters,
     Cluster { cluster: &'a str },
     Reconcile { cluster: &'a str },
@@ -14,8 +13,10 @@ pub(crate) enum Route<'a> {
     Nodes { cluster: &'a str },
     Node { cluster: &'a str, node: &'a str },
     Drain { cluster: &'a str, node: &'a str },
+    Uncordon { cluster: &'a str, node: &'a str },
     Workloads { cluster: &'a str },
     Workload { cluster: &'a str, workload: &'a str },
+    Rebalance { cluster: &'a str, workload: &'a str },
     Placements { cluster: &'a str },
     Register { cluster: &'a str },
     Agent { cluster: &'a str, node: &'a str, verb: AgentVerb<'a> },
@@ -23,7 +24,48 @@ pub(crate) enum Route<'a> {
     Tenant { tenant: &'a str },
     TenantKeys { tenant: &'a str },
     TenantKey { tenant: &'a str, key: &'a str },
+    TenantTokens { tenant: &'a str },
     AdminCluster { cluster: &'a str },
+    OwnKeys,
+    OwnKey { key: &'a str },
+    TokenKeys { cluster: &'a str },
+    TokenKey { cluster: &'a str, key: &'a str },
+    Schema,
+    Validate,
+    Diff,
+    Apply,
+    Export,
+    Applied { id: &'a str },
+    Resources,
+    Resource { id: &'a str },
+}
+
+/// The kind of credential that a route requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Credential {
+    None,
+    /// An API key or a token of a tenant.
+    Tenant,
+    JoinToken,
+    NodeToken,
+    AdminKey,
+}
+
+impl Credential {
+    /// How to send it, for those whose credential was refused.
+    pub(crate) const fn hint(self) -> &'static str {
+        match self {
+            Self::None | Self::Tenant => {
+                "send an API key of the tenant as X-Api-Key, or a key or token of the tenant as Authorization: Bearer; \
+                 it may have expired or been revoked"
+            }
+            Self::JoinToken => {
+                "send a join token of this cluster as X-Quilt-Join-Token; it may have expired or been used up"
+            }
+            Self::NodeToken => "send the token of this node as X-Quilt-Node-Token; it ends when the node is removed",
+            Self::AdminKey => "send the admin key as X-Quilt-Admin-Key, or as Authorization: Bearer",
+        }
+    }
 }
 
 /// The routes of agents that require a node token.
@@ -33,78 +75,73 @@ pub(crate) enum AgentVerb<'a> {
     Allocation,
     Placements,
     Report { placement: &'a str },
+    Tokens { placement: &'a str },
     Events,
     Deregister,
     Peers,
 }
 
-/// Whether `path` belongs to the Quilt API. Errors, including 404, then have its format and not that of the Kubernetes
-/// API.
-#[must_use]
-pub fn is_quilt(path: &str) -> bool {
-    let mut segments = path.trim_start_matches('/').split('/');
-    match segments.next() {
-        Some("health") => segments.next().is_none_or(str::is_empty),
-        Some("api") => matches!(segments.next(), Some("clusters" | "agent" | "admin" | "k8s")),
-        _ => false,
-    }
-}
-
 impl<'a> Route<'a> {
-    /// The route of `path`, with or without a trailing slash.
-    pub(crate) fn of(path: &'a str) -> Option<Self> {
-        let path = path.strip_prefix('/')?;
-        let path = path.strip_suffix('/').unwrap_or(path);
-        let segments: Vec<&str> = path.split('/').collect();
-        if segments.iter().any(|segment| segment.is_empty()) {
-            return None;
+    pub(crate) const fn credential(&self) -> Credential {
+        match self {
+            Self::Health | Self::OpenApiDocument => Credential::None,
+            Self::Clusters
+            | Self::Cluster { .. }
+            | Self::Reconcile { .. }
+            | Self::Capabilities { .. }
+            | Self::JoinTokens { .. }
+            | Self::Nodes { .. }
+            | Self::Node { .. }
+            | Self::Drain { .. }
+            | Self::Uncordon { .. }
+            | Self::Workloads { .. }
+            | Self::Workload { .. }
+            | Self::Rebalance { .. }
+            | Self::Placements { .. }
+            | Self::OwnKeys
+            | Self::OwnKey { .. }
+            | Self::Schema
+            | Self::Validate
+            | Self::Diff
+            | Self::Apply
+            | Self::Export
+            | Self::Applied { .. }
+            | Self::Resources
+            | Self::Resource { .. } => Credential::Tenant,
+            Self::Register { .. } => Credential::JoinToken,
+            Self::Agent { .. } => Credential::NodeToken,
+            Self::Tenants
+            | Self::Tenant { .. }
+            | Self::TenantKeys { .. }
+            | Self::TenantKey { .. }
+            | Self::TenantTokens { .. }
+            | Self::AdminCluster { .. }
+            | Self::TokenKeys { .. }
+            | Self::TokenKey { .. } => Credential::AdminKey,
         }
-        let route = match *segments {
-            ["health"] => Self::Health,
-            ["api", "clusters"] => Self::Clusters,
-            ["api", "clusters", cluster] => Self::Cluster { cluster },
-            ["api", "clusters", cluster, "reconcile"] => Self::Reconcile { cluster },
-            ["api", "clusters", cluster, "capabilities"] => Self::Capabilities { cluster },
-            ["api", "clusters", cluster, "join-tokens"] => Self::JoinTokens { cluster },
-            ["api", "clusters", cluster, "nodes"] => Self::Nodes { cluster },
-            ["api", "clusters", cluster, "nodes", node] => Self::Node { cluster, node },
-            ["api", "clusters", cluster, "nodes", node, "drain"] => Self::Drain { cluster, node },
-            ["api", "clusters", cluster, "workloads"] => Self::Workloads { cluster },
-            ["api", "clusters", cluster, "workloads", workload] => Self::Workload { cluster, workload },
-            ["api", "clusters", cluster, "placements"] => Self::Placements { cluster },
-            ["api", "agent", "clusters", cluster, "nodes", "register"] => Self::Register { cluster },
-            ["api", "agent", "clusters", cluster, "nodes", node, ref rest @ ..] => {
-                let verb = match *rest {
-                    ["heartbeat"] => AgentVerb::Heartbeat,
-                    ["allocation"] => AgentVerb::Allocation,
-                    ["placements"] => AgentVerb::Placements,
-                    ["placements", placement, "report"] => AgentVerb::Report { placement },
-                    ["events"] => AgentVerb::Events,
-                    ["deregister"] => AgentVerb::Deregister,
-                    ["peers"] => AgentVerb::Peers,
-                    _ => return None,
-                };
-                Self::Agent { cluster, node, verb }
-            }
-            ["api", "admin", "tenants"] => Self::Tenants,
-            ["api", "admin", "tenants", tenant] => Self::Tenant { tenant },
-            ["api", "admin", "tenants", tenant, "keys"] => Self::TenantKeys { tenant },
-            ["api", "admin", "tenants", tenant, "keys", key] => Self::TenantKey { tenant, key },
-            ["api", "admin", "clusters", cluster] => Self::AdminCluster { cluster },
-            _ => return None,
-        };
-        Some(route)
     }
 
     /// The cluster in the path.
     pub(crate) const fn cluster(&self) -> Option<&'a str> {
         match self {
             Self::Health
+            | Self::OpenApiDocument
             | Self::Clusters
             | Self::Tenants
             | Self::Tenant { .. }
             | Self::TenantKeys { .. }
-            | Self::TenantKey { .. } => None,
+            | Self::TenantKey { .. }
+            | Self::TenantTokens { .. }
+            | Self::OwnKeys
+            | Self::OwnKey { .. }
+            | Self::Schema
+            | Self::Validate
+            | Self::Diff
+            | Self::Apply
+            | Self::Export
+            | Self::Applied { .. }
+            | Self::Resources
+            | Self::Resource { .. } => None,
             Self::Cluster { cluster }
             | Self::Reconcile { cluster }
             | Self::Capabilities { cluster }
@@ -112,88 +149,52 @@ impl<'a> Route<'a> {
             | Self::Nodes { cluster }
             | Self::Node { cluster, .. }
             | Self::Drain { cluster, .. }
+            | Self::Uncordon { cluster, .. }
             | Self::Workloads { cluster }
             | Self::Workload { cluster, .. }
+            | Self::Rebalance { cluster, .. }
             | Self::Placements { cluster }
             | Self::Register { cluster }
             | Self::Agent { cluster, .. }
-            | Self::AdminCluster { cluster } => Some(cluster),
+            | Self::AdminCluster { cluster }
+            | Self::TokenKeys { cluster }
+            | Self::TokenKey { cluster, .. } => Some(cluster),
         }
-    }
-
-    /// The methods of the route, in the format of the `Allow` header.
-    pub(crate) const fn allow(&self) -> &'static str {
-        match self {
-            Self::Health
-            | Self::Capabilities { .. }
-            | Self::Nodes { .. }
-            | Self::Placements { .. }
-            | Self::Agent { verb: AgentVerb::Allocation | AgentVerb::Placements | AgentVerb::Peers, .. } => "GET",
-            Self::Reconcile { .. }
-            | Self::JoinTokens { .. }
-            | Self::Drain { .. }
-            | Self::Register { .. }
-            | Self::Agent { .. }
-            | Self::TenantKeys { .. } => "POST",
-            Self::Clusters | Self::Workloads { .. } | Self::Tenants => "GET, POST",
-            Self::Cluster { .. } | Self::Node { .. } => "GET, DELETE",
-            Self::Workload { .. } => "GET, PUT, DELETE",
-            Self::Tenant { .. } => "PATCH, DELETE",
-            Self::TenantKey { .. } => "DELETE",
-            Self::AdminCluster { .. } => "PATCH",
-        }
-    }
-
-    pub(crate) fn allows(&self, method: &Method) -> bool {
-        self.allow().split(", ").any(|allowed| allowed == method.as_str())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
-
     use super::*;
+    use crate::quilt::openapi::{find, paths};
+    use crate::route::is_kubernetes;
 
     #[test]
     fn paths_are_parsed() {
-        assert_eq!(Route::of("/api/clusters/"), Some(Route::Clusters));
-        assert_eq!(Route::of("/api/clusters/c/nodes/n/drain"), Some(Route::Drain { cluster: "c", node: "n" }));
+        let of = |path| find(path).map(|(_, route)| route);
+        assert_eq!(of("/api/clusters/"), Some(Route::Clusters));
+        assert_eq!(of("/api/clusters/c/nodes/n/drain"), Some(Route::Drain { cluster: "c", node: "n" }));
         let report = AgentVerb::Report { placement: "p" };
         assert_eq!(
-            Route::of("/api/agent/clusters/c/nodes/n/placements/p/report"),
+            of("/api/agent/clusters/c/nodes/n/placements/p/report"),
             Some(Route::Agent { cluster: "c", node: "n", verb: report })
         );
         for unknown in ["/", "", "/api", "/api/clusters//nodes", "/api/clusters/c/x", "/api/agent/clusters/c/nodes/n"] {
-            assert_eq!(Route::of(unknown), None, "{unknown}");
+            assert_eq!(of(unknown), None, "{unknown}");
         }
-        assert!(Route::of("/api/clusters").is_some_and(|route| !route.allows(&Method::PUT)));
+        let (clusters, _) = find("/api/clusters").expect("a route");
+        assert_eq!((clusters.allow().as_str(), clusters.allows("PUT")), ("GET, POST", false));
     }
 
-    /// The reference names existing routes, each with all of its methods.
+    /// Each path matches its own template only, and none belongs to the Kubernetes API.
     #[test]
-    fn the_reference_has_the_methods() {
-        let page = include_str!("../../../../docs/reference/quilt-api.md");
-        let mut routes = BTreeMap::<&str, BTreeSet<&str>>::new();
-        let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` |")?.0.split_once(" /"));
-        for (method, path) in rows {
-            routes.entry(path).or_default().insert(method);
-        }
-        assert!(routes.len() > 20, "{routes:?}");
-        for (path, methods) in routes {
-            let route = Route::of(&format!("/{path}")).map(|route| route.allow().split(", ").collect());
-            assert_eq!(route, Some(methods), "/{path}");
-        }
-    }
-
-    /// Paths of the Kubernetes API do not belong to the Quilt API, although some of them begin with `/api` as well.
-    #[test]
-    fn quilt_and_kubernetes_paths_are_distinguished() {
-        for path in ["/health", "/health/", "/api/clusters", "/api/agent/x", "/api/k8s/apply", "/api/admin"] {
-            assert!(is_quilt(path), "{path}");
-        }
-        for path in ["/api", "/api/v1", "/api/v1/pods", "/healthz", "/apis", "/clusters/c/api", "/health/x"] {
-            assert!(!is_quilt(path), "{path}");
+    fn templates_are_distinct() {
+        for path in paths() {
+            let sample = path.template.replace(['{', '}'], "");
+            let found: Vec<&str> =
+                paths().filter(|other| other.parse(&sample).is_some()).map(|other| other.template).collect();
+            assert_eq!(found, [path.template]);
+            assert!(!is_kubernetes(&sample), "{sample}");
         }
     }
 }

@@ -1,7 +1,5 @@
 //! `/api/clusters/{c}/placements`: lists the placements of a cluster.
 
-use serde_json::json;
-
 use super::call::Call;
 use super::projection::Projection;
 use super::reply::Reply;
@@ -11,7 +9,7 @@ pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Proble
     call.read(|view| {
         let (_, entry) = call.tenant_cluster(view, cluster)?;
         let placements = Projection::of(view, &entry.cluster.id)?.placements(cluster);
-        Ok(Reply::ok(json!({"placements": placements})))
+        Ok(Reply::text(placements.into()))
     })
     .await
 }

@@ -1,10 +1,11 @@
 //! [`Projection`]: the workloads and placements of a cluster at one revision, computed from its Kubernetes objects.
 //!
 //! A placement is a slot of a Workload with the Pod that fills it, or any other Pod. Placements are not stored, but
-//! computed for each read.
+//! computed for each read. Pods are read one at a time, since all of a large cluster together need gigabytes as documents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quilt_objects::kind::Kind;
 use quilt_objects::{place, well_known};
 use quilt_raft::{ReadError, View};
 use serde_json::{Value, json};
@@ -19,6 +20,12 @@ use crate::store::{
 /// Kubernetes kinds that are shown as workloads; ReplicaSets only if no Deployment owns them.
 const OWNERS: [ResourceKind; 5] = [DEPLOYMENTS, STATEFUL_SETS, REPLICA_SETS, DAEMON_SETS, JOBS];
 
+/// Whether objects of this kind are shown as workloads.
+pub(crate) fn is_shown(kind: &Kind) -> bool {
+    let shown = OWNERS.iter().chain([&PODS, &WORKLOADS]);
+    shown.into_iter().any(|shown| shown.group == kind.group && shown.resource == kind.plural)
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Placement {
     /// Id of the slot, or uid of the Pod.
@@ -27,6 +34,8 @@ pub(crate) struct Placement {
     pub(crate) replica_index: u64,
     pub(crate) node_id: Option<String>,
     pub(crate) container_id: Option<String>,
+    /// Ids of the GPUs that it has on its node.
+    pub(crate) gpu_ids: Vec<String>,
     pub(crate) state: PlacementState,
     pub(crate) message: Option<String>,
     /// Unix seconds.
@@ -39,7 +48,8 @@ impl Placement {
     pub(crate) fn render(&self, cluster: &str) -> Value {
         json!({
             "id": self.id, "workload_id": self.workload_id, "cluster_id": cluster, "replica_index": self.replica_index,
-            "node_id": self.node_id, "container_id": self.container_id, "state": self.state.word(),
+            "node_id": self.node_id, "container_id": self.container_id, "gpu_ids": self.gpu_ids,
+            "state": self.state.word(),
             "message": self.message, "created_at": self.created_at, "updated_at": self.updated_at,
         })
     }
@@ -79,49 +89,50 @@ pub(crate) struct Projection {
 
 impl Projection {
     pub(crate) fn of(view: &View, cluster: &str) -> Result<Self, ReadError> {
-        let pods = PODS.list(view, cluster, |_| true)?;
-        let node_ids: BTreeMap<String, String> = NODES
-            .list(view, cluster, |_| true)?
-            .iter()
-            .map(|node| (node.name().to_owned(), node.uid().to_owned()))
-            .collect();
+        let mut node_ids = BTreeMap::new();
+        NODES.each(view, cluster, |node| {
+            node_ids.insert(node.name().to_owned(), node.uid().to_owned());
+        })?;
         let mut projection = Self::default();
-        let by_name: BTreeMap<(&str, &str), &StoredObject> =
-            pods.iter().map(|pod| ((pod.namespace(), pod.name()), pod)).collect();
-        for workload in WORKLOADS.list(view, cluster, |_| true)? {
-            if workload.is_terminating() {
-                continue;
-            }
-            let placements = slots(&workload)
-                .map(|slot| {
-                    let pod = by_name.get(&(workload.namespace(), slot.pod_name)).copied();
-                    of_slot(&workload, slot, pod.filter(|pod| !pod.is_terminating()), &node_ids)
-                })
-                .collect();
-            projection.placements.insert(workload.uid().into(), placements);
-            projection.sources.push(Source::Own(workload));
-        }
         let owners = Owners::of(view, cluster)?;
-        let mut fills: BTreeMap<String, Vec<&StoredObject>> = BTreeMap::new();
+        // Pods of Workloads by namespace and name.
+        let mut in_slots: BTreeMap<(String, String), PodFacts> = BTreeMap::new();
+        let mut fills: BTreeMap<String, Vec<PodFacts>> = BTreeMap::new();
         let mut foreign: BTreeMap<String, Source> = BTreeMap::new();
-        for pod in pods.iter().filter(|pod| !pod.is_terminating()) {
-            match owners.of_pod(pod) {
-                PodOwner::Workload => {}
-                PodOwner::Bare => {
-                    projection.sources.push(Source::Projected {
-                        api_version: "v1".into(),
-                        kind: "Pod".into(),
-                        object: pod.clone(),
-                    });
-                    fills.entry(pod.uid().into()).or_default().push(pod);
+        PODS.each(view, cluster, |pod| {
+            if pod.is_terminating() {
+                return;
+            }
+            let facts = PodFacts::of(&pod, &node_ids);
+            match owners.of_pod(&pod) {
+                PodOwner::Workload => {
+                    in_slots.insert((pod.namespace().to_owned(), pod.name().to_owned()), facts);
                 }
-                PodOwner::Known(uid) => fills.entry(uid).or_default().push(pod),
+                PodOwner::Bare => {
+                    fills.entry(pod.uid().into()).or_default().push(facts);
+                    let (api_version, kind) = (PODS.api_version.into(), PODS.kind.into());
+                    projection.sources.push(Source::Projected { api_version, kind, object: pod });
+                }
+                PodOwner::Known(uid) => fills.entry(uid).or_default().push(facts),
                 PodOwner::Foreign(owner) => {
-                    foreign.entry(owner.uid.into()).or_insert_with(|| Source::foreign(owner, pod.clone()));
-                    fills.entry(owner.uid.into()).or_default().push(pod);
+                    let uid = owner.uid.to_owned();
+                    foreign.entry(uid.clone()).or_insert_with(|| Source::foreign(owner, pod.clone()));
+                    fills.entry(uid).or_default().push(facts);
                 }
             }
-        }
+        })?;
+        WORKLOADS.each(view, cluster, |mut workload| {
+            if workload.is_terminating() {
+                return;
+            }
+            let placements = slots(&workload).map(|slot| {
+                let pod = in_slots.remove(&(workload.namespace().to_owned(), slot.pod_name.to_owned()));
+                of_slot(&workload, slot, pod)
+            });
+            projection.placements.insert(workload.uid().into(), placements.collect());
+            place::remove(&mut workload.value, &["status", "slots"]);
+            projection.sources.push(Source::Own(workload));
+        })?;
         projection.sources.extend(owners.into_sources());
         for mut source in foreign.into_values() {
             if let Source::Foreign { uid, pods, .. } = &mut source {
@@ -130,7 +141,7 @@ impl Projection {
             projection.sources.push(source);
         }
         for (owner, pods) in fills {
-            let placements = of_pods(&owner, pods, &node_ids);
+            let placements = of_pods(&owner, pods);
             projection.placements.insert(owner, placements);
         }
         // Newest first; ties by id.
@@ -145,15 +156,21 @@ impl Projection {
         self.sources.iter().map(|source| self.render(source, cluster)).collect()
     }
 
-    /// Every placement: by creation of its workload, then by index.
-    pub(crate) fn placements(&self, cluster: &str) -> Vec<Value> {
+    /// The document with every placement, as JSON text: by creation of its workload, then by index.
+    pub(crate) fn placements(&self, cluster: &str) -> String {
         let mut sources: Vec<&Source> = self.sources.iter().collect();
         sources.sort_by(|one, two| one.created_at().cmp(&two.created_at()).then_with(|| one.id().cmp(two.id())));
-        sources
-            .into_iter()
-            .flat_map(|source| self.placements.get(source.id()).into_iter().flatten())
-            .map(|placement| placement.render(cluster))
-            .collect()
+        let placements = sources.into_iter().flat_map(|source| self.placements.get(source.id()).into_iter().flatten());
+        let mut text = String::from(r#"{"placements":["#);
+        let empty = text.len();
+        for placement in placements {
+            if text.len() > empty {
+                text.push(',');
+            }
+            text.push_str(&placement.render(cluster).to_string());
+        }
+        text.push_str("]}");
+        text
     }
 
     pub(crate) fn workload(&self, cluster: &str, id: &str) -> Option<Value> {
@@ -177,18 +194,60 @@ pub(crate) fn own_workload(view: &View, cluster: &str, workload: StoredObject) -
     let mut states = Vec::new();
     for slot in slots(&workload) {
         let pod = PODS.get(view, cluster, workload.namespace(), slot.pod_name)?;
-        let pod = pod.filter(|pod| !pod.is_terminating());
-        states.push(pod.map_or(PlacementState::Pending, |pod| PlacementState::of(&pod.value)));
+        states.push(match pod.filter(|pod| !pod.is_terminating()) {
+            Some(pod) if has_node(view, cluster, &pod)? => PlacementState::of(&pod.value),
+            _ => PlacementState::Pending,
+        });
     }
     Ok(Source::Own(workload).render(cluster, &states))
 }
 
-fn of_slot(
-    workload: &StoredObject,
-    slot: Slot<'_>,
-    pod: Option<&StoredObject>,
-    node_ids: &BTreeMap<String, String>,
-) -> Placement {
+/// Whether a Pod is bound to a node that exists. The Pods of a removed node are deleted a little later.
+fn has_node(view: &View, cluster: &str, pod: &StoredObject) -> Result<bool, ReadError> {
+    let node = NODES.key(cluster, "", pod.text(&["spec", "nodeName"]));
+    Ok(node.map(|node| view.revision_of(&node)).transpose()?.flatten().is_some())
+}
+
+/// What a Pod says about its placement.
+struct PodFacts {
+    uid: String,
+    name: String,
+    created_at: u64,
+    updated_at: u64,
+    /// Its index among the Pods of its owner, if it has one.
+    index: Option<u64>,
+    /// Id and state on its node. `None` while it has no node, or if that was removed.
+    place: Option<(String, PlacementState)>,
+    container_id: Option<String>,
+    gpu_ids: Vec<String>,
+    message: Option<String>,
+}
+
+impl PodFacts {
+    fn of(pod: &StoredObject, node_ids: &BTreeMap<String, String>) -> Self {
+        let ordinal = || {
+            let owner = pod.controller()?;
+            (owner.kind == "StatefulSet").then(|| pod.name().rsplit('-').next()?.parse::<u64>().ok()).flatten()
+        };
+        let index = pod.annotation(well_known::REPLICA_INDEX).and_then(|text| text.parse::<u64>().ok());
+        let node = pod.text(&["spec", "nodeName"]);
+        let place = node_ids.get(node).map(|id| (id.clone(), PlacementState::of(&pod.value)));
+        let removed = !node.is_empty() && place.is_none();
+        Self {
+            uid: pod.uid().to_owned(),
+            name: pod.name().to_owned(),
+            created_at: pod.created_at(),
+            updated_at: placement::updated_at(pod),
+            index: index.or_else(ordinal),
+            container_id: placement::container_id(&pod.value).filter(|_| place.is_some()).map(str::to_owned),
+            gpu_ids: if place.is_some() { placement::gpu_ids(&pod.value) } else { Vec::new() },
+            message: if removed { Some("the node was removed".into()) } else { placement::message(&pod.value) },
+            place,
+        }
+    }
+}
+
+fn of_slot(workload: &StoredObject, slot: Slot<'_>, pod: Option<PodFacts>) -> Placement {
     let made_at = slot.facts["createdAt"].as_u64();
     let mut placement = Placement {
         id: slot.placement_id.into(),
@@ -196,69 +255,58 @@ fn of_slot(
         replica_index: slot.index,
         node_id: None,
         container_id: None,
+        gpu_ids: Vec::new(),
         state: PlacementState::Pending,
         message: slot.facts["message"].as_str().map(str::to_owned),
         created_at: made_at.unwrap_or_else(|| workload.created_at()),
         updated_at: made_at.unwrap_or_else(|| workload.created_at()),
     };
     if let Some(pod) = pod {
-        placement.fill(pod, node_ids);
+        let pod_created_at = pod.created_at;
+        placement.fill(pod);
         if made_at.is_none() {
-            placement.created_at = pod.created_at().min(placement.updated_at);
+            placement.created_at = pod_created_at.min(placement.updated_at);
         }
     }
     placement
 }
 
 impl Placement {
-    fn fill(&mut self, pod: &StoredObject, node_ids: &BTreeMap<String, String>) {
-        self.updated_at = placement::updated_at(pod).max(self.created_at);
-        self.message = placement::message(&pod.value).or_else(|| self.message.take());
-        let node = pod.text(&["spec", "nodeName"]);
-        if node.is_empty() {
-            return;
-        }
-        match node_ids.get(node) {
-            Some(id) => {
-                self.node_id = Some(id.clone());
-                self.state = PlacementState::of(&pod.value);
-                self.container_id = placement::container_id(&pod.value).map(str::to_owned);
-            }
-            None => self.message = Some("the node was removed".into()),
+    fn fill(&mut self, pod: PodFacts) {
+        self.updated_at = pod.updated_at.max(self.created_at);
+        self.message = pod.message.or_else(|| self.message.take());
+        (self.container_id, self.gpu_ids) = (pod.container_id, pod.gpu_ids);
+        if let Some((node, state)) = pod.place {
+            (self.node_id, self.state) = (Some(node), state);
         }
     }
 }
 
-fn of_pods(owner: &str, mut pods: Vec<&StoredObject>, node_ids: &BTreeMap<String, String>) -> Vec<Placement> {
-    pods.sort_by(|one, two| one.created_at().cmp(&two.created_at()).then_with(|| one.name().cmp(two.name())));
-    let index_of =
-        |pod: &StoredObject| pod.annotation(well_known::REPLICA_INDEX).and_then(|text| text.parse::<u64>().ok());
-    let ordinal = |pod: &StoredObject| {
-        let owner = pod.controller()?;
-        (owner.kind == "StatefulSet").then(|| pod.name().rsplit('-').next()?.parse::<u64>().ok()).flatten()
-    };
-    let mut taken: BTreeSet<u64> = pods.iter().filter_map(|pod| index_of(pod).or_else(|| ordinal(pod))).collect();
+fn of_pods(owner: &str, mut pods: Vec<PodFacts>) -> Vec<Placement> {
+    pods.sort_by(|one, two| (one.created_at, &one.name).cmp(&(two.created_at, &two.name)));
+    let mut taken: BTreeSet<u64> = pods.iter().filter_map(|pod| pod.index).collect();
     let mut placements: Vec<Placement> = pods
         .into_iter()
         .map(|pod| {
             // Pods that the controllers have not numbered yet get the free indexes, oldest first.
-            let replica_index = index_of(pod).or_else(|| ordinal(pod)).unwrap_or_else(|| {
+            let replica_index = pod.index.unwrap_or_else(|| {
                 let free = (0..).find(|index| !taken.contains(index)).unwrap_or(0);
                 taken.insert(free);
                 free
             });
             let mut placement = Placement {
-                id: pod.uid().into(),
+                id: pod.uid.clone(),
                 workload_id: owner.into(),
                 replica_index,
                 node_id: None,
                 container_id: None,
+                gpu_ids: Vec::new(),
                 state: PlacementState::Pending,
                 message: None,
-                created_at: pod.created_at(),
-                updated_at: pod.created_at(),
+                created_at: pod.created_at,
+                updated_at: pod.created_at,
             };
-            placement.fill(pod, node_ids);
+            placement.fill(pod);
             placement
         })
         .collect();

@@ -3,6 +3,7 @@
 use quilt_raft::AskError;
 use serde_json::{Value, json};
 
+use crate::authn::Role;
 use crate::problem::{Code, Envelope, Problem};
 
 /// An error with only a code and a message.
@@ -19,10 +20,21 @@ pub(crate) fn replayed(envelope: Envelope) -> Problem {
     from_envelope(envelope)
 }
 
-/// The same error for every missing or invalid credential, so that it reveals nothing.
+/// The same error for every missing or invalid credential, so that it reveals nothing. The hint depends on the route
+/// alone, see [`super::path::Credential::hint`].
 pub(crate) fn unauthorized() -> Problem {
     with(Code::Unauthorized, "a valid credential is required")
-        .hint("check that the credential is the right kind for this route, and not expired, revoked or used up")
+}
+
+/// The key of the request has a lower role than the route needs.
+pub(crate) fn role(own: Role, needed: Role) -> Problem {
+    let message = format!("this key has the role {}, and this needs the role {}", own.name(), needed.name());
+    with(Code::Forbidden, message).hint("use a key with that role; an owner of the tenant can make one")
+}
+
+/// Says so if the roles of a cluster do not allow the request.
+pub(crate) fn by_roles(problem: Problem) -> Problem {
+    if problem.code() == 403 { with(Code::Forbidden, problem.to_string()) } else { problem }
 }
 
 /// The same error for absent, deleted and foreign objects, so that it reveals nothing.
@@ -43,7 +55,7 @@ pub(crate) fn name_taken(what: &str, name: &str, hint: &str) -> Problem {
         .hint(hint)
 }
 
-pub(crate) fn method_not_allowed(method: &str, allow: &'static str) -> Problem {
+pub(crate) fn method_not_allowed(method: &str, allow: String) -> Problem {
     let details = json!({"field": "method", "expected": allow.split(", ").collect::<Vec<_>>(), "received": method});
     let message = format!("method {method} is not allowed; allowed methods: {allow}");
     from_envelope(Envelope { details, allow: Some(allow), ..Envelope::new(Code::MethodNotAllowed, message) })

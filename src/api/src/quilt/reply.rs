@@ -43,6 +43,11 @@ impl Reply {
         Self { status: StatusCode::CREATED, body: Some(body), text: None, etag: None, origin: Origin::Fresh }
     }
 
+    /// 202 with a body.
+    pub(crate) const fn accepted(body: Value) -> Self {
+        Self { status: StatusCode::ACCEPTED, body: Some(body), text: None, etag: None, origin: Origin::Fresh }
+    }
+
     /// The response of DELETE requests and actions.
     pub(crate) fn success() -> Self {
         Self::ok(json!({"success": true}))
@@ -93,12 +98,6 @@ impl Reply {
         }
         response
     }
-}
-
-pub(crate) fn etag(document: &Value) -> String {
-    let mut tag = Tag::default();
-    tag.add(document.to_string().as_bytes());
-    tag.finish()
 }
 
 /// Computes an entity tag from several parts.

@@ -19,22 +19,28 @@ impl WorkloadSpec {
     /// 422 with every field that is missing or has the wrong type.
     pub(crate) fn read(body: &Map<String, Value>) -> Result<Self, Problem> {
         let mut fields = Fields::of(body);
+        let has_image = fields.string("image").is_some_and(|image| !image.is_empty());
+        // An image has a command of its own. Views show that as an empty list, which a client may send back.
+        let is_of_image = |key: &str, value: &Value| has_image && key == "command" && *value == json!([]);
         let spec = Self {
             // Null means absent.
             spec: body
                 .iter()
-                .filter(|(_, value)| !value.is_null())
+                .filter(|(key, value)| !value.is_null() && !is_of_image(key, value))
                 .map(|(key, value)| (key.clone(), value.clone()))
                 .collect(),
             name: fields.required_string("name"),
         };
         fields.required_integer("replicas");
-        fields.required_strings("command");
+        if has_image {
+            fields.strings("command");
+        } else {
+            fields.required_strings("command");
+        }
         fields.integer("memory_limit_mb");
         fields.number("cpu_limit_percent");
         fields.integer("gpu_count");
         fields.strings("gpu_ids");
-        fields.string("image");
         fields.string_map("environment");
         fields.string_map("labels");
         fields.boolean("strict");
@@ -91,11 +97,29 @@ mod tests {
             assert_eq!(with("replicas", value.clone()), Err(expected), "{value}");
         }
         assert_eq!(with("command", json!([])), Err(Code::ValidationFailed));
+        assert_eq!(with("command", Value::Null), Err(Code::UnprocessableEntity));
         assert_eq!(with("command", json!("x")), Err(Code::UnprocessableEntity));
         assert_eq!(with("gpu_ids", json!(["a"])), Err(Code::ValidationFailed));
         assert_eq!(with("name", json!("")), Err(Code::ValidationFailed));
         assert_eq!(with("memory_limit_mb", json!(0)), Err(Code::ValidationFailed));
         assert_eq!(with("cpu_limit_percent", json!(0)), Err(Code::ValidationFailed));
         assert_eq!(with("environment", json!({"A": 1})), Err(Code::UnprocessableEntity));
+    }
+
+    /// An image has a command of its own, so none is required. An empty list means the same as none.
+    #[test]
+    fn a_command_is_optional_with_an_image() {
+        let spec =
+            |image: &str, command: Value| json!({"name": "w", "replicas": 1, "image": image, "command": command});
+        assert_eq!(code(&spec("web:1", Value::Null)), Ok(()));
+        assert_eq!(code(&spec("web:1", json!([]))), Ok(()));
+        assert_eq!(code(&spec("web:1", json!("x"))), Err(Code::UnprocessableEntity));
+        assert_eq!(code(&spec("", Value::Null)), Err(Code::UnprocessableEntity));
+        assert_eq!(code(&spec("", json!([]))), Err(Code::ValidationFailed));
+        let [none, empty] = [Value::Null, json!([])].map(|command| {
+            let body = spec("web:1", command);
+            WorkloadSpec::read(body.as_object().expect("object")).expect("valid").document()
+        });
+        assert_eq!(none, empty);
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
 use quilt_proto::{Key, KeyPrefix, Revision};
-use quilt_raft::{Consistency, View};
+use quilt_raft::{Consistency, Feature, View};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
@@ -44,7 +44,7 @@ pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Proble
 pub(crate) async fn get(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
     call.read(|view| {
         let (_, entry) = call.tenant_cluster(view, cluster)?;
-        let shown = match own(view, &entry.cluster.id, id)? {
+        let shown = match own(call, view, &entry.cluster.id, id)? {
             Some(workload) => Some(own_workload(view, cluster, workload)?),
             None => Projection::of(view, &entry.cluster.id)?.workload(cluster, id),
         };
@@ -54,13 +54,34 @@ pub(crate) async fn get(call: &Call<'_>, cluster: &str, id: &str) -> Result<Repl
 }
 
 /// The Workload object with this id, unless it is being deleted.
-fn own(view: &View, cluster: &str, id: &str) -> Result<Option<StoredObject>, Problem> {
-    Ok(WORKLOADS.by_uid(view, cluster, id)?.filter(|workload| !workload.is_terminating()))
+fn own(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<Option<StoredObject>, Problem> {
+    Ok(call.api.by_uid.workload(view, cluster, id)?.filter(|workload| !workload.is_terminating()))
+}
+
+/// The Workload object with this id.
+///
+/// # Errors
+/// 404, and 409 if the workload is a projected Kubernetes object.
+pub(crate) fn own_or_refuse(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<StoredObject, Problem> {
+    if let Some(workload) = own(call, view, cluster, id)? {
+        return Ok(workload);
+    }
+    let projection = Projection::of(view, cluster)?;
+    Err(projection.source(id).map_or_else(|| refuse::not_found("workload"), managed_by_kubernetes))
+}
+
+async fn read_spec(call: &Call<'_>, body: &Map<String, Value>) -> Result<WorkloadSpec, Problem> {
+    let spec = WorkloadSpec::read(body)?;
+    if place::items(&spec.document(), &["command"]).is_empty() {
+        // Whether the spec is accepted is decided with the write.
+        call.has_feature(Feature::OptionalCommand).await;
+    }
+    Ok(spec)
 }
 
 pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
-    let spec = WorkloadSpec::read(body)?;
+    let spec = read_spec(call, body).await?;
     let id = fresh_id();
     let written = call
         .write(|view| {
@@ -90,11 +111,11 @@ pub(crate) async fn replace(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
-    let spec = WorkloadSpec::read(body)?;
+    let spec = read_spec(call, body).await?;
     let written = call
         .write(|view| {
             let (tenant, entry) = call.tenant_cluster(view, cluster)?;
-            let Some(workload) = own(view, &entry.cluster.id, id)? else {
+            let Some(workload) = own(call, view, &entry.cluster.id, id)? else {
                 let projection = Projection::of(view, &entry.cluster.id)?;
                 let source = projection.source(id).ok_or_else(|| refuse::not_found("workload"))?;
                 spec.check()?;
@@ -125,7 +146,7 @@ fn managed_by_kubernetes(source: &Source) -> Problem {
 pub(crate) async fn delete(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
     call.write(|view| {
         let (tenant, entry) = call.tenant_cluster(view, cluster)?;
-        let (kind, object) = match own(view, &entry.cluster.id, id)? {
+        let (kind, object) = match own(call, view, &entry.cluster.id, id)? {
             Some(workload) => (WORKLOADS.kind(), workload),
             None => match Projection::of(view, &entry.cluster.id)?.source(id) {
                 None | Some(Source::Own(_)) => return Err(refuse::not_found("workload")),

@@ -4,20 +4,23 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quilt_objects::place;
-use quilt_proto::{Compare, Key};
+use quilt_proto::{Compare, Key, Revision};
 use quilt_raft::View;
 use serde_json::{Value, json};
 
 use super::{Roster, RosterError};
+use crate::authn::certificate_authority;
 use crate::authn::credential::tenant_range;
 use crate::commit::WritePlan;
 use crate::context::RootKey;
+use crate::directory;
 use crate::seal;
 use crate::store::put_record;
 
 const RESOURCE: &str = "authorities";
 const SERVING: &str = "serving";
 const PEER: &str = "peer";
+const RENEWAL: &str = "renewal";
 
 /// A certificate and its private key, as PEM.
 #[derive(Clone)]
@@ -53,15 +56,69 @@ impl Roster {
             for (name, pair) in pairs {
                 let key = key(name)?;
                 if view.get(&key)?.is_none() {
-                    let sealed = seal::seal(root, name.as_bytes(), pair.key.as_bytes()).map_err(unusable)?;
-                    let record = json!({ "certificate": pair.certificate, "sealed_key": STANDARD.encode(sealed) });
                     compares.push(Compare::absent(&key));
-                    ops.push(put_record(&key, &record));
+                    ops.push(put_record(&key, &sealed(root, name, pair)?));
                 }
             }
             Ok(if ops.is_empty() { WritePlan::Unchanged(()) } else { WritePlan::commit(compares, ops, ()) })
         })
         .await
+    }
+
+    /// Replaces the CAs by what `next` makes of them. Returns false if it made nothing.
+    ///
+    /// # Errors
+    /// See [`RosterError`]; [`RosterError::Stored`] when there are no CAs or this root key cannot decrypt them.
+    pub async fn replace_authorities(
+        &self,
+        root: &RootKey,
+        next: impl Fn(&Authorities) -> Result<Option<Authorities>, RosterError>,
+    ) -> Result<bool, RosterError> {
+        self.write(|view| {
+            let current = Self::authorities(view, root)?.ok_or_else(|| unusable("there are none"))?;
+            let Some(Authorities { serving, peer }) = next(&current)? else { return Ok(WritePlan::Unchanged(false)) };
+            let (mut compares, mut ops) = (Vec::new(), Vec::new());
+            for (name, pair) in [(SERVING, &serving), (PEER, &peer)] {
+                let key = key(name)?;
+                let revision = view.get(&key)?.map_or(0, |record| record.mod_revision);
+                compares.push(Compare::at(&key, Revision::new(revision)));
+                ops.push(put_record(&key, &sealed(root, name, pair)?));
+            }
+            Ok(WritePlan::commit(compares, ops, true))
+        })
+        .await
+    }
+
+    /// Ends all client certificates of a cluster. Returns false if it has never issued any.
+    ///
+    /// # Errors
+    /// See [`RosterError`]; [`RosterError::NoCluster`].
+    pub async fn revoke_clients(&self, cluster: &str) -> Result<bool, RosterError> {
+        self.write(|view| {
+            directory::find(view, cluster)?.ok_or_else(|| RosterError::NoCluster(cluster.to_owned()))?;
+            let (compares, ops) = certificate_authority::retired(view, cluster)?;
+            Ok(if ops.is_empty() { WritePlan::Unchanged(false) } else { WritePlan::commit(compares, ops, true) })
+        })
+        .await
+    }
+
+    /// Requests that every replica renews its certificates.
+    ///
+    /// # Errors
+    /// See [`RosterError`].
+    pub async fn request_renewal(&self) -> Result<(), RosterError> {
+        let record = json!({ "requested_at": self.now_secs() });
+        self.write(|_| Ok(WritePlan::commit(Vec::new(), vec![put_record(&key(RENEWAL)?, &record)], ()))).await
+    }
+
+    /// When the last renewal was requested, in seconds since the Unix epoch; 0 if there was no request.
+    ///
+    /// # Errors
+    /// See [`RosterError`].
+    pub fn renewal_requested_at(view: &View) -> Result<u64, RosterError> {
+        let Some(record) = view.get(&key(RENEWAL)?)? else { return Ok(0) };
+        let record: Value = serde_json::from_slice(&record.value).map_err(unusable)?;
+        Ok(record["requested_at"].as_u64().unwrap_or(0))
     }
 
     /// The stored CAs, if there are any.
@@ -79,6 +136,12 @@ impl Roster {
         };
         Ok(pair(SERVING)?.zip(pair(PEER)?).map(|(serving, peer)| Authorities { serving, peer }))
     }
+}
+
+/// The record of a CA, with its private key encrypted.
+fn sealed(root: &RootKey, name: &str, pair: &PemPair) -> Result<Value, RosterError> {
+    let sealed = seal::seal(root, name.as_bytes(), pair.key.as_bytes()).map_err(unusable)?;
+    Ok(json!({ "certificate": pair.certificate, "sealed_key": STANDARD.encode(sealed) }))
 }
 
 fn key(name: &str) -> Result<Key, RosterError> {

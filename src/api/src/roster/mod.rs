@@ -4,6 +4,7 @@
 //! replica that returned under its old id without its data could vote twice in one term. The roster is also the queue
 //! of the replicas that still have to become voters.
 
+mod agents;
 mod authorities;
 mod tokens;
 
@@ -20,6 +21,7 @@ use crate::problem::Refusal;
 use crate::query::DryRun;
 use crate::store::put_record;
 
+pub use agents::{AgentsWithout, agents_without};
 pub use authorities::{Authorities, PemPair};
 pub use tokens::{NewToken, TokenInfo};
 
@@ -75,6 +77,8 @@ pub enum RosterError {
     AddressTaken { id: u64, address: String },
     #[error("there is no replica token {0}")]
     NoToken(String),
+    #[error("there is no cluster {0}")]
+    NoCluster(String),
     /// A stored record cannot be used.
     #[error("{0}")]
     Stored(String),

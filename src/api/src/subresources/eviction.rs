@@ -3,6 +3,7 @@
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use quilt_objects::disruption::Disruption;
 use quilt_objects::kind::{Kind, Target};
 use quilt_objects::registry::registry;
 use quilt_objects::select::LabelSelector;
@@ -50,7 +51,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let now = request.api.now();
     request
         .write(dry_run, |write, view| {
-            let mut plan = delete::plan(write, view, &options)?;
+            let mut plan = delete::plan_with(write, view, &options, |pod| Disruption::Eviction.record(pod, &now))?;
             if let WritePlan::Commit(change) = &mut plan
                 && let Some((compare, op)) = spend_budget(write, view, &now)?
             {

@@ -6,3 +6,5 @@ pub(crate) mod finalize;
 pub(crate) mod log;
 pub(crate) mod review;
 pub(crate) mod scale;
+pub(crate) mod token;
+pub(crate) mod token_review;

@@ -31,8 +31,9 @@ fn target() -> Target<'static> {
 pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All)?;
     let view = request.view(ReadAt::Latest).await?;
-    let record =
-        view.get(&request.key(&request.name)?)?.ok_or_else(|| Problem::not_found(&request.kind, &request.name))?;
+    let key = request.key(&request.name)?;
+    let record = view.get(&key)?.ok_or_else(|| Problem::not_found(&request.kind, &request.name))?;
+    let record = request.converted(key, record).await?;
     let object = records::parse(&request.api.options.root_key, &request.kind, &record)?;
     respond(request, form, &object)
 }

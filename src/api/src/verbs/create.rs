@@ -12,10 +12,13 @@ use quilt_objects::status::Status;
 use quilt_objects::validate::{FieldError, Path};
 use quilt_proto::{Compare, Revision};
 use quilt_raft::View;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use crate::admission::{self, Part};
+use crate::admission::{self, Part, limits, quota};
 use crate::authn::secret::fresh_id;
+use crate::authz;
 use crate::body;
 use crate::commit::WritePlan;
 use crate::lifecycle;
@@ -107,8 +110,12 @@ pub(crate) fn plan_with_uid(
     }
     metadata::set_identity(&mut object, uid, &write.api.now());
     admission::create(kind, &mut object)?;
+    reserved::forget_placement(write.identity, kind, &mut object);
     write.track(Part::Main, None, &mut object);
     reserved::check(write.identity, kind, None, &object)?;
+    authz::restrict(write.identity, kind, Part::Main, None, &object)?;
+    let lifecycle = lifecycle::of(kind);
+    let admitted = (lifecycle.admit)(write, view, Part::Main, None, &mut object)?;
     let key = write.key(&name)?;
     if view.get(&key)?.is_some() {
         return Err(if generated && attempt >= GENERATED_NAMES_MAX {
@@ -118,11 +125,35 @@ pub(crate) fn plan_with_uid(
         });
     }
     compares.push(Compare::absent(&key));
-    let claims = (lifecycle::of(kind).allocate)(&write.allocation(view), None, Some(&mut object))?;
-    compares.extend(claims.compares);
+    limits::apply(write, view, None, &mut object)?;
+    let claims = (lifecycle.allocate)(&write.allocation(view), None, Some(&mut object))?;
+    let charged = quota::charge(write, view, None, &object)?;
     let mut ops = vec![records::put(write.api, kind, &key, &object)?];
-    ops.extend(claims.ops);
+    for claims in [admitted, claims, charged] {
+        compares.extend(claims.compares);
+        ops.extend(claims.ops);
+    }
     Ok(WritePlan::commit(compares, ops, object))
+}
+
+/// The part of a stored Namespace that decides whether it takes new objects. Every creation reads it, and parsing all of
+/// the object takes several times as long.
+#[derive(Deserialize)]
+struct NamespaceState {
+    metadata: NamespaceMetadata,
+    #[serde(default)]
+    status: NamespaceStatus,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct NamespaceMetadata {
+    deletion_timestamp: Option<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+struct NamespaceStatus {
+    phase: Option<String>,
 }
 
 /// Refuses a new object where its namespace does not exist or is being deleted. The transaction requires that neither
@@ -130,9 +161,10 @@ pub(crate) fn plan_with_uid(
 fn check_namespace(write: &ObjectWrite<'_>, view: &View, name: &str) -> Result<Compare, Problem> {
     let (kind, namespace) = (namespaces(), write.namespace);
     let key = object_key(&write.cluster.id, kind, "", namespace)?;
-    let record = view.get(&key)?.ok_or_else(|| Problem::not_found(kind, namespace))?;
-    let object = records::parse(&write.api.options.root_key, kind, &record)?;
-    if metadata::is_deleting(&object) || place::text_or_empty(&object, &["status", "phase"]) == "Terminating" {
+    let record = view.get_cached(&key)?.ok_or_else(|| Problem::not_found(kind, namespace))?;
+    let state: NamespaceState = serde_json::from_slice(&record.value)
+        .map_err(|error| Problem::internal(&format!("the stored namespace {namespace} is corrupt: {error}")))?;
+    if state.metadata.deletion_timestamp.is_some() || state.status.phase.as_deref() == Some("Terminating") {
         let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
         let cause = format!("namespace {namespace} is being terminated");
         return Err(Problem::forbidden(write.kind, name, &why).with_cause(

@@ -12,6 +12,7 @@ use quilt_raft::View;
 use serde_json::Value;
 
 use crate::commit::{WriteOutcome, WritePlan};
+use crate::conversion::Hook;
 use crate::lifecycle::{self, Deletion, Dependents};
 use crate::metadata;
 use crate::negotiate::{Form, Shapes, accept, names_a_type};
@@ -54,17 +55,25 @@ pub(crate) async fn delete(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let WriteOutcome { answer, first, last } =
         request.write(options.dry_run(), |write, view| plan(write, view, &options)).await?;
     let returns_object = request.kind.returns_deleted && names_a_type(&request.headers, Shapes::All);
+    // Nothing is converted for the answer either: the object may have been deleted because its webhook is gone.
+    let is_unconverted = |object: &Value| records::is_unconverted(&request.kind, object);
     let object = match answer {
-        Deleted::Removed(object) if !returns_object => {
-            let removed_kind = lifecycle::of(&request.kind).removed_kind;
-            let kind = if removed_kind.is_empty() { &*request.kind.plural } else { removed_kind };
-            let uid = place::text_or_empty(&object, &["metadata", "uid"]);
-            let status = Status::deleted((&*request.kind).into(), kind, &request.name, uid);
-            return respond_value(StatusCode::OK, form.encoding, &status);
+        Deleted::Removed(object) | Deleted::Marked(object) if is_unconverted(&object) => {
+            return deleted(request, form, &object);
         }
+        Deleted::Removed(object) if !returns_object => return deleted(request, form, &object),
         Deleted::Removed(object) | Deleted::Marked(object) => object,
     };
     respond_with_object(request, form, StatusCode::OK, WriteOutcome { answer: object, first, last }, &[])
+}
+
+/// The Status that answers a deletion.
+fn deleted(request: &KubeRequest, form: Form, object: &Value) -> Result<Response<Body>, Problem> {
+    let removed_kind = lifecycle::of(&request.kind).removed_kind;
+    let kind = if removed_kind.is_empty() { &*request.kind.plural } else { removed_kind };
+    let uid = place::text_or_empty(object, &["metadata", "uid"]);
+    let status = Status::deleted((&*request.kind).into(), kind, &request.name, uid);
+    respond_value(StatusCode::OK, form.encoding, &status)
 }
 
 /// Plans the deletion of one object.
@@ -73,10 +82,20 @@ pub(crate) fn plan(
     view: &View,
     options: &DeleteOptions,
 ) -> Result<WritePlan<Deleted>, Problem> {
+    plan_with(write, view, options, |_| {})
+}
+
+/// Plans the deletion of one object. If that only marks it as deleted, `change` is applied too.
+pub(crate) fn plan_with(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    options: &DeleteOptions,
+    change: impl FnOnce(&mut Value),
+) -> Result<WritePlan<Deleted>, Problem> {
     let (kind, root_key) = (write.kind, &write.api.options.root_key);
     let key = write.key(write.name)?;
     let record = view.get(&key)?.ok_or_else(|| Problem::not_found(kind, write.name))?;
-    let old = records::parse(root_key, kind, &record)?;
+    let old = records::parse_any_version(root_key, kind, &record)?;
     check_preconditions(write, options, &old)?;
     let lifecycle = lifecycle::of(kind);
     let allocation = write.allocation(view);
@@ -111,10 +130,11 @@ pub(crate) fn plan(
     if let Deletion::Marked(changes) = deletion {
         merge(&mut new, &changes);
     }
+    change(&mut new);
     if records::same(&old, &new) {
         return Ok(WritePlan::Unchanged(Deleted::Marked(old)));
     }
-    let mut ops = vec![records::put(write.api, kind, &key, &new)?];
+    let mut ops = vec![records::put_any_version(write.api, kind, &key, &new)?];
     if !metadata::is_deleting(&old) {
         let claims = (lifecycle.release_when_marked)(&allocation, &old)?;
         compares.extend(claims.compares);
@@ -208,7 +228,10 @@ pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Re
     let mut after = start.after.clone();
     let mut left = if list.limit == 0 { u64::MAX } else { list.limit };
     loop {
-        let page = start.view.scan(&prefix, after.as_ref(), PAGE)?;
+        let mut page = start.view.scan(&prefix, after.as_ref(), PAGE)?;
+        if let Some(hook) = Hook::of(request).filter(|_| selection.needs_document()) {
+            Box::pin(hook.records(&mut page.records)).await?;
+        }
         let mut matching = Vec::new();
         for (key, record) in &page.records {
             if left > 0 && selection.matches(key, record)? {
@@ -226,7 +249,8 @@ pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Re
             _ => break,
         }
     }
-    if names_a_type(&request.headers, Shapes::All) {
+    // A list could need a webhook, which must not make a finished deletion fail.
+    if names_a_type(&request.headers, Shapes::All) && !request.kind.has_webhook() {
         let renderer = Renderer::new(request, form, include_object);
         match list::respond_with_list(request, renderer, selection, start, list.limit).await {
             // Deleting took longer than history is kept, so the list is lost.

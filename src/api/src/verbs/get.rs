@@ -30,6 +30,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
             .ok_or_else(|| Problem::not_found(&request.kind, &request.name))?,
         None => return Err(Problem::not_found(&request.kind, &request.name)),
     };
+    let record = request.converted(key, record).await?;
     let renderer = Renderer::new(request, form, include_object);
     let mut json = BytesMut::with_capacity(record.value.len() + 128);
     renderer.object(&record, &mut json)?;

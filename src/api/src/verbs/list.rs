@@ -13,7 +13,8 @@ use quilt_raft::{Limit, ReadError, View};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::compress::{LARGE_BYTES, Large};
+use crate::compress::{LARGE_BYTES, Large, accepts_gzip};
+use crate::conversion::Hook;
 use crate::negotiate::{Encoding, Shapes, accept};
 use crate::problem::Problem;
 use crate::query::{ListOptions, ReadAt};
@@ -23,6 +24,9 @@ use crate::selection::Selection;
 
 /// Most records and bytes of one read: it blocks its thread.
 pub(crate) const PAGE: Limit = Limit { records: 500, bytes: 1 << 20 };
+
+/// The first read of a list is shorter, so that the response begins soon.
+const FIRST_PAGE: Limit = Limit { records: 50, ..PAGE };
 
 /// Most bytes that are read to compute `remainingItemCount`, which is optional: a longer rest is not counted.
 const COUNT_BYTES_MAX: usize = 16 << 20;
@@ -66,6 +70,7 @@ struct Pages {
     prefix: KeyPrefix,
     selection: Selection,
     renderer: Renderer,
+    hook: Option<Hook>,
     after: Option<Key>,
     /// How many objects follow in all.
     remaining: Remaining,
@@ -117,12 +122,16 @@ pub(super) async fn respond_with_list(
     let Start { view, after, remaining } = start;
     let encoding = renderer.form().encoding;
     let left = (limit > 0).then_some(limit);
-    let mut pages =
-        Pages { view, prefix, selection, renderer, after, remaining, left, begun: false, state: Reading::More };
+    let (hook, begun, state) = (Hook::of(request), false, Reading::More);
+    let mut pages = Pages { view, prefix, selection, renderer, hook, after, remaining, left, begun, state };
     // Once the response has begun its status is sent, so errors of the first read are found before.
-    let first = pages.step()?;
+    let mut first = BytesMut::from(pages.step(FIRST_PAGE).await?);
+    // Only large responses are compressed, which may not show yet.
+    if pages.state == Reading::More && first.len() <= LARGE_BYTES && accepts_gzip(&request.headers) {
+        first.extend_from_slice(&pages.step(Limit { bytes: LARGE_BYTES, ..PAGE }).await?);
+    }
     let is_large = first.len() > LARGE_BYTES || pages.state == Reading::More;
-    let body = body(pages, first);
+    let body = body(pages, first.freeze());
     if encoding == Encoding::Yaml {
         let json = collect(body).await?;
         return respond(StatusCode::OK, encoding, json);
@@ -170,11 +179,18 @@ fn continue_after(after: &Key, rv: u64, left: Option<u64>) -> Token {
 }
 
 impl Pages {
-    /// Reads and renders up to [`PAGE`]. Defaults can make objects larger than they are stored, so both are limited.
-    fn step(&mut self) -> Result<Bytes, Problem> {
+    /// Reads and renders up to `limit`. Defaults can make objects larger than they are stored, so both are limited.
+    async fn step(&mut self, limit: Limit) -> Result<Bytes, Problem> {
         let mut out = BytesMut::new();
-        let page = self.view.scan(&self.prefix, self.after.as_ref(), PAGE).map_err(|error| self.read_error(error))?;
+        let page = self.view.scan(&self.prefix, self.after.as_ref(), limit);
+        let mut page = page.map_err(|error| self.read_error(error))?;
         let last = page.records.len();
+        if let Some(hook) = &self.hook {
+            // Without selectors, the first records are those that are sent.
+            let left = self.left.filter(|_| self.selection.is_everything());
+            let count = left.and_then(|left| usize::try_from(left).ok()).map_or(last, |left| left.min(last));
+            Box::pin(hook.records(&mut page.records[..count])).await?;
+        }
         for (at, (key, record)) in page.records.iter().enumerate() {
             if self.left == Some(0) {
                 self.state = Reading::Full;
@@ -193,7 +209,7 @@ impl Pages {
                 self.state = Reading::Full;
                 return Ok(out.freeze());
             }
-            if out.len() > PAGE.bytes {
+            if out.len() > limit.bytes {
                 return Ok(out.freeze());
             }
         }
@@ -277,7 +293,7 @@ fn body(pages: Pages, first: Bytes) -> impl futures::Stream<Item = Result<Bytes,
     futures::stream::unfold(Next::Head(Box::new(pages), first), |next| async move {
         let step = match next {
             Next::Head(pages, first) => head(pages, &first),
-            Next::Items(pages) => items(pages),
+            Next::Items(pages) => items(pages).await,
             Next::Done => return None,
         };
         Some(match step {
@@ -295,8 +311,11 @@ fn head(pages: Box<Pages>, first: &Bytes) -> Result<(Bytes, Next), Problem> {
     finish(pages, chunk)
 }
 
-fn items(mut pages: Box<Pages>) -> Result<(Bytes, Next), Problem> {
-    let chunk = BytesMut::from(pages.step()?);
+async fn items(mut pages: Box<Pages>) -> Result<(Bytes, Next), Problem> {
+    // The connection sends what it has only when there is nothing more to take at the moment. Other requests of this
+    // thread get their turn too.
+    tokio::task::yield_now().await;
+    let chunk = BytesMut::from(pages.step(PAGE).await?);
     finish(pages, chunk)
 }
 

@@ -9,9 +9,12 @@ use quilt_objects::apply::{self, Force};
 use quilt_objects::decode::{self, Decoded, FieldValidation};
 use quilt_objects::kind::{Origin, Target};
 use quilt_objects::{patch, place};
+use quilt_raft::View;
 use serde_json::Value;
 
 use crate::admission::Part;
+use crate::authz::{self, Attributes};
+use crate::commit::WritePlan;
 use crate::field_manager;
 use crate::negotiate::{PatchType, Shapes, accept, patch_type};
 use crate::object_write::ObjectWrite;
@@ -99,26 +102,42 @@ pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
     let created = AtomicBool::new(false);
     let outcome = request
         .write(dry_run, |write, view| {
-            let exists = view.get(&write.key(write.name)?)?.is_some();
+            let (plan, exists) = plan_apply(write, view, part, &wanted, force)?;
             created.store(!exists, Ordering::Relaxed);
-            // The apply has already recorded the owners of the fields.
-            let tracked = ObjectWrite { field_manager: None, ..*write };
-            if exists || part == Part::Status {
-                return update::plan(&tracked, view, part, &|old| applied(write, Some(old), &wanted, force));
-            }
-            if !place::text_or_empty(&wanted, &["metadata", "uid"]).is_empty() {
-                return Err(Problem::conflict(write.kind, write.name, "uid mismatch: the object does not exist"));
-            }
-            let mut object = applied(write, None, &wanted, force)?;
-            if write.kind.is_namespaced() {
-                place::set(&mut object, &["metadata", "namespace"], write.namespace);
-            }
-            create::plan(&tracked, view, &object, 1)
+            Ok(plan)
         })
         .await?;
     let code = if created.into_inner() { StatusCode::CREATED } else { StatusCode::OK };
     let warnings = update::with_object_warnings(request, part, &outcome.answer, decoded.warnings);
     update::respond_with_object(request, form, code, outcome, &warnings)
+}
+
+/// Plans a server-side apply. Also returns whether the object exists already.
+pub(crate) fn plan_apply(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    part: Part,
+    wanted: &Value,
+    force: Force,
+) -> Result<(WritePlan<Value>, bool), Problem> {
+    let exists = view.revision_of(&write.key(write.name)?)?.is_some();
+    // The apply has already recorded the owners of the fields.
+    let tracked = ObjectWrite { field_manager: None, ..*write };
+    if exists || part != Part::Main {
+        let plan = update::plan(&tracked, view, part, &|old| applied(write, Some(old), wanted, force))?;
+        return Ok((plan, exists));
+    }
+    if !place::text_or_empty(wanted, &["metadata", "uid"]).is_empty() {
+        return Err(Problem::conflict(write.kind, write.name, "uid mismatch: the object does not exist"));
+    }
+    // An apply is authorized as a patch, which is not enough for a new object.
+    let creation = Attributes::object("create", write.kind, write.namespace, write.name);
+    let grant = authz::check(write.api, view, write.cluster, write.identity, &creation)?;
+    let mut object = applied(write, None, wanted, force)?;
+    if write.kind.is_namespaced() {
+        place::set(&mut object, &["metadata", "namespace"], write.namespace);
+    }
+    Ok((create::plan(&tracked, view, &object, 1)?.with_compares(grant.compares), exists))
 }
 
 /// `?force=`: whether an apply takes fields from their owners.

@@ -11,7 +11,8 @@ use quilt_proto::{Compare, Op, Revision};
 use quilt_raft::View;
 use serde_json::Value;
 
-use crate::admission::{self, Part};
+use crate::admission::{self, Part, limits, quota};
+use crate::authz;
 use crate::body;
 use crate::commit::{WriteOutcome, WritePlan};
 use crate::lifecycle;
@@ -87,7 +88,9 @@ pub(crate) fn plan(
     admission::update(kind, part, &old, &mut new)?;
     write.track(part, Some(&old), &mut new);
     reserved::check(write.identity, kind, Some(&old), &new)?;
+    authz::restrict(write.identity, kind, part, Some(&old), &new)?;
     let lifecycle = lifecycle::of(kind);
+    let admitted = (lifecycle.admit)(write, view, part, Some(&old), &mut new)?;
     let allocation = write.allocation(view);
     let mut compares = vec![Compare::at(&key, Revision::new(record.mod_revision))];
     let is_removed = metadata::is_deleting(&new)
@@ -104,12 +107,16 @@ pub(crate) fn plan(
     }
     let claims = (lifecycle.allocate)(&allocation, Some(&old), Some(&mut new))?;
     apply::keep_times(&old, &mut new);
-    if records::same(&old, &new) {
+    if records::same(&old, &new) && records::is_in_storage_version(kind, &record) {
         return Ok(WritePlan::Unchanged(old));
     }
-    compares.extend(claims.compares);
+    limits::apply(write, view, Some(&old), &mut new)?;
+    let charged = quota::charge(write, view, Some(&old), &new)?;
     let mut ops = vec![records::put(write.api, kind, &key, &new)?];
-    ops.extend(claims.ops);
+    for claims in [admitted, claims, charged] {
+        compares.extend(claims.compares);
+        ops.extend(claims.ops);
+    }
     Ok(WritePlan::commit(compares, ops, new))
 }
 

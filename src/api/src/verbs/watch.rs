@@ -3,6 +3,8 @@
 //! A watcher is a cursor over the replica's history. Nothing is queued for it, so nothing can be dropped: a slow one
 //! reads on from history, and gets a 410 in the stream once that was compacted.
 
+use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -20,7 +22,9 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::conversion::Hook;
 use crate::negotiate::{Encoding, Shape, Shapes, accept};
+use crate::permission;
 use crate::problem::Problem;
 use crate::query::{ReadAt, WatchOptions, WatchStart};
 use crate::render::{Renderer, include};
@@ -46,12 +50,12 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
     let selection = Selection::parse(&request.kind, &options.list)?;
     selection.agrees_with_name(&request.name)?;
     let prefix = selection.prefix(request)?;
-    let (view, initial) = match options.start {
-        WatchStart::State { at, .. } => (request.view(at).await?, true),
-        WatchStart::After(0) => (request.view(ReadAt::Latest).await?, false),
+    let ((view, authorized), initial) = match options.start {
+        WatchStart::State { at, .. } => (request.authorized_view(at).await?, true),
+        WatchStart::After(0) => (request.authorized_view(ReadAt::Latest).await?, false),
         // When history was compacted beyond this version, the 410 is the first event of the stream, as in upstream.
         // Clients that resume a watch look for it there, and some of them retry for ever on any other error.
-        WatchStart::After(version) => (request.view(ReadAt::Exact(version)).await?, false),
+        WatchStart::After(version) => (request.authorized_view(ReadAt::Exact(version)).await?, false),
     };
     let from = view.revision();
     let now = Instant::now();
@@ -63,12 +67,14 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         removed_at: None,
         initial: initial.then_some(Initial { view, prefix, after: None }),
         renderer: Renderer::new(request, form, include_object),
+        hook: Hook::of(request),
         selection,
         mark_initial_end: matches!(options.start, WatchStart::State { mark_end: true, .. }),
         bookmark_at: options.bookmarks.then(|| next_bookmark(now, end)),
         end,
         columns: Definitions::Shown,
         draining: request.api.draining(),
+        refused: Box::pin(permission::lost(request.clone(), authorized, from)),
         position: from.get(),
         state: State::Open,
     };
@@ -109,6 +115,8 @@ enum Wakeup {
     Changes(Result<Batch, WatchError>),
     Timer,
     Draining,
+    /// The client may not watch any more.
+    Refused(Problem),
     /// The definition of the custom kind was changed or deleted at this revision.
     Redefined(Revision),
 }
@@ -139,12 +147,14 @@ struct Watcher {
     removed_at: Option<Revision>,
     initial: Option<Initial>,
     renderer: Renderer,
+    hook: Option<Hook>,
     selection: Selection,
     mark_initial_end: bool,
     bookmark_at: Option<Instant>,
     end: Instant,
     columns: Definitions,
     draining: watch::Receiver<bool>,
+    refused: Pin<Box<dyn Future<Output = Problem> + Send>>,
     position: u64,
     state: State,
 }
@@ -174,7 +184,7 @@ impl Watcher {
 
     async fn advance(&mut self, out: &mut BytesMut) -> Result<(), Problem> {
         if let Some(initial) = self.initial.take() {
-            return self.send_initial(initial, out);
+            return self.send_initial(initial, out).await;
         }
         let mut wake = self.bookmark_at.map_or(self.end, |at| at.min(self.end));
         if let Some(removed_at) = self.removed_at {
@@ -188,11 +198,16 @@ impl Watcher {
             batch = self.events.next() => Wakeup::Changes(batch),
             () = tokio::time::sleep_until(wake) => Wakeup::Timer,
             () = drained(&mut self.draining) => Wakeup::Draining,
+            refusal = &mut self.refused => Wakeup::Refused(refusal),
             revision = redefined(&mut self.custom) => Wakeup::Redefined(revision),
         };
         match wakeup {
             Wakeup::Changes(Ok(batch)) => {
-                for event in &batch.events {
+                let Some(events) = self.converted(batch.events).await? else {
+                    self.state = State::Ended;
+                    return Ok(());
+                };
+                for event in &events {
                     self.send(event, out)?;
                 }
                 self.position = self.position.max(batch.upto.get());
@@ -201,12 +216,13 @@ impl Watcher {
                 return Err(Status::too_old(self.position, floor.get()).into());
             }
             Wakeup::Changes(Err(WatchError::Storage(why))) => return Err(Problem::internal(&why)),
+            Wakeup::Refused(refusal) => return Err(refusal),
             // The cluster was deleted, or the replica stops. The client learns which by its next request.
             Wakeup::Changes(Err(WatchError::Dropped | WatchError::Stopped)) => self.state = State::Ended,
             Wakeup::Redefined(revision) => {
                 let Some((_, request)) = &mut self.custom else { return Ok(()) };
                 match request.renew_kind().await {
-                    Ok(()) => self.renderer = self.renderer.renewed(request),
+                    Ok(()) => (self.renderer, self.hook) = (self.renderer.renewed(request), Hook::of(request)),
                     Err(problem) if problem.code() == 404 => {
                         self.removed_at = Some(revision);
                         self.custom = None;
@@ -235,9 +251,22 @@ impl Watcher {
         Ok(())
     }
 
+    /// The events in the version of the request. `None` if the replica shuts down before the webhook has answered.
+    async fn converted(&mut self, events: Vec<Arc<Event>>) -> Result<Option<Vec<Arc<Event>>>, Problem> {
+        let Some(hook) = &self.hook else { return Ok(Some(events)) };
+        let needs_previous = |event: &Event| event.record.is_none() || !self.selection.is_everything();
+        tokio::select! {
+            converted = Box::pin(hook.events(&events, needs_previous)) => converted.map(Some),
+            () = drained(&mut self.draining) => Ok(None),
+        }
+    }
+
     /// Sends one page of the initial state, and after the last one the bookmark that ends it.
-    fn send_initial(&mut self, mut initial: Initial, out: &mut BytesMut) -> Result<(), Problem> {
-        let page = initial.view.scan(&initial.prefix, initial.after.as_ref(), PAGE)?;
+    async fn send_initial(&mut self, mut initial: Initial, out: &mut BytesMut) -> Result<(), Problem> {
+        let mut page = initial.view.scan(&initial.prefix, initial.after.as_ref(), PAGE)?;
+        if let Some(hook) = &self.hook {
+            Box::pin(hook.records(&mut page.records)).await?;
+        }
         for (key, record) in &page.records {
             if self.selection.matches(key, record)? {
                 self.event("ADDED", record, out)?;
@@ -262,7 +291,7 @@ impl Watcher {
 
     /// Sends a change as the selectors see it: an object that stops matching is deleted for this client.
     fn send(&mut self, event: &Event, out: &mut BytesMut) -> Result<(), Problem> {
-        let matches = |record: &Option<std::sync::Arc<Record>>| match record {
+        let matches = |record: &Option<Arc<Record>>| match record {
             Some(record) => self.selection.matches(&event.key, record),
             None => Ok(false),
         };

@@ -89,7 +89,7 @@ async fn invalid_requests_are_refused() {
             409,
             "ResourceVersion",
         ),
-        (Method::POST, format!("{PODS}/none/exec"), json, String::new(), 405, "pods/exec is not served"),
+        (Method::POST, format!("{PODS}/none/proxy"), json, String::new(), 405, "pods/proxy is not served"),
         (Method::DELETE, a.clone(), json, r#"{"propagationPolicy":"Sideways"}"#.into(), 422, "Sideways"),
         (Method::DELETE, a.clone(), json, r#"{"preconditions":{"uid":"x"}}"#.into(), 409, "UID"),
         (Method::DELETE, a.clone(), json, "{".into(), 400, ""),
@@ -154,4 +154,14 @@ async fn invalid_objects_name_their_fields() {
     reserved["metadata"]["annotations"] = json!({"quilt.sh/placement-id": "x"});
     let refused = plane.post(PODS, &reserved).await.refusal(403, "Forbidden");
     assert!(refused["message"].as_str().is_some_and(|text| text.contains("quilt.sh/placement-id")));
+}
+
+/// `kubectl debug --copy-to` and `kubectl replace --force` send the annotations of a Pod that had a node.
+#[tokio::test]
+async fn copies_of_pods_forget_their_placement() {
+    let plane = Plane::start().await;
+    let mut copy = pod("copy");
+    copy["metadata"]["annotations"] = json!({"quilt.sh/replica-index": "3", "quilt.sh/gpu-ids": "g0", "team": "shop"});
+    let created = plane.post(PODS, &copy).await.expect(201);
+    assert_eq!(created["metadata"]["annotations"], json!({"team": "shop"}));
 }

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream;
 use http::{Method, Request, Version};
+use quilt_api::authn::Digest;
 use quilt_api::{ApiOptions, BodyLimits, PeerCertificate, RootKey};
+use quilt_proto::{Key, Op, Txn};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -49,6 +51,25 @@ async fn unauthorized_requests_are_refused_before_their_body() {
         let answer = plane.call(request.body(stalled()).expect("a request")).await;
         assert_eq!(answer.status, status, "{method} {path}: {}", answer.body);
     }
+}
+
+/// A write whose credential is revoked while its body arrives is refused and has no effect.
+#[tokio::test]
+async fn credentials_are_still_valid_after_the_body() {
+    let plane = Plane::start().await;
+    let replica = plane.replica.clone();
+    let body = stream::once(async move {
+        let key = Key::new("", "quilt.sh", "credentials", "", Digest::of(ADMIN).as_str()).expect("a key");
+        let revoke = Txn::new(Vec::new(), vec![Op::delete(&key)]);
+        replica.propose(revoke, Duration::from_secs(10)).await.expect("revoked");
+        Ok::<_, std::io::Error>(Bytes::from(config_map("late").to_string()))
+    });
+    plane
+        .with_body(Method::POST, CONFIG_MAPS, "application/json", Body::from_stream(body))
+        .await
+        .refusal(401, "Unauthorized");
+    let late = Key::new("default", "", "configmaps", "default", "late").expect("a key");
+    assert!(plane.replica.own_view().get(&late).expect("read").is_none());
 }
 
 /// An authorized request whose body stalls gets a 408 with the time limits.

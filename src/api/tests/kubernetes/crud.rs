@@ -18,7 +18,7 @@ fn collection(kind: &Kind) -> String {
 }
 
 /// A valid object with as few fields as possible.
-fn minimal(kind: &Kind) -> Value {
+pub(crate) fn minimal(kind: &Kind) -> Value {
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let selector = json!({"matchLabels": {"a": "b"}});
     let mut job_template = template.clone();
@@ -69,7 +69,7 @@ fn minimal(kind: &Kind) -> Value {
         "PriorityClass" => json!({"value": 5}),
         "RuntimeClass" => json!({"handler": "h"}),
         "CertificateSigningRequest" => {
-            json!({"spec": {"request": "LS0t", "signerName": "example.com/s", "usages": ["client auth"]}})
+            json!({"spec": {"request": crate::certificates::request("jane", &[]), "signerName": "example.com/s", "usages": ["client auth"]}})
         }
         "CustomResourceDefinition" => json!({"spec": {"group": "example.com", "scope": "Namespaced",
             "names": {"plural": "xs", "singular": "x", "kind": "X", "listKind": "XList"},
@@ -292,6 +292,7 @@ async fn service_accounts_and_priorities_of_pods() {
         .expect(201);
     let refused = [
         (json!({"priorityClassName": "none"}), "no PriorityClass with name none was found"),
+        (json!({"priority": 5}), "the integer value of priority (5) must not be provided"),
         (json!({"priorityClassName": "high", "priority": 7}), "the integer value of priority (7) must not be provided"),
         (
             json!({"serviceAccountName": "none"}),
@@ -307,7 +308,7 @@ async fn service_accounts_and_priorities_of_pods() {
         ("a", json!({"priorityClassName": "high"}), json!(1000)),
         ("b", json!({"priorityClassName": "system-node-critical"}), json!(2_000_001_000)),
         ("c", json!({"serviceAccountName": "runner"}), json!(0)),
-        ("d", json!({"serviceAccountName": "default", "priority": 5}), json!(5)),
+        ("d", json!({"serviceAccountName": "default", "priority": 0}), json!(0)),
     ];
     for (name, spec, priority) in accepted {
         assert_eq!(plane.post(PODS, &with(name, spec)).await.expect(201)["spec"]["priority"], priority, "{name}");
@@ -351,21 +352,20 @@ async fn warnings_about_fields_without_effect() {
         let values = answer.headers.get_all("warning").iter();
         values.map(|value| value.to_str().expect("text").to_owned()).collect()
     };
-    let sets = "/apis/apps/v1/namespaces/default/statefulsets";
-    let mut set = deployment("s", 1);
-    set["kind"] = json!("StatefulSet");
-    let expected = ["299 - \"StatefulSet has no effect here yet: no Pods are created\""];
-    assert_eq!(warnings(plane.post(sets, &set).await), expected);
-    let path = format!("{sets}/s");
-    assert_eq!(warnings(plane.patch(&path, MERGE, &json!({"spec": {"replicas": 2}})).await), expected);
+    let ranges = "/apis/networking.k8s.io/v1/servicecidrs";
+    let range = json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "c"},
+        "spec": {"cidrs": ["10.20.0.0/16"]}});
+    let expected = ["299 - \"ServiceCIDR has no effect here yet: addresses are allocated without it\""];
+    assert_eq!(warnings(plane.post(ranges, &range).await), expected);
+    let path = format!("{ranges}/c");
+    assert_eq!(warnings(plane.patch(&path, MERGE, &json!({"metadata": {"labels": {"a": "b"}}})).await), expected);
     let current = plane.get(&path).await.expect(200);
     assert_eq!(warnings(plane.put(&path, &current).await), expected);
-    let status = json!({"status": {"replicas": 2}});
+    let status = json!({"status": {"conditions": []}});
     assert!(warnings(plane.patch(&format!("{path}/status"), MERGE, &status).await).is_empty());
-    let mut spread = deployment("d", 1);
-    spread["spec"]["template"]["spec"]["affinity"] = json!({"podAntiAffinity":
-        {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "kubernetes.io/hostname"}]}});
-    let expected = ["299 - \"spec.template.spec.affinity.podAntiAffinity has no effect here yet\""];
-    assert_eq!(warnings(plane.post(DEPLOYMENTS, &spread).await), expected);
+    let mut claiming = deployment("d", 1);
+    claiming["spec"]["template"]["spec"]["resourceClaims"] = json!([{"name": "device", "resourceClaimName": "d"}]);
+    let expected = ["299 - \"spec.template.spec.resourceClaims has no effect here yet\""];
+    assert_eq!(warnings(plane.post(DEPLOYMENTS, &claiming).await), expected);
     assert!(warnings(plane.post(PODS, &pod("plain")).await).is_empty());
 }

@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 
 use crate::support::{ADMIN, Plane, TestResponse};
 
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-const DATABASES: &str = "/apis/example.com/v1/namespaces/default/databases";
-const MERGE: &str = "application/merge-patch+json";
-const APPLY: &str = "application/apply-patch+yaml";
+pub(crate) const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+pub(crate) const DATABASES: &str = "/apis/example.com/v1/namespaces/default/databases";
+pub(crate) const MERGE: &str = "application/merge-patch+json";
+pub(crate) const APPLY: &str = "application/apply-patch+yaml";
 
 fn schema(properties: &Value) -> Value {
     json!({"openAPIV3Schema": {"type": "object", "properties": {
@@ -36,7 +36,7 @@ fn database(name: &str) -> Value {
 
 impl Plane {
     /// Creates a definition and establishes it, like the controller.
-    async fn define(&self, definition: &Value) {
+    pub(crate) async fn define(&self, definition: &Value) {
         self.post(DEFINITIONS, definition).await.expect(201);
         self.establish(definition["metadata"]["name"].as_str().expect("a name")).await;
     }
@@ -49,7 +49,7 @@ impl Plane {
     }
 
     /// Changes the definition of the databases.
-    async fn redefine(&self, change: &Value) {
+    pub(crate) async fn redefine(&self, change: &Value) {
         self.patch(&format!("{DEFINITIONS}/databases.example.com"), MERGE, change).await.expect(200);
     }
 

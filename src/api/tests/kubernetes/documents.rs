@@ -67,7 +67,7 @@ async fn open_api_v2() {
     let containers = &document["definitions"]["io.k8s.api.core.v1.PodSpec"]["properties"]["containers"];
     assert_eq!(containers["x-kubernetes-patch-merge-key"], "name");
     assert!(containers["description"].as_str().is_some_and(|text| text.starts_with("List of containers")));
-    assert!(document["paths"].get("/api/v1/namespaces/{namespace}/pods/{name}/exec").is_none());
+    assert!(document["paths"].get("/api/v1/namespaces/{namespace}/pods/{name}/resize").is_none());
     let protobuf = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
     let plain = plane.get_as("/openapi/v2", protobuf).await;
     assert_eq!(plain.headers["content-type"], "application/com.github.proto-openapi.spec.v2.v1.0+protobuf");
@@ -94,18 +94,20 @@ async fn discovery_lists_what_is_served() {
         all.filter_map(|one| Some(one["name"].as_str()?.to_owned())).collect()
     };
     let core = names("/api/v1").await;
-    for served in ["pods", "pods/log", "pods/eviction", "bindings", "namespaces/finalize"] {
+    for served in
+        ["pods", "pods/log", "pods/exec", "pods/eviction", "bindings", "namespaces/finalize", "serviceaccounts/token"]
+    {
         assert!(core.iter().any(|name| name == served), "{served} is missing");
     }
-    for unserved in ["pods/exec", "pods/attach", "pods/portforward", "serviceaccounts/token", "services/proxy"] {
+    for unserved in ["pods/proxy", "pods/resize", "services/proxy"] {
         assert!(!core.iter().any(|name| name == unserved), "{unserved} is listed");
     }
-    assert_eq!(names("/apis/authentication.k8s.io/v1").await, ["selfsubjectreviews"]);
+    assert_eq!(names("/apis/authentication.k8s.io/v1").await, ["selfsubjectreviews", "tokenreviews"]);
 }
 
-/// No document lists the metrics group, which is not served: clients that find it in discovery wait for metrics.
+/// Every document lists the metrics group. `kubectl top` looks for it in discovery.
 #[tokio::test]
-async fn unserved_groups_are_not_listed() {
+async fn the_metrics_group_is_listed() {
     let plane = Plane::start().await;
     let aggregated = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json";
     for answer in [
@@ -115,11 +117,13 @@ async fn unserved_groups_are_not_listed() {
         plane.get("/openapi/v3").await,
     ] {
         let text = answer.expect(200).to_string();
-        assert!(text.contains("apps") && !text.contains("metrics.k8s.io"), "{text}");
+        assert!(text.contains("metrics.k8s.io"), "{text}");
     }
-    for path in ["/apis/metrics.k8s.io", "/apis/metrics.k8s.io/v1beta1", "/apis/metrics.k8s.io/v1beta1/nodes"] {
-        plane.get(path).await.refusal(404, "NotFound");
-    }
+    let list = plane.get("/apis/metrics.k8s.io/v1beta1").await.expect(200);
+    let resources = list["resources"].as_array().expect("a list").iter();
+    let resources: Vec<_> = resources.map(|one| (one["name"].as_str(), one["verbs"].to_string())).collect();
+    let verbs = r#"["get","list"]"#.to_owned();
+    assert_eq!(resources, [(Some("nodes"), verbs.clone()), (Some("pods"), verbs)]);
 }
 
 /// Clients without access to a cluster's discovery get a Status. Clients of aggregated discovery get plain text,

@@ -1,7 +1,10 @@
 //! Lists: pages, selectors, resourceVersion, output formats.
 
+use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use http::Method;
+use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
 use crate::support::{CONFIG_MAPS, PODS, Plane, config_map, pod};
@@ -67,6 +70,29 @@ async fn remaining_items_are_counted_once() {
     assert_eq!(names(&page(&token(&older)).await), names(&third));
     let chosen = plane.get(&format!("{CONFIG_MAPS}?limit=2&fieldSelector=metadata.name!%3Dm8")).await.expect(200);
     assert_eq!(chosen["metadata"]["remainingItemCount"], Value::Null, "there is no number with a selector");
+}
+
+/// A response begins before the hundredth object was read, and its first part is sent before more is read. A list that
+/// turns out to be short is still not compressed.
+#[tokio::test]
+async fn long_lists_begin_soon() {
+    let plane = Plane::start().await;
+    for n in 0..150 {
+        plane.post(CONFIG_MAPS, &config_map(&format!("m{n:03}"))).await.expect(201);
+    }
+    let request = || Plane::request(Method::GET, CONFIG_MAPS);
+    let mut body = plane.send(request().body(Body::empty()).expect("a request")).await.into_body();
+    let first = body.frame().await.expect("a part").expect("no error").into_data().expect("data");
+    let begun = String::from_utf8_lossy(&first).matches("\"uid\":").count();
+    assert!((1..100).contains(&begun), "{begun} objects in the first part");
+    assert!(futures::poll!(body.frame()).is_pending(), "the connection has to send the first part now");
+    let rest = body.collect().await.expect("the rest").to_bytes();
+    let list: Value = serde_json::from_slice(&[first, rest].concat()).expect("JSON");
+    assert_eq!(names(&list).len(), 150);
+    let accepts_gzip = request().header("accept-encoding", "gzip").body(Body::empty()).expect("a request");
+    let plain = plane.call(accepts_gzip).await;
+    assert!(!plain.headers.contains_key("content-encoding"));
+    assert_eq!(names(&plain.expect(200)), names(&list));
 }
 
 /// Label and field selectors, in one namespace and in all of them.

@@ -4,44 +4,69 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::body::Body;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures::{StreamExt, stream};
 use http::{Request, Response};
 use hyper_util::rt::TokioIo;
-use quilt_api::{AgentCredential, ApiOptions, RootKey};
+use quilt_api::{ApiOptions, RootKey};
 use quilt_proto::{Key, Op, Txn};
+use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use rustls::RootCertStore;
+use rustls::client::ResolvesClientCert;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::WebPkiClientVerifier;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
+use crate::certificates::{REQUESTS, decided, issued};
 use crate::support::{PODS, Plane, pod};
 
 /// A self-signed certificate and its key.
-struct Pair {
+pub(crate) struct Pair {
     certificate: CertificateDer<'static>,
     key: PrivateKeyDer<'static>,
 }
 
 impl Pair {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let generated = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).expect("a certificate");
         let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
         Self { certificate: generated.cert.der().clone(), key: key.into() }
     }
 
-    fn sha256(&self) -> String {
+    /// What the kubelet of a node gets from its cluster.
+    async fn issued(plane: &Plane, node: &str) -> Self {
+        let key = KeyPair::generate().expect("a key");
+        let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
+        params.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
+        let request = params.serialize_request(&key).expect("a request").pem().expect("PEM");
+        let request = json!({"metadata": {"name": node}, "spec": {"request": STANDARD.encode(request),
+            "signerName": "kubernetes.io/kubelet-serving", "usages": ["digital signature", "server auth"]}});
+        let created = plane.post(REQUESTS, &request).await.expect(201);
+        let approval = format!("{REQUESTS}/{node}/approval");
+        let approved = plane.put(&approval, &decided(created, "Approved")).await.expect(200);
+        Self { certificate: issued(&approved), key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
+    }
+
+    pub(crate) fn sha256(&self) -> String {
         hex::encode(ring::digest::digest(&ring::digest::SHA256, &self.certificate))
     }
 
-    fn credential(&self) -> AgentCredential {
-        AgentCredential { chain: vec![self.certificate.clone()], key: self.key.clone_key() }
+    pub(crate) fn credential(&self) -> Arc<dyn ResolvesClientCert> {
+        let provider = rustls::crypto::ring::default_provider();
+        let key = CertifiedKey::from_der(vec![self.certificate.clone()], self.key.clone_key(), &provider);
+        Arc::new(SingleCertAndKey::from(key.expect("the key fits")))
     }
 }
 
 /// Starts the endpoint of a node. It only accepts the certificate of `client`, responds with the path of the request,
-/// and has no container `lost`.
-async fn endpoint(own: &Pair, client: &Pair) -> SocketAddr {
+/// and has no container `lost`. A log that is followed never ends.
+pub(crate) async fn endpoint(own: &Pair, client: &Pair) -> SocketAddr {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(client.certificate.clone()).expect("a root");
@@ -59,35 +84,48 @@ async fn endpoint(own: &Pair, client: &Pair) -> SocketAddr {
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(stream) = acceptor.accept(stream).await else { continue };
             let answer = |request: Request<hyper::body::Incoming>| async move {
+                if request.headers().contains_key("upgrade") {
+                    return Ok(crate::streaming::echo(request));
+                }
                 let path = request.uri().to_string();
                 let status = if path.contains("/lost") { 404 } else { 200 };
-                let answer = Response::builder().status(status).body(Body::from(format!("asked {path}\n")));
+                let first = format!("asked {path}\n");
+                let body = if path.contains("follow=true") {
+                    let parts = stream::iter([Ok::<_, std::io::Error>(first)]).chain(stream::pending());
+                    Body::from_stream(parts)
+                } else {
+                    Body::from(first)
+                };
+                let answer = Response::builder().status(status).body(body);
                 answer.map_err(std::io::Error::other)
             };
             let service = hyper::service::service_fn(answer);
             let serving = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
-            tokio::spawn(async move { serving.await.is_ok() });
+            tokio::spawn(async move { serving.with_upgrades().await.is_ok() });
         }
     });
     address
 }
 
-/// Stores the Node `n1` as it is after its agent has joined.
-async fn announce(plane: &Plane, address: SocketAddr, sha256: &str) {
-    let node = json!({
+/// Stores the Node `n1` as it is after its agent has joined. That of a kubelet has no hash.
+pub(crate) async fn announce(plane: &Plane, address: SocketAddr, sha256: &str) {
+    let mut node = json!({
         "metadata": {"name": "n1", "uid": "u1", "creationTimestamp": "2026-01-01T00:00:00Z",
             "annotations": {"quilt.sh/kubelet-cert-sha256": sha256}},
         "spec": {},
         "status": {"addresses": [{"type": "InternalIP", "address": address.ip().to_string()}],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": address.port()}}},
     });
+    if sha256.is_empty() {
+        node["metadata"]["annotations"] = json!({});
+    }
     let key = Key::new("default", "", "nodes", "", "n1").expect("a key");
     let put = Op::put(&key, node.to_string());
     let stored = plane.replica.propose(Txn::new(Vec::new(), vec![put]), std::time::Duration::from_secs(10));
     stored.await.expect("stored");
 }
 
-async fn plane(credential: Option<AgentCredential>) -> Plane {
+pub(crate) async fn plane(credential: Option<Arc<dyn ResolvesClientCert>>) -> Plane {
     let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
     options.agent_credential = credential;
     let plane = Box::pin(Plane::start_with(options)).await;
@@ -106,7 +144,10 @@ async fn logs_come_from_the_node() {
     let plane = plane(Some(control_plane.credential())).await;
     announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
     let answer = plane.get(&format!("{PODS}/p/log")).await;
-    assert_eq!((answer.status, &answer.bytes[..]), (200, &b"asked /containerLogs/default/p/main\n"[..]));
+    let asked = String::from_utf8_lossy(&answer.bytes).into_owned();
+    assert_eq!(answer.status, 200, "{asked}");
+    let (path, uid) = asked.trim_end().split_once("?uid=").expect("the uid of the Pod");
+    assert_eq!((path, uid.len()), ("asked /containerLogs/default/p/main", 36));
     assert_eq!(answer.headers["content-type"], "text/plain");
     let asked = "tailLines=0&previous=true&timestamps=true&limitBytes=9&sinceTime=2026-01-01T00:00:00Z&container=main";
     let answer = plane.get(&format!("{PODS}/p/log?{asked}")).await;
@@ -137,4 +178,29 @@ async fn wrong_certificates_are_refused() {
     announce(&without, endpoint(&node, &control_plane).await, &node.sha256()).await;
     let refused = message(&without.get(&log).await.refusal(503, "ServiceUnavailable"));
     assert!(refused.contains("no client certificate"), "{refused}");
+}
+
+/// The certificate of a kubelet is for one node, and its cluster has issued it.
+#[tokio::test]
+async fn kubelets_have_certificates_of_their_cluster() {
+    let control_plane = Pair::new();
+    let (elsewhere, plane) = (plane(None).await, plane(Some(control_plane.credential())).await);
+    let log = format!("{PODS}/p/log");
+    let (own, other) = (Pair::issued(&plane, "n1").await, Pair::issued(&plane, "n2").await);
+    for sha256 in [String::new(), own.sha256()] {
+        announce(&plane, endpoint(&own, &control_plane).await, &sha256).await;
+        assert_eq!(plane.get(&log).await.status, 200, "{sha256}");
+    }
+    // Whoever writes the Node can name any certificate there.
+    let foreign = Pair::issued(&elsewhere, "n1").await;
+    let named = foreign.sha256();
+    for (what, wrong, sha256) in [
+        ("of another node", other, ""),
+        ("of nobody", Pair::new(), ""),
+        ("of another cluster", foreign, named.as_str()),
+    ] {
+        announce(&plane, endpoint(&wrong, &control_plane).await, sha256).await;
+        let refused = plane.get(&log).await.refusal(503, "ServiceUnavailable");
+        assert!(refused["message"].as_str().expect("a message").contains("\"n1\""), "{what}: {refused}");
+    }
 }

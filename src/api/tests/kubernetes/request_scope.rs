@@ -7,36 +7,36 @@ use serde_json::{Value, json};
 
 use crate::support::{CONFIG_MAPS, OTHER, PODS, Plane, config_map, pod};
 
-/// Every path refuses requests that impersonate another user.
+/// A request that impersonates somebody without permissions does nothing, whatever its client may do. On the Quilt API
+/// it is refused.
 #[tokio::test]
-async fn impersonation_is_refused() {
+async fn requests_of_impersonated_users() {
     let plane = Plane::start().await;
     plane.post(CONFIG_MAPS, &config_map("mine")).await.expect(201);
     let mine = format!("{CONFIG_MAPS}/mine");
-    let reviews = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
     let in_cluster = format!("/clusters/default{mine}");
-    for header in ["Impersonate-User", "impersonate-group", "IMPERSONATE-UID", "Impersonate-Extra-scopes"] {
-        for (method, path) in [
-            (Method::GET, mine.as_str()),
-            (Method::DELETE, &mine),
-            (Method::DELETE, &in_cluster),
-            (Method::DELETE, CONFIG_MAPS),
-            (Method::POST, reviews),
-            (Method::GET, "/api"),
-            (Method::GET, "/version"),
-            (Method::DELETE, "/api/admin/tenants/t1"),
-        ] {
-            let request = Plane::request(method.clone(), path).header(header, "nobody").body(Body::empty());
+    for (method, path) in [
+        (Method::GET, mine.as_str()),
+        (Method::DELETE, &mine),
+        (Method::DELETE, &in_cluster),
+        (Method::DELETE, CONFIG_MAPS),
+        (Method::GET, "/nothing"),
+        (Method::DELETE, "/api/admin/tenants/t1"),
+    ] {
+        for (header, value, status) in
+            [("Impersonate-User", "nobody", 403), ("Impersonate-Group", "nobody", 400), ("Impersonate-User", "", 400)]
+        {
+            let is_quilt = path.starts_with("/api/admin");
+            let request = Plane::request(method.clone(), path).header(header, value).body(Body::empty());
             let answer = plane.call(request.expect("a request")).await;
             let text = String::from_utf8_lossy(&answer.bytes).into_owned();
-            assert_eq!(answer.status, 403, "{method} {path} with {header}: {text}");
-            assert!(text.contains("impersonation is not supported") && text.contains("--as"), "{text}");
+            let expected = if is_quilt { 403 } else { status };
+            assert_eq!(answer.status, expected, "{method} {path} with {header}: {text}");
+            assert!(!is_quilt || text.contains("does not support impersonation"), "{text}");
         }
     }
-    let request = Plane::request(Method::DELETE, &mine).header("Impersonate-User", "nobody").body(Body::empty());
-    plane.call(request.expect("a request")).await.refusal(403, "Forbidden");
     let discovery = Plane::request(Method::GET, "/apis")
-        .header("Impersonate-User", "nobody")
+        .header("Impersonate-User", "system:anonymous")
         .header("accept", "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json");
     let answer = plane.call(discovery.body(Body::empty()).expect("a request")).await;
     assert_eq!(

@@ -40,6 +40,51 @@ async fn binding() {
     plane.post(&format!("{PODS}/p/binding"), &json!({"target": {}})).await.refusal(422, "Invalid");
 }
 
+/// Ephemeral containers are added to an existing Pod, through their own subresource, and stay as they are.
+#[tokio::test]
+async fn ephemeral_containers() {
+    let plane = Plane::start().await;
+    let debugger = json!({"name": "debugger", "image": "busybox", "command": ["sh"], "stdin": true, "tty": true});
+    let with = |containers: Value| json!({"spec": {"ephemeralContainers": containers}});
+    // As `kubectl debug` does it.
+    let strategic = "application/strategic-merge-patch+json";
+    let mut too_early = pod("early");
+    too_early["spec"]["ephemeralContainers"] = json!([debugger]);
+    let refused = plane.post(PODS, &too_early).await.refusal(422, "Invalid");
+    assert!(refused["message"].as_str().is_some_and(|text| text.contains("cannot be set on create")), "{refused}");
+
+    let created = plane.post(PODS, &pod("p")).await.expect(201);
+    let path = format!("{PODS}/p/ephemeralcontainers");
+    let patched = plane.patch(&path, strategic, &with(json!([debugger]))).await.expect(200);
+    let stored = &patched["spec"]["ephemeralContainers"][0];
+    assert_eq!((&stored["name"], &stored["imagePullPolicy"]), (&json!("debugger"), &json!("Always")));
+    assert_eq!(patched["spec"]["containers"], created["spec"]["containers"]);
+    assert_eq!(patched["metadata"]["generation"], 2);
+
+    let mut changed = debugger.clone();
+    changed["command"] = json!(["other"]);
+    let probed = json!({"name": "b", "image": "i", "readinessProbe": {"exec": {"command": ["x"]}}});
+    let lost = json!({"name": "b", "image": "i", "targetContainerName": "none"});
+    for (refused, why) in [
+        (changed, "may not be changed"),
+        (probed, "readinessProbe: Forbidden: cannot be set for an Ephemeral Container"),
+        (lost, "targetContainerName: Not found"),
+    ] {
+        let refused = plane.patch(&path, strategic, &with(json!([refused]))).await.refusal(422, "Invalid");
+        assert!(refused["message"].as_str().is_some_and(|text| text.contains(why)), "{refused}");
+    }
+    let mut without = plane.get(&path).await.expect(200);
+    without["spec"]["ephemeralContainers"] = Value::Null;
+    let refused = plane.put(&path, &without).await.refusal(422, "Invalid");
+    assert!(refused["message"].as_str().is_some_and(|text| text.contains("may not be removed")), "{refused}");
+    // The other way leaves them alone, and this one changes nothing else.
+    let kept = plane.put(&format!("{PODS}/p"), &without).await.expect(200);
+    assert_eq!(kept["spec"]["ephemeralContainers"][0]["name"], "debugger");
+    let labelled = json!({"metadata": {"labels": {"other": "x"}}});
+    let same = plane.patch(&path, strategic, &labelled).await.expect(200);
+    assert_eq!(same["metadata"]["labels"], created["metadata"]["labels"]);
+}
+
 /// An eviction deletes the Pod and takes from its disruption budget, unless that allows no disruption.
 #[tokio::test]
 async fn eviction() {
@@ -65,6 +110,11 @@ async fn eviction() {
     assert_eq!(plane.post(&path, &json!({})).await.expect(201)["status"], "Success");
     let marked = plane.get(&format!("{PODS}/p")).await.expect(200);
     assert!(marked["metadata"]["deletionTimestamp"].is_string());
+    let target = &marked["status"]["conditions"][1];
+    assert_eq!(
+        (&target["type"], &target["status"], &target["reason"], &target["message"]),
+        (&json!("DisruptionTarget"), &json!("True"), &json!("EvictionByEvictionAPI"), &json!("Eviction API: evicting"))
+    );
     assert_eq!(plane.get(&format!("{budgets}/b")).await.expect(200)["status"]["disruptionsAllowed"], 0);
 }
 
@@ -146,5 +196,22 @@ async fn pods_with_scheduling_gates_cannot_be_bound() {
     let refused = plane.post(&format!("{PODS}/gated/binding"), &json!({"target": {"name": "n1"}})).await;
     let message = refused.refusal(409, "Conflict")["message"].to_string();
     assert!(message.contains("pod gated has non-empty .spec.schedulingGates"), "{message}");
-    assert!(plane.get(&format!("{PODS}/gated")).await.expect(200)["spec"]["nodeName"].is_null());
+    let stored = plane.get(&format!("{PODS}/gated")).await.expect(200);
+    assert!(stored["spec"]["nodeName"].is_null());
+    let condition = &stored["status"]["conditions"][0];
+    assert_eq!((&condition["type"], &condition["reason"]), (&json!("PodScheduled"), &json!("SchedulingGated")));
+    // Gates are only removed.
+    let gates = |names: &[&str]| {
+        let gates: Vec<Value> = names.iter().map(|name| json!({"name": name})).collect();
+        json!({"spec": {"schedulingGates": gates}})
+    };
+    let more = gates(&["example.com/wait", "example.com/more"]);
+    let merge = "application/merge-patch+json";
+    let refused = plane.patch(&format!("{PODS}/gated"), merge, &more).await.refusal(422, "Invalid");
+    let message = refused["message"].to_string();
+    assert!(
+        message.contains("only deletion is allowed, but found new scheduling gate 'example.com/more'"),
+        "{message}"
+    );
+    plane.patch(&format!("{PODS}/gated"), merge, &gates(&[])).await.expect(200);
 }

@@ -11,6 +11,8 @@ use quilt_api::authn::Digest;
 use quilt_api::authn::credential::{admin_key_record, api_key_record};
 use quilt_api::directory::Cluster;
 use quilt_api::{Api, ApiOptions, RootKey, Server};
+use quilt_objects::stored;
+use quilt_objects::system_objects::cluster_objects;
 use quilt_proto::{Key, Op, ReplicaId, Txn};
 use quilt_raft::{Decision, Options, Parts, Replica};
 use serde_json::{Value, json};
@@ -73,6 +75,16 @@ fn record(resource: &str, name: &str, value: &Value) -> Op {
     Op::put(&key, value.to_string())
 }
 
+/// What every user may do. The controllers create it in every cluster.
+fn default_roles(cluster: &str) -> impl Iterator<Item = Op> {
+    let names = ["system:basic-user", "system:discovery", "system:service-account-issuer-discovery"];
+    let roles = cluster_objects().iter().filter(move |object| names.contains(&object.name));
+    roles.map(move |object| {
+        let key = Key::new(cluster, object.group, object.resource, "", object.name).expect("a key");
+        stored::put(&key, &object.create(&json!({"name": object.name})), Bytes::new()).into()
+    })
+}
+
 impl Plane {
     pub(crate) async fn start() -> Self {
         Self::start_with(ApiOptions::new("test", RootKey::new([7; 32]))).await
@@ -94,7 +106,8 @@ impl Plane {
         let digest = |key: &str| Digest::of(key).as_str().to_owned();
         let tenant = |id: &str| json!({"id": id, "name": id, "disabled": false, "token_epoch": 0, "created_at": 0});
         let value = |cluster: Cluster| serde_json::to_value(cluster).expect("serializes");
-        let ops = vec![
+        let directory = vec![
+            record("tenants", "default", &tenant("default")),
             record("tenants", "t1", &tenant("t1")),
             record("tenants", "t2", &tenant("t2")),
             record("credentials", &digest(ADMIN), &admin_key_record("k0", 0)),
@@ -103,14 +116,24 @@ impl Plane {
             record("clusters", "default", &value(cluster("default", "default"))),
             record("clusters", "c1", &value(cluster("c1", "t1"))),
         ];
-        let decision = replica.propose(Txn::new(Vec::new(), ops), Duration::from_secs(10)).await.expect("stored");
-        assert!(matches!(decision, Decision::Applied { .. }));
+        // A transaction writes one cluster or the tenant range.
+        for ops in [directory, default_roles("default").collect(), default_roles("c1").collect()] {
+            let decision = replica.propose(Txn::new(Vec::new(), ops), Duration::from_secs(10)).await.expect("stored");
+            assert!(matches!(decision, Decision::Applied { .. }));
+        }
         let api = Api::new(options, replica.clone());
         let plane = Self { server: Server::new(api, axum::Router::new()), replica };
         for name in ["default", "kube-system"] {
             plane.post("/api/v1/namespaces", &json!({"metadata": {"name": name}})).await.expect(201);
         }
         plane
+    }
+
+    /// Disables or enables all credentials of a tenant.
+    pub(crate) async fn disable_tenant(&self, id: &str, disabled: bool) {
+        let tenant = json!({"id": id, "name": id, "disabled": disabled, "token_epoch": 0, "created_at": 0});
+        let txn = Txn::new(Vec::new(), vec![record("tenants", id, &tenant)]);
+        self.replica.propose(txn, Duration::from_secs(10)).await.expect("stored");
     }
 
     pub(crate) async fn send(&self, request: Request<Body>) -> Response<Body> {
@@ -181,7 +204,7 @@ impl Plane {
         let request = Self::request(Method::GET, path).body(Body::empty()).expect("a request");
         let response = self.send(request).await;
         assert_eq!(response.status(), StatusCode::OK);
-        Watch { body: response.into_body(), buffer: Vec::new() }
+        Watch::of(response)
     }
 }
 
@@ -191,6 +214,10 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
+    pub(crate) fn of(response: Response<Body>) -> Self {
+        Self { body: response.into_body(), buffer: Vec::new() }
+    }
+
     /// The next event; `None` when the stream has ended.
     pub(crate) async fn next(&mut self) -> Option<Value> {
         loop {

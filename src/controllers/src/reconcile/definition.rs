@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 
 use quilt_objects::custom::approval::{self, Approval};
+use quilt_objects::custom::establish;
 use quilt_objects::registry::registry;
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::{condition, custom, place};
@@ -177,13 +178,15 @@ fn describe(
         condition::set(&mut outline, condition);
     };
     match conflict {
-        None => set("NamesAccepted", ("True", "NoConflicts", "no conflicts found")),
+        None => set("NamesAccepted", establish::NAMES_ACCEPTED),
         Some((reason, message)) => set("NamesAccepted", ("False", reason, message)),
     }
     if is_built_in(definition) || (conflict.is_some() && !definition.is_established()) {
         set("Established", ("False", "NotAccepted", "not all names are accepted"));
+    } else if !definition.is_established() && !definition.has_valid_ca_bundle {
+        set("Established", ("False", "InvalidCABundle", "The conversion webhook CABundle is invalid"));
     } else if !definition.is_established() {
-        set("Established", ("True", "InitialNamesAccepted", "the initial names have been accepted"));
+        set("Established", establish::ESTABLISHED);
     }
     if approval::is_needed(&definition.group) {
         let annotation = object.annotation(approval::ANNOTATION).unwrap_or_default();

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use crate::object::{Object, Phase, label_selector};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods;
+use crate::reconcile::replicaset::REPLICA_FAILURE;
 use crate::view::{LoadError, ReconcileContext, View};
 
 const HASH: &str = "pod-template-hash";
@@ -595,6 +596,11 @@ impl Rollout<'_> {
         } else {
             let message = "Deployment does not have minimum availability.";
             set_condition(&mut scratch, "Available", "False", "MinimumReplicasUnavailable", message, now);
+        }
+        let failure = self.new.and_then(|new| condition::get(&self.sets[new].loaded.value, REPLICA_FAILURE)).cloned();
+        condition::remove(&mut scratch, REPLICA_FAILURE);
+        if let Some(failure) = failure {
+            condition::set(&mut scratch, failure);
         }
         self.progress(&mut scratch, now, (replicas, updated, available));
         scratch.get("status").cloned().unwrap_or_default()

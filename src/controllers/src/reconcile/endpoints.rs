@@ -1,4 +1,4 @@
-//! Endpoints and `EndpointSlices` of the Pods that a Service selects.
+//! Endpoints and `EndpointSlices` of the Pods that a Service selects. Without a selector, users write the Endpoints.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,10 +6,11 @@ use std::sync::Arc;
 use quilt_objects::place;
 use quilt_objects::select::LabelSelector;
 use quilt_objects::stored::StoredObject;
-use quilt_objects::well_known::{MANAGED_BY, SERVICE_NAME};
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
+use super::mirroring;
+use super::slices::{Slice, Slices};
 use crate::deletion;
 use crate::object::{Object, Phase, map_selector};
 use crate::plan::Plan;
@@ -17,7 +18,6 @@ use crate::pods;
 use crate::view::{LoadError, ReconcileContext, View};
 
 const SLICE_MAX: usize = 100;
-const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
@@ -43,15 +43,18 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
         return Ok(plan);
     };
-    let Some(selector) = map_selector(place::get(&service.value, &["spec", "selector"])) else { return Ok(plan) };
     if place::get(&service.value, &["metadata", "deletionTimestamp"]).is_some()
         || place::text_or_empty(&service.value, &["spec", "type"]) == "ExternalName"
     {
         return Ok(plan);
     }
-    let groups = members(view, &service, &selector)?;
-    write_endpoints(&mut plan, view, &endpoints_key, &service, &groups, context)?;
-    write_slices(&mut plan, view, &service, &groups, context)?;
+    if let Some(selector) = map_selector(place::get(&service.value, &["spec", "selector"])) {
+        let groups = members(view, &service, &selector)?;
+        write_endpoints(&mut plan, view, &endpoints_key, &service, &groups, context)?;
+        write_slices(&mut plan, view, &service, &groups, context)?;
+    } else {
+        mirroring::mirror(&mut plan, view, &endpoints_key, context)?;
+    }
     if !plan.writes.is_empty() {
         plan.rely_on(key, service.revision);
     }
@@ -207,6 +210,8 @@ fn write_endpoints(
         plan.create(key.clone(), value);
         return Ok(());
     };
+    // They may be of a time when the Service had no selector.
+    mirroring::remove(plan, view, &endpoints, context.now)?;
     let before = endpoints.value.clone();
     place::set_or_remove(&mut endpoints.value, &["subsets"], (!subsets.is_empty()).then(|| subsets.into()));
     place::set_or_remove(&mut endpoints.value, &["metadata", "labels"], (!labels.is_empty()).then(|| labels.into()));
@@ -223,68 +228,29 @@ fn write_slices(
     groups: &BTreeMap<String, (Value, Vec<Member>)>,
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
-    let uid = place::text_or_empty(&service.value, &["metadata", "uid"]);
-    let mut existing: Vec<StoredObject> = Vec::new();
-    let owned = view.cluster.owned_by(uid).filter(|object| object.key.parts().resource == SLICES.1);
-    for object in owned.filter(|object| object.labels.get(MANAGED_BY).is_some_and(|by| by == MANAGER)) {
-        existing.extend(view.load(&object.key)?);
+    let slice = |ports: &Value, members: &[Member]| Slice {
+        address_type: "IPv4",
+        ports: ports.clone(),
+        endpoints: members.iter().map(endpoint).collect(),
+    };
+    let mut wanted: Vec<Slice> = Vec::new();
+    for (ports, members) in groups.values() {
+        wanted.extend(members.chunks(SLICE_MAX).map(|chunk| slice(ports, chunk)));
     }
-    let mut existing = existing.into_iter();
-    let mut labels = labels(&service.value);
+    if wanted.is_empty() {
+        // A Service without Pods has one empty slice, so that clients can tell it from one that was not reconciled yet.
+        wanted.push(slice(&json!([]), &[]));
+    }
     let parts = service.key.parts();
-    labels.insert(SERVICE_NAME.into(), parts.name.into());
-    labels.insert(MANAGED_BY.into(), MANAGER.into());
-    let empty = (json!([]), Vec::new());
-    // A Service without Pods has one empty slice, so that clients can tell it from one that was not reconciled yet.
-    let filled: Vec<&(Value, Vec<Member>)> = if groups.is_empty() { vec![&empty] } else { groups.values().collect() };
-    for (ports, members) in filled {
-        let chunks: Vec<&[Member]> = if members.is_empty() { vec![&[]] } else { members.chunks(SLICE_MAX).collect() };
-        for chunk in chunks {
-            let endpoints: Vec<Value> = chunk.iter().map(endpoint).collect();
-            let ports = slice_ports(ports);
-            let Some(mut slice) = existing.next() else {
-                let name =
-                    format!("{}-{}", &parts.name[..parts.name.floor_char_boundary(57)], context.entropy.suffix());
-                let Some(key) = view.cluster.key(SLICES.0, SLICES.1, parts.namespace, &name) else { continue };
-                let value = json!({
-                    "metadata": {
-                        "name": name, "generateName": format!("{}-", parts.name), "namespace": parts.namespace,
-                        "uid": context.entropy.uid(), "generation": 1, "creationTimestamp": context.now.rfc3339(),
-                        "labels": labels,
-                        "ownerReferences": [pods::controller_reference("v1", "Service", &service.value)],
-                    },
-                    "addressType": "IPv4", "endpoints": endpoints, "ports": ports,
-                });
-                plan.create(key, value);
-                continue;
-            };
-            let before = slice.value.clone();
-            place::set(&mut slice.value, &["endpoints"], endpoints);
-            place::set(&mut slice.value, &["ports"], ports);
-            let content = slice.value != before;
-            place::set(&mut slice.value, &["metadata", "labels"], labels.clone());
-            if slice.value != before {
-                if content {
-                    let generation = place::int(&slice.value, &["metadata", "generation"]).unwrap_or_default();
-                    place::set(&mut slice.value, &["metadata", "generation"], generation + 1);
-                }
-                plan.update(slice);
-            }
-        }
-    }
-    for surplus in existing {
-        deletion::delete_object(plan, view, surplus, context.now)?;
-    }
-    Ok(())
-}
-
-/// The ports of a slice. Clients rely on every port having a name, even an empty one.
-fn slice_ports(ports: &Value) -> Value {
-    let mut ports = ports.clone();
-    for port in ports.as_array_mut().into_iter().flatten().filter(|port| port.get("name").is_none()) {
-        place::set(port, &["name"], "");
-    }
-    ports
+    let slices = Slices {
+        manager: MANAGER,
+        namespace: parts.namespace,
+        service: parts.name,
+        owner: pods::controller_reference("v1", "Service", &service.value),
+        labels: labels(&service.value),
+        annotations: None,
+    };
+    slices.write(plan, view, wanted, context)
 }
 
 fn endpoint(member: &Member) -> Value {

@@ -158,7 +158,7 @@ pub(super) fn follow_owners(
 fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Result<Option<Owners<'a>>, LoadError> {
     let mut owners = Owners::default();
     let mut resolvable = true;
-    for owner in &object.owners {
+    for owner in object.owners.iter() {
         let key = match view.cluster.owner_key(object, owner) {
             Ok(key) => key,
             Err(why) => {

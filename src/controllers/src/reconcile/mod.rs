@@ -1,17 +1,32 @@
 //! One controller per file, as a pure function `(view, key, context) → plan`.
 
+pub mod aggregation;
+pub mod autoscaler;
 pub mod budget;
+pub mod claim;
+pub mod cronjob;
 pub mod custom_objects;
+pub mod daemonset;
 pub mod definition;
 pub mod deployment;
 pub mod disruption;
 pub mod endpoints;
 pub mod garbage;
+pub mod job;
+mod mirroring;
 pub mod namespace;
 pub mod namespace_defaults;
 pub mod node;
+pub mod quota;
 pub mod replicaset;
+mod revision;
+mod set;
+mod slices;
+pub mod statefulset;
+mod statefulset_claims;
+pub mod taint;
 pub mod termination;
+pub mod volume;
 pub mod workload;
 
 use quilt_proto::Key;
@@ -21,9 +36,16 @@ use crate::view::{LoadError, ReconcileContext, View};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Controller {
+    /// `HorizontalPodAutoscalers`.
+    Autoscaler,
     Workload,
     Deployment,
+    /// `ReplicationControllers` too.
     ReplicaSet,
+    StatefulSet,
+    DaemonSet,
+    CronJob,
+    Job,
     /// Endpoints and `EndpointSlices` of Services.
     Endpoints,
     /// Status of `PodDisruptionBudgets`.
@@ -40,15 +62,28 @@ pub enum Controller {
     Definition,
     /// Deletion of definitions and their objects.
     CustomObjects,
+    /// Rules of aggregated `ClusterRoles`.
+    Aggregation,
+    /// Usage of `ResourceQuotas`.
+    Quota,
+    /// `PersistentVolumeClaims`.
+    Claim,
+    /// `PersistentVolumes`.
+    Volume,
 }
 
 impl Controller {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 21] = [
         Self::Definition,
         Self::Node,
+        Self::Autoscaler,
         Self::Workload,
         Self::Deployment,
         Self::ReplicaSet,
+        Self::StatefulSet,
+        Self::DaemonSet,
+        Self::CronJob,
+        Self::Job,
         Self::Termination,
         Self::Garbage,
         Self::CustomObjects,
@@ -56,15 +91,24 @@ impl Controller {
         Self::NamespaceDefaults,
         Self::Endpoints,
         Self::Budget,
+        Self::Aggregation,
+        Self::Quota,
+        Self::Claim,
+        Self::Volume,
     ];
 
     /// Name in metrics and logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
+            Self::Autoscaler => "autoscaler",
             Self::Workload => "workload",
             Self::Deployment => "deployment",
             Self::ReplicaSet => "replicaset",
+            Self::StatefulSet => "statefulset",
+            Self::DaemonSet => "daemonset",
+            Self::CronJob => "cronjob",
+            Self::Job => "job",
             Self::Endpoints => "endpoints",
             Self::Budget => "disruption",
             Self::Node => "node",
@@ -74,6 +118,10 @@ impl Controller {
             Self::Namespace => "namespace",
             Self::Definition => "definition",
             Self::CustomObjects => "custom_objects",
+            Self::Aggregation => "aggregation",
+            Self::Quota => "quota",
+            Self::Claim => "claim",
+            Self::Volume => "volume",
         }
     }
 
@@ -85,14 +133,19 @@ impl Controller {
         let plan = self.plan(view, key, context)?;
         // The API refuses this to clients too: a namespace that is being deleted would never become empty.
         let refused = plan.creates_objects() && view.cluster.is_terminating(key.parts().namespace);
-        Ok(if refused { Plan::nothing() } else { plan })
+        if refused { Ok(Plan::nothing()) } else { plan.charge_others(view, context.now) }
     }
 
     fn plan(self, view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
         match self {
+            Self::Autoscaler => autoscaler::reconcile(view, key, context),
             Self::Workload => workload::reconcile(view, key, context),
             Self::Deployment => deployment::reconcile(view, key, context),
             Self::ReplicaSet => replicaset::reconcile(view, key, context),
+            Self::StatefulSet => statefulset::reconcile(view, key, context),
+            Self::DaemonSet => daemonset::reconcile(view, key, context),
+            Self::CronJob => cronjob::reconcile(view, key, context),
+            Self::Job => job::reconcile(view, key, context),
             Self::Endpoints => endpoints::reconcile(view, key, context),
             Self::Budget => budget::reconcile(view, key, context),
             Self::Node => node::reconcile(view, key, context),
@@ -102,6 +155,10 @@ impl Controller {
             Self::Namespace => namespace::reconcile(view, key, context),
             Self::Definition => definition::reconcile(view, key, context),
             Self::CustomObjects => custom_objects::reconcile(view, key, context),
+            Self::Aggregation => aggregation::reconcile(view, key),
+            Self::Quota => quota::reconcile(view, key, context.now),
+            Self::Claim => claim::reconcile(view, key, context),
+            Self::Volume => volume::reconcile(view, key, context),
         }
     }
 }

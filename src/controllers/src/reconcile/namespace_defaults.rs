@@ -1,14 +1,13 @@
 //! Objects that every namespace has: the service account `default`, and the CA that its Pods verify the API with;
-//! namespace `default` also has the Service of the API. As long as `kube-system` exists, so do the cluster-scoped
-//! objects that every cluster has. Deleted ones are created again.
+//! namespace `default` also has the Service of the API. As long as `kube-system` exists, so do the default roles and the
+//! other objects that every cluster has. Deleted ones are created again.
 
-use quilt_objects::place;
-use quilt_objects::system_objects::{self, ClusterObject};
+use quilt_objects::system_objects;
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
 use crate::plan::{Plan, Write};
-use crate::view::{LoadError, ReconcileContext, View};
+use crate::view::{LoadError, ReconcileContext, View, parse};
 
 /// Namespaces to copy the CA from; the first one that has it is used.
 const HAVE_CA: [&str; 3] = ["kube-system", "default", "kube-public"];
@@ -61,15 +60,23 @@ fn ca(view: &View<'_>) -> Result<Option<Value>, LoadError> {
     Ok(None)
 }
 
+/// Creates what is missing of the objects that every cluster has, and adds what is missing in its default roles.
 fn create_cluster_objects(plan: &mut Plan, view: &View<'_>, context: &mut ReconcileContext) -> Result<(), LoadError> {
-    for ClusterObject { group, resource, name, mut content } in system_objects::cluster_objects() {
-        let Some(place) = view.cluster.key(group, resource, "", name) else { continue };
-        if view.source.record(&place)?.is_none() {
-            let own = context.new_metadata("", name);
-            for field in ["name", "uid", "creationTimestamp"] {
-                place::keep(&mut content, &json!({"metadata": own}), &["metadata", field]);
-            }
-            plan.create(place, content);
+    for own in system_objects::cluster_objects() {
+        let Some(place) = view.cluster.key(own.group, own.resource, own.namespace, own.name) else { continue };
+        let Some(record) = view.source.record(&place)? else {
+            plan.create(place, own.create(&context.new_metadata(own.namespace, own.name)));
+            continue;
+        };
+        if own.is_intact(&record.value) {
+            continue;
+        }
+        let mut stored = parse(&place, &record)?;
+        if own.binds_another_role(&stored.value) {
+            // Its deletion causes another reconcile, which creates it again.
+            plan.delete(&place, stored.revision);
+        } else if own.repair(&mut stored.value) {
+            plan.update(stored);
         }
     }
     Ok(())

@@ -1,21 +1,21 @@
-//! Node lifecycle: a node without heartbeats becomes unreachable, taints follow its state, Pods are evicted after their
-//! grace period, and draining nodes are emptied.
+//! Node lifecycle: a node without heartbeats becomes unreachable, taints follow its state and evict Pods, and draining
+//! nodes are emptied.
 //!
 //! Pods of Workloads are left to the Workload's controller.
 
+use quilt_objects::disruption::Disruption;
 use quilt_objects::stored::StoredObject;
 use quilt_objects::timestamp::Timestamp;
-use quilt_objects::well_known::{AGENT, TAINT_DRAINING, TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
+use quilt_objects::well_known::{TAINT_DRAINING, TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
 use quilt_objects::{condition, place};
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
-use crate::deletion::delete_pod;
-use crate::object::{Object, Phase, Ready, Stay};
+use crate::deletion::disrupt_pod;
+use crate::object::{Object, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::reconcile::disruption;
-use crate::reconcile::termination::is_kept_by_workload;
-use crate::view::{LoadError, ReconcileContext, Urgency, View};
+use crate::reconcile::{disruption, taint};
+use crate::view::{LoadError, ReconcileContext, Settings, View};
 
 /// Conditions that a node reports besides Ready.
 const REPORTED_CONDITIONS: [&str; 3] = ["MemoryPressure", "DiskPressure", "PIDPressure"];
@@ -37,8 +37,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let before = node.value.clone();
     check_heartbeat(&mut plan, view, &mut node, context);
     let ready = readiness(&node.value);
-    let pressure: &[_] = if view.settings.pressure_taints { &CONDITION_TAINTS } else { &[] };
-    sync_taints(&mut node.value, ready, pressure, context);
+    sync_taints(&mut node.value, ready, view.settings, context);
     if node.value != before {
         // Pods are evicted once the taint is written, since their grace period starts with it.
         plan.update(node);
@@ -47,8 +46,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(facts) = object.node() else { return Ok(plan) };
     if facts.draining {
         drain(&mut plan, view, object, context)?;
-    } else if let Some(since) = facts.unavailable_since {
-        evict_after_grace(&mut plan, view, object, since, context)?;
+    } else {
+        taint::evict(&mut plan, view, object, context)?;
     }
     Ok(plan)
 }
@@ -106,9 +105,10 @@ fn readiness(node: &Value) -> Ready {
     }
 }
 
-/// Sets the taints that follow from the node's state, and leaves all others as they are. `pressure` are the conditions that
-/// have taints.
-fn sync_taints(node: &mut Value, ready: Ready, pressure: &[(&'static str, &'static str)], context: &ReconcileContext) {
+/// Sets the taints that follow from the node's state, and leaves all others as they are. Those that evict Pods get the time
+/// from which on they do.
+fn sync_taints(node: &mut Value, ready: Ready, settings: Settings, context: &ReconcileContext) {
+    let pressure: &[_] = if settings.pressure_taints { &CONDITION_TAINTS } else { &[] };
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     match ready {
         Ready::Yes => {}
@@ -148,6 +148,12 @@ fn sync_taints(node: &mut Value, ready: Ready, pressure: &[(&'static str, &'stat
             taints.push(json!({ "key": key, "effect": effect, "timeAdded": since }));
         }
     }
+    if settings.taint_eviction {
+        let evicting = taints.iter_mut().filter(|taint| place::text_or_empty(taint, &["effect"]) == taint::EFFECT);
+        for taint in evicting.filter(|taint| place::get(taint, &["timeAdded"]).is_none()) {
+            place::set(taint, &["timeAdded"], context.now.rfc3339());
+        }
+    }
     if taints != before {
         place::set_or_remove(node, &["spec", "taints"], (!taints.is_empty()).then(|| taints.into()));
         let generation = place::int(node, &["metadata", "generation"]);
@@ -157,24 +163,18 @@ fn sync_taints(node: &mut Value, ready: Ready, pressure: &[(&'static str, &'stat
     }
 }
 
-/// Whether the Pod is not evicted: it has ended, is being deleted, would be created on the same node again, or is moved
-/// by its Workload's controller.
-fn stays(view: &View<'_>, pod: &Object) -> bool {
-    let ended = pod.pod().is_none_or(|facts| facts.phase >= Phase::Succeeded);
-    let daemon = pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
-    let mirror = pod.controller().is_some_and(|owner| owner.kind == "Node");
-    pod.deletion.is_some() || ended || daemon || mirror || is_kept_by_workload(view, pod)
-}
-
 /// Evicts the Pods of a draining node, as fast as disruption budgets allow.
 fn drain(plan: &mut Plan, view: &View<'_>, node: &Object, context: &ReconcileContext) -> Result<(), LoadError> {
     let mut budgets = disruption::Budgets::new(view);
-    for pod in view.cluster.on_node(node.name()).filter(|pod| !stays(view, pod)) {
+    // A Pod of a DaemonSet would be created on the same node again.
+    let is_daemon = |pod: &Object| pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
+    let pods = view.cluster.on_node(node.name()).filter(|pod| taint::is_evictable(view, pod) && !is_daemon(pod));
+    for pod in pods {
         if plan.is_full() {
             break;
         }
         if budgets.take(pod, context.now)? {
-            delete_pod(plan, view, pod, context.now)?;
+            disrupt_pod(plan, view, pod, Disruption::Eviction, context.now)?;
             let message = format!("Node {} is draining", node.name());
             plan.record_event(pod.reference(), EventType::Normal, "Killing", message);
         } else {
@@ -182,42 +182,5 @@ fn drain(plan: &mut Plan, view: &View<'_>, node: &Object, context: &ReconcileCon
         }
     }
     budgets.write(plan);
-    Ok(())
-}
-
-/// Evicts Pods from an unavailable node when their grace period is over.
-fn evict_after_grace(
-    plan: &mut Plan,
-    view: &View<'_>,
-    node: &Object,
-    since: Timestamp,
-    context: &ReconcileContext,
-) -> Result<(), LoadError> {
-    let unreachable = node.node().is_some_and(|facts| facts.ready == Ready::Unknown);
-    for pod in view.cluster.on_node(node.name()).filter(|pod| !stays(view, pod)) {
-        let Some(facts) = pod.pod() else { continue };
-        let stay = if unreachable { facts.on_unreachable } else { facts.on_not_ready };
-        let grace = match stay {
-            Stay::Forever => continue,
-            Stay::Secs(seconds) => seconds,
-            Stay::Unspecified => view.settings.placement_grace_secs,
-        };
-        let due = since.plus_secs(grace);
-        if due > context.now && view.urgency == Urgency::Normal {
-            plan.requeue(due);
-            continue;
-        }
-        if plan.is_full() {
-            break;
-        }
-        let message = format!("Node {} is not ready", node.name());
-        plan.record_event(pod.reference(), EventType::Warning, "NodeLost", message);
-        if unreachable && node.labels.contains_key(AGENT) && pod.finalizers.is_empty() {
-            // The agent cannot report its end, and stops Pods that are no longer assigned when it reconnects.
-            plan.delete(&pod.key, pod.revision);
-        } else {
-            delete_pod(plan, view, pod, context.now)?;
-        }
-    }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `ReplicaSets`: keep `spec.replicas` Pods, adopt matching orphans, release Pods that no longer match.
+//! `ReplicaSets`, and `ReplicationControllers`, their predecessors with a plain map as selector: keep `spec.replicas` Pods, adopt matching orphans, release Pods that no longer match.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -11,38 +11,51 @@ use quilt_objects::well_known::POD_DELETION_COST;
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
+use crate::admission::Report;
 use crate::deletion::delete_pod;
-use crate::object::{Labels, Object, Phase, label_selector};
+use crate::object::{Labels, Object, Phase, label_selector, map_selector};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods;
 use crate::view::{LoadError, ReconcileContext, View};
+
+/// The condition of a set that cannot create its Pods.
+pub(super) const REPLICA_FAILURE: &str = "ReplicaFailure";
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(plan) };
     let Some(mut set) = view.load_if_current(object)? else { return Ok(plan) };
     let uid = place::text_or_empty(&set.value, &["metadata", "uid"]).to_owned();
-    let Some(selector) = label_selector(place::get(&set.value, &["spec", "selector"])) else { return Ok(plan) };
-    let owner = pods::controller_reference("apps/v1", "ReplicaSet", &set.value);
-    let reference = ObjectReference::of("apps/v1", "ReplicaSet", &set.value);
+    let selector = place::get(&set.value, &["spec", "selector"]);
+    let (api_version, kind, selector) = match key.parts().group {
+        "apps" => ("apps/v1", "ReplicaSet", label_selector(selector)),
+        _ if !view.settings.replication_controllers => return Ok(plan),
+        _ => ("v1", "ReplicationController", map_selector(selector)),
+    };
+    let Some(selector) = selector else { return Ok(plan) };
+    let owner = pods::controller_reference(api_version, kind, &set.value);
+    let reference = ObjectReference::of(api_version, kind, &set.value);
 
-    let claimed = claim(&mut plan, view, key, &uid, &selector, &owner)?;
+    let claimed = claim(&mut plan, view, key, &uid, &selector, &owner, |_| true)?;
     let mut active: Vec<Arc<Object>> = claimed.into_iter().filter(|pod| pod.is_active_pod()).collect();
-    let status = status(view, &set.value, &active, context.now, &mut plan);
+    let mut status = status(view, &set.value, &active, context.now, &mut plan);
 
     let desired = usize::try_from(place::int(&set.value, &["spec", "replicas"]).unwrap_or(1)).unwrap_or_default();
     if active.len() < desired && !view.cluster.is_terminating(key.parts().namespace) {
         let template = place::get(&set.value, &["spec", "template"]).cloned().unwrap_or_default();
         let parts = key.parts();
+        let account = pods::service_account(view, &template, parts.namespace)?;
         for _ in active.len()..desired {
             if plan.is_full() {
                 break;
             }
             let name = generated_name(parts.name, context);
-            let pod = pods::from_template(&template, parts.namespace, &name, &owner, view.settings, context);
+            let mut pod = pods::from_template(&template, parts.namespace, &name, &owner, view.settings, context);
+            pods::join_account(view, &mut pod, account.as_ref(), context);
             let Some(pod_key) = view.cluster.key("", "pods", parts.namespace, &name) else { break };
-            plan.create(pod_key, pod);
-            plan.record_event(reference.clone(), EventType::Normal, "SuccessfulCreate", format!("Created pod: {name}"));
+            if !plan.admit(view, pod_key, pod, context.now, Report::pod(&reference, &name))? {
+                break;
+            }
         }
     } else if active.len() > desired {
         let pods_per_node = pods_per_node(view, object, &active);
@@ -61,6 +74,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
     }
 
+    note_refusal(&mut status, plan.refusal.as_deref(), context.now);
     if set.value.get("status") == Some(&status) && !plan.creates_objects() {
         if !plan.writes.is_empty() {
             plan.rely_on(key, set.revision);
@@ -72,23 +86,40 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
+/// Says in the status why Pods are missing. The message names one of them, and stays while others are refused.
+fn note_refusal(status: &mut Value, refusal: Option<&str>, now: Timestamp) {
+    let is_known = |condition: &Value| place::text(condition, &["type"]) == Some(REPLICA_FAILURE);
+    let Some(message) = refusal else {
+        return place::retain(status, &["conditions"], |condition| !is_known(condition));
+    };
+    if !place::items(status, &["conditions"]).iter().any(is_known) {
+        let condition = json!({
+            "type": REPLICA_FAILURE, "status": "True", "reason": "FailedCreate", "message": message,
+            "lastTransitionTime": now,
+        });
+        place::push(status, &["conditions"], condition);
+    }
+}
+
 /// `name` with a random suffix, within the length of a Pod's name.
-fn generated_name(name: &str, context: &mut ReconcileContext) -> String {
+pub(super) fn generated_name(name: &str, context: &mut ReconcileContext) -> String {
     format!("{}-{}", &name[..name.floor_char_boundary(57)], context.entropy.suffix())
 }
 
-/// The Pods of the set: its own that still match, and matching orphans, which it adopts.
-fn claim(
+/// The Pods of a set: its own that still match, and matching orphans, which it adopts. `may_own` is a condition besides
+/// the selector.
+pub(super) fn claim(
     plan: &mut Plan,
     view: &View<'_>,
     key: &Key,
     uid: &str,
     selector: &LabelSelector,
     owner: &Value,
+    may_own: impl Fn(&Object) -> bool,
 ) -> Result<Vec<Arc<Object>>, LoadError> {
     let mut claimed = Vec::new();
     for pod in view.cluster.pods_of(uid) {
-        if selector.matches_labels(&pod.labels) {
+        if selector.matches_labels(&pod.labels) && may_own(pod) {
             claimed.push(Arc::clone(pod));
         } else if pod.deletion.is_none()
             && let Some(mut loaded) = view.load_if_current(pod)?
@@ -101,6 +132,7 @@ fn claim(
     for pod in view.cluster.pods_matching(key.parts().namespace, selector) {
         if pod.controller().is_none()
             && pod.is_active_pod()
+            && may_own(pod)
             && let Some(mut loaded) = view.load_if_current(pod)?
         {
             place::push(&mut loaded.value, &["metadata", "ownerReferences"], owner.clone());

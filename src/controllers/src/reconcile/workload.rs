@@ -2,7 +2,8 @@
 //!
 //! A slot keeps its id when its Pod is replaced. To move a slot, an unbound replacement Pod is created that names the
 //! Pod it replaces; the scheduler binds it, deletes the old Pod and updates the slot in one transaction. A Pod that may
-//! stay on its node is never moved.
+//! stay on its node is never moved, unless a client has requested to spread the Pods again: then they move one after
+//! the other, and the scheduler refuses moves that make no difference.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -10,15 +11,17 @@ use std::sync::Arc;
 use quilt_objects::names;
 use quilt_objects::place;
 use quilt_objects::well_known::{
-    self, GPU, GPU_IDS, LABELS, MESSAGE, NO_IMAGE, PLACEMENT_ID, REPLACES, REPLICA_INDEX, SPEC_HASH, WORKLOAD,
+    self, GPU, GPU_IDS, LABELS, MESSAGE, NO_IMAGE, PLACEMENT_ID, REPLACES, REPLICA_INDEX, SPEC_HASH, SPREAD, WORKLOAD,
 };
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
+use crate::admission::Report;
 use crate::deletion::delete_pod;
-use crate::object::{Object, Phase};
+use crate::object::{Object, Phase, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods;
+use crate::reconcile::taint;
 use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
@@ -27,8 +30,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(mut workload) = view.load_if_current(object)? else { return Ok(plan) };
     let uid = place::text_or_empty(&workload.value, &["metadata", "uid"]).to_owned();
     let replicas = place::int(&workload.value, &["spec", "replicas"]).unwrap_or_default().max(0);
+    let moves_left = moves_left(&workload.value);
     let mut reconciler = SlotReconciler {
         view,
+        moves_left,
         reference: ObjectReference::of("quilt.sh/v1", "Workload", &workload.value),
         hash: spec_hash(&workload.value),
         workload: &workload.value,
@@ -68,22 +73,44 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
                 slots.insert(index, slot);
             }
             None => {
-                if let Some(slot) = reconciler.create_slot(index, context) {
+                if let Some(slot) = reconciler.create_slot(index, context)? {
                     slots.insert(index, slot);
                 }
             }
         }
     }
+    reconciler.spread(&slots, context)?;
     let status = status(&workload.value, &slots, &reconciler.live);
-    if workload.value.get("status") == Some(&status) && !plan.creates_objects() {
+    let moves = reconciler.moves_left;
+    if workload.value.get("status") == Some(&status) && moves == moves_left && !plan.creates_objects() {
         if !plan.writes.is_empty() {
             plan.rely_on(key, workload.revision);
         }
     } else {
+        // A status has all slots, so a large workload must not be written again for each Pod that starts.
+        let counts = same_but_counts(workload.value.get("status"), &status);
+        plan.can_wait = counts && moves == moves_left && plan.writes.is_empty();
         place::set(&mut workload.value, &["status"], status);
+        if moves != moves_left {
+            place::set_or_remove(&mut workload.value, &MOVES_LEFT, (moves > 0).then(|| moves.to_string().into()));
+        }
         plan.update(workload);
     }
     Ok(plan)
+}
+
+const MOVES_LEFT: [&str; 3] = ["metadata", "annotations", SPREAD];
+
+/// How many Pods are still to move so that they are spread evenly.
+fn moves_left(workload: &Value) -> u32 {
+    place::text_or_empty(workload, &MOVES_LEFT).parse().unwrap_or_default()
+}
+
+/// Whether two statuses differ in nothing but how many Pods are in which state.
+fn same_but_counts(before: Option<&Value>, after: &Value) -> bool {
+    before.is_some_and(|before| {
+        ["replicas", "slots", "observed_generation"].iter().all(|field| before.get(field) == after.get(field))
+    })
 }
 
 /// One slot of `status.slots`.
@@ -117,6 +144,7 @@ fn spec_hash(workload: &Value) -> String {
 
 struct SlotReconciler<'a, 'v> {
     view: &'a View<'v>,
+    moves_left: u32,
     reference: ObjectReference,
     hash: String,
     workload: &'a Value,
@@ -159,10 +187,11 @@ impl SlotReconciler<'_, '_> {
         Ok(())
     }
 
-    fn create_slot(&mut self, index: i64, context: &mut ReconcileContext) -> Option<Slot> {
+    fn create_slot(&mut self, index: i64, context: &mut ReconcileContext) -> Result<Option<Slot>, LoadError> {
         let mut slot = Slot { index, placement_id: context.entropy.uid(), pod_name: String::new() };
-        slot.pod_name = self.create_pod(&slot, None, None, context)?;
-        Some(slot)
+        let Some(name) = self.create_pod(&slot, &[], context)? else { return Ok(None) };
+        slot.pod_name = name;
+        Ok(Some(slot))
     }
 
     /// Keeps `slot` filled by a Pod of the current spec, on a node that may keep it.
@@ -174,7 +203,7 @@ impl SlotReconciler<'_, '_> {
                 Some(replacement) => replacement.name().clone_into(&mut slot.pod_name),
                 None => {
                     let message = format!("pod {} was removed", slot.pod_name);
-                    if let Some(name) = self.create_pod(&slot, None, Some(&message), context) {
+                    if let Some(name) = self.create_pod(&slot, &[(MESSAGE, &message)], context)? {
                         slot.pod_name = name;
                     }
                 }
@@ -185,24 +214,33 @@ impl SlotReconciler<'_, '_> {
         let node_removed = !node.is_empty() && self.view.cluster.node(&node).is_none();
         if node_removed || (node.is_empty() && !self.is_current(&pod)) {
             self.plan.delete(&pod.key, pod.revision);
-            let message = node_removed.then(|| format!("node {node} was removed"));
+            let message = format!("node {node} was removed");
+            let message = [(MESSAGE, message.as_str())];
             let waiting = replacement.filter(|replacement| self.is_current(replacement));
             let name = match waiting {
                 Some(replacement) => Some(replacement.name().to_owned()),
-                None => self.create_pod(&slot, None, message.as_deref(), context),
+                None => self.create_pod(&slot, if node_removed { &message } else { &[] }, context)?,
             };
-            slot.pod_name = name.unwrap_or_default();
+            // If none may be created now, the next reconcile finds that the Pod is gone.
+            slot.pod_name = name.unwrap_or(slot.pod_name);
             return Ok(slot);
         }
         let reason = self.reason_to_move(&pod, &node, context);
         let waiting = replacement.filter(|replacement| replacement.pod().is_some_and(|facts| facts.node.is_empty()));
         match (reason, waiting) {
             (Some(reason), None) => {
-                self.create_pod(&slot, Some(&pod.uid), Some(&reason), context);
+                self.create_pod(&slot, &[(REPLACES, &pod.uid), (MESSAGE, &reason)], context)?;
             }
-            (Some(reason), Some(waiting)) if !self.is_current(&waiting) => {
+            // One that only spreads the Pods better may find no node.
+            (Some(reason), Some(waiting)) if !self.is_current(&waiting) || spreads(&waiting) => {
                 self.plan.delete(&waiting.key, waiting.revision);
-                self.create_pod(&slot, Some(&pod.uid), Some(&reason), context);
+                self.create_pod(&slot, &[(REPLACES, &pod.uid), (MESSAGE, &reason)], context)?;
+            }
+            (None, Some(waiting)) if spreads(&waiting) => {
+                if waiting.pod().is_some_and(|facts| facts.unschedulable) {
+                    self.plan.delete(&waiting.key, waiting.revision);
+                    self.moves_left = 0;
+                }
             }
             // The reason has passed and the replacement is not bound yet: the old Pod stays.
             (None, Some(waiting)) => self.plan.delete(&waiting.key, waiting.revision),
@@ -225,41 +263,81 @@ impl SlotReconciler<'_, '_> {
                 }
                 self.plan.requeue(due);
             }
+            let reason =
+                pod.pod().and_then(|pod| taint::reason_to_leave(self.plan, self.view, pod, facts, context.now));
+            if reason.is_some() {
+                return reason;
+            }
         }
         (!self.is_current(pod) && !node.is_empty()).then(|| "the workload's spec changed".to_owned())
     }
 
+    /// Moves one Pod off the node that holds most of them, if moves were requested and the last one has started.
+    fn spread(&mut self, slots: &BTreeMap<i64, Slot>, context: &mut ReconcileContext) -> Result<(), LoadError> {
+        if self.moves_left == 0 {
+            return Ok(());
+        }
+        let is_moving = |pod: &Arc<Object>| pod.annotation(REPLACES).is_some() || (spreads(pod) && !has_started(pod));
+        if self.plan.creates_objects() || self.plan.is_full() || self.live.values().any(is_moving) {
+            return Ok(());
+        }
+        let mut nodes: BTreeMap<&str, Vec<(&Slot, &Arc<Object>)>> = BTreeMap::new();
+        for slot in slots.values() {
+            let Some((pod, facts)) = self.live.get(&slot.pod_name).and_then(|pod| Some((pod, pod.pod()?))) else {
+                continue;
+            };
+            let node = self.view.cluster.node(&facts.node).and_then(|node| node.node());
+            if node.is_some_and(|node| node.ready == Ready::Yes && !node.draining) {
+                nodes.entry(&facts.node).or_default().push((slot, pod));
+            }
+        }
+        let fullest = nodes.into_values().max_by_key(Vec::len).filter(|held| held.len() > 1);
+        let Some((slot, uid)) = fullest.and_then(|held| held.last().map(|(slot, pod)| (*slot, pod.uid.clone()))) else {
+            self.moves_left = 0;
+            return Ok(());
+        };
+        self.moves_left -= 1;
+        let message = "moved to spread the workload evenly";
+        self.create_pod(slot, &[(REPLACES, &uid), (SPREAD, "true"), (MESSAGE, message)], context)?;
+        Ok(())
+    }
+
+    /// Creates a Pod for `slot`, with further annotations. Returns its name, or `None` if its namespace does not permit it.
     fn create_pod(
         &mut self,
         slot: &Slot,
-        replaces: Option<&str>,
-        message: Option<&str>,
+        annotations: &[(&str, &str)],
         context: &mut ReconcileContext,
-    ) -> Option<String> {
+    ) -> Result<Option<String>, LoadError> {
         let namespace = place::text_or_empty(self.workload, &["metadata", "namespace"]);
         let base = place::text_or_empty(self.workload, &["metadata", "name"]);
         let base = &base[..base.floor_char_boundary(57)];
         let name = format!("{}-{}", base.trim_end_matches(['-', '.']), context.entropy.suffix());
-        let key = self.view.cluster.key("", "pods", namespace, &name)?;
+        let Some(key) = self.view.cluster.key("", "pods", namespace, &name) else { return Ok(None) };
         let owner = pods::controller_reference("quilt.sh/v1", "Workload", self.workload);
         let mut template = template(self.workload);
-        for (annotation, value) in [
-            (PLACEMENT_ID, Some(slot.placement_id.as_str())),
-            (REPLICA_INDEX, Some(slot.index.to_string().as_str())),
-            (SPEC_HASH, Some(self.hash.as_str())),
-            (REPLACES, replaces),
-            (MESSAGE, message),
-        ] {
-            if let Some(value) = value {
-                place::set(&mut template, &["metadata", "annotations", annotation], value);
-            }
+        let index = slot.index.to_string();
+        let own = [
+            (PLACEMENT_ID, slot.placement_id.as_str()),
+            (REPLICA_INDEX, index.as_str()),
+            (SPEC_HASH, self.hash.as_str()),
+        ];
+        for (annotation, value) in own.iter().chain(annotations) {
+            place::set(&mut template, &["metadata", "annotations", *annotation], *value);
         }
         let pod = pods::from_template(&template, namespace, &name, &owner, self.view.settings, context);
-        self.plan.create(key, pod);
-        let message = format!("Created pod: {name}");
-        self.plan.record_event(self.reference.clone(), EventType::Normal, "SuccessfulCreate", message);
-        Some(name)
+        let report = Report::pod(&self.reference, &name);
+        Ok(self.plan.admit(self.view, key, pod, context.now, report)?.then_some(name))
     }
+}
+
+/// Whether the Pod was created to spread the Pods of its Workload.
+fn spreads(pod: &Object) -> bool {
+    pod.annotation(SPREAD).is_some()
+}
+
+fn has_started(pod: &Object) -> bool {
+    pod.pod().is_some_and(|facts| facts.phase >= Phase::Running && !facts.failing)
 }
 
 /// The Pod template of a Workload: one container `main`.
@@ -270,11 +348,15 @@ fn template(workload: &Value) -> Value {
         "name": "main",
         "image": if image.is_empty() { NO_IMAGE } else { image },
         "imagePullPolicy": "IfNotPresent",
-        "command": place::items(&spec, &["command"]),
         "terminationMessagePath": "/dev/termination-log",
         "terminationMessagePolicy": "File",
         "resources": {},
     });
+    // Without a command, the image's own one runs.
+    let command = place::items(&spec, &["command"]);
+    if !command.is_empty() {
+        place::set(&mut container, &["command"], command.to_vec());
+    }
     if let Some(environment) = place::map(&spec, &["environment"]).filter(|environment| !environment.is_empty()) {
         let env: Vec<Value> = environment.iter().map(|(name, value)| json!({ "name": name, "value": value })).collect();
         place::set(&mut container, &["env"], env);
@@ -316,7 +398,6 @@ fn template(workload: &Value) -> Value {
         "metadata": { "labels": labels, "annotations": annotations },
         "spec": {
             "containers": [container], "serviceAccountName": "default",
-            "preemptionPolicy": "PreemptLowerPriority", "priority": 0,
         },
     })
 }

@@ -4,6 +4,7 @@
 //! All writes go through `propose_local`, which fails once the leadership has ended: a runner that has not noticed the
 //! end yet can do no harm.
 
+mod charges;
 mod metrics;
 mod queue;
 mod runner;
@@ -17,6 +18,7 @@ use futures::future::ready;
 use quilt_objects::event::{PendingEvent, WAITING_MAX};
 use quilt_proto::KeyPrefix;
 use quilt_proto::leader_service::{Done, EventsRequest, HeartbeatsRequest, ReconcileRequest};
+use quilt_proto::usage::UsageRequest;
 use quilt_raft::{ClusterRunners, LeaderId, NotRunning, Replica};
 
 pub use metrics::{Counter, Metrics};
@@ -38,7 +40,8 @@ pub struct Controllers {
 }
 
 impl Controllers {
-    /// The controllers of `replica`; registers the services for [`HeartbeatsRequest`] and [`EventsRequest`].
+    /// The controllers of `replica`; registers the services for [`HeartbeatsRequest`], [`UsageRequest`] and
+    /// [`EventsRequest`].
     #[must_use]
     pub fn new(replica: Replica) -> Self {
         let controllers = Self {
@@ -51,6 +54,10 @@ impl Controllers {
         controllers.replica.serve_requests(move |request: HeartbeatsRequest| {
             let reply = heartbeats.answer(&request, clock.cluster_time_ms(), clock.wall_ms());
             ready(reply.map_err(|error| error.to_string()))
+        });
+        let (heartbeats, clock) = (Arc::clone(&controllers.heartbeats), controllers.replica.clone());
+        controllers.replica.serve_requests(move |request: UsageRequest| {
+            ready(heartbeats.usage(&request, clock.cluster_time_ms()).map_err(|error| error.to_string()))
         });
         let runners = Arc::clone(&controllers.runners);
         controllers.replica.serve_requests(move |request: EventsRequest| ready(take_events(&runners, &request)));

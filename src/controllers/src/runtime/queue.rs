@@ -11,6 +11,20 @@ use crate::route::Work;
 
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_secs(30);
+/// Work that took long is not repeated before this many times as long. Otherwise a Service would count its thousand Pods
+/// a thousand times while they start.
+const REST: u32 = 20;
+/// Shorter rests are omitted.
+const REST_MIN: Duration = Duration::from_millis(10);
+const REST_MAX: Duration = Duration::from_secs(1);
+/// Works whose rest is remembered, before those that have ended are removed.
+const RESTING: usize = 1_000;
+/// Between two writes of one key that can wait.
+const PACE: Duration = Duration::from_secs(1);
+/// Keys whose last such write is remembered, before those that are no longer needed are removed.
+const PACED: usize = 1_000;
+/// Room for work that an empty queue keeps.
+const KEPT_CAPACITY: usize = 1_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
@@ -25,6 +39,10 @@ pub(super) struct Queue {
     later: BTreeMap<(Instant, u64), Work>,
     due: HashMap<Work, (Instant, u64)>,
     failures: HashMap<Work, u32>,
+    /// Work that rests, and until when.
+    resting: HashMap<Work, Instant>,
+    /// When the last write that could wait was made.
+    paced: HashMap<Work, Instant>,
     sequence: u64,
 }
 
@@ -71,6 +89,12 @@ impl Queue {
             self.ready.push_back(work);
         }
         while let Some(work) = self.ready.pop_front() {
+            if let Some(until) = self.resting.get(&work).copied().filter(|until| *until > now) {
+                self.queued.remove(&work);
+                self.push_at(work, until);
+                continue;
+            }
+            self.resting.remove(&work);
             match self.written.get(&work) {
                 Some(written) if *written > reached => {
                     self.sequence += 1;
@@ -84,7 +108,32 @@ impl Queue {
                 }
             }
         }
+        // After a start everything is queued once.
+        if self.queued.is_empty() && self.queued.capacity() > KEPT_CAPACITY {
+            (self.ready, self.queued) = (VecDeque::new(), HashSet::new());
+        }
         None
+    }
+
+    /// Has the work rest after it took this long.
+    pub(super) fn rest(&mut self, work: Work, took: Duration, now: Instant) {
+        let pause = took.saturating_mul(REST).min(REST_MAX);
+        if pause < REST_MIN {
+            return;
+        }
+        if self.resting.len() >= RESTING {
+            self.resting.retain(|_, until| *until > now);
+        }
+        self.resting.insert(work, now + pause);
+    }
+
+    /// Ends all rests, and queues what has waited for that.
+    pub(super) fn hurry(&mut self) {
+        for (work, _) in std::mem::take(&mut self.resting) {
+            if self.due.contains_key(&work) {
+                self.push(work);
+            }
+        }
     }
 
     fn release(&mut self, work: &Work) {
@@ -103,6 +152,20 @@ impl Queue {
         self.failures.remove(work);
         self.written.insert(work.clone(), revision);
         self.release(work);
+    }
+
+    /// Whether a write that can wait is made now. If not, the work is done for the moment, and queued again.
+    pub(super) fn is_due(&mut self, work: &Work, now: Instant) -> bool {
+        if let Some(due) = self.paced.get(work).map(|last| *last + PACE).filter(|due| *due > now) {
+            self.done(work);
+            self.push_at(work.clone(), due);
+            return false;
+        }
+        if self.paced.len() >= PACED {
+            self.paced.retain(|_, last| *last + PACE > now);
+        }
+        self.paced.insert(work.clone(), now);
+        true
     }
 
     /// Queues the work again after a pause that doubles with every failure.
@@ -181,6 +244,43 @@ mod tests {
         queue.push(work("a"));
         assert_eq!(queue.pop(now, Revision::new(8)), None);
         assert!(!queue.is_quiet(), "waits for the view");
+    }
+
+    /// Of several writes that can wait, the first is made at once, and the next after a pause.
+    #[test]
+    fn writes_that_can_wait_are_paced() {
+        let (mut queue, now) = (Queue::default(), Instant::now());
+        queue.push(work("a"));
+        assert!(queue.pop(now, Revision::ZERO).is_some());
+        assert!(queue.is_due(&work("a"), now));
+        queue.wrote(&work("a"), Revision::ZERO);
+        queue.push(work("a"));
+        assert!(queue.pop(now, Revision::ZERO).is_some());
+        assert!(!queue.is_due(&work("a"), now));
+        assert_eq!(queue.pop(now, Revision::ZERO), None);
+        assert_eq!(queue.pop(now + PACE, Revision::ZERO), Some(work("a")));
+        assert!(queue.is_due(&work("a"), now + PACE));
+    }
+
+    /// Work that took long is repeated later, however often it is pushed, unless there is a hurry. Short work is not
+    /// delayed.
+    #[test]
+    fn long_work_rests() {
+        let (mut queue, now) = (Queue::default(), Instant::now());
+        for (took, is_delayed) in [(Duration::from_micros(400), false), (Duration::from_millis(5), true)] {
+            queue.push(work("a"));
+            assert!(queue.pop(now, Revision::ZERO).is_some());
+            queue.rest(work("a"), took, now);
+            queue.done(&work("a"));
+            queue.push(work("a"));
+            assert_eq!(queue.pop(now, Revision::ZERO).is_none(), is_delayed);
+            queue.done(&work("a"));
+        }
+        queue.push(work("a"));
+        assert_eq!(queue.pop(now, Revision::ZERO), None);
+        assert_eq!(queue.next_due(), Some(now + Duration::from_millis(100)));
+        queue.hurry();
+        assert_eq!(queue.pop(now, Revision::ZERO), Some(work("a")));
     }
 
     /// Failures back off, and an earlier time replaces a later one.

@@ -22,10 +22,11 @@ use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
 use crate::object::Object;
 use crate::plan::{PendingEvent, Plan};
-use crate::reconcile::Controller;
-use crate::route::{Work, is_cached, is_ignored, work_of};
+use crate::route::{Work, is_cached, is_followed, is_ignored, is_plain, work_of, work_of_uncached};
+use crate::runtime::charges::Charges;
 use crate::runtime::metrics::{Counter, Metrics};
 use crate::runtime::queue::Queue;
+use crate::scaling::ScalingHistory;
 use crate::view::{Change, Cluster, LoadError, ReconcileContext, Settings, Source, Urgency, View};
 
 /// Transactions of one cluster in flight at once.
@@ -56,10 +57,12 @@ pub(super) struct Runner {
     settings: Settings,
     cluster: Cluster,
     queue: Queue,
+    scaling: ScalingHistory,
     recorder: Recorder,
     /// Events that nodes report.
     node_recorder: Recorder,
     writing_events: bool,
+    charges: Charges,
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
 }
 
@@ -87,6 +90,7 @@ impl ClusterRunner for Runner {
                 () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
                 Some(request) = self.inbox.run_requests.recv() => {
                     self.inbox.run_requests.accept(request, events.head());
+                    self.queue.hurry();
                     self.queue_everything();
                 }
                 Some(event) = self.inbox.messages.recv() => self.node_recorder.add(event),
@@ -97,12 +101,9 @@ impl ClusterRunner for Runner {
                         self.queue_everything();
                     }
                 }
-                () = self.shared.replica.activation(Feature::CustomResources), if !self.settings.custom_resources => {
-                    self.settings.custom_resources = true;
-                    self.queue_everything();
-                }
-                () = self.shared.replica.activation(Feature::PressureTaints), if !self.settings.pressure_taints => {
-                    self.settings.pressure_taints = true;
+                () = activation(&self.shared.replica, awaited(&self.settings)) => {
+                    // All at once: a Job that starts to run needs the tokens of service accounts.
+                    self.settings = read_settings(&self.shared.replica, &self.inbox.record.borrow());
                     self.queue_everything();
                 }
             }
@@ -119,9 +120,11 @@ impl Runner {
             settings,
             cluster: Cluster::new(cluster),
             queue: Queue::default(),
+            scaling: ScalingHistory::default(),
             recorder: Recorder::new(cluster, "quilt-controllers"),
             node_recorder: Recorder::new(cluster, "quilt-agent"),
             writing_events: false,
+            charges: Charges::default(),
             in_flight: FuturesUnordered::new(),
         }
     }
@@ -131,6 +134,7 @@ impl Runner {
         self.queue = Queue::default();
         self.in_flight = FuturesUnordered::new();
         self.writing_events = false;
+        self.charges = Charges::default();
         self.cluster = Cluster::new(self.cluster.id());
         let prefix = KeyPrefix::cluster(self.cluster.id())?;
         let replica = self.shared.replica.clone();
@@ -167,6 +171,10 @@ impl Runner {
         if is_ignored(key) {
             return None;
         }
+        if is_plain(key, &record.value) {
+            let change = self.cluster.remove(key);
+            return change.before.is_some().then_some(change);
+        }
         let object = Self::read(key, record)?;
         if object.node().is_some() {
             // Before any controller sees the node: one that has just reported is reachable.
@@ -176,7 +184,7 @@ impl Runner {
             return Some(self.cluster.put(object));
         }
         let change = self.cluster.remove(key);
-        change.before.is_some().then_some(change)
+        (change.before.is_some() || is_followed(key)).then_some(change)
     }
 
     /// Applies one change to the view and queues the work that it makes.
@@ -194,11 +202,7 @@ impl Runner {
             return;
         }
         let mut work = BTreeSet::new();
-        if parts.group.is_empty() && parts.resource == "endpoints" {
-            // Not cached, but their Service's controller corrects what others write into them.
-            let service = self.cluster.key("", "services", parts.namespace, parts.name);
-            work.extend(service.filter(|key| self.cluster.get(key).is_some()).map(|key| (Controller::Endpoints, key)));
-        }
+        work_of_uncached(&self.cluster, key, &mut work);
         if let Some(record) = &event.record {
             if let Some(change) = self.cache(key, record) {
                 work_of(&self.cluster, &change, None, &mut work);
@@ -238,7 +242,10 @@ impl Runner {
                 break;
             }
             let Some(work) = self.queue.pop(Instant::now(), self.cluster.revision()) else { break };
-            self.step(work, &source);
+            let (begun, done) = (Instant::now(), work.clone());
+            if self.step(work, &source) && !self.inbox.run_requests.is_waiting() {
+                self.queue.rest(done, begun.elapsed(), Instant::now());
+            }
         }
         self.write_events();
         // More is ready than one turn takes: the watch gets its turn first.
@@ -246,7 +253,8 @@ impl Runner {
         Ok(())
     }
 
-    fn step(&mut self, work: Work, source: &Applied) {
+    /// Reconciles one key. Returns whether that can wait if it is to be done again: nothing was or is to be created.
+    fn step(&mut self, work: Work, source: &Applied) -> bool {
         let Shared { replica, heartbeats, metrics, .. } = &self.shared;
         metrics.count(work.0, Counter::Reconciles);
         let mut context = ReconcileContext {
@@ -259,6 +267,7 @@ impl Runner {
             source,
             settings: self.settings,
             heartbeats,
+            scaling: &self.scaling,
             urgency: if self.inbox.run_requests.is_waiting() { Urgency::Now } else { Urgency::Normal },
         };
         let plan = match work.0.reconcile(&view, &work.1, &mut context) {
@@ -267,9 +276,10 @@ impl Runner {
                 tracing::warn!(controller = work.0.name(), key = ?work.1, %error, "reconcile failed");
                 metrics.count(work.0, Counter::Failed);
                 self.queue.failed(&work, Instant::now());
-                return;
+                return false;
             }
         };
+        let may_rest = !plan.more && !plan.creates_objects();
         tracing::debug!(controller = work.0.name(), key = ?work.1, %plan, "reconciled");
         if let Some(again) = plan.requeue_at {
             let pause = Duration::from_millis(again.0.saturating_sub(context.now.0));
@@ -281,9 +291,19 @@ impl Runner {
             if plan.more {
                 self.queue.push(work);
             }
-            return;
+            return may_rest;
+        }
+        let requested = self.inbox.run_requests.is_waiting();
+        if plan.can_wait && !requested && !self.queue.is_due(&work, Instant::now()) {
+            return may_rest;
+        }
+        if let Some(at) = self.charges.begin(&work, &plan, self.cluster.revision()) {
+            self.queue.done(&work);
+            self.queue.push_at(work, at);
+            return may_rest;
         }
         self.propose(work, plan);
+        may_rest
     }
 
     fn propose(&mut self, work: Work, plan: Plan) {
@@ -339,6 +359,7 @@ impl Runner {
             Done::Plan { work, result, events, more } => (work, result, events, more),
         };
         let metrics = Arc::clone(&self.shared.metrics);
+        self.charges.end(&work, &result);
         match result {
             Ok(Decision::Applied { last, .. }) => {
                 metrics.count(work.0, Counter::Applied);
@@ -381,6 +402,44 @@ fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
         api_address: record.service_cidr.as_deref().and_then(system_objects::api_address),
         custom_resources: replica.is_active(Feature::CustomResources),
         pressure_taints: replica.is_active(Feature::PressureTaints),
+        autoscaling: replica.is_active(Feature::Autoscaling),
+        service_account_tokens: replica.is_active(Feature::ServiceAccountTokens),
+        replication_controllers: replica.is_active(Feature::ReplicationControllers),
+        stateful_sets: replica.is_active(Feature::StatefulSets),
+        daemon_sets: replica.is_active(Feature::DaemonSets),
+        jobs: replica.is_active(Feature::Jobs),
+        taint_eviction: replica.is_active(Feature::TaintEviction),
+        endpoint_mirroring: replica.is_active(Feature::EndpointMirroring),
+        quotas: replica.is_active(Feature::Quotas),
+        volumes: replica.is_active(Feature::Volumes),
+    }
+}
+
+/// The feature that is activated next of those that are inactive in the settings.
+fn awaited(settings: &Settings) -> Option<Feature> {
+    let features = [
+        (settings.custom_resources, Feature::CustomResources),
+        (settings.pressure_taints, Feature::PressureTaints),
+        (settings.autoscaling, Feature::Autoscaling),
+        (settings.service_account_tokens, Feature::ServiceAccountTokens),
+        (settings.replication_controllers, Feature::ReplicationControllers),
+        (settings.stateful_sets, Feature::StatefulSets),
+        (settings.daemon_sets, Feature::DaemonSets),
+        (settings.jobs, Feature::Jobs),
+        (settings.taint_eviction, Feature::TaintEviction),
+        (settings.endpoint_mirroring, Feature::EndpointMirroring),
+        (settings.quotas, Feature::Quotas),
+        (settings.volumes, Feature::Volumes),
+    ];
+    let inactive = features.into_iter().filter(|(is_active, _)| !is_active).map(|(_, feature)| feature);
+    inactive.min_by_key(|feature| feature.level())
+}
+
+/// Completes once the feature is active. Never completes without one.
+async fn activation(replica: &Replica, feature: Option<Feature>) {
+    match feature {
+        Some(feature) => replica.activation(feature).await,
+        None => std::future::pending().await,
     }
 }
 
@@ -397,5 +456,33 @@ impl Source for Applied {
         let page = self.0.scan(prefix, after, limit);
         let page = page.map_err(|error| LoadError::Read { key: prefix.bytes().clone(), reason: error.to_string() })?;
         Ok(page.records)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_inactive_feature_is_awaited() {
+        let active = Settings::default();
+        let inactive = [
+            (Settings { custom_resources: false, ..active }, Feature::CustomResources),
+            (Settings { pressure_taints: false, ..active }, Feature::PressureTaints),
+            (Settings { autoscaling: false, ..active }, Feature::Autoscaling),
+            (Settings { service_account_tokens: false, ..active }, Feature::ServiceAccountTokens),
+            (Settings { replication_controllers: false, ..active }, Feature::ReplicationControllers),
+            (Settings { stateful_sets: false, ..active }, Feature::StatefulSets),
+            (Settings { daemon_sets: false, ..active }, Feature::DaemonSets),
+            (Settings { jobs: false, ..active }, Feature::Jobs),
+            (Settings { taint_eviction: false, ..active }, Feature::TaintEviction),
+            (Settings { endpoint_mirroring: false, ..active }, Feature::EndpointMirroring),
+            (Settings { quotas: false, ..active }, Feature::Quotas),
+            (Settings { volumes: false, ..active }, Feature::Volumes),
+        ];
+        for (settings, feature) in inactive {
+            assert_eq!(awaited(&settings), Some(feature));
+        }
+        assert_eq!(awaited(&active), None);
     }
 }

@@ -64,8 +64,7 @@ impl Type<'_> {
                 self.compare_members(old.and_then(Value::as_object), new.and_then(Value::as_object), &mut changes);
             }
             _ => {
-                let items = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
-                self.compare_items(topology, &items(old), &items(new), &mut changes);
+                self.compare_items(topology, items(old), items(new), &mut changes);
             }
         }
         changes.mark_presence(old, new);
@@ -128,6 +127,10 @@ impl Type<'_> {
             changes.put(|| step, child);
         }
     }
+}
+
+fn items(value: Option<&Value>) -> &[Value] {
+    value.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
 fn is_zero(value: &Value) -> bool {

@@ -48,13 +48,16 @@ impl<'a> Change<'a> {
         let own_version = &self.writer.api_version;
         let mut by_version: BTreeMap<String, Option<Changes>> = BTreeMap::new();
         let own = self.ty(own_version).map(|ty| self.compare(ty, old, new)).unwrap_or_default();
-        by_version.insert(own_version.clone(), Some(own.clone()));
+        by_version.insert(own_version.clone(), Some(own));
         let mut conflicts = Vec::new();
         for Record { manager, fields, .. } in &managers.records {
             let version = &manager.api_version;
             let changes = by_version.entry(version.clone()).or_insert_with(|| {
-                let convert = |object| self.convert(object, own_version, version);
-                Some(self.compare(self.ty(version)?, &*convert(old)?, &*convert(new)?))
+                let ty = self.ty(version)?;
+                // Both are always asked for, so that one call of a webhook converts them. If it cannot, the records of
+                // this version stay as they are.
+                let [old, new] = [old, new].map(|object| self.convert(object, own_version, version));
+                Some(old.zip(new).map(|(old, new)| self.compare(ty, &old, &new)).unwrap_or_default())
             });
             if self.is_writer(manager) {
                 continue;
@@ -77,7 +80,7 @@ impl<'a> Change<'a> {
             record.fields.subtract(&changes.removed);
             !record.fields.is_empty()
         });
-        Ok(own)
+        Ok(by_version.remove(own_version).flatten().unwrap_or_default())
     }
 
     /// Never for an update: it also takes the changed and removed fields from its manager's earlier record, and then

@@ -1,5 +1,6 @@
 //! Apply for every topology, conflicts, ownership after other writes, and properties that hold for any object.
 
+mod custom;
 mod kubernetes;
 #[expect(clippy::disallowed_methods, reason = "it builds and runs a program")]
 mod oracle;

@@ -19,13 +19,14 @@ pub(super) trait Versions {
     fn convert<'o>(&self, object: &'o Value, from: &str, to: &str) -> Option<Cow<'o, Value>>;
 }
 
-/// The versions of a kind. Those of a custom kind are assumed to have the same field names.
+/// The versions of a kind.
 pub(super) struct OfKind<'a>(pub(super) &'a Kind);
 
 impl OfKind<'_> {
+    /// The built-in kind of this version.
     fn kind(&self, api_version: &str) -> Option<&Kind> {
         let own = self.0;
-        if own.custom.is_some() || own.api_version() == api_version {
+        if own.api_version() == api_version {
             return Some(own);
         }
         let (group, version) = split_api_version(api_version);
@@ -37,17 +38,28 @@ impl OfKind<'_> {
 
 impl Versions for OfKind<'_> {
     fn root(&self, api_version: &str) -> Option<Node<'_>> {
-        self.kind(api_version).map(Kind::node)
+        let own = self.0;
+        if own.custom.is_none() {
+            return self.kind(api_version).map(Kind::node);
+        }
+        match own.versions.get(api_version) {
+            Some(version) => Some(version.node()),
+            // Without a webhook, all versions have the same field names.
+            None => (!own.has_webhook()).then(|| own.node()),
+        }
     }
 
     fn convert<'o>(&self, object: &'o Value, from: &str, to: &str) -> Option<Cow<'o, Value>> {
+        if self.0.custom.is_some() {
+            return convert::for_comparison(self.0, object, to).map(Cow::Owned);
+        }
         let (from, to) = (self.kind(from)?, self.kind(to)?);
         if std::ptr::eq(from, to) || from.api_version() == to.api_version() {
             return Some(Cow::Borrowed(object));
         }
         let mut object = object.clone();
-        convert::to_stored(from, &mut object);
-        convert::to_served(to, &mut object);
+        convert::to_stored(from, &mut object).ok()?;
+        convert::to_served(to, &mut object).ok()?;
         Some(Cow::Owned(object))
     }
 }

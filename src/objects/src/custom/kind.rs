@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use serde_json::Value;
 
 use super::structural::Structural;
-use super::{Conversion, Scale, Version, columns, prune, topology};
+use super::{Conversion, Scale, Version, VersionSchema, Versions, columns, prune, topology};
 use crate::kind::{Generation, Kind, Origin, Scope, Subresource, Verb, api_version};
 use crate::registry::registry;
 use crate::schema::{Gvk, Text};
@@ -25,30 +25,13 @@ pub fn is_established(definition: &Value) -> bool {
 /// The kinds of all served versions, even if the definition is not established.
 #[must_use]
 pub fn kinds(definition: &Value) -> Vec<Arc<Kind>> {
-    let is_stored = |version: &&Value| place::flag(version, &["storage"]);
-    let served = || versions(definition).iter().filter(move |version| is_served(definition, version));
-    // Most definitions have one version. Its schema is large, so it is parsed only once.
-    let stored = if served().all(|version| is_stored(&version)) { None } else { stored(definition) };
-    served()
-        .map(|version| match &stored {
-            Some(stored) if is_stored(&version) => Arc::clone(stored),
-            Some(stored) => Arc::new(kind(definition, version, stored.custom.clone())),
-            None => Arc::new(kind(definition, version, None)),
-        })
-        .collect()
+    let known = Versions::new(versions(definition).iter().map(|version| schema(definition, version)).collect());
+    let served = versions(definition).iter().zip(&*known.all).filter(|(version, _)| is_served(version));
+    served.map(|(version, schema)| Arc::new(kind(definition, version, schema, &known))).collect()
 }
 
-/// No webhook is called yet. Where one converts objects, only the version in which they are stored loses nothing.
-fn is_served(definition: &Value, version: &Value) -> bool {
-    let converts = place::text(definition, &["spec", "conversion", "strategy"]) == Some("Webhook");
-    place::flag(version, &["served"]) && (!converts || place::flag(version, &["storage"]))
-}
-
-/// The kind in the version in which new objects are stored, served or not.
-#[must_use]
-pub fn stored(definition: &Value) -> Option<Arc<Kind>> {
-    let version = versions(definition).iter().find(|version| place::flag(version, &["storage"]))?;
-    Some(Arc::new(kind(definition, version, None)))
+fn is_served(version: &Value) -> bool {
+    place::flag(version, &["served"])
 }
 
 /// `spec.versions`.
@@ -57,8 +40,22 @@ pub fn versions(definition: &Value) -> &[Value] {
     place::items(definition, &["spec", "versions"])
 }
 
-/// `stored` is the storage version if it is a different one.
-fn kind(definition: &Value, version: &Value, stored: Option<Arc<Version>>) -> Kind {
+fn schema(definition: &Value, version: &Value) -> VersionSchema {
+    let (names, group) = (names(definition), place::text_or_empty(definition, &["spec", "group"]));
+    let name = place::text_or_empty(version, &["name"]);
+    let mut structural = Structural::parse(place::get(version, &["schema", "openAPIV3Schema"]).unwrap_or(&Value::Null));
+    prune::defaults(&mut structural);
+    let [kind, list_kind] = ["kind", "listKind"].map(|key| place::text_or_empty(names, &[key]));
+    let (types, id) = topology::types(group, name, kind, list_kind, &structural);
+    VersionSchema {
+        api_version: api_version(group, name),
+        structural: Arc::new(structural),
+        types: Arc::new(types),
+        id,
+    }
+}
+
+fn kind(definition: &Value, version: &Value, schema: &VersionSchema, known: &Versions) -> Kind {
     let names = names(definition);
     let text = |key: &str| place::text_or_empty(names, &[key]).to_owned();
     let texts = |key: &str| -> Vec<Text> {
@@ -67,9 +64,6 @@ fn kind(definition: &Value, version: &Value, stored: Option<Arc<Version>>) -> Ki
     let group = place::text_or_empty(definition, &["spec", "group"]);
     let name = place::text_or_empty(version, &["name"]);
     let (own, list_kind) = (text("kind"), text("listKind"));
-    let mut schema = Structural::parse(place::get(version, &["schema", "openAPIV3Schema"]).unwrap_or(&Value::Null));
-    prune::defaults(&mut schema);
-    let (types, id) = topology::types(group, name, &own, &list_kind, &schema);
     let storage = versions(definition).iter().find(|version| place::flag(version, &["storage"]));
     let storage_version = storage.map_or(name, |version| place::text_or_empty(version, &["name"])).to_owned();
     let fields = place::items(version, &["selectableFields"]).iter();
@@ -90,18 +84,17 @@ fn kind(definition: &Value, version: &Value, stored: Option<Arc<Version>>) -> Ki
         },
         verbs: Verb::ALL.to_vec(),
         storage_group: group.to_owned().into(),
-        storage_version: storage_version.clone().into(),
+        storage_version: storage_version.into(),
         selectable_fields: fields.map(|field| Text::from(field.to_owned())).collect(),
         generation: Generation::Content,
         returns_deleted: false,
         origin: Origin::Custom,
-        types: Arc::new(types),
-        schema: id,
+        types: Arc::clone(&schema.types),
+        schema: schema.id,
+        versions: known.clone(),
         custom: Some(Arc::new(Version {
-            schema,
+            schema: Arc::clone(&schema.structural),
             definition: place::text_or_empty(definition, &["metadata", "name"]).to_owned(),
-            storage_version,
-            stored,
             columns: columns::parse(version),
             scale: place::get(version, &["subresources", "scale"]).map(Scale::parse),
             deprecation: deprecation(definition, version),
@@ -157,7 +150,7 @@ fn deprecation(definition: &Value, version: &Value) -> Option<String> {
     };
     let current = versions(definition)
         .iter()
-        .filter(|other| is_served(definition, other) && !place::flag(other, &["deprecated"]))
+        .filter(|other| is_served(other) && !place::flag(other, &["deprecated"]))
         .map(name)
         .filter(|other| discovery::rank(other) > discovery::rank(name(version)))
         .max_by_key(|other| discovery::rank(other));

@@ -1,18 +1,22 @@
 //! Custom resources: the kinds that `CustomResourceDefinitions` define.
 
 pub mod approval;
+pub mod ca_bundle;
 pub mod columns;
 pub mod defaults;
 pub(crate) mod definition;
+pub mod establish;
 pub mod kind;
-mod place;
+pub(crate) mod place;
 pub mod prune;
+pub mod review;
 pub mod rules;
 mod scale;
 pub mod structural;
 pub(crate) mod topology;
 mod validate;
 pub mod values;
+mod versions;
 
 use std::sync::{Arc, OnceLock};
 
@@ -24,17 +28,14 @@ use rules::Rules;
 pub(crate) use scale::Part;
 pub use scale::Scale;
 use structural::Structural;
+pub use versions::{Converter, Purpose, VersionSchema, Versions};
 
 /// One version of a definition: the part of a custom kind that built-in kinds do not have.
 #[derive(Debug)]
 pub struct Version {
-    pub schema: Structural,
+    pub schema: Arc<Structural>,
     /// The name of the definition.
     pub definition: String,
-    /// The name of the version in which new objects are stored.
-    pub storage_version: String,
-    /// That version, if it is a different one.
-    pub stored: Option<Arc<Version>>,
     /// The columns after the name.
     pub columns: Vec<Column>,
     pub scale: Option<Scale>,
@@ -47,13 +48,13 @@ pub struct Version {
     pub is_terminating: bool,
 }
 
-/// The conversion that the definition asks for. Only that of [`Self::None`] is implemented, and it is also used instead
-/// of webhooks.
+/// How objects are converted between the versions of their definition.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Conversion {
     /// Only `apiVersion` changes.
     None,
     Webhook {
+        /// `clientConfig`: where the webhook is.
         client_config: Value,
         /// `conversionReviewVersions`, in the order of preference.
         review_versions: Vec<String>,

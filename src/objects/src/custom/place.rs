@@ -3,7 +3,7 @@
 use crate::validate::Path;
 
 /// It refers to the place above. A path is made only for an error: keys may be megabytes long.
-pub(super) enum Place<'p> {
+pub(crate) enum Place<'p> {
     Root(&'p Path),
     Child(&'p Place<'p>, &'p str),
     Key(&'p Place<'p>, &'p str),
@@ -17,7 +17,7 @@ thread_local! {
 }
 
 impl Place<'_> {
-    pub(super) fn path(&self) -> Path {
+    pub(crate) fn path(&self) -> Path {
         #[cfg(test)]
         {
             PATHS.set(PATHS.get() + 1);

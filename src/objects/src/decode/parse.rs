@@ -3,7 +3,7 @@
 use serde::de::{DeserializeSeed, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-use super::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_FIELD_ERRORS, MAX_VALUES, Place, text};
+use super::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_FIELD_ERRORS, MAX_VALUES, Place, syntax, text};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Parsed {
@@ -23,28 +23,53 @@ pub fn parse(body: &[u8]) -> Result<Parsed, DecodeError> {
     if body.len() > MAX_BODY_BYTES {
         return Err(DecodeError::TooLarge { bytes: body.len() });
     }
+    parse_long(body)
+}
+
+/// Like [`parse`], for a caller that limits the length of the body itself.
+pub fn parse_long(body: &[u8]) -> Result<Parsed, DecodeError> {
+    tree(body, Duplicates::Report)
+}
+
+/// Parses a body in which no object may have a key twice. The caller limits its length.
+pub fn parse_unique(body: &[u8]) -> Result<Value, DecodeError> {
+    tree(body, Duplicates::Refuse).map(|parsed| parsed.value)
+}
+
+fn tree(body: &[u8], on_duplicate: Duplicates) -> Result<Parsed, DecodeError> {
     let body = &*text::utf8(body)?;
-    let mut state = State { duplicates: Vec::new(), values: 0, exceeded: None };
+    let mut state = State { on_duplicate, duplicates: Vec::new(), values: 0, stopped: None };
     let mut deserializer = serde_json::Deserializer::from_slice(body);
     let seed = Tree { state: &mut state, place: &Place::ROOT, depth: 0 };
     let parsed = seed.deserialize(&mut deserializer).and_then(|value| deserializer.end().map(|()| value));
-    match (parsed, state.exceeded) {
-        (_, Some(Exceeded::Depth)) => Err(DecodeError::TooDeep),
-        (_, Some(Exceeded::Values)) => Err(DecodeError::TooMany),
-        (Err(error), None) => Err(DecodeError::Syntax(error.to_string())),
-        (Ok(value), None) => Ok(Parsed { value, duplicates: state.duplicates }),
+    match (parsed, state.stopped) {
+        (_, Some(Stopped::Depth)) => Err(DecodeError::TooDeep),
+        (_, Some(Stopped::Values)) => Err(DecodeError::TooMany),
+        (Err(error), Some(Stopped::Duplicate)) => Err(DecodeError::Syntax(syntax::duplicate(body, &error))),
+        (Err(error), _) => Err(DecodeError::Syntax(syntax::cause(body, &error))),
+        (Ok(value), _) => Ok(Parsed { value, duplicates: state.duplicates }),
     }
 }
 
-enum Exceeded {
+/// What to do about a key that an object has already.
+#[derive(Clone, Copy, PartialEq)]
+enum Duplicates {
+    Report,
+    Refuse,
+}
+
+/// Why parsing has stopped before the end, if not for the syntax.
+enum Stopped {
     Depth,
     Values,
+    Duplicate,
 }
 
 struct State {
+    on_duplicate: Duplicates,
     duplicates: Vec<String>,
     values: usize,
-    exceeded: Option<Exceeded>,
+    stopped: Option<Stopped>,
 }
 
 struct Tree<'s, 'p> {
@@ -56,7 +81,7 @@ struct Tree<'s, 'p> {
 impl Tree<'_, '_> {
     fn enter<E: serde::de::Error>(&mut self) -> Result<(), E> {
         if self.depth >= MAX_DEPTH {
-            self.state.exceeded = Some(Exceeded::Depth);
+            self.state.stopped = Some(Stopped::Depth);
             return Err(E::custom("too deep"));
         }
         Ok(())
@@ -69,7 +94,7 @@ impl<'de> DeserializeSeed<'de> for Tree<'_, '_> {
     fn deserialize<D: serde::Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         self.state.values += 1;
         if self.state.values > MAX_VALUES {
-            self.state.exceeded = Some(Exceeded::Values);
+            self.state.stopped = Some(Stopped::Values);
             return Err(D::Error::custom("too many values"));
         }
         deserializer.deserialize_any(self)
@@ -128,6 +153,10 @@ impl<'de> Visitor<'de> for Tree<'_, '_> {
         self.enter()?;
         let mut map = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
+            if self.state.on_duplicate == Duplicates::Refuse && map.contains_key(&key) {
+                self.state.stopped = Some(Stopped::Duplicate);
+                return Err(A::Error::custom("duplicate key"));
+            }
             let place = self.place.key(&key);
             let seed = Tree { state: &mut *self.state, place: &place, depth: self.depth + 1 };
             let value = entries.next_value_seed(seed)?;

@@ -3,12 +3,15 @@
 //! Every route that accepts manifests uses this parser. Errors name the line, the column and the cause.
 
 mod cause;
+mod lines;
 mod scalar;
 
 use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 use serde_saphyr::granit_parser::{self, Event, Marker, Parser, ScalarStyle, Tag};
+
+pub use lines::{YamlStep, yaml_line};
 
 use super::parse::Parsed;
 use super::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_FIELD_ERRORS, MAX_VALUES, Place, text};
@@ -47,7 +50,12 @@ pub struct YamlDocument {
 /// # Errors
 /// Invalid YAML, and more values or levels than a JSON body may have.
 pub fn yaml_documents(body: &[u8]) -> Result<Vec<YamlDocument>, DecodeError> {
-    if body.len() > MAX_BODY_BYTES {
+    documents_up_to(body, MAX_BODY_BYTES)
+}
+
+/// As [`yaml_documents`], with another limit of the size.
+pub(crate) fn documents_up_to(body: &[u8], bytes_max: usize) -> Result<Vec<YamlDocument>, DecodeError> {
+    if body.len() > bytes_max {
         return Err(DecodeError::TooLarge { bytes: body.len() });
     }
     let bytes = text::utf8(body)?;

@@ -53,8 +53,8 @@ pub(super) fn job_prepare(new: &mut Value, old: Option<&Value>) {
     place::set(new, &["spec", "selector"], json!({"matchLabels": {"batch.kubernetes.io/controller-uid": uid}}));
 }
 
-/// The labels, and their old names, which clients still use.
-const JOB_LABELS: [&str; 4] =
+/// The labels by which a Job finds its Pods, and their old names, which clients still use.
+pub const JOB_LABELS: [&str; 4] =
     ["batch.kubernetes.io/controller-uid", "batch.kubernetes.io/job-name", "controller-uid", "job-name"];
 
 pub(super) fn cron_job_defaults(object: &mut Value) {

@@ -59,6 +59,13 @@ pub(super) fn autoscaler_defaults(object: &mut Value) {
     }
 }
 
+/// What was requested never changes.
+pub(super) fn signing_request_prepare(request: &mut Value, old: Option<&Value>) {
+    if let Some(old) = old {
+        place::keep(request, old, &["spec"]);
+    }
+}
+
 pub(super) fn priority_class_defaults(object: &mut Value) {
     place::fill_text(object, "preemptionPolicy", "PreemptLowerPriority");
 }

@@ -1,4 +1,4 @@
-//! Defaults of Namespaces, Nodes, Secrets, volumes, claims and LimitRanges.
+//! Defaults of Namespaces, Nodes, Secrets, volumes, claims, quotas and LimitRanges.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -76,6 +76,12 @@ pub(super) fn claim_defaults(object: &mut Value) {
 pub(super) fn storage_class_defaults(object: &mut Value) {
     place::fill_text(object, "reclaimPolicy", "Delete");
     place::fill_text(object, "volumeBindingMode", "Immediate");
+}
+
+pub(super) fn quota_defaults(object: &mut Value) {
+    if let Some(hard) = place::get_mut(object, &["spec", "hard"]) {
+        pod::quantities(hard);
+    }
 }
 
 /// For containers, default limits default to the maxima, and default requests to the default limits, then to the minima.

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::api_access;
 use crate::place;
 use crate::quantity::Quantity;
 use crate::system_objects;
@@ -252,8 +253,8 @@ fn field_references(source: &mut Value) {
     }
 }
 
-/// Ephemeral containers change only through their own subresource. Defaults that a new Pod got from the cluster, its
-/// priority and its tolerations of unavailable nodes, stay if an update omits them.
+/// Ephemeral containers change only through their own subresource. What a new Pod got from the cluster, such as its
+/// priority, its tolerations of unavailable nodes and its access to the API, stays if an update omits it.
 pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
     let Some(old) = old else { return };
     place::keep(new, old, &["spec", "ephemeralContainers"]);
@@ -261,6 +262,9 @@ pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
         if place::get(new, &["spec", field]).is_none() {
             place::keep(new, old, &["spec", field]);
         }
+    }
+    if let (Some(new), Some(old)) = (place::get_mut(new, &["spec"]), place::get(old, &["spec"])) {
+        api_access::keep(new, old);
     }
     for toleration in place::items(old, &["spec", "tolerations"]) {
         let taint = place::text_or_empty(toleration, &["key"]);
@@ -270,13 +274,22 @@ pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
     }
 }
 
-/// The status of a new Pod.
+/// The status of a new Pod. The scheduler does not see one with gates.
 #[must_use]
 pub fn initial_status(pod: &Value) -> Value {
-    json!({"phase": "Pending", "qosClass": quality_of_service(pod)})
+    let mut status = json!({"phase": "Pending", "qosClass": quality_of_service(pod)});
+    if !place::items(pod, &["spec", "schedulingGates"]).is_empty() {
+        let gated = json!({
+            "type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
+            "message": "Scheduling is blocked due to non-empty scheduling gates",
+            "lastProbeTime": null, "lastTransitionTime": null,
+        });
+        place::push(&mut status, &["conditions"], gated);
+    }
+    status
 }
 
-fn quality_of_service(pod: &Value) -> &'static str {
+pub(crate) fn quality_of_service(pod: &Value) -> &'static str {
     let mut any = false;
     let mut guaranteed = true;
     for list in ["initContainers", "containers"] {

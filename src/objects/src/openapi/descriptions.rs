@@ -45,7 +45,7 @@ const OWN: &[(&str, &str, &str)] = &[
     ),
     (SPEC, "name", "Name in the Quilt API. Several workloads may have the same."),
     (SPEC, "replicas", "How many replicas to run, 1 to 10000."),
-    (SPEC, "command", "Program and arguments."),
+    (SPEC, "command", "Program and arguments. Required without an image, which has a command of its own."),
     (SPEC, "image", "Image to run the command in. Without an image it runs directly on the node."),
     (SPEC, "environment", "Environment variables."),
     (SPEC, "labels", "Labels of every replica."),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use super::Registry;
+use crate::custom::Versions;
 use crate::kind::{Generation, Kind, Origin, Scope, Subresource, Verb, split_api_version};
 use crate::schema::{
     Field, Gvk, ListType, ListWire, Object, PatchStrategy, Schema, Shape, Text, Type, TypeId, UnknownFields,
@@ -207,6 +208,7 @@ impl Builder {
             types: Arc::default(),
             schema: TypeId(0),
             custom: None,
+            versions: Versions::default(),
         };
         let mut type_name = "";
         for word in words {

@@ -126,6 +126,13 @@ impl LabelSelector {
         if requirements.is_empty() { Self::nothing() } else { Self::sorted(requirements) }
     }
 
+    /// The selector with further requirements. One that matches nothing still does.
+    #[must_use]
+    pub fn and(mut self, further: impl IntoIterator<Item = Requirement>) -> Self {
+        self.requirements.extend(further);
+        Self { nothing: self.nothing, ..Self::sorted(self.requirements) }
+    }
+
     #[must_use]
     pub fn matches(&self, labels: Option<&Map<String, Value>>) -> bool {
         self.matches_with(|key| labels.and_then(|labels| labels.get(key)).and_then(Value::as_str))

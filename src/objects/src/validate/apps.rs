@@ -1,17 +1,17 @@
-//! Deployments, ReplicaSets, StatefulSets, DaemonSets, Jobs, CronJobs.
+//! Deployments, ReplicaSets, ReplicationControllers, StatefulSets and DaemonSets.
 
 use serde_json::Value;
 
-use super::{FieldError, Path, immutable, not_negative, one_of, pod, required_text};
-use crate::hooks;
+use super::{FieldError, Path, immutable, invalid, not_negative, one_of, pod};
 use crate::int_or_string;
+use crate::names;
 use crate::place;
 use crate::select::LabelSelector;
 
 pub(crate) fn deployment(object: &Value, errors: &mut Vec<FieldError>) {
     let (spec, at) = (&object["spec"], Path::new("spec"));
     not_negative(spec, "replicas", &at, errors);
-    selected_template(object, "deployment", Restart::Always, errors);
+    selected_template(object, "deployment", Restart::Always("ReplicaSet"), errors);
     for field in ["minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds"] {
         not_negative(spec, field, &at, errors);
     }
@@ -74,13 +74,14 @@ fn share(holder: &Value, key: &str, at: &Path, errors: &mut Vec<FieldError>) -> 
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Restart {
-    Always,
+pub(super) enum Restart {
+    /// In Pods of this kind of owner.
+    Always(&'static str),
     NotAlways,
 }
 
 /// Checks that the selector is not empty and selects the template's Pods, and that the template is valid.
-fn selected_template(object: &Value, word: &str, restart: Restart, errors: &mut Vec<FieldError>) {
+pub(super) fn selected_template(object: &Value, word: &str, restart: Restart, errors: &mut Vec<FieldError>) {
     let at = Path::new("spec");
     let selector = place::get(object, &["spec", "selector"]);
     let template = place::get(object, &["spec", "template"]);
@@ -109,7 +110,7 @@ fn selected_template(object: &Value, word: &str, restart: Restart, errors: &mut 
     restarting_template(template, &at, restart, errors);
 }
 
-fn restarting_template(template: Option<&Value>, at: &Path, restart: Restart, errors: &mut Vec<FieldError>) {
+pub(super) fn restarting_template(template: Option<&Value>, at: &Path, restart: Restart, errors: &mut Vec<FieldError>) {
     let at = at.child("template");
     let Some(template) = template else {
         errors.push(FieldError::required(&at, ""));
@@ -117,18 +118,22 @@ fn restarting_template(template: Option<&Value>, at: &Path, restart: Restart, er
     };
     pod::template(template, &at, errors);
     let policy = place::text_or_empty(template, &["spec", "restartPolicy"]);
-    let supported: &[&str] = match restart {
-        Restart::Always => &["Always"],
-        Restart::NotAlways => &["Never", "OnFailure"],
-    };
-    let known = ["Always", "Never", "OnFailure"].contains(&policy);
-    if known && !supported.contains(&policy) {
-        let at = at.child("spec").child("restartPolicy");
-        errors.push(FieldError::not_supported(&at, &policy.into(), supported));
+    let at_policy = at.child("spec").child("restartPolicy");
+    match (restart, policy) {
+        (Restart::Always(_), "Never" | "OnFailure") => {
+            errors.push(FieldError::not_supported(&at_policy, &policy.into(), &["Always"]));
+        }
+        // The default, which says that none was given.
+        (Restart::NotAlways, "Always") => {
+            errors.push(FieldError::required(&at_policy, "valid values: \"OnFailure\", \"Never\""));
+        }
+        _ => {}
     }
-    if restart == Restart::Always && place::get(template, &["spec", "activeDeadlineSeconds"]).is_some() {
+    if let Restart::Always(owner) = restart
+        && place::get(template, &["spec", "activeDeadlineSeconds"]).is_some()
+    {
         let at = at.child("spec").child("activeDeadlineSeconds");
-        errors.push(FieldError::forbidden(&at, "activeDeadlineSeconds in ReplicaSet is not Supported"));
+        errors.push(FieldError::forbidden(&at, &format!("activeDeadlineSeconds in {owner} is not Supported")));
     }
 }
 
@@ -140,7 +145,7 @@ pub(crate) fn replica_set(object: &Value, errors: &mut Vec<FieldError>) {
     let (spec, at) = (&object["spec"], Path::new("spec"));
     not_negative(spec, "replicas", &at, errors);
     not_negative(spec, "minReadySeconds", &at, errors);
-    selected_template(object, "replicaset", Restart::Always, errors);
+    selected_template(object, "replicaset", Restart::Always("ReplicaSet"), errors);
 }
 
 pub(crate) fn replication_controller(object: &Value, errors: &mut Vec<FieldError>) {
@@ -156,7 +161,7 @@ pub(crate) fn replication_controller(object: &Value, errors: &mut Vec<FieldError
         let labels = place::get(template, &["metadata", "labels"]).unwrap_or(&Value::Null);
         errors.push(FieldError::invalid(&at, labels, "`selector` does not match template `labels`"));
     }
-    restarting_template(place::get(spec, &["template"]), &at, Restart::Always, errors);
+    restarting_template(place::get(spec, &["template"]), &at, Restart::Always("ReplicationController"), errors);
 }
 
 pub(crate) fn stateful_set(object: &Value, errors: &mut Vec<FieldError>) {
@@ -164,10 +169,23 @@ pub(crate) fn stateful_set(object: &Value, errors: &mut Vec<FieldError>) {
     for field in ["replicas", "minReadySeconds", "revisionHistoryLimit"] {
         not_negative(spec, field, &at, errors);
     }
-    one_of(spec, "podManagementPolicy", &["OrderedReady", "Parallel"], &at, errors);
+    if let Some(start) = place::get(spec, &["ordinals"]) {
+        not_negative(start, "start", &at.child("ordinals"), errors);
+    }
+    let policy = place::text_or_empty(spec, &["podManagementPolicy"]);
+    if !["", "OrderedReady", "Parallel"].contains(&policy) {
+        let detail = "must be 'OrderedReady' or 'Parallel'";
+        errors.push(FieldError::invalid(&at.child("podManagementPolicy"), &policy.into(), detail));
+    }
+    let service = place::text_or_empty(spec, &["serviceName"]);
+    if !service.is_empty() {
+        invalid(errors, &at.child("serviceName"), service, names::dns1123_label(service));
+    }
     if let Some(strategy) = place::get(spec, &["updateStrategy"]) {
         let at = at.child("updateStrategy");
-        one_of(strategy, "type", &["OnDelete", "RollingUpdate"], &at, errors);
+        if !["", "OnDelete", "RollingUpdate"].contains(&place::text_or_empty(strategy, &["type"])) {
+            errors.push(FieldError::invalid(&at, strategy, "must be 'RollingUpdate' or 'OnDelete'"));
+        }
         if let Some(rolling) = place::get(strategy, &["rollingUpdate"]) {
             if place::text(strategy, &["type"]) == Some("OnDelete") {
                 let detail = "only allowed for updateStrategy 'RollingUpdate'";
@@ -200,7 +218,7 @@ pub(crate) fn stateful_set(object: &Value, errors: &mut Vec<FieldError>) {
         *volumes = all.into();
     }
     let checked = if place::get(object, &["spec", "template"]).is_some() { &with_claims } else { object };
-    selected_template(checked, "statefulset", Restart::Always, errors);
+    selected_template(checked, "statefulset", Restart::Always("StatefulSet"), errors);
 }
 
 pub(crate) fn stateful_set_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
@@ -230,7 +248,7 @@ pub(crate) fn daemon_set(object: &Value, errors: &mut Vec<FieldError>) {
     let (spec, at) = (&object["spec"], Path::new("spec"));
     not_negative(spec, "minReadySeconds", &at, errors);
     not_negative(spec, "revisionHistoryLimit", &at, errors);
-    selected_template(object, "daemonset", Restart::Always, errors);
+    selected_template(object, "daemonset", Restart::Always("DaemonSet"), errors);
     if let Some(strategy) = place::get(spec, &["updateStrategy"]) {
         let at = at.child("updateStrategy");
         one_of(strategy, "type", &["OnDelete", "RollingUpdate"], &at, errors);
@@ -244,83 +262,5 @@ pub(crate) fn daemon_set(object: &Value, errors: &mut Vec<FieldError>) {
                 errors.push(FieldError::invalid(&at.child("maxUnavailable"), value, detail));
             }
         }
-    }
-}
-
-pub(crate) fn job(object: &Value, errors: &mut Vec<FieldError>) {
-    job_spec(&object["spec"], &Path::new("spec"), errors);
-    selected_template(object, "job", Restart::NotAlways, errors);
-}
-
-fn job_spec(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    for field in [
-        "parallelism",
-        "completions",
-        "activeDeadlineSeconds",
-        "backoffLimit",
-        "ttlSecondsAfterFinished",
-        "maxFailedIndexes",
-    ] {
-        not_negative(spec, field, at, errors);
-    }
-    one_of(spec, "completionMode", &["Indexed", "NonIndexed"], at, errors);
-    if place::text(spec, &["completionMode"]) == Some("Indexed") && place::get(spec, &["completions"]).is_none() {
-        errors.push(FieldError::required(&at.child("completions"), "when completion mode is Indexed"));
-    }
-}
-
-pub(crate) fn job_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    let (new, old, at) = (&new["spec"], &old["spec"], Path::new("spec"));
-    for field in ["selector", "completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy"] {
-        immutable(new, old, field, &at, errors);
-    }
-    let indexed = place::text(new, &["completionMode"]) == Some("Indexed");
-    if !(indexed && place::get(new, &["completions"]) == place::get(new, &["parallelism"])) {
-        immutable(new, old, "completions", &at, errors);
-    }
-    if !place::flag(old, &["suspend"]) {
-        immutable(&with_host_ports(new), &with_host_ports(old), "template", &at, errors);
-    }
-}
-
-fn with_host_ports(spec: &Value) -> Value {
-    let mut spec = spec.clone();
-    if let Some(pod) = place::get_mut(&mut spec, &["template", "spec"]) {
-        hooks::default_host_ports(pod);
-    }
-    spec
-}
-
-/// Longest name of a CronJob: names of its Jobs have a dash and ten digits more and must be valid labels.
-const CRON_JOB_NAME_BYTES_MAX: usize = 52;
-
-pub(crate) fn cron_job(object: &Value, errors: &mut Vec<FieldError>) {
-    let (spec, at) = (&object["spec"], Path::new("spec"));
-    let name = place::text_or_empty(object, &["metadata", "name"]);
-    if name.len() > CRON_JOB_NAME_BYTES_MAX {
-        let detail = format!("must be no more than {CRON_JOB_NAME_BYTES_MAX} characters");
-        errors.push(FieldError::invalid(&Path::new("metadata.name"), &name.into(), &detail));
-    }
-    if let Some(schedule) = required_text(spec, "schedule", &at, errors) {
-        let fields = schedule.split_whitespace().count();
-        if schedule.contains("TZ") {
-            let detail = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
-            errors.push(FieldError::invalid(&at.child("schedule"), &schedule.into(), detail));
-        } else if !schedule.starts_with('@') && fields != 5 {
-            let detail = format!("expected exactly 5 fields, found {fields}");
-            errors.push(FieldError::invalid(&at.child("schedule"), &schedule.into(), &detail));
-        }
-    }
-    one_of(spec, "concurrencyPolicy", &["Allow", "Forbid", "Replace"], &at, errors);
-    for field in ["startingDeadlineSeconds", "successfulJobsHistoryLimit", "failedJobsHistoryLimit"] {
-        not_negative(spec, field, &at, errors);
-    }
-    let at = at.child("jobTemplate").child("spec");
-    match place::get(spec, &["jobTemplate", "spec"]) {
-        Some(job) => {
-            job_spec(job, &at, errors);
-            restarting_template(place::get(job, &["template"]), &at, Restart::NotAlways, errors);
-        }
-        None => errors.push(FieldError::required(&at.child("template"), "")),
     }
 }

@@ -175,6 +175,17 @@ pub(crate) fn claim(object: &Value, errors: &mut Vec<FieldError>) {
     pod::resources(spec, &at.child("resources"), errors);
 }
 
+/// A claim keeps its volume once it has one.
+pub(crate) fn claim_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
+    const VOLUME: [&str; 2] = ["spec", "volumeName"];
+    let before = place::text_or_empty(old, &VOLUME);
+    if !before.is_empty() && place::text_or_empty(new, &VOLUME) != before {
+        let detail = "spec is immutable after creation except resources.requests and volumeAttributesClassName for \
+                      bound claims";
+        errors.push(FieldError::forbidden(&Path::new("spec"), detail));
+    }
+}
+
 pub(crate) fn lease(object: &Value, errors: &mut Vec<FieldError>) {
     let at = Path::new("spec");
     let Some(spec) = place::get(object, &["spec"]) else { return };

@@ -5,6 +5,7 @@
 use serde_json::Value;
 
 use super::{FieldError, IMMUTABLE, Path};
+use crate::custom::place::Place;
 use crate::kind::Kind;
 use crate::schema::{Field, Node};
 
@@ -14,16 +15,18 @@ const DEPTH_MAX: usize = 64;
 /// Checks allowed values and bounds, except in the status: controllers of another version may write other values.
 pub(super) fn check(kind: &Kind, object: &Value, errors: &mut Vec<FieldError>) {
     let mut found = Vec::new();
-    walk(kind.node(), object, None, &Path::new(""), 0, &mut |field, value, _, at| rules(field, value, at, &mut found));
+    walk(kind.node(), object, None, &Place::Root(&Path::new("")), 0, &mut |field, value, _, at| {
+        rules(field, value, at, &mut found);
+    });
     merge(errors, found);
 }
 
 /// Checks fields declared immutable.
 pub(super) fn check_update(kind: &Kind, new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     let mut found = Vec::new();
-    walk(kind.node(), new, Some(old), &Path::new(""), 0, &mut |field, value, before, at| {
+    walk(kind.node(), new, Some(old), &Place::Root(&Path::new("")), 0, &mut |field, value, before, at| {
         if field.immutable && before.is_some_and(|before| before != value && !before.is_null()) {
-            found.push(FieldError::invalid(at, value, IMMUTABLE));
+            found.push(FieldError::invalid(&at.path(), value, IMMUTABLE));
         }
     });
     merge(errors, found);
@@ -37,9 +40,9 @@ fn merge(errors: &mut Vec<FieldError>, found: Vec<FieldError>) {
     }
 }
 
-type Visit<'v> = dyn FnMut(&Field, &Value, Option<&Value>, &Path) + 'v;
+type Visit<'v> = dyn FnMut(&Field, &Value, Option<&Value>, &Place<'_>) + 'v;
 
-fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Path, depth: usize, visit: &mut Visit<'_>) {
+fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Place<'_>, depth: usize, visit: &mut Visit<'_>) {
     if depth > DEPTH_MAX {
         return;
     }
@@ -49,12 +52,12 @@ fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Path, depth: us
             for field in fields.filter(|field| depth > 0 || field.name != "status") {
                 let absent = map.get(&*field.name).is_none_or(is_unset);
                 if absent && field.rules.iter().any(|(rule, _)| rule == "required") {
-                    visit(field, &Value::Null, None, &at.child(&field.name));
+                    visit(field, &Value::Null, None, &Place::Child(at, &field.name));
                 }
             }
             for (key, value) in map.iter().filter(|(key, value)| !value.is_null() && (depth > 0 || *key != "status")) {
                 if let Some((field, place)) = node.field(key) {
-                    let (at, old) = (at.child(key), old.and_then(|old| old.get(key)));
+                    let (at, old) = (Place::Child(at, key), old.and_then(|old| old.get(key)));
                     visit(field, value, old, &at);
                     walk(place, value, old, &at, depth + 1, visit);
                 }
@@ -63,7 +66,7 @@ fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Path, depth: us
         Value::Object(map) => {
             for (key, value) in map {
                 if let Some(element) = node.element() {
-                    walk(element, value, old.and_then(|old| old.get(key)), &at.key(key), depth + 1, visit);
+                    walk(element, value, old.and_then(|old| old.get(key)), &Place::Key(at, key), depth + 1, visit);
                 }
             }
         }
@@ -71,7 +74,7 @@ fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Path, depth: us
         Value::Array(items) => {
             for (index, value) in items.iter().enumerate() {
                 if let Some(element) = node.element() {
-                    walk(element, value, None, &at.index(index), depth + 1, visit);
+                    walk(element, value, None, &Place::Index(at, index), depth + 1, visit);
                 }
             }
         }
@@ -80,14 +83,14 @@ fn walk(node: Node<'_>, value: &Value, old: Option<&Value>, at: &Path, depth: us
 }
 
 /// Adds an error if the value is not one of the allowed ones.
-fn allowed(field: &Field, value: &Value, at: &Path, found: &mut Vec<FieldError>) {
+fn allowed(field: &Field, value: &Value, at: &Place<'_>, found: &mut Vec<FieldError>) {
     if let Some(text) = value.as_str()
         && !text.is_empty()
         && !field.enumeration.is_empty()
         && !field.enumeration.iter().any(|word| word == text)
     {
         let words: Vec<&str> = field.enumeration.iter().filter(|word| !word.is_empty()).map(|word| &**word).collect();
-        found.push(FieldError::not_supported(at, value, &words));
+        found.push(FieldError::not_supported(&at.path(), value, &words));
     }
 }
 
@@ -102,34 +105,38 @@ fn is_unset(value: &Value) -> bool {
     }
 }
 
-fn rules(field: &Field, value: &Value, at: &Path, found: &mut Vec<FieldError>) {
+fn rules(field: &Field, value: &Value, at: &Place<'_>, found: &mut Vec<FieldError>) {
     if value.is_null() {
-        found.push(FieldError::required(at, ""));
+        found.push(FieldError::required(&at.path(), ""));
         return;
     }
     allowed(field, value, at, found);
     for (index, item) in value.as_array().into_iter().flatten().enumerate() {
-        allowed(field, item, &at.index(index), found);
+        allowed(field, item, &Place::Index(at, index), found);
     }
     for (rule, bound) in &field.rules {
         let Ok(bound) = bound.parse::<i64>() else { continue };
         let size = usize::try_from(bound).unwrap_or(0);
         match (&**rule, value) {
             ("minimum", Value::Number(number)) if number.as_i64().is_some_and(|number| number < bound) => {
-                found.push(FieldError::invalid(at, value, &format!("must be greater than or equal to {bound}")));
+                found.push(FieldError::invalid(
+                    &at.path(),
+                    value,
+                    &format!("must be greater than or equal to {bound}"),
+                ));
             }
             ("maximum", Value::Number(number)) if number.as_i64().is_some_and(|number| number > bound) => {
-                found.push(FieldError::invalid(at, value, &format!("must be less than or equal to {bound}")));
+                found.push(FieldError::invalid(&at.path(), value, &format!("must be less than or equal to {bound}")));
             }
             ("maxLength" | "maxBytes", Value::String(text)) if text.len() > size => {
-                found.push(FieldError::too_long(at, size));
+                found.push(FieldError::too_long(&at.path(), size));
             }
-            ("minLength", Value::String(text)) if text.len() < size => found.push(FieldError::required(at, "")),
+            ("minLength", Value::String(text)) if text.len() < size => found.push(FieldError::required(&at.path(), "")),
             ("maxItems", Value::Array(items)) if items.len() > size => {
-                found.push(FieldError::too_many(at, items.len(), size));
+                found.push(FieldError::too_many(&at.path(), items.len(), size));
             }
             ("minItems", Value::Array(items)) if items.len() < size => {
-                found.push(FieldError::invalid(at, value, &format!("must have at least {size} items")));
+                found.push(FieldError::invalid(&at.path(), value, &format!("must have at least {size} items")));
             }
             _ => {}
         }

@@ -48,10 +48,15 @@ fn pod_spec(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
         errors.push(FieldError::required(&at.child("containers"), ""));
     }
     let mut container_names = BTreeSet::new();
+    let targets = ["containers", "initContainers"].into_iter().flat_map(|list| place::items(spec, &[list]));
+    let targets: BTreeSet<&str> = targets.filter_map(|one| place::text(one, &["name"])).collect();
     for list in CONTAINER_LISTS {
         for (index, one) in place::items(spec, &[list]).iter().enumerate() {
             let at = at.child(list).index(index);
             container(one, list, &at, &volumes, errors);
+            if list == "ephemeralContainers" {
+                ephemeral_container(one, &targets, &at, errors);
+            }
             if let Some(name) = place::text(one, &["name"]).filter(|name| !name.is_empty())
                 && !container_names.insert(name)
             {
@@ -193,6 +198,55 @@ fn container(container: &Value, list: &str, at: &Path, volumes: &BTreeSet<&str>,
     for hook in ["postStart", "preStop"] {
         if let Some(one) = place::get(container, &["lifecycle", hook]) {
             handler(one, &at.child("lifecycle").child(hook), errors);
+        }
+    }
+}
+
+/// What an ephemeral container can have. It is for looking at a Pod, so it has no probes, ports or resources.
+const EPHEMERAL_FIELDS: [&str; 17] = [
+    "args",
+    "command",
+    "env",
+    "envFrom",
+    "image",
+    "imagePullPolicy",
+    "name",
+    "securityContext",
+    "stdin",
+    "stdinOnce",
+    "targetContainerName",
+    "terminationMessagePath",
+    "terminationMessagePolicy",
+    "tty",
+    "volumeDevices",
+    "volumeMounts",
+    "workingDir",
+];
+
+/// `targets` are the containers whose processes it may want to see.
+fn ephemeral_container(container: &Value, targets: &BTreeSet<&str>, at: &Path, errors: &mut Vec<FieldError>) {
+    const NOT_EPHEMERAL: &str = "cannot be set for an Ephemeral Container";
+    if let Some(target) = place::text(container, &["targetContainerName"]).filter(|target| !target.is_empty())
+        && !targets.contains(target)
+    {
+        errors.push(FieldError::not_found(&at.child("targetContainerName"), &target.into()));
+    }
+    for (field, value) in container.as_object().into_iter().flatten() {
+        let is_empty = match value {
+            Value::Object(fields) => fields.is_empty(),
+            Value::Array(items) => items.is_empty(),
+            other => other.is_null(),
+        };
+        if !is_empty && !EPHEMERAL_FIELDS.contains(&field.as_str()) {
+            errors.push(FieldError::forbidden(&at.child(field), NOT_EPHEMERAL));
+        }
+    }
+    for (index, mount) in place::items(container, &["volumeMounts"]).iter().enumerate() {
+        for field in ["subPath", "subPathExpr"] {
+            if !place::text_or_empty(mount, &[field]).is_empty() {
+                let at = at.child("volumeMounts").index(index).child(field);
+                errors.push(FieldError::forbidden(&at, NOT_EPHEMERAL));
+            }
         }
     }
 }
@@ -390,6 +444,7 @@ pub(crate) fn pod_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>)
         return;
     }
     let at = Path::new("spec");
+    ephemeral_containers_update(new_spec, old_spec, &at.child("ephemeralContainers"), errors);
     let mut checked = new_spec.clone();
     for list in ["containers", "initContainers"] {
         let before = place::items(old_spec, &[list]);
@@ -421,16 +476,30 @@ pub(crate) fn pod_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>)
         errors.push(FieldError::forbidden(&at.child("tolerations"), detail));
     }
     place::keep(&mut checked, old_spec, &["tolerations"]);
-    if place::text_or_empty(old_spec, &["nodeName"]).is_empty() {
-        // Gates can only be removed, and the scheduler ignores the Pod as long as one is left.
-        let gates = place::items(new_spec, &["schedulingGates"]);
-        let before = place::items(old_spec, &["schedulingGates"]);
-        if gates.iter().all(|gate| before.contains(gate)) {
-            place::keep(&mut checked, old_spec, &["schedulingGates"]);
-        }
+    let gates = place::items(old_spec, &["schedulingGates"]);
+    for new in place::items(new_spec, &["schedulingGates"]).iter().filter(|gate| !gates.contains(gate)) {
+        let name = place::text_or_empty(new, &["name"]);
+        let detail = format!("only deletion is allowed, but found new scheduling gate '{name}'");
+        errors.push(FieldError::forbidden(&at.child("schedulingGates"), &detail));
     }
+    place::keep(&mut checked, old_spec, &["schedulingGates"]);
     if checked != *old_spec {
         errors.push(FieldError::forbidden(&at, UPDATE_FORBIDDEN));
+    }
+}
+
+/// Ephemeral containers can only be added.
+fn ephemeral_containers_update(new: &Value, old: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+    let new = place::items(new, &["ephemeralContainers"]);
+    for before in place::items(old, &["ephemeralContainers"]) {
+        let name = place::text_or_empty(before, &["name"]);
+        let change = match new.iter().find(|one| place::text_or_empty(one, &["name"]) == name) {
+            None => "removed",
+            Some(now) if now != before => "changed",
+            Some(_) => continue,
+        };
+        let detail = format!("existing ephemeral containers {name:?} may not be {change}");
+        errors.push(FieldError::forbidden(at, &detail));
     }
 }
 

@@ -1,5 +1,8 @@
 //! Validation errors, kind by kind, with the messages of Kubernetes.
 
+mod autoscaling;
+mod batch;
+
 use serde_json::{Value, json};
 
 use super::{create, update};
@@ -278,17 +281,33 @@ fn other_workloads() {
 
     let jobs = kind("batch", "v1", "Job");
     let found = errors(jobs, &deployment());
-    assert_eq!(
-        found,
-        ["spec.template.spec.restartPolicy: Unsupported value: \"Always\": supported values: \"Never\", \"OnFailure\""]
-    );
+    assert_eq!(found, ["spec.template.spec.restartPolicy: Required value: valid values: \"OnFailure\", \"Never\""]);
     let job = with(&deployment(), "/spec/template/spec/restartPolicy", json!("Never"));
     let found = update(jobs, &with(&job, "/spec/template/spec/containers/0/image", json!("j")), &job);
     assert_eq!(found[0].field, "spec.template");
 
     let cron = kind("batch", "v1", "CronJob");
     let object = json!({"metadata": {"name": "c", "namespace": "d"}, "spec": {"schedule": "* * *", "jobTemplate": {"spec": job["spec"]}}});
-    assert_eq!(errors(cron, &object), ["spec.schedule: Invalid value: \"* * *\": expected exactly 5 fields, found 3"]);
+    let object = with(&object, "/spec/jobTemplate/spec/selector", Value::Null);
+    assert_eq!(
+        errors(cron, &object),
+        ["spec.schedule: Invalid value: \"* * *\": expected exactly 5 fields, found 3: [* * *]"]
+    );
+}
+
+/// A claim can get a volume, and then keeps it.
+#[test]
+fn claims_keep_their_volume() {
+    let claims = kind("", "v1", "PersistentVolumeClaim");
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claim = json!({"metadata": {"name": "c", "namespace": "d"}, "spec": spec});
+    let bound = with(&claim, "/spec/volumeName", json!("own"));
+    assert!(update(claims, &bound, &claim).is_empty());
+    assert!(update(claims, &with(&bound, "/metadata/labels", json!({"a": "b"})), &bound).is_empty());
+    for changed in [claim, with(&bound, "/spec/volumeName", json!("of-others"))] {
+        let found = update(claims, &changed, &bound);
+        assert_eq!((found.len(), found[0].field.as_str()), (1, "spec"), "{changed}");
+    }
 }
 
 /// Services: ports, types, addresses.
@@ -393,9 +412,14 @@ fn core_kinds() {
 /// The rules that the table declares apply to kinds without checks of their own.
 #[test]
 fn declared_rules() {
-    let scalers = kind("autoscaling", "v2", "HorizontalPodAutoscaler");
-    let scaler = json!({"metadata": {"name": "h", "namespace": "d"}, "spec": {"maxReplicas": 0}});
-    assert_eq!(errors(scalers, &scaler), ["spec.maxReplicas: Invalid value: 0: must be greater than or equal to 1"]);
+    let controllers = kind("", "v1", "ReplicationController");
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod()["spec"]});
+    let controller = json!({"metadata": {"name": "r", "namespace": "d"},
+        "spec": {"minReadySeconds": -1, "selector": {"a": "b"}, "template": template}});
+    assert_eq!(
+        errors(controllers, &controller),
+        ["spec.minReadySeconds: Invalid value: -1: must be greater than or equal to 0"]
+    );
     let classes = kind("storage.k8s.io", "v1", "StorageClass");
     let class = json!({"metadata": {"name": "c"}, "volumeBindingMode": "Later"});
     assert_eq!(
@@ -431,7 +455,7 @@ fn workloads() {
         ("/spec/replicas", json!(10001), "spec.replicas: Invalid value: 10001"),
         ("/spec/replicas", json!(null), "spec.replicas: Required value"),
         ("/spec/name", json!(""), "spec.name: Required value"),
-        ("/spec/command", json!([]), "spec.command: Required value: must not be empty"),
+        ("/spec/command", json!([]), "spec.command: Required value: must not be empty without an image"),
         (
             "/spec/memory_limit_mb",
             json!(0),
@@ -445,6 +469,8 @@ fn workloads() {
         let found = errors(workloads, &with(&base, at, value.clone()));
         assert!(found.len() == 1 && found[0].starts_with(expected), "{at} = {value}: {found:?}");
     }
+    let image = json!({"metadata": base["metadata"], "spec": {"name": "web", "replicas": 1, "image": "web:1"}});
+    assert_eq!(errors(workloads, &image), Vec::<String>::new(), "an image has a command");
 }
 
 /// Validation never panics, whatever the shape of the object, and an object without a name is never valid.

@@ -33,8 +33,8 @@ pub(crate) fn workload(object: &Value, errors: &mut Vec<FieldError>) {
         }
         _ => {}
     }
-    if place::items(spec, &["command"]).is_empty() {
-        errors.push(FieldError::required(&at.child("command"), "must not be empty"));
+    if place::items(spec, &["command"]).is_empty() && place::text_or_empty(spec, &["image"]).is_empty() {
+        errors.push(FieldError::required(&at.child("command"), "must not be empty without an image"));
     }
     number(spec, "memory_limit_mb", 1, i64::from(i32::MAX), &at, errors);
     if let Some(percent) = place::get(spec, &["cpu_limit_percent"])

@@ -1,18 +1,27 @@
-//! Version and free disk space of a replica, reported to the others for `quiltd operator raft list-peers`.
+//! Version, free disk space and certificates of a replica, reported to the others for `quiltd status`.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_raft::Replica;
+use quilt_api::Api;
 use serde_json::json;
+
+use crate::operator::certificates;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(replica: Replica, data_dir: std::path::PathBuf, stop: impl Future<Output = ()>) {
+pub(super) async fn run(api: Arc<Api>, data_dir: std::path::PathBuf, stop: impl Future<Output = ()>) {
     tokio::pin!(stop);
     loop {
-        let about = json!({ "version": env!("CARGO_PKG_VERSION"), "disk_free_percent": disk_free_percent(&data_dir) });
-        replica.describe(about.to_string());
+        let about = json!({
+            "version": env!("CARGO_PKG_VERSION"),
+            "disk_free_percent": disk_free_percent(&data_dir),
+            "certificates": certificates::of(&data_dir),
+            "audit_alarm": api.options.audit.as_ref().and_then(|audit| audit.alarm()),
+            "login_alarm": api.options.external.as_ref().and_then(|external| external.alarm()),
+        });
+        api.replica.describe(about.to_string());
         if tokio::time::timeout(UPDATE_INTERVAL, &mut stop).await.is_ok() {
             return;
         }

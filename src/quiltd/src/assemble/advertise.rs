@@ -47,6 +47,9 @@ mod tests {
             names: Vec::new(),
             kv_api: KvApi::Off,
             log_keep_bytes: 1 << 20,
+            webhook_allow: Vec::new(),
+            external: None,
+            audit: None,
         }
     }
 

@@ -10,6 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quilt_api::authn::{Secret, SecretKind};
 use quilt_api::bootstrap::{ControlPlane, control_plane};
+use quilt_api::limits::Settings;
 use quilt_api::{Api, ApiOptions, RootKey, Server};
 use quilt_proto::{ClusterId, ReplicaId};
 use quilt_raft::{Consistency, Options, Parts, Replica};
@@ -65,6 +66,7 @@ impl Fixture {
             tenant_key: None,
             pod_cidr: "10.244.0.0/16".into(),
             serving_ca_pem: String::new(),
+            limits: Settings::default(),
         };
         control_plane(&replica, &first, DEADLINE).await.expect("the first objects are created");
         let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), replica.clone());

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use quilt_api::RootKey;
 use quilt_api::authn::Digest;
+use quilt_api::limits::Settings;
 use quilt_api::roster::{Authorities, Roster};
 use quilt_raft::{Leadership, Replica};
 use tokio::sync::watch;
@@ -61,6 +62,7 @@ async fn create(replica: &Replica, first: &FirstObjects, root: &RootKey, deadlin
         tenant_key: first.api_key_sha256.as_deref().map(digest).transpose()?,
         pod_cidr: POD_CIDR.into(),
         serving_ca_pem: first.serving_ca_pem.clone(),
+        limits: Settings::of_new_control_plane(),
     };
     quilt_api::bootstrap::control_plane(replica, &control_plane, deadline).await?;
     if let Some(authorities) = &first.authorities {

@@ -6,19 +6,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
+use quilt_api::RootKey;
 use quilt_api::roster::{Authorities, PemPair};
-use quilt_api::{AgentCredential, RootKey};
-use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::TlsAcceptor;
 
 use crate::assemble::Options;
 use crate::assemble::first_start::FirstObjects;
+use crate::assemble::renewal::{self, Source};
 use crate::exit::{Failure, Hinted};
 use crate::http::{certificates, private_key};
 use crate::join::Joined;
+use crate::tls::any_client::AnyClient;
 use crate::tls::authority::{Authority, Subject};
 use crate::tls::files::{self, ReplicaFiles};
+use crate::tls::live::LiveCertificate;
+use crate::tls::validity;
 use crate::{host, output, secret};
 
 pub(crate) struct ReplicaIdentity {
@@ -73,6 +76,12 @@ pub(crate) fn load(options: &Options) -> anyhow::Result<ReplicaIdentity> {
         }
         create(options, &paths)?;
     }
+    // The present certificates may be valid for long: a directory that cannot be written must not prevent the start.
+    if let Some(authorities) = authorities(&paths)?
+        && let Err(error) = renewal::renew(&paths, options.id, 0, validity::now(), Some((&authorities, Source::Local)))
+    {
+        tracing::error!("cannot renew the certificates of this replica: {error:#}");
+    }
     read(&options.data_dir)
 }
 
@@ -98,7 +107,7 @@ pub(crate) fn read(data_dir: &Path) -> anyhow::Result<ReplicaIdentity> {
 }
 
 /// The certificate authorities, if their keys are in this directory.
-fn authorities(paths: &ReplicaFiles) -> anyhow::Result<Option<Authorities>> {
+pub(super) fn authorities(paths: &ReplicaFiles) -> anyhow::Result<Option<Authorities>> {
     let pair = |files: (PathBuf, PathBuf)| files.1.exists().then(|| files::read_pair(&files)).transpose();
     let serving = pair((paths.serving_ca(), paths.serving_ca_key()))?;
     let peer = pair((paths.peer_ca(), paths.peer_ca_key()))?;
@@ -226,31 +235,29 @@ pub(crate) fn write_bootstrap(
 }
 
 impl ReplicaIdentity {
-    /// TLS for the API listener. It requests no client certificates: there is no CA for them yet.
-    pub(crate) fn acceptor(&self) -> anyhow::Result<TlsAcceptor> {
-        let mut config = rustls::ServerConfig::builder()
-            .with_no_client_auth()
-            .with_single_cert(self.serving_chain()?, private_key(&self.serving.key)?)
-            .context("the serving certificate and its key do not match")?;
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(TlsAcceptor::from(Arc::new(config)))
-    }
-
-    fn serving_chain(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-        certificates(&self.serving.certificate)
-    }
-
-    /// The certificate with which the control plane authenticates to agents.
-    pub(crate) fn agent_credential(&self) -> anyhow::Result<AgentCredential> {
-        Ok(AgentCredential { chain: self.serving_chain()?, key: private_key(&self.serving.key)? })
+    /// The certificate that clients and agents see.
+    pub(crate) fn serving(&self) -> anyhow::Result<Arc<LiveCertificate>> {
+        LiveCertificate::new(&self.serving).context("the serving certificate cannot be used")
     }
 
     /// The certificate with which this replica authenticates to others.
     pub(crate) fn peer_identity(&self) -> anyhow::Result<quilt_raft::PeerIdentity> {
-        Ok(quilt_raft::PeerIdentity {
-            certificates: certificates(&self.peer.certificate)?,
-            key: private_key(&self.peer.key)?,
-            roots: certificates(&self.peer_ca)?,
-        })
+        peer_identity(&self.peer, &self.peer_ca)
     }
+}
+
+pub(super) fn peer_identity(pair: &PemPair, authority: &str) -> anyhow::Result<quilt_raft::PeerIdentity> {
+    Ok(quilt_raft::PeerIdentity {
+        certificates: certificates(&pair.certificate)?,
+        key: private_key(&pair.key)?,
+        roots: certificates(authority)?,
+    })
+}
+
+/// TLS for the API listener. Clients may show a certificate.
+pub(super) fn acceptor(certificate: Arc<LiveCertificate>) -> TlsAcceptor {
+    let mut config =
+        rustls::ServerConfig::builder().with_client_cert_verifier(Arc::new(AnyClient)).with_cert_resolver(certificate);
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    TlsAcceptor::from(Arc::new(config))
 }

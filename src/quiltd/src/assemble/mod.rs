@@ -8,6 +8,8 @@ mod at_rest;
 mod first_start;
 pub(crate) mod identity;
 pub(crate) mod owner;
+mod renewal;
+pub(crate) mod rotation;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,17 +19,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_api::{Api, ApiOptions, Server};
+use quilt_api::authn::external::ExternalLogins;
+use quilt_api::{Api, ApiOptions, Server, ServingCa, WebhookAllow};
 use quilt_controllers::Controllers;
 use quilt_proto::ReplicaId;
 use quilt_raft::{Leadership, OpenError, Parts, Replica, TransportOptions};
 use quilt_scheduler::Scheduler;
 use quilt_storage::{Home, HomeError, Identity};
+use rustls::client::ResolvesClientCert;
 use tokio::net::TcpListener;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::renewal::Renewal;
+use crate::audit::{self, AuditLog};
 use crate::connections::{ConnectionLimits, Connections};
 use crate::exit::Hinted;
 use crate::host;
@@ -51,6 +57,12 @@ pub(crate) struct Options {
     pub(crate) kv_api: KvApi,
     /// Bytes of the Raft log to retain for replicas that were offline.
     pub(crate) log_keep_bytes: u64,
+    /// Where webhooks may be.
+    pub(crate) webhook_allow: Vec<WebhookAllow>,
+    /// Services that issue or review tokens.
+    pub(crate) external: Option<Arc<ExternalLogins>>,
+    /// `None` records no requests.
+    pub(crate) audit: Option<audit::Options>,
 }
 
 /// What a replica with an empty log does.
@@ -88,13 +100,14 @@ const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
 /// within this process: starting repairs both.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let connections = ConnectionLimits::with_files(host::raise_open_files());
-    let parsers = parsers()?;
+    // Large requests are parsed on threads of their own. So are the objects that controllers read, which can be as large.
+    let (parsers, controllers) = (threads("parse")?, threads("controllers")?);
     let mut repairs = 0;
     let mut restarted: Option<std::time::Instant> = None;
     loop {
         let started = std::time::Instant::now();
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("api").build()?;
-        let result = runtime.block_on(serve(options, parsers.handle(), connections));
+        let result = runtime.block_on(serve(options, parsers.handle(), controllers.handle(), connections));
         runtime.shutdown_timeout(Duration::from_secs(2));
         if started.elapsed() > REPAIR_HOLDS_AFTER {
             repairs = 0;
@@ -121,18 +134,25 @@ fn is_refused(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| cause.downcast_ref().is_some_and(refusal) || cause.is::<HomeError>())
 }
 
-/// The threads that parse large requests: as many as half of the processors, which leaves the others to connections.
-fn parsers() -> std::io::Result<Runtime> {
+/// Threads for work that takes long: as many as half of the processors, which leaves the others to connections.
+fn threads(name: &str) -> std::io::Result<Runtime> {
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(processors.div_ceil(2))
         .enable_all()
-        .thread_name("parse")
+        .thread_name(name)
         .build()
 }
 
-async fn serve(options: &Options, parsers: &Handle, connections: ConnectionLimits) -> anyhow::Result<()> {
+async fn serve(
+    options: &Options,
+    parsers: &Handle,
+    reconcilers: &Handle,
+    connections: ConnectionLimits,
+) -> anyhow::Result<()> {
     let identity = identity::load(options)?;
+    let audit_log = options.audit.as_ref().map(AuditLog::new).transpose()?;
+    let audit = audit_log.as_ref().map(|log| Arc::clone(&log.audit));
     // Ports come first: a replica that cannot be reached is not started.
     let api_listener = bind(options.listen, "--listen").await?;
     let peer_listener = bind(options.peer_listen, "--peer-listen").await?;
@@ -157,6 +177,20 @@ async fn serve(options: &Options, parsers: &Handle, connections: ConnectionLimit
         }
         () = termination() => return Ok(()),
     };
+    let serving = identity.serving()?;
+    let serving_ca = ServingCa::from(identity.first_objects.serving_ca_pem.as_str());
+    let mut renewal = Renewal {
+        replica: replica.clone(),
+        data_dir: options.data_dir.clone(),
+        root_key: identity.root_key.clone(),
+        serving: Arc::clone(&serving),
+        serving_ca: serving_ca.clone(),
+        handled: 0,
+    };
+    // The certificates may have expired while the replica was stopped. It needs them to reach the others.
+    if let Err(error) = renewal.check() {
+        tracing::error!("cannot renew the certificates of this replica: {error:#}");
+    }
     let members: BTreeMap<_, _> = options.members.iter().cloned().collect();
     if options.start == Start::Bootstrap && !replica.admin().is_initialized().await? {
         replica.admin().initialize(members).await?;
@@ -172,7 +206,13 @@ async fn serve(options: &Options, parsers: &Handle, connections: ConnectionLimit
 
     replica.serve(operator::status::SERVICE, operator::status::service(&replica));
 
-    let api_options = ApiOptions { parsers: Some(parsers.clone()), ..api_options(options, &identity)? };
+    let api_options = ApiOptions {
+        parsers: Some(parsers.clone()),
+        agent_credential: Some(Arc::clone(&serving) as Arc<dyn ResolvesClientCert>),
+        audit: audit.clone(),
+        serving_ca,
+        ..api_options(options, &identity)
+    };
     let api = Api::new(api_options, replica.clone());
     let server = Server::new(
         Arc::clone(&api),
@@ -184,8 +224,8 @@ async fn serve(options: &Options, parsers: &Handle, connections: ConnectionLimit
     );
     let (stop, stopping) = watch::channel(false);
     let mut tasks = JoinSet::new();
-    tasks.spawn(controllers.run(stopped(stopping.clone())));
-    tasks.spawn(scheduler.run(stopped(stopping.clone())));
+    tasks.spawn_on(controllers.run(stopped(stopping.clone())), reconcilers);
+    tasks.spawn_on(scheduler.run(stopped(stopping.clone())), reconcilers);
     tasks.spawn(first_start::bootstrap(
         replica.clone(),
         identity.first_objects.clone(),
@@ -195,9 +235,19 @@ async fn serve(options: &Options, parsers: &Handle, connections: ConnectionLimit
         options.data_dir.clone(),
     ));
     tasks.spawn(quilt_api::endpoints::run(Arc::clone(&api), stopped(stopping.clone())));
+    if let Some(external) = &options.external {
+        tasks.spawn(Arc::clone(external).follow(stopped(stopping.clone())));
+    }
+    tasks.spawn(quilt_api::limits::run(Arc::clone(&api), stopped(stopping.clone())));
     tasks.spawn(finish_drops(replica.clone(), stopping.clone()));
     tasks.spawn(operator::queue::run(replica.clone(), stopped(stopping.clone())));
-    tasks.spawn(about::run(replica.clone(), options.data_dir.clone(), stopped(stopping.clone())));
+    tasks.spawn(about::run(Arc::clone(&api), options.data_dir.clone(), stopped(stopping.clone())));
+    let audit_writer = audit_log.map(|log| {
+        let writer = tokio::task::spawn_blocking(log.writer());
+        tasks.spawn(log.follow_policy(stopped(stopping.clone())));
+        writer
+    });
+    tasks.spawn(renewal.run(stopped(stopping.clone())));
     tasks.spawn(log_leadership(replica.clone(), stopping.clone()));
     let kv = match options.kv_api {
         KvApi::Off => None,
@@ -209,7 +259,7 @@ async fn serve(options: &Options, parsers: &Handle, connections: ConnectionLimit
     };
     let services = Services { server: server.clone(), kv, replica: replica.clone() };
     let connections = Connections::new(connections);
-    let acceptor = Some(identity.acceptor()?);
+    let acceptor = Some(identity::acceptor(serving));
     tasks.spawn(listener::serve(api_listener, acceptor, services, Arc::clone(&connections), stopping.clone()));
     if let Some(http_listener) = http_listener {
         // The key-value API is for TLS only: it needs the admin key, which must not be sent in plain text.
@@ -229,6 +279,11 @@ async fn serve(options: &Options, parsers: &Handle, connections: ConnectionLimit
     api.drain();
     stop.send_replace(true);
     while tasks.join_next().await.is_some() {}
+    if let Some((audit, writer)) = audit.zip(audit_writer) {
+        audit.close();
+        // It ends after the events of the last requests.
+        let _ = writer.await;
+    }
     replica.shutdown().await;
     drop(home);
     drop(watchdog);
@@ -277,12 +332,12 @@ impl ShutdownWatchdog {
     }
 }
 
-fn api_options(options: &Options, identity: &identity::ReplicaIdentity) -> anyhow::Result<ApiOptions> {
+fn api_options(options: &Options, identity: &identity::ReplicaIdentity) -> ApiOptions {
     let mut api = ApiOptions::new(env!("CARGO_PKG_VERSION"), identity.root_key.clone());
-    api.agent_credential = Some(identity.agent_credential()?);
-    api.serving_ca_pem.clone_from(&identity.first_objects.serving_ca_pem);
     api.advertise = advertise::address(options);
-    Ok(api)
+    api.webhook_allow.clone_from(&options.webhook_allow);
+    api.external.clone_from(&options.external);
+    api
 }
 
 async fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {

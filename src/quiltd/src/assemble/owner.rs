@@ -87,9 +87,11 @@ impl Owner {
     /// Refuses a token of another control plane. A replica that has joined may keep its `--join` flags, and its token
     /// file may be missing since.
     pub(crate) fn check_token(&self, token_file: &Path) -> anyhow::Result<()> {
-        let own = ca_hash(&files::read(&ReplicaFiles::new(&self.data_dir).serving_ca())?)?;
+        let paths = ReplicaFiles::new(&self.data_dir);
+        let own = ca_hash(&files::read(&paths.serving_ca())?)?;
+        let former = files::read(&paths.former_authorities()).unwrap_or_default();
         let token = files::read(token_file).ok().and_then(|text| ReplicaToken::parse(&text).ok());
-        let is_own = token.map(|token| token.ca_hash == own);
+        let is_own = token.map(|token| token.ca_hash == own || former.contains(&token.ca_hash));
         let has_joined = self.joined.is_some();
         if is_own.unwrap_or(has_joined) {
             if has_joined || self.has_data {

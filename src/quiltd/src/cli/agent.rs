@@ -45,7 +45,7 @@ pub(crate) struct Agent {
     /// IP address of the node; detected by default.
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
-    /// Port on which the agent serves container logs; 0 picks a free one.
+    /// Port for logs of containers and connections to them; 0 picks a free one.
     #[arg(long, default_value_t = 0, value_name = "PORT")]
     kubelet_port: u16,
     /// What to do with running pods when the agent stops.

@@ -1,4 +1,4 @@
-//! [`Connection`]: the flags that all client commands share, and the requests they send to a replica.
+//! [`Connection`]: the flags that all client commands share, and single requests to a replica.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,12 +7,14 @@ use anyhow::Context;
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
 
+use crate::cli::session::{Limit, Request, Session};
 use crate::exit::{Failure, hinted};
-use crate::http;
 use crate::tls::files;
 
 /// Default port of the API.
 pub(crate) const API_PORT: u16 = 6443;
+
+const ADMIN_KEY_PREFIX: &str = "qa_";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Connection options")]
@@ -31,9 +33,12 @@ pub(crate) struct Connection {
     /// CA certificate of the control plane, PEM.
     #[arg(long, global = true, env = "QUILTD_CA", value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
-    /// File with the API key: the admin key, or for a tenant's clusters the tenant's key.
+    /// File with the API key: the admin key, or for a tenant's clusters a key or token of the tenant.
     #[arg(long, global = true, env = "QUILTD_TOKEN_FILE", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
+    /// File with a tenant's API key, for what needs one while --token-file has the admin key.
+    #[arg(long, global = true, env = "QUILTD_TENANT_KEY_FILE", value_name = "FILE")]
+    pub(crate) tenant_key_file: Option<PathBuf>,
     /// How long to wait for a response, such as 500ms, 5s or 2m.
     #[arg(long, global = true, default_value = "15s", value_parser = duration, value_name = "TIME")]
     pub(crate) timeout: Duration,
@@ -47,18 +52,14 @@ impl Connection {
 
     /// Sends one request to the first reachable replica and returns the JSON of the response.
     pub(crate) fn request(&self, method: &Method, path: &str, body: Option<&Value>) -> anyhow::Result<Value> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(async {
-            let response = self.send(method, path, body, Timeout::Total).await?;
-            let text = response.text().await.context("the connection broke during the response")?;
-            Ok(serde_json::from_str(&text).unwrap_or(Value::Null))
-        })
+        block_on(async { Session::open(self, Limit::Total)?.request(method, path, body).await })
     }
 
     /// Writes the response to a GET into a file, atomically. It may take any time as long as data arrives.
     pub(crate) fn download(&self, path: &str, to: &Path) -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let mut response = runtime.block_on(self.send(&Method::GET, path, None, Timeout::Idle))?;
+        let mut response =
+            runtime.block_on(async { Session::open(self, Limit::Idle)?.send(&Request::get(path)).await })?;
         let chunks = std::iter::from_fn(|| match runtime.block_on(response.chunk()) {
             Ok(chunk) => chunk.map(Ok),
             Err(error) => Some(Err(anyhow::Error::from(error).context("the connection broke during the download"))),
@@ -66,45 +67,32 @@ impl Connection {
         files::write_chunks(to, chunks)
     }
 
-    /// Sends one request to the first reachable replica. A response with an error status is an error.
-    async fn send(
-        &self,
-        method: &Method,
-        path: &str,
-        body: Option<&Value>,
-        timeout: Timeout,
-    ) -> anyhow::Result<reqwest::Response> {
-        let ca = self.ca.as_ref().map(|path| files::read(path)).transpose().context("--ca")?;
-        let client = match timeout {
-            Timeout::Total => http::client(ca.as_deref(), self.timeout),
-            Timeout::Idle => http::download_client(ca.as_deref(), self.timeout),
+    /// The key to send with a request. An admin key opens no routes of tenants.
+    pub(crate) fn key(&self, path: &str) -> anyhow::Result<Option<String>> {
+        let read = |file: Option<&PathBuf>, flag: &'static str| -> anyhow::Result<Option<String>> {
+            Ok(file.map(|path| files::read(path)).transpose().context(flag)?.map(|key| key.trim().to_owned()))
         };
-        let client = match &self.ca {
-            Some(file) => client.with_context(|| format!("--ca '{}'", file.display()))?,
-            None => client?,
-        };
-        let token = self.token_file.as_ref().map(|path| files::read(path)).transpose().context("--token-file")?;
-        let mut last = None;
-        for address in &self.address {
-            let mut request = client.request(method.clone(), format!("{address}{path}"));
-            if let Some(token) = &token {
-                request = request.bearer_auth(token.trim());
-            }
-            if let Some(body) = body {
-                request = request.json(body);
-            }
-            match request.send().await {
-                Ok(response) if response.status().is_success() => return Ok(response),
-                Ok(response) => return Err(response_error(response).await),
-                // A write that may have been sent is not repeated: it may have taken effect.
-                Err(error) if *method != Method::GET && !error.is_connect() => {
-                    return Err(http::unreachable(address, ca.as_deref(), &error));
-                }
-                Err(error) => last = Some(http::unreachable(address, ca.as_deref(), &error)),
-            }
+        let key = read(self.token_file.as_ref(), "--token-file")?;
+        if !is_tenant_route(path) || key.as_deref().is_some_and(|key| !key.starts_with(ADMIN_KEY_PREFIX)) {
+            return Ok(key);
         }
-        Err(last.context("--address is empty")?)
+        Ok(read(self.tenant_key_file.as_ref(), "--tenant-key-file")?.or(key))
     }
+}
+
+/// Routes that need the key of a tenant, and the Kubernetes APIs of its clusters.
+fn is_tenant_route(path: &str) -> bool {
+    is_quilt_route(path) || path.starts_with("/clusters/")
+}
+
+/// Routes of the Quilt API for tenants.
+pub(crate) fn is_quilt_route(path: &str) -> bool {
+    path.starts_with("/api/clusters") || path.starts_with("/api/keys") || path.starts_with("/api/k8s/")
+}
+
+/// Runs the requests of a command.
+pub(crate) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }
 
 /// Parses `--address`. Without a scheme, `https` and the API's default port are assumed.
@@ -145,14 +133,6 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     if time.is_zero() { Err("expected a duration greater than zero".into()) } else { Ok(time) }
 }
 
-#[derive(Clone, Copy)]
-enum Timeout {
-    /// Limits the whole request.
-    Total,
-    /// Limits the time without any data.
-    Idle,
-}
-
 /// The error that a response with an error status stands for.
 pub(crate) async fn response_error(response: reqwest::Response) -> anyhow::Error {
     let status = response.status();
@@ -173,7 +153,9 @@ pub(crate) async fn response_error(response: reqwest::Response) -> anyhow::Error
             Failure::Refused(message).into()
         }
         // The message says it all; the status would only repeat it.
-        StatusCode::CONFLICT | StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN => anyhow::anyhow!(message),
+        StatusCode::CONFLICT | StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN | StatusCode::UNPROCESSABLE_ENTITY => {
+            anyhow::anyhow!(message)
+        }
         _ => anyhow::anyhow!("{message} (HTTP {status})"),
     };
     match value["hint"].as_str() {
@@ -212,6 +194,37 @@ mod tests {
         }
         assert_eq!(tls_address("cp-1"), Ok("https://cp-1:6443".to_owned()));
         assert!(tls_address("http://127.0.0.1:8080").is_err());
+    }
+
+    /// After `. DIR/env` of `quiltd dev` each command finds the key that it needs. A tenant's key in --token-file is
+    /// used in any case.
+    #[test]
+    fn each_route_gets_its_key() {
+        let directory = std::env::temp_dir().join(format!("quiltd-keys-{}", uuid::Uuid::new_v4()));
+        std::fs::create_dir(&directory).expect("a directory");
+        let file = |name: &str, key: &str| {
+            std::fs::write(directory.join(name), key).expect("a file");
+            Some(directory.join(name))
+        };
+        let connection = |token_file, tenant_key_file| Connection {
+            address: Vec::new(),
+            ca: None,
+            token_file,
+            tenant_key_file,
+            timeout: Duration::from_secs(1),
+        };
+        let key = |connection: &Connection, path| connection.key(path).expect("readable");
+        let both = connection(file("admin.key", "qa_a\n"), file("api.key", "qk_t\n"));
+        assert_eq!(key(&both, "/api/admin/tenants").as_deref(), Some("qa_a"));
+        for path in ["/api/clusters", "/api/k8s/apply", "/clusters/default/api/v1/pods"] {
+            assert_eq!(key(&both, path).as_deref(), Some("qk_t"), "{path}");
+        }
+        let own = connection(file("acme.key", "qk_acme"), file("api.key", "qk_t"));
+        assert_eq!(key(&own, "/api/clusters").as_deref(), Some("qk_acme"));
+        assert_eq!(key(&connection(None, None), "/api/clusters"), None);
+        let missing = connection(Some(directory.join("missing")), None).key("/api/clusters").expect_err("an error");
+        assert!(format!("{missing:#}").starts_with("--token-file: "), "{missing:#}");
+        std::fs::remove_dir_all(directory).expect("removes");
     }
 
     #[test]

@@ -8,8 +8,9 @@ use serde_json::{Map, Value, json};
 
 use crate::cli::client::{Connection, duration};
 use crate::cli::confirm::Confirm;
+use crate::cli::find;
 use crate::cli::format::Output;
-use crate::exit::{Failure, hinted};
+use crate::exit::Failure;
 use crate::output;
 
 /// Create, list and delete Quilt clusters, and create join tokens for nodes.
@@ -134,13 +135,7 @@ impl Cluster {
 
     /// The ID of a cluster given by name or ID.
     fn id(&self, cluster: &str) -> anyhow::Result<String> {
-        let list = self.connection.request(&Method::GET, CLUSTERS, None)?;
-        let by = |field: &str| list["clusters"].as_array()?.iter().find(|one| one[field] == cluster);
-        let found = by("id").or_else(|| by("name")).and_then(|found| found["id"].as_str());
-        found.map(str::to_owned).ok_or_else(|| {
-            let failure = Failure::NotFound(format!("this tenant has no cluster '{cluster}'"));
-            hinted(failure, "see quiltd cluster list; for another tenant's cluster, use that tenant's key")
-        })
+        find::cluster(&self.connection.request(&Method::GET, CLUSTERS, None)?, cluster)
     }
 }
 

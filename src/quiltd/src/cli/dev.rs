@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use crate::cli::logins::LoginFlags;
 use crate::dev::{self, Options};
 use crate::{log, signals};
 
@@ -41,6 +42,11 @@ pub(crate) struct Dev {
     /// Start the replicas with --kv-api.
     #[arg(long)]
     kv_api: bool,
+    /// Record requests by this audit policy. The logs are DIR/replica-N/audit/audit.log.
+    #[arg(long, value_name = "FILE")]
+    audit_policy_file: Option<PathBuf>,
+    #[command(flatten)]
+    logins: LoginFlags,
 }
 
 impl Dev {
@@ -57,6 +63,8 @@ impl Dev {
             http_port: self.http_port,
             peer_port: self.peer_port,
             kv_api: self.kv_api.into(),
+            audit_policy_file: self.audit_policy_file,
+            logins: self.logins.arguments(),
             log: directives.to_owned(),
         })
     }

@@ -8,8 +8,8 @@ use quilt_proto::ReplicaId;
 
 use crate::assemble::identity;
 use crate::cli::client::API_PORT;
-use crate::cli::render_kubeconfig;
 use crate::cli::server::member;
+use crate::cli::{KubeconfigCredential, render_kubeconfig};
 use crate::exit::{Failure, Hinted};
 use crate::tls::authority::Authority;
 use crate::tls::files::{self, ReplicaFiles};
@@ -67,7 +67,8 @@ impl Init {
         files::write_public(&path("ca.crt"), serving.pair().certificate.as_bytes())?;
         files::write_private(&path("admin.key"), admin_key.as_bytes())?;
         let contexts: Vec<(String, String)> = self.initial_cluster.iter().map(context).collect();
-        let kubeconfig = render_kubeconfig(&contexts, &serving.pair().certificate, &admin_key);
+        let kubeconfig =
+            render_kubeconfig(&contexts, &serving.pair().certificate, &KubeconfigCredential::Token(&admin_key));
         files::write_private(&path("admin.kubeconfig"), kubeconfig.as_bytes())?;
         self.print_next_steps();
         Ok(())

@@ -1,43 +1,128 @@
-//! `quiltd kubeconfig`: prints a kubeconfig.
+//! `quiltd kubeconfig`: prints a kubeconfig, also with a new client certificate for a user.
 
+use std::ops::RangeInclusive;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use quilt_api::roster::PemPair;
+use reqwest::Method;
+use serde_json::{Value, json};
 
-use crate::cli::client::Connection;
-use crate::exit::Failure;
+use crate::cli::client::{Connection, duration};
+use crate::cli::find;
+use crate::exit::{Failure, hinted};
 use crate::output;
 use crate::tls::files;
 
+const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+/// How long a certificate can be valid, in seconds. The signer would shorten a longer time without an error.
+const VALID_SECS: RangeInclusive<u64> = 600..=8_760 * 3_600;
+
+fn validity(text: &str) -> Result<Duration, String> {
+    let time = duration(text)?;
+    if VALID_SECS.contains(&time.as_secs()) { Ok(time) } else { Err("must be from 10m to 8760h".to_owned()) }
+}
+
 /// Print a kubeconfig for the built-in cluster or for a Quilt cluster.
 ///
-/// It contains the key in --token-file: the admin key, or a tenant's API key.
+/// It contains what is in --token-file: the admin key, or an API key or token of a tenant. With --user it contains a new
+/// client certificate instead, for which the key in --token-file is only used to request and approve it. What the user
+/// may do is up to the roles of the cluster.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  quiltd kubeconfig --ca ca.crt --token-file admin.key > admin.kubeconfig\n  quiltd kubeconfig --cluster 5f5c6f0e-2f5b-4b61-8d39-a7d2d0f3a111 --ca ca.crt --token-file api.key"
+    after_help = "Examples:\n  quiltd kubeconfig --ca ca.crt --token-file admin.key > admin.kubeconfig\n  quiltd kubeconfig --user jane --group dev --ttl 8h --ca ca.crt --token-file admin.key > jane.kubeconfig\n  quiltd kubeconfig --cluster 5f5c6f0e-2f5b-4b61-8d39-a7d2d0f3a111 --ca ca.crt --token-file api.key"
 )]
 pub(crate) struct Kubeconfig {
-    /// ID of the Quilt cluster; the built-in cluster by default.
-    #[arg(long, value_name = "ID")]
+    /// Name or ID of the Quilt cluster; the built-in cluster by default.
+    #[arg(long, value_name = "CLUSTER")]
     cluster: Option<String>,
+    /// Make a client certificate for this user.
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Group of the user; may be repeated.
+    #[arg(long = "group", value_name = "NAME", requires = "user")]
+    groups: Vec<String>,
+    /// How long the certificate is valid, from 10m to 8760h.
+    #[arg(long, default_value = "8h", value_parser = validity, value_name = "DURATION", requires = "user")]
+    ttl: Duration,
     #[command(flatten)]
     connection: Connection,
+}
+
+/// How the user of a kubeconfig authenticates.
+pub(crate) enum Credential<'a> {
+    Token(&'a str),
+    Certificate { user: &'a str, pair: &'a PemPair },
 }
 
 impl Kubeconfig {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let Connection { ca, token_file, .. } = &self.connection;
-        let ca = required(ca.as_deref(), "--ca FILE or QUILTD_CA")?;
+        let ca = files::read(required(ca.as_deref(), "--ca FILE or QUILTD_CA")?)?;
         let token = required(token_file.as_deref(), "--token-file FILE or QUILTD_TOKEN_FILE")?;
         let server = self.connection.address.first().context("--address URL is required")?;
-        let server = match &self.cluster {
-            Some(cluster) => format!("{server}/clusters/{cluster}"),
-            None => server.clone(),
+        let path = self.cluster_id()?.map(|id| format!("/clusters/{id}")).unwrap_or_default();
+        let contexts = [("quilt".to_owned(), format!("{server}{path}"))];
+        let kubeconfig = match &self.user {
+            None => render(&contexts, &ca, &Credential::Token(files::read(token)?.trim())),
+            Some(user) => {
+                let pair = self.certificate(&path, user)?;
+                render(&contexts, &ca, &Credential::Certificate { user, pair: &pair })
+            }
         };
-        let contexts = [("quilt".to_owned(), server)];
-        output::line(render(&contexts, &files::read(ca)?, files::read(token)?.trim()).trim_end());
+        output::line(kubeconfig.trim_end());
         Ok(())
     }
+
+    /// The ID of the cluster in --cluster. Only for a name a replica has to be running.
+    fn cluster_id(&self) -> anyhow::Result<Option<String>> {
+        let Some(word) = &self.cluster else { return Ok(None) };
+        if word == "default" || uuid::Uuid::try_parse(word).is_ok() {
+            return Ok(Some(word.clone()));
+        }
+        let clusters = self.connection.request(&Method::GET, "/api/clusters", None)?;
+        find::cluster(&clusters, word).map(Some)
+    }
+
+    /// Requests a certificate for a new key and approves the request, which stays there as a record for an hour. The
+    /// private key does not leave this process.
+    fn certificate(&self, cluster: &str, user: &str) -> anyhow::Result<PemPair> {
+        let key = rcgen::KeyPair::generate()?;
+        let request = quilt_api::client_signing_request(user, &self.groups, &key)?;
+        let wanted = json!({
+            "metadata": {"generateName": "kubeconfig-"},
+            "spec": {
+                "request": STANDARD.encode(request), "signerName": "kubernetes.io/kube-apiserver-client",
+                "usages": ["client auth", "digital signature"], "expirationSeconds": self.ttl.as_secs(),
+            },
+        });
+        let mut request = self.connection.request(&Method::POST, &format!("{cluster}{REQUESTS}"), Some(&wanted))?;
+        let approved = json!([{
+            "type": "Approved", "status": "True", "reason": "QuiltdKubeconfig",
+            "message": "This request was made and approved by quiltd kubeconfig.",
+        }]);
+        request["status"] = json!({ "conditions": approved });
+        let name = request["metadata"]["name"].as_str().context("the response has no name")?;
+        let approval = format!("{cluster}{REQUESTS}/{name}/approval");
+        let signed = self.connection.request(&Method::PUT, &approval, Some(&request))?;
+        Ok(PemPair { certificate: issued(&signed)?, key: key.serialize_pem() })
+    }
+}
+
+/// The certificate in a signing request, or why there is none.
+fn issued(request: &Value) -> anyhow::Result<String> {
+    let Some(certificate) = request["status"]["certificate"].as_str() else {
+        let conditions = request["status"]["conditions"].as_array().into_iter().flatten();
+        let why = conditions.filter(|one| one["type"] == "Failed").find_map(|one| one["message"].as_str());
+        return Err(hinted(
+            anyhow::anyhow!("no certificate was issued: {}", why.unwrap_or("its signer has not answered")),
+            "see kubectl get csr",
+        ));
+    };
+    Ok(String::from_utf8(STANDARD.decode(certificate)?)?)
 }
 
 fn required<'a>(file: Option<&'a Path>, flag: &str) -> anyhow::Result<&'a Path> {
@@ -45,10 +130,18 @@ fn required<'a>(file: Option<&'a Path>, flag: &str) -> anyhow::Result<&'a Path> 
 }
 
 /// A kubeconfig with one user, and a context for each named server. The first one is the current context.
-pub(crate) fn render(contexts: &[(String, String)], ca_pem: &str, token: &str) -> String {
-    use base64::Engine;
-    let ca = base64::engine::general_purpose::STANDARD.encode(ca_pem);
+pub(crate) fn render(contexts: &[(String, String)], ca_pem: &str, credential: &Credential<'_>) -> String {
+    let ca = STANDARD.encode(ca_pem);
     let current = contexts.first().map_or("", |(name, _)| name);
+    let (user, credential) = match credential {
+        Credential::Token(token) => ("admin".to_owned(), format!("    token: {token}\n")),
+        Credential::Certificate { user, pair } => {
+            let [certificate, key] = [&pair.certificate, &pair.key].map(|pem| STANDARD.encode(pem));
+            // Quoted as in JSON: a user may have any name.
+            let data = format!("    client-certificate-data: {certificate}\n    client-key-data: {key}\n");
+            (json!(user).to_string(), data)
+        }
+    };
     let clusters: String = contexts
         .iter()
         .map(|(name, server)| {
@@ -57,24 +150,62 @@ pub(crate) fn render(contexts: &[(String, String)], ca_pem: &str, token: &str) -
         .collect();
     let entries: String = contexts
         .iter()
-        .map(|(name, _)| format!("- name: {name}\n  context:\n    cluster: {name}\n    user: admin\n"))
+        .map(|(name, _)| format!("- name: {name}\n  context:\n    cluster: {name}\n    user: {user}\n"))
         .collect();
     format!(
-        "apiVersion: v1\nkind: Config\nclusters:\n{clusters}users:\n- name: admin\n  user:\n    token: {token}\n\
+        "apiVersion: v1\nkind: Config\nclusters:\n{clusters}users:\n- name: {user}\n  user:\n{credential}\
          contexts:\n{entries}current-context: {current}\n"
     )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::render;
+    use super::*;
+
+    /// Only a name needs a replica.
+    #[test]
+    fn ids_are_not_looked_up() {
+        #[derive(clap::Parser)]
+        struct Line {
+            #[command(flatten)]
+            command: Kubeconfig,
+        }
+        for id in ["default", "5f5c6f0e-2f5b-4b61-8d39-a7d2d0f3a111"] {
+            let line = <Line as clap::Parser>::parse_from(["kubeconfig", "--cluster", id]);
+            assert_eq!(line.command.cluster_id().expect("known"), Some(id.to_owned()));
+        }
+    }
+
+    /// A time that the signer would shorten is refused.
+    #[test]
+    fn validity_has_bounds() {
+        assert_eq!(validity("8760h"), Ok(Duration::from_secs(365 * 86_400)));
+        for refused in ["8761h", "9m"] {
+            let error = validity(refused).expect_err(refused);
+            assert_eq!(error, "must be from 10m to 8760h");
+        }
+    }
 
     #[test]
     fn every_server_has_a_context() {
         let servers = ["quilt", "replica-2"].map(|name| (name.to_owned(), format!("https://{name}:6443")));
-        let text = render(&servers, "pem", "qa_x");
+        let text = render(&servers, "pem", &Credential::Token("qa_x"));
         assert!(text.contains("- name: replica-2\n  cluster:\n    server: https://replica-2:6443\n"), "{text}");
         assert!(text.contains("- name: replica-2\n  context:\n    cluster: replica-2\n    user: admin\n"), "{text}");
+        assert!(text.contains("- name: admin\n  user:\n    token: qa_x\ncontexts:\n"), "{text}");
         assert!(text.ends_with("current-context: quilt\n"), "{text}");
+
+        let pair = PemPair { certificate: "a".into(), key: "b".into() };
+        let text = render(&servers, "pem", &Credential::Certificate { user: "a: #b", pair: &pair });
+        let user = "- name: \"a: #b\"\n  user:\n    client-certificate-data: YQ==\n    client-key-data: Yg==\n";
+        assert!(text.contains(user), "{text}");
+    }
+
+    #[test]
+    fn a_refused_request_says_why() {
+        let failed =
+            json!({"status": {"conditions": [{"type": "Approved"}, {"type": "Failed", "message": "too odd"}]}});
+        assert!(issued(&failed).expect_err("no certificate").to_string().contains("too odd"));
+        assert_eq!(issued(&json!({"status": {"certificate": "YQ=="}})).expect("there"), "a");
     }
 }

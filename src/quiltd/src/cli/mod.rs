@@ -2,26 +2,39 @@
 //! completions.
 
 mod agent;
+mod audit;
 mod client;
 mod cluster;
 mod completions;
 mod confirm;
 mod dev;
+mod find;
+mod follow;
 mod format;
 mod init;
+mod input;
 mod kubeconfig;
+mod listing;
+mod logins;
+mod manifest;
+mod node;
 mod operator;
+mod placement;
 #[cfg(test)]
 mod reference;
+mod scope;
 mod server;
+mod session;
 mod status;
 mod tenant;
 mod token;
 mod version;
+mod wait;
+mod workload;
 
 pub(crate) use agent::CONTAINER_KEEPER;
 pub(crate) use client::response_error;
-pub(crate) use kubeconfig::render as render_kubeconfig;
+pub(crate) use kubeconfig::{Credential as KubeconfigCredential, render as render_kubeconfig};
 pub(crate) use server::peer_address;
 
 use clap::{CommandFactory, Parser, Subcommand};
@@ -44,7 +57,8 @@ pub(crate) struct Cli {
     command: Command,
 }
 
-const AFTER_HELP: &str = "Examples:\n  quiltd dev\n  quiltd status\n  quiltd help operator snapshot restore\n\n\
+const AFTER_HELP: &str = "Examples:\n  quiltd dev\n  quiltd status\n  quiltd workload create web --replicas 3 -- sleep 3600\n  \
+                          quiltd help operator snapshot restore\n\n\
                           Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 unavailable or no leader, \
                           5 refused as unsafe, 6 timeout.";
 
@@ -57,6 +71,12 @@ enum Command {
     Status(status::Status),
     Tenant(tenant::Tenant),
     Cluster(cluster::Cluster),
+    Node(node::Node),
+    Workload(workload::Workload),
+    Placement(placement::Placement),
+    Apply(manifest::Apply),
+    Diff(manifest::Diff),
+    Export(manifest::Export),
     Token(token::Token),
     Kubeconfig(kubeconfig::Kubeconfig),
     Operator(operator::Operator),
@@ -73,6 +93,12 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Status(command) => command.run(),
         Command::Tenant(command) => command.run(),
         Command::Cluster(command) => command.run(),
+        Command::Node(command) => command.run(),
+        Command::Workload(command) => command.run(),
+        Command::Placement(command) => command.run(),
+        Command::Apply(command) => command.run(),
+        Command::Diff(command) => command.run(),
+        Command::Export(command) => command.run(),
         Command::Token(command) => command.run(),
         Command::Kubeconfig(command) => command.run(),
         Command::Operator(command) => command.run(),

@@ -3,16 +3,18 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use quilt_api::WebhookAllow;
 use quilt_proto::ReplicaId;
 
 use crate::assemble;
 use crate::assemble::owner::Owner;
+use crate::cli::audit::AuditFlags;
 use crate::cli::client::tls_address;
+use crate::cli::logins::LoginFlags;
 use crate::exit::Failure;
 use crate::host;
 use crate::join::Joining;
 use crate::log;
-use crate::malloc;
 use crate::signals;
 
 /// Run a replica of the control plane.
@@ -66,6 +68,14 @@ pub(crate) struct Server {
     /// How much of the Raft log to retain for replicas that were offline; one that has missed more receives a snapshot.
     #[arg(long, env = "QUILTD_LOG_KEEP", default_value = "256MiB", value_parser = bytes, value_name = "SIZE")]
     log_keep: u64,
+    /// Where the webhooks of custom resources may be: a host that URLs may name, with port 443 by default, or a Pod network
+    /// of tenants' clusters, such as 10.42.0.0/16; repeatable. Pods of the built-in cluster are always allowed.
+    #[arg(long, env = "QUILTD_WEBHOOK_ALLOW", value_delimiter = ',', value_name = "HOST[:PORT]")]
+    webhook_allow: Vec<WebhookAllow>,
+    #[command(flatten)]
+    logins: LoginFlags,
+    #[command(flatten)]
+    audit: AuditFlags,
 }
 
 /// Parses a size such as `64KiB`.
@@ -174,12 +184,8 @@ impl Server {
     }
 
     pub(crate) fn run(self, directives: &str) -> anyhow::Result<()> {
-        let executed = malloc::exec_with_settings();
         signals::handle_sighup()?;
         log::start(directives)?;
-        if let Err(error) = executed {
-            tracing::warn!(%error, "the allocator runs with its default settings, and may use more memory");
-        }
         let owner = self.owner()?;
         let id = ReplicaId(self.id.unwrap_or_else(|| owner.as_ref().map_or(1, |owner| owner.replica.0)));
         let joined = owner.as_ref().and_then(|owner| owner.joined.as_ref());
@@ -193,6 +199,8 @@ impl Server {
             return Err(Failure::Usage(format!("--initial-cluster does not include this replica, {id}")).into());
         }
         assemble::run(&assemble::Options {
+            external: self.logins.open()?,
+            audit: self.audit.options(&self.data_dir),
             id,
             data_dir: self.data_dir,
             listen: self.listen,
@@ -204,6 +212,7 @@ impl Server {
             names: self.name,
             kv_api: self.kv_api.into(),
             log_keep_bytes: self.log_keep,
+            webhook_allow: self.webhook_allow,
         })
     }
 }

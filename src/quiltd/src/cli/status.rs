@@ -6,8 +6,10 @@ use serde_json::Value;
 use crate::cli::client::Connection;
 use crate::cli::format::Output;
 use crate::exit::{Failure, hinted};
+use crate::operator::certificates::reported;
 use crate::operator::inactive;
 use crate::output;
+use crate::tls::validity::{self, Validity};
 
 /// Show the health of the control plane, its leader, and the progress of each replica.
 ///
@@ -18,7 +20,7 @@ use crate::output;
     after_help = "Examples:\n  quiltd status --ca ca.crt --token-file admin.key\n  quiltd status -o json --ca ca.crt --token-file admin.key\n  quiltd status -o jsonpath={.leader} --ca ca.crt --token-file admin.key"
 )]
 pub(crate) struct Status {
-    /// Also count objects of kinds that are stored but have no effect, such as resource quotas
+    /// Also count objects of kinds that are stored but have no effect, such as network policies
     #[arg(long)]
     inactive: bool,
     #[command(flatten)]
@@ -31,11 +33,20 @@ impl Status {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let path = "/api/admin/status?from=leader";
         let path = if self.inactive { format!("{path}&inactive=true") } else { path.to_owned() };
-        let status = self.connection.request(&Method::GET, &path, None)?;
+        let status = self.connection.request(&Method::GET, &path, None).map_err(name_the_release)?;
         let shown = self.output.show(&status, table);
         require_leader(&status)?;
         shown
     }
+}
+
+/// Replicas of release 873ac71 refuse `--inactive`, with a message about the query of the request.
+fn name_the_release(error: anyhow::Error) -> anyhow::Error {
+    if !error.to_string().contains("unknown field `inactive`") {
+        return error;
+    }
+    let error = anyhow::anyhow!("a replica of an earlier release does not count objects without effect");
+    hinted(error, "use a replica of this release with --address URL")
 }
 
 /// Fails if there is no leader. Call it after printing what the replica that answered knows.
@@ -58,7 +69,7 @@ fn table(status: &Value) {
         output::line(&format!("alarm: {alarm}"));
     }
     peers(status);
-    let lines = [feature_level(status), history(status)].into_iter().flatten();
+    let lines = [feature_level(status), certificates(status), history(status)].into_iter().flatten();
     lines.chain(inactive::lines(&status["inactive"])).for_each(|line| output::line(&line));
     if let Some(line) = scanned(&status["scanned"]) {
         output::line(&line);
@@ -81,6 +92,13 @@ fn feature_level(status: &Value) -> Option<String> {
             more.join(", ")
         ),
     })
+}
+
+/// The certificate that expires first.
+fn certificates(status: &Value) -> Option<String> {
+    let (id, first) = reported(status).into_iter().min_by_key(|(_, certificate)| certificate.expires_at)?;
+    let days = Validity { expires_at: first.expires_at }.days_left(validity::now());
+    Some(format!("certificates: the first to expire is the {} certificate of replica {id}, in {days} days", first.name))
 }
 
 /// The revisions that can be read in every cluster.
@@ -154,7 +172,7 @@ fn log_sync(replica: &Value) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::{feature_level, history, row};
+    use super::{feature_level, history, name_the_release, row};
 
     #[test]
     fn the_feature_level_names_the_replicas_that_hold_it_back() {
@@ -175,6 +193,14 @@ mod tests {
         let status = json!({"revision": 40, "history": {"floor": 12, "floors": [], "floors_left_out": 0}});
         assert_eq!(history(&status).as_deref(), Some("readable history: revisions 12 to 40"));
         assert_eq!(history(&json!({"revision": 40})), None);
+    }
+
+    #[test]
+    fn an_earlier_release_cannot_count_inactive_objects() {
+        let old = "Failed to deserialize query string: inactive: unknown field `inactive`, expected `from`";
+        let text = name_the_release(anyhow::anyhow!(old)).to_string();
+        assert!(text.contains("earlier release") && text.contains("--address"), "{text}");
+        assert_eq!(name_the_release(anyhow::anyhow!("no route to host")).to_string(), "no route to host");
     }
 
     #[test]

@@ -6,16 +6,19 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use crate::assemble::identity;
-use crate::cli::render_kubeconfig;
+use crate::cli::{KubeconfigCredential, render_kubeconfig};
 use crate::dev::Options;
 use crate::dev::ports::{self, ReservedPorts};
 use crate::exit::{Failure, Hinted};
 use crate::secret;
 use crate::tls::authority::Authority;
 use crate::tls::files::{self, ReplicaFiles};
+use crate::tls::validity;
 
 /// Marks a directory that `quiltd dev` has created, and is locked while one runs in it.
 const MARKER: &str = ".quiltd-dev";
@@ -151,7 +154,7 @@ impl Layout {
             dir: dir.to_path_buf(),
             agents,
             ca: path("ca.crt"),
-            ca_pem: serving.pair().certificate.clone(),
+            ca_pem: current_ca(&replicas)?,
             kubeconfig: path("admin.kubeconfig"),
             admin_key_file: path("admin.key"),
             api_key_file: path("api.key"),
@@ -165,9 +168,23 @@ impl Layout {
         files::write_public(&layout.ca, layout.ca_pem.as_bytes())?;
         files::write_private(&layout.admin_key_file, layout.keys.admin_token.as_bytes())?;
         files::write_private(&layout.api_key_file, layout.keys.api_key.as_bytes())?;
-        let kubeconfig = render_kubeconfig(&contexts(&layout.replicas), &layout.ca_pem, &layout.keys.admin_token);
+        let admin = KubeconfigCredential::Token(&layout.keys.admin_token);
+        let kubeconfig = render_kubeconfig(&contexts(&layout.replicas), &layout.ca_pem, &admin);
         files::write_private(&layout.kubeconfig, kubeconfig.as_bytes())?;
         Ok(layout)
+    }
+
+    /// Gives clients the CA that the replicas have now.
+    pub(crate) fn follow_ca(&self) -> anyhow::Result<()> {
+        let (former, current) = (files::read(&self.ca)?, current_ca(&self.replicas)?);
+        if former == current {
+            return Ok(());
+        }
+        // kubectl may have added users and contexts.
+        let [before, after] = [&former, &current].map(|pem| STANDARD.encode(pem));
+        let kubeconfig = files::read_private(&self.kubeconfig)?.replace(&before, &after);
+        files::write_private(&self.kubeconfig, kubeconfig.as_bytes())?;
+        files::write_public(&self.ca, current.as_bytes())
     }
 
     pub(crate) fn log_file(&self, child: &str) -> PathBuf {
@@ -181,6 +198,19 @@ impl Layout {
     pub(crate) fn write_join_token(&self, token: &str) -> anyhow::Result<()> {
         files::write_private(&self.join_token_file, token.as_bytes())
     }
+}
+
+/// The newest CA file of the replicas. They follow a change of the CA one after the other.
+fn current_ca(replicas: &[ReplicaLayout]) -> anyhow::Result<String> {
+    let mut newest = (0, String::new());
+    for replica in replicas {
+        let pem = files::read(&ReplicaFiles::new(&replica.data_dir).serving_ca())?;
+        let number = validity::numbered(&validity::common_name(&pem)?).1;
+        if number > newest.0 {
+            newest = (number, pem);
+        }
+    }
+    Ok(newest.1)
 }
 
 /// The default context `quilt`, which uses the first replica, and a context for each replica.

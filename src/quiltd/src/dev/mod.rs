@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use serde_json::{Value, json};
 
 use crate::dev::layout::Layout;
 use crate::dev::supervise::{Child, Supervisor};
@@ -30,12 +31,17 @@ pub(crate) struct Options {
     pub(crate) http_port: u16,
     pub(crate) peer_port: u16,
     pub(crate) kv_api: KvApi,
+    pub(crate) audit_policy_file: Option<PathBuf>,
+    /// Arguments of the replicas for tokens of other services.
+    pub(crate) logins: Vec<String>,
     pub(crate) log: String,
 }
 
 /// Far more than replicas need to become ready, even on a busy host.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// How often the CA of the replicas is compared with that in the files for clients.
+const CA_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until it is stopped by a signal.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
@@ -60,11 +66,27 @@ async fn serve(options: &Options, dir: &std::path::Path) -> anyhow::Result<()> {
         }
     };
     let result = match result {
-        Ok(()) => supervisor.run_until(termination()).await,
+        Ok(()) => tokio::select! {
+            result = supervisor.run_until(termination()) => result,
+            () = follow_ca(&layout) => Ok(()),
+        },
         failed => failed,
     };
     supervisor.stop().await;
     result
+}
+
+/// Keeps the CA in the files for clients current.
+async fn follow_ca(layout: &Layout) {
+    let mut last_error = String::new();
+    loop {
+        tokio::time::sleep(CA_INTERVAL).await;
+        let error = layout.follow_ca().err().map(|error| format!("{error:#}")).unwrap_or_default();
+        if !error.is_empty() && error != last_error {
+            output::note(&format!("cannot update '{}': {error}", layout.ca.display()));
+        }
+        last_error = error;
+    }
 }
 
 async fn start(
@@ -74,7 +96,7 @@ async fn start(
     started: Instant,
 ) -> anyhow::Result<()> {
     for replica in &layout.replicas {
-        supervisor.start(Child::replica(replica, layout, options.kv_api, &options.log))?;
+        supervisor.start(Child::replica(replica, layout, options))?;
     }
     // For programs that do not wait for `ready`: this file lists the replicas, but no agents yet.
     supervisor.write_manifest()?;
@@ -118,19 +140,20 @@ async fn wait_ready(client: &reqwest::Client, layout: &Layout, supervisor: &mut 
     Ok(())
 }
 
-/// Creates a join token with the tenant's key. Every agent without an identity uses it once.
+/// Creates a join token. Every agent without an identity uses it once.
 async fn join_token(client: &reqwest::Client, layout: &Layout, agents: u16) -> anyhow::Result<String> {
-    let replica = layout.replicas.first().context("there is a first replica")?;
-    let answer = client
-        .post(format!("{}/api/clusters/default/join-tokens", replica.api))
-        .header("x-api-key", &layout.keys.api_key)
-        .json(&serde_json::json!({ "max_uses": agents, "ttl_secs": 3600 }))
-        .send()
-        .await?;
+    let api = &layout.replicas.first().context("there is a first replica")?.api;
+    // The limits of the tenant's key are left to the user.
+    let issue = client.post(format!("{api}/api/admin/tenants/default/tokens"));
+    let tenant = secret(issue.header("x-quilt-admin-key", &layout.keys.admin_token), &json!({}), "token").await?;
+    let create = client.post(format!("{api}/api/clusters/default/join-tokens")).bearer_auth(tenant);
+    secret(create, &json!({ "max_uses": agents, "ttl_secs": 3600 }), "join_token").await
+}
+
+/// Sends a request, and returns this field of the answer.
+async fn secret(request: reqwest::RequestBuilder, body: &Value, field: &str) -> anyhow::Result<String> {
+    let answer = request.json(body).send().await?;
     let status = answer.status();
-    let body: serde_json::Value = answer.json().await?;
-    body["join_token"]
-        .as_str()
-        .map(str::to_owned)
-        .with_context(|| format!("cannot create a join token ({status}): {body}"))
+    let body: Value = answer.json().await?;
+    body[field].as_str().map(str::to_owned).with_context(|| format!("cannot create a {field} ({status}): {body}"))
 }

@@ -45,6 +45,7 @@ fn environment(layout: &Layout, bin: &Path) -> String {
         ("QUILTD_ADDRESS", addresses.join(",")),
         ("QUILTD_CA", layout.ca.display().to_string()),
         ("QUILTD_TOKEN_FILE", layout.admin_key_file.display().to_string()),
+        ("QUILTD_TENANT_KEY_FILE", layout.api_key_file.display().to_string()),
     ];
     let mut text = "# Source this file to use kubectl and quiltd with this development control plane.\n".to_owned();
     for (name, value) in variables {
@@ -64,8 +65,6 @@ fn quoted(text: &str) -> String {
 pub(crate) fn greeting(layout: &Layout, elapsed: Duration) -> String {
     let path = |name: &str| quoted(&layout.dir.join(name).display().to_string());
     let count = layout.replicas.len();
-    // The second replica, to show that any of them answers.
-    let api = layout.replicas.get(1).or_else(|| layout.replicas.first()).map_or("", |replica| replica.api.as_str());
     let several = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
     let (replicas, agents) = (several(count, "replica"), several(layout.agents.len(), "agent"));
     let mut text = format!(
@@ -77,12 +76,10 @@ pub(crate) fn greeting(layout: &Layout, elapsed: Duration) -> String {
          kubectl create deployment hello --image=none --replicas=3 -- /bin/sh -c 'while :; do date; sleep 1; done'\n  \
          kubectl rollout status deployment hello\n  \
          kubectl get pods -o wide\n  \
-         curl -s --cacert {ca} -H \"X-Api-Key: $(cat {key})\" {api}/api/clusters/default/placements\n\n",
+         quiltd placement list\n\n",
         seconds = elapsed.as_secs_f32(),
         dir = layout.dir.display(),
         env = path("env"),
-        ca = path("ca.crt"),
-        key = path("api.key"),
     );
     if count >= REPLICAS_FOR_FAILOVER {
         let _infallible = write!(

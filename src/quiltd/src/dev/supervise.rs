@@ -12,6 +12,7 @@ use anyhow::Context;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
+use crate::dev::Options;
 use crate::dev::layout::{AgentLayout, Layout, ReplicaLayout};
 use crate::dev::manifest::Manifest;
 use crate::kv::KvApi;
@@ -34,7 +35,7 @@ pub(crate) struct Child {
 }
 
 impl Child {
-    pub(crate) fn replica(own: &ReplicaLayout, layout: &Layout, kv_api: KvApi, log: &str) -> Self {
+    pub(crate) fn replica(own: &ReplicaLayout, layout: &Layout, options: &Options) -> Self {
         let members: Vec<String> =
             layout.replicas.iter().map(|replica| format!("{}=127.0.0.1:{}", replica.id, replica.peer_port)).collect();
         let mut arguments = vec![
@@ -46,10 +47,14 @@ impl Child {
             format!("--peer-listen=127.0.0.1:{}", own.peer_port),
             format!("--initial-cluster={}", members.join(",")),
         ];
-        if kv_api == KvApi::On {
+        if options.kv_api == KvApi::On {
             arguments.push("--kv-api".to_owned());
         }
-        Self::new(format!("replica-{}", own.id), arguments, log)
+        if let Some(policy) = &options.audit_policy_file {
+            arguments.push(format!("--audit-policy-file={}", policy.display()));
+        }
+        arguments.extend(options.logins.iter().cloned());
+        Self::new(format!("replica-{}", own.id), arguments, &options.log)
     }
 
     pub(crate) fn agent(own: &AgentLayout, layout: &Layout, log: &str) -> Self {

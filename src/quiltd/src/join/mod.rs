@@ -12,7 +12,7 @@ use reqwest::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use crate::assemble::identity;
-use crate::exit::{Failure, Hinted};
+use crate::exit::{Failure, Hinted, hinted};
 use crate::tls::files::{self, ReplicaFiles};
 use crate::{http, output};
 
@@ -96,17 +96,17 @@ impl Joining {
         let url = format!("{}/api/admin/ca", self.url.trim_end_matches('/'));
         let pem = self.send_with_retries(None, || client.get(&url)).await?.text().await?;
         let found = token::ca_hash(&pem).context("the control plane sent no valid CA certificate")?;
-        if found != token.ca_hash {
-            return Err(Failure::Refused(format!(
+        // There are several while the CA is being replaced. Whoever answers could add one, so only that of the token is
+        // trusted.
+        token.authority(&pem)?.ok_or_else(|| {
+            let error = format!(
                 "the CA certificate of '{}' does not match the replica token: its SHA-256 is {found}",
                 self.url
-            )))
-            .hint(
-                "check that the URL is that of the control plane which issued the token, and that no proxy intercepts \
-                 TLS; then create a new token",
             );
-        }
-        Ok(pem)
+            let hint = "check that the URL is that of the control plane which issued the token, and that no proxy \
+                        intercepts TLS; then create a new token";
+            hinted(Failure::Refused(error), hint)
+        })
     }
 
     async fn join(&self, token: &ReplicaToken, ca: &str, request: &JoinRequest) -> anyhow::Result<Joined> {

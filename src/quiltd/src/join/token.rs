@@ -27,12 +27,22 @@ impl ReplicaToken {
         }
         Ok(Self { secret: secret.to_owned(), ca_hash: ca_hash.to_ascii_lowercase() })
     }
+
+    /// The certificate in `pem` that the token names, also in PEM format.
+    pub(crate) fn authority(&self, pem: &str) -> anyhow::Result<Option<String>> {
+        let named = http::certificates(pem)?.into_iter().find(|certificate| hash(certificate) == self.ca_hash);
+        Ok(named.map(|certificate| quilt_api::pem("CERTIFICATE", &certificate)))
+    }
+}
+
+fn hash(certificate: &[u8]) -> String {
+    hex::encode(digest(&SHA256, certificate))
 }
 
 /// SHA-256 of the first certificate in `pem`.
 pub(crate) fn ca_hash(pem: &str) -> anyhow::Result<String> {
     let first = http::certificates(pem)?.into_iter().next();
-    Ok(hex::encode(digest(&SHA256, &first.unwrap_or_else(|| Vec::new().into()))))
+    Ok(hash(&first.unwrap_or_else(|| Vec::new().into())))
 }
 
 #[cfg(test)]

@@ -44,18 +44,15 @@ impl Credentials {
         Self { replica, cache: Arc::default() }
     }
 
-    /// Fails unless the headers carry a valid admin key.
+    /// Whether the headers carry an admin key that is known to be valid.
+    pub(super) fn is_cached(&self, headers: &HeaderMap) -> bool {
+        presented(headers).is_some_and(|digest| self.cache.read().valid.contains(&digest))
+    }
+
+    /// Fails unless the headers carry a valid admin key. Does not use the cache, but adds the key to it.
     pub(super) async fn check(&self, headers: &HeaderMap) -> Result<(), Status> {
-        let text = headers.get(ADMIN_KEY_HEADER).and_then(|value| value.to_str().ok()).or_else(|| bearer(headers));
-        let Some(text) = text else { return Err(unauthenticated()) };
-        let digest = Digest::of(text.trim());
-        let invalidations = {
-            let cache = self.cache.read();
-            if cache.valid.contains(&digest) {
-                return Ok(());
-            }
-            cache.invalidations
-        };
+        let Some(digest) = presented(headers) else { return Err(unauthenticated()) };
+        let invalidations = self.cache.read().invalidations;
         let view = self.replica.read(Consistency::Stale, LOCAL_READ_TIMEOUT).await;
         let view = view.map_err(|_| Status::unavailable("this replica has not caught up yet"))?;
         let authenticated =
@@ -116,6 +113,11 @@ impl Cache {
         self.invalidations += 1;
         self.valid.clear();
     }
+}
+
+fn presented(headers: &HeaderMap) -> Option<Digest> {
+    let text = headers.get(ADMIN_KEY_HEADER).and_then(|value| value.to_str().ok()).or_else(|| bearer(headers))?;
+    Some(Digest::of(text.trim()))
 }
 
 fn unauthenticated() -> Status {

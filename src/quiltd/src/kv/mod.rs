@@ -24,10 +24,11 @@ mod wire {
     tonic::include_proto!("quilt.kv.v1");
 }
 
+use axum::BoxError;
 use axum::body::Body;
 use axum::http::{Request, Response};
 use futures::FutureExt;
-use hyper::body::Incoming;
+use futures::future::Either;
 use quilt_raft::Replica;
 use tower::Service as _;
 
@@ -58,23 +59,31 @@ pub(crate) struct Kv {
 
 impl Kv {
     pub(crate) fn new(replica: Replica, credentials: Credentials) -> Self {
-        Self { server: KvServer::new(Service::new(replica, credentials.clone())), credentials }
+        Self { server: KvServer::new(Service::new(replica)), credentials }
     }
 
     pub(crate) fn serves(path: &str) -> bool {
         path.starts_with(PATH_PREFIX)
     }
 
-    /// Handles a request. The credentials are checked before the message is received.
-    pub(crate) fn handle(&self, request: Request<Incoming>) -> impl Future<Output = Response<Body>> + Send + use<> {
-        let (mut server, credentials) = (self.server.clone(), self.credentials.clone());
-        async move {
+    /// Handles a request. The credentials are checked once, before the message is received.
+    pub(crate) fn handle<B>(&self, request: Request<B>) -> impl Future<Output = Response<Body>> + Send + use<B>
+    where
+        B: http_body::Body + Send + 'static,
+        B::Error: Into<BoxError> + Send + 'static,
+    {
+        let mut server = self.server.clone();
+        if self.credentials.is_cached(request.headers()) {
+            return Either::Left(server.call(request).map(|Ok(response)| response.map(Body::new)));
+        }
+        let credentials = self.credentials.clone();
+        let checked = async move {
             if let Err(status) = credentials.check(request.headers()).await {
                 return status.into_http();
             }
             let Ok(response) = server.call(request).await;
             response.map(Body::new)
-        }
-        .boxed()
+        };
+        Either::Right(checked.boxed())
     }
 }

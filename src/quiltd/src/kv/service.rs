@@ -1,4 +1,5 @@
-//! The methods of the gRPC service. Each translates to one call of the replica.
+//! The methods of the gRPC service. Each translates to one call of the replica. [`super::Kv`] has checked the credentials
+//! before.
 
 use std::time::Duration;
 
@@ -6,7 +7,6 @@ use quilt_proto::{Compare, Key, Op, Record, Revision, Txn};
 use quilt_raft::{Consistency, Decision, Limit, ProposeError, ReadError, Replica, View};
 use tonic::{Request, Response, Status};
 
-use super::credentials::Credentials;
 use super::wire::kv_server::Kv;
 use super::wire::{
     self, DeleteRangeReply, DeleteRangeRequest, DeleteReply, DeleteRequest, GetReply, GetRequest, KeyValue, PutReply,
@@ -25,18 +25,11 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone)]
 pub(super) struct Service {
     replica: Replica,
-    credentials: Credentials,
 }
 
 impl Service {
-    pub(super) const fn new(replica: Replica, credentials: Credentials) -> Self {
-        Self { replica, credentials }
-    }
-
-    /// The message of a request with a valid admin key.
-    async fn authorize<T>(&self, request: Request<T>) -> Result<T, Status> {
-        self.credentials.check(request.metadata().as_ref()).await?;
-        Ok(request.into_inner())
+    pub(super) const fn new(replica: Replica) -> Self {
+        Self { replica }
     }
 
     async fn view(&self, consistency: i32, revision: u64) -> Result<View, Status> {
@@ -99,7 +92,7 @@ impl Kv for Service {
     type WatchStream = watch::Replies;
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutReply>, Status> {
-        let PutRequest { key, value, expected_revision } = self.authorize(request).await?;
+        let PutRequest { key, value, expected_revision } = request.into_inner();
         let key = keyspace::key(&key)?;
         let expected = expected_revision.map(|revision| match revision {
             0 => Compare::absent(&key),
@@ -110,7 +103,7 @@ impl Kv for Service {
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteReply>, Status> {
-        let DeleteRequest { key, expected_revision } = self.authorize(request).await?;
+        let DeleteRequest { key, expected_revision } = request.into_inner();
         let key = keyspace::key(&key)?;
         if expected_revision == Some(0) {
             return Err(Status::invalid_argument("expected_revision must not be 0: an absent key cannot be deleted"));
@@ -121,7 +114,7 @@ impl Kv for Service {
     }
 
     async fn delete_range(&self, request: Request<DeleteRangeRequest>) -> Result<Response<DeleteRangeReply>, Status> {
-        let DeleteRangeRequest { prefix, from, limit } = self.authorize(request).await?;
+        let DeleteRangeRequest { prefix, from, limit } = request.into_inner();
         let limit = if limit == 0 { DELETED_KEYS_MAX } else { limit.min(DELETED_KEYS_MAX) };
         let (begin, end) = keyspace::prefix_range(&prefix)?;
         let begin = if from.is_empty() { begin } else { begin.max(keyspace::key(&from)?.bytes().clone()) };
@@ -146,7 +139,7 @@ impl Kv for Service {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetReply>, Status> {
-        let GetRequest { key, consistency, revision } = self.authorize(request).await?;
+        let GetRequest { key, consistency, revision } = request.into_inner();
         let key = keyspace::key(&key)?;
         let view = self.view(consistency, revision).await?;
         let record = view.get(&key).map_err(|error| read_error(&error))?;
@@ -155,7 +148,7 @@ impl Kv for Service {
     }
 
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeReply>, Status> {
-        let RangeRequest { prefix, after, limit, consistency, revision } = self.authorize(request).await?;
+        let RangeRequest { prefix, after, limit, consistency, revision } = request.into_inner();
         let limit = if limit == 0 { PAGE_KEYS_MAX } else { limit.min(PAGE_KEYS_MAX) };
         let limit = Limit { records: usize::try_from(limit).unwrap_or(usize::MAX), bytes: PAGE_BYTES_MAX };
         let view = self.view(consistency, revision).await?;
@@ -164,7 +157,7 @@ impl Kv for Service {
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let WatchRequest { what, after_revision } = self.authorize(request).await?;
+        let WatchRequest { what, after_revision } = request.into_inner();
         let from = match after_revision {
             0 => self.view(wire::Consistency::Linearizable.into(), 0).await?.revision(),
             revision => Revision::new(revision),

@@ -2,26 +2,30 @@
 
 use std::time::Duration;
 
+use axum::body::Body;
 use futures::StreamExt;
+use prost::Message as _;
 use quilt_api::authn::{Secret, SecretKind};
 use quilt_api::bootstrap::{ControlPlane, control_plane};
+use quilt_api::limits::Settings;
 use quilt_proto::{Key, KeyPrefix, Op, ReplicaId, Txn};
 use quilt_raft::{Consistency, Limit, Replica};
 use tonic::{Code, Request, Status};
 
-use super::Credentials;
 use super::service::Service;
-use super::wire::kv_server::Kv;
+use super::wire::kv_server::Kv as _;
 use super::wire::watch_request::What;
 use super::wire::{
     DeleteRangeRequest, DeleteRequest, Event, GetRequest, PutRequest, RangeRequest, WatchRequest, event,
 };
+use super::{Credentials, Kv};
 
 const DEADLINE: Duration = Duration::from_secs(10);
 
 struct Fixture {
     replica: Replica,
     service: Service,
+    kv: Kv,
     admin: Secret,
 }
 
@@ -34,6 +38,7 @@ impl Fixture {
             tenant_key: Some(tenant.digest()),
             pod_cidr: "10.244.0.0/16".into(),
             serving_ca_pem: String::new(),
+            limits: Settings::default(),
         };
         control_plane(&replica, &first, DEADLINE).await.expect("the first objects are created");
         let credentials = Credentials::new(replica.clone());
@@ -41,33 +46,36 @@ impl Fixture {
         tokio::spawn(credentials.clone().invalidate_on_change(stopping));
         // Dropping the sender would stop the task.
         std::mem::forget(stop);
-        Self { service: Service::new(replica.clone(), credentials), replica, admin }
+        Self { service: Service::new(replica.clone()), kv: Kv::new(replica.clone(), credentials), replica, admin }
     }
 
-    fn request_with<T>(&self, secret: &str, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        let value = format!("Bearer {secret}").parse().expect("ASCII");
-        request.metadata_mut().insert("authorization", value);
-        request
-    }
-
-    fn request<T>(&self, message: T) -> Request<T> {
-        self.request_with(self.admin.plain(), message)
+    /// The status of a put that is sent as an HTTP request, with a bearer token if one is given.
+    async fn put_as(&self, secret: Option<&str>) -> Code {
+        let put = PutRequest { key: "a".into(), value: "x".into(), expected_revision: None }.encode_to_vec();
+        let length = u32::try_from(put.len()).expect("short").to_be_bytes();
+        let message = [&[0], &length[..], &put].concat();
+        let mut request = axum::http::Request::post("/quilt.kv.v1.Kv/Put").header("content-type", "application/grpc");
+        if let Some(secret) = secret {
+            request = request.header("authorization", format!("Bearer {secret}"));
+        }
+        let response = self.kv.handle(request.body(Body::from(message)).expect("a request")).await;
+        // The status of a successful call follows the reply.
+        Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())
     }
 
     async fn put(&self, key: &str, expected_revision: Option<u64>) -> Result<u64, Status> {
         let put = PutRequest { key: key.into(), value: "x".into(), expected_revision };
-        Ok(self.service.put(self.request(put)).await?.into_inner().revision)
+        Ok(self.service.put(Request::new(put)).await?.into_inner().revision)
     }
 
     async fn delete(&self, key: &str) -> u64 {
         let delete = DeleteRequest { key: key.into(), expected_revision: None };
-        self.service.delete(self.request(delete)).await.expect("deleted").into_inner().revision
+        self.service.delete(Request::new(delete)).await.expect("deleted").into_inner().revision
     }
 
     async fn get(&self, key: &str, revision: u64) -> Option<u64> {
         let get = GetRequest { key: key.into(), revision, ..GetRequest::default() };
-        let reply = self.service.get(self.request(get)).await.expect("read").into_inner();
+        let reply = self.service.get(Request::new(get)).await.expect("read").into_inner();
         reply.item.map(|item| item.mod_revision)
     }
 }
@@ -100,7 +108,7 @@ async fn ranges_are_paged() {
     let (mut keys, mut after, mut revision) = (Vec::new(), String::new(), 0);
     loop {
         let range = RangeRequest { prefix: "p".into(), after: after.clone(), limit: 2, revision, consistency: 0 };
-        let page = kv.service.range(kv.request(range)).await.expect("read").into_inner();
+        let page = kv.service.range(Request::new(range)).await.expect("read").into_inner();
         revision = page.revision;
         keys.extend(page.items.into_iter().map(|item| item.key));
         after = keys.last().cloned().expect("a first page");
@@ -110,7 +118,7 @@ async fn ranges_are_paged() {
         }
     }
     assert_eq!(keys, ["p", "p/1", "p/2", "p/3"]);
-    let all = kv.service.range(kv.request(RangeRequest::default())).await.expect("read").into_inner();
+    let all = kv.service.range(Request::new(RangeRequest::default())).await.expect("read").into_inner();
     assert_eq!(all.items.len(), 7);
     assert!(!all.more);
 }
@@ -126,7 +134,7 @@ async fn ranges_are_deleted_in_steps() {
     let mut deleted = Vec::new();
     loop {
         let request = DeleteRangeRequest { prefix: "b".into(), from, limit: 2 };
-        let reply = fixture.service.delete_range(fixture.request(request)).await.expect("deleted").into_inner();
+        let reply = fixture.service.delete_range(Request::new(request)).await.expect("deleted").into_inner();
         deleted.push(reply.deleted);
         from = reply.next;
         if from.is_empty() {
@@ -138,9 +146,9 @@ async fn ranges_are_deleted_in_steps() {
         assert_eq!(fixture.get(key, 0).await.is_some(), there, "{key}");
     }
     let after_prefix = DeleteRangeRequest { prefix: "b".into(), from: "c".into(), limit: 0 };
-    let refused = fixture.service.delete_range(fixture.request(after_prefix)).await.expect_err("an empty range");
+    let refused = fixture.service.delete_range(Request::new(after_prefix)).await.expect_err("an empty range");
     assert_eq!(refused.code(), Code::InvalidArgument);
-    let rest = fixture.service.delete_range(fixture.request(DeleteRangeRequest::default())).await.expect("deleted");
+    let rest = fixture.service.delete_range(Request::new(DeleteRangeRequest::default())).await.expect("deleted");
     assert_eq!(rest.into_inner().deleted, 2);
 }
 
@@ -150,7 +158,7 @@ async fn watches_are_limited_to_their_prefix() {
     let kv = Fixture::new().await;
     let before = kv.put("w/1", None).await.expect("put");
     let watch = WatchRequest { what: Some(What::Prefix("w/".into())), after_revision: before };
-    let mut replies = kv.service.watch(kv.request(watch)).await.expect("watching").into_inner();
+    let mut replies = kv.service.watch(Request::new(watch)).await.expect("watching").into_inner();
     let opened = replies.next().await.expect("open").expect("open");
     assert!(opened.events.is_empty());
     let mut expected = vec![(event::Kind::Put, kv.put("w/2", None).await.expect("put"))];
@@ -169,20 +177,18 @@ async fn watches_are_limited_to_their_prefix() {
 #[tokio::test]
 async fn the_admin_key_is_required() {
     let kv = Fixture::new().await;
-    let put = || PutRequest { key: "a".into(), value: "x".into(), expected_revision: None };
-    let code = |answer: Result<_, Status>| answer.map(drop).map_err(|status| status.code());
-    assert_eq!(code(kv.service.put(Request::new(put())).await), Err(Code::Unauthenticated));
+    assert_eq!(kv.put_as(None).await, Code::Unauthenticated);
     for secret in [Secret::generate(SecretKind::AdminKey), Secret::generate(SecretKind::ApiKey)] {
-        assert_eq!(code(kv.service.put(kv.request_with(secret.plain(), put())).await), Err(Code::Unauthenticated));
+        assert_eq!(kv.put_as(Some(secret.plain())).await, Code::Unauthenticated);
     }
     for _ in 0..3 {
-        assert_eq!(code(kv.service.put(kv.request(put())).await), Ok(()));
+        assert_eq!(kv.put_as(Some(kv.admin.plain())).await, Code::Ok);
     }
     let credential = Key::new("", "quilt.sh", "credentials", "", kv.admin.digest().as_str()).expect("valid");
     let revoke = Txn::new(Vec::new(), vec![Op::delete(&credential)]);
     kv.replica.propose(revoke, DEADLINE).await.expect("revoked");
     let refused = async {
-        while kv.service.put(kv.request(put())).await.is_ok() {
+        while kv.put_as(Some(kv.admin.plain())).await == Code::Ok {
             tokio::task::yield_now().await;
         }
     };

@@ -3,7 +3,6 @@
 use axum::Router;
 use axum::routing::any;
 use futures::{StreamExt, stream};
-use hyper::StatusCode;
 use hyper::client::conn::http2::{self, SendRequest};
 use quilt_api::{Api, ApiOptions, RootKey};
 use quilt_proto::ReplicaId;
@@ -50,8 +49,11 @@ impl Fixture {
         let (client, stream) = tokio::io::duplex(64 << 10);
         let (services, stop) = (self.services.clone(), self.stop.subscribe());
         let builder = builder(&self.connections.limits);
-        let peer = SocketAddr::from(([127, 0, 0, 1], 1));
-        tokio::spawn(async move { serve_stream(&builder, stream, services, peer, None, connection, stop).await });
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let peer = Client { address, certificate: PeerCertificate::default(), http2: false };
+        tokio::spawn(async move {
+            serve_stream(&builder, stream, services, peer, connection, stop).await;
+        });
         Some(client)
     }
 
@@ -144,6 +146,83 @@ async fn idle_connections_are_closed_for_new_ones() {
     fixture.finish.add_permits(2);
     read_until(&mut held, "second").await;
     read_until(&mut second, "second").await;
+}
+
+/// Hundreds of clients that send their requests slowly, or never read the response, keep nobody out.
+#[tokio::test]
+async fn slow_clients_keep_nobody_out() {
+    let long = Duration::from_secs(3600);
+    let fixture = Fixture::start(ConnectionLimits { connections: 100, header: long, idle: long, ..limits() }).await;
+    let mut slow = Vec::new();
+    for number in 0..400 {
+        let part = ["", "G", "GET /version HTTP/1.1\r\n", "POST /api/v1/namespaces HTTP/1.1\r\nhost:"][number % 4];
+        slow.push(fixture.send(part).await);
+        if number % 20 == 0 {
+            let answer = fixture.send("GET /version HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await;
+            assert!(read_to_end(answer).await.starts_with("HTTP/1.1 200 OK"), "after {number} slow clients");
+        }
+    }
+}
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(payload.len()).expect("short").to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// How a client begins an HTTP/2 connection.
+fn start() -> Vec<u8> {
+    [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat()
+}
+
+/// The error code of the GOAWAY frame with which a server has ended an HTTP/2 connection.
+async fn goaway(mut client: DuplexStream) -> Option<u32> {
+    let mut received = Vec::new();
+    let all = client.read_to_end(&mut received);
+    tokio::time::timeout(Duration::from_secs(20), all).await.expect("an end in time").expect("an end");
+    let (mut rest, mut code) = (received.as_slice(), None);
+    while rest.len() >= 9 {
+        let length = u32::from_be_bytes([0, rest[0], rest[1], rest[2]]) as usize;
+        if rest[3] == 7 {
+            code = rest[13..17].try_into().ok().map(u32::from_be_bytes);
+        }
+        rest = &rest[9 + length..];
+    }
+    code
+}
+
+/// A client that opens streams only to reset them, or never ends a header, loses its connection. Others are served.
+#[tokio::test]
+async fn floods_of_frames_end_their_connection() {
+    const ENHANCE_YOUR_CALM: u32 = 11;
+    /// `GET http://x/`, in HPACK.
+    const HEADER: [u8; 6] = [0x82, 0x86, 0x84, 0x01, 0x01, b'x'];
+    let long = Duration::from_secs(3600);
+    let fixture = Fixture::start(ConnectionLimits { header: long, idle: long, ..limits() }).await;
+    let resets = (0..1_000).flat_map(|number| {
+        let stream = 2 * number + 1;
+        [frame(1, 0x5, stream, &HEADER), frame(3, 0, stream, &8_u32.to_be_bytes())].concat()
+    });
+    let endless = frame(1, 0x1, 1, &HEADER).into_iter().chain((0..1_000).flat_map(|_| frame(9, 0, 1, &[])));
+    for flood in [resets.collect::<Vec<u8>>(), endless.collect()] {
+        let mut client = fixture.connect().await.expect("admitted");
+        // The server may have closed the connection before it has read all.
+        let _ = client.write_all(&[start(), flood].concat()).await;
+        assert_eq!(goaway(client).await, Some(ENHANCE_YOUR_CALM));
+        let (mut other, _) = fixture.http2().await;
+        let request = Request::builder().uri("http://x/version").body(Body::empty()).expect("a request");
+        assert_eq!(other.send_request(request).await.expect("an answer").status(), StatusCode::OK);
+    }
+}
+
+/// A client that asks for answers and reads none of them is not read any further, and then disconnected.
+#[tokio::test]
+async fn unread_answers_end_a_flood() {
+    let fixture = Fixture::start(limits()).await;
+    for (what, ask) in [("pings", frame(6, 0, 0, &[7; 8])), ("settings", frame(4, 0, 0, &[]))] {
+        let mut client = fixture.connect().await.expect("admitted");
+        let flood = [start(), ask.repeat(200_000)].concat();
+        assert!(client.write_all(&flood).await.is_err(), "all {what} were read");
+    }
 }
 
 /// A request with a header above the limit is refused with a response that names the limit. The connection stays

@@ -1,10 +1,13 @@
 //! Request bodies of the operator routes. The credentials are checked before the body is received.
 
+use std::fmt::Display;
+
 use axum::body::Body;
 use axum::extract::{FromRequest, Request};
 use axum::http::HeaderMap;
 use quilt_api::authn::Digest;
 use quilt_api::roster::{Roster, RosterError};
+use quilt_objects::decode;
 use quilt_raft::Consistency;
 use serde::de::DeserializeOwned;
 
@@ -51,9 +54,12 @@ async fn check_token(headers: &HeaderMap, operator: &Operator) -> Result<(), Ref
 async fn receive<T: DeserializeOwned>(body: Body, operator: &Operator) -> Result<T, Refusal> {
     let bytes = operator.api.read_body(body, BYTES_MAX).await?;
     let text: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
-    serde_json::from_slice(text).map_err(|error| {
-        Refusal::invalid(format!("invalid request body: {error}"), "correct the field that the error names")
-    })
+    let document = decode::parse_unique(text).map_err(|error| invalid(&error))?;
+    serde_json::from_value(document).map_err(|error| invalid(&error))
+}
+
+fn invalid(error: &dyn Display) -> Refusal {
+    Refusal::invalid(format!("invalid request body: {error}"), "correct what the error names")
 }
 
 #[cfg(test)]

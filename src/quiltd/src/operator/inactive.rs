@@ -13,10 +13,10 @@ use serde_json::Value;
 /// Only kinds on which Kubernetes' own control plane acts belong here. When one is implemented, add its feature. Remove
 /// it once all releases that can be members at the same time have the feature.
 const KINDS: &[(&str, &str, Option<Feature>)] = &[
-    ("", "limitranges", None),
-    ("", "persistentvolumeclaims", None),
-    ("", "replicationcontrollers", None),
-    ("", "resourcequotas", None),
+    ("", "limitranges", Some(Feature::Quotas)),
+    ("", "persistentvolumeclaims", Some(Feature::Volumes)),
+    ("", "replicationcontrollers", Some(Feature::ReplicationControllers)),
+    ("", "resourcequotas", Some(Feature::Quotas)),
     ("admissionregistration.k8s.io", "mutatingadmissionpolicies", None),
     ("admissionregistration.k8s.io", "mutatingadmissionpolicybindings", None),
     ("admissionregistration.k8s.io", "mutatingwebhookconfigurations", None),
@@ -25,20 +25,20 @@ const KINDS: &[(&str, &str, Option<Feature>)] = &[
     ("admissionregistration.k8s.io", "validatingwebhookconfigurations", None),
     ("apiextensions.k8s.io", "customresourcedefinitions", Some(Feature::CustomResources)),
     ("apiregistration.k8s.io", "apiservices", None),
-    ("apps", "daemonsets", None),
-    ("apps", "statefulsets", None),
-    ("autoscaling", "horizontalpodautoscalers", None),
-    ("batch", "cronjobs", None),
-    ("batch", "jobs", None),
-    ("certificates.k8s.io", "certificatesigningrequests", None),
+    ("apps", "daemonsets", Some(Feature::DaemonSets)),
+    ("apps", "statefulsets", Some(Feature::StatefulSets)),
+    ("autoscaling", "horizontalpodautoscalers", Some(Feature::Autoscaling)),
+    ("batch", "cronjobs", Some(Feature::Jobs)),
+    ("batch", "jobs", Some(Feature::Jobs)),
+    ("certificates.k8s.io", "certificatesigningrequests", Some(Feature::ClientCertificates)),
     ("flowcontrol.apiserver.k8s.io", "flowschemas", None),
     ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations", None),
     ("networking.k8s.io", "networkpolicies", None),
-    ("rbac.authorization.k8s.io", "clusterrolebindings", None),
-    ("rbac.authorization.k8s.io", "clusterroles", None),
-    ("rbac.authorization.k8s.io", "rolebindings", None),
-    ("rbac.authorization.k8s.io", "roles", None),
-    ("scheduling.k8s.io", "priorityclasses", None),
+    ("rbac.authorization.k8s.io", "clusterrolebindings", Some(Feature::ServiceAccountTokens)),
+    ("rbac.authorization.k8s.io", "clusterroles", Some(Feature::ServiceAccountTokens)),
+    ("rbac.authorization.k8s.io", "rolebindings", Some(Feature::ServiceAccountTokens)),
+    ("rbac.authorization.k8s.io", "roles", Some(Feature::ServiceAccountTokens)),
+    ("scheduling.k8s.io", "priorityclasses", Some(Feature::PodAdmission)),
 ];
 
 /// The count stops after this many objects.
@@ -169,6 +169,7 @@ mod tests {
     /// Objects are counted in all clusters. Pods, which have an effect, and objects of a deleted cluster are not.
     #[tokio::test]
     async fn objects_are_counted_by_kind() {
+        const FLOWS: &str = "flowcontrol.apiserver.k8s.io";
         let replica = Replica::memory(ReplicaId(1)).await;
         let key = |cluster: &str, group: &str, resource: &str, name: &str| {
             Key::new(cluster, group, resource, "ns", name).expect("valid")
@@ -177,8 +178,12 @@ mod tests {
         let keys = [
             vec![cluster("a")],
             vec![cluster("b")],
-            (0..600).map(|n| key("a", "", "resourcequotas", &format!("q{n}"))).collect(),
-            vec![key("b", "", "resourcequotas", "q"), key("b", "batch", "cronjobs", "c"), key("b", "", "pods", "p")],
+            (0..600).map(|n| key("a", FLOWS, "flowschemas", &format!("f{n}"))).collect(),
+            vec![
+                key("b", FLOWS, "flowschemas", "f"),
+                key("b", "networking.k8s.io", "networkpolicies", "n"),
+                key("b", "", "pods", "p"),
+            ],
             vec![key("elsewhere", "", "limitranges", "l")],
         ];
         for keys in keys {
@@ -187,10 +192,11 @@ mod tests {
         }
         let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
         let inactive = json!(count(&replica, &view).expect("counted"));
-        let quotas = json!({"kind": "ResourceQuota", "group": "", "objects": 601, "active_from_level": null});
-        let cron_jobs = json!({"kind": "CronJob", "group": "batch", "objects": 1, "active_from_level": null});
-        assert_eq!(inactive, json!({"kinds": [quotas, cron_jobs], "complete": true}));
-        assert_eq!(lines(&inactive)[1], "stored without effect: 1 CronJob, not supported by this release");
+        let flows = json!({"kind": "FlowSchema", "group": FLOWS, "objects": 601, "active_from_level": null});
+        let policies =
+            json!({"kind": "NetworkPolicy", "group": "networking.k8s.io", "objects": 1, "active_from_level": null});
+        assert_eq!(inactive, json!({"kinds": [flows, policies], "complete": true}));
+        assert_eq!(lines(&inactive)[1], "stored without effect: 1 NetworkPolicy, not supported by this release");
         assert_eq!(lines(&Value::Null), Vec::<String>::new(), "not requested");
         replica.shutdown().await;
     }

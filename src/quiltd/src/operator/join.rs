@@ -21,6 +21,7 @@ use crate::cli::peer_address;
 use crate::join::token::{ReplicaToken, ca_hash};
 use crate::join::{FEATURE_LEVEL, Joined};
 use crate::tls::authority::Authority;
+use crate::tls::validity;
 
 const TTL_SECS: std::ops::RangeInclusive<u64> = 60..=86_400;
 const USES: std::ops::RangeInclusive<u64> = 1..=100;
@@ -30,7 +31,7 @@ const NAMES_MAX: usize = 32;
 /// The CA certificate. This route needs no credentials: a new replica verifies the certificate by the hash in its
 /// token.
 pub(super) async fn ca(State(operator): State<Operator>) -> Response {
-    let pem = operator.api.options.serving_ca_pem.clone();
+    let pem = operator.api.options.serving_ca.get().to_string();
     ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
 }
 
@@ -51,7 +52,7 @@ pub(super) async fn create_token(
     };
     let ttl_secs = within("ttl_secs", ttl_secs.unwrap_or(3600), TTL_SECS)?;
     let max_uses = within("max_uses", max_uses.unwrap_or(1), USES)?;
-    let ca_hash = ca_hash(&operator.api.options.serving_ca_pem).map_err(|error| {
+    let ca_hash = ca_hash(&operator.api.options.serving_ca.get()).map_err(|error| {
         Refusal::conflict(format!("{error:#}"), "tls/ca.crt of this replica must contain the serving CA certificate")
     })?;
     let created = operator.roster.create_token(ttl_secs, max_uses).await?;
@@ -153,8 +154,12 @@ fn sign(
 ) -> anyhow::Result<(String, String)> {
     let authority = |pair: &PemPair| Authority::from_pair(pair.clone());
     let (common_name, server) = (identity::common_name(id), identity::serving_names(names));
-    let serving =
-        authority(&authorities.serving).sign(identity::serving_subject(&common_name, server), &serving.public_key)?;
-    let peer = authority(&authorities.peer).sign(identity::peer_subject(&common_name, id), &peer.public_key)?;
+    let now = validity::now();
+    let serving = authority(&authorities.serving).sign(
+        identity::serving_subject(&common_name, server),
+        &serving.public_key,
+        now,
+    )?;
+    let peer = authority(&authorities.peer).sign(identity::peer_subject(&common_name, id), &peer.public_key, now)?;
     Ok((serving, peer))
 }

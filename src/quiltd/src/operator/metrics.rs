@@ -5,10 +5,14 @@ use std::fmt::Write as _;
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, header};
+use quilt_api::Api;
+use quilt_api::authn::LoginCount;
+use quilt_api::authn::external::ServiceCalls;
+use quilt_api::limits::ClassCount;
 use quilt_raft::{Repaired, Role, Status};
 
-use super::Operator;
 use super::refusal::Refusal;
+use super::{Operator, certificates};
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -19,7 +23,23 @@ pub(super) async fn metrics(
 ) -> Result<([(HeaderName, &'static str); 1], String), Refusal> {
     operator.check_observer(&headers).await?;
     let replica = &operator.api.replica;
-    Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], render(&replica.status(), replica.wall_ms())))
+    Ok((
+        [(header::CONTENT_TYPE, CONTENT_TYPE)],
+        render(&replica.status(), replica.wall_ms(), &Requests::of(&operator.api)),
+    ))
+}
+
+/// What is counted of requests and logins.
+struct Requests {
+    limits: [ClassCount; 4],
+    logins: Vec<LoginCount>,
+    calls: Vec<ServiceCalls>,
+}
+
+impl Requests {
+    fn of(api: &Api) -> Self {
+        Self { limits: api.limit_counts(), logins: api.login_counts(), calls: api.service_calls() }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -44,9 +64,35 @@ impl Page {
         self.head(name, kind, help);
         let _ = writeln!(self.0, "{name} {value}");
     }
+
+    fn classes(&mut self, name: &str, help: &str, classes: &[ClassCount], value: fn(&ClassCount) -> u64) {
+        self.head(name, Kind::Counter, help);
+        for class in classes {
+            let _ = writeln!(self.0, "{name}{{class=\"{}\"}} {}", class.class, value(class));
+        }
+    }
 }
 
-fn render(status: &Status, now_ms: u64) -> String {
+/// Requests by credential, and calls of the services that issue or review tokens.
+fn logins(page: &mut Page, requests: &Requests) {
+    let name = "quiltd_authenticated_requests_total";
+    page.head(name, Kind::Counter, "Requests by the kind of their credential, and whether it was accepted.");
+    for LoginCount { method, outcome, requests } in &requests.logins {
+        let _ = writeln!(page.0, "{name}{{method=\"{method}\",outcome=\"{outcome}\"}} {requests}");
+    }
+    if requests.calls.is_empty() {
+        return;
+    }
+    let name = "quiltd_login_service_calls_total";
+    page.head(name, Kind::Counter, "Calls of the services that issue or review tokens.");
+    for ServiceCalls { service, succeeded, failed } in &requests.calls {
+        for (outcome, calls) in [("success", succeeded), ("failure", failed)] {
+            let _ = writeln!(page.0, "{name}{{service=\"{service}\",outcome=\"{outcome}\"}} {calls}");
+        }
+    }
+}
+
+fn render(status: &Status, now_ms: u64, requests: &Requests) -> String {
     use Kind::{Counter, Gauge};
 
     let mut page = Page(String::new());
@@ -63,7 +109,27 @@ fn render(status: &Status, now_ms: u64) -> String {
     page.one("quiltd_revision", Gauge, "Newest applied revision.", status.revision);
     let help = "Oldest revision at which every cluster can be read and watched.";
     page.one("quiltd_history_floor_revision", Gauge, help, status.history.floor);
-    page.one("quiltd_alarms", Gauge, "Number of active alarms, see quiltd status.", status.alarms.len() as u64);
+    let document = super::status::document(status);
+    let alarms = document["alarms"].as_array().map_or(0, Vec::len);
+    page.one("quiltd_alarms", Gauge, "Number of active alarms, see quiltd status.", alarms as u64);
+    let name = "quiltd_certificate_expiry_seconds";
+    page.head(name, Gauge, "Time until a certificate of this replica expires.");
+    for (id, certificate) in certificates::reported(&document) {
+        if id == status.id.0 {
+            let left = certificate.expires_at.saturating_sub(now_ms / 1_000);
+            let _ = writeln!(page.0, "{name}{{certificate=\"{}\"}} {left}", certificate.name);
+        }
+    }
+    let limits = &requests.limits;
+    page.classes(
+        "quiltd_limited_requests_total",
+        "Requests that counted against a limit of their user.",
+        limits,
+        |it| it.counted,
+    );
+    let help = "Requests that were refused because of a limit.";
+    page.classes("quiltd_refused_requests_total", help, limits, |it| it.refused);
+    logins(&mut page, requests);
     page.one(
         "quiltd_scan_bytes_total",
         Counter,
@@ -117,6 +183,7 @@ fn render(status: &Status, now_ms: u64) -> String {
 mod tests {
     use quilt_proto::ReplicaId;
     use quilt_raft::Replica;
+    use serde_json::json;
 
     use super::*;
 
@@ -130,14 +197,27 @@ mod tests {
         status.history.floor = 12;
         status.alarms = vec!["the clock of replica 1 is 12 s behind cluster time".into()];
         status.repaired = vec![Repaired::Log];
-        let text = render(&status, replica.wall_ms());
+        let certificate =
+            json!({"name": "peer CA", "expires_at": replica.wall_ms() / 1_000 + 90, "renewed_from": null});
+        status.members[0].about = Some(json!({ "certificates": [certificate] }).to_string());
+        let requests = Requests {
+            limits: ["list", "get", "write", "delete"].map(|class| ClassCount { class, counted: 5, refused: 1 }),
+            logins: vec![LoginCount { method: "API key", outcome: "refused", requests: 3 }],
+            calls: vec![ServiceCalls { service: "webhook", succeeded: 4, failed: 2 }],
+        };
+        let text = render(&status, replica.wall_ms(), &requests);
+        assert!(text.contains("\nquiltd_certificate_expiry_seconds{certificate=\"peer CA\"} "), "{text}");
         let lines = [
             "quiltd_scan_bytes_total 7",
+            "quiltd_limited_requests_total{class=\"list\"} 5",
+            "quiltd_refused_requests_total{class=\"list\"} 1",
+            "quiltd_authenticated_requests_total{method=\"API key\",outcome=\"refused\"} 3",
+            "quiltd_login_service_calls_total{service=\"webhook\",outcome=\"failure\"} 2",
             "quiltd_repairs_at_start{what=\"log\"} 1",
             "quiltd_damage_found 0",
             "quiltd_revision 40",
             "quiltd_history_floor_revision 12",
-            "quiltd_alarms 1",
+            "quiltd_alarms 2",
         ];
         for line in lines {
             assert!(text.lines().any(|it| it == line), "{line} is missing:\n{text}");

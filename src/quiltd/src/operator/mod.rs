@@ -2,8 +2,10 @@
 
 mod backup;
 mod body;
+pub(crate) mod certificates;
 pub(crate) mod inactive;
 mod join;
+mod limits;
 mod members;
 mod metrics;
 pub(crate) mod queue;
@@ -15,7 +17,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::HeaderMap;
-use axum::routing::{delete, get, post};
+use axum::routing::{delete, get, post, put};
 use quilt_api::Api;
 use quilt_api::authn::{PresentedKeys, Principal};
 use quilt_api::roster::Roster;
@@ -60,6 +62,13 @@ pub(crate) fn router(api: &Arc<Api>, snapshots: &Snapshots, admin_key_sha256: &s
         .route("/api/admin/replica-tokens", post(join::create_token).get(join::list_tokens))
         .route("/api/admin/replica-tokens/{id}", delete(join::revoke_token))
         .route("/api/admin/ca", get(join::ca))
+        .route("/api/admin/certificates/renew", post(certificates::renew))
+        .route("/api/admin/limits", get(limits::show).patch(limits::set))
+        .route("/api/admin/limits/rules/{name}", put(limits::put_rule).delete(limits::remove_rule))
+        .route("/api/admin/certificates/replace-ca", post(certificates::replace_ca))
+        .route("/api/admin/certificates/retire-ca", post(certificates::retire_ca))
+        .route("/api/admin/certificates/agents", get(certificates::agents))
+        .route("/api/admin/certificates/clients/{cluster}", delete(certificates::revoke_clients))
         .route("/api/admin/leader", post(members::transfer_leadership))
         .with_state(state)
 }

@@ -131,6 +131,10 @@ impl From<RosterError> for Refusal {
             RosterError::NoToken(_) => {
                 Self::new(StatusCode::NOT_FOUND, "NOT_FOUND", text, "quiltd token list shows them")
             }
+            RosterError::NoCluster(_) => {
+                let hint = "give its ID, not its name; quiltd cluster list shows both with the key of its tenant";
+                Self::new(StatusCode::NOT_FOUND, "NOT_FOUND", text, hint)
+            }
             RosterError::Propose(ProposeError::Unknown) => {
                 Self::new(StatusCode::GATEWAY_TIMEOUT, "TIMEOUT", text, "retrying is safe")
             }

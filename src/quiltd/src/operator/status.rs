@@ -11,7 +11,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::refusal::Refusal;
-use super::{Operator, inactive};
+use super::{Operator, certificates, inactive};
+use crate::tls::validity;
 
 /// Internal service by which the leader sends its status to other replicas.
 pub(crate) const SERVICE: &str = "operator/status";
@@ -75,7 +76,7 @@ fn add_feature_levels(document: &mut Value, own: &Status) {
 }
 
 /// The leader's status, if the leader responds in time. An election in progress is waited for.
-async fn leader_status(replica: &Replica) -> Option<Value> {
+pub(super) async fn leader_status(replica: &Replica) -> Option<Value> {
     let response = replica.ask_leader(SERVICE, Bytes::new(), LEADER_TIMEOUT).await.ok()?;
     serde_json::from_slice(&response).ok()
 }
@@ -90,16 +91,30 @@ pub(crate) fn service(replica: &Replica) -> Handler {
 }
 
 /// The status as JSON, with a summary in one sentence.
-fn document(status: &Status) -> Value {
+pub(super) fn document(status: &Status) -> Value {
     let mut document = serde_json::to_value(status).unwrap_or_default();
     for member in document["members"].as_array_mut().into_iter().flatten() {
         let about = member["about"].as_str().and_then(|text| serde_json::from_str(text).ok());
         member["about"] = about.unwrap_or(Value::Null);
     }
+    let mut reported = certificates::alarms(&document, validity::now());
+    reported.extend(member_alarms(&document));
     if let Value::Object(fields) = &mut document {
         fields.insert("summary".into(), json!(summary(status)));
+        if let Some(Value::Array(alarms)) = fields.get_mut("alarms") {
+            alarms.extend(reported.into_iter().map(Value::String));
+        }
     }
     document
+}
+
+/// What replicas report about their audit log, and about the services that users log in with.
+fn member_alarms(document: &Value) -> impl Iterator<Item = String> {
+    let members = document["members"].as_array().into_iter().flatten();
+    members.flat_map(|member| {
+        let alarms = ["audit_alarm", "login_alarm"].into_iter().filter_map(move |name| member["about"][name].as_str());
+        alarms.map(move |alarm| format!("replica {}: {alarm}", member["id"]))
+    })
 }
 
 fn summary(status: &Status) -> String {

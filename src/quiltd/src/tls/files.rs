@@ -39,6 +39,12 @@ impl ReplicaFiles {
         self.root.join("tls/peer-ca.crt")
     }
 
+    /// Hashes of the serving CAs that were replaced, one a line. By them a replica recognises the token that it has joined
+    /// with.
+    pub(crate) fn former_authorities(&self) -> PathBuf {
+        self.root.join("tls/former-ca.sha256")
+    }
+
     /// Certificate and key of the API listener.
     pub(crate) fn serving(&self) -> (PathBuf, PathBuf) {
         (self.root.join("tls/serving.crt"), self.root.join("tls/serving.key"))

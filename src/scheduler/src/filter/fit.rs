@@ -6,7 +6,7 @@ use super::Candidate;
 use crate::resources::PODS;
 
 pub(super) fn refuse(candidate: &Candidate<'_>) -> Option<String> {
-    let Candidate { pod, node, ledger } = candidate;
+    let Candidate { pod, node, ledger, .. } = candidate;
     if node.has(PODS).is_some_and(|most| ledger.pods >= most) {
         return Some("Too many pods".to_owned());
     }

@@ -8,7 +8,7 @@ use crate::pod::Pod;
 use crate::snapshot::Ledger;
 
 pub(super) fn refuse(candidate: &Candidate<'_>) -> Option<String> {
-    let Candidate { pod, node, ledger } = candidate;
+    let Candidate { pod, node, ledger, .. } = candidate;
     let requested = pod.gpus();
     if requested == 0 {
         return None;

@@ -1,15 +1,20 @@
 //! Filters: each lets a node pass for a Pod, or returns the reason why not.
 
-mod affinity;
+pub(crate) mod affinity;
 mod cordon;
 mod fit;
 pub mod gpu;
 mod name;
+mod pod_affinity;
+mod pod_anti_affinity;
 mod ports;
 mod ready;
 mod taints;
+mod topology_spread;
+mod volumes;
 
 use crate::node::Node;
+use crate::others::Others;
 use crate::pod::Pod;
 use crate::snapshot::Ledger;
 
@@ -19,6 +24,8 @@ pub struct Candidate<'a> {
     pub pod: &'a Pod,
     pub node: &'a Node,
     pub ledger: &'a Ledger,
+    /// What other Pods and its volumes mean for it.
+    pub others: &'a Others<'a>,
 }
 
 #[derive(Clone, Copy)]
@@ -26,16 +33,22 @@ pub struct Filter {
     pub name: &'static str,
     /// The reason why the Pod cannot go to the node; `None` lets it pass.
     pub refuse: fn(&Candidate<'_>) -> Option<String>,
+    /// Whether the node may take the Pod once other Pods have gone.
+    pub by_pods: bool,
 }
 
 /// All filters in their order; the first refusal is the node's reason.
-pub const FILTERS: [Filter; 8] = [
-    Filter { name: "Unschedulable", refuse: cordon::refuse },
-    Filter { name: "NodeName", refuse: name::refuse },
-    Filter { name: "TaintToleration", refuse: taints::refuse },
-    Filter { name: "NodeReady", refuse: ready::refuse },
-    Filter { name: "NodeAffinity", refuse: affinity::refuse },
-    Filter { name: "NodePorts", refuse: ports::refuse },
-    Filter { name: "ResourcesFit", refuse: fit::refuse },
-    Filter { name: "Gpu", refuse: gpu::refuse },
+pub const FILTERS: [Filter; 12] = [
+    Filter { name: "Unschedulable", refuse: cordon::refuse, by_pods: false },
+    Filter { name: "NodeName", refuse: name::refuse, by_pods: false },
+    Filter { name: "TaintToleration", refuse: taints::refuse, by_pods: false },
+    Filter { name: "NodeReady", refuse: ready::refuse, by_pods: false },
+    Filter { name: "NodeAffinity", refuse: affinity::refuse, by_pods: false },
+    Filter { name: "NodePorts", refuse: ports::refuse, by_pods: true },
+    Filter { name: "ResourcesFit", refuse: fit::refuse, by_pods: true },
+    Filter { name: "Gpu", refuse: gpu::refuse, by_pods: true },
+    Filter { name: "VolumeBinding", refuse: volumes::refuse, by_pods: false },
+    Filter { name: "PodTopologySpread", refuse: topology_spread::refuse, by_pods: true },
+    Filter { name: "PodAffinity", refuse: pod_affinity::refuse, by_pods: false },
+    Filter { name: "PodAntiAffinity", refuse: pod_anti_affinity::refuse, by_pods: true },
 ];

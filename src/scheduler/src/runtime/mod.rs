@@ -1,22 +1,27 @@
 //! Where the scheduler runs: one runner per cluster, started when this replica gains leadership and aborted when it
 //! loses it. All writes go through `propose_local`, which fails once the leadership has ended.
 
+mod explanations;
 mod queue;
 mod runner;
+mod turn;
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use quilt_proto::KeyPrefix;
+use quilt_proto::leader_service::{SpreadReply, SpreadRequest};
+use quilt_proto::{KeyPrefix, Revision};
 use quilt_raft::{ClusterRunners, LeaderId, NotRunning, Replica};
+use tokio::sync::oneshot;
 
 use runner::{Runner, Shared};
 
 /// How long a caller waits for the run it requested. The run is finished in any case.
 const RUN_DEADLINE: Duration = Duration::from_secs(2);
+/// Questions that may wait at the scheduler of one cluster.
+const QUESTIONS_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub struct Metrics {
@@ -33,13 +38,29 @@ pub struct Metrics {
 pub struct Scheduler {
     replica: Replica,
     metrics: Arc<Metrics>,
-    runners: Arc<ClusterRunners<Infallible>>,
+    runners: Arc<ClusterRunners<SpreadQuestion>>,
+}
+
+/// Asks how many Pods of a Workload have to move until they are spread evenly.
+struct SpreadQuestion {
+    /// Uid of the Workload.
+    workload: String,
+    /// What the requester has seen.
+    revision: Revision,
+    answer: oneshot::Sender<u32>,
 }
 
 impl Scheduler {
+    /// The scheduler of `replica`; registers the service for [`SpreadRequest`].
     #[must_use]
     pub fn new(replica: Replica) -> Self {
-        Self { replica, metrics: Arc::default(), runners: Arc::new(ClusterRunners::new("scheduler", 1)) }
+        let runners = Arc::new(ClusterRunners::new("scheduler", QUESTIONS_MAX));
+        let asked = Arc::clone(&runners);
+        replica.serve_requests(move |request: SpreadRequest| {
+            let runners = Arc::clone(&asked);
+            async move { count_moves(&runners, request).await }
+        });
+        Self { replica, metrics: Arc::default(), runners }
     }
 
     #[must_use]
@@ -66,5 +87,17 @@ impl Scheduler {
         let clusters = KeyPrefix::resource("", "quilt.sh", "clusters").expect("a valid prefix");
         let new = |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);
         self.runners.keep_running(&self.replica, &clusters, new, |_| {}).await;
+    }
+}
+
+async fn count_moves(runners: &ClusterRunners<SpreadQuestion>, request: SpreadRequest) -> Result<SpreadReply, String> {
+    let runner = runners.messages(&request.cluster).map_err(|error| error.to_string())?;
+    let stopped = || "the scheduler has stopped".to_owned();
+    let (answer, answered) = oneshot::channel();
+    let question = SpreadQuestion { workload: request.workload, revision: Revision::new(request.revision), answer };
+    runner.send(question).await.map_err(|_| stopped())?;
+    match tokio::time::timeout(RUN_DEADLINE, answered).await {
+        Ok(moves) => Ok(SpreadReply { moves: moves.map_err(|_| stopped())? }),
+        Err(_) => Err("the scheduler is busy".into()),
     }
 }

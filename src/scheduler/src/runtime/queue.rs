@@ -12,6 +12,14 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 /// A Pod that no node takes is retried after this time even without a change.
 const SLEEP_MAX: Duration = Duration::from_secs(60);
 
+/// When more Pods than this sleep, there is a pause before they are woken again, which is longer the more they are: all are
+/// decided again, and other Pods end all the time.
+const WOKEN_AT_ONCE: usize = 1_000;
+const WAKE_PAUSE_EACH: Duration = Duration::from_micros(20);
+
+/// Room for Pods that an empty queue keeps.
+const KEPT_CAPACITY: usize = 1_000;
+
 /// Order of Pods: higher priority first, then older, then by key.
 type Rank = (std::cmp::Reverse<i64>, Revision, Key);
 
@@ -21,6 +29,9 @@ pub(super) struct Queue {
     sleeping: BTreeMap<(Instant, Key), Rank>,
     places: HashMap<Key, Place>,
     failures: HashMap<Key, u32>,
+    woken: Option<Instant>,
+    /// When all sleeping Pods are to be woken.
+    wake_due: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -57,6 +68,9 @@ impl Queue {
 
     /// Takes out the next Pods, at most `limit`.
     pub(super) fn pop(&mut self, limit: usize, now: Instant) -> Vec<Key> {
+        if self.wake_due.is_some_and(|due| due <= now) {
+            self.wake_all(now);
+        }
         while let Some(entry) = self.sleeping.first_entry() {
             if entry.key().0 > now {
                 break;
@@ -70,6 +84,9 @@ impl Queue {
             let Some(((_, _, key), ())) = self.ready.pop_first() else { break };
             self.places.remove(&key);
             keys.push(key);
+        }
+        if self.places.is_empty() && self.places.capacity() > KEPT_CAPACITY {
+            self.places = HashMap::new();
         }
         keys
     }
@@ -93,8 +110,18 @@ impl Queue {
         self.places.insert(key.clone(), Place::Sleeping(until));
     }
 
-    /// To be called after a change that may help: all sleeping Pods are tried again.
-    pub(super) fn wake(&mut self) {
+    /// To be called after a change that may help: all sleeping Pods are tried again, at once or soon.
+    pub(super) fn wake(&mut self, now: Instant) {
+        let pause = WAKE_PAUSE_EACH.saturating_mul(u32::try_from(self.sleeping.len()).unwrap_or(u32::MAX));
+        let next = self.woken.map(|woken| woken + pause).filter(|next| *next > now);
+        match next {
+            Some(next) if self.sleeping.len() > WOKEN_AT_ONCE => self.wake_due = Some(next),
+            _ => self.wake_all(now),
+        }
+    }
+
+    pub(super) fn wake_all(&mut self, now: Instant) {
+        (self.woken, self.wake_due) = (Some(now), None);
         for (_, rank) in std::mem::take(&mut self.sleeping) {
             self.places.insert(rank.2.clone(), Place::Ready(rank.clone()));
             self.ready.insert(rank, ());
@@ -103,7 +130,8 @@ impl Queue {
 
     /// When the next Pod wakes without a change.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.sleeping.first_key_value().map(|((until, _), _)| *until)
+        let first = self.sleeping.first_key_value().map(|((until, _), _)| *until);
+        first.into_iter().chain(self.wake_due).min()
     }
 
     /// Whether no Pod is left that may fit now.
@@ -128,10 +156,32 @@ mod tests {
         queue.sleep(&key("early"), 0, Revision::new(3), now);
         assert_eq!(queue.pop(9, now), [key("late")]);
         assert!(queue.pop(9, now).is_empty());
-        queue.wake();
+        queue.wake(now);
         assert_eq!(queue.pop(9, now), [key("early")]);
         queue.retry(&key("early"), 0, Revision::new(3), now);
         assert!(queue.pop(9, now).is_empty());
         assert_eq!(queue.pop(9, now + RETRY_MIN), [key("early")]);
+    }
+
+    /// Thousands of Pods that no node takes are not decided again after each change, but soon.
+    #[test]
+    fn many_pods_wake_together() {
+        let (mut queue, now) = (Queue::default(), Instant::now());
+        let keys: Vec<Key> = (0..1_500)
+            .map(|name| Key::new("c", "", "pods", "default", &format!("p{name:04}")).expect("valid"))
+            .collect();
+        let mut counts = Vec::new();
+        for wait in [0, 10, 20, 1_000] {
+            for key in &keys {
+                queue.sleep(key, 0, Revision::new(1), now);
+            }
+            let now = now + Duration::from_millis(wait);
+            queue.wake(now);
+            counts.push(queue.pop(keys.len(), now).len());
+        }
+        assert_eq!(counts, [1_500, 0, 0, 1_500]);
+        queue.sleep(&keys[0], 0, Revision::new(1), now);
+        queue.wake(now + Duration::from_millis(1_001));
+        assert_eq!(queue.pop(9, now + Duration::from_millis(1_001)), keys[..1], "few ones wake at once");
     }
 }

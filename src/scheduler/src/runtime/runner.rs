@@ -1,32 +1,31 @@
 //! The scheduler of one cluster while this replica leads: list, watch, decide, bind.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quilt_objects::event::{EventType, ObjectReference, PendingEvent, Recorder};
-use quilt_objects::timestamp::Timestamp;
-use quilt_proto::{Compare, Event, Key, KeyPrefix, Record, Revision, Txn};
+use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
 use quilt_raft::{
-    ClusterRunner, Consistency, EventStream, LeaderId, ProposeError, Replica, RunnerError, RunnerInbox, View,
+    ClusterRunner, Consistency, EventStream, Feature, LeaderId, ProposeError, Replica, RunnerError, RunnerInbox,
 };
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::bind::{Basis, Batch, Binding, load, unschedulable};
-use crate::decide::{Decision, decide};
 use crate::node::Node;
 use crate::pod::Pod;
-use crate::runtime::Metrics;
+use crate::preempt::Preemptor;
+use crate::refusals::{Refusals, same_demands};
+use crate::runtime::explanations::Explanations;
 use crate::runtime::queue::Queue;
+use crate::runtime::{Metrics, QUESTIONS_MAX, SpreadQuestion};
 use crate::snapshot::Snapshot;
+use crate::spread;
+use crate::volumes::{Claim, Volume};
 
-/// Limits of one turn: Pods, and bytes of the transaction that binds them.
-const BATCH_PODS: usize = 200;
-const BATCH_BYTES: usize = 512 << 10;
-const READ_DEADLINE: Duration = Duration::from_secs(5);
+pub(super) const READ_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub(super) struct Shared {
@@ -36,13 +35,21 @@ pub(super) struct Shared {
 }
 
 pub(super) struct Runner {
-    shared: Shared,
-    inbox: RunnerInbox<Infallible>,
-    cluster: String,
-    snapshot: Snapshot,
+    pub(super) shared: Shared,
+    pub(super) inbox: RunnerInbox<SpreadQuestion>,
+    questions: Vec<SpreadQuestion>,
+    pub(super) cluster: String,
+    pub(super) snapshot: Snapshot,
+    pub(super) refusals: Refusals,
+    pub(super) preemptor: Preemptor,
+    pub(super) explanations: Explanations,
+    /// Whether [`Feature::SchedulingRules`] is active.
+    has_rules: bool,
+    /// A Pod waits because of where others are, not only because of what they use.
+    pub(super) waits_for_others: bool,
     /// Every change up to here is in the snapshot.
-    reached: Revision,
-    queue: Queue,
+    pub(super) reached: Revision,
+    pub(super) queue: Queue,
     recorder: Recorder,
     /// The write of Events that is in flight.
     writing_events: Option<BoxFuture<'static, Result<(), ProposeError>>>,
@@ -59,6 +66,7 @@ impl ClusterRunner for Runner {
                 if self.queue.is_quiet() {
                     self.inbox.run_requests.answer(self.reached);
                 }
+                self.answer_questions();
             }
             self.write_events();
             let events_due = self.events_due();
@@ -83,7 +91,14 @@ impl ClusterRunner for Runner {
                 }
                 Some(request) = self.inbox.run_requests.recv() => {
                     self.inbox.run_requests.accept(request, events.head());
-                    self.queue.wake();
+                    self.queue.wake_all(Instant::now());
+                    self.preemptor.forget();
+                }
+                Some(question) = self.inbox.messages.recv(), if self.questions.len() < QUESTIONS_MAX => {
+                    self.questions.push(question);
+                }
+                () = self.shared.replica.activation(Feature::SchedulingRules), if !self.has_rules => {
+                    events = self.start_over().await?;
                 }
                 () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
             }
@@ -92,12 +107,18 @@ impl ClusterRunner for Runner {
 }
 
 impl Runner {
-    pub(super) fn new(shared: Shared, cluster: &str, inbox: RunnerInbox<Infallible>) -> Self {
+    pub(super) fn new(shared: Shared, cluster: &str, inbox: RunnerInbox<SpreadQuestion>) -> Self {
         Self {
             shared,
             inbox,
+            questions: Vec::new(),
             cluster: cluster.to_owned(),
             snapshot: Snapshot::default(),
+            refusals: Refusals::default(),
+            preemptor: Preemptor::default(),
+            explanations: Explanations::default(),
+            has_rules: false,
+            waits_for_others: false,
             reached: Revision::ZERO,
             queue: Queue::default(),
             recorder: Recorder::new(cluster, "default-scheduler"),
@@ -110,10 +131,29 @@ impl Runner {
         self.inbox.run_requests.is_reached(self.reached)
     }
 
+    /// Answers the questions of those who have seen nothing newer than the snapshot.
+    fn answer_questions(&mut self) {
+        let Self { questions, snapshot, reached, .. } = self;
+        for question in questions.extract_if(.., |question| question.revision <= *reached) {
+            // Who asked may have stopped waiting.
+            let _ = question.answer.send(spread::moves(snapshot, &question.workload));
+        }
+    }
+
     async fn start_over(&mut self) -> Result<EventStream, RunnerError> {
-        self.snapshot = Snapshot::default();
+        (self.snapshot, self.refusals) = (Snapshot::default(), Refusals::default());
+        (self.preemptor, self.explanations) = (Preemptor::default(), Explanations::default());
         self.queue = Queue::default();
-        let kinds = [("apps", "replicasets"), ("", "nodes"), ("", "pods")];
+        self.has_rules = self.shared.replica.is_active(Feature::SchedulingRules);
+        let kinds = [
+            ("apps", "replicasets"),
+            ("policy", "poddisruptionbudgets"),
+            ("", "namespaces"),
+            ("", "persistentvolumes"),
+            ("", "persistentvolumeclaims"),
+            ("", "nodes"),
+            ("", "pods"),
+        ];
         let list = kinds.map(|(group, resource)| KeyPrefix::resource(&self.cluster, group, resource));
         let list: Vec<KeyPrefix> = list.into_iter().collect::<Result<_, _>>()?;
         let (replica, cluster) = (self.shared.replica.clone(), KeyPrefix::cluster(&self.cluster)?);
@@ -137,15 +177,32 @@ impl Runner {
     fn put(&mut self, key: &Key, record: &Record) {
         let parts = key.parts();
         match (parts.group, parts.resource) {
-            ("", "pods") => match Pod::read(key, record) {
+            ("", "pods") => match Pod::read_with(key, record, self.has_rules) {
                 Ok(pod) => self.put_pod(key, pod),
                 Err(error) => tracing::error!(?key, %error, "corrupt object"),
             },
             ("", "nodes") => match Node::read(key, record) {
                 Ok(node) => {
+                    // Most changes of a node are reports that make no difference to pending Pods.
+                    if !self.snapshot.node(&node.name).is_some_and(|known| known.offers_the_same(&node)) {
+                        self.wake();
+                    }
                     self.snapshot.put_node(node);
-                    self.queue.wake();
                 }
+                Err(error) => tracing::error!(?key, %error, "corrupt object"),
+            },
+            ("", "namespaces") => match serde_json::from_slice::<NamespaceRaw>(&record.value) {
+                Ok(namespace) => {
+                    self.wake_if(|snapshot| snapshot.put_namespace(parts.name, namespace.metadata.labels));
+                }
+                Err(error) => tracing::error!(?key, %error, "corrupt object"),
+            },
+            ("", "persistentvolumeclaims") => match Claim::read(record) {
+                Ok(claim) => self.wake_if(|snapshot| snapshot.put_claim(key, Some(claim))),
+                Err(error) => tracing::error!(?key, %error, "corrupt object"),
+            },
+            ("", "persistentvolumes") => match Volume::read(record) {
+                Ok(volume) => self.wake_if(|snapshot| snapshot.put_volume(parts.name, Some(volume))),
                 Err(error) => tracing::error!(?key, %error, "corrupt object"),
             },
             ("apps", "replicasets") => match serde_json::from_slice::<SetRaw>(&record.value) {
@@ -157,25 +214,52 @@ impl Runner {
                 }
                 Err(error) => tracing::error!(?key, %error, "corrupt object"),
             },
+            ("policy", "poddisruptionbudgets") => {
+                if let Err(error) = self.preemptor.budgets.put(key, record) {
+                    tracing::error!(?key, %error, "corrupt object");
+                }
+            }
             _ => {}
         }
     }
 
     fn put_pod(&mut self, key: &Key, pod: Pod) {
+        let known = self.snapshot.pod(key);
+        let gives_back = known.is_some_and(|known| releases(known, &pod));
         if pod.is_waiting() {
             // A change of the condition alone, which is our own, must not wake the Pod.
-            let known = self.snapshot.pod(key);
-            if known.is_none_or(|known| !known.is_waiting() || !same_demands(known, &pod)) {
+            let is_same = |known: &Pod| {
+                known.is_waiting() && !gives_back && known.replaces == pod.replaces && same_demands(known, &pod)
+            };
+            if !known.is_some_and(is_same) {
                 self.queue.push(key, pod.priority, pod.created);
             }
         } else {
             self.queue.remove(key);
-            let gives_back = self.snapshot.pod(key).is_some_and(|known| !known.ended && pod.ended);
-            if gives_back {
-                self.queue.wake();
-            }
+            self.explanations.forget(key);
         }
+        let is_elsewhere = !known.is_some_and(|known| {
+            (&known.node, known.terminating) == (&pod.node, pod.terminating) && known.labels == pod.labels
+        });
+        let helps_others = self.waits_for_others && !pod.node.is_empty() && is_elsewhere;
         self.snapshot.put_pod(key, pod);
+        if gives_back || helps_others {
+            self.waits_for_others = false;
+            self.wake();
+        }
+    }
+
+    /// Wakes pending Pods if the change makes a difference.
+    fn wake_if(&mut self, change: impl FnOnce(&mut Snapshot) -> bool) {
+        if change(&mut self.snapshot) {
+            self.wake();
+        }
+    }
+
+    /// To be called after a change that may help pending Pods.
+    fn wake(&mut self) {
+        self.queue.wake(Instant::now());
+        self.preemptor.forget();
     }
 
     fn remove(&mut self, key: &Key, previous: Option<&Record>) {
@@ -183,11 +267,17 @@ impl Runner {
         match (parts.group, parts.resource) {
             ("", "pods") => {
                 self.queue.remove(key);
-                if self.snapshot.remove_pod(key).is_some_and(|pod| !pod.node.is_empty()) {
-                    self.queue.wake();
+                self.explanations.forget(key);
+                let removed = self.snapshot.remove_pod(key);
+                if removed.is_some_and(|pod| !pod.node.is_empty() || pod.nomination().is_some()) {
+                    self.wake();
                 }
             }
             ("", "nodes") => self.snapshot.remove_node(parts.name),
+            ("", "namespaces") => self.wake_if(|snapshot| snapshot.put_namespace(parts.name, None)),
+            ("", "persistentvolumeclaims") => self.wake_if(|snapshot| snapshot.put_claim(key, None)),
+            ("", "persistentvolumes") => self.wake_if(|snapshot| snapshot.put_volume(parts.name, None)),
+            ("policy", "poddisruptionbudgets") => self.preemptor.budgets.remove(key),
             ("apps", "replicasets") => {
                 let previous = previous.and_then(|record| serde_json::from_slice::<SetRaw>(&record.value).ok());
                 if let Some(set) = previous {
@@ -198,148 +288,14 @@ impl Runner {
         }
     }
 
-    /// Decides a batch of Pods and writes the decisions.
-    async fn turn(&mut self) -> Result<(), RunnerError> {
-        let keys = self.queue.pop(BATCH_PODS, Instant::now());
-        if keys.is_empty() {
-            return Ok(());
-        }
-        let newest = self.shared.replica.read(Consistency::Stale, READ_DEADLINE).await?;
-        let view = newest.at(self.reached)?;
-        let now = Timestamp(self.shared.replica.wall_ms());
-        let (bindings, refused, batch) = self.decide(keys, &view, now);
-        if !batch.is_empty() {
-            let (txn, bases) = batch.finish();
-            let rejected = self.propose(txn).await?;
-            self.settle(bindings, rejected.map(|compare| bases.get(compare).cloned()));
-        }
-        self.write_refusals(refused, &view, now).await
-    }
-
-    /// Decides in order, each Pod on what the ones before it leave.
-    fn decide(&mut self, keys: Vec<Key>, view: &View, now: Timestamp) -> (Vec<Binding>, Vec<(Pod, String)>, Batch) {
-        let read = |key: &Key| view.get(key).ok().flatten();
-        let mut batch = Batch::default();
-        let mut bindings: Vec<Binding> = Vec::new();
-        let mut assumed: Vec<(Key, Pod)> = Vec::new();
-        let mut refused = Vec::new();
-        for key in keys {
-            let Some(pod) = self.snapshot.pod(&key).filter(|pod| pod.is_waiting()).cloned() else { continue };
-            if batch.bytes() > BATCH_BYTES {
-                self.queue.push(&key, pod.priority, pod.created);
-                continue;
-            }
-            self.shared.metrics.decisions.fetch_add(1, Ordering::Relaxed);
-            match decide(&self.snapshot, &pod) {
-                Decision::Bind { node, gpus } => {
-                    let needs_index = pod.replica_index.is_none();
-                    let index = needs_index.then(|| self.snapshot.free_index(&pod));
-                    let binding = Binding { pod: pod.clone(), node, gpus, index };
-                    if !batch.add(&binding, &self.snapshot, &read, now) {
-                        self.queue.retry(&key, pod.priority, pod.created, Instant::now());
-                        continue;
-                    }
-                    let taken = Pod {
-                        node: binding.node.clone(),
-                        gpu_ids: binding.gpus.clone(),
-                        replica_index: binding.index.or(pod.replica_index),
-                        ..pod.clone()
-                    };
-                    self.snapshot.put_pod(&key, taken);
-                    assumed.push((key, pod));
-                    bindings.push(binding);
-                }
-                Decision::Unschedulable(refusal) => {
-                    self.queue.sleep(&key, pod.priority, pod.created, Instant::now());
-                    refused.push((pod, refusal.message()));
-                }
-            }
-        }
-        // The assumed bindings are taken back: the watch brings the real ones, and the barrier waits for them.
-        for (key, pod) in assumed {
-            self.snapshot.put_pod(&key, pod);
-        }
-        (bindings, refused, batch)
-    }
-
-    /// Returns the index of the compare that failed, if one did.
-    async fn propose(&mut self, txn: Txn) -> Result<Option<usize>, RunnerError> {
-        match self.shared.replica.propose_local(self.shared.leader, txn).await {
-            Ok(quilt_raft::Decision::Applied { last, .. }) => {
-                self.inbox.run_requests.raise_barrier(last);
-                Ok(None)
-            }
-            Ok(quilt_raft::Decision::Rejected { compare, .. }) => Ok(Some(compare)),
-            Err(ProposeError::NotLeader | ProposeError::Stopped) => Err(RunnerError::NotLeader),
-            Err(ProposeError::Unknown) => Err(RunnerError::OutcomeUnknown),
-            Err(error @ (ProposeError::NotApplied | ProposeError::Overloaded { .. } | ProposeError::Invalid(_))) => {
-                tracing::warn!(%error, cluster = self.cluster, "binding not applied");
-                Ok(Some(usize::MAX))
-            }
-        }
-    }
-
-    /// Reports the bindings, or queues their Pods again: at once those that were not the reason for the rejection.
-    fn settle(&mut self, bindings: Vec<Binding>, rejected: Option<Option<Basis>>) {
-        let metrics = &self.shared.metrics;
-        let Some(reason) = rejected else {
-            metrics.bound.fetch_add(bindings.len() as u64, Ordering::Relaxed);
-            for binding in &bindings {
-                self.record_scheduled(&binding.pod, &binding.node);
-            }
-            return;
-        };
-        metrics.rejected.fetch_add(1, Ordering::Relaxed);
-        for Binding { pod, .. } in bindings {
-            let Some(key) = pod.key.clone() else { continue };
-            match &reason {
-                Some(Basis::Pod(changed)) if *changed != key && pod.replaces.is_none() => {
-                    self.queue.push(&key, pod.priority, pod.created);
-                }
-                _ => self.queue.retry(&key, pod.priority, pod.created, Instant::now()),
-            }
-        }
-    }
-
-    /// Writes into each refused Pod why it is pending, unless it says so already.
-    async fn write_refusals(
-        &mut self,
-        refused: Vec<(Pod, String)>,
-        view: &View,
-        now: Timestamp,
-    ) -> Result<(), RunnerError> {
-        let read = |key: &Key| view.get(key).ok().flatten();
-        let (mut compares, mut ops) = (Vec::new(), Vec::new());
-        for (pod, message) in refused {
-            let Some(key) = &pod.key else { continue };
-            let Some(mut object) = load(&read, key, pod.revision) else { continue };
-            if unschedulable(&mut object.value, &message, now) {
-                compares.push(Compare::at(key, pod.revision));
-                ops.push(object.put().into());
-                self.record_event(&pod, EventType::Warning, "FailedScheduling", message);
-            }
-        }
-        if ops.is_empty() {
-            return Ok(());
-        }
-        self.shared.metrics.unschedulable.fetch_add(ops.len() as u64, Ordering::Relaxed);
-        if self.propose(Txn::new(compares.clone(), ops.clone())).await?.is_some() {
-            // One of them has changed meanwhile. Each by itself: the other refusals still hold.
-            for (compare, op) in compares.into_iter().zip(ops) {
-                self.propose(Txn::new(vec![compare], vec![op])).await?;
-            }
-        }
-        Ok(())
-    }
-
-    fn record_scheduled(&mut self, pod: &Pod, node: &str) {
+    pub(super) fn record_scheduled(&mut self, pod: &Pod, node: &str) {
         let Some(key) = &pod.key else { return };
         let parts = key.parts();
         let message = format!("Successfully assigned {}/{} to {node}", parts.namespace, parts.name);
         self.record_event(pod, EventType::Normal, "Scheduled", message);
     }
 
-    fn record_event(&mut self, pod: &Pod, kind: EventType, reason: &'static str, message: String) {
+    pub(super) fn record_event(&mut self, pod: &Pod, kind: EventType, reason: &'static str, message: String) {
         let Some(key) = &pod.key else { return };
         let regarding = ObjectReference::pod(key.parts().namespace, key.parts().name, &pod.uid);
         self.recorder.add(PendingEvent { regarding, kind, reason, message });
@@ -368,14 +324,20 @@ impl Runner {
     }
 }
 
-/// Whether two versions of a pending Pod ask for the same.
-fn same_demands(a: &Pod, b: &Pod) -> bool {
-    a.requests == b.requests
-        && a.node_selector == b.node_selector
-        && a.replaces == b.replaces
-        && a.tolerations.len() == b.tolerations.len()
-        && a.priority == b.priority
-        && a.gpu_ids == b.gpu_ids
+/// Whether a Pod no longer uses what it has used on a node, or would have used there.
+fn releases(before: &Pod, after: &Pod) -> bool {
+    let has_left = before.nomination().is_some_and(|node| after.nomination() != Some(node) && after.node != node);
+    (!before.ended && after.ended) || has_left
+}
+
+#[derive(Deserialize)]
+struct NamespaceRaw {
+    metadata: NamespaceMeta,
+}
+
+#[derive(Deserialize)]
+struct NamespaceMeta {
+    labels: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Deserialize)]

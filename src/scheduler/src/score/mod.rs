@@ -1,24 +1,91 @@
-//! Scores: of the nodes that pass, the one with the lowest costs wins, compared in the order of the table. On an empty
-//! cluster of `n` equal nodes slot `i` therefore goes to node `i mod n`.
+//! Scores: which of the nodes that pass gets the Pod. Workloads have [`COSTS`], all other Pods [`PREFERENCES`].
 
+pub(crate) mod balanced_allocation;
+pub(crate) mod least_allocated;
 mod load;
+pub(crate) mod node_affinity;
+mod pod_affinity;
 mod same_owner;
-mod soft_taints;
+pub(crate) mod soft_taints;
 mod staying;
+mod topology_spread;
 
 use crate::filter::Candidate;
+use crate::soft_rules::SoftRules;
 
 #[derive(Clone, Copy)]
-pub struct Score {
+pub struct Cost {
     pub name: &'static str,
     /// The cost of this candidate; less is better. The second argument is the node of the replaced Pod.
-    pub cost: fn(&Candidate<'_>, Option<&str>) -> u64,
+    pub of: fn(&Candidate<'_>, Option<&str>) -> u64,
 }
 
-/// All scores, the most important first. Of equal nodes the oldest wins.
-pub const SCORES: [Score; 4] = [
-    Score { name: "Staying", cost: staying::cost },
-    Score { name: "SoftTaints", cost: soft_taints::cost },
-    Score { name: "SameOwner", cost: same_owner::cost },
-    Score { name: "Load", cost: load::cost },
+/// For Pods of Workloads: the node with the lowest costs wins, compared in this order, the most important first. Of equal
+/// nodes the oldest wins. On an empty cluster of `n` equal nodes slot `i` therefore goes to node `i mod n`.
+pub const COSTS: [Cost; 4] = [
+    Cost { name: "Staying", of: staying::cost },
+    Cost { name: "SoftTaints", of: soft_taints::cost },
+    Cost { name: "SameOwner", of: same_owner::cost },
+    Cost { name: "Load", of: load::cost },
+];
+
+#[derive(Clone, Copy)]
+pub struct Preference {
+    pub name: &'static str,
+    pub weight: i64,
+    /// What is compared between the candidates.
+    pub value: fn(&Candidate<'_>, &SoftRules<'_>) -> i64,
+    pub scale: Scale,
+}
+
+/// How values become points from 0 to 100.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scale {
+    /// They are points.
+    Points,
+    /// In proportion to the highest value.
+    More,
+    /// The fewer, the better.
+    Fewer,
+    /// From the lowest value to the highest.
+    Between,
+    /// The fewer, the better, with all points for the lowest. Negative ones get none.
+    Evenness,
+}
+
+impl Scale {
+    /// The lowest and the highest value that count.
+    #[must_use]
+    pub fn range(self, values: impl Iterator<Item = i64>) -> (i64, i64) {
+        let counted = values.filter(|value| self != Self::Evenness || *value >= 0);
+        let range = counted.fold(None, |range: Option<(i64, i64)>, value| match range {
+            Some((lowest, highest)) => Some((lowest.min(value), highest.max(value))),
+            None => Some((value, value)),
+        });
+        range.unwrap_or_default()
+    }
+
+    /// The points for `value` in this range.
+    #[must_use]
+    pub fn points(self, value: i64, lowest: i64, highest: i64) -> i64 {
+        let share = |part: i64, whole: i64| part.saturating_mul(100).checked_div(whole);
+        match self {
+            Self::Points => value,
+            Self::More => share(value, highest).unwrap_or(0),
+            Self::Fewer => 100 - share(value, highest).unwrap_or(0),
+            Self::Between => share(value.saturating_sub(lowest), highest.saturating_sub(lowest)).unwrap_or(0),
+            Self::Evenness if value < 0 => 0,
+            Self::Evenness => share(highest + lowest - value, highest).unwrap_or(100),
+        }
+    }
+}
+
+/// For all other Pods: the node with the most weighted points wins, as in the default profile of Kubernetes' scheduler.
+pub const PREFERENCES: [Preference; 6] = [
+    Preference { name: "TaintToleration", weight: 3, value: soft_taints::value, scale: Scale::Fewer },
+    Preference { name: "NodeAffinity", weight: 2, value: node_affinity::value, scale: Scale::More },
+    Preference { name: "PodTopologySpread", weight: 2, value: topology_spread::value, scale: Scale::Evenness },
+    Preference { name: "InterPodAffinity", weight: 2, value: pod_affinity::value, scale: Scale::Between },
+    Preference { name: "LeastAllocated", weight: 1, value: least_allocated::value, scale: Scale::Points },
+    Preference { name: "BalancedAllocation", weight: 1, value: balanced_allocation::value, scale: Scale::Points },
 ];

@@ -3,6 +3,5 @@
 use crate::filter::Candidate;
 
 pub(super) fn cost(candidate: &Candidate<'_>, _home: Option<&str>) -> u64 {
-    let owner = candidate.pod.owner.as_ref();
-    u64::from(owner.and_then(|owner| candidate.ledger.by_owner.get(&owner.uid)).copied().unwrap_or_default())
+    candidate.pod.owner.as_ref().map_or(0, |owner| u64::from(candidate.ledger.held(&owner.uid)))
 }

@@ -1,13 +1,14 @@
 //! Avoids nodes with taints of effect `PreferNoSchedule`.
 
 use crate::filter::Candidate;
+use crate::soft_rules::SoftRules;
 
-pub(super) fn cost(candidate: &Candidate<'_>, _home: Option<&str>) -> u64 {
-    let untolerated = candidate.node.taints.iter().filter(|taint| {
-        let value = taint.value.as_deref().unwrap_or_default();
-        let mut tolerations = candidate.pod.tolerations.iter();
-        taint.effect == "PreferNoSchedule"
-            && !tolerations.any(|toleration| toleration.tolerates(&taint.key, value, &taint.effect))
-    });
-    untolerated.count() as u64
+pub(crate) fn cost(candidate: &Candidate<'_>, _home: Option<&str>) -> u64 {
+    let Candidate { pod, node, .. } = candidate;
+    let soft = node.taints.iter().filter(|taint| taint.effect == "PreferNoSchedule");
+    soft.filter(|taint| !taint.is_tolerated(&pod.tolerations)).count() as u64
+}
+
+pub(super) fn value(candidate: &Candidate<'_>, _soft_rules: &SoftRules<'_>) -> i64 {
+    i64::try_from(cost(candidate, None)).unwrap_or(i64::MAX)
 }

@@ -1,8 +1,17 @@
 //! Tests of decisions and bindings; the scheduler on a replica, and planted bugs, are in modules of their own.
 
+mod affinity;
+mod choice;
+mod counts;
 mod mutants;
+mod preemption;
+mod preferences;
+mod refusals;
 mod rows;
 mod runtime;
+mod spread;
+mod topology_spread;
+mod volumes;
 
 use std::collections::BTreeMap;
 
@@ -258,6 +267,22 @@ fn indexes_are_the_lowest_free_ones() {
     put(&mut snapshot, "a", Pod { terminating: true, ..of_set("a", "old", Some("0")) }, "n");
     assert_eq!(snapshot.free_index(&of_set("d", "new", None)), 0, "a Pod that is being deleted has none");
     assert_eq!(snapshot.free_index(&pod("alone", &json!({}))), 0);
+}
+
+/// Only the Pods of a Job keep their indexes when they have ended.
+#[test]
+fn an_ended_pod_of_a_job_keeps_its_index() {
+    for (kind, next) in [("Job", 1), ("ReplicaSet", 0)] {
+        let mut snapshot = cluster([node("n", 1, &json!({}))]);
+        let owner = json!({"kind": kind, "name": "o", "uid": "o", "controller": true});
+        let of = |name: &str, index: &Value| {
+            let metadata = json!({"ownerReferences": [owner], "annotations": index});
+            pod(name, &json!({"metadata": metadata}))
+        };
+        let ended = Pod { ended: true, ..of("a", &json!({"quilt.sh/replica-index": "0"})) };
+        put(&mut snapshot, "a", ended, "n");
+        assert_eq!(snapshot.free_index(&of("b", &json!({}))), next, "{kind}");
+    }
 }
 
 /// One transaction binds a replacement, deletes the replaced Pod and updates the slot. Its preconditions are the

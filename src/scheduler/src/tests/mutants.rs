@@ -86,7 +86,7 @@ fn bindings(view: &View, mut snapshot: Snapshot, compares: Compares) -> Txn {
 async fn broken(replica: &Replica, places: &mut Vec<(String, String)>) -> Option<String> {
     let (_, snapshot) = look(replica).await;
     let now: Vec<(String, String)> =
-        snapshot.pods().filter(|pod| !pod.node.is_empty()).map(|pod| (pod.uid.clone(), pod.node.clone())).collect();
+        snapshot.pods().filter(|pod| !pod.node.is_empty()).map(|pod| (pod.uid.to_string(), pod.node.clone())).collect();
     let moved = places.iter().find_map(|(uid, old)| {
         let (_, new) = now.iter().find(|(known, _)| known == uid)?;
         (new != old).then(|| format!("BoundOnce: {uid} was bound to {old} and then to {new}"))

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use quilt_proto::leader_service::SpreadRequest;
 use quilt_proto::{KeyPrefix, Op, ReplicaId, Txn};
-use quilt_raft::{Consistency, Decision, Limit, Replica};
+use quilt_raft::{Consistency, Decision, Feature, Limit, Options, Parts, Replica};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 use super::rows::{DEADLINE, key, put};
 use crate::Scheduler;
@@ -47,11 +49,7 @@ async fn until(what: &str, done: impl AsyncFn() -> bool) {
 async fn pods_are_pending_with_a_reason_until_there_are_nodes() {
     let replica = Replica::memory(ReplicaId(1)).await;
     let scheduler = Scheduler::new(replica.clone());
-    let (stop, stopped) = oneshot::channel::<()>();
-    let shutdown = async move {
-        let _ = stopped.await;
-    };
-    let running = tokio::spawn(scheduler.clone().run(shutdown));
+    let running = Running::start(&scheduler);
 
     propose(&replica, (0..6).map(|index| put(&key("pods", &format!("p{index}")), pod("web"))).collect()).await;
     until("every Pod says why it is pending", async || {
@@ -94,8 +92,156 @@ async fn pods_are_pending_with_a_reason_until_there_are_nodes() {
         list(&replica, "events").await.iter().filter(|event| event["reason"] == "Scheduled").count() == 6
     })
     .await;
+    // The Pods belong to `web`. A third node joins.
+    propose(&replica, vec![put(&key("nodes", "d"), node())]).await;
+    let ask = |cluster: &str| SpreadRequest { cluster: cluster.into(), workload: "web".into(), revision: 0 };
+    assert_eq!(replica.request_leader(&ask("default"), DEADLINE).await.expect("answered").moves, 2);
+    assert!(replica.request_leader(&ask("nowhere"), DEADLINE).await.is_err());
     assert!(scheduler.schedule_now("nowhere").await.is_err());
-    stop.send(()).expect("still running");
-    running.await.expect("ended well");
+    running.stop().await;
     replica.shutdown().await;
+}
+
+struct Running {
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<()>,
+}
+
+impl Running {
+    fn start(scheduler: &Scheduler) -> Self {
+        let (stop, stopped) = oneshot::channel::<()>();
+        let shutdown = async move {
+            let _ = stopped.await;
+        };
+        Self { stop, task: tokio::spawn(scheduler.clone().run(shutdown)) }
+    }
+
+    async fn stop(self) {
+        self.stop.send(()).expect("still running");
+        self.task.await.expect("ended well");
+    }
+}
+
+/// Of two Pods on a full node one leaves for a more important one. Another scheduler, which starts before it has left,
+/// evicts no more. The room goes to the Pod for which it was made, although another one waits longer.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_node_makes_room_once() {
+    let replica = Replica::memory(ReplicaId(1)).await;
+    let scheduler = Scheduler::new(replica.clone());
+    let running = Running::start(&scheduler);
+    let mut small = node();
+    small["status"]["allocatable"] = json!({"cpu": "2", "pods": "10"});
+    let wanting = |priority: i64| {
+        let mut pod = pod("web");
+        pod["spec"]["priority"] = json!(priority);
+        pod["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "1"}});
+        pod
+    };
+    let of = async |name: &str| {
+        let pods = list(&replica, "pods").await;
+        pods.into_iter().find(|pod| pod["metadata"]["name"] == name).unwrap_or_default()
+    };
+    propose(&replica, vec![put(&key("nodes", "n"), small)]).await;
+    propose(&replica, vec![put(&key("pods", "low"), wanting(1)), put(&key("pods", "middle"), wanting(2))]).await;
+    until("the node is full", async || {
+        list(&replica, "pods").await.iter().all(|pod| pod["spec"]["nodeName"].is_string())
+    })
+    .await;
+    propose(&replica, vec![put(&key("pods", "patient"), wanting(1))]).await;
+    propose(&replica, vec![put(&key("pods", "urgent"), wanting(9))]).await;
+    until("a node is nominated", async || of("urgent").await["status"]["nominatedNodeName"] == "n").await;
+    let low = of("low").await;
+    assert!(low["metadata"]["deletionTimestamp"].is_string());
+    let conditions = low["status"]["conditions"].as_array().cloned().unwrap_or_default();
+    assert!(conditions.iter().any(|condition| condition["reason"] == "PreemptionByScheduler"), "{conditions:?}");
+    until("an Event reports it", async || {
+        let events = list(&replica, "events").await;
+        events.iter().any(|event| event["reason"] == "Preempted" && event["involvedObject"]["name"] == "low")
+    })
+    .await;
+    running.stop().await;
+
+    let running = Running::start(&scheduler);
+    // Refused after the urgent one, because it is less important.
+    propose(&replica, vec![put(&key("pods", "late"), wanting(0))]).await;
+    until("the new scheduler has looked at all Pods", async || {
+        of("late").await["status"]["conditions"][0]["reason"] == "Unschedulable"
+    })
+    .await;
+    assert!(of("middle").await["metadata"]["deletionTimestamp"].is_null());
+    propose(&replica, vec![Op::delete(&key("pods", "low"))]).await;
+    until("the urgent Pod is bound", async || of("urgent").await["spec"]["nodeName"] == "n").await;
+    assert!(of("urgent").await["status"]["nominatedNodeName"].is_null());
+    assert!(of("patient").await["spec"]["nodeName"].is_null());
+    running.stop().await;
+    replica.shutdown().await;
+}
+
+/// A Pod with the label `app` and Pod affinity.
+fn ruled(app: &str, affinity: &Value) -> Value {
+    let mut pod = pod(app);
+    pod["metadata"]["labels"] = json!({"app": app});
+    pod["spec"]["affinity"] = affinity.clone();
+    pod
+}
+
+fn about(app: &str) -> Value {
+    let term = json!({"labelSelector": {"matchLabels": {"app": app}}, "topologyKey": "kubernetes.io/hostname"});
+    json!({"requiredDuringSchedulingIgnoredDuringExecution": [term]})
+}
+
+fn host(name: &str) -> Op {
+    let mut node = node();
+    node["metadata"]["labels"]["kubernetes.io/hostname"] = json!(name);
+    put(&key("nodes", name), node)
+}
+
+/// A Pod whose affinity nothing meets is placed as soon as the Pod that it waits for has a node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pod_waits_for_the_pods_of_its_affinity() {
+    let replica = Replica::memory(ReplicaId(1)).await;
+    let scheduler = Scheduler::new(replica.clone());
+    let running = Running::start(&scheduler);
+    let follower = ruled("follower", &json!({"podAffinity": about("leader")}));
+    propose(&replica, vec![host("a"), host("b"), put(&key("pods", "follower"), follower)]).await;
+    until("it says what it waits for", async || {
+        let message = "0/2 nodes are available: 2 node(s) didn't match pod affinity rules.";
+        list(&replica, "pods").await[0]["status"]["conditions"][0]["message"] == message
+    })
+    .await;
+    propose(&replica, vec![put(&key("pods", "leader"), ruled("leader", &json!({})))]).await;
+    until("both are on one node", async || {
+        let pods = list(&replica, "pods").await;
+        pods[0]["spec"]["nodeName"].is_string() && pods[0]["spec"]["nodeName"] == pods[1]["spec"]["nodeName"]
+    })
+    .await;
+    running.stop().await;
+    replica.shutdown().await;
+}
+
+/// Rules that had no effect in an earlier release have none while one of its replicas may lead.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rules_wait_for_the_feature_level() {
+    for (feature_level, bound) in [(0, 2), (1, 1)] {
+        let options = Options { feature_level, ..Options::new(ReplicaId(1), "memory") };
+        let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
+        replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
+        if feature_level > 0 {
+            tokio::time::timeout(DEADLINE, replica.activation(Feature::SchedulingRules)).await.expect("supported");
+        }
+        let scheduler = Scheduler::new(replica.clone());
+        let running = Running::start(&scheduler);
+        let alone = json!({"podAntiAffinity": about("alone")});
+        let pods = ["p", "q"].map(|name| put(&key("pods", name), ruled("alone", &alone)));
+        propose(&replica, [vec![host("a")], pods.into()].concat()).await;
+        until("all are decided", async || {
+            let pods = list(&replica, "pods").await;
+            let is_decided = |pod: &Value| !pod["status"]["conditions"][0]["status"].is_null();
+            let placed = pods.iter().filter(|pod| pod["spec"]["nodeName"] == "a").count();
+            pods.iter().all(is_decided) && placed == bound
+        })
+        .await;
+        running.stop().await;
+        replica.shutdown().await;
+    }
 }

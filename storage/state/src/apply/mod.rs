@@ -6,6 +6,8 @@ mod expire;
 mod range;
 mod txn;
 
+pub use txn::record;
+
 use quilt_proto::state::command::Kind;
 use quilt_proto::{Entry, Event, EventKind, Key, Record, Revision};
 use std::sync::Arc;

@@ -109,18 +109,22 @@ fn put<S: Store + ?Sized>(
 ) -> Result<(), ApplyError> {
     let previous = pending.head(key.bytes())?;
     let revision = facts.revision;
-    let create_revision =
-        live(facts, previous.as_ref()).map_or_else(|| revision.get(), |record| record.create_revision);
-    let record = Record {
-        create_revision,
+    let record = record(put, revision, live(facts, previous.as_ref()), facts.cluster_time_ms);
+    change(pending, key, revision, txn_end, previous, Some(&record))
+}
+
+/// The record that `put` writes at `revision`. `previous` is the live record of its key.
+#[must_use]
+pub fn record(put: &Put, revision: Revision, previous: Option<&Record>, cluster_time_ms: u64) -> Record {
+    Record {
+        create_revision: previous.map_or_else(|| revision.get(), |record| record.create_revision),
         mod_revision: revision.get(),
         value: splice(&put.value, put.splice_at, revision),
         splice_at: put.splice_at,
         sealed: put.sealed.clone(),
-        expires_at_ms: if put.ttl_ms == 0 { 0 } else { facts.cluster_time_ms.saturating_add(put.ttl_ms) },
+        expires_at_ms: if put.ttl_ms == 0 { 0 } else { cluster_time_ms.saturating_add(put.ttl_ms) },
         tags: put.tags.clone(),
-    };
-    change(pending, key, revision, txn_end, previous, Some(&record))
+    }
 }
 
 /// Inserts the revision in decimal at offset `at`; 0: does not insert it.

@@ -16,6 +16,7 @@ use crate::events::EventType;
 use crate::keeper::ExitRecord;
 use crate::logs::ContainerLog;
 use crate::pod::{Container, RestartPolicy};
+use crate::runtime::process::attach;
 use crate::runtime::process::backoff::Backoff;
 use crate::runtime::process::child::{Exit, Process};
 use crate::runtime::process::launch::{self, Launch, LaunchError};
@@ -184,32 +185,36 @@ impl ContainerSupervisor {
             |error: std::io::Error| LaunchError { reason: "CreateContainerError", message: Some(error.to_string()) };
         let config = &self.state.config;
         let record = self.state.container(self.slot);
-        let launch = launch::prepare(config, &self.state.directory, assignment, &self.container)?;
+        let launch = launch::prepare(&self.state, assignment, &self.container)?;
         let run = if record.last.is_some() || matches!(record.state, ContainerState::Terminated(_)) {
             record.restart_count + 1
         } else {
             0
         };
         let (output, pipes) = Output::create(&self.log, run, config.log_bytes_max).map_err(failed)?;
+        let input = attach::create_input(&self.log, &self.container).map_err(failed)?;
+        self.state.set_input(&self.container.name, input);
         let process = match &config.keeper {
             Some(keeper) => {
                 let exit_file = self.log.exit_file(run);
                 // The file may exist from a previous container with the same restart count.
                 durable::remove_optional(&exit_file).map_err(failed)?;
-                let command = launch.keeper_command(keeper, &exit_file, pipes.stdout, pipes.stderr);
+                let extras = launch::extras(&self.container, &attach::input_pipe(&self.log));
+                let command = launch.keeper_command(keeper, &extras, &exit_file, pipes.stdout, pipes.stderr);
                 let mut command = command.ok_or_else(|| failed(std::io::Error::other("the keeper has no command")))?;
                 Process::spawn_with_keeper(&mut command, exit_file).await.map_err(failed)?
             }
             None => Process::spawn(&mut launch.command(pipes.stdout, pipes.stderr)).map_err(failed)?,
         };
         let process_record = process.record().clone();
+        self.state.set_launch(&self.container.name, launch.clone());
         self.state.update(self.slot, |record| {
             if let ContainerState::Terminated(end) = &record.state {
                 record.last = Some(end.clone());
             }
             record.restart_count = run;
             record.container_id = Some(format!("process://{}-{}-{run}", assignment.pod.uid, self.container.name));
-            record.started = self.container.startup_probe.is_none();
+            record.started = self.container.startup_probe.is_none() && self.container.lifecycle.post_start.is_none();
             record.ready = record.started && self.container.readiness_probe.is_none();
             record.state =
                 ContainerState::Running { started_at: clock::to_seconds(clock::now()), process: Some(process_record) };
@@ -239,6 +244,9 @@ impl ContainerSupervisor {
                 event = probe_events.recv(), if probing => match event {
                     None => probing = false,
                     Some(ProbeEvent::Failed(error)) => self.report_event(EventType::Warning, "Unhealthy", &error),
+                    Some(ProbeEvent::HookFailed) => {
+                        self.report_event(EventType::Warning, "FailedPostStartHook", "PostStartHook failed");
+                    }
                     Some(ProbeEvent::Unhealthy { error, grace }) => {
                         let text = format!("Stopping container {}: {error}", self.container.name);
                         self.report_event(EventType::Normal, "Killing", &text);
@@ -258,8 +266,9 @@ impl ContainerSupervisor {
         End { exit, stopped, message }
     }
 
-    /// Runs the probes of the container. After a restart of the agent they begin once the control plane has sent the
-    /// data that their commands need. Until then they would fail although the container is healthy.
+    /// Runs the postStart hook of a new container, and then its probes. After a restart of the agent they begin once the
+    /// control plane has sent the data that their commands need. Until then they would fail although the container is
+    /// healthy.
     fn probes(
         &self,
         launch: Option<Launch>,
@@ -268,23 +277,30 @@ impl ContainerSupervisor {
         let (state, container) = (self.state.clone(), self.container.clone());
         let started = state.container(self.slot).started;
         let mut assignment = self.assignment.clone();
+        // The hook of an adopted container has run before.
+        let hook = container.lifecycle.post_start.clone().filter(|_| launch.is_some());
         async move {
             let mut launch = launch;
             while launch.is_none() {
                 let now = assignment.borrow_and_update().clone();
-                launch = launch::prepare(&state.config, &state.directory, &now, &container).ok();
+                launch = launch::prepare(&state, &now, &container).ok();
                 if launch.is_none() {
                     changed(&mut assignment).await;
                 }
             }
             let context = ProbeContext::new(state.config.node, &container, launch);
+            if let Some(hook) = hook
+                && !probe::post_start(&hook, &context, &sender).await
+            {
+                return;
+            }
             probe::run(container, context, started, sender).await;
         }
     }
 
     fn prepare_launch(&self) -> Option<Launch> {
         let assignment = self.assignment.borrow().clone();
-        launch::prepare(&self.state.config, &self.state.directory, &assignment, &self.container).ok()
+        launch::prepare(&self.state, &assignment, &self.container).ok()
     }
 
     fn record_probe(&self, event: &ProbeEvent) {
@@ -295,7 +311,7 @@ impl ContainerSupervisor {
             }
             ProbeEvent::Ready => record.ready = true,
             ProbeEvent::NotReady | ProbeEvent::Unhealthy { .. } => record.ready = false,
-            ProbeEvent::Failed(_) => {}
+            ProbeEvent::Failed(_) | ProbeEvent::HookFailed => {}
         });
     }
 
@@ -316,6 +332,8 @@ impl ContainerSupervisor {
                     result = &mut hook => {
                         if let Err(reason) = result {
                             warn!(container = %self.container.name, %reason, "preStop hook failed");
+                            // The reason may have secrets in it.
+                            self.report_event(EventType::Warning, "FailedPreStopHook", "PreStopHook failed");
                         }
                         break;
                     }
@@ -411,7 +429,7 @@ fn earlier(deadline: Instant, stop: &mut watch::Receiver<Option<Stop>>) -> Insta
 }
 
 /// Waits for the next change. Never completes once the sender is dropped: the agent stops and leaves the pod running.
-async fn changed<T>(receiver: &mut watch::Receiver<T>) {
+pub(super) async fn changed<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
         std::future::pending::<()>().await;
     }

@@ -2,15 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::Path;
+
+use serde_json::Value;
 
 use crate::assignment::Materials;
 use crate::pod::{Container, EnvSource, EnvVar, Pod};
+use crate::runtime::process::resources::resource_field;
 
-/// The node, for field references such as `spec.nodeName`.
+/// The node, for references such as `spec.nodeName`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NodeFields<'a> {
     pub(super) name: &'a str,
     pub(super) address: IpAddr,
+    pub(super) capacity: &'a Value,
+    /// The directory of its persistent volumes.
+    pub(super) volumes: &'a Path,
 }
 
 /// Adds the container's variables to `variables`: as in Kubernetes, those of `env` override those of `envFrom`, and
@@ -41,7 +48,7 @@ pub(super) fn build(
                 variables.insert(env.name.clone(), value);
             }
             Some(source) => {
-                if let Some(value) = resolve(env, source, pod, &resolved, node)? {
+                if let Some(value) = resolve(env, source, (pod, container), &resolved, node)? {
                     variables.insert(env.name.clone(), value);
                 }
             }
@@ -53,7 +60,7 @@ pub(super) fn build(
 fn resolve(
     env: &EnvVar,
     source: &EnvSource,
-    pod: &Pod,
+    (pod, container): (&Pod, &Container),
     resolved: &BTreeMap<&str, &str>,
     node: NodeFields<'_>,
 ) -> Result<Option<String>, String> {
@@ -73,6 +80,9 @@ fn resolve(
         return pod_field(pod, &field.field_path, node)
             .map(Some)
             .ok_or_else(|| format!("field \"{}\" is not supported", field.field_path));
+    }
+    if let Some(reference) = &source.resource_field_ref {
+        return resource_field(pod, Some(container), reference, node.capacity).map(Some);
     }
     Err(format!("the source of variable \"{}\" is not supported by the process runtime", env.name))
 }
@@ -138,26 +148,33 @@ pub(super) fn expand(text: &str, variables: &BTreeMap<String, String>) -> String
 mod tests {
     use std::collections::BTreeMap;
     use std::net::{IpAddr, Ipv4Addr};
+    use std::path::Path;
 
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::{NodeFields, build, expand};
     use crate::assignment::Assignment;
 
-    const NODE: NodeFields<'static> = NodeFields { name: "node-a", address: IpAddr::V4(Ipv4Addr::LOCALHOST) };
+    static NOTHING: Value = Value::Null;
 
-    fn environment(env: &serde_json::Value, materials: &serde_json::Value) -> Result<BTreeMap<String, String>, String> {
+    fn node() -> NodeFields<'static> {
+        let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
+        NodeFields { name: "node-a", address, capacity: &NOTHING, volumes: Path::new("") }
+    }
+
+    fn environment(env: &Value, materials: &Value) -> Result<BTreeMap<String, String>, String> {
         let assignment = Assignment::parse(&json!({
             "placement": {"id": "p"},
             "pod": {
                 "metadata": {"namespace": "default", "name": "web", "uid": "u-1", "labels": {"app": "web"}},
-                "spec": {"containers": [{"name": "main", "env": env, "envFrom": [{"configMapRef": {"name": "all"}}]}]},
+                "spec": {"containers": [{"name": "main", "env": env, "envFrom": [{"configMapRef": {"name": "all"}}],
+                    "resources": {"limits": {"memory": "1Ki"}}}]},
             },
             "materials": materials,
         }))
         .expect("an assignment");
         let materials = assignment.materials.expect("known");
-        build(BTreeMap::new(), &assignment.pod, &assignment.pod.spec.containers[0], &materials, NODE)
+        build(BTreeMap::new(), &assignment.pod, &assignment.pod.spec.containers[0], &materials, node())
     }
 
     /// Variables come from values, fields and references. Those of `env` override those of `envFrom`, and may refer to
@@ -171,13 +188,21 @@ mod tests {
                 {"name": "NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
                 {"name": "APP", "valueFrom": {"fieldRef": {"fieldPath": "metadata.labels['app']"}}},
                 {"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}},
+                {"name": "MEMORY", "valueFrom": {"resourceFieldRef": {"resource": "limits.memory"}}},
                 {"name": "NONE", "valueFrom": {"secretKeyRef": {"name": "s", "key": "x", "optional": true}}},
             ]),
             &json!({"env": {"main": {"FROM": "map", "A": "hidden", "KEY": "sealed"}}}),
         )
         .expect("resolves");
-        let expected =
-            [("A", "1"), ("APP", "web"), ("B", "1-map"), ("FROM", "map"), ("KEY", "sealed"), ("NAME", "web")];
+        let expected = [
+            ("A", "1"),
+            ("APP", "web"),
+            ("B", "1-map"),
+            ("FROM", "map"),
+            ("KEY", "sealed"),
+            ("MEMORY", "1024"),
+            ("NAME", "web"),
+        ];
         let expected: BTreeMap<String, String> =
             expected.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         assert_eq!(variables, expected);

@@ -8,9 +8,10 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio::net::unix::pipe;
-use tokio::sync::oneshot;
+use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinHandle;
 use tracing::warn;
 
@@ -53,9 +54,10 @@ impl Output {
     /// Opens the pipes of a running container.
     pub(super) fn adopt(log: &Arc<ContainerLog>, run: u32, bytes_max: u64) -> io::Result<Self> {
         let writer = LogWriter::open(log.clone(), run, bytes_max)?;
+        let live = log.live.clone();
         let open = |name: &str| pipe::OpenOptions::new().read_write(true).open_receiver(log.directory.join(name));
         let (finish, finished) = oneshot::channel();
-        let task = tokio::spawn(copy(open("stdout")?, open("stderr")?, writer, finished));
+        let task = tokio::spawn(copy(open("stdout")?, open("stderr")?, writer, live, finished));
         Ok(Self { finish: Some(finish), task })
     }
 
@@ -83,6 +85,7 @@ async fn copy(
     stdout: pipe::Receiver,
     stderr: pipe::Receiver,
     mut writer: LogWriter,
+    live: broadcast::Sender<(Stream, Bytes)>,
     mut finished: oneshot::Receiver<()>,
 ) {
     let mut buffer = vec![0_u8; BUFFER_BYTES];
@@ -101,6 +104,9 @@ async fn copy(
                 match pipe.try_read(&mut buffer) {
                     Ok(0) => break,
                     Ok(count) => {
+                        if live.receiver_count() > 0 {
+                            let _no_client = live.send((stream, Bytes::copy_from_slice(&buffer[..count])));
+                        }
                         if let Err(error) = writer.write(stream, &buffer[..count]) {
                             // The output is lost, but a full disk must not block or stop the container.
                             warn!(%error, "cannot write the log of a container");

@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
 
 use crate::pod::{Action, Container, Probe};
 use crate::runtime::process::child::{Exit, Process};
@@ -21,6 +22,8 @@ const REDIRECTS_MAX: usize = 10;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ProbeEvent {
+    /// The postStart hook has failed. [`ProbeEvent::Unhealthy`] follows.
+    HookFailed,
     Started,
     Ready,
     NotReady,
@@ -61,6 +64,21 @@ impl ProbeContext {
         };
         number.ok_or_else(|| format!("unknown port {port}"))
     }
+}
+
+/// Runs the postStart hook of a container. Returns whether its probes may begin.
+pub(super) async fn post_start(hook: &Action, context: &ProbeContext, events: &mpsc::Sender<ProbeEvent>) -> bool {
+    // A kubelet sets no limit either.
+    let Err(reason) = run_action(hook, context, Duration::MAX).await else { return true };
+    warn!(%reason, "postStart hook failed");
+    // The reason may have secrets in it.
+    let error = "PostStartHook failed".to_owned();
+    for event in [ProbeEvent::HookFailed, ProbeEvent::Unhealthy { error, grace: None }] {
+        if events.send(event).await.is_err() {
+            break;
+        }
+    }
+    false
 }
 
 /// Runs the probes of a container until the receiver is dropped. The other probes wait for the startup probe.

@@ -1,5 +1,7 @@
 //! [`PodState`]: the state of a pod, both in memory and on disk, where the next run of the agent finds it.
 
+use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,8 +15,10 @@ use crate::assignment::Assignment;
 use crate::clock;
 use crate::durable;
 use crate::logs::PodLogs;
-use crate::pod::Pod;
+use crate::pod::{Container, Pod};
 use crate::runtime::process::ProcessConfig;
+use crate::runtime::process::launch::Launch;
+use crate::runtime::process::volumes::Volumes;
 use crate::status::{ContainerRecord, Observation, Progress};
 
 const FILE: &str = "pod.json";
@@ -39,12 +43,13 @@ impl PodRecord {
 /// The state of a new pod.
 pub(super) fn not_started(pod: &Pod) -> Observation {
     let waiting = if pod.spec.init_containers.is_empty() { "ContainerCreating" } else { "PodInitializing" };
-    let records = |containers: &[crate::pod::Container]| {
+    let records = |containers: &[Container]| {
         containers.iter().map(|container| ContainerRecord::waiting(container, waiting)).collect()
     };
     Observation {
         init: records(&pod.spec.init_containers),
         containers: records(&pod.spec.containers),
+        ephemeral: Vec::new(),
         started_at: clock::to_seconds(clock::now()),
         progress: Progress::Active,
     }
@@ -55,6 +60,7 @@ pub(super) fn not_started(pod: &Pod) -> Observation {
 pub(super) enum Slot {
     Init(usize),
     Main(usize),
+    Ephemeral(usize),
 }
 
 #[derive(Debug)]
@@ -62,6 +68,11 @@ pub(super) struct PodState {
     pub(super) config: Arc<ProcessConfig>,
     pub(super) directory: PathBuf,
     pub(super) logs: PodLogs,
+    pub(super) volumes: Volumes,
+    /// How the running containers were started, by name. Empty for those that a previous run of the agent has started.
+    launches: Mutex<BTreeMap<String, Launch>>,
+    /// Keep the standard input of containers with `stdinOnce` open, by name.
+    inputs: Mutex<BTreeMap<String, File>>,
     assignment: watch::Receiver<Assignment>,
     observed: watch::Sender<Observation>,
     /// Serializes writes of the file, so that an older state never replaces a newer one.
@@ -77,13 +88,45 @@ impl PodState {
         logs: PodLogs,
     ) -> (Self, watch::Receiver<Observation>) {
         let (observed, receiver) = watch::channel(seen);
-        let state = Self { config, directory, logs, assignment, observed, writing: Mutex::new(()) };
+        let volumes = Volumes::new(&directory);
+        let state = Self {
+            config,
+            directory,
+            logs,
+            volumes,
+            launches: Mutex::default(),
+            inputs: Mutex::default(),
+            assignment,
+            observed,
+            writing: Mutex::new(()),
+        };
         state.write();
         (state, receiver)
     }
 
     pub(super) fn pod(&self) -> Arc<Pod> {
         self.assignment.borrow().pod.clone()
+    }
+
+    pub(super) fn set_launch(&self, container: &str, launch: Launch) {
+        self.launches.lock().unwrap_or_else(PoisonError::into_inner).insert(container.to_owned(), launch);
+    }
+
+    pub(super) fn launch(&self, container: &str) -> Option<Launch> {
+        self.launches.lock().unwrap_or_else(PoisonError::into_inner).get(container).cloned()
+    }
+
+    /// Sets or closes the agent's end of a container's standard input.
+    pub(super) fn set_input(&self, container: &str, input: Option<File>) {
+        let mut inputs = self.inputs.lock().unwrap_or_else(PoisonError::into_inner);
+        match input {
+            Some(input) => inputs.insert(container.to_owned(), input),
+            None => inputs.remove(container),
+        };
+    }
+
+    pub(super) fn assignment(&self) -> Assignment {
+        self.assignment.borrow().clone()
     }
 
     pub(super) fn seen(&self) -> watch::Receiver<Observation> {
@@ -95,6 +138,7 @@ impl PodState {
         match slot {
             Slot::Init(index) => seen.init[index].clone(),
             Slot::Main(index) => seen.containers[index].clone(),
+            Slot::Ephemeral(index) => seen.ephemeral[index].clone(),
         }
     }
 
@@ -103,7 +147,21 @@ impl PodState {
         self.change(|seen| match slot {
             Slot::Init(index) => change(&mut seen.init[index]),
             Slot::Main(index) => change(&mut seen.containers[index]),
+            Slot::Ephemeral(index) => change(&mut seen.ephemeral[index]),
         });
+    }
+
+    /// The index of an ephemeral container, which is new or was added before.
+    pub(super) fn ephemeral(&self, container: &Container) -> Slot {
+        let known = self.observed.borrow().ephemeral.iter().position(|record| record.name == container.name);
+        Slot::Ephemeral(known.unwrap_or_else(|| {
+            let mut index = 0;
+            self.change(|seen| {
+                index = seen.ephemeral.len();
+                seen.ephemeral.push(ContainerRecord::waiting(container, "ContainerCreating"));
+            });
+            index
+        }))
     }
 
     pub(super) fn set_progress(&self, progress: Progress) {

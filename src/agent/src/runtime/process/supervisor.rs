@@ -1,19 +1,23 @@
 //! Supervises a pod: runs its init containers one after the other, keeps sidecars running, and then runs the main
 //! containers.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::warn;
 
 use crate::assignment::Assignment;
+use crate::clock;
+use crate::events::EventType;
 use crate::pod::{Container, Pod, RestartPolicy};
-use crate::runtime::process::container::{ContainerSupervisor, Outcome};
-use crate::runtime::process::environment::NodeFields;
+use crate::runtime::process::container::{ContainerSupervisor, Outcome, changed};
 use crate::runtime::process::record::{PodState, Slot};
-use crate::runtime::process::volumes;
 use crate::runtime::{Stop, StopCause};
-use crate::status::{ContainerRecord, ContainerState, Progress};
+use crate::status::{ContainerRecord, ContainerState, DEADLINE_EXCEEDED, Progress};
 
 /// Runs until the pod was stopped and all of its processes have exited. If it is dropped, the processes keep running.
 pub(super) async fn run(
@@ -22,8 +26,9 @@ pub(super) async fn run(
     mut stop: watch::Receiver<Option<Stop>>,
 ) {
     let refresh = tokio::spawn(refresh_volumes(state.clone(), assignment.clone()));
-    let supervisor = PodSupervisor { state: state.clone(), assignment, stop: stop.clone() };
-    supervisor.run().await;
+    if run_until_deadline(&state, assignment, stop.clone()).await {
+        state.set_progress(Progress::DeadlineExceeded);
+    }
     let stop = match stop.wait_for(Option::is_some).await {
         Ok(stop) => *stop,
         Err(_agent_stops) => None,
@@ -34,6 +39,56 @@ pub(super) async fn run(
     }
 }
 
+/// Runs the containers until all have exited or were stopped. Returns whether that was because the pod has exceeded its
+/// `activeDeadlineSeconds`.
+async fn run_until_deadline(
+    state: &Arc<PodState>,
+    assignment: watch::Receiver<Assignment>,
+    mut stop: watch::Receiver<Option<Stop>>,
+) -> bool {
+    let is_active = state.seen().borrow().progress == Progress::Active;
+    let (stopping, stop_containers) = watch::channel(*stop.borrow_and_update());
+    let mut deadline = std::pin::pin!(deadline(state, assignment.clone()));
+    let supervisor = PodSupervisor { state: state.clone(), assignment, stop: stop_containers };
+    let mut running = std::pin::pin!(supervisor.run());
+    let mut is_overdue = false;
+    loop {
+        tokio::select! {
+            biased;
+            () = &mut running => return is_overdue,
+            () = changed(&mut stop) => {
+                stopping.send_replace(*stop.borrow_and_update());
+            }
+            () = &mut deadline, if is_active && !is_overdue => {
+                is_overdue = true;
+                let pod = state.pod();
+                state.config.events.report(&pod, EventType::Normal, "DeadlineExceeded", DEADLINE_EXCEEDED);
+                stopping.send_replace(Some(Stop::now(pod.grace(), StopCause::Removed)));
+            }
+        }
+    }
+}
+
+/// Completes when the pod has been active for its `activeDeadlineSeconds`, which may be set or shortened while it runs.
+async fn deadline(state: &PodState, mut assignment: watch::Receiver<Assignment>) {
+    let started_at = state.seen().borrow().started_at.clone();
+    loop {
+        let limit = assignment.borrow_and_update().pod.spec.active_deadline_seconds.map(Duration::from_secs);
+        let left = limit.zip(clock::elapsed(&started_at)).map(|(limit, elapsed)| limit.saturating_sub(elapsed));
+        match left {
+            Some(Duration::ZERO) => return,
+            Some(left) => {
+                tokio::select! {
+                    () = sleep(left) => {}
+                    () = changed(&mut assignment) => {}
+                }
+            }
+            None => changed(&mut assignment).await,
+        }
+    }
+}
+
+#[derive(Clone)]
 struct PodSupervisor {
     state: Arc<PodState>,
     assignment: watch::Receiver<Assignment>,
@@ -47,9 +102,15 @@ impl PodSupervisor {
         let (stop_sidecars, sidecar_stop) = watch::channel(None::<Stop>);
         let mut sidecars = JoinSet::new();
         let mut all_exited = true;
-        if self.is_done(&pod) {
+        let is_done = self.is_done(&pod);
+        if is_done {
             // The previous run of the agent may have left sidecars running. Adopt them to stop them.
             stop_sidecars.send_replace(Some(Stop::now(pod.grace(), StopCause::Removed)));
+        }
+        // They help to find out why a pod does not start, so they wait for nothing.
+        let mut ephemeral = JoinSet::new();
+        ephemeral.spawn(self.clone().run_ephemeral(sidecar_stop.clone()));
+        if is_done {
             for (index, container) in pod.spec.init_containers.iter().enumerate() {
                 if Pod::is_sidecar(container) {
                     self.start_sidecar(index, container, &mut sidecars, &sidecar_stop);
@@ -70,9 +131,38 @@ impl PodSupervisor {
         let stop = (*self.stop.borrow()).unwrap_or_else(|| Stop::now(pod.grace(), StopCause::Removed));
         stop_sidecars.send_replace(Some(stop));
         while sidecars.join_next().await.is_some() {}
-        if all_exited && self.stop.borrow().is_none() {
+        while ephemeral.join_next().await.is_some() {}
+        let was_overdue = self.state.seen().borrow().progress == Progress::DeadlineExceeded;
+        if all_exited && !was_overdue && self.stop.borrow().is_none() {
             self.state.set_progress(Progress::Done);
         }
+    }
+
+    /// Runs the containers that users add to the pod, until the other containers have ended.
+    async fn run_ephemeral(self, mut stop: watch::Receiver<Option<Stop>>) {
+        let mut assignment = self.assignment.clone();
+        let (mut containers, mut started) = (JoinSet::new(), BTreeSet::new());
+        loop {
+            let pod = assignment.borrow_and_update().pod.clone();
+            for container in &pod.spec.ephemeral_containers {
+                if !started.insert(container.name.clone()) {
+                    continue;
+                }
+                if let Err(error) = self.state.logs.add(&self.state.directory, container) {
+                    warn!(container = %container.name, %error, "cannot create the log of an ephemeral container");
+                    continue;
+                }
+                let slot = self.state.ephemeral(container);
+                if let Some(supervisor) = self.supervisor(slot, container, RestartPolicy::Never, stop.clone()) {
+                    containers.spawn(supervisor.run());
+                }
+            }
+            tokio::select! {
+                _ = stop.wait_for(Option::is_some) => break,
+                () = changed(&mut assignment) => {}
+            }
+        }
+        while containers.join_next().await.is_some() {}
     }
 
     /// Whether all main containers have exited and will not be restarted.
@@ -81,7 +171,7 @@ impl PodSupervisor {
         let seen = seen.borrow();
         let policy = pod.spec.restart_policy;
         let is_done = |record: &ContainerRecord| matches!(&record.state, ContainerState::Terminated(end) if !policy.restarts(end.exit_code));
-        seen.progress == Progress::Done || seen.containers.iter().all(is_done)
+        matches!(seen.progress, Progress::Done | Progress::DeadlineExceeded) || seen.containers.iter().all(is_done)
     }
 
     fn start_sidecar(
@@ -155,14 +245,14 @@ impl PodSupervisor {
     }
 }
 
-/// Updates the files of volumes when their ConfigMaps or Secrets change.
+/// Updates the files of volumes when their ConfigMaps, Secrets or tokens change.
 async fn refresh_volumes(state: Arc<PodState>, mut assignment: watch::Receiver<Assignment>) {
     while assignment.changed().await.is_ok() {
         let now = assignment.borrow_and_update().clone();
-        if let Some(materials) = &now.materials {
-            let node = NodeFields { name: &state.config.node_name, address: state.config.node };
+        if let (Some(materials), Some(tokens)) = (&now.materials, &now.tokens) {
+            let node = state.config.node_fields();
             // An error is reported at the next start of a container. Running ones keep the old files.
-            let _ignored = volumes::create(&now.pod, materials, &state.directory, node);
+            let _ignored = state.volumes.create(&now.pod, materials, tokens, node);
         }
     }
 }

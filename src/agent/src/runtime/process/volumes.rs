@@ -4,61 +4,101 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
-use crate::assignment::Materials;
+use quilt_objects::well_known::LOCAL_VOLUMES;
+use serde::Deserialize;
+
+use crate::assignment::{Claimed, Materials};
 use crate::durable;
-use crate::pod::{Container, Pod, Volume};
-use crate::runtime::process::environment::{NodeFields, pod_field};
+use crate::pod::{Container, DownwardApi, HostPath, Pod, Volume};
+use crate::runtime::process::environment::{NodeFields, expand, pod_field};
+use crate::runtime::process::resources::resource_field;
+use crate::tokens::Tokens;
 
-/// Creates or updates the volumes of a pod, and returns their paths. The error is the message for the reason
-/// `CreateContainerConfigError`.
-pub(super) fn create(
-    pod: &Pod,
-    materials: &Materials,
-    directory: &Path,
-    node: NodeFields<'_>,
-) -> Result<BTreeMap<String, PathBuf>, String> {
-    let mut paths = BTreeMap::new();
-    for volume in &pod.spec.volumes {
-        let path = directory.join("volumes").join(&volume.name);
-        paths.insert(volume.name.clone(), create_volume(volume, path, pod, materials, node)?);
+/// Pods of this namespace may use a persistent volume without a claim, to remove it.
+const CLEANERS: &str = "kube-system";
+
+/// The volumes of one pod.
+#[derive(Debug)]
+pub(super) struct Volumes {
+    directory: PathBuf,
+    /// Containers that start at the same time, and updates, write the same files.
+    writing: Mutex<()>,
+}
+
+impl Volumes {
+    /// `pod` is the directory of the pod.
+    pub(super) fn new(pod: &Path) -> Self {
+        Self { directory: pod.join("volumes"), writing: Mutex::new(()) }
     }
-    Ok(paths)
+
+    /// Creates or updates the volumes, and returns their paths. The error is the message for the reason
+    /// `CreateContainerConfigError`.
+    pub(super) fn create(
+        &self,
+        pod: &Pod,
+        materials: &Materials,
+        tokens: &Tokens,
+        node: NodeFields<'_>,
+    ) -> Result<BTreeMap<String, PathBuf>, String> {
+        let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paths = BTreeMap::new();
+        for volume in &pod.spec.volumes {
+            let path = self.directory.join(&volume.name);
+            paths.insert(volume.name.clone(), create_volume(volume, path, pod, (materials, tokens), node)?);
+        }
+        Ok(paths)
+    }
 }
 
 fn create_volume(
     volume: &Volume,
     path: PathBuf,
     pod: &Pod,
-    materials: &Materials,
+    (materials, tokens): (&Materials, &Tokens),
     node: NodeFields<'_>,
 ) -> Result<PathBuf, String> {
     let failed = |error: io::Error| format!("cannot create volume \"{}\": {error}", volume.name);
     if let Some(host) = &volume.host_path {
-        return Ok(PathBuf::from(&host.path));
+        return on_host(host);
+    }
+    if volume.persistent_volume_claim.is_some() {
+        return claimed(volume, materials, node);
+    }
+    if let Some(source) = &volume.csi
+        && source.driver == LOCAL_VOLUMES
+        && pod.namespace == CLEANERS
+        && let Some(name) = source.volume_attributes.get("volume")
+    {
+        return persistent(name, node);
     }
     durable::private_directory(&path).map_err(failed)?;
     if volume.empty_dir.is_some() {
         return Ok(path);
     }
     if let Some(downward) = &volume.downward_api {
-        let mut files = BTreeMap::new();
-        for item in &downward.items {
-            let field = item.field_ref.as_ref().map_or("", |field| &field.field_path);
-            let value = pod_field(pod, field, node)
-                .ok_or_else(|| format!("volume \"{}\": field \"{field}\" is not supported", volume.name))?;
-            files.insert(item.path.clone(), value.into_bytes());
-        }
-        write_files(&path, &files, None).map_err(failed)?;
+        write_files(&path, &downward_files(volume, downward, pod, node)?, None).map_err(failed)?;
         return Ok(path);
     }
-    let (mode, optional, kind) = match (&volume.config_map, &volume.secret, &volume.projected) {
-        (Some(source), _, _) => (source.default_mode, source.optional, "configmap"),
-        (_, Some(source), _) => (source.default_mode, source.optional, "secret"),
-        // ConfigMaps and Secrets are part of the materials. Service account tokens are not supported, and left out.
-        (_, _, Some(source)) => (source.default_mode, true, "projected source"),
+    if let Some(projected) = &volume.projected {
+        // ConfigMaps and Secrets are part of the materials.
+        let mut files = materials.files(&volume.name).cloned().unwrap_or_default();
+        files.extend(tokens.get(&volume.name).cloned().unwrap_or_default());
+        for source in &projected.sources {
+            if let Ok(downward) = DownwardApi::deserialize(&source["downwardAPI"]) {
+                files.extend(downward_files(volume, &downward, pod, node)?);
+            }
+        }
+        write_files(&path, &files, projected.default_mode).map_err(failed)?;
+        return Ok(path);
+    }
+    let (mode, optional, kind) = match (&volume.config_map, &volume.secret) {
+        (Some(source), _) => (source.default_mode, source.optional, "configmap"),
+        (_, Some(source)) => (source.default_mode, source.optional, "secret"),
         _ => {
-            let kind = volume.others.keys().next().map_or("no source", String::as_str);
+            let csi = volume.csi.as_ref().map(|_| "csi");
+            let kind = csi.or_else(|| volume.others.keys().next().map(String::as_str)).unwrap_or("no source");
             return Err(format!("volume \"{}\" ({kind}) is not supported by the process runtime", volume.name));
         }
     };
@@ -68,6 +108,79 @@ fn create_volume(
         None => return Err(format!("{kind} of volume \"{}\" not found", volume.name)),
     }
     Ok(path)
+}
+
+/// Checks or creates what a `hostPath` names.
+fn on_host(host: &HostPath) -> Result<PathBuf, String> {
+    let path = PathBuf::from(&host.path);
+    let failed = |error: io::Error| format!("cannot create {}: {error}", path.display());
+    match host.kind.as_str() {
+        "DirectoryOrCreate" if !path.exists() => std::fs::create_dir_all(&path).map_err(failed)?,
+        "FileOrCreate" if !path.exists() => std::fs::write(&path, "").map_err(failed)?,
+        _ => {}
+    }
+    let is_wrong = match host.kind.as_str() {
+        "Directory" | "DirectoryOrCreate" => !path.is_dir(),
+        "File" | "FileOrCreate" => !path.is_file(),
+        _ => false,
+    };
+    let expected = host.kind.trim_end_matches("OrCreate").to_lowercase();
+    if is_wrong { Err(format!("hostPath type check failed: {} is not a {expected}", path.display())) } else { Ok(path) }
+}
+
+/// The claim of a pod that is not bound to a volume yet.
+pub(super) fn unbound_claim<'a>(pod: &'a Pod, materials: &Materials) -> Option<&'a str> {
+    pod.spec.volumes.iter().find_map(|volume| {
+        let claim = volume.persistent_volume_claim.as_ref()?;
+        materials.claim(&volume.name).is_none().then_some(claim.claim_name.as_str())
+    })
+}
+
+/// The directory with the data of a claim.
+fn claimed(volume: &Volume, materials: &Materials, node: NodeFields<'_>) -> Result<PathBuf, String> {
+    let name = &volume.name;
+    match materials.claim(name) {
+        Some(Claimed::Directory { name: directory, node: home }) if home == node.name => {
+            let path = persistent(directory, node)?;
+            durable::private_directory(&path).map_err(|error| format!("cannot create volume \"{name}\": {error}"))?;
+            Ok(path)
+        }
+        Some(Claimed::Directory { node: home, .. }) => Err(format!("volume \"{name}\" is on node {home}")),
+        Some(Claimed::Path(path)) => Ok(PathBuf::from(path)),
+        Some(Claimed::Unsupported) => {
+            Err(format!("the PersistentVolume of volume \"{name}\" is not supported by the process runtime"))
+        }
+        None => Err(format!("the claim of volume \"{name}\" is not bound")),
+    }
+}
+
+/// The directory of a persistent volume, which outlives its pods.
+fn persistent(name: &str, node: NodeFields<'_>) -> Result<PathBuf, String> {
+    let path = inside(node.volumes, name).filter(|path| path.parent() == Some(node.volumes));
+    path.ok_or_else(|| format!("a volume cannot have the name \"{name}\""))
+}
+
+/// The files with fields of the Pod and resources of its containers.
+fn downward_files(
+    volume: &Volume,
+    downward: &DownwardApi,
+    pod: &Pod,
+    node: NodeFields<'_>,
+) -> Result<BTreeMap<String, Vec<u8>>, String> {
+    let mut files = BTreeMap::new();
+    for item in &downward.items {
+        if let Some(reference) = &item.resource_field_ref {
+            let value = resource_field(pod, None, reference, node.capacity);
+            let value = value.map_err(|reason| format!("volume \"{}\": {reason}", volume.name))?;
+            files.insert(item.path.clone(), value.into_bytes());
+            continue;
+        }
+        let field = item.field_ref.as_ref().map_or("", |field| &field.field_path);
+        let value = pod_field(pod, field, node)
+            .ok_or_else(|| format!("volume \"{}\": field \"{field}\" is not supported", volume.name))?;
+        files.insert(item.path.clone(), value.into_bytes());
+    }
+    Ok(files)
 }
 
 /// Writes the files atomically, and deletes all others in the directory.
@@ -108,14 +221,19 @@ pub(super) fn link_mounts(
     container: &Container,
     volumes: &BTreeMap<String, PathBuf>,
     root: &Path,
+    environment: &BTreeMap<String, String>,
 ) -> Result<(), String> {
     let failed = |error: io::Error| format!("cannot link a volume mount: {error}");
     durable::private_directory(root).map_err(failed)?;
     for mount in &container.volume_mounts {
         let volume =
             volumes.get(&mount.name).ok_or_else(|| format!("the pod has no volume \"{}\" to mount", mount.name))?;
-        let target = inside(volume, &mount.sub_path)
-            .ok_or_else(|| format!("subPath \"{}\" leads out of its volume", mount.sub_path))?;
+        let sub_path = mount.sub_path.clone() + &expand(&mount.sub_path_expr, environment);
+        let target =
+            inside(volume, &sub_path).ok_or_else(|| format!("subPath \"{sub_path}\" leads out of its volume"))?;
+        if !sub_path.is_empty() && !target.exists() {
+            durable::private_directory(&target).map_err(failed)?;
+        }
         let link = inside(root, mount.mount_path.trim_start_matches('/'))
             .filter(|link| link != root)
             .ok_or_else(|| format!("mountPath \"{}\" is not supported", mount.mount_path))?;
@@ -130,10 +248,18 @@ pub(super) fn link_mounts(
     Ok(())
 }
 
-/// `root/path`, unless `path` leads out of `root`.
+/// `root/path`, unless `path` leads out of `root`. It has no slash at its end, since neither a link nor a file can have
+/// such a name.
 fn inside(root: &Path, path: &str) -> Option<PathBuf> {
-    let path = Path::new(path);
-    path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)).then(|| root.join(path))
+    let mut inside = root.to_owned();
+    for part in Path::new(path).components() {
+        match part {
+            Component::Normal(name) => inside.push(name),
+            Component::CurDir => {}
+            _ => return None,
+        }
+    }
+    Some(inside)
 }
 
 /// The variable with the path of a volume: `QUILT_VOLUME_WEB_CONFIG` for `web-config`.
@@ -143,4 +269,119 @@ pub(super) fn variable(volume: &str) -> String {
         .map(|character| if character.is_ascii_alphanumeric() { character.to_ascii_uppercase() } else { '_' })
         .collect();
     format!("QUILT_VOLUME_{name}")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+    use std::sync::Barrier;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::assignment::Assignment;
+
+    /// The data of a claim is found only on its own node, and below the directory for such volumes.
+    #[test]
+    fn claims_have_their_place() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let volume = Volume::deserialize(json!({"name": "data", "persistentVolumeClaim": {"claimName": "notes"}}));
+        let volume = volume.expect("a volume");
+        let capacity = &serde_json::Value::Null;
+        let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
+        let node = NodeFields { name: "node-a", address, capacity, volumes: directory.path() };
+        let place = |claim: &serde_json::Value| {
+            let assignment = Assignment::parse(&json!({
+                "placement": {"id": "p"},
+                "pod": {"metadata": {"namespace": "default", "name": "web", "uid": "u-1"},
+                    "spec": {"containers": [{"name": "a"}]}},
+                "materials": {"claims": {"data": claim}},
+            }));
+            claimed(&volume, &assignment.expect("an assignment").materials.expect("known"), node)
+        };
+        let path = place(&json!({"volume": "pvc-1", "node": "node-a"})).expect("on this node");
+        assert_eq!(path, directory.path().join("pvc-1"));
+        assert!(path.is_dir());
+        assert_eq!(place(&json!({"path": "/srv/data"})), Ok(PathBuf::from("/srv/data")));
+        let elsewhere = place(&json!({"volume": "pvc-1", "node": "node-b"}));
+        assert_eq!(elsewhere, Err("volume \"data\" is on node node-b".to_owned()));
+        for refused in
+            [json!({"volume": "../pods", "node": "node-a"}), json!({"volume": "a/b", "node": "node-a"}), json!({})]
+        {
+            assert!(place(&refused).is_err(), "{refused}");
+        }
+    }
+
+    /// Directories and files are mounted at their paths, with and without a slash at the end.
+    #[test]
+    fn volumes_are_linked_at_their_mount_paths() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (volume, file) = (directory.path().join("volume"), directory.path().join("file"));
+        std::fs::create_dir(&volume).expect("a directory");
+        std::fs::write(volume.join("a"), "in a directory").expect("a file");
+        std::fs::write(&file, "alone").expect("a file");
+        let mounts = json!([
+            {"name": "volume", "mountPath": "/etc/first"},
+            {"name": "volume", "mountPath": "/etc/second/"},
+            {"name": "volume", "mountPath": "/etc/third", "subPath": "a"},
+            {"name": "file", "mountPath": "/etc/fourth"},
+            {"name": "volume", "mountPath": "/etc/fifth", "subPathExpr": "$(FILE)"},
+        ]);
+        let container = Container::deserialize(json!({"name": "main", "volumeMounts": mounts})).expect("a container");
+        let volumes = BTreeMap::from([("volume".to_owned(), volume), ("file".to_owned(), file)]);
+        let root = directory.path().join("root");
+        let environment = BTreeMap::from([("FILE".to_owned(), "a".to_owned())]);
+        for _ in 0..2 {
+            link_mounts(&container, &volumes, &root, &environment).expect("linked, and again at a restart");
+        }
+        for (path, expected) in [
+            ("etc/first/a", "in a directory"),
+            ("etc/second/a", "in a directory"),
+            ("etc/third", "in a directory"),
+            ("etc/fourth", "alone"),
+            ("etc/fifth", "in a directory"),
+        ] {
+            assert_eq!(std::fs::read_to_string(root.join(path)).ok().as_deref(), Some(expected), "{path}");
+        }
+    }
+
+    /// Containers that start at the same time create the same files, and none of them fails.
+    #[test]
+    fn containers_can_create_the_volumes_at_the_same_time() {
+        let files: BTreeMap<String, &str> = (0..20).map(|number| (format!("file-{number}"), "YQ==")).collect();
+        let assignment = Assignment::parse(&json!({
+            "placement": {"id": "p"},
+            "pod": {
+                "metadata": {"namespace": "default", "name": "web", "uid": "u-1"},
+                "spec": {
+                    "containers": [{"name": "a"}, {"name": "b"}],
+                    "volumes": [{"name": "settings", "configMap": {"name": "settings"}}],
+                },
+            },
+            "materials": {"files": {"settings": files}},
+        }))
+        .expect("an assignment");
+        let pod = &assignment.pod;
+        let materials = assignment.materials.as_ref().expect("known");
+        let (tokens, barrier) = (Tokens::new(), Barrier::new(2));
+        let capacity = &serde_json::Value::Null;
+        let node =
+            NodeFields { name: "node-a", address: IpAddr::V4(Ipv4Addr::LOCALHOST), capacity, volumes: Path::new("") };
+        for _ in 0..20 {
+            let directory = tempfile::tempdir().expect("a directory");
+            let volumes = Volumes::new(directory.path());
+            let create = || {
+                barrier.wait();
+                volumes.create(pod, materials, &tokens, node)
+            };
+            let results = std::thread::scope(|scope| {
+                let other = scope.spawn(create);
+                [create(), other.join().expect("it ends")]
+            });
+            for result in results {
+                let paths = result.expect("created");
+                assert_eq!(std::fs::read(paths["settings"].join("file-19")).expect("a file"), b"a");
+            }
+        }
+    }
 }

@@ -2,3 +2,5 @@
 
 pub(crate) mod keys;
 pub(crate) mod tenants;
+pub(crate) mod token_keys;
+pub(crate) mod tokens;

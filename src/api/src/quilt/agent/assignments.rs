@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 
 use super::materials::Materials;
 use crate::context::RootKey;
+use crate::index::Indexes;
 use crate::problem::Problem;
-use crate::quilt::bound::BoundPods;
+use crate::quilt::bound::PodsByNode;
 use crate::quilt::projection::Placement;
 use crate::quilt::reply::Tag;
 use crate::quilt::view::node::is_pod_agent;
@@ -25,7 +26,8 @@ use crate::store::{
 };
 
 pub(super) struct Assignments {
-    pub(super) node: StoredObject,
+    pub(super) node: Key,
+    pub(super) node_id: String,
     pub(super) revision: Revision,
     pub(super) document: Bytes,
     /// The entity tag. It changes only if the agent may have something to do.
@@ -56,13 +58,13 @@ impl BoundPod {
 /// The Pods that the agent of `node` sees, or only that of the placement `wanted`. Also returns the deleted Pods that
 /// it no longer sees, and the view that all of them are from.
 fn bound_pods(
-    bound: &BoundPods,
+    bound: &Indexes<PodsByNode>,
     view: &View,
     cluster: &str,
     node: &StoredObject,
     wanted: Option<&str>,
 ) -> Result<(Vec<BoundPod>, Vec<StoredObject>, View), Problem> {
-    let (view, pods) = bound.on(view, cluster, node.name())?;
+    let (view, pods) = bound.read(view, cluster, |pods| pods.on(node.name()))?;
     let (mut by_placement, mut ended) = (BTreeMap::<String, BoundPod>::new(), Vec::new());
     let mut owners = BTreeMap::new();
     for (key, placement) in pods.into_iter().filter(|(_, placement)| wanted.is_none_or(|wanted| wanted == placement)) {
@@ -85,7 +87,7 @@ fn bound_pods(
 
 /// The Pod of `placement` on `node`.
 pub(super) fn find(
-    bound: &BoundPods,
+    bound: &Indexes<PodsByNode>,
     view: &View,
     cluster: &str,
     node: &StoredObject,
@@ -123,18 +125,18 @@ fn is_of(owner: Owner<'_>, resource: ResourceKind) -> bool {
 impl Assignments {
     /// Builds the list of `node` for `view`, or for a newer view.
     pub(super) fn of(
-        bound: &BoundPods,
+        bound: &Indexes<PodsByNode>,
         view: &View,
         cluster: &str,
         root: &RootKey,
-        node: StoredObject,
+        node: &StoredObject,
     ) -> Result<Self, Problem> {
-        let (pods, ended, view) = bound_pods(bound, view, cluster, &node, None)?;
+        let (pods, ended, view) = bound_pods(bound, view, cluster, node, None)?;
         let mut workloads = Workloads { view: &view, cluster, known: BTreeMap::new(), read: BTreeSet::new() };
         let mut list = Vec::with_capacity(pods.len());
         for bound in pods {
             let workload = workloads.of(&bound.pod)?;
-            list.push((placement(&node, &bound, &workload), workload, bound));
+            list.push((placement(node, &bound, &workload), workload, bound));
         }
         list.sort_by(|(one, ..), (two, ..)| {
             (one.created_at, one.replica_index, &one.id).cmp(&(two.created_at, two.replica_index, &two.id))
@@ -172,7 +174,15 @@ impl Assignments {
         }
         document.extend_from_slice(b"]}");
         let dependencies = workloads.read.into_iter().chain(materials.into_keys()).collect();
-        Ok(Self { node, revision: view.revision(), document: document.into(), tag: tag.finish(), dependencies, ended })
+        Ok(Self {
+            node: node.key.clone(),
+            node_id: node.uid().to_owned(),
+            revision: view.revision(),
+            document: document.into(),
+            tag: tag.finish(),
+            dependencies,
+            ended,
+        })
     }
 }
 
@@ -184,6 +194,7 @@ fn placement(node: &StoredObject, bound: &BoundPod, workload: &RenderedWorkload)
         replica_index: pod.annotation(well_known::REPLICA_INDEX).and_then(|text| text.parse().ok()).unwrap_or(0),
         node_id: Some(node.uid().to_owned()),
         container_id: placement::container_id(&pod.value).map(str::to_owned),
+        gpu_ids: placement::gpu_ids(&pod.value),
         state: PlacementState::of(&pod.value),
         message: placement::message(&pod.value),
         created_at: pod.created_at(),

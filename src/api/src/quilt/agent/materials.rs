@@ -1,8 +1,9 @@
-//! [`Materials`]: resolves the references of Pods to ConfigMaps and Secrets, for the agent that runs them.
+//! [`Materials`]: resolves the references of Pods to ConfigMaps, Secrets and PersistentVolumeClaims, for the agent that
+//! runs them.
 //!
-//! The result has environment variables by container, and files by volume with their contents in base64. References to
-//! missing objects are left out; the agent checks `optional` to decide whether the Pod can start. Objects that several
-//! Pods refer to are read once.
+//! The result has environment variables by container, files by volume with their contents in base64, and the places of
+//! claims by volume. References to missing objects are left out; the agent checks `optional` to decide whether the Pod
+//! can start. ConfigMaps and Secrets that several Pods refer to are read once.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,16 +11,20 @@ use std::rc::Rc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_objects::place;
+use quilt_objects::{place, well_known};
 use quilt_proto::{Key, Record};
 use quilt_raft::View;
 use serde_json::{Map, Value, json};
 
+use super::tokens::needs_tokens;
+use crate::authn::issuer::Issuer;
 use crate::context::RootKey;
 use crate::problem::Problem;
 use crate::quilt::refuse;
 use crate::seal;
-use crate::store::{self, CONFIG_MAPS, ResourceKind, SECRETS, StoredObject};
+use crate::store::{
+    self, CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, ResourceKind, SECRETS, StoredObject,
+};
 
 type Contents = BTreeMap<String, Vec<u8>>;
 /// Content of a referenced object, shared by all references; `None` if it does not exist.
@@ -40,7 +45,7 @@ impl<'a> Materials<'a> {
     pub(super) fn of(&self, pod: &StoredObject) -> Result<Value, Problem> {
         let resolver = Resolver { all: self, namespace: pod.namespace() };
         let mut env = Map::new();
-        for field in ["initContainers", "containers"] {
+        for field in ["initContainers", "containers", "ephemeralContainers"] {
             for container in items(&pod.value["spec"], field) {
                 let found = resolver.environment(container)?;
                 if !found.is_empty() {
@@ -48,13 +53,27 @@ impl<'a> Materials<'a> {
                 }
             }
         }
-        let mut files = Map::new();
+        let (mut files, mut claims) = (Map::new(), Map::new());
         for volume in items(&pod.value["spec"], "volumes") {
+            let name = place::text_or_empty(volume, &["name"]);
             if let Some(found) = resolver.volume(volume)? {
-                files.insert(place::text_or_empty(volume, &["name"]).into(), json!(found));
+                files.insert(name.into(), json!(found));
+            }
+            if let Some(found) = resolver.claim(volume)? {
+                claims.insert(name.into(), found);
             }
         }
-        Ok(json!({"env": env, "files": files}))
+        let mut materials = json!({"env": env, "files": files});
+        if !claims.is_empty() {
+            materials["claims"] = Value::Object(claims);
+        }
+        if needs_tokens(&pod.value)
+            && let Some((key, id)) = Issuer::service_accounts(self.cluster).key_in_use(self.view)?
+        {
+            materials["token_key"] = json!(id);
+            self.read.borrow_mut().entry(key).or_default();
+        }
+        Ok(materials)
     }
 
     /// Keys of all referenced objects, including those that do not exist.
@@ -166,6 +185,40 @@ impl Resolver<'_> {
             any |= self.source(&source["secret"], "name", Self::secret, &mut files)?;
         }
         Ok(any.then_some(files))
+    }
+
+    /// Where the data of a claim is: in a directory that the agent of `node` keeps for `volume`, or at a path of the
+    /// host. `None` while the claim is not bound.
+    fn claim(&self, volume: &Value) -> Result<Option<Value>, Problem> {
+        let name = place::text_or_empty(volume, &["persistentVolumeClaim", "claimName"]);
+        let Some(claim) = self.object(PERSISTENT_VOLUME_CLAIMS, self.namespace, name)? else { return Ok(None) };
+        if claim.text(&["status", "phase"]) != "Bound" {
+            return Ok(None);
+        }
+        let name = claim.text(&["spec", "volumeName"]);
+        let Some(bound) = self.object(PERSISTENT_VOLUMES, "", name)? else { return Ok(None) };
+        // A claim can name any volume, also one with the data of another namespace.
+        if bound.text(&["spec", "claimRef", "uid"]) != claim.uid() {
+            return Ok(None);
+        }
+        if bound.text(&["spec", "csi", "driver"]) == well_known::LOCAL_VOLUMES {
+            let node = bound.text(&["spec", "csi", "volumeAttributes", "node"]);
+            return Ok(Some(json!({"volume": name, "node": node})));
+        }
+        let path =
+            ["hostPath", "local"].into_iter().find_map(|source| place::get(&bound.value, &["spec", source, "path"]));
+        Ok(Some(path.map_or_else(|| json!({}), |path| json!({"path": path}))))
+    }
+
+    /// An object, which the list then depends on.
+    fn object(&self, resource: ResourceKind, namespace: &str, name: &str) -> Result<Option<StoredObject>, Problem> {
+        let Some(key) = resource.key(self.all.cluster, namespace, name).filter(|_| !name.is_empty()) else {
+            return Ok(None);
+        };
+        let record = self.all.view.get(&key)?;
+        let object = record.map(|record| store::parse(&key, &record)).transpose()?;
+        self.all.read.borrow_mut().entry(key).or_default();
+        Ok(object)
     }
 
     fn source(

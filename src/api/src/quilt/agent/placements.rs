@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{BoxStream, select_all, unfold};
 use quilt_objects::stored::node_tag;
@@ -41,14 +42,17 @@ pub(crate) async fn list(
     wait_secs: u64,
 ) -> Result<Reply, Problem> {
     let until = Instant::now() + Duration::from_secs(wait_secs);
+    quilt.index_pods(call, cluster, node).await?;
     let build = |view: &View| {
         let agent = call.agent(view, cluster, node)?;
-        Assignments::of(&quilt.bound, view, cluster, &call.api.options.root_key, agent.node)
+        Assignments::of(&quilt.bound, view, cluster, &call.api.options.root_key, &agent.node)
     };
     let mut list = call.read(build).await?;
     // Respond early if this replica is about to stop, so that the agent can use another one.
     let mut draining = call.api.draining();
     while wait_secs > 0 && is_known(call.headers, &list.tag) {
+        // Most polls wait for most of the time, and only need the document of another list.
+        list.document = Bytes::new();
         let changed = tokio::select! {
             changed = wait_for_change(call.replica(), cluster, &list) => changed,
             () = tokio::time::sleep_until(until) => false,
@@ -65,7 +69,9 @@ pub(crate) async fn list(
             Err(_) => break,
         }
     }
-    remove_ended_pods(call, cluster, &list).await;
+    if !list.ended.is_empty() {
+        Box::pin(remove_ended_pods(call, cluster, &list)).await;
+    }
     Ok(if is_known(call.headers, &list.tag) {
         Reply::not_modified(list.tag)
     } else {
@@ -77,8 +83,8 @@ pub(crate) async fn list(
 /// missed.
 async fn wait_for_change(replica: &Replica, cluster: &str, list: &Assignments) -> bool {
     let Some(pods) = PODS.prefix(cluster) else { return false };
-    let pods = replica.watch_tag(pods, node_tag(list.node.name()), list.revision);
-    let others = list.dependencies.iter().chain([&list.node.key]);
+    let pods = replica.watch_tag(pods, node_tag(list.node.parts().name), list.revision);
+    let others = list.dependencies.iter().chain([&list.node]);
     let others = others.map(|key| replica.watch(KeyPrefix::exact(key), list.revision));
     let mut changes = select_all([pods].into_iter().chain(others).map(batches));
     let mut report_due: Option<Instant> = None;
@@ -150,7 +156,7 @@ async fn remove_ended_pods(call: &Call<'_>, cluster: &str, list: &Assignments) {
     for pod in list.ended.iter().filter(|pod: &&StoredObject| !pod.has_finalizers()) {
         let removed = brief
             .write(|view| {
-                let agent = brief.agent(view, cluster, list.node.uid())?;
+                let agent = brief.agent(view, cluster, &list.node_id)?;
                 let target = Target::new(&brief, agent.authorized(), PODS.kind(), pod.namespace(), pod.name());
                 target.delete(view, &DeleteOptions::ended(pod.uid()))
             })

@@ -2,17 +2,21 @@
 //!
 //! One transaction uses up the token, reserves the name and the lowest free subnet, and creates the Node object and its
 //! node token. If a concurrent request changes any of them first, it is planned again. So a token for k uses registers
-//! exactly k nodes, whatever the concurrency, and a failed registration uses up nothing.
+//! exactly k nodes, whatever the concurrency, and a failed registration uses up nothing. Nodes that register at the same
+//! time share a transaction: see [`super::together`].
+
+use std::sync::Arc;
 
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::{place, well_known};
-use quilt_proto::{Compare, Key, KeyPrefix, Op};
-use quilt_raft::View;
+use quilt_proto::{Compare, Key, Op};
+use quilt_raft::{Replica, View};
 use serde_json::{Map, Value, json};
+use tokio::time::Instant;
 
 use crate::access::Authorized;
 use crate::authn::secret::{Secret, SecretKind, fresh_id};
-use crate::authn::token::{INTERNAL_GROUP, JoinToken, internal};
+use crate::authn::token::{JoinToken, internal};
 use crate::cidr::Ipv4Block;
 use crate::commit::WritePlan;
 use crate::directory::{Cluster, Entry};
@@ -20,7 +24,7 @@ use crate::identity::Identity;
 use crate::lifecycle::nodes::{name_record, subnet_name};
 use crate::problem::{Code, Problem};
 use crate::quilt::Quilt;
-use crate::quilt::call::Call;
+use crate::quilt::call::{Call, OwnedCall};
 use crate::quilt::fields::{Fields, clip, in_range, of_length};
 use crate::quilt::naming::{is_object_name, slug};
 use crate::quilt::node_report::NodeReport;
@@ -28,10 +32,10 @@ use crate::quilt::objects::Target;
 use crate::quilt::refuse;
 use crate::quilt::reply::Reply;
 use crate::quilt::view::node as view_of;
-use crate::store::{NODES, StoredObject, put_expiring_record, put_record, record, visit};
+use crate::store::{NODES, StoredObject, put_expiring_record, put_record, record};
 
 /// A valid request body.
-struct Registration {
+struct Body {
     name: String,
     bridge_name: String,
     dns_port: i64,
@@ -40,10 +44,10 @@ struct Registration {
     report: NodeReport,
 }
 
-impl Registration {
+impl Body {
     fn read(body: &Map<String, Value>) -> Result<Self, Problem> {
         let mut fields = Fields::of(body);
-        let registration = Self {
+        let body = Self {
             name: fields.required_string("name"),
             bridge_name: fields.required_string("bridge_name"),
             dns_port: fields.required_integer("dns_port"),
@@ -52,12 +56,12 @@ impl Registration {
             report: NodeReport::read(&mut fields)?,
         };
         fields.finish()?;
-        of_length("name", &registration.name, 253)?;
-        of_length("bridge_name", &registration.bridge_name, 15)?;
-        in_range("dns_port", registration.dns_port, 1, 65_535)?;
-        in_range("egress_limit_mbit", registration.egress_limit_mbit, 0, 4_294_967_295)?;
-        registration.report.check()?;
-        Ok(registration)
+        of_length("name", &body.name, 253)?;
+        of_length("bridge_name", &body.bridge_name, 15)?;
+        in_range("dns_port", body.dns_port, 1, 65_535)?;
+        in_range("egress_limit_mbit", body.egress_limit_mbit, 0, 4_294_967_295)?;
+        body.report.check()?;
+        Ok(body)
     }
 
     fn node(&self, name: &str, pod_cidr: Ipv4Block, now_ms: u64) -> Value {
@@ -75,7 +79,11 @@ impl Registration {
                     well_known::POD_AGENT: self.pod_agent.to_string(), well_known::REPORTED_STATE: "registered",
                 },
             },
-            "spec": {"podCIDR": pod_cidr.to_string(), "podCIDRs": [pod_cidr.to_string()]},
+            "spec": {
+                "podCIDR": pod_cidr.to_string(), "podCIDRs": [pod_cidr.to_string()],
+                // The controller of nodes would add it at once, with a write of its own.
+                "taints": [{"key": well_known::TAINT_NOT_READY, "effect": "NoSchedule", "timeAdded": now}],
+            },
             "status": {
                 "addresses": [{"type": "Hostname", "address": name}],
                 "conditions": [{"type": "Ready", "status": "False", "reason": "NodeRegistered",
@@ -103,34 +111,65 @@ pub(crate) async fn register(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.joining(view, cluster).map(|_| ())).await?;
-    let registration = Registration::read(body)?;
-    let (id, secret) = (fresh_id(), Secret::generate(SecretKind::NodeToken));
-    let now_ms = call.replica().wall_ms();
-    // Concurrent registrations in one cluster change the same records, and all but one of them would fail and be
-    // planned again. The lock only avoids that work; correctness does not depend on it.
-    let _lock = quilt.lock_cluster(cluster).await;
-    let planned = |view: &View| {
-        let plan = plan(call, view, call.joining(view, cluster)?, &registration, &id, &secret, now_ms)?;
-        call.record_reply(plan, |answer| Reply::created(answer.clone()))
+    let registration = Arc::new(Registration {
+        call: call.owned(),
+        body: Body::read(body)?,
+        id: fresh_id(),
+        secret: Secret::generate(SecretKind::NodeToken),
+        now_ms: call.replica().wall_ms(),
+    });
+    let answer = match quilt.registrations.register(cluster, &registration).await? {
+        Some(answer) => answer,
+        // It was refused, which is returned only after a linearizable view has confirmed it.
+        None => {
+            let plan = |view: &View| registration.plan(view, cluster, quilt.registrations.lowest_free(view, cluster)?);
+            call.write_plain(plan).await?.answer
+        }
     };
-    let written = call.write(planned).await?;
-    Ok(Reply::created(written.answer))
+    Ok(Reply::created(answer))
+}
+
+/// A registration that may be planned several times.
+pub(super) struct Registration {
+    call: OwnedCall,
+    body: Body,
+    id: String,
+    secret: Secret,
+    now_ms: u64,
+}
+
+impl Registration {
+    pub(super) fn deadline(&self) -> Instant {
+        self.call.call().deadline
+    }
+
+    pub(super) fn replica(&self) -> &Replica {
+        self.call.replica()
+    }
+
+    /// Plans the registration with this subnet. The answer is the body of the reply.
+    pub(super) fn plan(&self, view: &View, cluster: &str, subnet: u64) -> Result<WritePlan<Value>, Problem> {
+        let call = self.call.call();
+        call.idempotency.as_ref().map_or(Ok(()), |request| request.must_be_first(view))?;
+        let (entry, token) = call.joining(view, cluster)?;
+        let plan = plan(&call, view, &entry, &token, self, subnet)?;
+        call.record_reply(plan, |answer| Reply::created(answer.clone()))
+    }
 }
 
 fn plan(
     call: &Call<'_>,
     view: &View,
-    (entry, token): (Entry, JoinToken),
-    registration: &Registration,
-    id: &str,
-    secret: &Secret,
-    now_ms: u64,
+    entry: &Entry,
+    token: &JoinToken,
+    Registration { body, id, secret, now_ms, .. }: &Registration,
+    subnet: u64,
 ) -> Result<WritePlan<Value>, Problem> {
     let cluster = entry.cluster.id.as_str();
     let mut compares = vec![Compare::at(&token.key, token.revision), entry.exists()];
-    let taken = || refuse::name_taken("node", &registration.name, "delete the existing node or choose another name");
+    let taken = || refuse::name_taken("node", &body.name, "delete the existing node or choose another name");
 
-    let name_key = key(internal(cluster, "nodenames", &registration.name))?;
+    let name_key = key(internal(cluster, "nodenames", &body.name))?;
     let held = record(view, &name_key)?;
     if let Some((held, revision)) = &held {
         let node = NODES.get(view, cluster, "", place::text_or_empty(held, &["node"]))?;
@@ -143,20 +182,20 @@ fn plan(
         compares.push(Compare::absent(&name_key));
     }
 
-    let mut name = slug(&registration.name, id);
+    let mut name = slug(&body.name, id);
     // Host names may contain capital letters, but object names may not.
-    let lower = registration.name.to_lowercase();
+    let lower = body.name.to_lowercase();
     if is_object_name(&lower) {
         match NODES.get(view, cluster, "", &lower)? {
             None => name = lower,
             // The name of a Node that is being deleted is free, but its object exists still. And names that differ only
             // in capital letters are different. The new Node gets another object name.
-            Some(node) if node.is_terminating() || view_of::exact_name(&node) != registration.name => {}
+            Some(node) if node.is_terminating() || view_of::exact_name(&node) != body.name => {}
             Some(_) => return Err(taken()),
         }
     }
 
-    let (subnet, pod_cidr, free) = lowest_free_subnet(view, &entry.cluster)?;
+    let (subnet, pod_cidr, free) = free_subnet(&entry.cluster, subnet)?;
     let subnet_key = key(internal(cluster, "subnets", &subnet))?;
     compares.push(free);
 
@@ -165,20 +204,20 @@ fn plan(
     compares.push(Compare::absent(&node_token_key));
 
     let ops = vec![
-        use_token(call, &token),
+        use_token(call, token),
         put_record(&name_key, &name_record(digest.as_str(), &name, id, &subnet)),
         put_record(&subnet_key, &json!({"node_id": id, "node": name})),
         put_record(&node_token_key, &json!({"node_id": id, "node_name": name})),
     ];
     let authorized = Authorized { identity: Identity::control_plane(), cluster: entry.cluster.clone() };
     let target = Target::new(call, authorized, NODES.kind(), "", &name);
-    let made = target.create(view, registration.node(&name, pod_cidr, now_ms), id)?;
+    let made = target.create(view, body.node(&name, pod_cidr, *now_ms), id)?;
     let node_key = key(NODES.key(cluster, "", &name))?;
     Ok(made.with_compares(compares).with_ops(ops).map(|value| {
         let stored = StoredObject::new(node_key, value);
         json!({
-            "node": view_of::render(cluster, &stored, None),
-            "allocation": view_of::allocation(&entry.cluster, &stored),
+            "node": view_of::render(cluster, &stored),
+            "allocation": view_of::allocation(&entry.cluster.id, &stored),
             "node_token": secret.plain(),
         })
     }))
@@ -199,19 +238,9 @@ fn use_token(call: &Call<'_>, token: &JoinToken) -> Op {
     put_expiring_record(&token.key, &left, ttl_ms)
 }
 
-/// The lowest free subnet: the name of its record, the subnet, and the compare that it is still free.
-fn lowest_free_subnet(view: &View, cluster: &Cluster) -> Result<(String, Ipv4Block, Compare), Problem> {
+/// A free subnet by its number: the name of its record, the subnet, and the compare that it is still free.
+fn free_subnet(cluster: &Cluster, next: u64) -> Result<(String, Ipv4Block, Compare), Problem> {
     let block = Ipv4Block::parse(&cluster.pod_cidr).map_err(refuse::internal)?;
-    let prefix = KeyPrefix::resource(&cluster.id, INTERNAL_GROUP, "subnets").map_err(refuse::internal)?;
-    let mut next = 0_u64;
-    visit(view, &prefix, |key, _| {
-        if key.parts().name.parse() == Ok(next) {
-            next += 1;
-            Ok(std::ops::ControlFlow::Continue(()))
-        } else {
-            Ok(std::ops::ControlFlow::Break(()))
-        }
-    })?;
     let Some(part) = block.subnet(cluster.node_cidr_prefix, next) else {
         return Err(refuse::with(
             Code::PodCidrExhausted,

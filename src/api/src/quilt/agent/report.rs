@@ -29,6 +29,7 @@ pub(crate) async fn report(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(|_| ())).await?;
+    quilt.index_pods(call, cluster, node).await?;
     let mut fields = Fields::of(body);
     let word = fields.required_string("state");
     let container_id = fields.string("container_id");

@@ -108,7 +108,7 @@ async fn malformed_requests_are_refused_in_order() {
         plane.send("POST", path, &[(header, "nonsense")], endless()).await.refused(401, "UNAUTHORIZED");
     }
     plane.send("GET", "/api/clusters/c/unknown", &[], "").await.refused(404, "NOT_FOUND");
-    plane.send("GET", "/api/k8s/schema", &key, "").await.refused(404, "NOT_FOUND");
+    plane.send("GET", "/api/k8s/unknown", &key, "").await.refused(404, "NOT_FOUND");
     let wrong = plane.send("PUT", "/api/clusters", &key, "").await;
     wrong.refused(405, "METHOD_NOT_ALLOWED");
     assert_eq!(wrong.headers["allow"], "GET, POST");
@@ -118,6 +118,30 @@ async fn malformed_requests_are_refused_in_order() {
     let bad_range = json!({"name": "w", "replicas": 0, "command": ["x"]});
     plane.tenant("POST", "/api/clusters/none/workloads", bad_range).await.refused(404, "NOT_FOUND");
     plane.tenant("GET", "/api/clusters", Value::Null).await.expect(200);
+}
+
+/// Bodies are read as editors save them. What is wrong with the others is said with line, column and cause.
+#[tokio::test]
+async fn bodies_are_read_as_people_save_them() {
+    let plane = Plane::start().await;
+    let key = [("X-Api-Key", plane.key.as_str())];
+    let text = |name: &str| format!("{{\r\n  \"name\": \"{name}\", \"pod_cidr\": \"10.0.0.0/16\"\r\n}}");
+    let wide: Vec<u8> = text("ä").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let bodies = [[b"\xEF\xBB\xBF", text("marked").as_bytes()].concat(), [&b"\xFF\xFE"[..], &wide].concat()];
+    for (body, name) in bodies.into_iter().zip(["marked", "ä"]) {
+        assert_eq!(plane.send("POST", "/api/clusters", &key, body).await.expect(201)["name"], name);
+    }
+    let twice = r#"{"name": "first", "name": "last", "pod_cidr": "10.0.0.0/16"}"#;
+    assert_eq!(plane.send("POST", "/api/clusters", &key, twice).await.expect(201)["name"], "last");
+    for (body, expected) in [
+        ("{\n  \"name\": \"a\",\n}", "line 3, column 1: a comma after the last value: remove it"),
+        ("{“name”: \"a\"}", "line 1, column 2: “ is not a quote of JSON: write \""),
+        ("{\n  // the name\n  \"name\": \"a\"}", "line 2, column 3: JSON has no comments: remove it"),
+    ] {
+        let answer = plane.send("POST", "/api/clusters", &key, body).await;
+        answer.refused(400, "BAD_REQUEST");
+        assert_eq!(answer.body["error"], format!("the body is not valid JSON: {expected}"));
+    }
 }
 
 /// A failed registration does not use up the token. The token is checked before the body.

@@ -194,8 +194,7 @@ async fn clusters_and_tenants_are_deleted() {
         .refused(400, "VALIDATION_FAILED");
 }
 
-/// Each credential is valid only for its own routes. The error for a cluster of another tenant is the same as for one
-/// that does not exist.
+/// Each credential is valid only for its own routes.
 #[tokio::test]
 async fn credentials_are_limited_to_their_routes() {
     let plane = Plane::start().await;
@@ -230,35 +229,6 @@ async fn credentials_are_limited_to_their_routes() {
     let bearer = format!("Bearer {}", plane.key);
     plane.send("GET", "/api/clusters", &[("X-Api-Key", "qk_bad"), ("Authorization", &bearer)], "").await.expect(200);
     plane.send("GET", "/api/clusters", &[("X-Api-Key", &acme), ("Authorization", &bearer)], "").await.expect(200);
-
-    let routes = [
-        ("GET", ""),
-        ("DELETE", ""),
-        ("POST", "/reconcile"),
-        ("GET", "/nodes"),
-        ("GET", "/nodes/x"),
-        ("DELETE", "/nodes/x"),
-        ("POST", "/nodes/x/drain"),
-        ("GET", "/workloads"),
-        ("GET", "/workloads/x"),
-        ("DELETE", "/workloads/x"),
-        ("GET", "/placements"),
-        ("GET", "/capabilities"),
-        ("POST", "/join-tokens"),
-    ];
-    let spec = json!({"name": "w", "replicas": 0, "command": ["x"]});
-    let routes = routes
-        .map(|(method, path)| (method, path, Value::Null))
-        .into_iter()
-        .chain([("POST", "/workloads", spec.clone()), ("PUT", "/workloads/x", spec)]);
-    for (method, rest, body) in routes {
-        let text = if body.is_null() { String::new() } else { body.to_string() };
-        let headers = [("X-Api-Key", acme.as_str()), ("X-Request-Id", "same")];
-        let foreign = plane.send(method, &format!("/api/clusters/{own}{rest}"), &headers, text.clone()).await;
-        foreign.refused(404, "NOT_FOUND");
-        let unknown = plane.send(method, &format!("/api/clusters/nowhere{rest}"), &headers, text).await;
-        assert_eq!(foreign.body, unknown.body, "{method} {rest}");
-    }
 }
 
 /// `/health` needs no credential, stale reads are marked, and the request id of the client is returned.

@@ -1,9 +1,11 @@
 //! `Idempotency-Key`: a repeated POST request takes effect once and always gets the same reply.
 
-use quilt_proto::KeyPrefix;
+use std::ops::ControlFlow;
+
+use quilt_proto::{KeyPrefix, Op, Txn};
 use serde_json::{Value, json};
 
-use super::{Answer, Joined, Plane, registration};
+use super::{Answer, Joined, LONG, Plane, registration};
 use crate::store::visit;
 
 /// A POST request that can be repeated.
@@ -74,6 +76,7 @@ async fn every_post_can_be_repeated() {
     let tenant = twice(Post::new("/api/admin/tenants", operator, json!({"name": "acme"})), "k").await;
     let keys = format!("/api/admin/tenants/{}/keys", tenant["tenant_id"].as_str().expect("id"));
     twice(Post::new(keys, operator, json!({})), "k").await;
+    twice(Post::new("/api/admin/tenants/default/tokens", operator, json!({})), "k").await;
     twice(Post::new(format!("{path}/reconcile"), own, json!({})), "k").await;
     let token = twice(Post::new(format!("{path}/join-tokens"), own, json!({"max_uses": 1})), "k").await;
     let join = token["join_token"].as_str().expect("token");
@@ -91,12 +94,15 @@ async fn every_post_can_be_repeated() {
         plane.place(id, Some(&node)).await;
     });
     assert_eq!(made["status"]["assigned"], 1, "the final reply is recorded, not the provisional one");
+    let rebalance = format!("{path}/workloads/{}/rebalance", made["id"].as_str().expect("id"));
+    twice(Post::new(rebalance, own, json!({})), "k").await;
     let list = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
     let placement = list["assignments"][0]["placement"]["id"].as_str().expect("id");
     let report = node.path(&format!("placements/{placement}/report"));
     twice(Post::new(report, by_node, json!({"state": "running"})), "k").await;
     let drain = format!("{path}/nodes/{}/drain", node.id);
     twice(Post::new(drain, own, json!({})), "k").await;
+    twice(Post::new(format!("{path}/nodes/{}/uncordon", node.id), own, json!({})), "k").await;
     twice(Post::new(node.path("deregister"), by_node, json!({})), "k").await;
     plane.agent(&node, "POST", "deregister", Value::Null).await.refused(401, "UNAUTHORIZED");
 
@@ -112,11 +118,11 @@ async fn every_post_can_be_repeated() {
             records += usize::from(key.parts().resource == "idempotency");
             let text = String::from_utf8_lossy(&record.value).into_owned();
             assert!(!secrets.iter().any(|secret| text.contains(secret)), "{key:?}");
-            Ok(std::ops::ControlFlow::Continue(()))
+            Ok(ControlFlow::Continue(()))
         })
         .expect("read");
     }
-    assert_eq!(records, 12, "one for each request");
+    assert_eq!(records, 15, "one for each request");
 }
 
 /// Errors that depend on the state are repeated even if the state has changed. Other requests are checked again.
@@ -195,10 +201,37 @@ async fn keys_belong_to_principals() {
     let mut left = 0;
     visit(&plane.view().await, &prefix, |key, _| {
         left += usize::from(key.parts().resource == "idempotency");
-        Ok(std::ops::ControlFlow::Continue(()))
+        Ok(ControlFlow::Continue(()))
     })
     .expect("read");
     assert_eq!(left, 0);
+}
+
+/// A reply is recorded for a day of cluster time. After that the same key makes a new request.
+#[tokio::test]
+async fn a_key_can_be_used_again_after_a_day() {
+    const DAY_MS: u64 = 24 * 3600 * 1000;
+    let plane = Plane::start().await;
+    let id = plane.cluster("c", "10.0.0.0/16", 24).await;
+    let post = Post::new(format!("/api/clusters/{id}/join-tokens"), ("X-Api-Key", &plane.key), json!({}));
+    let before = plane.replica.cluster_time_ms();
+    let first = post.send(&plane, "k").await;
+    let after = plane.replica.cluster_time_ms();
+    let mut records = Vec::new();
+    visit(&plane.view().await, &KeyPrefix::cluster(&id).expect("prefix"), |key, record| {
+        if key.parts().resource == "idempotency" {
+            records.push((key.clone(), record.expires_at_ms));
+        }
+        Ok(ControlFlow::Continue(()))
+    })
+    .expect("read");
+    let [(record, expires_at_ms)] = records.as_slice() else { panic!("{} records", records.len()) };
+    assert!((before + DAY_MS..=after + DAY_MS).contains(expires_at_ms), "{before} to {after}: {expires_at_ms}");
+    // What the leader does with expired records.
+    plane.replica.propose(Txn::new(vec![], vec![Op::delete(record)]), LONG).await.expect("proposed");
+    let again = post.send(&plane, "k").await;
+    assert!(!is_replayed(&again) && !same(&first, &again), "{}", again.body);
+    assert_eq!((first.status, again.status), (201, 201));
 }
 
 /// Of concurrent repetitions only one takes effect, and all get the same reply.

@@ -4,13 +4,20 @@
 //! write.
 
 mod bad_input;
+pub(crate) mod contract;
 mod flow;
 mod idempotency;
+mod keys;
+mod limits;
+mod manifests;
+mod moves;
 mod mutants;
 mod nodes;
+mod pod_tokens;
 mod races;
 mod refusals;
 mod shapes;
+mod tokens;
 mod work;
 mod workloads;
 
@@ -23,7 +30,9 @@ use http::{HeaderMap, Request};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use quilt_objects::timestamp::Timestamp;
-use quilt_proto::leader_service::{Done, HeartbeatsReply, HeartbeatsRequest, NodeName, ReconcileRequest};
+use quilt_proto::leader_service::{
+    Done, HeartbeatsReply, HeartbeatsRequest, NodeName, ReconcileRequest, SpreadReply, SpreadRequest,
+};
 use quilt_proto::{Compare, ReplicaId, Txn};
 use quilt_raft::{Consistency, Replica, View};
 use serde_json::{Value, json};
@@ -32,29 +41,30 @@ use super::Quilt;
 use crate::authn::secret::{Secret, SecretKind, fresh_id};
 use crate::bootstrap::{ControlPlane, control_plane};
 use crate::context::{Api, ApiOptions, RootKey};
+use crate::limits::Settings;
 use crate::server::Server;
 use crate::store::{NODES, PODS, StoredObject, WORKLOADS, put};
 
-pub(super) const LONG: Duration = Duration::from_secs(10);
+pub(crate) const LONG: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(super) struct Answer {
-    pub(super) status: u16,
-    pub(super) headers: HeaderMap,
-    pub(super) body: Value,
+pub(crate) struct Answer {
+    pub(crate) status: u16,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Value,
 }
 
 impl Answer {
     /// Checks the status and returns the body.
     #[track_caller]
-    pub(super) fn expect(self, status: u16) -> Value {
+    pub(crate) fn expect(self, status: u16) -> Value {
         assert_eq!(self.status, status, "{}", self.body);
         self.body
     }
 
     /// Checks status, error code, and the format of the error.
     #[track_caller]
-    pub(super) fn refused(&self, status: u16, code: &str) {
+    pub(crate) fn refused(&self, status: u16, code: &str) {
         assert_eq!((self.status, self.body["error_code"].as_str()), (status, Some(code)), "{}", self.body);
         let fields = self.body.as_object().expect("object");
         let names: Vec<&str> = fields.keys().map(String::as_str).collect();
@@ -69,38 +79,44 @@ impl Answer {
 }
 
 /// A control plane of one replica.
-pub(super) struct Plane {
-    pub(super) quilt: Arc<Quilt>,
-    pub(super) replica: Replica,
-    pub(super) admin: String,
-    pub(super) key: String,
+pub(crate) struct Plane {
+    pub(crate) quilt: Arc<Quilt>,
+    pub(crate) replica: Replica,
+    pub(crate) admin: String,
+    pub(crate) key: String,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Joined {
-    pub(super) cluster: String,
-    pub(super) id: String,
-    pub(super) token: String,
-    pub(super) answer: Value,
+pub(crate) struct Joined {
+    pub(crate) cluster: String,
+    pub(crate) id: String,
+    pub(crate) token: String,
+    pub(crate) answer: Value,
 }
 
 impl Joined {
-    pub(super) fn path(&self, rest: &str) -> String {
+    pub(crate) fn path(&self, rest: &str) -> String {
         format!("/api/agent/clusters/{}/nodes/{}/{rest}", self.cluster, self.id)
     }
 }
 
 impl Plane {
-    pub(super) async fn start() -> Self {
-        let replica = Replica::memory(ReplicaId(1)).await;
+    pub(crate) async fn start() -> Self {
+        Self::start_on(Replica::memory(ReplicaId(1)).await).await
+    }
+
+    pub(crate) async fn start_on(replica: Replica) -> Self {
         serve_heartbeats(&replica);
         replica.serve_requests(|_: ReconcileRequest| async { Ok(Done {}) });
+        // Every workload has two Pods too many on some node.
+        replica.serve_requests(|_: SpreadRequest| async { Ok(SpreadReply { moves: 2 }) });
         let (admin, tenant) = (Secret::generate(SecretKind::AdminKey), Secret::generate(SecretKind::ApiKey));
         let first = ControlPlane {
             admin_key: admin.digest(),
             tenant_key: Some(tenant.digest()),
             pod_cidr: "10.244.0.0/16".into(),
             serving_ca_pem: "-----BEGIN CERTIFICATE-----\n".into(),
+            limits: Settings::default(),
         };
         control_plane(&replica, &first, LONG).await.expect("bootstrap");
         control_plane(&replica, &first, LONG).await.expect("bootstrap again changes nothing");
@@ -109,17 +125,18 @@ impl Plane {
     }
 
     /// Another API server with the same state. Requests to the two do not share any locks.
-    pub(super) fn other(&self) -> Self {
+    pub(crate) fn other(&self) -> Self {
         let quilt = Arc::new(Quilt::new(api(&self.replica)));
         Self { quilt, replica: self.replica.clone(), admin: self.admin.clone(), key: self.key.clone() }
     }
 
     /// The Kubernetes API with the same state.
-    pub(super) fn kubernetes(&self) -> Server {
+    pub(crate) fn kubernetes(&self) -> Server {
         Server::new(api(&self.replica), axum::Router::new())
     }
 
-    pub(super) async fn send(
+    /// Sends a request, and compares it and its answer with the OpenAPI document.
+    pub(crate) async fn send(
         &self,
         method: &str,
         path: &str,
@@ -130,45 +147,48 @@ impl Plane {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let response = self.quilt.serve(request.body(body.into()).expect("request")).await;
+        let request = request.body(body.into()).expect("request");
+        let (response, reads) = contract::observe(Box::pin(self.quilt.serve(request))).await;
         let (parts, body) = response.into_parts();
         let bytes = body.collect().await.expect("body").to_bytes();
         let body = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).expect("JSON") };
-        Answer { status: parts.status.as_u16(), headers: parts.headers, body }
+        let answer = Answer { status: parts.status.as_u16(), headers: parts.headers, body };
+        contract::check(method, path, &answer, &reads);
+        answer
     }
 
     /// Sends a request as the tenant `default`.
-    pub(super) async fn tenant(&self, method: &str, path: &str, body: Value) -> Answer {
+    pub(crate) async fn tenant(&self, method: &str, path: &str, body: Value) -> Answer {
         self.send(method, path, &[("X-Api-Key", &self.key)], text(&body)).await
     }
 
-    pub(super) async fn operator(&self, method: &str, path: &str, body: Value) -> Answer {
+    pub(crate) async fn operator(&self, method: &str, path: &str, body: Value) -> Answer {
         self.send(method, path, &[("X-Quilt-Admin-Key", &self.admin)], text(&body)).await
     }
 
     /// Sends a request as the agent of `node`.
-    pub(super) async fn agent(&self, node: &Joined, method: &str, rest: &str, body: Value) -> Answer {
+    pub(crate) async fn agent(&self, node: &Joined, method: &str, rest: &str, body: Value) -> Answer {
         self.send(method, &node.path(rest), &[("X-Quilt-Node-Token", &node.token)], text(&body)).await
     }
 
-    pub(super) async fn cluster(&self, name: &str, pod_cidr: &str, prefix: u8) -> String {
+    pub(crate) async fn cluster(&self, name: &str, pod_cidr: &str, prefix: u8) -> String {
         let body = json!({"name": name, "pod_cidr": pod_cidr, "node_cidr_prefix": prefix});
         let cluster = self.tenant("POST", "/api/clusters", body).await.expect(201);
         cluster["id"].as_str().expect("id").into()
     }
 
-    pub(super) async fn join_token(&self, cluster: &str, max_uses: u32) -> String {
+    pub(crate) async fn join_token(&self, cluster: &str, max_uses: u32) -> String {
         let path = format!("/api/clusters/{cluster}/join-tokens");
         let token = self.tenant("POST", &path, json!({"max_uses": max_uses})).await.expect(201);
         token["join_token"].as_str().expect("token").into()
     }
 
-    pub(super) async fn try_register(&self, cluster: &str, token: &str, body: Value) -> Answer {
+    pub(crate) async fn try_register(&self, cluster: &str, token: &str, body: Value) -> Answer {
         let path = format!("/api/agent/clusters/{cluster}/nodes/register");
         self.send("POST", &path, &[("X-Quilt-Join-Token", token)], text(&body)).await
     }
 
-    pub(super) async fn register(&self, cluster: &str, name: &str, extra: Value) -> Joined {
+    pub(crate) async fn register(&self, cluster: &str, name: &str, extra: Value) -> Joined {
         let token = self.join_token(cluster, 1).await;
         let mut body = registration(name);
         body.as_object_mut().expect("object").extend(extra.as_object().cloned().unwrap_or_default());
@@ -181,17 +201,17 @@ impl Plane {
         }
     }
 
-    pub(super) async fn ready(&self, node: &Joined) {
+    pub(crate) async fn ready(&self, node: &Joined) {
         self.agent(node, "POST", "heartbeat", json!({"state": "ready"})).await.expect(200);
     }
 
-    pub(super) async fn view(&self) -> View {
+    pub(crate) async fn view(&self) -> View {
         self.replica.read(Consistency::Linearizable, LONG).await.expect("view")
     }
 
     /// Writes what controllers and scheduler write for every Workload of `cluster`: slots, and their Pods, bound to
     /// `node`.
-    pub(super) async fn place(&self, cluster: &str, node: Option<&Joined>) {
+    pub(crate) async fn place(&self, cluster: &str, node: Option<&Joined>) {
         let view = self.view().await;
         let node = node.map(|node| NODES.by_uid(&view, cluster, &node.id).expect("read").expect("node"));
         for mut workload in WORKLOADS.list(&view, cluster, |_| true).expect("read") {
@@ -230,7 +250,7 @@ impl Plane {
     }
 
     /// Creates a workload and places it on `node` while the request waits for the scheduler.
-    pub(super) async fn workload(&self, cluster: &str, body: Value, node: Option<&Joined>) -> Value {
+    pub(crate) async fn workload(&self, cluster: &str, body: Value, node: Option<&Joined>) -> Value {
         let path = format!("/api/clusters/{cluster}/workloads");
         let (made, ()) = tokio::join!(self.tenant("POST", &path, body), async {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -239,17 +259,17 @@ impl Plane {
         made.expect(201)
     }
 
-    pub(super) async fn pods(&self, cluster: &str) -> Vec<StoredObject> {
+    pub(crate) async fn pods(&self, cluster: &str) -> Vec<StoredObject> {
         PODS.list(&self.view().await, cluster, |_| true).expect("read")
     }
 
     /// Writes an object as a Kubernetes client would.
-    pub(super) async fn store(&self, stored: &StoredObject) {
+    pub(crate) async fn store(&self, stored: &StoredObject) {
         self.replica.propose(Txn::new(vec![], vec![put(&stored.key, &stored.value)]), LONG).await.expect("proposed");
     }
 
     /// Creates an object as a Kubernetes client would.
-    pub(super) async fn make(&self, resource: crate::store::ResourceKind, cluster: &str, mut value: Value) -> String {
+    pub(crate) async fn make(&self, resource: crate::store::ResourceKind, cluster: &str, mut value: Value) -> String {
         let uid = fresh_id();
         value["metadata"]["uid"] = json!(uid);
         value["metadata"]["creationTimestamp"] = json!(Timestamp(self.replica.wall_ms()));
@@ -266,7 +286,7 @@ fn api(replica: &Replica) -> Arc<Api> {
     Api::new(ApiOptions::new("0.1.0", RootKey::new([7; 32])), replica.clone())
 }
 
-pub(super) fn registration(name: &str) -> Value {
+pub(crate) fn registration(name: &str) -> Value {
     json!({"name": name, "public_ip": "203.0.113.10", "private_ip": "10.0.0.10", "agent_version": "agent-build",
         "labels": {"suite": "control-plane"}, "bridge_name": "quilt0", "dns_port": 1053, "egress_limit_mbit": 1000,
         "gpu_devices": []})

@@ -8,6 +8,7 @@ use http::Request;
 use serde_json::{Value, json};
 
 use super::{Plane, registration};
+use crate::roster::agents_without;
 use crate::store::{NODES, PODS};
 
 /// Of fifty concurrent registrations with a token for seven uses, exactly seven succeed, each with its own subnet.
@@ -40,6 +41,40 @@ async fn a_token_for_seven_uses_registers_seven_nodes() {
     assert_eq!((subnets.len(), refused), (7, 43));
     let nodes = plane.tenant("GET", &format!("/api/clusters/{id}/nodes"), Value::Null).await.expect(200);
     assert_eq!(nodes["nodes"].as_array().map(Vec::len), Some(7));
+}
+
+/// Nodes that join at the same time share a transaction, and one that is refused does not affect the others.
+#[tokio::test]
+async fn nodes_that_join_together_share_a_transaction() {
+    let plane = Arc::new(Plane::start().await);
+    let id = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let token = plane.join_token(&id, 100).await;
+    let before = plane.view().await.revision();
+    let finish = plane.quilt.registrations.hold(&id);
+    let mut joining = tokio::task::JoinSet::new();
+    for number in 0..40 {
+        // Two nodes have each name.
+        let (plane, id, token) = (Arc::clone(&plane), id.clone(), token.clone());
+        joining.spawn(async move { plane.try_register(&id, &token, registration(&format!("n{}", number / 2))).await });
+    }
+    while plane.quilt.registrations.waiting(&id) < 40 {
+        tokio::task::yield_now().await;
+    }
+    finish.send(()).expect("they wait for it");
+    let mut subnets = BTreeSet::new();
+    while let Some(answer) = joining.join_next().await {
+        let answer = answer.expect("no panic");
+        if answer.status == 201 {
+            subnets.insert(answer.body["allocation"]["pod_cidr"].to_string());
+        } else {
+            answer.refused(409, "NAME_TAKEN");
+        }
+    }
+    let lowest: BTreeSet<String> = (0..20).map(|number| format!("\"10.42.{number}.0/24\"")).collect();
+    assert_eq!(subnets, lowest);
+    let (changes, _) = plane.view().await.changes(&id, before, 10_000).expect("read");
+    let transactions: BTreeSet<_> = changes.iter().map(|change| change.txn_end).collect();
+    assert!(transactions.len() <= 4, "{} transactions for 20 nodes", transactions.len());
 }
 
 /// A node gets the lowest free subnet. Name and subnet of a deleted node are free at once. An exhausted range is an
@@ -77,7 +112,7 @@ async fn names_and_labels_are_kept_as_sent() {
     let plane = Plane::start().await;
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
     let labels = |node: &super::Joined| node.answer["node"]["labels"].clone();
-    let none = plane.register(&id, "none", json!({"labels": null})).await;
+    let none = plane.register(&id, "none", json!({"labels": null, "labels_json": null})).await;
     let text = plane.register(&id, "text", json!({"labels": null, "labels_json": "{\"a\":\"b\"}"})).await;
     let both = plane.register(&id, "both", json!({"labels": {"x": "y"}, "labels_json": "{\"a\":\"b\"}"})).await;
     assert_eq!([labels(&none), labels(&text), labels(&both)], [json!({}), json!({"a": "b"}), json!({"x": "y"})]);
@@ -106,6 +141,40 @@ async fn capital_letters_make_another_name() {
         assert_eq!(stored(&first).name(), object);
         assert_eq!(stored(&other).name(), format!("{object}-{}", &other.id[..8]));
     }
+}
+
+/// An agent learns from each response which CA file is current, and reports the one that it has.
+#[tokio::test]
+async fn agents_report_their_ca() {
+    let plane = Plane::start().await;
+    let id = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let node = plane.register(&id, "n", json!({})).await;
+    let ca = &plane.quilt.api.options.serving_ca;
+    ca.replace("first");
+    let beat = async |own: &str| {
+        let headers = [("X-Quilt-Node-Token", node.token.as_str()), ("X-Quilt-CA-SHA256", own)];
+        let answer = plane.send("POST", &node.path("heartbeat"), &headers, r#"{"state": "ready"}"#).await;
+        let current = answer.headers["x-quilt-ca-sha256"].to_str().expect("text").to_owned();
+        answer.expect(200);
+        current
+    };
+    let without = async |ca: &str| agents_without(&plane.view().await, ca).expect("read").named;
+    plane.ready(&node).await;
+    let first = ca.sha256().to_string();
+    let itself = [format!("{id}/n")];
+    assert_eq!(without(&first).await, itself, "it has not reported any");
+    for _ in 0..2 {
+        assert_eq!(beat(&first).await, first);
+        assert!(without(&first).await.is_empty());
+    }
+    ca.replace("second");
+    let second = beat(&first).await;
+    assert!(second != first && *second == *ca.sha256());
+    assert_eq!(without(&second).await, itself);
+    beat(&second).await;
+    assert!(without(&second).await.is_empty());
+    beat("no digest").await;
+    assert!(without(&second).await.is_empty());
 }
 
 /// Heartbeats set the state, and write nothing if it is unchanged. A node stays draining until it is uncordoned.
@@ -158,6 +227,16 @@ async fn heartbeats_and_drain() {
     assert_eq!(state().await, "ready", "the last reported state");
     beat("ready").await.expect(200);
     assert_eq!(state().await, "ready");
+    // The same with Quilt's own route, which removes the taints at once.
+    plane.tenant("POST", &format!("{path}/drain"), json!({})).await.expect(200);
+    beat("not_ready").await.expect(200);
+    plane.tenant("POST", &format!("{path}/uncordon"), json!({})).await.expect(200);
+    assert_eq!(state().await, "not_ready", "the last reported state");
+    let uncordoned = NODES.by_uid(&plane.view().await, &id, &node.id).expect("read").expect("node");
+    let spec = &uncordoned.value["spec"];
+    // The taint of a new node is removed by the controller of nodes, which does not run here.
+    let taints: Vec<&Value> = spec["taints"].as_array().expect("taints").iter().map(|taint| &taint["key"]).collect();
+    assert!(spec["unschedulable"].is_null() && taints == ["node.kubernetes.io/not-ready"], "{spec}");
     plane.tenant("POST", &format!("/api/clusters/{id}/nodes/none/drain"), Value::Null).await.refused(404, "NOT_FOUND");
 }
 
@@ -319,4 +398,27 @@ async fn peers_are_the_other_nodes() {
     );
     let known = [("X-Quilt-Node-Token", a.token.as_str()), ("If-None-Match", tag.as_str())];
     assert_eq!(plane.send("GET", &a.path("peers"), &known, "").await.status, 304);
+}
+
+/// Reading one node or workload parses only that object, also after others were deleted or have taken its name.
+#[tokio::test]
+async fn one_object_is_found_without_looking_at_the_others() {
+    let plane = Plane::start().await;
+    let id = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let mut nodes = Vec::new();
+    for number in 0..12 {
+        nodes.push(plane.register(&id, &format!("n{number}"), json!({})).await);
+    }
+    let path = |node: &super::Joined| format!("/api/clusters/{id}/nodes/{}", node.id);
+    plane.tenant("GET", &path(&nodes[0]), Value::Null).await.expect(200);
+    crate::store::parsed_objects::take();
+    for node in &nodes {
+        let found = plane.tenant("GET", &path(node), Value::Null).await.expect(200);
+        assert_eq!(found["node"]["id"], node.id);
+    }
+    assert_eq!(crate::store::parsed_objects::take(), nodes.len());
+    plane.tenant("DELETE", &path(&nodes[3]), Value::Null).await.expect(200);
+    let again = plane.register(&id, "n3", json!({})).await;
+    plane.tenant("GET", &path(&nodes[3]), Value::Null).await.refused(404, "NOT_FOUND");
+    assert_eq!(plane.tenant("GET", &path(&again), Value::Null).await.expect(200)["node"]["name"], "n3");
 }

@@ -1,6 +1,7 @@
 //! Writes that fail when they are committed: too large, in a deleted cluster, or with an unknown outcome.
 
 use std::cell::Cell;
+use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue};
 use quilt_objects::canonical;
@@ -10,12 +11,28 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{LONG, Plane};
+use crate::audit::NO_TRAIL;
+use crate::authn::{PresentedKeys, Role};
 use crate::commit::WritePlan;
+use crate::context::Api;
 use crate::problem::{Code, Problem};
 use crate::quilt::call::Call;
 use crate::quilt::refuse;
 use crate::records::OBJECT_BYTES_MAX;
 use crate::store::{NODES, PODS, put};
+
+fn call<'a>(api: &'a Arc<Api>, headers: &'a HeaderMap, tenant_keys: &'a PresentedKeys) -> Call<'a> {
+    Call {
+        api,
+        headers,
+        tenant_keys,
+        deadline: Instant::now() + LONG,
+        stale: false,
+        idempotency: None,
+        trail: &NO_TRAIL,
+        role: Role::View,
+    }
+}
 
 /// If a cluster is deleted after a write in it was planned, the error is the same as for a request after the deletion.
 #[tokio::test]
@@ -29,7 +46,8 @@ async fn a_write_in_a_deleted_cluster_fails() {
         headers.insert(name, HeaderValue::from_str(value).expect("a header"));
     }
     let api = super::api(&plane.replica);
-    let call = Call { api: &api, headers: &headers, deadline: Instant::now() + LONG, stale: false, idempotency: None };
+    let tenant_keys = PresentedKeys::for_tenant(&headers, 0);
+    let call = call(&api, &headers, &tenant_keys);
     let late = || {
         let key = NODES.key(&id, "", "late").expect("key");
         Ok(WritePlan::commit(vec![], vec![put(&key, &json!({"metadata": {"name": "late"}}))], ()))
@@ -56,7 +74,8 @@ async fn the_last_conflict_gets_a_specific_error() {
     plane.register(&id, "n", json!({})).await;
     let headers = HeaderMap::new();
     let api = super::api(&plane.replica);
-    let call = Call { api: &api, headers: &headers, deadline: Instant::now() + LONG, stale: false, idempotency: None };
+    let tenant_keys = PresentedKeys::for_tenant(&headers, 0);
+    let call = call(&api, &headers, &tenant_keys);
     let taken = NODES.key(&id, "", "n").expect("key");
     let planned = Cell::new(0_u32);
     let lost = || {

@@ -1,6 +1,9 @@
 //! Every kind of invalid request on every route: the status is the documented one, the error names the field, and
 //! nothing is written.
 
+mod every_route;
+mod roles;
+
 use serde_json::{Value, json};
 
 use super::{Joined, LONG, Plane, registration};
@@ -67,6 +70,28 @@ const REPORT: &[Field] = &[
     ("pod_status", "object", false),
 ];
 
+const MANIFEST: &[Field] = &[
+    ("manifest", "string", true),
+    ("cluster_id", "string", true),
+    ("application", "string", false),
+    ("namespace", "string", false),
+    ("strict", "boolean", false),
+    ("prune", "boolean", false),
+    ("dry_run", "boolean", false),
+];
+const KEY: &[Field] = &[
+    ("name", "string", false),
+    ("role", "string", false),
+    ("cluster_id", "string", false),
+    ("ttl_secs", "integer", false),
+];
+const EXPORT: &[Field] = &[
+    ("cluster_id", "string", true),
+    ("application", "string", false),
+    ("format", "string", false),
+    ("include_secrets", "boolean", false),
+];
+
 fn with_facts(own: &[Field]) -> &'static [Field] {
     own.iter().copied().chain(FACTS).collect::<Vec<_>>().leak()
 }
@@ -87,6 +112,8 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
     let case = |method, path: String, who, fields, good| Case { method, path, who, fields, good };
     let spec = json!({"name": "w", "replicas": 1, "command": ["x"]});
     let clusters = json!({"name": "fresh", "pod_cidr": "10.0.0.0/16"});
+    let manifest = json!({"cluster_id": cluster, "manifest": "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}}"});
+    let query = format!("cluster_id={cluster}");
     vec![
         case("POST", "/api/clusters".into(), Who::Tenant, CLUSTER, clusters),
         case("GET", "/api/clusters".into(), Who::Tenant, &[], Value::Null),
@@ -99,11 +126,13 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         case("GET", format!("{own}/nodes/{node}"), Who::Tenant, &[], Value::Null),
         case("DELETE", format!("{own}/nodes/{node}"), Who::Tenant, &[], Value::Null),
         case("POST", format!("{own}/nodes/{node}/drain"), Who::Tenant, &[], json!({})),
+        case("POST", format!("{own}/nodes/{node}/uncordon"), Who::Tenant, &[], json!({})),
         case("POST", format!("{own}/workloads"), Who::Tenant, SPEC, spec.clone()),
         case("GET", format!("{own}/workloads"), Who::Tenant, &[], Value::Null),
         case("GET", format!("{own}/workloads/{workload}"), Who::Tenant, &[], Value::Null),
         case("PUT", format!("{own}/workloads/{workload}"), Who::Tenant, SPEC, spec),
         case("DELETE", format!("{own}/workloads/{workload}"), Who::Tenant, &[], Value::Null),
+        case("POST", format!("{own}/workloads/{workload}/rebalance"), Who::Tenant, &[], json!({})),
         case("GET", format!("{own}/placements"), Who::Tenant, &[], Value::Null),
         case("POST", format!("{agents}/register"), Who::Joiner, with_facts(register), registration("fresh")),
         case(
@@ -123,6 +152,7 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
             REPORT,
             json!({"state": "failed"}),
         ),
+        case("POST", format!("{agents}/{node}/placements/{placement}/tokens"), Who::Agent, &[], json!({})),
         case(
             "POST",
             format!("{agents}/{node}/events"),
@@ -135,9 +165,27 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         case("GET", "/api/admin/tenants".into(), Who::Operator, &[], Value::Null),
         case("PATCH", admin.clone(), Who::Operator, &[("disabled", "boolean", true)], json!({"disabled": true})),
         case("DELETE", admin.clone(), Who::Operator, &[], Value::Null),
-        case("POST", format!("{admin}/keys"), Who::Operator, &[], json!({})),
+        case("GET", format!("{admin}/keys"), Who::Operator, &[], Value::Null),
+        case("POST", format!("{admin}/keys"), Who::Operator, KEY, json!({})),
         case("DELETE", format!("{admin}/keys/unknown"), Who::Operator, &[], Value::Null),
+        case("POST", format!("{admin}/tokens"), Who::Operator, &TOKEN[..1], json!({})),
+        case("DELETE", format!("{admin}/tokens"), Who::Operator, &[], Value::Null),
         case("PATCH", format!("/api/admin/clusters/{cluster}"), Who::Operator, &CLUSTER[3..], json!({})),
+        case("GET", "/api/keys".into(), Who::Tenant, &[], Value::Null),
+        case("POST", "/api/keys".into(), Who::Tenant, KEY, json!({})),
+        case("DELETE", "/api/keys/unknown".into(), Who::Tenant, &[], Value::Null),
+        case("GET", format!("/api/admin/clusters/{cluster}/token-keys"), Who::Operator, &[], Value::Null),
+        case("POST", format!("/api/admin/clusters/{cluster}/token-keys"), Who::Operator, &[], json!({})),
+        case("DELETE", format!("/api/admin/clusters/{cluster}/token-keys/unknown"), Who::Operator, &[], Value::Null),
+        case("GET", "/api/k8s/schema".into(), Who::Tenant, &[], Value::Null),
+        case("POST", "/api/k8s/validate".into(), Who::Tenant, &MANIFEST[..1], json!({"manifest": "a: 1"})),
+        case("POST", "/api/k8s/diff".into(), Who::Tenant, &MANIFEST[..6], manifest.clone()),
+        case("POST", "/api/k8s/apply".into(), Who::Tenant, MANIFEST, manifest),
+        case("POST", "/api/k8s/export".into(), Who::Tenant, EXPORT, json!({"cluster_id": cluster})),
+        case("GET", format!("/api/k8s/applies/none?{query}"), Who::Tenant, &[], Value::Null),
+        case("GET", format!("/api/k8s/resources?{query}"), Who::Tenant, &[], Value::Null),
+        case("GET", format!("/api/k8s/resources/none?{query}"), Who::Tenant, &[], Value::Null),
+        case("DELETE", format!("/api/k8s/resources/none?{query}"), Who::Tenant, &[], Value::Null),
     ]
 }
 
@@ -250,12 +298,11 @@ fn refused_by_name(answer: &super::Answer, field: &str, what: &str) {
     assert!(answer.body["error"].as_str().is_some_and(|error| error.contains(field)), "{what}: {}", answer.body);
 }
 
-/// Every route refuses missing and wrong credentials, and those of other kinds, whatever the body. For other tenants,
-/// objects do not exist. An unsupported method is refused with the supported ones.
+/// Every route refuses missing and wrong credentials, and those of other kinds, whatever the body. An unsupported method
+/// is refused with the supported ones.
 #[tokio::test]
 async fn invalid_credentials_are_refused() {
     let world = World::start().await;
-    let acme = world.other_tenant.1.clone();
     let before = world.plane.view().await.revision();
     let all = [Who::Operator, Who::Tenant, Who::Joiner, Who::Agent];
     for case in &world.cases {
@@ -279,10 +326,10 @@ async fn invalid_credentials_are_refused() {
                 let answer = world.send(case, &credentials, body.to_owned()).await;
                 assert_eq!(answer.status, 401, "{what} {credentials:?}: {}", answer.body);
                 answer.refused(401, "UNAUTHORIZED");
+                let (header, _) = world.credential(case.who);
+                let hint = answer.body["hint"].as_str().unwrap_or_default();
+                assert!(hint.contains(header), "{what}: {hint}");
             }
-        }
-        if case.who == Who::Tenant && case.path != "/api/clusters" {
-            world.send(case, &[("X-Api-Key", &acme)], body.clone()).await.refused(404, "NOT_FOUND");
         }
         let own = [world.credential(case.who)];
         let answer = world.plane.send("OPTIONS", &case.path, &own, body).await;
@@ -318,6 +365,7 @@ async fn values_out_of_range_are_refused() {
         ("/api/clusters", "placement_grace_secs", vec![json!(-1), json!(3601)]),
         ("/join-tokens", "ttl_secs", vec![json!(59), json!(86_401)]),
         ("/join-tokens", "max_uses", vec![json!(0), json!(1001)]),
+        ("/tokens", "ttl_secs", vec![json!(59), json!(86_401)]),
         ("/workloads", "name", vec![json!(""), long(254), json!("a\nb")]),
         ("/workloads", "replicas", vec![json!(0), json!(-1), json!(10_001)]),
         ("/workloads", "command", vec![json!([])]),
@@ -341,6 +389,10 @@ async fn values_out_of_range_are_refused() {
         ("/heartbeat", "public_ip", vec![json!("here")]),
         ("/report", "state", vec![json!("pausing"), json!("")]),
         ("/api/admin/tenants", "name", vec![json!(""), long(129)]),
+        ("/diff", "application", vec![json!(""), json!("a b"), long(64)]),
+        ("/apply", "application", vec![json!("-"), json!("ä")]),
+        ("/apply", "namespace", vec![json!(""), json!("A"), json!("a.b"), long(64)]),
+        ("/export", "format", vec![json!(""), json!("xml")]),
     ];
     for (end, field, values) in by_name {
         let cases: Vec<&Case> = world
@@ -398,6 +450,8 @@ async fn state_is_checked_last() {
         ("GET", "nodes/none"),
         ("DELETE", "nodes/none"),
         ("POST", "nodes/none/drain"),
+        ("POST", "nodes/none/uncordon"),
+        ("POST", "workloads/none/rebalance"),
         ("GET", "workloads/none"),
         ("DELETE", "workloads/none"),
     ] {

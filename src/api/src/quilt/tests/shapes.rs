@@ -62,8 +62,8 @@ fn workload(spec: &Value) -> Value {
 
 fn placement() -> Value {
     json!({"id": "string", "workload_id": "string", "cluster_id": "string", "replica_index": "int",
-        "node_id": "string", "container_id": "null", "state": "string", "message": "null", "created_at": "int",
-        "updated_at": "int"})
+        "node_id": "string", "container_id": "null", "gpu_ids": [], "state": "string", "message": "null",
+        "created_at": "int", "updated_at": "int"})
 }
 
 /// Routes for operators, and clusters of tenants.
@@ -81,10 +81,15 @@ async fn tenants_and_clusters() {
     let list = plane.operator("GET", "/api/admin/tenants", Value::Null).await.expect(200);
     assert_eq!(shape(&list), json!({"tenants": [tenant]}));
     let key = plane.operator("POST", &format!("{path}/keys"), and_unknown(json!({}))).await.expect(201);
-    assert_eq!(shape(&key), json!({"key_id": "string", "api_key": "string"}));
+    let shown = json!({"key_id": "string", "api_key": "string", "name": "string", "role": "string",
+        "cluster_id": "null", "created_at": "int", "expires_at": "null"});
+    assert_eq!(shape(&key), shown);
+    let token = plane.operator("POST", &format!("{path}/tokens"), and_unknown(json!({}))).await.expect(201);
+    assert_eq!(shape(&token), json!({"token": "string", "expires_at": "int"}));
     let key_path = format!("{path}/keys/{}", key["key_id"].as_str().expect("id"));
     let success = json!({"success": true});
     assert_eq!(plane.operator("DELETE", &key_path, Value::Null).await.expect(200), success);
+    assert_eq!(plane.operator("DELETE", &format!("{path}/tokens"), Value::Null).await.expect(200), success);
     let set = plane.operator("PATCH", &path, and_unknown(json!({"disabled": true}))).await.expect(200);
     assert_eq!(shape(&set), tenant);
     assert_eq!(plane.operator("DELETE", &path, Value::Null).await.expect(200), success);
@@ -162,6 +167,11 @@ async fn nodes_and_workloads() {
     let put = put.expect(200);
     assert_eq!((&put["spec"], &put["generation"], shape(&put)), (&changed, &json!(2), workload(&changed)));
 
+    for moved in [2, 0] {
+        let rebalanced = plane.tenant("POST", &format!("{one_path}/rebalance"), and_unknown(json!({}))).await;
+        assert_eq!(rebalanced.expect(200), json!({"success": true, "moved": moved}), "only the first request moves");
+    }
+
     let list = plane.tenant("GET", &format!("{path}/placements"), Value::Null).await.expect(200);
     assert_eq!(shape(&list), json!({"placements": [placement()]}));
     let list = plane.agent(&agent, "GET", "placements", Value::Null).await.expect(200);
@@ -184,6 +194,12 @@ async fn nodes_and_workloads() {
     }
     let one = plane.tenant("GET", &format!("{path}/nodes/{}", agent.id), Value::Null).await.expect(200);
     assert_eq!((&one["node"]["state"], &one["node"]["schedulable"]), (&json!("draining"), &json!(false)));
+    for _twice in 0..2 {
+        let uncordon = format!("{path}/nodes/{}/uncordon", agent.id);
+        assert_eq!(plane.tenant("POST", &uncordon, and_unknown(json!({}))).await.expect(200), success);
+    }
+    let one = plane.tenant("GET", &format!("{path}/nodes/{}", agent.id), Value::Null).await.expect(200);
+    assert_eq!((&one["node"]["state"], &one["node"]["schedulable"]), (&json!("ready"), &json!(true)));
     assert_eq!(plane.tenant("DELETE", &format!("{path}/nodes/{}", agent.id), Value::Null).await.expect(200), success);
     assert_eq!(plane.agent(&done, "POST", "deregister", and_unknown(json!({}))).await.expect(200), success);
     let again = plane.join_token(&id, 1).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::{Joined, Plane};
-use crate::store::{CONFIG_MAPS, PODS, StoredObject, parsed_objects};
+use crate::store::{CONFIG_MAPS, NODES, PODS, StoredObject, parsed_objects};
 
 /// A Pod bound to `node` that reads the ConfigMap `cfg`.
 async fn bind(plane: &Plane, cluster: &str, node: &str, name: &str) -> String {
@@ -118,4 +118,52 @@ async fn owners_are_read_once() {
     };
     let (one, eleven) = (costs(1).await, costs(10).await);
     assert_eq!(eleven - one, 11, "ten Pods and their Workload");
+}
+
+/// A heartbeat that repeats the last one reads no object, until something that it depends on has changed. A revoked token
+/// is refused at once, whatever the body is.
+#[tokio::test]
+async fn repeated_heartbeats_read_no_object() {
+    let plane = Plane::start().await;
+    let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let node = plane.register(&cluster, "n1", json!({})).await;
+    let beat = async |usage: u64| {
+        parsed_objects::take();
+        let body = json!({"state": "ready", "usage": {"cpu": format!("{usage}m")}});
+        plane.agent(&node, "POST", "heartbeat", body).await.expect(200);
+        parsed_objects::take()
+    };
+    assert!(beat(0).await > 0, "the node becomes ready");
+    assert!(beat(1).await > 0, "nothing is known yet");
+    assert_eq!(beat(2).await, 0);
+    let mut stored = NODES.by_uid(&plane.view().await, &cluster, &node.id).expect("read").expect("node");
+    stored.value["status"]["conditions"][0]["status"] = json!("Unknown");
+    plane.store(&stored).await;
+    assert!(beat(3).await > 0, "it was taken for silent");
+    let stored = NODES.by_uid(&plane.view().await, &cluster, &node.id).expect("read").expect("node");
+    assert_eq!(stored.value["status"]["conditions"][0]["status"], "True");
+    assert!(beat(4).await > 0);
+    assert_eq!(beat(5).await, 0);
+    let path = format!("/api/clusters/{cluster}/nodes/{}", node.id);
+    plane.tenant("DELETE", &path, Value::Null).await.expect(200);
+    for body in [r#"{"state": "ready"}"#, "not JSON"] {
+        let token = [("X-Quilt-Node-Token", node.token.as_str())];
+        plane.send("POST", &node.path("heartbeat"), &token, body).await.refused(401, "UNAUTHORIZED");
+    }
+}
+
+/// A poll for peers reads no node but its own, however many there are.
+#[tokio::test]
+async fn unchanged_peers_are_not_read_again() {
+    let plane = Plane::start().await;
+    let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let node = plane.register(&cluster, "n0", json!({})).await;
+    for number in 1..20 {
+        plane.register(&cluster, &format!("n{number}"), json!({})).await;
+        let list = plane.agent(&node, "GET", "peers", Value::Null).await.expect(200);
+        assert_eq!(list["peers"].as_array().map(Vec::len), Some(number));
+        parsed_objects::take();
+        plane.agent(&node, "GET", "peers", Value::Null).await.expect(200);
+        assert_eq!(parsed_objects::take(), 1);
+    }
 }

@@ -1,11 +1,16 @@
 //! Workloads and placements: scaling, names, Kubernetes objects as workloads, lists of agents, and the end of Pods.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quilt_proto::ReplicaId;
+use quilt_raft::{Options, Parts, Replica};
 use serde_json::{Value, json};
 
 use super::Plane;
-use crate::store::{CONFIG_MAPS, DEPLOYMENTS, PODS, REPLICA_SETS, WORKLOADS};
+use crate::store::{
+    CONFIG_MAPS, DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, REPLICA_SETS, WORKLOADS,
+};
 
 fn spec(name: &str, replicas: u32) -> Value {
     json!({"name": name, "replicas": replicas, "command": ["/bin/true"]})
@@ -52,6 +57,52 @@ async fn scaling_replaces_the_highest_indexes() {
     assert_eq!(stored.expect("workload").name(), format!("web-{}", &twin["id"].as_str().expect("id")[..8]));
     plane.tenant("PUT", &format!("{path}x"), spec("web", 1)).await.refused(404, "NOT_FOUND");
     plane.tenant("PUT", &path, json!({"name": "web", "replicas": 1})).await.refused(422, "UNPROCESSABLE_ENTITY");
+}
+
+/// A replica of an earlier release would refuse to change a workload without a command. While one is a member, none is
+/// created.
+#[tokio::test]
+async fn a_command_is_required_while_an_earlier_release_runs() {
+    let options = Options { feature_level: 0, ..Options::new(ReplicaId(1), "memory") };
+    let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
+    replica.admin().initialize(BTreeMap::from([(ReplicaId(1), String::new())])).await.expect("it has no data");
+    let plane = Plane::start_on(replica).await;
+    let id = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let body = json!({"name": "img", "image": "nginx", "replicas": 1});
+    let refused = plane.tenant("POST", &format!("/api/clusters/{id}/workloads"), body).await;
+    assert!((400..500).contains(&refused.status), "{}", refused.body);
+}
+
+/// An image has a command of its own. Then `command` is shown as an empty list, and sending that back changes nothing.
+#[tokio::test]
+async fn a_command_is_optional_with_an_image() {
+    let plane = Plane::start().await;
+    let id = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let made = plane.workload(&id, json!({"name": "img", "image": "nginx", "replicas": 1}), None).await;
+    assert_eq!(made["spec"], json!({"name": "img", "image": "nginx", "replicas": 1, "command": []}));
+    let path = format!("/api/clusters/{id}/workloads/{}", made["id"].as_str().expect("id"));
+    let same = plane.tenant("PUT", &path, made["spec"].clone()).await.expect(200);
+    assert_eq!((&same["generation"], &same["spec"]), (&json!(1), &made["spec"]));
+    // PUT replaces the whole spec: without the image, a command is required.
+    plane.tenant("PUT", &path, json!({"name": "img", "replicas": 1})).await.refused(422, "UNPROCESSABLE_ENTITY");
+}
+
+/// Tenants and agents see which GPUs a placement has.
+#[tokio::test]
+async fn placements_have_the_ids_of_their_gpus() {
+    let plane = Plane::start().await;
+    let id = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let node = plane.register(&id, "n", json!({"gpu_devices": [{"id": "g0"}, {"id": "g1"}, {"id": "g2"}]})).await;
+    plane.ready(&node).await;
+    plane.workload(&id, json!({"name": "w", "replicas": 1, "command": ["x"], "gpu_count": 2}), Some(&node)).await;
+    let mut pod = plane.pods(&id).await.remove(0);
+    pod.value["metadata"]["annotations"]["quilt.sh/gpu-ids"] = json!("g0,g2");
+    plane.store(&pod).await;
+    let list = plane.tenant("GET", &format!("/api/clusters/{id}/placements"), Value::Null).await.expect(200);
+    let assigned = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
+    for placement in [&list["placements"][0], &assigned["assignments"][0]["placement"]] {
+        assert_eq!(placement["gpu_ids"], json!(["g0", "g2"]));
+    }
 }
 
 /// The response does not wait for the timeout if all Pods are known to be unschedulable.
@@ -163,6 +214,8 @@ async fn deployments_are_shown_as_workloads() {
         .refused(404, "NOT_FOUND");
 
     plane.tenant("PUT", &format!("{path}/{deployment}"), spec("shop", 1)).await.refused(409, "MANAGED_BY_KUBERNETES");
+    let rebalance = plane.tenant("POST", &format!("{path}/{deployment}/rebalance"), Value::Null).await;
+    rebalance.refused(409, "MANAGED_BY_KUBERNETES");
     plane.tenant("DELETE", &format!("{path}/{deployment}"), Value::Null).await.expect(200);
     plane.tenant("GET", &format!("{path}/{deployment}"), Value::Null).await.refused(404, "NOT_FOUND");
     plane.tenant("DELETE", &format!("{path}/{bare}"), Value::Null).await.expect(200);
@@ -309,4 +362,35 @@ async fn references_to_config_maps_are_resolved() {
             "files": {"all": {"a": "MQ==", "b": "Mg==", "c": "/w=="}, "some": {"dir/b": "Mg=="}},
         })
     );
+}
+
+/// An agent learns where the data of a claim is, but only from a volume that is bound to that very claim.
+#[tokio::test]
+async fn volumes_belong_to_their_claims() {
+    let plane = Plane::start().await;
+    let id = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let node = plane.register(&id, "n", json!({})).await;
+    let claim = |namespace: &str| {
+        json!({"metadata": {"name": "data", "namespace": namespace}, "spec": {"volumeName": "pvc-1"},
+            "status": {"phase": "Bound"}})
+    };
+    let owner = plane.make(PERSISTENT_VOLUME_CLAIMS, &id, claim("default")).await;
+    plane.make(PERSISTENT_VOLUME_CLAIMS, &id, claim("other")).await;
+    let volume = json!({"metadata": {"name": "pvc-1"}, "spec": {"claimRef": {"uid": owner},
+        "csi": {"driver": "volumes.quilt.sh", "volumeAttributes": {"node": "n"}}}});
+    plane.make(PERSISTENT_VOLUMES, &id, volume).await;
+    for namespace in ["default", "other"] {
+        let pod = json!({"metadata": {"name": "p", "namespace": namespace}, "spec": {"nodeName": "n",
+            "containers": [{"name": "main"}],
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}});
+        plane.make(PODS, &id, pod).await;
+    }
+    let list = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
+    let assignments = list["assignments"].as_array().expect("a list");
+    assert_eq!(assignments.len(), 2);
+    for assignment in assignments {
+        let is_owner = assignment["pod"]["metadata"]["namespace"] == "default";
+        let expected = if is_owner { json!({"v": {"volume": "pvc-1", "node": "n"}}) } else { Value::Null };
+        assert_eq!(assignment["materials"]["claims"], expected);
+    }
 }

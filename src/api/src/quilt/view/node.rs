@@ -3,7 +3,6 @@
 use quilt_objects::{condition, place, well_known};
 use serde_json::{Map, Value, json};
 
-use crate::directory::Cluster;
 use crate::store::StoredObject;
 
 /// The `state` of a node.
@@ -57,7 +56,8 @@ fn is_own_taint(taint: &Value) -> bool {
     key.starts_with(well_known::PREFIX) || key.starts_with("node.kubernetes.io/")
 }
 
-pub(crate) fn render(cluster: &str, node: &StoredObject, last_heartbeat_at: Option<u64>) -> Value {
+/// The node, without its last heartbeat.
+pub(crate) fn render(cluster: &str, node: &StoredObject) -> Value {
     let state = state(&node.value);
     let labels = json_annotation(node, well_known::LABELS)
         .or_else(|| place::get(&node.value, &["metadata", "labels"]).cloned())
@@ -81,13 +81,13 @@ pub(crate) fn render(cluster: &str, node: &StoredObject, last_heartbeat_at: Opti
         "gpu_inventory": json_annotation(node, well_known::GPU_INVENTORY).unwrap_or_else(|| json!([])),
         "gpu_runtime": json_annotation(node, well_known::GPU_RUNTIME),
         "vmm_runtime": json_annotation(node, well_known::VMM_RUNTIME),
-        "last_heartbeat_at": last_heartbeat_at,
+        "last_heartbeat_at": null,
         "created_at": node.created_at(),
     })
 }
 
 /// The allocation of a node; `null` if it has no subnet, as nodes of kubelets.
-pub(crate) fn allocation(cluster: &Cluster, node: &StoredObject) -> Value {
+pub(crate) fn allocation(cluster: &str, node: &StoredObject) -> Value {
     let pod_cidr = node.text(&["spec", "podCIDR"]);
     if pod_cidr.is_empty() {
         return Value::Null;
@@ -95,7 +95,7 @@ pub(crate) fn allocation(cluster: &Cluster, node: &StoredObject) -> Value {
     let facts = json_annotation(node, well_known::ALLOCATION).unwrap_or_else(|| Value::Object(Map::new()));
     json!({
         "node_id": node.uid(),
-        "cluster_id": cluster.id,
+        "cluster_id": cluster,
         "pod_cidr": pod_cidr,
         "bridge_name": place::text_or_empty(&facts, &["bridge_name"]),
         "dns_port": facts["dns_port"].as_u64().unwrap_or(0),

@@ -21,19 +21,8 @@ pub(crate) enum PlacementState {
     Failed,
 }
 
-const WORDS: [&str; 6] = ["pending", "assigned", "starting", "running", "stopped", "failed"];
-
-/// Reasons of waiting containers that have failed and will be restarted.
-const FAILING: [&str; 8] = [
-    "CrashLoopBackOff",
-    "Error",
-    "RunContainerError",
-    "CreateContainerError",
-    "CreateContainerConfigError",
-    "ErrImagePull",
-    "ImagePullBackOff",
-    "InvalidImageName",
-];
+/// The names of the states.
+pub(crate) const WORDS: [&str; 6] = ["pending", "assigned", "starting", "running", "stopped", "failed"];
 
 impl PlacementState {
     /// Parses the state in a report.
@@ -121,7 +110,7 @@ impl PlacementState {
         };
         let failing = |container: &&Value| {
             code(container).is_some_and(|code| code != 0)
-                || waits(container).is_some_and(|reason| FAILING.contains(&reason.as_str()))
+                || waits(container).is_some_and(|reason| well_known::FAILING_REASONS.contains(&reason.as_str()))
         };
         if containers.iter().any(failing) {
             return Self::Failed;
@@ -172,6 +161,12 @@ pub(crate) fn container_id(pod: &Value) -> Option<&str> {
     containers.iter().map(|container| place::text_or_empty(container, &["containerID"])).find(|id| !id.is_empty())
 }
 
+/// Ids of the GPUs that were assigned to a bound Pod.
+pub(crate) fn gpu_ids(pod: &Value) -> Vec<String> {
+    let ids = place::text(pod, &["metadata", "annotations", well_known::GPU_IDS]).unwrap_or_default();
+    ids.split(',').filter(|id| !id.is_empty()).map(str::to_owned).collect()
+}
+
 /// Unix seconds of the last visible change of the placement.
 pub(crate) fn updated_at(pod: &StoredObject) -> u64 {
     let conditions = place::items(&pod.value, &["status", "conditions"]).iter();
@@ -199,7 +194,7 @@ pub(crate) struct Report<'a> {
 }
 
 /// The fields of a reported status that replace those of the Pod.
-const STATUS_FIELDS: [&str; 9] = [
+const STATUS_FIELDS: [&str; 10] = [
     "phase",
     "podIP",
     "podIPs",
@@ -207,6 +202,7 @@ const STATUS_FIELDS: [&str; 9] = [
     "startTime",
     "containerStatuses",
     "initContainerStatuses",
+    "ephemeralContainerStatuses",
     "reason",
     "message",
 ];
@@ -227,6 +223,7 @@ impl Report<'_> {
             ("startTime", Value::is_string),
             ("containerStatuses", Value::is_array),
             ("initContainerStatuses", Value::is_array),
+            ("ephemeralContainerStatuses", Value::is_array),
             ("reason", Value::is_string),
             ("message", Value::is_string),
         ] {

@@ -1,6 +1,6 @@
 //! Renders workloads: Workload objects, and other Kubernetes objects that own Pods.
 
-use quilt_objects::{place, well_known};
+use quilt_objects::{condition, place, well_known};
 use serde_json::{Map, Value, json};
 
 use super::placement::PlacementState;
@@ -69,6 +69,8 @@ impl Source {
             Self::Projected { kind, object, .. } => match kind.as_str() {
                 "Pod" => 1,
                 "DaemonSet" => at(object, "status", "desiredNumberScheduled").unwrap_or(0),
+                // It wants no Pods once it has finished, or while it is suspended.
+                "Job" if is_finished(&object.value) || place::flag(&object.value, &["spec", "suspend"]) => 0,
                 "Job" => at(object, "spec", "parallelism").unwrap_or(1),
                 _ => at(object, "spec", "replicas").unwrap_or(1),
             },
@@ -133,7 +135,10 @@ impl Source {
             Self::Own(object) => {
                 let observed = place::get(&object.value, &["status", "observed_generation"]).and_then(Value::as_u64);
                 status["observed_generation"] = json!(observed.unwrap_or(0));
-                (object.text(&["spec", "name"]), object.value["spec"].clone(), Value::Null, common(object))
+                let mut spec = object.value["spec"].clone();
+                // Without a command, the image's own one runs. Clients expect a list.
+                place::fill(&mut spec, "command", json!([]));
+                (object.text(&["spec", "name"]), spec, Value::Null, common(object))
             }
             Self::Projected { api_version, kind, object } => {
                 let source = json!({"api_version": api_version, "kind": kind, "namespace": object.namespace(), "name": object.name()});
@@ -157,6 +162,10 @@ impl Source {
     }
 }
 
+fn is_finished(job: &Value) -> bool {
+    ["Complete", "Failed"].into_iter().any(|outcome| condition::is_true(job, outcome))
+}
+
 /// Derives the spec of a workload from the Pod template of a Kubernetes object and its first container.
 fn projected_spec(kind: &str, object: &StoredObject, replicas: u64) -> Value {
     let template = if kind == "Pod" { &object.value } else { &object.value["spec"]["template"] };
@@ -178,4 +187,33 @@ fn projected_spec(kind: &str, object: &StoredObject, replicas: u64) -> Value {
         spec["image"] = json!(image);
     }
     spec
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_proto::Key;
+
+    use super::*;
+
+    /// A Job that has finished or is suspended lacks no Pods, so none are pending.
+    #[test]
+    fn only_an_active_job_wants_pods() {
+        let key = Key::new("c", "batch", "jobs", "default", "j").expect("valid");
+        for (suspend, conditions, wanted) in [
+            (false, json!([]), 3),
+            (false, json!([{"type": "SuccessCriteriaMet", "status": "True"}]), 3),
+            (false, json!([{"type": "Complete", "status": "True"}]), 0),
+            (false, json!([{"type": "Failed", "status": "True"}]), 0),
+            (true, json!([{"type": "Suspended", "status": "True"}]), 0),
+        ] {
+            let job = json!({
+                "metadata": {"name": "j", "namespace": "default", "uid": "u"},
+                "spec": {"parallelism": 3, "suspend": suspend}, "status": {"conditions": conditions},
+            });
+            let object = StoredObject::new(key.clone(), job);
+            let source = Source::Projected { api_version: "batch/v1".into(), kind: "Job".into(), object };
+            let status = source.render("c", &[])["status"].clone();
+            assert_eq!((&status["replicas"], &status["pending"]), (&json!(wanted), &json!(wanted)), "{conditions}");
+        }
+    }
 }

@@ -1,5 +1,6 @@
 //! Names and conditions of definitions of custom resources.
 
+use quilt_objects::custom::establish::establish;
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
@@ -68,6 +69,32 @@ fn one_write_establishes_a_definition() {
     assert_eq!(metadata["generation"], 1, "a status is no change of the specification");
     world.records.0.clear();
     assert!(world.plan(Controller::Definition, &group_key("example.com")).writes.is_empty());
+}
+
+/// A definition that the API has established together with its first objects needs no further write.
+#[test]
+fn a_definition_may_be_established_already() {
+    let mut world = World::new();
+    let key = define(&mut world, "example.com", &names("widgets", "Widget"), "Cluster");
+    world.change(&key, |definition| establish(definition, "2026-01-08T10:00:00Z"));
+    let before = world.get(&key);
+    let mut writes = 0;
+    world.settle_with(|_| writes += 1);
+    assert_eq!((writes, world.get(&key)), (0, before));
+}
+
+/// A definition is not served before the certificates for its conversion webhook are valid.
+#[test]
+fn definitions_need_valid_certificates_for_their_webhook() {
+    let mut world = World::new();
+    let key = define(&mut world, "example.com", &names("widgets", "Widget"), "Cluster");
+    let config = |bundle: &str| json!({"webhook": {"clientConfig": {"url": "https://a.b", "caBundle": bundle}}});
+    world.change(&key, |definition| definition["spec"]["conversion"] = config("YnJva2Vu"));
+    world.settle();
+    assert_eq!(condition(&world, &key, "Established"), ("False".into(), "InvalidCABundle".into()));
+    world.change(&key, |definition| definition["spec"]["conversion"] = config(""));
+    world.settle();
+    assert_eq!(condition(&world, &key, "Established"), ("True".into(), "InitialNamesAccepted".into()));
 }
 
 /// Nothing happens until every replica supports custom resources. Then definitions that an earlier release has stored

@@ -379,3 +379,48 @@ fn surplus_pods_leave_crowded_nodes_first() {
         assert!(plan.contains(&format!("pods default/{}", deleted.parts().name)), "{crowded}: {plan}");
     }
 }
+
+/// Pods get a token for the API and the secrets for their images, as their service account says.
+#[test]
+fn pods_join_their_service_account() {
+    let mut world = World::new();
+    let account = World::key("", "serviceaccounts", "default", "default");
+    world.put(&account, json!({"imagePullSecrets": [{"name": "registry"}]}));
+    deployment(&mut world, 1, "i:1", &json!({}));
+    world.settle();
+    let (_, pod) = world.all("", "pods").pop().expect("a Pod");
+    let name = pod["spec"]["volumes"][0]["name"].as_str().expect("a volume");
+    assert!(name.starts_with("kube-api-access-"), "{name}");
+    assert_eq!(pod["spec"]["containers"][0]["volumeMounts"][0]["name"], name);
+    assert_eq!(pod["spec"]["imagePullSecrets"][0]["name"], "registry");
+}
+
+/// A `ReplicationController` keeps its Pods as a `ReplicaSet` does, with a plain map as its selector.
+#[test]
+fn a_replication_controller_keeps_its_pods() {
+    let mut world = World::new();
+    world.node("n1");
+    let key = World::key("", "replicationcontrollers", "default", "old");
+    let template =
+        json!({"metadata": {"labels": {"app": "old"}}, "spec": {"containers": [{"name": "main", "image": "a"}]}});
+    let spec = json!({"replicas": 2, "selector": {"app": "old"}, "template": template});
+    world.put(&key, json!({"metadata": {"generation": 1}, "spec": spec}));
+    world.settings.replication_controllers = false;
+    world.settle();
+    assert_eq!(active(&world), 0, "not before every replica has the controller");
+    world.settings.replication_controllers = true;
+    world.restart();
+    world.settle();
+    let (first, pod) = world.all("", "pods").remove(0);
+    let owner = &pod["metadata"]["ownerReferences"][0];
+    assert_eq!((&owner["apiVersion"], &owner["kind"]), (&json!("v1"), &json!("ReplicationController")));
+    world.delete(&first);
+    world.settle();
+    world.run_pods("n1");
+    world.settle();
+    assert_eq!((active(&world), &status(&world, &key)["readyReplicas"]), (2, &json!(2)));
+    world.delete(&key);
+    world.settle();
+    world.run_pods("n1");
+    assert_eq!(active(&world), 0);
+}

@@ -7,6 +7,8 @@ use super::{condition, deployment, status, workload};
 use crate::reconcile::Controller;
 use crate::world::World;
 
+const RBAC: &str = "rbac.authorization.k8s.io";
+
 /// Deleting an owner deletes its dependents, transitively. In the foreground the owner waits for them; with `orphan`
 /// they stay.
 #[test]
@@ -262,22 +264,79 @@ fn namespaces_keep_their_defaults() {
 }
 
 /// Roles, bindings and priority classes that tools look up exist in every cluster. Deleted ones are created again, and
-/// changed ones stay as they are.
+/// roles of earlier releases get their rules.
 #[test]
 fn every_cluster_has_the_objects_that_tools_look_up() {
     let mut world = World::new();
     world.put(&World::key("", "namespaces", "", "kube-system"), json!({"spec": {"finalizers": ["kubernetes"]}}));
-    let admin = World::key("rbac.authorization.k8s.io", "clusterroles", "", "cluster-admin");
-    world.put(&admin, json!({"rules": [{"verbs": ["get"]}]}));
+    let role = |name: &str| World::key(RBAC, "clusterroles", "", name);
+    let binding = World::key(RBAC, "clusterrolebindings", "", "system:discovery");
+    let own = json!({"verbs": ["get"], "apiGroups": ["example.com"], "resources": ["things"]});
+    world.put(&role("system:discovery"), json!({"rules": [own]}));
+    world.put(&role("view"), json!({"rules": []}));
+    world.put(&binding, json!({"roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": "other"}}));
     world.settle();
-    assert_eq!(world.get(&admin).expect("as before")["rules"], json!([{"verbs": ["get"]}]));
+    let rules = |world: &World, name: &str| world.get(&role(name)).expect("present")["rules"].clone();
+    let discovery = rules(&world, "system:discovery");
+    assert_eq!((&discovery[0], &discovery[1]["verbs"]), (&own, &json!(["get"])));
+    assert_eq!(world.get(&binding).expect("replaced")["roleRef"]["name"], "system:discovery");
+    // The aggregated roles: each has all rules of the one below.
+    let [view, edit, admin] =
+        ["view", "edit", "admin"].map(|name| rules(&world, name).as_array().expect("rules").clone());
+    assert!(!view.is_empty() && view.len() < edit.len() && edit.len() < admin.len());
+    assert!(view.iter().all(|rule| edit.contains(rule)) && edit.iter().all(|rule| admin.contains(rule)));
+    assert!(
+        world.get(&World::key(RBAC, "roles", "kube-system", "extension-apiserver-authentication-reader")).is_some()
+    );
     let class = World::key("scheduling.k8s.io", "priorityclasses", "", "system-node-critical");
     let first = world.get(&class).expect("created");
     assert_eq!(first["value"], 2_000_001_000);
     assert_eq!(first["metadata"].get("namespace"), None);
-    let bindings = world.all("rbac.authorization.k8s.io", "clusterrolebindings");
+    let bindings = world.all(RBAC, "clusterrolebindings");
     assert!(bindings.iter().any(|(_, binding)| binding["subjects"][0]["name"] == "system:masters"));
     world.delete(&class);
     world.settle();
     assert_ne!(world.get(&class).expect("created again")["metadata"]["uid"], first["metadata"]["uid"]);
+}
+
+/// The default roles of a new cluster are complete, so that no controller has to change them.
+#[test]
+fn default_roles_are_created_complete() {
+    let mut world = World::new();
+    world.put(&World::key("", "namespaces", "", "kube-system"), json!({"spec": {"finalizers": ["kubernetes"]}}));
+    world.settle();
+    for name in ["view", "edit", "admin"] {
+        let record = &world.records.0[&World::key(RBAC, "clusterroles", "", name)];
+        assert_eq!(record.create_revision, record.mod_revision, "{name}");
+    }
+}
+
+/// An aggregated role follows the roles that its selectors match: new rules, new labels, deletions.
+#[test]
+fn aggregated_roles_gather_rules() {
+    let mut world = World::new();
+    let role = |name: &str| World::key(RBAC, "clusterroles", "", name);
+    let rule = |resource: &str| json!({"verbs": ["get"], "apiGroups": [""], "resources": [resource]});
+    let selectors =
+        json!([{"matchLabels": {"to": "all"}}, {"matchExpressions": [{"key": "plain", "operator": "Exists"}]}]);
+    world.put(&role("all"), json!({"aggregationRule": {"clusterRoleSelectors": selectors}, "rules": [rule("stale")]}));
+    world.put(&role("everything"), json!({"aggregationRule": {"clusterRoleSelectors": [{}]}}));
+    let gathered = |world: &World, name: &str| world.get(&role(name)).expect("present")["rules"].clone();
+    world.settle();
+    assert_eq!(gathered(&world, "all"), json!([]));
+    world.put(&role("b"), json!({"metadata": {"labels": {"to": "all"}}, "rules": [rule("b"), rule("shared")]}));
+    world.put(&role("a"), json!({"metadata": {"labels": {"plain": ""}}, "rules": [rule("shared"), rule("a")]}));
+    world.put(&role("c"), json!({"rules": [rule("c")]}));
+    world.settle();
+    assert_eq!(gathered(&world, "all"), json!([rule("b"), rule("shared"), rule("a")]));
+    assert!(gathered(&world, "everything").as_array().expect("rules").contains(&rule("c")));
+    world.change(&role("b"), |role| role["rules"] = json!([rule("new")]));
+    world.change(&role("a"), |role| role["metadata"]["labels"] = json!({}));
+    world.settle();
+    assert_eq!(gathered(&world, "all"), json!([rule("new")]));
+    world.delete(&role("b"));
+    world.delete(&role("c"));
+    world.settle();
+    assert_eq!(gathered(&world, "all"), json!([]));
+    assert!(!gathered(&world, "everything").as_array().expect("rules").contains(&rule("c")));
 }

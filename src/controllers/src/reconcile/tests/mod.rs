@@ -1,14 +1,24 @@
 //! The controllers alone and together, over a cluster in memory.
 
+mod autoscaler;
+mod claim;
+mod cronjob;
 mod custom_objects;
+mod daemonset;
 mod definition;
 mod deployment;
 mod drain;
 mod garbage;
+mod job;
+mod job_history;
 mod lifecycle;
 mod mutants;
 mod node;
+mod quota;
 mod service;
+mod statefulset;
+mod statefulset_claims;
+mod taint;
 mod workload;
 
 use quilt_proto::Key;
@@ -36,6 +46,14 @@ fn set_image(world: &mut World, key: &Key, image: &str) {
         let generation = object["metadata"]["generation"].as_i64().expect("a generation");
         object["metadata"]["generation"] = json!(generation + 1);
     });
+}
+
+/// The numbers of all ControllerRevisions, in order.
+fn revision_numbers(world: &World) -> Vec<i64> {
+    let revisions = world.all("apps", "controllerrevisions");
+    let mut numbers: Vec<i64> = revisions.iter().map(|(_, one)| one["revision"].as_i64().expect("int")).collect();
+    numbers.sort_unstable();
+    numbers
 }
 
 fn active(world: &World) -> usize {

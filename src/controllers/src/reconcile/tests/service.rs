@@ -75,8 +75,8 @@ fn endpoints_of_headless_services() {
     assert_eq!(address(&world)["hostname"], "db-0");
     let slice = world.all("discovery.k8s.io", "endpointslices").remove(0).1;
     assert_eq!(slice["endpoints"][0]["hostname"], "db-0");
-    let now = world.now.rfc3339();
-    world.change(&pod, |pod| pod["metadata"]["deletionTimestamp"] = json!(now));
+    let until = world.now.plus_secs(30).rfc3339();
+    world.change(&pod, |pod| pod["metadata"]["deletionTimestamp"] = json!(until));
     world.settle();
     assert_eq!(address(&world)["hostname"], "db-0", "a terminating Pod stays published");
 }
@@ -110,4 +110,84 @@ fn the_service_of_the_api_is_created_again() {
     world.delete(&other);
     world.settle();
     assert!(world.get(&service).is_some() && world.get(&claim).is_some());
+}
+
+/// The Endpoints of a Service without a selector are mirrored to one slice for each type of address and list of ports. The
+/// slices follow every change, and end with the Endpoints, with the label that forbids them, or when the Service gets a
+/// selector.
+#[test]
+fn endpoints_of_users_are_mirrored() {
+    let mut world = World::new();
+    let service = World::key("", "services", "default", "ext");
+    world.put(&service, json!({"spec": {"clusterIP": "10.96.0.5", "ports": [{"port": 80}]}}));
+    let endpoints = World::key("", "endpoints", "default", "ext");
+    let ports = json!([{"port": 5432, "protocol": "TCP"}]);
+    let subsets = json!([
+        {"addresses": [{"ip": "192.0.2.1", "hostname": "a"}, {"ip": "2001:db8::1"}], "ports": ports},
+        {"notReadyAddresses": [{"ip": "192.0.2.2", "nodeName": "n1"}, {"ip": "x"}], "ports": ports},
+    ]);
+    let labels = json!({"team": "a"});
+    let annotations = json!({"note": "b", "kubectl.kubernetes.io/last-applied-configuration": "{}"});
+    world.settings.endpoint_mirroring = false;
+    world.put(&endpoints, json!({"metadata": {"labels": labels, "annotations": annotations}, "subsets": subsets}));
+    world.settle();
+    let slices = |world: &World| -> Vec<Value> {
+        let slices = world.all("discovery.k8s.io", "endpointslices").into_iter().map(|(_, slice)| slice);
+        let mut slices: Vec<Value> = slices.collect();
+        slices.sort_by_key(|slice| slice["addressType"].to_string());
+        slices
+    };
+    assert!(slices(&world).is_empty(), "not before every replica does it");
+    world.settings.endpoint_mirroring = true;
+    world.restart();
+    let plan = world.plan(Controller::Endpoints, &service).to_string();
+    assert!(plan.contains("! ext InvalidIPAddress: Skipped 1 invalid IP addresses when mirroring"), "{plan}");
+    world.settle();
+
+    let found = slices(&world);
+    assert_eq!(found.len(), 2);
+    let four = &found[0];
+    assert_eq!(
+        four["endpoints"],
+        json!([{"addresses": ["192.0.2.1"], "conditions": {"ready": true}, "hostname": "a"},
+            {"addresses": ["192.0.2.2"], "conditions": {"ready": false}, "nodeName": "n1"}])
+    );
+    assert_eq!(four["ports"], json!([{"name": "", "port": 5432, "protocol": "TCP"}]));
+    let own = "endpointslicemirroring-controller.k8s.io";
+    let expected =
+        json!({"team": "a", "kubernetes.io/service-name": "ext", "endpointslice.kubernetes.io/managed-by": own});
+    assert_eq!((&four["metadata"]["labels"], &four["metadata"]["annotations"]), (&expected, &json!({"note": "b"})));
+    assert_eq!(four["metadata"]["ownerReferences"][0]["kind"], "Endpoints");
+    assert_eq!(found[1]["addressType"], "IPv6");
+    assert!(world.plan(Controller::Endpoints, &service).writes.is_empty(), "nothing more to do");
+
+    world.change(&endpoints, |endpoints| endpoints["subsets"] = json!([{"addresses": [{"ip": "192.0.2.3"}]}]));
+    world.settle();
+    let found = slices(&world);
+    assert_eq!((found.len(), &found[0]["metadata"]["uid"]), (1, &four["metadata"]["uid"]));
+    assert_eq!(found[0]["endpoints"][0]["addresses"], json!(["192.0.2.3"]));
+    let skip = |world: &mut World, value: &str| {
+        world.change(&endpoints, |endpoints| {
+            endpoints["metadata"]["labels"]["endpointslice.kubernetes.io/skip-mirror"] = json!(value);
+        });
+        world.settle();
+    };
+    skip(&mut world, "true");
+    assert!(slices(&world).is_empty());
+    skip(&mut world, "false");
+    let slice = world.all("discovery.k8s.io", "endpointslices").remove(0).0;
+    world.delete(&slice);
+    world.settle();
+    assert_eq!(slices(&world).len(), 1, "created again");
+    let written = world.get(&endpoints).expect("present");
+    world.delete(&endpoints);
+    world.settle();
+    assert!(slices(&world).is_empty());
+    world.put(&endpoints, written);
+    world.settle();
+    assert_eq!(slices(&world).len(), 1);
+    world.change(&service, |service| service["spec"]["selector"] = json!({"app": "web"}));
+    world.settle();
+    let manager = &slices(&world)[0]["metadata"]["labels"]["endpointslice.kubernetes.io/managed-by"];
+    assert_eq!((slices(&world).len(), manager), (1, &json!("endpointslice-controller.k8s.io")));
 }

@@ -1,5 +1,6 @@
 //! Workloads, their slots, and the nodes that their Pods are on.
 
+use quilt_proto::Key;
 use serde_json::{Value, json};
 
 use super::{active, condition_of_node, deployment, slots, status, workload};
@@ -178,4 +179,95 @@ fn pods_of_a_removed_node_are_replaced() {
     let moved =
         pods.iter().find(|(_, pod)| pod["metadata"]["annotations"]["quilt.sh/placement-id"] == json!(placement));
     assert_eq!(moved.expect("the slot's").1["metadata"]["annotations"]["quilt.sh/message"], "node n1 was removed");
+}
+
+/// Binds the replacement of a Pod as the scheduler does: the old Pod is deleted, and the slot gets the new one.
+fn bind_replacement(world: &mut World, workload: &Key, node: &str) -> Option<String> {
+    let waiting = world.all("", "pods").into_iter().find(|(_, pod)| pod["spec"]["nodeName"].is_null());
+    let (key, pod) = waiting?;
+    let replaced = pod["metadata"]["annotations"]["quilt.sh/replaces"].clone();
+    let old = world.all("", "pods").into_iter().find(|(_, pod)| pod["metadata"]["uid"] == replaced)?;
+    world.change(&key, |pod| {
+        pod["spec"]["nodeName"] = json!(node);
+        pod["metadata"]["annotations"].as_object_mut().expect("annotations").remove("quilt.sh/replaces");
+    });
+    let placement = pod["metadata"]["annotations"]["quilt.sh/placement-id"].clone();
+    world.change(workload, |workload| {
+        let slots = workload["status"]["slots"].as_array_mut().expect("slots");
+        let slot = slots.iter_mut().find(|slot| slot["placementId"] == placement).expect("its slot");
+        slot["podName"] = pod["metadata"]["name"].clone();
+    });
+    let was_on = old.1["spec"]["nodeName"].as_str().expect("bound").to_owned();
+    world.delete(&old.0);
+    world.settle();
+    Some(was_on)
+}
+
+/// Requested moves are made one after the other: the next one begins when the Pod of the last one runs. Each takes a Pod
+/// from the node with most of them, and no placement gets another id.
+#[test]
+fn requested_moves_are_made_one_after_the_other() {
+    let mut world = World::new();
+    world.node("n1");
+    let key = workload(&mut world, 4);
+    world.settle();
+    world.run_pods("n1");
+    world.settle();
+    let before = slots(&world, &key);
+    world.node("n2");
+    world.settle();
+    assert_eq!(world.all("", "pods").len(), 4, "nothing moves without a request");
+    world.change(&key, |workload| workload["metadata"]["annotations"]["quilt.sh/spread"] = json!("2"));
+    world.settle();
+    for left in [json!("1"), Value::Null] {
+        let annotations = world.get(&key).expect("present")["metadata"]["annotations"].clone();
+        assert_eq!((annotations["quilt.sh/spread"].clone(), world.all("", "pods").len()), (left, 5));
+        assert_eq!(bind_replacement(&mut world, &key, "n2").as_deref(), Some("n1"));
+        assert_eq!(world.all("", "pods").len(), 4, "the next one waits until this one runs");
+        world.run_pods("n2");
+        world.settle();
+    }
+    assert_eq!(world.all("", "pods").len(), 4);
+    let ids = |slots: &[(i64, String, String)]| slots.iter().map(|slot| (slot.0, slot.1.clone())).collect::<Vec<_>>();
+    let after = slots(&world, &key);
+    assert_eq!(ids(&after), ids(&before));
+    assert_eq!(after[..2], before[..2], "the highest indexes have moved");
+}
+
+/// If the scheduler finds no node that makes a difference, the Pod stays and the other moves are dropped. A drain takes
+/// precedence over a move.
+#[test]
+fn a_move_that_makes_no_difference_is_dropped() {
+    let mut world = World::new();
+    let node = world.node("n1");
+    let key = workload(&mut world, 3);
+    world.settle();
+    world.run_pods("n1");
+    world.settle();
+    let before = slots(&world, &key);
+    let request = |world: &mut World| {
+        world.change(&key, |workload| workload["metadata"]["annotations"]["quilt.sh/spread"] = json!("9"));
+        world.settle();
+        let waiting = world.all("", "pods").into_iter().find(|(_, pod)| pod["spec"]["nodeName"].is_null());
+        waiting.expect("a replacement").0
+    };
+    let waiting = request(&mut world);
+    world.change(&waiting, |pod| {
+        pod["status"]["conditions"] = json!([{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]);
+    });
+    world.settle();
+    assert_eq!((slots(&world, &key), world.all("", "pods").len()), (before, 3));
+    assert!(world.get(&key).expect("present")["metadata"]["annotations"]["quilt.sh/spread"].is_null());
+
+    let waiting = request(&mut world);
+    world.change(&node, |node| {
+        node["spec"]["unschedulable"] = json!(true);
+        node["spec"]["taints"] = json!([{"key": "quilt.sh/draining", "effect": "NoSchedule"}]);
+    });
+    world.settle();
+    assert!(world.get(&waiting).is_none(), "the scheduler might refuse it every node");
+    let replacements = world.all("", "pods").into_iter().filter(|(_, pod)| pod["spec"]["nodeName"].is_null());
+    let annotations: Vec<Value> = replacements.map(|(_, pod)| pod["metadata"]["annotations"].clone()).collect();
+    assert_eq!(annotations.len(), 3);
+    assert!(annotations.iter().all(|annotations| annotations["quilt.sh/spread"].is_null()));
 }

@@ -166,8 +166,8 @@ fn ownership_is_converted_between_versions() {
     });
     let mut live =
         apply(autoscalers("v1"), None, &config(autoscalers("v1"), old), by("old"), Force::Refuse).expect("created");
-    crate::convert::to_stored(autoscalers("v1"), &mut live);
-    crate::convert::to_served(autoscalers("v2"), &mut live);
+    crate::convert::to_stored(autoscalers("v1"), &mut live).expect("converts");
+    crate::convert::to_served(autoscalers("v2"), &mut live).expect("converts");
     let metric = |percent: i32| {
         json!([{
             "type": "Resource",

@@ -31,6 +31,13 @@ impl World {
         Random::new(seed).value(self.types.root("v1").expect("the only version"), None)
     }
 
+    /// An object without empty lists, which nobody can own.
+    fn object_without_empty_lists(&self, seed: u64) -> Value {
+        let mut object = self.object(seed);
+        remove_empty_lists(&mut object);
+        object
+    }
+
     fn owned(&self, object: &Value) -> FieldSet {
         Type::root(self.types.root("v1").expect("the only version")).owned(object)
     }
@@ -62,6 +69,17 @@ impl World {
     }
 }
 
+fn remove_empty_lists(value: &mut Value) {
+    match value {
+        Value::Object(map) => {
+            map.retain(|_, member| member != &json!([]));
+            map.values_mut().for_each(remove_empty_lists);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_empty_lists),
+        _ => {}
+    }
+}
+
 /// Any sequence of applies and updates.
 fn history() -> impl Strategy<Value = World> {
     collection::vec((0..4_u8, any::<u64>()), 0..6).prop_map(|turns| {
@@ -84,6 +102,24 @@ impl std::fmt::Debug for World {
     }
 }
 
+/// An empty map that one manager owns stays when another removes the last fields in it. As in Kubernetes, it is removed
+/// if an empty list is left in it.
+#[test]
+fn an_owned_empty_map_stays() {
+    let cases = [
+        (json!({"inner": {"number": 0}}), json!({"inner": {}})),
+        (json!({"inner": {"number": 0, "set": []}}), json!({})),
+    ];
+    for (first, expected) in cases {
+        let mut world = World::new();
+        assert!(world.apply("one", &first, Force::Refuse));
+        assert!(world.apply("two", &json!({"inner": {}}), Force::Refuse));
+        assert!(world.apply("one", &json!({}), Force::Refuse));
+        assert_eq!(world.live, expected);
+        assert_eq!(world.fields("two"), world.owned(&expected));
+    }
+}
+
 proptest! {
     /// Applying again changes nothing and conflicts with nobody, and a manager owns exactly what it applied.
     #[test]
@@ -103,7 +139,7 @@ proptest! {
     #[test]
     fn fields_without_an_owner_are_removed(seeds: [u64; 2]) {
         let mut world = World::new();
-        let [first, second] = seeds.map(|seed| world.object(seed));
+        let [first, second] = seeds.map(|seed| world.object_without_empty_lists(seed));
         assert!(world.apply("one", &first, Force::Refuse));
         if world.apply("two", &second, Force::Refuse) {
             assert!(world.apply("one", &json!({}), Force::Refuse));

@@ -1,10 +1,12 @@
-//! Checks the settings of conversion webhooks. The webhooks themselves are not called.
+//! Checks the settings of conversion webhooks.
 
 use serde_json::Value;
 
 use super::chosen;
+use crate::custom::ca_bundle;
 use crate::names;
 use crate::place;
+use crate::shorten::shortened;
 use crate::validate::{FieldError, Path, invalid};
 
 /// Versions of `ConversionReview` that Kubernetes knows.
@@ -49,6 +51,18 @@ pub(super) fn check(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     if !versions.iter().any(|version| REVIEWS.iter().any(|known| version == known)) {
         let detail = format!("must include at least one of {}", REVIEWS.join(", "));
         errors.push(FieldError::invalid(&versions_at, &versions.into(), &detail));
+    }
+}
+
+/// Refuses to replace a valid `caBundle` of an established definition by an invalid one. Until a definition is
+/// established, it may have any: another program may set the right one later.
+pub(super) fn check_update(new: &Value, old: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+    const BUNDLE: [&str; 4] = ["conversion", "webhook", "clientConfig", "caBundle"];
+    let [new, old] = [new, old].map(|spec| place::text(spec, &BUNDLE).filter(|bundle| !bundle.is_empty()));
+    let Some(new) = new.filter(|_| old.is_none_or(|old| ca_bundle::certificates(old).is_ok())) else { return };
+    if let Err(why) = ca_bundle::certificates(new) {
+        let at = at.child("webhookClientConfig").child("caBundle");
+        errors.push(FieldError::invalid(&at, &shortened(&new, 100).into(), &why));
     }
 }
 

@@ -100,6 +100,7 @@ pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Vec<FieldEr
     if kind::is_established(old) {
         immutable(new_spec, old_spec, "scope", &at, errors);
         immutable(new_names, old_names, "kind", &at.child("names"), errors);
+        conversion::check_update(new_spec, old_spec, &at.child("conversion"), errors);
     }
     immutable(new_spec, old_spec, "group", &at, errors);
     immutable(new_names, old_names, "plural", &at.child("names"), errors);

@@ -419,6 +419,36 @@ fn changes_are_checked() {
     );
 }
 
+/// Objects of an established definition may depend on its webhook, so a valid `caBundle` stays valid.
+#[test]
+fn valid_ca_bundles_stay_valid() {
+    // A text that is no certificate, and one in the outer form of a certificate.
+    let broken = "YnJva2Vu";
+    let valid = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0tCk1BY3dBREFBQXdFQQotLS0tLUVORCBDRVJUSUZJQ0FURS0tLS0t";
+    let with = |bundle: &str| {
+        let config = json!({"url": "https://a.b", "caBundle": bundle});
+        let webhook = json!({"conversionReviewVersions": ["v1"], "clientConfig": config});
+        changed(plain(), &[("/spec/conversion", json!({"strategy": "Webhook", "webhook": webhook}))])
+    };
+    let established = json!([{"type": "Established", "status": "True"}]);
+    let check = |old: &str, new: &str, conditions: &Value| {
+        let mut errors = Vec::new();
+        let old = changed(with(old), &[("/status/conditions", conditions.clone())]);
+        validate_update(&with(new), &old, &mut errors);
+        errors.iter().map(ToString::to_string).collect::<Vec<_>>()
+    };
+    assert_eq!(errors(&with(broken)), Vec::<String>::new(), "it may become valid before the definition is served");
+    let refused = "spec.conversion.webhookClientConfig.caBundle: Invalid value: \"YnJva2Vu\": unable to load root \
+                   certificates: unable to parse bytes as PEM block";
+    assert_eq!(check(valid, broken, &established), [refused]);
+    assert_eq!(check("", broken, &established), [refused]);
+    for (old, new, conditions) in
+        [(valid, broken, json!([])), (broken, broken, established.clone()), (broken, valid, established)]
+    {
+        assert_eq!(check(old, new, &conditions), Vec::<String>::new(), "{old} {new}");
+    }
+}
+
 #[expect(clippy::disallowed_methods, reason = "the test measures time")]
 /// The definitions of popular operators are up to about one megabyte large.
 #[test]

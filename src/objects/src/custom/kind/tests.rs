@@ -68,12 +68,12 @@ fn served_versions_are_kinds() {
     assert_eq!(custom.scale.as_ref().map(|scale| scale.spec_replicas.join(".")), Some("spec.replicas".to_owned()));
     assert_eq!(custom.deprecation, None);
     let old = kinds[1].custom.as_ref().expect("a custom kind");
-    assert_eq!(old.storage_version, "v1");
+    assert_eq!(kinds[1].storage_version, "v1");
     assert_eq!(
         old.deprecation.as_deref(),
         Some("example.com/v1alpha1 Database is deprecated; use example.com/v1 Database")
     );
-    assert_eq!(stored(&definition).map(|kind| kind.api_version()), Some("example.com/v1".to_owned()));
+    assert!(kinds[1].versions.get("example.com/v1beta1").is_some(), "objects may be stored in a version not served");
 }
 
 /// No definition gives access to what a built-in kind has stored.
@@ -84,15 +84,6 @@ fn built_in_kinds_cannot_be_defined() {
     assert!(is_established(&definition));
     definition["status"]["acceptedNames"]["plural"] = json!("ingresses");
     assert!(!is_established(&definition));
-}
-
-/// Without the webhook that converts objects, other versions would lose fields.
-#[test]
-fn versions_that_need_a_webhook_are_not_served() {
-    let mut definition = definition();
-    definition["spec"]["conversion"] = json!({"strategy": "Webhook"});
-    let names: Vec<String> = kinds(&definition).iter().map(|kind| kind.api_version()).collect();
-    assert_eq!(names, ["example.com/v1"]);
 }
 
 /// The types name the fields, how lists merge, and the metadata that every object has.
@@ -230,7 +221,7 @@ fn stored_objects_are_read_under_the_current_schema() {
     let kinds = kinds(&definition());
     let mut stored =
         json!({"apiVersion": "example.com/v0", "metadata": {"name": "a"}, "spec": {"engine": null, "gone": 1}});
-    crate::convert::to_served(&kinds[0], &mut stored);
+    crate::convert::to_served(&kinds[0], &mut stored).expect("converts");
     assert_eq!(
         stored,
         json!({"apiVersion": "example.com/v1", "metadata": {"name": "a"}, "spec": {"engine": "postgres"}})
@@ -241,7 +232,7 @@ fn stored_objects_are_read_under_the_current_schema() {
 #[test]
 fn objects_are_stored_as_their_schema_makes_them() {
     let mut object = json!({"apiVersion": "example.com/v1alpha1", "metadata": {"name": "a"}, "spec": {"gone": 1}});
-    crate::convert::to_stored(&kinds(&definition())[1], &mut object);
+    crate::convert::to_stored(&kinds(&definition())[1], &mut object).expect("converts");
     assert_eq!(
         object,
         json!({"apiVersion": "example.com/v1", "metadata": {"name": "a"}, "spec": {"engine": "postgres"}})

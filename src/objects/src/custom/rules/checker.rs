@@ -24,9 +24,18 @@ pub(super) struct Checked {
 
 /// Checks an expression in which `self` and `oldSelf` have these types.
 pub(super) fn check(expr: &Expr, this: Type, old: Type) -> Result<Checked, Vec<SyntaxError>> {
+    check_in(expr, vec![("self".to_owned(), this), ("oldSelf".to_owned(), old)])
+}
+
+/// Checks an expression with one variable, whose number is [`SELF`](super::program::SELF).
+pub(super) fn check_variable(expr: &Expr, name: &str, ty: Type) -> Result<Checked, Vec<SyntaxError>> {
+    check_in(expr, vec![(name.to_owned(), ty)])
+}
+
+fn check_in(expr: &Expr, variables: Vec<(String, Type)>) -> Result<Checked, Vec<SyntaxError>> {
     let mut checker = Checker {
         unknowns: Unknowns::default(),
-        variables: vec![("self".to_owned(), this), ("oldSelf".to_owned(), old)],
+        variables,
         errors: Vec::new(),
         mixed: 0,
         uses_old_self: false,

@@ -1,13 +1,18 @@
 //! `quiltd operator`: administration of the control plane itself, some of it on stopped replicas.
 
+mod audit;
+mod certs;
 mod data;
+mod limits;
 mod raft;
 mod recover;
 mod snapshot;
+mod token_keys;
 
 use clap::Subcommand;
 
-/// Manage replicas, back up and restore, check data, and recover from the loss of a majority.
+/// Manage replicas, their certificates and the limits of users, back up and restore, check data, and recover from the loss
+/// of a majority.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd operator snapshot save backup.quilt --ca ca.crt --token-file admin.key\n  quiltd operator recover collect > cp-1.json\n  quiltd operator data check"
@@ -23,6 +28,10 @@ enum Area {
     Snapshot(snapshot::Snapshot),
     Recover(recover::Recover),
     Data(data::Data),
+    Certs(certs::Certs),
+    Audit(audit::Audit),
+    Limits(limits::Limits),
+    TokenKeys(token_keys::TokenKeys),
 }
 
 impl Operator {
@@ -32,6 +41,10 @@ impl Operator {
             Area::Snapshot(command) => command.run(),
             Area::Recover(command) => command.run(),
             Area::Data(command) => command.run(),
+            Area::Certs(command) => command.run(),
+            Area::Audit(command) => command.run(),
+            Area::Limits(command) => command.run(),
+            Area::TokenKeys(command) => command.run(),
         }
     }
 }

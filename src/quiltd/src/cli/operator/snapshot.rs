@@ -215,7 +215,7 @@ pub(super) fn restore(backup: &Path, replica: &Replica, epoch: EpochName) -> any
 pub(super) fn print_result(result: &Value) {
     let text = |name: &str| result[name].as_str().map_or_else(|| result[name].to_string(), str::to_owned);
     output::line(&format!(
-        "restored '{}': epoch {}, {} keys, revision {}; {} join tokens are no longer valid",
+        "restored '{}': epoch {}, {} keys, revision {}; {} tokens and signing keys are no longer valid",
         text("data_dir"),
         text("epoch"),
         text("keys"),

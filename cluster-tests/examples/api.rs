@@ -1,0 +1,94 @@
+//! Benchmarks the Kubernetes API, paired with etcd. `./scripts/bench api` builds everything and runs this. To run it
+//! directly:
+//!
+//! `QUILTD_BIN=target/release/quiltd cargo run --release -p cluster-tests --example api -- --etcd /usr/bin/etcd --quick`
+#![allow(clippy::print_stdout, reason = "figures are for the person who asked for them")]
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Parser;
+use cluster_tests::bench::api::{self, Plan};
+use cluster_tests::bench::options::{Options, Role};
+use cluster_tests::bench::slices::Slices;
+use serde_json::json;
+
+/// Benchmark the Kubernetes API of three replicas of quiltd, paired with three members of etcd.
+///
+/// Slices of both alternate on the same disk. The first rows are the processor time of the servers for each request,
+/// which other work on the host hardly changes. Latencies need an idle host.
+#[derive(Debug, Parser)]
+#[command(name = "api", bin_name = "./scripts/bench api", max_term_width = 110)]
+struct Arguments {
+    #[command(subcommand)]
+    role: Option<Role>,
+    #[command(flatten)]
+    options: Options,
+    /// The number of objects in the list.
+    #[arg(long, value_name = "N")]
+    objects: Option<u64>,
+    /// The number of hostile schemas.
+    #[arg(long, value_name = "N")]
+    hostile: Option<usize>,
+    /// The number of kinds with schemas of a megabyte.
+    #[arg(long, value_name = "N")]
+    large_kinds: Option<usize>,
+}
+
+/// The length of a slice in a full run and in a quick run.
+const SLICE: Duration = Duration::from_secs(6);
+const SLICE_QUICK: Duration = Duration::from_secs(3);
+const PAIRS: usize = 20;
+const PAIRS_QUICK: usize = 5;
+/// Objects that are read one at a time.
+const KEYS: u64 = 5_000;
+const OBJECTS: u64 = 50_000;
+const OBJECTS_QUICK: u64 = 10_000;
+const HOSTILE: usize = 100;
+const HOSTILE_QUICK: usize = 20;
+const LARGE_KINDS: usize = 200;
+const LARGE_KINDS_QUICK: usize = 20;
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let arguments = Arguments::parse();
+    let options = &arguments.options;
+    if let Some(role) = arguments.role {
+        println!("{}", role.run().await?);
+        return Ok(());
+    }
+    let directory = options.directory()?;
+    let plan = plan(&arguments, directory.path().to_owned());
+    let Plan { objects, hostile, large_kinds, .. } = plan;
+    let text = format!("a list of {objects} objects, {hostile} hostile schemas, {large_kinds} large kinds");
+    let facts = json!({"objects": objects, "hostile": hostile, "large_kinds": large_kinds});
+    let about = options.about(&plan.slices, plan.estimate(), (&text, facts))?;
+    println!("{}\n", about["text"].as_str().unwrap_or_default());
+    let results = api::run(&plan, &mut |line| println!("{line}")).await?;
+    println!("\n{}", options.finish(&results, &about)?);
+    Ok(())
+}
+
+fn plan(arguments: &Arguments, under: PathBuf) -> Plan {
+    let options = &arguments.options;
+    let quick = options.quick;
+    let mut plan = Plan {
+        patterns: options.rows.clone(),
+        slices: Slices {
+            pairs: options.pairs.unwrap_or(if quick { PAIRS_QUICK } else { PAIRS }).max(1),
+            length: if quick { SLICE_QUICK } else { SLICE },
+            keys: KEYS,
+            rate: None,
+            under,
+        },
+        objects: arguments.objects.unwrap_or(if quick { OBJECTS_QUICK } else { OBJECTS }).max(1),
+        hostile: arguments.hostile.unwrap_or(if quick { HOSTILE_QUICK } else { HOSTILE }),
+        large_kinds: arguments.large_kinds.unwrap_or(if quick { LARGE_KINDS_QUICK } else { LARGE_KINDS }).max(1),
+        peer: options.peer(),
+    };
+    if let Some(minutes) = options.minutes {
+        while plan.estimate() > Duration::from_secs(60 * minutes) && plan.slices.shorten() {}
+    }
+    plan
+}

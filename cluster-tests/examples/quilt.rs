@@ -1,0 +1,85 @@
+//! Measures the Quilt API with many nodes. `./scripts/bench quilt` builds everything and runs this. To run it directly:
+//!
+//! `QUILTD_BIN=target/release/quiltd cargo run --release -p cluster-tests --example quilt -- --quick`
+#![allow(clippy::print_stdout, reason = "figures are for the person who asked for them")]
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use clap::Parser;
+use cluster_tests::bench::quilt::{self, Plan};
+use cluster_tests::binary;
+use serde_json::json;
+
+/// Measure what many nodes, their placements and manifests cost three replicas of quiltd.
+///
+/// Simulated nodes register, send heartbeats and poll, each over a connection of its own. In the end the leader is
+/// killed, and no node may count as not ready for that. All figures are processor time and memory of the servers.
+#[derive(Debug, Parser)]
+#[command(name = "quilt", bin_name = "./scripts/bench quilt", max_term_width = 110)]
+struct Arguments {
+    /// Only rows whose name contains this, and the steps that they need. Can be repeated.
+    #[arg(long = "row", value_name = "PART")]
+    rows: Vec<String>,
+    /// A tenth of the nodes and placements.
+    #[arg(long)]
+    quick: bool,
+    /// The number of nodes.
+    #[arg(long, value_name = "N")]
+    nodes: Option<usize>,
+    /// The number of placements on all nodes together.
+    #[arg(long, value_name = "N")]
+    placements: Option<usize>,
+    /// Another build of quiltd to compare with. It is measured after this one.
+    #[arg(long, value_name = "PATH")]
+    against: Option<PathBuf>,
+    /// The directory for the servers' data.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Also write the rows to this file, as JSON.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+    /// How the binaries were built, for the result.
+    #[arg(long, value_name = "TEXT", default_value = "as given by QUILTD_BIN")]
+    built: String,
+}
+
+const NODES: usize = 10_000;
+/// The most that a node takes.
+const PLACEMENTS_EACH_MAX: usize = 110;
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let arguments = Arguments::parse();
+    let nodes = arguments.nodes.unwrap_or(if arguments.quick { NODES / 10 } else { NODES });
+    let placements = arguments.placements.unwrap_or(10 * nodes);
+    ensure!(nodes > 0, "--nodes must be at least 1");
+    let room = PLACEMENTS_EACH_MAX * nodes;
+    ensure!((1..=room).contains(&placements), "--placements must be from 1 to {room} for {nodes} nodes");
+    let under = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
+    std::fs::create_dir_all(&under).with_context(|| format!("{} cannot be made", under.display()))?;
+    let directory = tempfile::Builder::new().prefix("quiltd-bench-").tempdir_in(&under)?;
+    let quiltd = binary::quiltd()?;
+    let version = Command::new(&quiltd).arg("--version").output().context("quiltd does not run")?;
+    let version = String::from_utf8_lossy(&version.stdout).trim().to_owned();
+    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    println!("{nodes} nodes, {placements} placements, three replicas, {processors} processors");
+    println!("{version} ({})\n", arguments.built);
+    let plan = Plan {
+        nodes,
+        placements,
+        patterns: arguments.rows,
+        under: directory.path().to_owned(),
+        against: arguments.against,
+    };
+    let figures = quilt::run(&plan, &mut |line| println!("{line}")).await?;
+    println!("\n{}", quilt::table(&figures));
+    if let Some(path) = &arguments.json {
+        let about = json!({"nodes": nodes, "placements": placements, "quiltd": version, "built": arguments.built,
+            "processors": processors});
+        let text = serde_json::to_string_pretty(&json!({"rows": figures, "about": about}))?;
+        std::fs::write(path, text).with_context(|| format!("{} cannot be written", path.display()))?;
+    }
+    Ok(())
+}

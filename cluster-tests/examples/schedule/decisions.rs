@@ -1,0 +1,75 @@
+//! The decisions alone: how many a second, and how good they are.
+
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+use cluster_tests::bench::schedule::{Goal, Row};
+use quilt_scheduler::node::Node;
+use quilt_scheduler::pod::Pod;
+use quilt_scheduler::snapshot::Snapshot;
+use quilt_scheduler::{Decision, decide};
+
+use crate::judge::{Judge, by_name};
+use crate::trace::{Trace, node, pod};
+
+/// One decision in this many is compared with all other nodes.
+const JUDGED: usize = 50;
+const PER_SECOND: f64 = 50_000.0;
+
+pub(crate) fn run(hosts: usize, pods: usize, say: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
+    say(&format!("deciding {pods} Pods for {hosts} nodes"));
+    let trace = Trace::new(hosts, pods);
+    let mut snapshot = Snapshot::default();
+    for (number, host) in (1..).zip(&trace.hosts) {
+        let node: Node = node(host, number)?;
+        snapshot.put_node(node);
+    }
+    let mut waiting: Vec<(usize, Pod)> = Vec::with_capacity(pods);
+    let mut index = 0;
+    for (number, app) in trace.pods().enumerate() {
+        index = if waiting.last().is_some_and(|(last, _)| *last == app) { index + 1 } else { 0 };
+        let revision = u64::try_from(hosts + number + 1)?;
+        waiting.push((app, pod(&trace.apps[app], app, index, revision)?));
+    }
+
+    let mut decided: Vec<(usize, Option<String>)> = Vec::with_capacity(pods);
+    let begun = Instant::now();
+    for (app, pod) in waiting {
+        let chosen = match decide(&snapshot, &pod) {
+            Decision::Bind { node, .. } => Some(node),
+            Decision::Unschedulable(_) => None,
+        };
+        if let (Some(node), Some(key)) = (&chosen, pod.key.clone()) {
+            snapshot.put_pod(&key, Pod { node: node.clone(), ..pod });
+        }
+        decided.push((app, chosen));
+    }
+    let took = begun.elapsed();
+
+    say("judging the decisions");
+    let (mut judge, hosts) = (Judge::new(&trace), by_name(&trace.hosts));
+    let (mut broken, mut unplaced, mut judged) = (0, 0, Vec::new());
+    for (number, (app, chosen)) in decided.iter().enumerate() {
+        let Some(chosen) = chosen else {
+            // Whether there was no room is for the reader to see: the trace has enough.
+            unplaced += 1;
+            continue;
+        };
+        let host = *hosts.get(chosen.as_str()).context("a host of the trace")?;
+        broken += usize::from(!judge.fits(*app, host));
+        if number % JUDGED == 0 {
+            judged.extend(judge.judge(*app, host));
+        }
+        judge.place(*app, host);
+    }
+    let count = |count: usize| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
+    let mean = |sum: f64| sum / count(judged.len().max(1));
+    let sampled = mean(judged.iter().map(|quality| quality.sampled).sum());
+    let chosen = mean(judged.iter().map(|quality| quality.chosen).sum());
+    Ok(vec![
+        Row::new("decisions", "1/s", count(pods) / took.as_secs_f64(), Some(Goal::AtLeast(PER_SECOND))),
+        Row::new("decision-score", "% of the best", chosen, Some(Goal::AtLeast(sampled))),
+        Row::new("decisions-against-rules", "Pods", count(broken), Some(Goal::AtMost(0.0))),
+        Row::new("pods-without-node", "Pods", count(unplaced), Some(Goal::AtMost(0.0))),
+    ])
+}

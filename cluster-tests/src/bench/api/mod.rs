@@ -1,0 +1,191 @@
+//! Benchmarks the Kubernetes API, paired with etcd by the servers' CPU time: three replicas of quiltd and three members
+//! of etcd on one host, with the same clients as in the benchmark of the store.
+//!
+//! What etcd has no counterpart for is compared with something simpler on the same replicas, or only measured.
+
+pub mod case;
+mod definitions;
+mod hostile;
+mod large_kinds;
+mod list;
+mod roles;
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use self::case::{Case, What};
+use super::client::Freshness;
+use super::load::Work;
+use super::objects::{Objects, TEXT};
+use super::pairs::{Pair, Row};
+use super::report::Results;
+use super::servers::{Peer, Servers, Sides};
+use super::slices::{self, Load, Measured, Slices};
+
+/// The namespace of objects that are not listed.
+const NAMESPACE: &str = "default";
+/// Definitions that get a first object.
+const FIRST_OBJECTS: usize = 20;
+
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// Parts of row names. All rows if empty.
+    pub patterns: Vec<String>,
+    pub slices: Slices,
+    /// The length of the list.
+    pub objects: u64,
+    /// Hostile definitions.
+    pub hostile: usize,
+    /// Kinds with large schemas.
+    pub large_kinds: usize,
+    pub peer: Option<Peer>,
+}
+
+impl Plan {
+    /// The requested cases.
+    #[must_use]
+    pub fn cases(&self) -> Vec<Case> {
+        let wanted = |case: &&Case| self.patterns.is_empty() || self.patterns.iter().any(|row| case.wanted(row));
+        case::ALL.iter().filter(wanted).copied().collect()
+    }
+
+    /// The approximate time of the run.
+    #[must_use]
+    pub fn estimate(&self) -> Duration {
+        let cases = self.cases().into_iter().map(|case| match case.what {
+            What::Create | What::Get | What::Rules => self.slices.time(self.slices.pairs),
+            What::Roles => self.slices.time(self.slices.pairs) + Duration::from_secs(10),
+            What::FirstObject => Duration::from_secs(5),
+            What::List => Duration::from_millis(10_000 + self.objects),
+            What::Hostile => self.slices.time(2 * self.slices.pairs) + Duration::from_secs(self.hostile as u64),
+            What::LargeKinds => Duration::from_secs(2 * self.large_kinds as u64),
+        });
+        cases.sum::<Duration>() + Duration::from_secs(30)
+    }
+}
+
+/// The values of a row, one for each repetition.
+#[derive(Clone, Debug)]
+struct Figure {
+    /// One of the names in [`case`].
+    name: &'static str,
+    unit: &'static str,
+    values: Vec<f64>,
+}
+
+impl Figure {
+    const fn new(name: &'static str, unit: &'static str, values: Vec<f64>) -> Self {
+        Self { name, unit, values }
+    }
+
+    fn millis(name: &'static str, times: &[Duration]) -> Self {
+        Self::new(name, "ms", times.iter().map(|time| time.as_secs_f64() * 1_000.0).collect())
+    }
+}
+
+/// Runs the plan, and reports its progress to `say`.
+pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
+    let cases = plan.cases();
+    ensure!(!cases.is_empty(), "no row has such a name");
+    let sides = Sides::start(plan.peer.as_ref(), &plan.slices.under, say).await?;
+    let mut measured = Vec::new();
+    for case in cases {
+        let name = case.rows().into_iter().next().unwrap_or_default();
+        say(&name);
+        let result = match case.what {
+            What::Create => {
+                let objects = Objects::config_maps(NAMESPACE, &format!("create-{}", case.size.value_bytes));
+                compared(plan, &loads(&sides, Work::Put, &objects), &case, say).await?
+            }
+            What::Get => {
+                let loads = loads(&sides, Work::Get(Freshness::Linear), &Objects::config_maps(NAMESPACE, "get"));
+                say("  writing every object once");
+                for load in &loads {
+                    slices::fill(&plan.slices, load, case.size.value_bytes).await?;
+                }
+                compared(plan, &loads, &case, say).await?
+            }
+            What::Rules => rules(plan, &sides.ours, &case, say).await?,
+            What::Roles => by_roles(plan, &sides.ours, &case, say).await?,
+            What::FirstObject => {
+                let measure = async |servers: &Servers| definitions::first_objects(servers, FIRST_OBJECTS).await;
+                on_each(&sides, &case, measure).await?
+            }
+            What::List => {
+                let measure = async |servers: &Servers| list::list(&plan.slices, servers, plan.objects, &case).await;
+                on_each(&sides, &case, measure).await?
+            }
+            What::Hostile => hostile::beside(&plan.slices, &sides.ours, plan.hostile, &case, say).await?,
+            What::LargeKinds => {
+                let measure = async |servers: &Servers| large_kinds::create(servers, plan.large_kinds).await;
+                on_each(&sides, &case, measure).await?
+            }
+        };
+        measured.push(Measured { name, ..result });
+    }
+    sides.passed();
+    Ok(Results { measured, peer: plan.peer.clone(), syncs: None })
+}
+
+/// The same requests for both sides. etcd gets keys instead of objects.
+fn loads<'a>(sides: &'a Sides, work: Work, objects: &Objects) -> Vec<Load<'a>> {
+    let load = |servers: &'a Servers| match servers {
+        Servers::Quiltd(_) => Load { servers, work, objects: Some(objects.clone()), token: None },
+        Servers::Etcd(_) => Load::keys(servers, work),
+    };
+    sides.each().map(load).collect()
+}
+
+async fn compared(plan: &Plan, loads: &[Load<'_>], case: &Case, say: &mut dyn FnMut(&str)) -> Result<Measured> {
+    slices::compare(&plan.slices, loads, &case.size, case.quantities(), say).await
+}
+
+/// Compares objects whose schema has rules with `ConfigMaps`.
+async fn rules(plan: &Plan, servers: &Servers, case: &Case, say: &mut dyn FnMut(&str)) -> Result<Measured> {
+    let (definition, content) = definitions::with_rules(TEXT);
+    let client = definitions::client(servers, 0)?;
+    client.post(definitions::PATH, &definition).await?.expect(201)?;
+    let path = definitions::collection(&definition);
+    definitions::served(&client, &path).await?;
+    let load = |objects| Load { servers, work: Work::Put, objects: Some(objects), token: None };
+    let loads = [load(Objects::new(&path, "rules", &content)), load(Objects::config_maps(NAMESPACE, "plain"))];
+    let measured = compared(plan, &loads, case, say).await?;
+    Ok(Measured { baseline: Some("a ConfigMap on the same replicas"), ..measured })
+}
+
+/// Compares a user whom roles limit, beside many others, with the admin.
+async fn by_roles(plan: &Plan, servers: &Servers, case: &Case, say: &mut dyn FnMut(&str)) -> Result<Measured> {
+    let user = roles::user(&definitions::client(servers, 0)?, NAMESPACE).await?;
+    let admin = servers.cluster()?.manifest().admin_token.clone();
+    let load = |token: String, prefix: &str| {
+        let objects = Some(Objects::config_maps(NAMESPACE, prefix));
+        Load { servers, work: Work::Put, objects, token: Some(token) }
+    };
+    let measured = compared(plan, &[load(user, "limited"), load(admin, "unlimited")], case, say).await?;
+    Ok(Measured { baseline: Some("the admin key on the same replicas"), ..measured })
+}
+
+/// Measures quiltd, and the other build if there is one.
+async fn on_each(
+    sides: &Sides,
+    case: &Case,
+    measure: impl AsyncFn(&Servers) -> Result<Vec<Figure>>,
+) -> Result<Measured> {
+    let ours = measure(&sides.ours).await?;
+    let peer = match &sides.peer {
+        Some(peer @ Servers::Quiltd(_)) => measure(peer).await?,
+        Some(Servers::Etcd(_)) | None => Vec::new(),
+    };
+    let repetitions = ours.iter().map(|figure| figure.values.len()).max().unwrap_or(0);
+    let rows = ours.iter().enumerate().filter_map(|(at, figure)| {
+        let peer = peer.get(at).map(|peer| &peer.values);
+        let pair = |(number, ours): (usize, &f64)| Pair {
+            ours: *ours,
+            peer: peer.and_then(|values| values.get(number)).copied(),
+        };
+        let pairs: Vec<Pair> = figure.values.iter().enumerate().map(pair).collect();
+        Row::of(case.row(figure.name), figure.unit, &pairs)
+    });
+    Ok(Measured::counted(rows.collect(), repetitions))
+}

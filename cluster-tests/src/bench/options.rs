@@ -1,0 +1,132 @@
+//! Options and output that all benchmarks share.
+
+use std::io::Read as _;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::report::{self, Results};
+use super::servers::Peer;
+use super::slices::Slices;
+use super::{etcd, load};
+use crate::binary;
+
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Only rows whose name contains this. * stands for anything. Can be repeated.
+    #[arg(long = "row", value_name = "PATTERN")]
+    pub rows: Vec<String>,
+    /// Few and short slices, for a first look and not for published results.
+    #[arg(long)]
+    pub quick: bool,
+    /// Fit the run into about this time, with shorter and then fewer slices.
+    #[arg(long, value_name = "N")]
+    pub minutes: Option<u64>,
+    /// The number of pairs of slices of each case.
+    #[arg(long, value_name = "N")]
+    pub pairs: Option<usize>,
+    /// The etcd to compare with. Without it there is no comparison.
+    #[arg(long, value_name = "PATH")]
+    etcd: Option<PathBuf>,
+    /// Another build of quiltd to compare with instead of etcd, to measure a change.
+    #[arg(long, value_name = "PATH", conflicts_with = "etcd")]
+    against: Option<PathBuf>,
+    /// The directory for the servers' data. Its disk is part of what is measured.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Also write the rows to this file, as JSON.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+    /// How the binaries were built, for the result.
+    #[arg(long, value_name = "TEXT", default_value = "as given by QUILTD_BIN")]
+    built: String,
+}
+
+#[derive(Clone, Copy, Debug, Subcommand)]
+pub enum Role {
+    /// Runs one slice of load, as described on standard input.
+    #[command(hide = true)]
+    Load,
+}
+
+impl Role {
+    /// Returns what to print.
+    pub async fn run(self) -> Result<String> {
+        let Self::Load = self;
+        let mut spec = String::new();
+        std::io::stdin().read_to_string(&mut spec)?;
+        Ok(serde_json::to_string(&load::run(serde_json::from_str(&spec)?).await?)?)
+    }
+}
+
+impl Options {
+    #[must_use]
+    pub fn peer(&self) -> Option<Peer> {
+        self.against.clone().map(Peer::Quiltd).or_else(|| self.etcd.clone().map(Peer::Etcd))
+    }
+
+    fn under(&self) -> PathBuf {
+        self.dir.clone().unwrap_or_else(std::env::temp_dir)
+    }
+
+    /// Creates a directory for the data of the run.
+    pub fn directory(&self) -> Result<tempfile::TempDir> {
+        let under = self.under();
+        std::fs::create_dir_all(&under).with_context(|| format!("{} cannot be made", under.display()))?;
+        Ok(tempfile::Builder::new().prefix("quiltd-bench-").tempdir_in(under)?)
+    }
+
+    /// What a reader needs to assess and repeat the run. `more` are facts about this benchmark, as text and as JSON.
+    pub fn about(&self, slices: &Slices, estimate: Duration, more: (&str, Value)) -> Result<Value> {
+        let quiltd = binary::quiltd()?;
+        let version = Command::new(&quiltd).arg("--version").output().context("quiltd does not run")?;
+        ensure!(version.status.success(), "quiltd does not run");
+        let version = String::from_utf8_lossy(&version.stdout).trim().to_owned();
+        let peer = match self.peer() {
+            Some(Peer::Etcd(path)) => format!("etcd {} {}", etcd::version(&path)?, etcd::FLAGS.join(" ")),
+            Some(Peer::Quiltd(path)) => format!("another build: {}", path.display()),
+            None => "etcd: absent".to_owned(),
+        };
+        let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+        let load = load.split_whitespace().take(3).collect::<Vec<_>>().join(" ");
+        let kind = if self.quick { "quick run, a first look only" } else { "run" };
+        let (text, more) = more;
+        let text = format!(
+            "{kind}: {} pairs of slices of {:?} per case, {text}, about {} minutes\n\
+             {version} ({}), server --kv-api, else as installed\n{peer}\n\
+             TLS on both sides, 10 clients a connection; {processors} processors, load before the run {load}; data in {}",
+            slices.pairs,
+            slices.length,
+            estimate.as_secs().div_ceil(60),
+            self.built,
+            self.under().display(),
+        );
+        let mut about = json!({
+            "text": text, "quick": self.quick, "quiltd": version, "built": self.built, "peer": peer,
+            "pairs": slices.pairs, "slice_ms": slices.length.as_millis(),
+            "processors": processors, "load_before": load,
+        });
+        if let (Some(about), Value::Object(more)) = (about.as_object_mut(), more) {
+            about.extend(more);
+        }
+        Ok(about)
+    }
+
+    /// Writes the rows to the requested file, and returns the table.
+    pub fn finish(&self, results: &Results, about: &Value) -> Result<String> {
+        if let Some(path) = &self.json {
+            let text = serde_json::to_string_pretty(&report::json(results, about))?;
+            std::fs::write(path, text).with_context(|| format!("{} cannot be written", path.display()))?;
+        }
+        let mut text = report::table(results);
+        if results.peer.is_none() {
+            text.push_str("etcd was absent: nothing here is a comparison with it.\n");
+        }
+        Ok(text)
+    }
+}

@@ -1,0 +1,162 @@
+//! The Quilt API with many nodes: what heartbeats, registrations, placements and manifests cost the servers, and
+//! whether anything moves when the leader is killed.
+//!
+//! All results are processor time and memory of the servers, and counts. They depend far less on what else the host does
+//! than times of answers.
+
+pub mod availability;
+pub mod fleet;
+mod goals;
+pub(super) mod quiet;
+mod side;
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Resource, getrlimit, setrlimit};
+use serde::Serialize;
+
+use self::side::Side;
+
+/// Open files besides the connections of the nodes.
+const OTHER_FILES: u64 = 1_000;
+
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub nodes: usize,
+    pub placements: usize,
+    /// Parts of row names. All rows if empty.
+    pub patterns: Vec<String>,
+    /// For the servers' data.
+    pub under: PathBuf,
+    /// Another build of quiltd to compare with.
+    pub against: Option<PathBuf>,
+}
+
+impl Plan {
+    /// Whether any of these rows is requested.
+    fn wants(&self, rows: &[&str]) -> bool {
+        self.patterns.is_empty() || rows.iter().any(|row| self.patterns.iter().any(|pattern| row.contains(pattern)))
+    }
+}
+
+/// A measured quantity of one side.
+#[derive(Clone, Debug, PartialEq)]
+struct Value {
+    row: String,
+    unit: &'static str,
+    value: f64,
+}
+
+/// A row of the result.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Figure {
+    pub row: String,
+    pub unit: &'static str,
+    pub ours: f64,
+    /// Of the other build, if it has the row.
+    pub other: Option<f64>,
+    /// The most that the goal allows.
+    pub goal: Option<f64>,
+}
+
+impl Figure {
+    #[must_use]
+    pub fn is_missed(&self) -> bool {
+        self.goal.is_some_and(|goal| self.ours > goal)
+    }
+}
+
+/// Measures this build, and then the other one, if there is one.
+pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Figure>> {
+    allow_open_files(plan.nodes)?;
+    let ours = side(plan, None, say).await;
+    ours.1?;
+    let other = match &plan.against {
+        Some(program) => {
+            say(&format!("the same with {}", program.display()));
+            let (values, result) = side(plan, Some(program), say).await;
+            if let Err(error) = result {
+                say(&format!("measuring the other build failed: {error:#}"));
+            }
+            values
+        }
+        None => Vec::new(),
+    };
+    Ok(figures(&ours.0, &other))
+}
+
+/// What was measured until the end, or until the error.
+async fn side(plan: &Plan, program: Option<&Path>, say: &mut dyn FnMut(&str)) -> (Vec<Value>, Result<()>) {
+    let mut values = Vec::new();
+    let result = async {
+        let mut side = Side::start(plan, program, &mut values, say).await?;
+        side.measure().await?;
+        side.passed();
+        Ok::<(), anyhow::Error>(())
+    };
+    let result = result.await;
+    (values, result)
+}
+
+fn figures(ours: &[Value], other: &[Value]) -> Vec<Figure> {
+    let figure = |value: &Value| Figure {
+        row: value.row.clone(),
+        unit: value.unit,
+        ours: value.value,
+        other: other.iter().find(|other| other.row == value.row).map(|other| other.value),
+        goal: goals::most(&value.row, ours),
+    };
+    ours.iter().map(figure).collect()
+}
+
+/// Raises the limit of open files for this process and the servers that it starts.
+fn allow_open_files(nodes: usize) -> Result<()> {
+    let needed = nodes as u64 + OTHER_FILES;
+    let mut limit = getrlimit(Resource::Nofile);
+    if limit.current.is_some_and(|current| current < needed) {
+        ensure!(
+            limit.maximum.is_none_or(|maximum| maximum >= needed),
+            "{nodes} nodes need {needed} open files, more than this user may have: raise the hard limit (ulimit -Hn)"
+        );
+        limit.current = Some(needed);
+        setrlimit(Resource::Nofile, limit).context("the limit of open files cannot be raised")?;
+    }
+    Ok(())
+}
+
+/// All figures as a table.
+#[must_use]
+pub fn table(figures: &[Figure]) -> String {
+    let number = |value: f64| match value {
+        value if value >= 100.0 || value == 0.0 => format!("{value:.0}"),
+        value => format!("{value:.1}"),
+    };
+    let maybe = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), number);
+    let mut text = format!("{:<34} {:>9} {:>11} {:>9}  unit\n", "row", "quiltd", "other build", "at most");
+    for figure in figures {
+        let missed = if figure.is_missed() { "  MISSED" } else { "" };
+        let (ours, other, goal) = (number(figure.ours), maybe(figure.other), maybe(figure.goal));
+        let _ = writeln!(text, "{:<34} {ours:>9} {other:>11} {goal:>9}  {}{missed}", figure.row, figure.unit);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A figure above its goal is marked, and one that the other build lacks has no figure there.
+    #[test]
+    fn missed_goals_are_marked() {
+        let value = |row: &str, value| Value { row: row.to_owned(), unit: "us", value };
+        let ours = [value("read-cpu", 50.0), value("heartbeat-cpu/10000n", 60.0), value("heartbeat-cpu/1000n", 40.0)];
+        let figures = figures(&ours, &[value("heartbeat-cpu/1000n", 200.0)]);
+        assert_eq!(figures.iter().map(Figure::is_missed).collect::<Vec<_>>(), [false, true, false]);
+        let table = table(&figures);
+        let lines: Vec<&str> = table.lines().collect();
+        assert!(lines[2].ends_with("MISSED") && lines[2].contains('-'), "{table}");
+        assert!(lines[3].contains("200") && !lines[3].ends_with("MISSED"), "{table}");
+    }
+}

@@ -1,0 +1,81 @@
+//! [`Availability`]: what must not change when a leader is lost while all nodes are alive.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use serde_json::Value;
+
+use crate::client::{Client, Credential};
+use crate::cluster::{Cluster, items, text};
+
+/// A client with the key of the tenant, which the Kubernetes API of its clusters accepts as well.
+pub(in crate::bench) fn tenant(cluster: &Cluster, server: u16) -> Result<Client> {
+    Ok(cluster.tenant(server)?.with(Credential::Bearer(cluster.manifest().api_key.clone())))
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Availability {
+    /// For each node the status of its condition Ready, and since when it has been so.
+    ready: BTreeMap<String, (String, String)>,
+    /// The node of each placement.
+    pub places: BTreeMap<String, String>,
+}
+
+impl Availability {
+    /// Reads it from this replica. `base` is the path of the cluster that the nodes have joined.
+    pub async fn read(cluster: &Cluster, server: u16, base: &str) -> Result<Self> {
+        let client = tenant(cluster, server)?;
+        let id = base.rsplit('/').next().unwrap_or_default();
+        let nodes = client.get(&format!("/clusters/{id}/api/v1/nodes")).await?.expect(200)?;
+        let ready = |node: &Value| {
+            let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
+            let ready = conditions.find(|condition| condition["type"] == "Ready");
+            let field = |name: &str| ready.map(|ready| text(&ready[name])).unwrap_or_default();
+            (text(&node["metadata"]["uid"]), (field("status"), field("lastTransitionTime")))
+        };
+        let placements = client.get(&format!("{base}/placements")).await?.expect(200)?;
+        let place = |placement: &Value| (text(&placement["id"]), text(&placement["node_id"]));
+        Ok(Self {
+            ready: items(&nodes).map(ready).collect(),
+            places: placements["placements"].as_array().into_iter().flatten().map(place).collect(),
+        })
+    }
+
+    /// The number of nodes that are ready.
+    #[must_use]
+    pub fn ready(&self) -> usize {
+        self.ready.values().filter(|(status, _)| status == "True").count()
+    }
+
+    /// The nodes that were ready and have not been ready all the time until `later`, and the placements that have
+    /// another node.
+    #[must_use]
+    pub fn lost(&self, later: &Self) -> (usize, usize) {
+        let ready = self.ready.iter().filter(|(_, (status, _))| status == "True");
+        (
+            ready.filter(|(id, ready)| later.ready.get(*id) != Some(ready)).count(),
+            self.places.iter().filter(|(id, node)| later.places.get(*id) != Some(node)).count(),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node that is ready again counts as well, and so does a placement that is gone.
+    #[test]
+    fn what_came_back_was_lost() {
+        let availability = |since: &str, node: &str| Availability {
+            ready: [("a", "True", since), ("b", "False", "1")]
+                .map(|(id, status, since)| (id.to_owned(), (status.to_owned(), since.to_owned())))
+                .into(),
+            places: [("p".to_owned(), node.to_owned())].into(),
+        };
+        let before = availability("1", "a");
+        assert_eq!(before.ready(), 1);
+        assert_eq!(before.lost(&before), (0, 0));
+        assert_eq!(before.lost(&availability("2", "b")), (1, 1));
+        assert_eq!(before.lost(&Availability::default()), (1, 1));
+    }
+}

@@ -1,0 +1,402 @@
+//! [`Fleet`]: simulated nodes. Each has a connection of its own and does what `quiltd agent` does, except that it runs
+//! nothing.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use reqwest::header::{ETAG, IF_NONE_MATCH};
+use reqwest::{Method, Response, StatusCode};
+use rustls::pki_types::{CertificateDer, pem::PemObject};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::client::{Client, Credential};
+use crate::cluster::{Cluster, text};
+
+/// As those of `quiltd agent`.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest time for which a replica may hold a poll for placements.
+const WAIT_SECS: u64 = 30;
+/// Pause after a request that no replica has answered.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// Uses of one join token, which is the most that the API allows.
+const TOKEN_USES: usize = 1_000;
+/// Requests at once, as in the store's benchmark.
+const AT_ONCE: usize = 256;
+/// Registrations at once, on all replicas together.
+const JOINING: usize = 96;
+
+/// How nodes reach the replicas.
+struct Network {
+    servers: Arc<[String]>,
+    tls: rustls::ClientConfig,
+}
+
+impl Network {
+    fn of(cluster: &Cluster) -> Result<Self> {
+        // It is already installed after the first call.
+        let _already_installed = rustls::crypto::ring::default_provider().install_default();
+        let mut roots = rustls::RootCertStore::empty();
+        for certificate in CertificateDer::pem_slice_iter(cluster.ca_pem().as_bytes()) {
+            roots.add(certificate?)?;
+        }
+        let mut tls = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        tls.alpn_protocols = vec![b"h2".to_vec()];
+        // Agents are separate processes, and none knows the TLS sessions of another.
+        tls.resumption = rustls::client::Resumption::disabled();
+        Ok(Self { servers: cluster.manifest().replicas.iter().map(|replica| replica.api.clone()).collect(), tls })
+    }
+
+    /// A client with connections of its own.
+    fn client(&self) -> Result<reqwest::Client> {
+        let client = reqwest::Client::builder()
+            .use_preconfigured_tls(self.tls.clone())
+            .no_proxy()
+            .pool_idle_timeout(None)
+            .connect_timeout(CONNECT_TIMEOUT);
+        Ok(client.build()?)
+    }
+}
+
+#[derive(Debug)]
+pub struct Node {
+    pub id: String,
+    path: String,
+    token: String,
+    http: reqwest::Client,
+    servers: Arc<[String]>,
+    /// Index of the server that answered last.
+    server: AtomicUsize,
+    beats: AtomicU64,
+}
+
+impl Node {
+    /// Sends a request to the server that answered last, and to the others in turn if it does not answer.
+    async fn send(&self, method: Method, path: &str, body: Option<&Value>, known: Option<&str>) -> Result<Response> {
+        let first = self.server.load(Ordering::Relaxed);
+        let mut failure = anyhow!("there are no servers");
+        for step in 0..self.servers.len() {
+            let server = (first + step) % self.servers.len();
+            let url = format!("{}{}/{path}", self.servers[server], self.path);
+            let mut request = self.http.request(method.clone(), url).header("x-quilt-node-token", &self.token);
+            request =
+                request.timeout(REQUEST_TIMEOUT + Duration::from_secs(if known.is_some() { WAIT_SECS } else { 0 }));
+            if let Some(body) = body {
+                request = request.json(body);
+            }
+            if let Some(known) = known {
+                request = request.header(IF_NONE_MATCH, known);
+            }
+            match request.send().await {
+                Ok(response) if !response.status().is_server_error() => {
+                    self.server.store(server, Ordering::Relaxed);
+                    return Ok(response);
+                }
+                Ok(response) => failure = anyhow!("{} answers {}", self.servers[server], response.status()),
+                Err(error) => failure = error.into(),
+            }
+        }
+        Err(failure)
+    }
+
+    async fn post(&self, path: &str, body: &Value) -> Result<()> {
+        let response = self.send(Method::POST, path, Some(body), None).await?;
+        let status = response.status();
+        let answer = response.text().await?;
+        ensure!(status == StatusCode::OK, "{path}: {status}: {answer}");
+        Ok(())
+    }
+
+    /// Sends a heartbeat. Only the usage differs from the one before, as in those of `quiltd agent`.
+    pub async fn beat(&self) -> Result<()> {
+        let number = self.beats.fetch_add(1, Ordering::Relaxed);
+        let usage = json!({"cpu": format!("{}m", number % 4_000), "memory": format!("{}Mi", 100 + number % 900)});
+        self.post("heartbeat", &json!({"state": "ready", "usage": usage})).await
+    }
+
+    /// Reports that a placement runs, is ready and has this address.
+    async fn report_ready(&self, placement: &str, address: &str) -> Result<()> {
+        let status = json!({"podIP": address, "podIPs": [{"ip": address}]});
+        let body = json!({"state": "running", "container_id": format!("ctr-{placement}"), "pod_status": status});
+        self.post(&format!("placements/{placement}/report"), &body).await
+    }
+
+    /// Reports that a placement runs.
+    pub async fn report_running(&self, placement: &str) -> Result<()> {
+        let body = json!({"state": "running", "container_id": format!("ctr-{placement}")});
+        self.post(&format!("placements/{placement}/report"), &body).await
+    }
+
+    /// Asks for its placements, and returns the entity tag of the list. With `known`, the answer only comes when the
+    /// list differs from that, or after `wait_secs`.
+    pub async fn poll(&self, known: Option<&str>, wait_secs: u64) -> Result<String> {
+        Ok(self.list(known, wait_secs).await?.0)
+    }
+
+    /// As [`Node::poll`], also with the list, which is empty if it is the known one.
+    async fn list(&self, known: Option<&str>, wait_secs: u64) -> Result<(String, Bytes)> {
+        let response = self.send(Method::GET, &format!("placements?wait_secs={wait_secs}"), None, known).await?;
+        let status = response.status();
+        let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok()).map(str::to_owned);
+        let list = response.bytes().await?;
+        Ok((tag.with_context(|| format!("a list of placements without a tag: {status}"))?, list))
+    }
+}
+
+/// What the nodes have done on their own.
+#[derive(Debug, Default)]
+pub struct Counts {
+    pub beats: AtomicU64,
+    /// Heartbeats that no replica has answered.
+    pub failed: AtomicU64,
+}
+
+pub struct Fleet {
+    /// Path of the cluster that the nodes have joined.
+    pub base: String,
+    pub nodes: Vec<Arc<Node>>,
+    pub counts: Arc<Counts>,
+    network: Network,
+    /// Clients of all replicas.
+    tenants: Vec<Client>,
+    beating: JoinSet<()>,
+    polling: JoinSet<()>,
+    resting: watch::Sender<bool>,
+}
+
+impl Fleet {
+    /// Creates a cluster without nodes. `settings` are further fields of the request.
+    pub async fn new(cluster: &Cluster, settings: &Value) -> Result<Self> {
+        let tenants = cluster.ids().into_iter().map(|id| cluster.tenant(id)).collect::<Result<Vec<_>>>()?;
+        let mut wanted = json!({"name": "fleet", "pod_cidr": "10.0.0.0/8"});
+        wanted.as_object_mut().context("an object")?.extend(settings.as_object().cloned().unwrap_or_default());
+        let made = tenants.first().context("a replica")?.post("/api/clusters", &wanted).await?.expect(201)?;
+        Ok(Self {
+            base: format!("/api/clusters/{}", text(&made["id"])),
+            nodes: Vec::new(),
+            counts: Arc::default(),
+            network: Network::of(cluster)?,
+            tenants,
+            beating: JoinSet::new(),
+            polling: JoinSet::new(),
+            resting: watch::Sender::new(false),
+        })
+    }
+
+    /// Registers this many more nodes, through all replicas in turn. They open their own connections later.
+    pub async fn register(&mut self, count: usize) -> Result<()> {
+        let mut tokens = Vec::new();
+        for _ in 0..count.div_ceil(TOKEN_USES) {
+            let wanted = json!({"max_uses": TOKEN_USES, "ttl_secs": 3_600});
+            let made = self.tenants[0].post(&format!("{}/join-tokens", self.base), &wanted).await?.expect(201)?;
+            tokens.push(Credential::Join(text(&made["join_token"])));
+        }
+        let first = self.nodes.len();
+        let joining = (0..count).map(|number| self.join(first + number, tokens[number / TOKEN_USES].clone()));
+        let joined: Vec<Node> = stream::iter(joining).buffered(JOINING).try_collect().await?;
+        self.nodes.extend(joined.into_iter().map(Arc::new));
+        Ok(())
+    }
+
+    async fn join(&self, number: usize, token: Credential) -> Result<Node> {
+        let agents = format!("/api/agent{}/nodes", self.base.trim_start_matches("/api"));
+        let [_, high, middle, low] = u32::try_from(number)?.to_be_bytes();
+        let body = json!({
+            "name": format!("node-{number:05}"), "private_ip": format!("172.{}.{middle}.{low}", 16 + high),
+            "agent_version": "1.0.0", "labels": {"zone": format!("z{}", number % 3)}, "bridge_name": "quilt0",
+            "dns_port": 1053, "egress_limit_mbit": 0, "capacity": {"cpu": "32", "memory": "128Gi", "pods": "110"},
+            "pod_agent": true,
+        });
+        let client = self.tenants[number % self.tenants.len()].with(token);
+        let joined = client.post(&format!("{agents}/register"), &body).await?.expect(201)?;
+        let id = text(&joined["node"]["id"]);
+        Ok(Node {
+            path: format!("{agents}/{id}"),
+            id,
+            token: text(&joined["node_token"]),
+            http: self.network.client()?,
+            servers: Arc::clone(&self.network.servers),
+            server: AtomicUsize::new(number),
+            beats: AtomicU64::new(0),
+        })
+    }
+
+    /// Has all nodes that do not do so yet send a heartbeat at this interval, spread evenly. Returns once each has sent
+    /// one.
+    pub async fn beat(&mut self, interval: Duration) -> Result<()> {
+        let new = self.nodes[self.beating.len()..].to_vec();
+        self.each(&new, |node| async move { node.beat().await }).await?;
+        let count = u32::try_from(new.len())?;
+        for (number, node) in (0..count).zip(new) {
+            let first = Instant::now() + interval * number / count;
+            self.beating.spawn(keep_beating(node, first, interval, self.resting.subscribe(), Arc::clone(&self.counts)));
+        }
+        Ok(())
+    }
+
+    /// Has all nodes poll for their placements from now on, each with one request after the other, as `quiltd agent`
+    /// does.
+    pub fn poll(&mut self) {
+        for node in &self.nodes {
+            self.polling.spawn(keep_polling(Arc::clone(node)));
+        }
+    }
+
+    /// Has all nodes run their placements from now on: each polls, and reports new placements as ready.
+    pub fn run_placements(&mut self) {
+        for (number, node) in self.nodes.iter().enumerate() {
+            self.polling.spawn(keep_running(Arc::clone(node), number));
+        }
+    }
+
+    /// Ends what [`Fleet::poll`] and [`Fleet::run_placements`] have begun.
+    pub async fn stop_polling(&mut self) {
+        self.polling.shutdown().await;
+    }
+
+    /// Suspends the heartbeats while `work` is measured. It must be over long before a node counts as silent.
+    pub async fn rest<T>(&mut self, work: impl AsyncFnOnce(&mut Self) -> T) -> T {
+        self.resting.send_replace(true);
+        let done = work(self).await;
+        self.resting.send_replace(false);
+        done
+    }
+
+    /// Does something once with each of these nodes, with many at once.
+    pub async fn each<F>(&self, nodes: &[Arc<Node>], mut work: impl FnMut(Arc<Node>) -> F) -> Result<()>
+    where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let mut running = JoinSet::new();
+        for node in nodes {
+            if running.len() >= AT_ONCE {
+                running.join_next().await.context("a node is at work")???;
+            }
+            running.spawn(work(Arc::clone(node)));
+        }
+        while let Some(done) = running.join_next().await {
+            done??;
+        }
+        Ok(())
+    }
+
+    /// Does something with these nodes in turn for this long, with many at once. Returns how often.
+    pub async fn burst<F>(
+        &self,
+        nodes: &[Arc<Node>],
+        time: Duration,
+        work: impl Fn(Arc<Node>) -> F + Clone + Send + Sync + 'static,
+    ) -> Result<usize>
+    where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let until = Instant::now() + time;
+        let mut running = JoinSet::new();
+        for first in 0..AT_ONCE.min(nodes.len()) {
+            let own: Vec<Arc<Node>> = nodes.iter().skip(first).step_by(AT_ONCE).cloned().collect();
+            let work = work.clone();
+            running.spawn(async move {
+                let mut done = 0_usize;
+                for node in own.iter().cycle() {
+                    if Instant::now() >= until {
+                        break;
+                    }
+                    work(Arc::clone(node)).await?;
+                    done += 1;
+                }
+                Ok::<usize, anyhow::Error>(done)
+            });
+        }
+        let mut done = 0;
+        while let Some(one) = running.join_next().await {
+            done += one??;
+        }
+        Ok(done)
+    }
+}
+
+async fn keep_beating(
+    node: Arc<Node>,
+    first: Instant,
+    interval: Duration,
+    mut resting: watch::Receiver<bool>,
+    counts: Arc<Counts>,
+) {
+    let mut due = first;
+    loop {
+        tokio::time::sleep_until(due).await;
+        if resting.wait_for(|resting| !*resting).await.is_err() {
+            return;
+        }
+        while node.beat().await.is_err() {
+            counts.failed.fetch_add(1, Ordering::Relaxed);
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+        counts.beats.fetch_add(1, Ordering::Relaxed);
+        while due <= Instant::now() {
+            due += interval;
+        }
+    }
+}
+
+/// The part of a list of placements that says what is to run.
+#[derive(Deserialize)]
+struct List {
+    assignments: Vec<Assignment>,
+}
+
+#[derive(Deserialize)]
+struct Assignment {
+    placement: Placement,
+}
+
+#[derive(Deserialize)]
+struct Placement {
+    id: String,
+}
+
+async fn keep_running(node: Arc<Node>, number: usize) {
+    let mut known: Option<String> = None;
+    let mut running: HashSet<String> = HashSet::new();
+    loop {
+        let Ok((tag, list)) = node.list(known.as_deref(), WAIT_SECS).await else {
+            tokio::time::sleep(RETRY_AFTER).await;
+            continue;
+        };
+        let list: Vec<Assignment> =
+            serde_json::from_slice(&list).map_or_else(|_| Vec::new(), |list: List| list.assignments);
+        let mut is_done = true;
+        for Assignment { placement: Placement { id } } in list {
+            if running.contains(&id) {
+                continue;
+            }
+            let address = format!("10.{}.{}.{}", number / 250, number % 250, running.len() + 2);
+            if node.report_ready(&id, &address).await.is_ok() {
+                running.insert(id);
+            } else {
+                is_done = false;
+            }
+        }
+        // An unchanged list comes again only to a node that does not know it.
+        known = is_done.then_some(tag);
+    }
+}
+
+async fn keep_polling(node: Arc<Node>) {
+    let mut known: Option<String> = None;
+    loop {
+        match node.poll(known.as_deref(), WAIT_SECS).await {
+            Ok(tag) => known = Some(tag),
+            Err(_) => tokio::time::sleep(RETRY_AFTER).await,
+        }
+    }
+}

@@ -1,0 +1,401 @@
+//! [`Side`]: three replicas of one build and everything that is measured on them, step by step.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use reqwest::Method;
+use serde_json::{Value as Json, json};
+use tokio::task::JoinSet;
+
+use super::availability::{Availability, tenant};
+use super::fleet::{Fleet, Node};
+use super::quiet::cpu_us;
+use super::{Plan, Value};
+use crate::bench::client::Freshness;
+use crate::bench::servers::Servers;
+use crate::bench::usage;
+use crate::client::{Client, Reply};
+use crate::cluster::items;
+
+/// The share of all nodes that is measured before the others join, to show what depends on the size of the cluster.
+const FIRST_SHARE: usize = 10;
+const HEARTBEAT: Duration = Duration::from_secs(10);
+/// How long requests are repeated to measure one.
+const BURST: Duration = Duration::from_secs(6);
+/// Clients of linearizable reads, as in the store's benchmark, and keys that they read.
+const READERS: usize = 256;
+const KEYS: usize = 1_000;
+/// Objects that are created one by one.
+const CREATES: usize = 2_000;
+/// Documents of a manifest, and manifests.
+const DOCUMENTS: usize = 200;
+const MANIFESTS: usize = 10;
+/// Requests of a tenant at once.
+const AT_ONCE: usize = 32;
+/// Placements of one workload.
+const REPLICAS: usize = 100;
+/// The longest time until all placements have a node.
+const PLACING: Duration = Duration::from_secs(3_600);
+const LOOK: Duration = Duration::from_secs(5);
+/// A pause before the servers are measured while nothing changes, and the time for which they are.
+const REST: Duration = Duration::from_secs(5);
+const STEADY: Duration = Duration::from_secs(20);
+/// Silence until a node is not ready when the leader is killed, as by default.
+const SILENCE: Duration = Duration::from_secs(40);
+/// The time after that: silence, the grace of placements, and a margin.
+const AFTER_KILL: Duration = Duration::from_secs(SILENCE.as_secs() + 30 + 15);
+
+pub(super) struct Side<'a> {
+    plan: &'a Plan,
+    servers: Servers,
+    fleet: Fleet,
+    values: &'a mut Vec<Value>,
+    say: &'a mut dyn FnMut(&str),
+}
+
+fn per(total: f64, times: usize) -> f64 {
+    total / count(times.max(1))
+}
+
+fn megabytes(kib: u64) -> f64 {
+    f64::from(u32::try_from(kib).unwrap_or(u32::MAX)) * 1_024.0 / 1e6
+}
+
+impl<'a> Side<'a> {
+    pub(super) async fn start(
+        plan: &'a Plan,
+        program: Option<&Path>,
+        values: &'a mut Vec<Value>,
+        say: &'a mut dyn FnMut(&str),
+    ) -> Result<Self> {
+        say("starting three replicas");
+        let servers = Servers::quiltd(program, &plan.under).await?;
+        servers.settled().await?;
+        // No node counts as silent while others are measured.
+        let fleet = Fleet::new(servers.cluster()?, &json!({"node_timeout_secs": 3_600})).await?;
+        Ok(Self { plan, servers, fleet, values, say })
+    }
+
+    pub(super) fn passed(self) {
+        self.servers.passed();
+    }
+
+    /// Runs all steps that the requested rows need.
+    pub(super) async fn measure(&mut self) -> Result<()> {
+        if self.plan.wants(&["read-cpu", "heartbeat-cpu"]) {
+            self.reads().await?;
+        }
+        if self.plan.wants(&["create-cpu", "registration-cpu"]) {
+            self.creates().await?;
+        }
+        if self.plan.wants(&["apply-cpu", "manifest-cpu"]) {
+            self.manifests().await?;
+        }
+        let living = ["living", "leader-memory", "nodes-not-ready", "placements-moved", "poll-cpu", "place", "report"];
+        let larger = self.plan.wants(&living);
+        if !larger && !self.plan.wants(&["registration-cpu", "heartbeat-cpu"]) {
+            return Ok(());
+        }
+        let first = self.plan.nodes.div_ceil(FIRST_SHARE);
+        self.join(first).await?;
+        self.heartbeats(first).await?;
+        self.join(self.plan.nodes - first).await?;
+        if larger {
+            self.place().await?;
+        }
+        self.heartbeats(first).await?;
+        if larger {
+            self.polls(first).await?;
+            self.live("").await?;
+            self.fleet.poll();
+            self.live("-polling").await?;
+            self.kill_the_leader().await?;
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, row: &str, unit: &'static str, value: f64) {
+        (self.say)(&format!("  {row}: {value:.1} {unit}"));
+        self.values.push(Value { row: row.to_owned(), unit, value });
+    }
+
+    fn tenants(&self) -> Result<Vec<Client>> {
+        let cluster = self.servers.cluster()?;
+        cluster.ids().into_iter().map(|id| tenant(cluster, id)).collect()
+    }
+
+    /// Linearizable reads of the key-value service.
+    async fn reads(&mut self) -> Result<()> {
+        let dial = self.servers.dial()?;
+        let mut clients = Vec::new();
+        for number in 0..READERS.div_ceil(10) {
+            clients.push(dial.connect(number).await?);
+        }
+        let key = |number: usize| format!("bench/{}", number % KEYS);
+        for number in 0..KEYS {
+            clients[0].put(key(number), vec![b'x'; 256].into()).await?;
+        }
+        let reading = async {
+            let until = Instant::now() + BURST;
+            let mut readers = JoinSet::new();
+            for number in 0..READERS {
+                let mut client = clients[number % clients.len()].clone();
+                readers.spawn(async move {
+                    let mut done = 0;
+                    while Instant::now() < until {
+                        client.get(key(number + 7 * done), Freshness::Linear).await?;
+                        done += 1;
+                    }
+                    Ok::<usize, anyhow::Error>(done)
+                });
+            }
+            readers.join_all().await.into_iter().sum::<Result<usize>>()
+        };
+        let (done, cpu) = cpu_us(&self.servers.pids(), reading).await?;
+        self.note("read-cpu", "us", per(cpu, done));
+        Ok(())
+    }
+
+    /// Sends these requests through all replicas, many at once.
+    async fn all(
+        &self,
+        count: usize,
+        request: impl Fn(&Client, usize) -> reqwest::RequestBuilder,
+    ) -> Result<Vec<Reply>> {
+        let clients = self.tenants()?;
+        let mut running = JoinSet::new();
+        let mut replies = Vec::with_capacity(count);
+        for number in 0..count {
+            if running.len() >= AT_ONCE {
+                replies.push(running.join_next().await.context("a request is on its way")???);
+            }
+            let client = clients[number % clients.len()].clone();
+            let request = request(&client, number);
+            running.spawn(async move { client.send(request).await });
+        }
+        while let Some(reply) = running.join_next().await {
+            replies.push(reply??);
+        }
+        Ok(replies)
+    }
+
+    fn cluster_id(&self) -> &str {
+        self.fleet.base.rsplit('/').next().unwrap_or_default()
+    }
+
+    fn config_maps(&self) -> String {
+        format!("/clusters/{}/api/v1/namespaces/default/configmaps", self.cluster_id())
+    }
+
+    /// `ConfigMaps`, each with a POST.
+    async fn creates(&mut self) -> Result<()> {
+        let path = self.config_maps();
+        let creating = async {
+            let replies = self.all(CREATES, |client, number| {
+                client.request(Method::POST, &path).json(&config_map(&format!("created-{number}")))
+            });
+            let created = replies.await?.iter().filter(|reply| reply.status == 201).count();
+            ensure!(created == CREATES, "only {created} of {CREATES} objects were created");
+            Ok(())
+        };
+        let ((), cpu) = cpu_us(&self.servers.pids(), creating).await?;
+        self.note("create-cpu", "us", per(cpu, CREATES));
+        Ok(())
+    }
+
+    /// The same objects with server-side apply, one by one and in manifests.
+    async fn manifests(&mut self) -> Result<()> {
+        let path = self.config_maps();
+        let count = DOCUMENTS * MANIFESTS;
+        let applying = async {
+            let replies = self.all(count, |client, number| {
+                let name = format!("applied-{number}");
+                let request = client.request(Method::PATCH, &format!("{path}/{name}?fieldManager=bench&force=true"));
+                request.header("content-type", "application/apply-patch+yaml").json(&config_map(&name))
+            });
+            let applied = replies.await?.iter().filter(|reply| reply.status == 201).count();
+            ensure!(applied == count, "only {applied} of {count} objects were applied");
+            Ok(())
+        };
+        let ((), cpu) = cpu_us(&self.servers.pids(), applying).await?;
+        self.note("apply-cpu", "us", per(cpu, count));
+
+        let cluster = self.cluster_id().to_owned();
+        let client = self.tenants()?.swap_remove(0);
+        let manifest = |number: usize| {
+            let documents = (0..DOCUMENTS).map(|document| config_map(&format!("m{number}-{document}")).to_string());
+            json!({"cluster_id": cluster, "manifest": documents.collect::<Vec<_>>().join("\n---\n")})
+        };
+        let probe = client.post("/api/k8s/validate", &manifest(0)).await?;
+        if probe.status == 404 {
+            (self.say)("  this build has no routes for manifests");
+            return Ok(());
+        }
+        let applying = async {
+            for number in 0..MANIFESTS {
+                let answer = client.post("/api/k8s/apply", &manifest(number)).await?.expect(202)?;
+                let created = &answer["summary"]["created"];
+                ensure!(answer["status"] == "succeeded" && *created == DOCUMENTS, "{}", answer["errors"]);
+            }
+            Ok(())
+        };
+        let ((), cpu) = cpu_us(&self.servers.pids(), applying).await?;
+        self.note(&format!("manifest-cpu/{DOCUMENTS}"), "us", per(cpu, MANIFESTS));
+        Ok(())
+    }
+
+    /// Registers this many nodes more, and has them send heartbeats.
+    async fn join(&mut self, count: usize) -> Result<()> {
+        if count == 0 {
+            return Ok(());
+        }
+        (self.say)(&format!("registering {count} nodes"));
+        let pids = self.servers.pids();
+        // The last ones alone are measured, and no heartbeats meanwhile.
+        let measured = count.min(1_000);
+        self.fleet.register(count - measured).await?;
+        self.fleet.beat(HEARTBEAT).await?;
+        let ((), cpu) = self.fleet.rest(async |fleet| cpu_us(&pids, fleet.register(measured)).await).await?;
+        self.fleet.beat(HEARTBEAT).await?;
+        let row = format!("registration-cpu/{}n", self.fleet.nodes.len());
+        self.note(&row, "us", per(cpu, measured));
+        Ok(())
+    }
+
+    /// Unchanged heartbeats of the first nodes, however many there are.
+    async fn heartbeats(&mut self, first: usize) -> Result<()> {
+        let pids = self.servers.pids();
+        let nodes = self.fleet.nodes[..first].to_vec();
+        let beating = async |fleet: &mut Fleet| {
+            cpu_us(&pids, fleet.burst(&nodes, BURST, |node| async move { node.beat().await })).await
+        };
+        let (done, cpu) = self.fleet.rest(beating).await?;
+        let row = format!("heartbeat-cpu/{}n", self.fleet.nodes.len());
+        self.note(&row, "us", per(cpu, done));
+        Ok(())
+    }
+
+    /// Creates workloads, waits until all placements have a node, and has the nodes report that they run.
+    async fn place(&mut self) -> Result<()> {
+        let placements = self.plan.placements;
+        (self.say)(&format!("creating workloads with {placements} placements"));
+        let path = format!("{}/workloads", self.fleet.base);
+        let pids = self.servers.pids();
+        let client = self.tenants()?.swap_remove(0);
+        // The Quilt API counts by looking at every Pod, but the objects have the counts of their controller.
+        let counts = format!("/clusters/{}/apis/quilt.sh/v1/workloads", self.cluster_id());
+        let placing = async {
+            let replies = self.all(placements.div_ceil(REPLICAS), |client, number| {
+                let replicas = REPLICAS.min(placements - number * REPLICAS);
+                let spec = json!({"name": format!("w{number}"), "replicas": replicas, "image": "registry.example/app:1",
+                    "command": ["/bin/app", "--port", "80"], "environment": {"MODE": "live"}, "labels": {"app": "app"},
+                    "memory_limit_mb": 64, "cpu_limit_percent": 5});
+                client.request(Method::POST, &path).json(&spec)
+            });
+            let refused = replies.await?.into_iter().find(|reply| reply.status != 201);
+            ensure!(refused.is_none(), "a workload was refused: {refused:?}");
+            let begun = Instant::now();
+            loop {
+                let list = client.get(&counts).await?.expect(200)?;
+                let placed: u64 = items(&list).filter_map(|workload| workload["status"]["assigned"].as_u64()).sum();
+                if placed == placements as u64 {
+                    return Ok(());
+                }
+                ensure!(begun.elapsed() < PLACING, "only {placed} of {placements} placements have a node");
+                tokio::time::sleep(LOOK).await;
+            }
+        };
+        let ((), cpu) = cpu_us(&pids, placing).await?;
+        self.note("placement-cpu", "us", per(cpu, placements));
+
+        let mut by_node: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (placement, node) in self.availability().await?.places {
+            by_node.entry(node).or_default().push(placement);
+        }
+        let reporting = self.fleet.each(&self.fleet.nodes, |node: Arc<Node>| {
+            let placements = by_node.remove(&node.id).unwrap_or_default();
+            async move {
+                for placement in placements {
+                    node.report_running(&placement).await?;
+                }
+                Ok(())
+            }
+        });
+        let ((), cpu) = cpu_us(&pids, reporting).await?;
+        self.note("report-cpu", "us", per(cpu, placements));
+        Ok(())
+    }
+
+    /// Polls for placements that have not changed.
+    async fn polls(&mut self, first: usize) -> Result<()> {
+        let pids = self.servers.pids();
+        let nodes = self.fleet.nodes[..first].to_vec();
+        let mut tags = BTreeMap::new();
+        for node in &nodes {
+            tags.insert(node.id.clone(), node.poll(None, 0).await?);
+        }
+        let tags = Arc::new(tags);
+        let poll = move |node: Arc<Node>| {
+            let tags = Arc::clone(&tags);
+            async move { node.poll(tags.get(&node.id).map(String::as_str), 0).await.map(drop) }
+        };
+        let polling = async |fleet: &mut Fleet| cpu_us(&pids, fleet.burst(&nodes, BURST, poll)).await;
+        let (done, cpu) = self.fleet.rest(polling).await?;
+        self.note("poll-cpu", "us", per(cpu, done));
+        Ok(())
+    }
+
+    /// The servers while nothing changes.
+    async fn live(&mut self, suffix: &str) -> Result<()> {
+        let (pids, leader) = (self.servers.pids(), self.servers.settled().await?);
+        tokio::time::sleep(REST).await;
+        let (begun, before) = (Instant::now(), usage::of(&pids)?);
+        tokio::time::sleep(STEADY).await;
+        let used = Duration::from_micros((usage::of(&pids)? - before).cpu_us);
+        self.note(&format!("steady-cpu{suffix}"), "% of a core", 100.0 * used.div_duration_f64(begun.elapsed()));
+        let memory = usage::rss_kib(&pids)?;
+        let leading = *memory.get(leader).context("the leader runs")?;
+        self.note(&format!("leader-memory{suffix}"), "MB", megabytes(leading));
+        let others = memory.into_iter().enumerate().filter(|(server, _)| *server != leader);
+        let most = others.map(|(_, kib)| kib).max().unwrap_or_default();
+        self.note(&format!("follower-memory{suffix}"), "MB", megabytes(most));
+        Ok(())
+    }
+
+    async fn availability(&self) -> Result<Availability> {
+        let cluster = self.servers.cluster()?;
+        let server = cluster.running().first().copied().context("a replica runs")?;
+        Availability::read(cluster, server, &self.fleet.base).await
+    }
+
+    /// Kills the leader while all nodes are alive, and counts what has changed once all of them could have been taken
+    /// for silent.
+    async fn kill_the_leader(&mut self) -> Result<()> {
+        let leader = self.servers.settled().await?;
+        let cluster = self.servers.cluster()?;
+        let admin = cluster.admin(cluster.ids()[leader])?;
+        let usual = json!({"node_timeout_secs": SILENCE.as_secs()});
+        admin.patch(&format!("/api/admin/clusters/{}", self.cluster_id()), &usual).await?.expect(200)?;
+        let before = self.availability().await?;
+        (self.say)("killing the leader");
+        self.servers.kill(leader).await?;
+        tokio::time::sleep(AFTER_KILL).await;
+        self.servers.cluster()?.leader().await?;
+        let (nodes, placements) = before.lost(&self.availability().await?);
+        self.note("nodes-not-ready", "nodes", count(nodes));
+        self.note("placements-moved", "placements", count(placements));
+        Ok(())
+    }
+}
+
+fn count(count: usize) -> f64 {
+    f64::from(u32::try_from(count).unwrap_or(u32::MAX))
+}
+
+fn config_map(name: &str) -> Json {
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "default"},
+        "data": {"mode": "live", "limits": "a=1\nb=2\nc=3\n"}})
+}

@@ -1,0 +1,106 @@
+//! The way of a Pod from its creation to a node, on three replicas with simulated nodes: processor time and Pods per
+//! second.
+
+mod servers;
+
+use std::fmt::Write as _;
+use std::path::PathBuf;
+
+use anyhow::Result;
+use serde::Serialize;
+
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// Pods that clients create one by one.
+    pub created: usize,
+    /// Parts of row names. All rows if empty.
+    pub patterns: Vec<String>,
+    /// For the servers' data.
+    pub under: PathBuf,
+}
+
+impl Plan {
+    /// Whether any of these rows is requested.
+    #[must_use]
+    pub fn wants(&self, rows: &[&str]) -> bool {
+        self.patterns.is_empty() || rows.iter().any(|row| self.patterns.iter().any(|pattern| row.contains(pattern)))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Goal {
+    AtLeast(f64),
+    AtMost(f64),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Row {
+    pub row: String,
+    pub unit: &'static str,
+    pub value: f64,
+    pub goal: Option<Goal>,
+}
+
+impl Row {
+    #[must_use]
+    pub fn new(row: &str, unit: &'static str, value: f64, goal: Option<Goal>) -> Self {
+        Self { row: row.to_owned(), unit, value, goal }
+    }
+
+    #[must_use]
+    pub fn is_missed(&self) -> bool {
+        match self.goal {
+            Some(Goal::AtLeast(least)) => self.value < least,
+            Some(Goal::AtMost(most)) => self.value > most,
+            None => false,
+        }
+    }
+}
+
+/// Runs the steps that need servers, and reports its progress to `say`.
+pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
+    if !plan.wants(&servers::ROWS) {
+        return Ok(Vec::new());
+    }
+    servers::measure(plan, say).await
+}
+
+/// All rows as a table.
+#[must_use]
+pub fn table(rows: &[Row]) -> String {
+    let number = |value: f64| match value {
+        value if value >= 100.0 || value == 0.0 => format!("{value:.0}"),
+        value => format!("{value:.1}"),
+    };
+    let mut text = format!("{:<28} {:>9} {:>17}  unit\n", "row", "quiltd", "goal");
+    for row in rows {
+        let goal = match row.goal {
+            Some(Goal::AtLeast(least)) => format!("at least {}", number(least)),
+            Some(Goal::AtMost(most)) => format!("at most {}", number(most)),
+            None => "-".to_owned(),
+        };
+        let missed = if row.is_missed() { "  MISSED" } else { "" };
+        let _ = writeln!(text, "{:<28} {:>9} {goal:>17}  {}{missed}", row.row, number(row.value), row.unit);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Some rows must not be below their goal, others not above.
+    #[test]
+    fn missed_goals_are_marked() {
+        let rows = [
+            Row::new("decisions", "1/s", 60_000.0, Some(Goal::AtLeast(50_000.0))),
+            Row::new("bound", "1/s", 400.0, Some(Goal::AtLeast(5_000.0))),
+            Row::new("ready-cpu/1000p", "us", 130.0, Some(Goal::AtMost(120.0))),
+            Row::new("ready-cpu/100p", "us", 100.0, None),
+        ];
+        assert_eq!(rows.each_ref().map(Row::is_missed), [false, true, true, false]);
+        let table = table(&rows);
+        assert!(table.contains("at least 5000  1/s  MISSED") && table.contains("at most 120"), "{table}");
+    }
+}

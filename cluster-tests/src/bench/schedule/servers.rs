@@ -1,0 +1,228 @@
+//! The steps on real servers.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use super::{Goal, Plan, Row};
+use crate::bench::quilt::availability::tenant;
+use crate::bench::quilt::fleet::Fleet;
+use crate::bench::quilt::quiet::cpu_us;
+use crate::bench::servers::Servers;
+use crate::client::Client;
+use crate::cluster::{items, text};
+
+pub(super) const ROWS: [&str; 5] = ["ready-cpu/100p", "ready-cpu/1000p", "create-cpu", "bound", "bound-cpu"];
+
+/// Pods of the two Deployments, and the nodes that run them.
+const FEW: usize = 100;
+const MANY: usize = 1_000;
+const RUNNING_NODES: usize = 20;
+/// A Pod of the large one may cost this many times as much.
+const GROWTH_MAX: f64 = 1.2;
+/// Pods that a node takes, without a reserve.
+const PODS_EACH: usize = 100;
+const BOUND_PER_SECOND: f64 = 5_000.0;
+/// Requests of clients at once.
+const AT_ONCE: usize = 128;
+const HEARTBEAT: Duration = Duration::from_secs(10);
+const LOOK: Duration = Duration::from_millis(250);
+const LIMIT: Duration = Duration::from_secs(600);
+
+pub(super) async fn measure(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
+    say("starting three replicas");
+    let servers = Servers::quiltd(None, &plan.under).await?;
+    servers.settled().await?;
+    // No node counts as silent while others are measured.
+    let fleet = Fleet::new(servers.cluster()?, &json!({"node_timeout_secs": 3_600})).await?;
+    let cluster = servers.cluster()?;
+    let clients = cluster.ids().into_iter().map(|id| tenant(cluster, id)).collect::<Result<Vec<_>>>()?;
+    let mut side = Side { servers: &servers, fleet, clients, rows: Vec::new(), say };
+    side.join(RUNNING_NODES).await?;
+    if plan.wants(&["ready-cpu/100p", "ready-cpu/1000p"]) {
+        side.fleet.run_placements();
+        let few = side.ready(FEW, None).await?;
+        side.ready(MANY, Some(Goal::AtMost(GROWTH_MAX * few))).await?;
+        side.fleet.stop_polling().await;
+    }
+    if plan.wants(&["create-cpu", "bound", "bound-cpu"]) {
+        side.join(plan.created.div_ceil(PODS_EACH)).await?;
+        side.bound(plan.created).await?;
+    }
+    let rows = std::mem::take(&mut side.rows);
+    drop(side);
+    servers.passed();
+    Ok(rows)
+}
+
+struct Side<'a> {
+    servers: &'a Servers,
+    fleet: Fleet,
+    /// Of all replicas, with the key of the tenant.
+    clients: Vec<Client>,
+    rows: Vec<Row>,
+    say: &'a mut dyn FnMut(&str),
+}
+
+impl Side<'_> {
+    fn note(&mut self, row: &str, unit: &'static str, value: f64, goal: Option<Goal>) {
+        (self.say)(&format!("  {row}: {value:.1} {unit}"));
+        self.rows.push(Row::new(row, unit, value, goal));
+    }
+
+    fn path(&self, group: &str) -> String {
+        let id = self.fleet.base.rsplit('/').next().unwrap_or_default();
+        format!("/clusters/{id}/{group}/namespaces/default")
+    }
+
+    async fn join(&mut self, nodes: usize) -> Result<()> {
+        (self.say)(&format!("registering {nodes} nodes"));
+        self.fleet.register(nodes).await?;
+        self.fleet.beat(HEARTBEAT).await
+    }
+
+    /// A Deployment with a Service, until all its Pods are ready. Returns the processor time of each.
+    async fn ready(&mut self, pods: usize, goal: Option<Goal>) -> Result<f64> {
+        (self.say)(&format!("a Deployment with {pods} Pods"));
+        let name = format!("app-{pods}");
+        let deployments = format!("{}/deployments", self.path("apis/apps/v1"));
+        let services = format!("{}/services", self.path("api/v1"));
+        let client = self.clients.first().context("a replica")?.clone();
+        let pids = self.servers.pids();
+        let starting = async |_: &mut Fleet| {
+            let starting = async {
+                client.post(&services, &service(&name)).await?.expect(201)?;
+                client.post(&deployments, &deployment(&name, pods)).await?.expect(201)?;
+                let begun = Instant::now();
+                loop {
+                    let now = client.get(&format!("{deployments}/{name}")).await?.expect(200)?;
+                    let ready = now["status"]["readyReplicas"].as_u64().unwrap_or_default();
+                    if ready == pods as u64 {
+                        return Ok(());
+                    }
+                    ensure!(begun.elapsed() < LIMIT, "only {ready} of {pods} Pods are ready");
+                    tokio::time::sleep(LOOK).await;
+                }
+            };
+            cpu_us(&pids, starting).await
+        };
+        let ((), cpu) = self.fleet.rest(starting).await?;
+        let each = cpu / count(pods);
+        self.note(&format!("ready-cpu/{pods}p"), "us", each, goal);
+        Ok(each)
+    }
+
+    /// Pods that wait while all nodes are cordoned. Measures their creation, and then the time from the moment when nodes
+    /// take them until the last one is bound.
+    async fn bound(&mut self, pods: usize) -> Result<()> {
+        (self.say)(&format!("creating {pods} Pods"));
+        let path = format!("{}/pods", self.path("api/v1"));
+        let nodes = self.path("api/v1").replace("/namespaces/default", "/nodes");
+        let clients = self.clients.clone();
+        let pids = self.servers.pids();
+        cordon(&clients, &nodes, true).await?;
+        let creating = async |_: &mut Fleet| cpu_us(&pids, create(&clients, &path, pods)).await;
+        let ((), cpu) = self.fleet.rest(creating).await?;
+        self.note("create-cpu", "us", cpu / count(pods), None);
+
+        (self.say)("letting the nodes take them");
+        let binding = async |_: &mut Fleet| {
+            let binding = async {
+                let list = clients[0].get(&format!("{path}?limit=1")).await?.expect(200)?;
+                let revision = list["metadata"]["resourceVersion"].as_str().context("a revision")?.to_owned();
+                let bound = tokio::spawn(until_bound(clients[0].separate()?, path.clone(), revision, pods));
+                let begun = Instant::now();
+                cordon(&clients, &nodes, false).await?;
+                tokio::time::timeout(LIMIT, bound).await.context("not all Pods were bound")???;
+                Ok(begun.elapsed())
+            };
+            cpu_us(&pids, binding).await
+        };
+        let (took, cpu) = self.fleet.rest(binding).await?;
+        let goal = Some(Goal::AtLeast(BOUND_PER_SECOND));
+        self.note("bound", "1/s", count(pods) / took.as_secs_f64(), goal);
+        self.note("bound-cpu", "us", cpu / count(pods), None);
+        Ok(())
+    }
+}
+
+/// Cordons all nodes, or none, with many requests at once.
+async fn cordon(clients: &[Client], path: &str, cordoned: bool) -> Result<()> {
+    let list = clients[0].get(path).await?.expect(200)?;
+    let mut running = JoinSet::new();
+    for (number, node) in items(&list).enumerate() {
+        let (client, path) =
+            (clients[number % clients.len()].clone(), format!("{path}/{}", text(&node["metadata"]["name"])));
+        running.spawn(async move {
+            client.patch(&path, &json!({"spec": {"unschedulable": cordoned}})).await?.expect(200).map(drop)
+        });
+    }
+    while let Some(done) = running.join_next().await {
+        done??;
+    }
+    Ok(())
+}
+
+async fn create(clients: &[Client], path: &str, pods: usize) -> Result<()> {
+    let mut running = JoinSet::new();
+    for number in 0..AT_ONCE.min(pods) {
+        let (client, path) = (clients[number % clients.len()].clone(), path.to_owned());
+        running.spawn(async move {
+            for number in (number..pods).step_by(AT_ONCE) {
+                client.post(&path, &pod(&format!("bound-{number}"))).await?.expect(201)?;
+            }
+            Ok::<(), anyhow::Error>(())
+        });
+    }
+    while let Some(done) = running.join_next().await {
+        done??;
+    }
+    Ok(())
+}
+
+/// Watches until this many Pods have got a node. No event follows that one, so events with a node are counted unread.
+async fn until_bound(client: Client, path: String, revision: String, pods: usize) -> Result<()> {
+    let path = format!("{path}?watch=true&resourceVersion={revision}&timeoutSeconds=3600");
+    let mut response = client.request(Method::GET, &path).send().await?;
+    ensure!(response.status().is_success(), "a watch is refused: {}", response.status());
+    let (mut line, mut bound) = (Vec::new(), 0);
+    while bound < pods {
+        let chunk = response.chunk().await?.context("the replica closed the watch")?;
+        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
+            line.extend_from_slice(part);
+            if line.ends_with(b"\n") {
+                bound += usize::from(std::str::from_utf8(&line)?.contains("\"nodeName\":\""));
+                line.clear();
+            }
+        }
+    }
+    Ok(())
+}
+
+fn count(count: usize) -> f64 {
+    f64::from(u32::try_from(count).unwrap_or(u32::MAX))
+}
+
+fn pod_spec() -> Value {
+    json!({"containers": [{"name": "main", "image": "registry.example/app:1", "command": ["/bin/app", "--port", "80"],
+        "env": [{"name": "MODE", "value": "live"}], "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}}}]})
+}
+
+fn pod(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "bound"}}, "spec": pod_spec()})
+}
+
+fn deployment(name: &str, replicas: usize) -> Value {
+    let labels = json!({"app": name});
+    json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
+        "spec": {"replicas": replicas, "selector": {"matchLabels": labels},
+            "template": {"metadata": {"labels": labels}, "spec": pod_spec()}}})
+}
+
+fn service(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
+        "spec": {"selector": {"app": name}, "ports": [{"port": 80}]}})
+}

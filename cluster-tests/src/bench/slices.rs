@@ -1,0 +1,280 @@
+//! Slices of load: one runs in a process of its own, and slices of both sides alternate.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+
+use super::case::{self, Case, Quantity, What};
+use super::client::Dial;
+use super::load::{SliceResult, Spec, Work};
+use super::objects::Objects;
+use super::pairs::{Pair, Row};
+use super::probe;
+use super::servers::Servers;
+
+/// A pair whose probes differ by more than this is discarded.
+const PROBE_FACTOR: u32 = 2;
+/// The start of a slice is not measured, while connections and caches warm up.
+const WARM: Duration = Duration::from_millis(750);
+/// Servers may still work after the last answer, which counts as their usage.
+const SETTLE: Duration = Duration::from_millis(300);
+/// Clients that write every key once.
+const FILLERS: usize = 256;
+/// The start of a load process.
+const START: Duration = Duration::from_millis(500);
+
+// What a run is shortened to if it has to fit into a limited time.
+const LENGTH_MIN: Duration = Duration::from_secs(2);
+const PAIRS_MIN: usize = 3;
+
+/// The slices of a run.
+#[derive(Clone, Debug)]
+pub struct Slices {
+    /// Pairs of slices of each case.
+    pub pairs: usize,
+    /// The measured time of a slice.
+    pub length: Duration,
+    pub keys: u64,
+    /// Requests due per second, for an open loop.
+    pub rate: Option<u64>,
+    /// For the servers' data.
+    pub under: PathBuf,
+}
+
+impl Slices {
+    /// The time of all pairs of a case.
+    #[must_use]
+    pub fn time(&self, pairs: usize) -> Duration {
+        2 * (self.length + WARM + SETTLE + START) * u32::try_from(pairs).unwrap_or(u32::MAX)
+    }
+
+    /// Makes the run shorter, first with shorter and then with fewer slices. Returns false if it cannot be.
+    pub fn shorten(&mut self) -> bool {
+        if self.length > LENGTH_MIN {
+            self.length = self.length.saturating_sub(Duration::from_millis(500)).max(LENGTH_MIN);
+        } else if self.pairs > PAIRS_MIN {
+            self.pairs -= 1;
+        } else {
+            return false;
+        }
+        true
+    }
+}
+
+/// The requests that one side of a pair gets.
+#[derive(Clone)]
+pub(super) struct Load<'a> {
+    pub(super) servers: &'a Servers,
+    pub(super) work: Work,
+    /// Written and read through the Kubernetes API, instead of keys.
+    pub(super) objects: Option<Objects>,
+    /// Who sends them. Without it objects are those of a tenant, and keys those of the admin.
+    pub(super) token: Option<String>,
+}
+
+impl<'a> Load<'a> {
+    pub(super) const fn keys(servers: &'a Servers, work: Work) -> Self {
+        Self { servers, work, objects: None, token: None }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Failures {
+    pub ours: u64,
+    pub peer: u64,
+    /// The message of the first one.
+    pub first: Option<String>,
+}
+
+impl Failures {
+    pub(super) fn note(&mut self, ours: &SliceResult, peer: Option<&SliceResult>) {
+        self.ours += ours.errors;
+        self.peer += peer.map_or(0, |peer| peer.errors);
+        if self.first.is_none() {
+            self.first = ours.error.clone().or_else(|| peer?.error.clone());
+        }
+    }
+}
+
+/// The results of one case.
+#[derive(Clone, Debug, Default)]
+pub struct Measured {
+    /// For the remarks after the table. Without a name there are none.
+    pub name: String,
+    pub rows: Vec<Row>,
+    /// What the second column shows, if it is not the peer.
+    pub baseline: Option<&'static str>,
+    /// The number of valid and of discarded pairs.
+    pub pairs: usize,
+    /// Pairs that were discarded because their probes differed.
+    pub discarded: usize,
+    /// In all slices.
+    pub failures: Failures,
+    /// The median of the disk's probes.
+    pub probe: Option<Duration>,
+    /// CPU time of the host that other processes used, in percent.
+    pub foreign_percent: Option<u64>,
+    /// CPU time that the hypervisor withheld, in percent.
+    pub stolen_percent: Option<u64>,
+}
+
+impl Measured {
+    /// Counted quantities, for which no pair is discarded.
+    pub(super) fn counted(rows: Vec<Row>, pairs: usize) -> Self {
+        Self { rows, pairs, ..Self::default() }
+    }
+}
+
+/// Runs one slice in a process of its own.
+pub(super) async fn slice(spec: &Spec) -> Result<SliceResult> {
+    let program = std::env::current_exe().context("this program does not know its own path")?;
+    let mut child = Command::new(program)
+        .arg("load")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .context("the load cannot be started")?;
+    let mut input = child.stdin.take().context("a pipe")?;
+    input.write_all(&serde_json::to_vec(spec)?).await?;
+    drop(input);
+    let output = child.wait_with_output().await?;
+    if !output.status.success() {
+        bail!("the load has failed: {}", output.status);
+    }
+    serde_json::from_slice(&output.stdout).context("the load process printed no result")
+}
+
+pub(super) async fn spec(slices: &Slices, load: &Load<'_>, case: &Case, number: usize) -> Result<Spec> {
+    let leader = load.servers.settled().await?;
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    Ok(Spec {
+        dial: match &load.token {
+            Some(token) => Dial { token: Some(token.clone()), ..load.servers.dial()? },
+            None if load.objects.is_some() => load.servers.dial_tenant()?,
+            None => load.servers.dial()?,
+        },
+        work: load.work,
+        objects: load.objects.as_ref().map(|objects| objects.of_slice(load.work, number)),
+        clients: case.clients,
+        value_bytes: case.value_bytes,
+        keys: slices.keys,
+        rate: slices.rate.filter(|_| load.work != Work::Fill),
+        warm_ms: millis(WARM),
+        measure_ms: millis(slices.length),
+        settle_ms: millis(SETTLE),
+        // A single client uses each server in turn, and in both slices of a pair the leader or a follower.
+        first_server: leader + number,
+        seed: 0x9e37_79b9 + number as u64,
+        pids: load.servers.pids(),
+    })
+}
+
+/// Writes every key, or as many objects, once.
+pub(super) async fn fill(slices: &Slices, load: &Load<'_>, value_bytes: usize) -> Result<()> {
+    let load = Load { work: Work::Fill, ..load.clone() };
+    let case = Case { what: What::Load(Work::Fill), clients: FILLERS, value_bytes };
+    let result = slice(&spec(slices, &load, &case, 0).await?).await?;
+    ensure!(result.done == slices.keys, "only {} of {} were written: {:?}", result.done, slices.keys, result.error);
+    Ok(())
+}
+
+/// Runs slices of all `loads` in turn. The first is ours, and the second, if any, what it is compared with.
+pub(super) async fn compare(
+    slices: &Slices,
+    loads: &[Load<'_>],
+    case: &Case,
+    quantities: &[Quantity],
+    say: &mut dyn FnMut(&str),
+) -> Result<Measured> {
+    let mut kept: Vec<(SliceResult, Option<SliceResult>)> = Vec::new();
+    let mut probes = Vec::new();
+    let (mut foreign, mut stolen) = (Vec::new(), Vec::new());
+    let (mut discarded, mut failures) = (0, Failures::default());
+    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get) as u64;
+    // Reads do not depend on the disk.
+    let writes = loads.iter().any(|load| !matches!(load.work, Work::Get(_)));
+    for number in 0..slices.pairs {
+        let mut result = Vec::new();
+        let mut pair_probes = Vec::new();
+        for load in loads {
+            pair_probes.push(probe::sync_time(&slices.under)?);
+            let one = slice(&spec(slices, load, case, number).await?).await?;
+            let time = one.elapsed_us + u64::try_from(SETTLE.as_micros()).unwrap_or(0);
+            foreign.push(one.foreign_cpu_us * 100 / (time * processors).max(1));
+            stolen.push(one.stolen_cpu_us * 100 / (time * processors).max(1));
+            result.push(one);
+        }
+        let (least, most) = (pair_probes.iter().min().copied(), pair_probes.iter().max().copied());
+        probes.extend(pair_probes);
+        let even = !writes || least.zip(most).is_none_or(|(least, most)| most <= least * PROBE_FACTOR);
+        let mut result = result.into_iter();
+        let pair = (result.next().context("a slice of ours")?, result.next());
+        failures.note(&pair.0, pair.1.as_ref());
+        say(&progress(case, quantities, number, &pair, even));
+        if even {
+            kept.push(pair);
+        } else {
+            discarded += 1;
+        }
+    }
+    let rows = quantities.iter().filter_map(|quantity| {
+        let pairs: Vec<Pair> =
+            kept.iter().filter_map(|(ours, peer)| case::pair(quantity, case, ours, peer.as_ref())).collect();
+        Row::of(format!("{}/{}", quantity.name, case.size()), quantity.unit, &pairs)
+    });
+    Ok(Measured {
+        rows: rows.collect(),
+        pairs: kept.len(),
+        discarded,
+        failures,
+        probe: middle(probes),
+        foreign_percent: middle(foreign),
+        stolen_percent: middle(stolen),
+        ..Measured::default()
+    })
+}
+
+fn progress(
+    case: &Case,
+    quantities: &[Quantity],
+    number: usize,
+    pair: &(SliceResult, Option<SliceResult>),
+    even: bool,
+) -> String {
+    let leading = quantities.first();
+    let value = |result: &SliceResult| leading.and_then(|quantity| (quantity.of)(result, case)).unwrap_or_default();
+    let peer = pair.1.as_ref().map_or_else(|| "absent".to_owned(), |peer| format!("{:.0}", value(peer)));
+    let note = if even { "" } else { ", thrown away: the disk changed" };
+    format!("  {:>2}: {:.0} against {peer}{note}", number + 1, value(&pair.0))
+}
+
+fn middle<T: Ord + Copy>(mut values: Vec<T>) -> Option<T> {
+    values.sort();
+    values.get(values.len() / 2).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A run gets shorter slices first, then fewer, and never less than what a median needs.
+    #[test]
+    fn runs_are_shortened() {
+        let length = Duration::from_millis(3_200);
+        let mut slices = Slices { pairs: 5, length, keys: 1, rate: None, under: PathBuf::new() };
+        let mut steps = 0;
+        let mut before = slices.time(slices.pairs);
+        while slices.shorten() {
+            steps += 1;
+            let after = slices.time(slices.pairs);
+            assert!(after < before, "{slices:?}");
+            before = after;
+        }
+        assert_eq!((steps, slices.pairs, slices.length), (5, PAIRS_MIN, LENGTH_MIN));
+    }
+}

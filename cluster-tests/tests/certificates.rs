@@ -1,0 +1,145 @@
+//! Certificates of replicas are renewed by themselves, also after they have expired.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::cli::Cli;
+use cluster_tests::cluster::{Cluster, Shape};
+use cluster_tests::kubectl::Kubectl;
+use cluster_tests::wait::until;
+use rcgen::{CertificateParams, DnType, Issuer, KeyPair, SanType};
+use serde_json::{Value, json};
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+fn tls_dir(cluster: &Cluster, id: u16) -> Result<PathBuf> {
+    let argv = &cluster.replica(id)?.argv;
+    let given = argv.iter().find_map(|argument| argument.strip_prefix("--data-dir="));
+    Ok(Path::new(given.context("it was given a data directory")?).join("tls"))
+}
+
+/// Replaces a certificate by one for the same key that expired yesterday.
+fn expire(tls: &Path, certificate: &str, authority: &str, names: &[String]) -> Result<()> {
+    let read = |file: String| fs::read_to_string(tls.join(file));
+    let authority_key = KeyPair::from_pem(&read(format!("{authority}.key"))?)?;
+    let issuer = Issuer::from_ca_cert_pem(&read(format!("{authority}.crt"))?, authority_key)?;
+    let mut params = CertificateParams::new(names.to_vec())?;
+    params.subject_alt_names.push(SanType::IpAddress([127, 0, 0, 1].into()));
+    params.distinguished_name.push(DnType::CommonName, "expired");
+    params.not_before = (SystemTime::now() - 366 * DAY).into();
+    params.not_after = (SystemTime::now() - DAY).into();
+    let key = KeyPair::from_pem(&read(format!("{certificate}.key"))?)?;
+    Ok(fs::write(tls.join(format!("{certificate}.crt")), params.signed_by(&key, &issuer)?.pem())?)
+}
+
+/// The days left of each certificate that replicas renew, from `quiltd operator certs list`.
+async fn days_left(cli: &Cli) -> Result<Vec<u64>> {
+    let status: Value = serde_json::from_str(&cli.run("operator certs list -o json").await?)?;
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
+    let members = status["members"].as_array().context("members")?.iter();
+    let all = members.flat_map(|member| member["about"]["certificates"].as_array().into_iter().flatten());
+    let renewed = all.filter(|certificate| !certificate["renewed_from"].is_null());
+    Ok(renewed.filter_map(|one| Some(one["expires_at"].as_u64()?.saturating_sub(now) / DAY.as_secs())).collect())
+}
+
+/// All certificates of a control plane expired while it was stopped. It starts as usual, one replica without the keys of
+/// the CAs in its directory, and all certificates are valid for a year again. `certs rotate` replaces them once more
+/// while clients go on.
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_certificates_are_renewed() -> Result<()> {
+    let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
+    let maps = "/api/v1/namespaces/default/configmaps";
+    cluster.admin(1)?.post(maps, &json!({"metadata": {"name": "before"}})).await?.expect(201)?;
+    let ids = cluster.ids();
+    cluster.kill_all(&ids).await?;
+    for id in &ids {
+        let tls = tls_dir(&cluster, *id)?;
+        expire(&tls, "serving", "ca", &["localhost".to_owned()])?;
+        expire(&tls, "peer", "peer-ca", &[format!("replica-{id}")])?;
+    }
+    // A replica that has joined does not have these.
+    for key in ["ca.key", "peer-ca.key"] {
+        fs::remove_file(tls_dir(&cluster, 3)?.join(key))?;
+    }
+    for id in &ids {
+        cluster.restart(*id)?;
+    }
+    for id in &ids {
+        cluster.wait_ready(*id).await?;
+        cluster.admin(*id)?.get(&format!("{maps}/before")).await?.expect(200)?;
+    }
+    let cli = Cli::of(&cluster, 1)?;
+    let valid = |days: Vec<u64>| {
+        ensure!(days.len() == 6 && days.iter().all(|days| *days >= 364), "days left: {days:?}");
+        Ok(())
+    };
+    until("all certificates are valid for a year", || async { valid(days_left(&cli).await?) }).await?;
+
+    let file = tls_dir(&cluster, 3)?.join("peer.crt");
+    let before = fs::read(&file)?;
+    let client = cluster.admin(3)?;
+    cli.run("operator certs rotate").await?;
+    until("replica 3 has a new certificate", || async {
+        ensure!(fs::read(&file)? != before, "the certificate is the old one");
+        Ok(())
+    })
+    .await?;
+    client.post(maps, &json!({"metadata": {"name": "after"}})).await?.expect(201)?;
+
+    // All clients here only trust the first CA.
+    cli.run("operator certs rotate --authorities").await?;
+    let listed = cli.run("operator certs list").await?;
+    ensure!(listed.matches("serving CA 2").count() == 6 && listed.matches("peer CA 2").count() == 6, "{listed}");
+    for id in &ids {
+        cluster.admin(*id)?.get(&format!("{maps}/after")).await?.expect(200)?;
+    }
+    cluster.kill(3).await?;
+    cluster.restart(3)?;
+    cluster.wait_ready(3).await?;
+    let published = "/api/v1/namespaces/kube-system/configmaps/kube-root-ca.crt";
+    until("Pods get the new CA", || async {
+        let map = cluster.admin(1)?.get(published).await?.expect(200)?;
+        ensure!(map["data"]["ca.crt"].as_str().is_some_and(|pem| pem.matches("BEGIN").count() == 3), "{map}");
+        Ok(())
+    })
+    .await?;
+    cluster.passed();
+    Ok(())
+}
+
+/// The CAs are replaced, and the first ones retired. The agent has taken the new ones by itself, so the log of its Pod can
+/// still be read.
+#[tokio::test(flavor = "multi_thread")]
+async fn agents_follow_the_authorities() -> Result<()> {
+    let cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
+    let (cli, kubectl) = (Cli::of(&cluster, 1)?, Kubectl::new(&cluster)?);
+    let pod = ["run", "p", "--image=none", "--restart=Never", "--command", "--", "/bin/sh", "-c"];
+    kubectl.run(&[&pod[..], &["echo hello; sleep 1000"]].concat()).await?;
+    let read_log = || async {
+        let log = kubectl.run(&["logs", "p"]).await?;
+        ensure!(log.trim() == "hello", "{log}");
+        Ok(())
+    };
+    until("the log", read_log).await?;
+
+    cli.run("operator certs rotate --authorities").await?;
+    until("the agent has the new CA", || async {
+        let status: Value = serde_json::from_str(&cli.run("operator certs list -o json").await?)?;
+        ensure!(status["agents"] == json!({"agents": 1, "without": 0, "named": []}), "{}", status["agents"]);
+        Ok(())
+    })
+    .await?;
+    cli.run("operator certs retire --yes").await?;
+    // The replica and the files of `quiltd dev` follow within seconds.
+    let ca = || fs::read_to_string(&cluster.manifest().ca);
+    until("clients have only the new CA", || async {
+        ensure!(ca()?.matches("BEGIN").count() == 1, "the earlier CA is still trusted");
+        Ok(())
+    })
+    .await?;
+    until("the log, without the first CA", read_log).await?;
+    cluster.passed();
+    Ok(())
+}

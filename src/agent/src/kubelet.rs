@@ -1,0 +1,242 @@
+//! [`KubeletServer`]: the endpoint of the node, with paths of a kubelet: `/containerLogs/…`, `/healthz`, and the
+//! connections to containers of [`crate::streaming`].
+//!
+//! All but `/healthz` is only for the control plane: the client needs a certificate signed by the CA that the agent trusts.
+//! The control plane in turn pins the certificate of this endpoint, which it got at registration.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream;
+use http::{Method, Request, Response, StatusCode, header};
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
+use rustls_pki_types::CertificateDer;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tracing::debug;
+
+use crate::certificate::KubeletCertificate;
+use crate::clock;
+use crate::error::AgentError;
+use crate::logs::request::{self, LogRequest};
+use crate::logs::stream::send;
+use crate::status::ContainerState;
+use crate::streaming::Streaming;
+use crate::sync::{PodEntry, PodTable};
+
+/// Further connections wait. The control plane needs only a few.
+const CONNECTIONS_MAX: usize = 256;
+/// Chunks of a log buffered for a slow client.
+const CHUNKS_BUFFERED: usize = 4;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+type Body = BoxBody<Bytes, io::Error>;
+
+/// Whether a client has a certificate. The TLS handshake has refused invalid ones already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Client {
+    Authenticated,
+    Anonymous,
+}
+
+#[derive(Clone)]
+pub(crate) struct KubeletServer {
+    /// Replaced when the control plane has other CAs.
+    tls: Arc<Mutex<TlsAcceptor>>,
+    streaming: Streaming,
+    pods: PodTable,
+}
+
+impl KubeletServer {
+    pub(crate) fn new(
+        certificate: &KubeletCertificate,
+        authority: &[CertificateDer<'static>],
+        pods: PodTable,
+    ) -> Result<Self, AgentError> {
+        let tls = Arc::new(Mutex::new(acceptor(certificate, authority)?));
+        Ok(Self { tls, streaming: Streaming::new(pods.clone()), pods })
+    }
+
+    /// Accepts clients with certificates of these CAs only, from the next connection on.
+    pub(crate) fn trust(
+        &self,
+        certificate: &KubeletCertificate,
+        authority: &[CertificateDer<'static>],
+    ) -> Result<(), AgentError> {
+        *self.tls.lock().unwrap_or_else(PoisonError::into_inner) = acceptor(certificate, authority)?;
+        Ok(())
+    }
+
+    pub(crate) async fn serve(self, listener: TcpListener) {
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        loop {
+            let Ok(permit) = permits.clone().acquire_owned().await else {
+                return;
+            };
+            let stream = match listener.accept().await {
+                Ok((stream, _from)) => stream,
+                Err(error) => {
+                    // Usually there are no free file descriptors: wait until some are closed.
+                    debug!(%error, "cannot accept a connection");
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    continue;
+                }
+            };
+            let server = self.clone();
+            tokio::spawn(async move {
+                server.connection(stream).await;
+                drop(permit);
+            });
+        }
+    }
+
+    async fn connection(self, stream: TcpStream) {
+        let tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let stream = match timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
+            Ok(Ok(stream)) => stream,
+            Ok(Err(error)) => {
+                debug!(%error, "TLS handshake failed");
+                return;
+            }
+            Err(_elapsed) => return,
+        };
+        let client = match stream.get_ref().1.peer_certificates() {
+            Some([_, ..]) => Client::Authenticated,
+            _ => Client::Anonymous,
+        };
+        let Self { pods, streaming, .. } = self;
+        let service = service_fn(move |request: Request<Incoming>| {
+            let (pods, streaming) = (pods.clone(), streaming.clone());
+            async move {
+                let is_upgrade = request.headers().contains_key(header::UPGRADE);
+                Ok::<_, Infallible>(if is_upgrade && client == Client::Authenticated {
+                    streaming.respond(request).map(|body| body.map_err(|never| match never {}).boxed())
+                } else {
+                    handle(&pods, client, &request)
+                })
+            }
+        });
+        let server = auto::Builder::new(TokioExecutor::new());
+        if let Err(error) = server.serve_connection_with_upgrades(TokioIo::new(stream), service).await {
+            debug!(%error, "connection ended");
+        }
+    }
+}
+
+fn acceptor(
+    certificate: &KubeletCertificate,
+    authority: &[CertificateDer<'static>],
+) -> Result<TlsAcceptor, AgentError> {
+    let failed = |error: &dyn std::fmt::Display| AgentError::Tls(error.to_string());
+    let mut roots = RootCertStore::empty();
+    for root in authority {
+        roots.add(root.clone()).map_err(|error| failed(&error))?;
+    }
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+        .allow_unauthenticated()
+        .build()
+        .map_err(|error| failed(&error))?;
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| failed(&error))?
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(vec![certificate.certificate()], certificate.key())
+        .map_err(|error| failed(&error))?;
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}
+
+fn handle(pods: &PodTable, client: Client, request: &Request<Incoming>) -> Response<Body> {
+    let path = request.uri().path();
+    if path == "/healthz" {
+        return text(StatusCode::OK, "ok");
+    }
+    let query = request.uri().query().unwrap_or_default();
+    let Some(parsed) = request::parse(path, query, clock::now()) else {
+        return text(StatusCode::NOT_FOUND, "404 page not found");
+    };
+    if client == Client::Anonymous {
+        return text(StatusCode::UNAUTHORIZED, "a client certificate of the control plane is required");
+    }
+    if request.method() != Method::GET {
+        let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed");
+        response.headers_mut().insert(header::ALLOW, header::HeaderValue::from_static("GET"));
+        return response;
+    }
+    match parsed {
+        Err(wrong) => text(StatusCode::BAD_REQUEST, &wrong),
+        Ok(request) => container_logs(pods, request),
+    }
+}
+
+fn container_logs(pods: &PodTable, request: LogRequest) -> Response<Body> {
+    let LogRequest { namespace, pod, uid, container, previous, read } = request;
+    let is_it = |entry: &PodEntry| uid.as_ref().is_none_or(|uid| *uid == entry.uid);
+    let Some(entry) = pods.find(&namespace, &pod).filter(is_it) else {
+        return text(StatusCode::NOT_FOUND, &format!("pod \"{pod}\" in namespace \"{namespace}\" is not on this node"));
+    };
+    let seen = entry.observed.borrow().clone();
+    let record = seen.records().find(|record| record.name == container);
+    let Some(record) = record else {
+        return text(StatusCode::NOT_FOUND, &format!("container \"{container}\" is not in pod \"{pod}\""));
+    };
+    let run = if previous {
+        match (record.restart_count.checked_sub(1), &record.last, &record.state) {
+            // While the container waits for a restart, the run that has ended is still the current one.
+            (Some(run), Some(_), ContainerState::Running { .. } | ContainerState::Terminated(_)) => Some(run),
+            (run, Some(_), ContainerState::Waiting { .. }) => run,
+            _ => None,
+        }
+    } else {
+        match (&record.state, &record.last) {
+            (ContainerState::Waiting { reason, .. }, None) => {
+                return text(
+                    StatusCode::BAD_REQUEST,
+                    &format!("container \"{container}\" in pod \"{pod}\" is waiting to start: {reason}"),
+                );
+            }
+            _ => Some(record.restart_count),
+        }
+    };
+    let Some(run) = run else {
+        return text(
+            StatusCode::BAD_REQUEST,
+            &format!("previous terminated container \"{container}\" in pod \"{pod}\" not found"),
+        );
+    };
+    let Some(log) = entry.logs.container(&container) else {
+        return text(StatusCode::NOT_FOUND, "the simulated runtime has no logs");
+    };
+    let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
+    tokio::spawn(send(log, run, read, sender));
+    let frames = stream::unfold(receiver, |mut receiver| async {
+        let chunk = receiver.recv().await?;
+        Some((chunk.map(Frame::data), receiver))
+    });
+    respond(StatusCode::OK, StreamBody::new(frames).boxed())
+}
+
+fn text(status: StatusCode, text: &str) -> Response<Body> {
+    let body = Full::new(Bytes::copy_from_slice(text.as_bytes())).map_err(|never| match never {}).boxed();
+    respond(status, body)
+}
+
+fn respond(status: StatusCode, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
+}

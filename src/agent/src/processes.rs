@@ -1,0 +1,104 @@
+//! [`ProcessTable`]: which processes of this host belong to which container.
+//!
+//! The processes of a container are those of its process group, and everything that they have started.
+
+use std::collections::HashMap;
+
+/// How many parents of a process are looked at for that of its container.
+const PARENTS_MAX: usize = 64;
+
+/// The pid of a container's first process, which leads a process group, and when that was started.
+pub(crate) type FirstProcess = (i32, u64);
+
+/// A process, as `/proc/PID/stat` describes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Process {
+    parent: i32,
+    group: i32,
+    /// Its CPU time and that of its children that have exited.
+    pub(crate) ticks: u64,
+    started: u64,
+}
+
+/// By pid.
+#[derive(Debug, Default)]
+pub(crate) struct ProcessTable(HashMap<i32, Process>);
+
+impl ProcessTable {
+    /// All processes of this host that can be read.
+    pub(crate) fn read() -> Self {
+        let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+        let processes = pids.filter_map(|pid| {
+            let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+            Some((pid, parse(&text)?))
+        });
+        Self(processes.collect())
+    }
+
+    /// The processes of some containers, with their pid and their container.
+    pub(crate) fn of(&self, containers: impl IntoIterator<Item = FirstProcess>) -> Vec<(i32, Process, FirstProcess)> {
+        // The pid may belong to another process by now.
+        let is_first = |(pid, started): &FirstProcess| self.0.get(pid).is_some_and(|it| it.started == *started);
+        let groups: HashMap<i32, FirstProcess> =
+            containers.into_iter().filter(is_first).map(|first| (first.0, first)).collect();
+        if groups.is_empty() {
+            return Vec::new();
+        }
+        let found =
+            self.0.iter().filter_map(|(pid, process)| Some((*pid, *process, self.container(process, &groups)?)));
+        found.collect()
+    }
+
+    /// The container whose process group the process or one of its parents belongs to.
+    fn container(&self, process: &Process, groups: &HashMap<i32, FirstProcess>) -> Option<FirstProcess> {
+        let mut at = process;
+        for _ in 0..PARENTS_MAX {
+            if let Some(container) = groups.get(&at.group) {
+                return Some(*container);
+            }
+            at = self.0.get(&at.parent)?;
+        }
+        None
+    }
+}
+
+fn parse(stat: &str) -> Option<Process> {
+    // The name of the command is in parentheses, and may itself contain parentheses.
+    let (_, rest) = stat.rsplit_once(") ")?;
+    let fields: Vec<&str> = rest.split_whitespace().collect();
+    let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
+    let id = |at: usize| fields.get(at)?.parse::<i32>().ok();
+    let ticks = number(11)? + number(12)? + number(13)? + number(14)?;
+    Some(Process { parent: id(1)?, group: id(2)?, ticks, started: number(19)? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Processes belong to a container by their group or by a parent. Others do not, and a loop of parents ends.
+    #[test]
+    fn processes_are_assigned_to_containers() {
+        let process = |parent, group| Process { parent, group, ticks: 1, started: 5 };
+        let table = ProcessTable(HashMap::from([
+            (10, process(1, 10)),
+            (11, process(10, 11)),
+            (12, process(11, 12)),
+            (13, process(1, 10)),
+            (14, process(1, 14)),
+            (15, process(16, 15)),
+            (16, process(15, 16)),
+        ]));
+        let mut found: Vec<i32> = table.of([(10, 5), (14, 4)]).iter().map(|(pid, ..)| *pid).collect();
+        found.sort_unstable();
+        assert_eq!(found, [10, 11, 12, 13], "14 was started at another time");
+    }
+
+    #[test]
+    fn files_of_the_kernel_are_read() {
+        let stat = "7 (a) b) S 1 7 7 0 -1 4194560 100 0 0 0 3 4 5 6 20 0 1 0 999 1000 200 18446744073709551615";
+        assert_eq!(parse(stat), Some(Process { parent: 1, group: 7, ticks: 18, started: 999 }));
+        assert_eq!(parse("7 (a) S 1"), None);
+    }
+}

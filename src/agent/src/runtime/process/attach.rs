@@ -1,0 +1,149 @@
+//! Attaches clients to running containers: to their output from now on, and to their standard input if they have one.
+//!
+//! The input is a named pipe beside those of the output. With `stdinOnce` only the agent keeps it open, so that it ends
+//! with the first client, or with the agent. Otherwise the container itself does.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
+use tokio::io::AsyncWriteExt;
+use tokio::net::unix::pipe;
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::{RecvError, TryRecvError};
+
+use crate::durable;
+use crate::logs::ContainerLog;
+use crate::logs::write::Stream;
+use crate::pod::Container;
+use crate::runtime::process::exec::{PodCommands, pass, running};
+use crate::runtime::process::record::PodState;
+use crate::runtime::process::terminal::follow_size;
+use crate::status::{ContainerState, Observation};
+use crate::streaming::{Outcome, Output, Streams};
+
+/// The named pipe of a container's standard input.
+pub(super) fn input_pipe(log: &ContainerLog) -> PathBuf {
+    log.directory.join("stdin")
+}
+
+/// Creates the pipe of a new container. The result keeps it open until the first client has left.
+pub(super) fn create_input(log: &ContainerLog, container: &Container) -> io::Result<Option<File>> {
+    if !container.stdin {
+        return Ok(None);
+    }
+    let path = input_pipe(log);
+    durable::remove_optional(&path)?;
+    mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
+    if container.stdin_once { OpenOptions::new().read(true).write(true).open(path).map(Some) } else { Ok(None) }
+}
+
+/// Lets the input of a container with `stdinOnce` end when the client leaves.
+struct OnlyClient<'a> {
+    state: &'a PodState,
+    container: &'a str,
+}
+
+impl Drop for OnlyClient<'_> {
+    fn drop(&mut self) {
+        self.state.set_input(self.container, None);
+    }
+}
+
+impl PodCommands {
+    /// Connects a client to a running container until that has ended. Dropping the future detaches the client.
+    pub(crate) async fn attach(&self, container: &str, streams: Streams) -> Outcome {
+        let Some(log) = self.state.logs.container(container) else {
+            return Outcome::Failed("the container has no output".to_owned());
+        };
+        let live = log.live.subscribe();
+        let Streams { stdin, stdout, stderr, size } = streams;
+        let mut seen = self.state.seen();
+        let run = running(&seen.borrow(), container);
+        let terminal = terminal_of(&seen.borrow(), container);
+        let ends = async {
+            drop(seen.wait_for(|seen| run.is_none() || running(seen, container) != run).await);
+        };
+        let input = async {
+            if stdin.is_some() {
+                let client = OnlyClient { state: &self.state, container };
+                // This fails if the container has no input, or does not read it any more.
+                if let Ok(to) = pipe::OpenOptions::new().open_sender(input_pipe(&log)) {
+                    pass(stdin, Some(to)).await;
+                }
+                drop(client);
+            }
+            std::future::pending::<()>().await;
+        };
+        let resize = async {
+            if let Some(terminal) = terminal {
+                // It must not stay open: the output of the container would not end.
+                follow_size(|| open_terminal(&terminal).ok(), size).await;
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = show(live, stdout, stderr, ends) => {}
+            () = input => {}
+            () = resize => {}
+        }
+        Outcome::Exited { code: 0, command: String::new() }
+    }
+}
+
+/// Sends the output to the client, until the container has ended and all was sent.
+async fn show(
+    mut live: Receiver<(Stream, Bytes)>,
+    mut stdout: Option<Output>,
+    mut stderr: Option<Output>,
+    ends: impl Future<Output = ()>,
+) {
+    let mut ends = std::pin::pin!(ends);
+    let mut has_ended = false;
+    loop {
+        let part = if has_ended {
+            live.try_recv().map_err(|error| match error {
+                TryRecvError::Lagged(parts) => RecvError::Lagged(parts),
+                TryRecvError::Empty | TryRecvError::Closed => RecvError::Closed,
+            })
+        } else {
+            tokio::select! {
+                part = live.recv() => part,
+                () = &mut ends => {
+                    has_ended = true;
+                    continue;
+                }
+            }
+        };
+        let (stream, bytes) = match part {
+            Ok(part) => part,
+            Err(RecvError::Lagged(_)) => continue,
+            Err(RecvError::Closed) => return,
+        };
+        let to = match stream {
+            Stream::Stdout => &mut stdout,
+            Stream::Stderr => &mut stderr,
+        };
+        if let Some(to) = to
+            && (to.write_all(&bytes).await.is_err() || to.flush().await.is_err())
+        {
+            return;
+        }
+    }
+}
+
+/// The standard input of a container's process, which is its terminal if it has one.
+fn terminal_of(seen: &Observation, container: &str) -> Option<PathBuf> {
+    let record = seen.records().find(|it| it.name == container)?;
+    let ContainerState::Running { process: Some(process), .. } = &record.state else { return None };
+    let path = std::fs::read_link(format!("/proc/{}/fd/0", process.pid)).ok()?;
+    path.starts_with("/dev/pts").then_some(path)
+}
+
+fn open_terminal(path: &Path) -> io::Result<File> {
+    let flags = i32::try_from((OFlags::NOCTTY | OFlags::NONBLOCK).bits()).map_err(io::Error::other)?;
+    OpenOptions::new().read(true).write(true).custom_flags(flags).open(path)
+}

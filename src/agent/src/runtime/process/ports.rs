@@ -1,0 +1,162 @@
+//! Connections to the ports of a pod.
+//!
+//! Pods share the network of the host, with each other and with programs that belong to nobody's pod. So a port is that of
+//! a pod if one of its processes listens there.
+
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use crate::processes::{FirstProcess, ProcessTable};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connections whose address is looked for at a time. That reads a file of every process on the host.
+static LOOKUPS: Semaphore = Semaphore::const_new(2);
+/// The state of a socket in `/proc/net/tcp`.
+const LISTENING: &str = "0A";
+
+/// Connects to a port on which a process of these containers listens.
+///
+/// # Errors
+/// No process of theirs listens there, or it does not accept the connection.
+pub(crate) async fn connect(containers: Vec<FirstProcess>, port: u16) -> io::Result<TcpStream> {
+    let addresses = {
+        let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
+        // Reading would delay other tasks. It goes on if nobody waits for the connection any more.
+        let lookup = move || {
+            let _permit = permit;
+            addresses_of(containers, port)
+        };
+        tokio::task::spawn_blocking(lookup).await?
+    };
+    let mut result = Err(io::ErrorKind::ConnectionRefused.into());
+    for address in addresses {
+        result = match timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await {
+            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Err(error)) => Err(error),
+            Err(_elapsed) => Err(io::ErrorKind::TimedOut.into()),
+        };
+    }
+    result
+}
+
+/// The addresses that lead to the containers at this port.
+fn addresses_of(containers: Vec<FirstProcess>, port: u16) -> Vec<IpAddr> {
+    let mut listeners = HashMap::new();
+    for table in ["/proc/self/net/tcp", "/proc/self/net/tcp6"] {
+        let table = std::fs::read_to_string(table).unwrap_or_default();
+        listeners.extend(table.lines().filter_map(listener).filter(|(_, address)| address.port() == port));
+    }
+    if listeners.is_empty() {
+        return Vec::new();
+    }
+    let mut own = Vec::new();
+    for (pid, ..) in ProcessTable::read().of(containers) {
+        let files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        let sockets = files.filter_map(|file| socket(std::fs::read_link(file.path()).ok()?.to_str()?));
+        own.extend(sockets.filter_map(|socket| listeners.remove(&socket)).map(|address| address.ip()));
+    }
+    let others: Vec<IpAddr> = listeners.values().map(SocketAddr::ip).collect();
+    reachable(&own, &others)
+}
+
+/// Where to connect to sockets that listen on `own` addresses, without reaching one of the `others`.
+fn reachable(own: &[IpAddr], others: &[IpAddr]) -> Vec<IpAddr> {
+    let (v4, v6) = (IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST));
+    let is_others = |address: &IpAddr| {
+        others.iter().any(|other| other == address || other.is_unspecified() && other.is_ipv4() == address.is_ipv4())
+    };
+    let candidates = own.iter().flat_map(|address| match address {
+        IpAddr::V4(any) if any.is_unspecified() => vec![v4],
+        // It mostly accepts both, and the host may have no IPv6.
+        IpAddr::V6(any) if any.is_unspecified() => vec![v4, v6],
+        one => vec![*one],
+    });
+    let candidates: BTreeSet<IpAddr> = candidates.filter(|address| !is_others(address)).collect();
+    candidates.into_iter().collect()
+}
+
+/// The inode of a socket, from the target of a link in `/proc/PID/fd`.
+fn socket(target: &str) -> Option<u64> {
+    target.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+}
+
+/// The inode and the address of a listening socket, from a line of `/proc/net/tcp` or `tcp6`.
+fn listener(line: &str) -> Option<(u64, SocketAddr)> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let [_, local, _, state, _, _, _, _, _, inode, ..] = fields.as_slice() else { return None };
+    if *state != LISTENING {
+        return None;
+    }
+    let (address, port) = local.split_once(':')?;
+    // Words of the host's byte order that contain the address in network order.
+    let word = |at: usize| Some(u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    let address = if address.len() == 8 {
+        IpAddr::from(word(0)?)
+    } else {
+        let words = [word(0)?, word(8)?, word(16)?, word(24)?];
+        IpAddr::from(<[u8; 16]>::try_from(words.concat()).ok()?).to_canonical()
+    };
+    Some((inode.parse().ok()?, SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+    use crate::runtime::process::start_ticks;
+
+    #[test]
+    fn listening_sockets_are_read() {
+        let line = |address: &str, state: &str| {
+            format!("   0: {address} 00000000:0000 {state} 00000000:00000000 00:00000000 00000000  1000 0 4711 1 0 100")
+        };
+        let found = |address: &str| listener(&line(address, "0A")).map(|(inode, address)| (inode, address.to_string()));
+        // Numbers of a little-endian host.
+        if cfg!(target_endian = "little") {
+            assert_eq!(found("0100007F:1F90"), Some((4711, "127.0.0.1:8080".to_owned())));
+            assert_eq!(found("00000000000000000000000001000000:0050"), Some((4711, "[::1]:80".to_owned())));
+            assert_eq!(found("0000000000000000FFFF00000100007F:0050"), Some((4711, "127.0.0.1:80".to_owned())));
+        }
+        assert_eq!(listener(&line("0100007F:1F90", "01")), None, "a connection");
+        assert_eq!(listener("  sl  local_address rem_address   st tx_queue"), None);
+        assert_eq!((socket("socket:[4711]"), socket("/dev/null")), (Some(4711), None));
+    }
+
+    /// A socket for all addresses is reached by loopback, unless that leads to somebody else.
+    #[test]
+    fn sockets_of_others_are_not_reached() {
+        let ip = |text: &str| text.parse::<IpAddr>().expect("an address");
+        for (own, others, expected) in [
+            (&["0.0.0.0"][..], &[][..], &["127.0.0.1"][..]),
+            (&["::"], &[], &["127.0.0.1", "::1"]),
+            (&["::"], &["127.0.0.1"], &["::1"]),
+            (&["::"], &["0.0.0.0"], &["::1"]),
+            (&["10.0.0.7"], &["127.0.0.1"], &["10.0.0.7"]),
+            (&["0.0.0.0"], &["127.0.0.1"], &[]),
+            (&["0.0.0.0"], &["0.0.0.0"], &[]),
+            (&[], &["0.0.0.0"], &[]),
+        ] {
+            let list = |texts: &[&str]| texts.iter().map(|text| ip(text)).collect::<Vec<_>>();
+            assert_eq!(reachable(&list(own), &list(others)), list(expected), "{own:?} {others:?}");
+        }
+    }
+
+    /// The test is the container: its own port is reached, and as part of no container it is refused.
+    #[tokio::test]
+    async fn only_ports_of_the_containers_are_reached() {
+        let server = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let port = server.local_addr().expect("bound").port();
+        let leader = rustix::process::getpgrp().as_raw_nonzero().get();
+        let started = start_ticks(leader).expect("the first process of the group");
+        connect(vec![(leader, started)], port).await.expect("its own port");
+        let refused = connect(vec![(leader, started + 1)], port).await.expect_err("of no container");
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+    }
+}

@@ -1,0 +1,50 @@
+//! [`Terminal`]: a pseudo-terminal, from the side of its user.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+use rustix::termios::{Winsize, tcsetwinsize};
+use tokio::net::unix::pipe;
+use tokio::sync::watch;
+
+use crate::keeper::terminal;
+use crate::streaming::TerminalSize;
+
+pub(super) struct Terminal {
+    /// What the user types.
+    pub(super) input: pipe::Sender,
+    /// What the terminal shows. Reading fails once no process has the terminal open.
+    pub(super) output: pipe::Receiver,
+    pub(super) control: File,
+}
+
+impl Terminal {
+    /// Opens a new terminal. The second part is for the processes in it.
+    pub(super) fn open() -> io::Result<(Self, OwnedFd)> {
+        let (user, processes) = terminal::open()?;
+        fcntl_setfl(&user, fcntl_getfl(&user)? | OFlags::NONBLOCK)?;
+        let control = File::from(user);
+        // For the event loop a terminal is like a pipe.
+        let input = pipe::Sender::from_file_unchecked(control.try_clone()?)?;
+        let output = pipe::Receiver::from_file_unchecked(control.try_clone()?)?;
+        Ok((Self { input, output, control }, processes))
+    }
+}
+
+/// Gives a terminal each new size of its user's window. `open` returns the terminal; `None` if it is gone.
+pub(super) async fn follow_size<T: AsFd>(open: impl Fn() -> Option<T>, mut size: watch::Receiver<TerminalSize>) {
+    loop {
+        let TerminalSize { columns, rows } = *size.borrow_and_update();
+        if columns > 0
+            && rows > 0
+            && let Some(terminal) = open()
+        {
+            let _gone = tcsetwinsize(terminal, Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 });
+        }
+        if size.changed().await.is_err() {
+            return;
+        }
+    }
+}

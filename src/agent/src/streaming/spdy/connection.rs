@@ -1,0 +1,325 @@
+//! [`Connection`]: the streams that a client opens in a connection.
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use thiserror::Error;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, interval_at, timeout};
+use tracing::debug;
+
+use crate::streaming::spdy::frame::{Decoder, FrameError, Received, ResetStatus, Sent, encode};
+use crate::streaming::spdy::headers::Headers;
+
+/// A forwarded connection has two streams. Browsers and load generators open hundreds.
+const STREAMS_MAX: usize = 2_048;
+/// Data of a connection that waits for the readers of its streams. With more, the client waits.
+const UNREAD_BYTES_MAX: usize = 1024 * 1024;
+/// What a piece of data takes beside its bytes.
+const PIECE_OVERHEAD: usize = 128;
+/// Frames that wait to be sent.
+const UNSENT_FRAMES_MAX: usize = 8;
+/// Bytes that are sent at once.
+const WRITE_BYTES: usize = 64 * 1024;
+/// A client that is gone is noticed when something is sent to it.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a client has to close the connection after the last stream. Closing it earlier could discard what the client
+/// has not read yet.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Error)]
+enum ConnectionError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+}
+
+/// The connection has ended, or the client has reset the stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[error("the client has closed the stream")]
+pub(crate) struct Closed;
+
+/// The connection ends when it is dropped.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    opened: mpsc::Receiver<Stream>,
+    last_stream: u32,
+    frames: mpsc::Sender<Sent>,
+    task: JoinHandle<()>,
+}
+
+/// A stream that the client has opened. It waits for [`StreamWriter::accept`] or [`StreamWriter::reset`].
+#[derive(Debug)]
+pub(crate) struct Stream {
+    pub(crate) headers: Headers,
+    pub(crate) reader: StreamReader,
+    pub(crate) writer: StreamWriter,
+    pub(crate) gone: Gone,
+}
+
+#[derive(Debug)]
+pub(crate) struct StreamReader {
+    /// Limited by the permits of the pieces.
+    pieces: mpsc::UnboundedReceiver<Piece>,
+    _gone: Gone,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct StreamWriter {
+    id: u32,
+    frames: mpsc::Sender<Sent>,
+}
+
+/// Notices that the client has reset the stream, or that the connection has ended. While it exists, the stream counts as
+/// open.
+#[derive(Debug, Clone)]
+pub(crate) struct Gone(watch::Receiver<()>);
+
+#[derive(Debug)]
+struct Piece {
+    data: Bytes,
+    _memory: OwnedSemaphorePermit,
+}
+
+/// The connection's side of an open stream.
+struct Open {
+    /// `None` once the client has sent the end.
+    pieces: Option<mpsc::UnboundedSender<Piece>>,
+    /// Dropped when the client resets the stream.
+    present: watch::Sender<()>,
+}
+
+impl Connection {
+    pub(crate) fn start(io: impl AsyncRead + AsyncWrite + Send + 'static) -> Self {
+        let (frames, unsent) = mpsc::channel(UNSENT_FRAMES_MAX);
+        let (sender, opened) = mpsc::channel(1);
+        let replies = frames.clone();
+        let task = tokio::spawn(async move {
+            let (reader, writer) = tokio::io::split(io);
+            let ended = tokio::select! {
+                ended = read(reader, replies, sender) => ended,
+                ended = write(writer, unsent) => ended.map_err(ConnectionError::from),
+            };
+            if let Err(error) = ended {
+                debug!(%error, "a SPDY connection has failed");
+            }
+        });
+        Self { opened, last_stream: 0, frames, task }
+    }
+
+    /// The next stream that the client opens. `None` after the end of the connection.
+    pub(crate) async fn next(&mut self) -> Option<Stream> {
+        let stream = self.opened.recv().await?;
+        self.last_stream = stream.writer.id;
+        Some(stream)
+    }
+
+    /// Ends the connection after all of its streams. Usually the client closes it first.
+    pub(crate) async fn close(mut self) {
+        self.opened.close();
+        if timeout(CLOSE_TIMEOUT, self.frames.closed()).await.is_ok() {
+            return;
+        }
+        let end = async {
+            let _closed = self.frames.send(Sent::GoAway { last_stream: self.last_stream }).await;
+            self.frames.closed().await;
+        };
+        let _stuck = timeout(CLOSE_TIMEOUT, end).await;
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl StreamReader {
+    /// The next data from the client. `None` after its end, and if the client is gone.
+    pub(crate) async fn read(&mut self) -> Option<Bytes> {
+        poll_fn(|context| self.poll_read(context)).await
+    }
+
+    pub(super) fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        self.pieces.poll_recv(context).map(|piece| piece.map(|piece| piece.data))
+    }
+}
+
+impl StreamWriter {
+    pub(crate) fn id(&self) -> u32 {
+        self.id
+    }
+
+    /// Accepts the stream. The client waits for it.
+    pub(crate) async fn accept(&self) -> Result<(), Closed> {
+        self.send(Sent::Reply { stream: self.id }).await
+    }
+
+    pub(crate) async fn write(&self, data: Bytes) -> Result<(), Closed> {
+        if data.is_empty() {
+            return Ok(());
+        }
+        self.send(self.data(data)).await
+    }
+
+    pub(super) const fn data(&self, data: Bytes) -> Sent {
+        Sent::Data { stream: self.id, data, fin: false }
+    }
+
+    /// Waits for a place in the queue of the connection.
+    pub(super) async fn reserve(self) -> Result<mpsc::OwnedPermit<Sent>, Closed> {
+        self.frames.reserve_owned().await.map_err(|_closed| Closed)
+    }
+
+    /// Ends what is sent to the client. The client may still send.
+    pub(crate) async fn finish(&self) -> Result<(), Closed> {
+        self.send(Sent::Data { stream: self.id, data: Bytes::new(), fin: true }).await
+    }
+
+    /// Ends the stream in both directions, or refuses a new one.
+    pub(crate) async fn reset(&self) -> Result<(), Closed> {
+        self.send(Sent::Reset { stream: self.id, status: ResetStatus::Cancel }).await
+    }
+
+    async fn send(&self, frame: Sent) -> Result<(), Closed> {
+        self.frames.send(frame).await.map_err(|_unsent| Closed)
+    }
+}
+
+impl Gone {
+    pub(crate) async fn wait(&mut self) {
+        while self.0.changed().await.is_ok() {}
+    }
+}
+
+/// Reads frames until the client closes the connection.
+async fn read(
+    mut reader: impl AsyncRead + Unpin,
+    replies: mpsc::Sender<Sent>,
+    opened: mpsc::Sender<Stream>,
+) -> Result<(), ConnectionError> {
+    let mut decoder = Decoder::new();
+    let mut streams = Streams {
+        open: HashMap::new(),
+        last: 0,
+        refuses: false,
+        memory: Arc::new(Semaphore::new(UNREAD_BYTES_MAX)),
+        replies,
+        opened,
+    };
+    loop {
+        while let Some(frame) = decoder.next()? {
+            streams.receive(frame).await;
+        }
+        if reader.read_buf(decoder.space()).await? == 0 {
+            return Ok(());
+        }
+    }
+}
+
+struct Streams {
+    open: HashMap<u32, Open>,
+    /// The newest stream. The ids of a client are odd and increase.
+    last: u32,
+    /// The client has announced the end of the connection.
+    refuses: bool,
+    memory: Arc<Semaphore>,
+    replies: mpsc::Sender<Sent>,
+    opened: mpsc::Sender<Stream>,
+}
+
+impl Streams {
+    async fn receive(&mut self, frame: Received) {
+        match frame {
+            Received::Open { stream, headers, fin } => self.open(stream, headers, fin).await,
+            Received::Data { stream, data, fin } => self.data(stream, data, fin).await,
+            Received::Reset { stream } => {
+                self.open.remove(&stream);
+            }
+            Received::Ping(id) if id % 2 == 1 => self.reply(Sent::Ping(id)).await,
+            Received::Ping(_answer) => {}
+            Received::GoAway => self.refuses = true,
+        }
+    }
+
+    async fn open(&mut self, id: u32, headers: Headers, fin: bool) {
+        if self.refuses {
+            return;
+        }
+        if id.is_multiple_of(2) || id <= self.last {
+            return self.reply(Sent::Reset { stream: id, status: ResetStatus::ProtocolError }).await;
+        }
+        self.last = id;
+        self.open.retain(|_id, open| !open.present.is_closed());
+        if self.open.len() >= STREAMS_MAX {
+            return self.reply(Sent::Reset { stream: id, status: ResetStatus::RefusedStream }).await;
+        }
+        let (sender, pieces) = mpsc::unbounded_channel();
+        let (present, gone) = watch::channel(());
+        let writer = StreamWriter { id, frames: self.replies.clone() };
+        let gone = Gone(gone);
+        let reader = StreamReader { pieces, _gone: gone.clone() };
+        let stream = Stream { headers, reader, writer, gone };
+        if self.opened.send(stream).await.is_err() {
+            return self.reply(Sent::Reset { stream: id, status: ResetStatus::RefusedStream }).await;
+        }
+        self.open.insert(id, Open { pieces: (!fin).then_some(sender), present });
+    }
+
+    async fn data(&mut self, id: u32, data: Bytes, fin: bool) {
+        // The stream may have ended here before the client knew.
+        let Some(open) = self.open.get_mut(&id) else { return };
+        if !data.is_empty()
+            && let Some(pieces) = &open.pieces
+            && !pieces.is_closed()
+            && let Ok(size) = u32::try_from(data.len() + PIECE_OVERHEAD)
+            && let Ok(memory) = self.memory.clone().acquire_many_owned(size).await
+        {
+            let _no_reader = pieces.send(Piece { data, _memory: memory });
+        }
+        if fin {
+            open.pieces = None;
+        }
+    }
+
+    async fn reply(&self, frame: Sent) {
+        let _ending = self.replies.send(frame).await;
+    }
+}
+
+/// Sends frames until the last one is sent.
+async fn write(mut writer: impl AsyncWrite + Unpin, mut unsent: mpsc::Receiver<Sent>) -> io::Result<()> {
+    let mut buffer = BytesMut::new();
+    let mut replied = false;
+    let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
+    // The ids of a server are even.
+    let mut ping = 0;
+    loop {
+        let mut next = tokio::select! {
+            frame = unsent.recv() => frame,
+            _due = pings.tick() => {
+                ping = if ping < 1 << 30 { ping + 2 } else { 2 };
+                Some(Sent::Ping(ping))
+            }
+        };
+        let mut is_last = next.is_none();
+        while let Some(frame) = next {
+            encode(&frame, &mut replied, &mut buffer);
+            is_last = matches!(frame, Sent::GoAway { .. });
+            next = if is_last || buffer.len() >= WRITE_BYTES { None } else { unsent.try_recv().ok() };
+        }
+        writer.write_all_buf(&mut buffer).await?;
+        writer.flush().await?;
+        if is_last {
+            return writer.shutdown().await;
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! The frames of SPDY/3.1: [`Decoder`] and [`encode`]. Neither does IO.
+//!
+//! The content of a DATA frame is handed on in pieces as it arrives, so its length costs no memory.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use thiserror::Error;
+
+use crate::streaming::spdy::headers::{HeaderReader, Headers};
+
+/// Content of a control frame. Only headers are longer than a few bytes.
+const CONTROL_BYTES_MAX: usize = 64 * 1024;
+/// Content of a DATA frame that is handed on at once.
+pub(super) const PIECE_BYTES_MAX: usize = 32 * 1024;
+
+const VERSION: u16 = 3;
+const CONTROL_BIT: u16 = 0x8000;
+const FIN: u8 = 1;
+
+const SYN_STREAM: u16 = 1;
+const SYN_REPLY: u16 = 2;
+const RST_STREAM: u16 = 3;
+const SETTINGS: u16 = 4;
+const PING: u16 = 6;
+const GOAWAY: u16 = 7;
+const HEADERS: u16 = 8;
+const WINDOW_UPDATE: u16 = 9;
+
+/// Why a stream was reset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ResetStatus {
+    ProtocolError = 1,
+    RefusedStream = 3,
+    Cancel = 5,
+}
+
+/// The connection cannot be read after an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub(super) enum FrameError {
+    #[error("invalid SPDY frame of type {0}")]
+    Invalid(u16),
+    #[error("SPDY version {0} is not supported")]
+    Version(u16),
+    #[error("invalid headers in a SPDY frame")]
+    Headers,
+    #[error("a SPDY frame is too large")]
+    TooLarge,
+}
+
+/// A frame from the client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Received {
+    /// The client opens a stream.
+    Open {
+        stream: u32,
+        headers: Headers,
+        fin: bool,
+    },
+    Data {
+        stream: u32,
+        data: Bytes,
+        fin: bool,
+    },
+    Reset {
+        stream: u32,
+    },
+    Ping(u32),
+    /// The client opens no further streams.
+    GoAway,
+}
+
+/// A frame to the client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Sent {
+    /// Accepts a stream.
+    Reply {
+        stream: u32,
+    },
+    Data {
+        stream: u32,
+        data: Bytes,
+        fin: bool,
+    },
+    Reset {
+        stream: u32,
+        status: ResetStatus,
+    },
+    Ping(u32),
+    GoAway {
+        last_stream: u32,
+    },
+}
+
+/// The part of a DATA frame that has not arrived yet.
+struct Rest {
+    stream: u32,
+    bytes: usize,
+    fin: bool,
+}
+
+pub(super) struct Decoder {
+    buffer: BytesMut,
+    rest: Option<Rest>,
+    headers: HeaderReader,
+}
+
+impl Decoder {
+    pub(super) fn new() -> Self {
+        Self { buffer: BytesMut::new(), rest: None, headers: HeaderReader::new() }
+    }
+
+    /// Where to append what the client sends. To be called after [`Self::next`] has returned `None`.
+    pub(super) fn space(&mut self) -> &mut BytesMut {
+        self.buffer.reserve(PIECE_BYTES_MAX);
+        &mut self.buffer
+    }
+
+    /// The next frame, or `None` if more bytes are needed.
+    pub(super) fn next(&mut self) -> Result<Option<Received>, FrameError> {
+        loop {
+            if let Some(rest) = self.rest.take() {
+                return Ok(self.data(rest));
+            }
+            let Some([a, b, c, d, flags, length @ ..]) = self.buffer.first_chunk::<8>().copied() else {
+                return Ok(None);
+            };
+            let length = length.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
+            let (first, second) = (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]));
+            if first & CONTROL_BIT == 0 {
+                let stream = u32::from_be_bytes([a, b, c, d]);
+                if stream == 0 {
+                    return Err(FrameError::Invalid(0));
+                }
+                self.buffer.advance(8);
+                self.rest = Some(Rest { stream, bytes: length, fin: flags & FIN != 0 });
+                continue;
+            }
+            if first & !CONTROL_BIT != VERSION {
+                return Err(FrameError::Version(first & !CONTROL_BIT));
+            }
+            if length > CONTROL_BYTES_MAX {
+                return Err(FrameError::TooLarge);
+            }
+            if self.buffer.len() < 8 + length {
+                return Ok(None);
+            }
+            self.buffer.advance(8);
+            let content = self.buffer.split_to(length);
+            if let Some(frame) = self.control(second, flags, &content)? {
+                return Ok(Some(frame));
+            }
+        }
+    }
+
+    fn data(&mut self, rest: Rest) -> Option<Received> {
+        let Rest { stream, bytes, fin } = rest;
+        let size = bytes.min(self.buffer.len()).min(PIECE_BYTES_MAX);
+        if size == 0 && bytes > 0 {
+            self.rest = Some(rest);
+            return None;
+        }
+        // A copy, since a small piece would keep the whole buffer.
+        let data = Bytes::copy_from_slice(&self.buffer[..size]);
+        self.buffer.advance(size);
+        if size == bytes {
+            return Some(Received::Data { stream, data, fin });
+        }
+        self.rest = Some(Rest { bytes: bytes - size, ..rest });
+        Some(Received::Data { stream, data, fin: false })
+    }
+
+    /// Reads a control frame. `None` if it has no meaning for a server.
+    fn control(&mut self, kind: u16, flags: u8, mut content: &[u8]) -> Result<Option<Received>, FrameError> {
+        let invalid = || FrameError::Invalid(kind);
+        let mut number = || content.try_get_u32().map_err(|_short| invalid());
+        match kind {
+            SYN_STREAM => {
+                let (stream, _associated) = (number()? & !(1 << 31), number()?);
+                // Priority and slot.
+                content.try_get_u16().map_err(|_short| invalid())?;
+                let headers = self.headers.read(content)?;
+                if stream == 0 {
+                    return Err(invalid());
+                }
+                Ok(Some(Received::Open { stream, headers, fin: flags & FIN != 0 }))
+            }
+            SYN_REPLY | HEADERS => {
+                number()?;
+                // A part of the connection's compressed headers, so the next ones depend on it.
+                self.headers.read(content)?;
+                Ok(None)
+            }
+            RST_STREAM => Ok(Some(Received::Reset { stream: number()? })),
+            PING => Ok(Some(Received::Ping(number()?))),
+            GOAWAY => Ok(Some(Received::GoAway)),
+            // Clients of Kubernetes neither have a window nor send settings.
+            SETTINGS | WINDOW_UPDATE => Ok(None),
+            _ => Err(invalid()),
+        }
+    }
+}
+
+/// Headers of a reply, which are always empty, as a stored block of deflate and an empty one that ends it. The first
+/// reply of a connection begins its compressed stream.
+const ZLIB_START: [u8; 2] = [0x78, 0x01];
+const NO_HEADERS: [u8; 14] = [0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
+
+/// Appends a frame. `replied` says whether the connection had a reply before.
+pub(super) fn encode(frame: &Sent, replied: &mut bool, buffer: &mut BytesMut) {
+    let mut control = |kind: u16, numbers: &[u32], extra: usize| {
+        buffer.put_u16(CONTROL_BIT | VERSION);
+        buffer.put_u16(kind);
+        buffer.put_u32(u32::try_from(numbers.len() * 4 + extra).unwrap_or_default());
+        numbers.iter().for_each(|number| buffer.put_u32(*number));
+    };
+    match frame {
+        Sent::Reply { stream } => {
+            let start: &[u8] = if *replied { &[] } else { &ZLIB_START };
+            *replied = true;
+            control(SYN_REPLY, &[*stream], start.len() + NO_HEADERS.len());
+            buffer.put_slice(start);
+            buffer.put_slice(&NO_HEADERS);
+        }
+        Sent::Data { stream, data, fin } => {
+            // The last frame carries the end of the stream.
+            let mut data = data.clone();
+            loop {
+                let piece = data.split_to(data.len().min(PIECE_BYTES_MAX));
+                buffer.put_u32(*stream);
+                let flags = if *fin && data.is_empty() { u32::from(FIN) << 24 } else { 0 };
+                buffer.put_u32(flags | u32::try_from(piece.len()).unwrap_or_default());
+                buffer.put_slice(&piece);
+                if data.is_empty() {
+                    break;
+                }
+            }
+        }
+        Sent::Reset { stream, status } => control(RST_STREAM, &[*stream, *status as u32], 0),
+        Sent::Ping(id) => control(PING, &[*id], 0),
+        Sent::GoAway { last_stream } => control(GOAWAY, &[*last_stream, 0], 0),
+    }
+}

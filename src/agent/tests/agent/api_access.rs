@@ -1,0 +1,65 @@
+//! How the programs of a pod reach the API of the control plane.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use quilt_agent::{AgentOptions, OnShutdown};
+use serde_json::json;
+
+use crate::support::{Agent, FakeControlPlane, LIMIT};
+
+/// Waits until a file has content that `accept` takes.
+async fn content(path: &Path, accept: impl Fn(&str) -> bool) -> String {
+    let waiting = async {
+        loop {
+            match std::fs::read_to_string(path) {
+                Ok(text) if accept(&text) => return text,
+                _ => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        }
+    };
+    tokio::time::timeout(LIMIT, waiting).await.unwrap_or_else(|_| panic!("{} in time", path.display()))
+}
+
+/// A container has the files that clients look for, and the token is replaced when the control plane signs with another
+/// key. The address of the API leads to another replica when one is gone.
+#[tokio::test]
+async fn containers_reach_the_api() {
+    let plane = FakeControlPlane::start(2).await;
+    let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.options("agent") });
+    let sources = json!([
+        {"serviceAccountToken": {"path": "token"}},
+        {"configMap": {"name": "kube-root-ca.crt"}},
+        {"downwardAPI": {"items": [{"path": "namespace", "fieldRef": {"fieldPath": "metadata.namespace"}}]}},
+    ]);
+    let at = "/var/run/secrets/kubernetes.io/serviceaccount";
+    let command = ["sh", "-c", "env > $QUILT_POD_DIR/new && mv $QUILT_POD_DIR/new $QUILT_POD_DIR/env; sleep 1000"];
+    let container = json!({"name": "main", "image": "none", "command": command,
+        "volumeMounts": [{"name": "access", "mountPath": at}]});
+    let volume = json!({"name": "access", "projected": {"sources": sources}});
+    let spec = json!({"terminationGracePeriodSeconds": 1, "containers": [container], "volumes": [volume]});
+    plane.place_spec("web", spec, json!({"files": {"access": {"ca.crt": "Y2E="}}, "token_key": "first"}));
+
+    let pod = plane.directory.path().join("agent/pods/uid-web");
+    let environment = content(&pod.join("env"), |_| true).await;
+    let environment: BTreeMap<&str, &str> = environment.lines().filter_map(|line| line.split_once('=')).collect();
+    let files = Path::new(environment["QUILT_ROOT"]).join(at.trim_start_matches('/'));
+    assert_eq!(content(&files.join("ca.crt"), |_| true).await, "ca");
+    assert_eq!(content(&files.join("namespace"), |_| true).await, "default");
+    assert_eq!(content(&files.join("token"), |_| true).await, "token 1");
+    plane.change(|state| state.assignments.get_mut("web").expect("placed")["materials"]["token_key"] = json!("second"));
+    content(&files.join("token"), |token| token == "token 2").await;
+
+    let [host, port] = ["KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"].map(|name| environment[name]);
+    let authority = reqwest::Certificate::from_pem(plane.authority.pem().as_bytes()).expect("a certificate");
+    let ask = async || {
+        let client = reqwest::Client::builder().no_proxy().add_root_certificate(authority.clone());
+        let client = client.build().expect("a client");
+        client.get(format!("https://{host}:{port}/api")).send().await.expect("an answer").status().as_u16()
+    };
+    assert_eq!(ask().await, 404);
+    plane.servers[0].kill();
+    assert_eq!(ask().await, 404);
+    agent.stop().await.expect("stops");
+}

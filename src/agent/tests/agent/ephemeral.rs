@@ -1,0 +1,48 @@
+//! Containers that users add to a running pod.
+
+use serde_json::{Value, json};
+
+use crate::support::{Agent, FakeControlPlane};
+
+fn status(report: &Value, name: &str) -> Value {
+    let mut statuses = report["pod_status"]["ephemeralContainerStatuses"].as_array().into_iter().flatten();
+    statuses.find(|status| status["name"] == name).cloned().unwrap_or_default()
+}
+
+/// An ephemeral container starts beside the others and is not restarted, whatever the policy of the pod. It has a log,
+/// and ends with the pod, also after a restart of the agent.
+#[tokio::test]
+async fn ephemeral_containers_join_a_running_pod() {
+    let plane = FakeControlPlane::start(1).await;
+    let agent = Agent::start(plane.options("data"));
+    let place = |ephemeral: Value| {
+        let main = json!({"name": "main", "command": ["/bin/sleep", "1000"]});
+        plane.place_spec("p", json!({"containers": [main], "ephemeralContainers": ephemeral}), json!({}));
+    };
+    place(json!([]));
+    plane.report("p", "running", |report| report["state"] == "running").await;
+    let short = json!({"name": "short", "command": ["/bin/sh", "-c", "echo $$0 looks; exit 3", "short"]});
+    let long = json!({"name": "long", "command": ["/bin/sleep", "1000"]});
+    place(json!([short]));
+    let has_exited = |report: &Value| status(report, "short")["state"]["terminated"]["exitCode"] == 3;
+    plane.report("p", "the short one has exited", has_exited).await;
+
+    // The control plane may send them in another order.
+    place(json!([long, short]));
+    let runs = |report: &Value| status(report, "long")["state"]["running"].is_object();
+    let report = plane.report("p", "the long one runs", runs).await;
+    assert!(has_exited(&report) && status(&report, "long")["ready"] == false, "{report}");
+    assert_eq!((&report["state"], &status(&report, "short")["restartCount"]), (&json!("running"), &json!(0)));
+    let client = plane.log_client(Some(&plane.authority));
+    let log = client.get(plane.log_url("/containerLogs/default/p/short").await).send().await.expect("a response");
+    assert_eq!(log.text().await.expect("text"), "short looks\n");
+
+    agent.stop().await.expect("stops");
+    let agent = Agent::start(plane.options("data"));
+    plane.terminate("p");
+    let ended = plane.report("p", "ended", |report| report["state"] == "failed").await;
+    let (before, after) = (status(&report, "long"), status(&ended, "long"));
+    assert!(after["state"]["terminated"].is_object(), "{ended}");
+    assert_eq!((&after["containerID"], &after["restartCount"]), (&before["containerID"], &json!(0)));
+    agent.stop().await.expect("stops");
+}

@@ -1,0 +1,227 @@
+//! Commands of clients in containers, over the WebSocket protocol of kubectl.
+
+use std::time::Duration;
+
+use quilt_agent::OnShutdown;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::support::{Agent, FakeControlPlane, LIMIT};
+
+const STDIN: u8 = 0;
+const STDOUT: u8 = 1;
+const STDERR: u8 = 2;
+const STATUS: u8 = 3;
+const RESIZE: u8 = 4;
+const CLOSE: u8 = 255;
+
+struct Client(reqwest::Upgraded);
+
+/// What a client has received until the connection was closed.
+struct Received {
+    stdout: String,
+    stderr: String,
+    status: Value,
+}
+
+async fn ask(plane: &FakeControlPlane, tail: &str, arguments: &[&str]) -> reqwest::Response {
+    let mut url = reqwest::Url::parse(&plane.log_url(tail).await).expect("a URL");
+    url.query_pairs_mut().extend_pairs(arguments.iter().map(|argument| ("command", argument)));
+    let request = plane.log_client(Some(&plane.authority)).get(url);
+    let request = request.header("connection", "Upgrade").header("upgrade", "websocket");
+    let request = request.header("sec-websocket-version", "13").header("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==");
+    request.header("sec-websocket-protocol", "other, v5.channel.k8s.io").send().await.expect("a response")
+}
+
+impl Client {
+    async fn open(plane: &FakeControlPlane, tail: &str, arguments: &[&str]) -> Self {
+        let answer = ask(plane, tail, arguments).await;
+        assert_eq!(answer.status(), 101);
+        // The example of RFC 6455.
+        assert_eq!(answer.headers()["sec-websocket-accept"], "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+        assert_eq!(answer.headers()["sec-websocket-protocol"], "v5.channel.k8s.io");
+        Self(answer.upgrade().await.expect("a WebSocket"))
+    }
+
+    async fn send(&mut self, channel: u8, payload: &[u8]) {
+        let length = u8::try_from(payload.len() + 1).expect("short") | 0x80;
+        let frame = [&[0x82, length, 0, 0, 0, 0, channel][..], payload].concat();
+        self.0.write_all(&frame).await.expect("sent");
+    }
+
+    /// The kind of the next frame, and its payload.
+    async fn frame(&mut self) -> (u8, Vec<u8>) {
+        let kind = self.0.read_u8().await.expect("a frame") & 0x0f;
+        let length = match self.0.read_u8().await.expect("a length") {
+            126 => u64::from(self.0.read_u16().await.expect("a length")),
+            127 => self.0.read_u64().await.expect("a length"),
+            short => u64::from(short),
+        };
+        let mut payload = vec![0; usize::try_from(length).expect("fits")];
+        self.0.read_exact(&mut payload).await.expect("the payload");
+        (kind, payload)
+    }
+
+    async fn finish(mut self) -> Received {
+        let mut channels = vec![Vec::new(); 4];
+        let receive = async {
+            loop {
+                match self.frame().await {
+                    (2, payload) => channels[usize::from(payload[0])].extend_from_slice(&payload[1..]),
+                    (8, _) => return,
+                    (9 | 10, _) => {}
+                    (kind, _) => panic!("a frame of kind {kind}"),
+                }
+            }
+        };
+        tokio::time::timeout(LIMIT, receive).await.expect("the command ends");
+        let text = |channel: u8| String::from_utf8(channels[usize::from(channel)].clone()).expect("text");
+        Received {
+            stdout: text(STDOUT),
+            stderr: text(STDERR),
+            status: serde_json::from_str(&text(STATUS)).expect("a Status"),
+        }
+    }
+}
+
+const ALL: &str = "/exec/default/p/uid-p/main?input=1&output=1&error=1";
+const TERMINAL: &str = "/exec/default/p/uid-p/main?input=1&output=1&error=1&tty=1";
+
+/// An agent that leaves no container.
+fn start(plane: &FakeControlPlane) -> Agent {
+    let mut options = plane.options("data");
+    options.on_shutdown = OnShutdown::StopPods;
+    Agent::start(options)
+}
+
+async fn running() -> (FakeControlPlane, Agent) {
+    let plane = FakeControlPlane::start(1).await;
+    let agent = start(&plane);
+    let container = json!({"name": "main", "command": ["/bin/sleep", "1000"],
+        "env": [{"name": "GREETING", "value": "good day"}]});
+    plane.place_spec("p", json!({"terminationGracePeriodSeconds": 1, "containers": [container]}), json!({}));
+    plane.report("p", "running", |report| report["state"] == "running").await;
+    (plane, agent)
+}
+
+/// A command sees the environment of its container and what the client sends, to its end. The client gets both outputs and
+/// the exit code.
+#[tokio::test]
+async fn a_command_has_streams_and_an_exit_code() {
+    let (plane, agent) = running().await;
+    let mut client = Client::open(&plane, ALL, &["sh", "-c", "cat; echo \"$GREETING\"; echo bad >&2; exit 3"]).await;
+    client.send(STDIN, b"hello ").await;
+    client.send(CLOSE, &[STDIN]).await;
+    let received = client.finish().await;
+    assert_eq!((received.stdout.as_str(), received.stderr.as_str()), ("hello good day\n", "bad\n"));
+    assert_eq!(received.status["details"]["causes"], json!([{"reason": "ExitCode", "message": "3"}]));
+
+    let large = Client::open(&plane, ALL, &["head", "-c", "3000000", "/dev/zero"]).await.finish().await;
+    assert_eq!((large.stdout.len(), &large.status["status"]), (3_000_000, &json!("Success")));
+    let missing = Client::open(&plane, ALL, &["no-such-program"]).await.finish().await;
+    let message = missing.status["message"].as_str().expect("a message");
+    assert!(message.contains("executable file not found in $PATH"), "{message}");
+    agent.stop().await.expect("stops");
+}
+
+/// A command in a terminal sees the size of the client's window, and what the user types.
+#[tokio::test]
+async fn a_command_has_a_terminal() {
+    let (plane, agent) = running().await;
+    let script = "until [ \"$(stty size)\" = '40 100' ]; do sleep 0.02; done; tty; read -r line; echo \"<$line>\" >&2";
+    let mut client = Client::open(&plane, TERMINAL, &["sh", "-c", script]).await;
+    client.send(RESIZE, br#"{"Width":100,"Height":40}"#).await;
+    client.send(STDIN, b"typed\n").await;
+    let received = client.finish().await;
+    assert!(received.stdout.contains("/dev/pts/") && received.stdout.ends_with("<typed>\r\n"), "{:?}", received.stdout);
+    assert_eq!(received.status["status"], "Success");
+    agent.stop().await.expect("stops");
+}
+
+fn is_alive(pid: &str) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+/// A command ends with its client, and with its container.
+#[tokio::test]
+async fn commands_end_with_their_client_and_container() {
+    let (plane, agent) = running().await;
+    for (tail, ends_with) in [(ALL, "client"), (TERMINAL, "client"), (ALL, "container")] {
+        let mut client = Client::open(&plane, tail, &["sh", "-c", "echo $$; sleep 1000"]).await;
+        let pid = loop {
+            let (kind, payload) = client.frame().await;
+            let text = String::from_utf8_lossy(payload.get(1..).unwrap_or_default()).trim().to_owned();
+            if kind == 2 && !text.is_empty() {
+                break text;
+            }
+        };
+        assert!(is_alive(&pid), "{pid}");
+        if ends_with == "client" {
+            drop(client);
+        } else {
+            plane.terminate("p");
+            let causes = client.finish().await.status["details"]["causes"].clone();
+            assert_eq!(causes, json!([{"reason": "ExitCode", "message": "137"}]));
+        }
+        let ended = async {
+            while is_alive(&pid) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(LIMIT, ended).await.expect("the command ends");
+    }
+    agent.stop().await.expect("stops");
+}
+
+/// A client sees the output of a container from then on, and writes its standard input. With `stdinOnce` that ends with the
+/// client.
+#[tokio::test]
+async fn clients_attach_to_containers() {
+    let plane = FakeControlPlane::start(1).await;
+    let agent = start(&plane);
+    let until_sized = "until [ \"$(stty size)\" = '40 100' ]; do sleep 0.02; done";
+    for (name, script, extras) in [
+        ("once", "cat; echo end >&2".to_owned(), json!({"stdin": true, "stdinOnce": true})),
+        ("typed", format!("{until_sized}; read -r line; echo \"<$line>\""), json!({"stdin": true, "tty": true})),
+    ] {
+        let mut container = json!({"name": "main", "command": ["/bin/sh", "-c", script]});
+        for (field, value) in extras.as_object().expect("an object") {
+            container[field] = value.clone();
+        }
+        plane.place_spec(name, json!({"restartPolicy": "Never", "containers": [container]}), json!({}));
+        plane.report(name, "running", |report| report["state"] == "running").await;
+        let tty = if name == "typed" { "&tty=1" } else { "" };
+        let tail = format!("/attach/default/{name}/uid-{name}/main?input=1&output=1&error=1{tty}");
+        let mut client = Client::open(&plane, &tail, &[]).await;
+        client.send(RESIZE, br#"{"Width":100,"Height":40}"#).await;
+        client.send(STDIN, b"hello\n").await;
+        client.send(CLOSE, &[STDIN]).await;
+        let received = client.finish().await;
+        assert_eq!(received.status["status"], "Success");
+        if name == "once" {
+            assert_eq!((received.stdout.as_str(), received.stderr.as_str()), ("hello\n", "end\n"));
+        } else {
+            assert!(received.stdout.ends_with("<hello>\r\n"), "{:?}", received.stdout);
+        }
+        let report = plane.report(name, "ended", |report| report["pod_status"]["phase"] == "Succeeded").await;
+        assert_eq!(report["pod_status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 0, "{report}");
+    }
+    agent.stop().await.expect("stops");
+}
+
+/// The texts are those that kubectl shows.
+#[tokio::test]
+async fn refused_requests() {
+    let (plane, agent) = running().await;
+    for (tail, status, text) in [
+        ("/exec/default/p/uid-other/main?output=1", 404, "pod does not exist"),
+        ("/exec/default/p/uid-p/other?output=1", 404, "container not found (\"other\")"),
+        ("/exec/default/p/uid-p/main", 400, "you must specify at least 1 of stdin, stdout, stderr"),
+        ("/exec/default/p/main?output=1", 404, "404 page not found"),
+    ] {
+        let answer = ask(&plane, tail, &["true"]).await;
+        assert_eq!(answer.status(), status, "{tail}");
+        assert_eq!(answer.text().await.expect("text"), text);
+    }
+    agent.stop().await.expect("stops");
+}

@@ -1,0 +1,230 @@
+//! Authorization. Operators, `system:masters` and a tenant's own keys may do everything where they exist. What all others
+//! may do follows from the Roles, ClusterRoles and bindings of the cluster, as in upstream.
+//!
+//! [`check`] decides on a view. The [`Grant`] that it returns names what the decision rests on, so that a write fails if
+//! that has changed meanwhile.
+
+mod escalation;
+mod impersonation;
+mod node;
+mod node_pods;
+mod node_restriction;
+mod roles;
+mod rule;
+
+use http::Method;
+use quilt_objects::kind::Kind;
+use quilt_objects::select::FieldSelector;
+use quilt_objects::status::{Attempt, Resource, Status};
+use quilt_proto::Compare;
+use quilt_raft::{ReadError, View};
+
+use crate::context::Api;
+use crate::directory::Cluster;
+use crate::identity::{Identity, IdentityKind, MASTERS, TENANT_ADMINS};
+use crate::index::{Index, Indexes};
+use crate::object_write::ObjectWrite;
+use crate::problem::Problem;
+use crate::query::Query;
+use crate::route::ResourcePath;
+
+pub(crate) use escalation::admit;
+pub(crate) use impersonation::{Impersonation, PREFIX as IMPERSONATE};
+pub(crate) use node_pods::NodePods;
+pub(crate) use node_restriction::{check_token, restrict};
+pub(crate) use roles::{Grant, Roles};
+pub(crate) use rule::Rule;
+
+/// API group of roles and bindings.
+pub(crate) const GROUP: &str = "rbac.authorization.k8s.io";
+
+/// What a request does, in the terms of RBAC.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Attributes {
+    /// `get`, `list`, `watch`, `create`, …
+    pub(crate) verb: String,
+    /// Empty for the core group.
+    pub(crate) group: String,
+    /// Empty for a path that is not a resource.
+    pub(crate) resource: String,
+    pub(crate) subresource: String,
+    /// Empty for all namespaces, and for cluster-scoped resources.
+    pub(crate) namespace: String,
+    /// Empty for a collection.
+    pub(crate) name: String,
+    /// The node whose Pods are listed or watched, if the request selects them.
+    pub(crate) node: String,
+    /// Empty for a resource.
+    pub(crate) path: String,
+}
+
+impl Attributes {
+    /// For an object of `kind`.
+    pub(crate) fn object(verb: &str, kind: &Kind, namespace: &str, name: &str) -> Self {
+        Self {
+            verb: verb.into(),
+            group: kind.group.to_string(),
+            resource: kind.plural.to_string(),
+            namespace: namespace_of(&kind.group, &kind.plural, namespace, name).into(),
+            name: name.into(),
+            ..Self::default()
+        }
+    }
+
+    /// A request for a path that is not a resource, such as discovery. `verb` is the method in lower case.
+    pub(crate) fn path(verb: &str, path: &str) -> Self {
+        Self { verb: verb.into(), path: path.into(), ..Self::default() }
+    }
+
+    /// A request for a resource. They do not depend on whether it exists.
+    pub(crate) fn of(method: &Method, path: &ResourcePath, query: &Query) -> Self {
+        let text = |part: &Option<String>| part.clone().unwrap_or_default();
+        let (mut name, mut node) = (text(&path.name), String::new());
+        // An invalid parameter is refused once the request is authorized.
+        let watches = watches(method, path, query).unwrap_or(false);
+        let verb = verb(method, !name.is_empty(), watches).unwrap_or_default();
+        // A list of one object needs access to no other.
+        if name.is_empty()
+            && matches!(verb, "list" | "watch")
+            && let Some(Ok(selector)) = query.get("fieldSelector").map(FieldSelector::parse_any)
+        {
+            selector.required("metadata.name").unwrap_or_default().clone_into(&mut name);
+            selector.required("spec.nodeName").unwrap_or_default().clone_into(&mut node);
+        }
+        let in_path = path.namespace.as_deref().unwrap_or_default();
+        let named = path.name.as_deref().unwrap_or_default();
+        let namespace = namespace_of(&path.group, &path.resource, in_path, named).to_owned();
+        Self {
+            verb: verb.into(),
+            group: path.group.clone(),
+            resource: path.resource.clone(),
+            subresource: text(&path.subresource),
+            namespace,
+            name,
+            node,
+            path: String::new(),
+        }
+    }
+}
+
+/// A Namespace counts as a part of itself: a role in a namespace can allow to see its Namespace.
+fn namespace_of<'a>(group: &str, resource: &str, namespace: &'a str, name: &'a str) -> &'a str {
+    if group.is_empty() && resource == "namespaces" && namespace.is_empty() { name } else { namespace }
+}
+
+/// Whether a request watches objects, by its path or its query.
+pub(crate) fn watches(method: &Method, path: &ResourcePath, query: &Query) -> Result<bool, Problem> {
+    let reads = matches!(*method, Method::GET | Method::HEAD) && path.subresource.is_none();
+    Ok(reads && (path.watch || path.name.is_none() && query.flag("watch")?))
+}
+
+/// RBAC's verb for a request on a resource.
+pub(crate) fn verb(method: &Method, names_object: bool, watches: bool) -> Option<&'static str> {
+    Some(match *method {
+        Method::GET | Method::HEAD if watches => "watch",
+        Method::GET | Method::HEAD if names_object => "get",
+        Method::GET | Method::HEAD => "list",
+        Method::POST => "create",
+        Method::PUT => "update",
+        Method::PATCH => "patch",
+        Method::DELETE if names_object => "delete",
+        Method::DELETE => "deletecollection",
+        _ => return None,
+    })
+}
+
+/// Whether `identity` may do everything in `cluster`, whatever roles there are.
+pub(crate) fn is_unlimited(identity: &Identity, cluster: &Cluster) -> bool {
+    // Other services may name any group, so only a tenant's own credential makes a tenant.
+    let is_tenant = identity.kind == IdentityKind::Tenant && identity.is_in(TENANT_ADMINS);
+    identity.kind == IdentityKind::ControlPlane
+        || identity.scope.covers(cluster) && (is_tenant || identity.is_in(MASTERS))
+}
+
+/// What allows `identity` to do this in `cluster`; `None` if nothing does. The roles are those of `view` or newer ones.
+pub(crate) fn allows(
+    api: &Api,
+    view: &View,
+    cluster: &Cluster,
+    identity: &Identity,
+    attributes: &Attributes,
+) -> Result<Option<Grant>, ReadError> {
+    if is_unlimited(identity, cluster) {
+        return Ok(Some(Grant::default()));
+    }
+    if !identity.scope.covers(cluster) {
+        return Ok(None);
+    }
+    if let Some(node) = node::node_of(identity)
+        && node::allows(api, view, cluster, node, attributes)?
+    {
+        return Ok(Some(Grant::default()));
+    }
+    read_roles(api, view, cluster, |roles| roles.grant(identity, attributes))
+}
+
+/// As [`allows`], with the refusal that upstream gives.
+pub(crate) fn check(
+    api: &Api,
+    view: &View,
+    cluster: &Cluster,
+    identity: &Identity,
+    attributes: &Attributes,
+) -> Result<Grant, Problem> {
+    allows(api, view, cluster, identity, attributes)?.ok_or_else(|| refusal(identity, attributes))
+}
+
+/// What else allows the client of a write to do this, as preconditions of the write; `None` if nothing does.
+pub(crate) fn also_allows(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    attributes: &Attributes,
+) -> Result<Option<Vec<Compare>>, Problem> {
+    Ok(allows(write.api, view, write.cluster, write.identity, attributes)?.map(|grant| grant.compares))
+}
+
+/// The rules that apply to `identity` in `namespace`.
+pub(crate) fn rules(
+    api: &Api,
+    view: &View,
+    cluster: &Cluster,
+    identity: &Identity,
+    namespace: &str,
+) -> Result<Vec<Rule>, ReadError> {
+    let held = read_roles(api, view, cluster, |roles| roles.held(identity, namespace))?;
+    let all = if is_unlimited(identity, cluster) { Rule::everything().to_vec() } else { Vec::new() };
+    Ok(all.into_iter().chain(held.iter().flat_map(|held| held.rules.iter().cloned())).collect())
+}
+
+fn refusal(identity: &Identity, attributes: &Attributes) -> Problem {
+    let Attributes { verb, group, resource, subresource, namespace, name, path, .. } = attributes;
+    if !path.is_empty() {
+        return Status::denied_path(&identity.user, verb, path).into();
+    }
+    Status::denied(Attempt {
+        user: &identity.user,
+        verb,
+        resource: Resource { group, plural: resource, kind: "" },
+        subresource,
+        namespace: Some(namespace.as_str()).filter(|namespace| !namespace.is_empty()),
+        name,
+    })
+    .into()
+}
+
+fn read_roles<T>(api: &Api, view: &View, cluster: &Cluster, read: impl FnOnce(&Roles) -> T) -> Result<T, ReadError> {
+    read_index(&api.roles, view, cluster, read)
+}
+
+/// Reads an index without the operations of `view` that are not committed yet: all requests share the index.
+fn read_index<I: Index, T>(
+    indexes: &Indexes<I>,
+    view: &View,
+    cluster: &Cluster,
+    read: impl FnOnce(&I) -> T,
+) -> Result<T, ReadError> {
+    indexes.newest(&view.at(view.revision())?, &cluster.id, read)
+}
+
+#[cfg(test)]
+mod tests;

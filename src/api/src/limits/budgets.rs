@@ -1,0 +1,236 @@
+//! [`Budgets`]: spends the request budgets of users on this replica, and keeps the leader informed.
+//!
+//! While this replica holds tokens of a budget, a request takes one without asking anybody.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quilt_proto::leader_service::{BudgetGrant, BudgetReply, BudgetReport, BudgetRequest};
+use quilt_raft::{LeaderId, Replica};
+
+use super::ledger::Ledger;
+use super::share::{Limit, Share, Standing, Turn};
+
+/// Locks that the budgets are spread over.
+const SHARDS: usize = 64;
+/// How long to wait for the leader before a request is served without it.
+const ASK_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the leader is not asked after it did not answer.
+const LEADERLESS_MS: u64 = 1_000;
+/// Pause before the leader is asked again for tokens that others may give back.
+const RETRY: Duration = Duration::from_millis(100);
+/// The longest a request waits for them. Within two renewals all other replicas have been asked to return them.
+const RETRIES_MAX: u32 = 12;
+/// How long a user is refused after that.
+const PAUSE_MS: u64 = 1_000;
+/// How often spent tokens are reported.
+pub(super) const RENEW_EVERY: Duration = Duration::from_millis(500);
+/// Reports in one message.
+const REPORTS_MAX: usize = 2_000;
+/// How long an ended window is remembered.
+pub(super) const KEEP_MS: u64 = 10_000;
+
+pub(super) struct Budgets {
+    replica: Replica,
+    /// Identifies this process to the leader.
+    process: u64,
+    hasher: RandomState,
+    shards: [Mutex<HashMap<String, Entry>>; SHARDS],
+    /// In cluster time.
+    leaderless_until_ms: AtomicU64,
+    /// The leadership that has answered last.
+    leader: AtomicU64,
+}
+
+struct Entry {
+    share: Share,
+    window_ms: u64,
+    /// Held by the request that asks the leader. The others wait for it.
+    asking: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Budgets {
+    pub(super) fn new(replica: Replica) -> Self {
+        serve(&replica);
+        let hasher = RandomState::new();
+        Self {
+            replica,
+            // Every process has other keys for its hashes. JSON numbers of this size are read by every program.
+            process: hasher.hash_one("process") >> 11,
+            hasher,
+            shards: std::array::from_fn(|_| Mutex::default()),
+            leaderless_until_ms: AtomicU64::new(0),
+            leader: AtomicU64::new(0),
+        }
+    }
+
+    /// Counts a request. The error is how the budget stands when it is exhausted.
+    pub(super) async fn spend(&self, budget: &str, limit: Limit) -> Result<Standing, Standing> {
+        match self.take(budget, limit) {
+            Turn::Served(standing) => return Ok(standing),
+            Turn::Refused(standing) => return Err(standing),
+            Turn::Ask => {}
+        }
+        let asking = Arc::clone(&self.entry(&mut self.shard(budget).lock(), budget, limit).asking);
+        let _asking = asking.lock().await;
+        let mut retries = 0;
+        loop {
+            // The request before may have got enough for this one.
+            match self.take(budget, limit) {
+                Turn::Served(standing) => return Ok(standing),
+                Turn::Refused(standing) => return Err(standing),
+                Turn::Ask => {}
+            }
+            let now_ms = self.replica.cluster_time_ms();
+            if now_ms < self.leaderless_until_ms.load(Ordering::Relaxed) {
+                return Ok(self.with(budget, limit, |share| share.pass(limit, now_ms)));
+            }
+            let report = self.with(budget, limit, |share| share.report(budget, limit.window_ms, true));
+            let Some(grant) = self.ask(vec![report.clone()]).await.and_then(|grants| grants.into_iter().next()) else {
+                return Ok(self.with(budget, limit, |share| share.pass(limit, self.replica.cluster_time_ms())));
+            };
+            let now_ms = self.replica.cluster_time_ms();
+            self.with(budget, limit, |share| share.settle(&report, &grant, now_ms));
+            // Nothing is granted either when the window has ended on this replica's clock, and not yet on the leader's.
+            if grant.granted == 0 && (grant.wait || grant.ends_ms <= now_ms) {
+                retries += 1;
+                if retries > RETRIES_MAX {
+                    return Err(self.with(budget, limit, |share| share.refuse_for(PAUSE_MS, now_ms)));
+                }
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+    }
+
+    fn shard(&self, budget: &str) -> &Mutex<HashMap<String, Entry>> {
+        let index = usize::try_from(self.hasher.hash_one(budget) % SHARDS as u64).unwrap_or_default();
+        &self.shards[index]
+    }
+
+    fn entry<'a>(&self, shard: &'a mut HashMap<String, Entry>, budget: &str, limit: Limit) -> &'a mut Entry {
+        if !shard.contains_key(budget) {
+            let share = Share::new(self.replica.cluster_time_ms());
+            shard.insert(budget.to_owned(), Entry { share, window_ms: limit.window_ms, asking: Arc::default() });
+        }
+        let entry = shard.get_mut(budget).expect("it was just added");
+        entry.window_ms = limit.window_ms;
+        entry
+    }
+
+    fn take(&self, budget: &str, limit: Limit) -> Turn {
+        let now_ms = self.replica.cluster_time_ms();
+        self.with(budget, limit, |share| share.take(limit, now_ms))
+    }
+
+    fn with<T>(&self, budget: &str, limit: Limit, work: impl FnOnce(&mut Share) -> T) -> T {
+        work(&mut self.entry(&mut self.shard(budget).lock(), budget, limit).share)
+    }
+
+    /// Sends reports to the leader. `None` if it does not answer.
+    async fn ask(&self, reports: Vec<BudgetReport>) -> Option<Vec<BudgetGrant>> {
+        let count = reports.len();
+        let request = BudgetRequest { process: self.process, reports };
+        match self.replica.request_leader(&request, ASK_TIMEOUT).await {
+            Ok(BudgetReply { leader, grants }) if grants.len() == count => {
+                if self.leader.swap(leader, Ordering::Relaxed) != leader {
+                    self.report_again();
+                }
+                Some(grants)
+            }
+            answer => {
+                if let Err(error) = answer {
+                    tracing::debug!(%error, "requests are not limited until a leader answers");
+                }
+                let until_ms = self.replica.cluster_time_ms().saturating_add(LEADERLESS_MS);
+                self.leaderless_until_ms.store(until_ms, Ordering::Relaxed);
+                None
+            }
+        }
+    }
+
+    /// A new leader knows nothing yet.
+    fn report_again(&self) {
+        for shard in &self.shards {
+            for entry in shard.lock().values_mut() {
+                entry.share.report_again();
+            }
+        }
+    }
+
+    /// Reports what was spent, so that the next leader knows it, and gives tokens back that others need. Has to be called
+    /// every [`RENEW_EVERY`].
+    pub(super) async fn renew(&self) {
+        let (reports, is_counting) = self.news(Share::has_news);
+        if !is_counting {
+            return;
+        }
+        // Without any news this only asks who leads.
+        self.send(reports).await;
+        // The replies can show a new leader, or that tokens have to be given back: both need another report.
+        let (urgent, _) = self.news(Share::has_urgent_news);
+        if !urgent.is_empty() {
+            self.send(urgent).await;
+        }
+    }
+
+    async fn send(&self, mut reports: Vec<BudgetReport>) {
+        loop {
+            let rest = reports.split_off(reports.len().min(REPORTS_MAX));
+            let Some(grants) = self.ask(reports.clone()).await else { return };
+            let now_ms = self.replica.cluster_time_ms();
+            for (report, grant) in reports.iter().zip(&grants) {
+                if let Some(entry) = self.shard(&report.budget).lock().get_mut(&report.budget) {
+                    entry.share.settle(report, grant, now_ms);
+                }
+            }
+            if rest.is_empty() {
+                return;
+            }
+            reports = rest;
+        }
+    }
+
+    /// Reports of the budgets with news, and whether any budget is in use. Forgets ended windows.
+    fn news(&self, has_news: fn(&Share, u64) -> bool) -> (Vec<BudgetReport>, bool) {
+        let now_ms = self.replica.cluster_time_ms();
+        let (mut reports, mut is_counting) = (Vec::new(), false);
+        for shard in &self.shards {
+            shard.lock().retain(|budget, entry| {
+                // A request that asks for tokens reports as well.
+                let is_asking = Arc::strong_count(&entry.asking) > 1;
+                if !is_asking && has_news(&entry.share, now_ms) {
+                    reports.push(entry.share.report(budget, entry.window_ms, false));
+                }
+                let is_kept = is_asking || !entry.share.ended_before(KEEP_MS, now_ms);
+                is_counting |= is_kept;
+                is_kept
+            });
+        }
+        (reports, is_counting)
+    }
+}
+
+/// Offers the leader's part on this replica.
+fn serve(replica: &Replica) {
+    let own = replica.clone();
+    // Begins anew with each leadership.
+    let current: Arc<Mutex<Option<(LeaderId, Ledger)>>> = Arc::default();
+    replica.serve_requests(move |BudgetRequest { process, reports }| {
+        let leader = own.leadership().borrow().held();
+        let answer = leader.map(|leader| {
+            let now_ms = own.cluster_time_ms();
+            let mut current = current.lock();
+            if current.as_ref().is_some_and(|(former, _)| *former != leader) {
+                *current = None;
+            }
+            let (_, ledger) = current.get_or_insert_with(|| (leader, Ledger::new(now_ms)));
+            let grants = reports.iter().map(|report| ledger.report(process, report, now_ms)).collect();
+            BudgetReply { leader: leader.term, grants }
+        });
+        std::future::ready(answer.ok_or_else(|| "this replica does not lead".to_owned()))
+    });
+}

@@ -1,0 +1,30 @@
+//! The table of routes, in groups: one file for each noun. To add a route, add its path or its method here.
+
+mod agents;
+mod clusters;
+mod keys;
+mod manifests;
+mod nodes;
+mod operators;
+mod service;
+mod workloads;
+
+use super::operation::Path;
+
+/// Routes about one noun: a tag of the document, and a section of the reference.
+pub(crate) struct Group {
+    pub(crate) name: &'static str,
+    pub(crate) about: &'static str,
+    pub(crate) paths: &'static [Path],
+}
+
+pub(crate) static GROUPS: &[&Group] = &[
+    &clusters::GROUP,
+    &nodes::GROUP,
+    &workloads::GROUP,
+    &manifests::GROUP,
+    &keys::GROUP,
+    &agents::GROUP,
+    &operators::GROUP,
+    &service::GROUP,
+];

@@ -1,0 +1,426 @@
+//! Conversion webhooks of custom resources. The webhook of these tests runs in their own process, on loopback.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use axum::body::Body;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::{Request, Response};
+use http_body_util::BodyExt;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use quilt_api::{ApiOptions, RootKey};
+use quilt_proto::Key;
+use quilt_raft::Consistency;
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio_rustls::TlsAcceptor;
+
+use crate::custom::{APPLY, DATABASES, DEFINITIONS, MERGE};
+use crate::support::Plane;
+
+/// The collection in the version in which objects are not stored.
+const V2: &str = "/apis/example.com/v2/namespaces/default/databases";
+
+/// What the webhook does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Converts,
+    Fails,
+    SendsGarbage,
+    SendsTooMuch,
+    Redirects,
+    ChangesReview,
+    ChangesUid,
+    ChangesVersion,
+    DropsObject,
+    Sleeps,
+    IsBusyOnce,
+}
+
+struct Hook {
+    address: SocketAddr,
+    ca_bundle: String,
+    mode: Arc<Mutex<Mode>>,
+    calls: Arc<AtomicUsize>,
+    serving: JoinHandle<()>,
+}
+
+/// `v1` has a host and a port, `v2` one text for both. A field that the schema does not know is dropped.
+fn converted(object: &Value, to: &str) -> Value {
+    let (mut new, spec) = (object.clone(), &object["spec"]);
+    new["apiVersion"] = json!(to);
+    new["spec"] = if to == "example.com/v2" {
+        json!({"address": format!("{}:{}", spec["host"].as_str().unwrap_or_default(), spec["port"]), "unknown": 1})
+    } else {
+        let (host, port) = spec["address"].as_str().and_then(|text| text.split_once(':')).unwrap_or_default();
+        json!({"host": host, "port": port.parse::<u16>().unwrap_or_default()})
+    };
+    new
+}
+
+async fn answer(request: Request<hyper::body::Incoming>, mode: &Mutex<Mode>) -> Response<Body> {
+    assert_eq!(request.uri(), "/convert?timeout=30s");
+    let body = request.into_body().collect().await.expect("a body").to_bytes();
+    let review: Value = serde_json::from_slice(&body).expect("JSON");
+    let (asked, to) = (&review["request"], review["request"]["desiredAPIVersion"].as_str().expect("a version"));
+    let mut objects: Vec<Value> =
+        asked["objects"].as_array().expect("objects").iter().map(|object| converted(object, to)).collect();
+    let mut uid = asked["uid"].clone();
+    let mut result = json!({"status": "Success"});
+    let own = *mode.lock();
+    match own {
+        Mode::Converts => {}
+        Mode::Fails => result = json!({"status": "Failure", "message": "the address is not known"}),
+        Mode::SendsGarbage => return Response::new(Body::from("<html>")),
+        Mode::SendsTooMuch => return Response::new(Body::from(vec![b' '; 8 << 20])),
+        Mode::Redirects => {
+            let response = Response::builder().status(302).header("location", "https://127.0.0.1:1/");
+            return response.body(Body::empty()).expect("a response");
+        }
+        Mode::ChangesReview => uid = json!("other"),
+        Mode::ChangesUid => objects.iter_mut().for_each(|object| object["metadata"]["uid"] = json!("other")),
+        Mode::ChangesVersion => objects.iter_mut().for_each(|object| object["apiVersion"] = json!("example.com/v3")),
+        Mode::DropsObject => objects.truncate(objects.len() - 1),
+        Mode::Sleeps => tokio::time::sleep(Duration::from_secs(60)).await,
+        Mode::IsBusyOnce => {
+            *mode.lock() = Mode::Converts;
+            let response = Response::builder().status(503).header("retry-after", "0");
+            return response.body(Body::empty()).expect("a response");
+        }
+    }
+    let response = json!({"uid": uid, "convertedObjects": objects, "result": result});
+    let review = json!({"apiVersion": review["apiVersion"], "kind": "ConversionReview", "response": response});
+    Response::new(Body::from(review.to_string()))
+}
+
+impl Hook {
+    async fn start() -> Self {
+        let generated = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).expect("a certificate");
+        let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .expect("versions")
+            .with_no_client_auth()
+            .with_single_cert(
+                vec![generated.cert.der().clone()],
+                PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der()).into(),
+            )
+            .expect("a certificate");
+        let acceptor = TlsAcceptor::from(Arc::new(config));
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+        let address = listener.local_addr().expect("an address");
+        let (mode, calls) = (Arc::new(Mutex::new(Mode::Converts)), Arc::new(AtomicUsize::new(0)));
+        let state = (Arc::clone(&mode), Arc::clone(&calls));
+        let serving = tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let (acceptor, (mode, calls)) = (acceptor.clone(), state.clone());
+                tokio::spawn(async move {
+                    let Ok(stream) = acceptor.accept(stream).await else { return };
+                    let service = hyper::service::service_fn(|request| async {
+                        calls.fetch_add(1, Ordering::Relaxed);
+                        Ok::<_, std::convert::Infallible>(answer(request, &mode).await)
+                    });
+                    let connection = hyper::server::conn::http1::Builder::new();
+                    let _ = connection.serve_connection(TokioIo::new(stream), service).await;
+                });
+            }
+        });
+        Self { address, ca_bundle: STANDARD.encode(generated.cert.pem()), mode, calls, serving }
+    }
+
+    fn set(&self, mode: Mode) {
+        *self.mode.lock() = mode;
+    }
+
+    /// The number of calls since the last one of this function.
+    fn calls(&self) -> usize {
+        self.calls.swap(0, Ordering::Relaxed)
+    }
+
+    /// From now on nothing listens at the address.
+    async fn stop(self) {
+        self.serving.abort();
+        let _ = self.serving.await;
+    }
+
+    /// Databases in two versions, stored as `v1`.
+    fn definition(&self) -> Value {
+        let version = |name: &str, fields: Value| {
+            let spec = json!({"type": "object", "properties": fields});
+            let status = json!({"type": "object", "properties": {"phase": {"type": "string"}}});
+            json!({"name": name, "served": true, "storage": name == "v1", "subresources": {"status": {}},
+                "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec, "status": status}}}})
+        };
+        let config = json!({"url": format!("https://{}/convert", self.address), "caBundle": self.ca_bundle});
+        json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "metadata": {"name": "databases.example.com"},
+            "spec": {"group": "example.com", "scope": "Namespaced",
+                "names": {"plural": "databases", "singular": "database", "kind": "Database", "listKind": "DatabaseList"},
+                "conversion": {"strategy": "Webhook",
+                    "webhook": {"conversionReviewVersions": ["v1"], "clientConfig": config}},
+                "versions": [version("v1", json!({"host": {"type": "string"}, "port": {"type": "integer"}})),
+                    version("v2", json!({"address": {"type": "string"}}))]}})
+    }
+
+    /// A control plane that may call this webhook, as its operator configures it.
+    async fn plane(&self) -> Plane {
+        let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
+        options.webhook_allow = vec![self.address.to_string().parse().expect("a host and a port")];
+        let plane = Box::pin(Plane::start_with(options)).await;
+        plane.define(&self.definition()).await;
+        plane
+    }
+}
+
+fn v1(name: &str) -> Value {
+    json!({"apiVersion": "example.com/v1", "kind": "Database", "metadata": {"name": name}, "spec": {"host": "a", "port": 1}})
+}
+
+fn v2(name: &str, address: &str) -> Value {
+    json!({"apiVersion": "example.com/v2", "kind": "Database", "metadata": {"name": name}, "spec": {"address": address}})
+}
+
+/// The `apiVersion` in which an object is stored.
+async fn stored_version(plane: &Plane, name: &str) -> Value {
+    let view = plane.replica.read(Consistency::Linearizable, Duration::from_secs(10)).await.expect("a view");
+    let key = Key::new("default", "example.com", "databases", "default", name).expect("a key");
+    let record = view.get(&key).expect("reads").expect("is stored");
+    serde_json::from_slice::<Value>(&record.value).expect("JSON")["apiVersion"].clone()
+}
+
+/// Every verb works in both versions, and all objects are stored in one. Requests in the stored version call nothing, and a
+/// conversion is made once.
+#[tokio::test]
+async fn verbs_work_in_every_version() {
+    let hook = Hook::start().await;
+    let plane = hook.plane().await;
+    plane.post(DATABASES, &v1("a")).await.expect(201);
+    assert_eq!(plane.get(DATABASES).await.expect(200)["items"][0]["spec"], json!({"host": "a", "port": 1}));
+    assert_eq!(hook.calls(), 0);
+
+    let read = plane.get(&format!("{V2}/a")).await.expect(200);
+    assert_eq!((&read["apiVersion"], &read["spec"]), (&json!("example.com/v2"), &json!({"address": "a:1"})));
+    assert_eq!(plane.get(V2).await.expect(200)["items"], json!([read]));
+    assert_eq!(hook.calls(), 1, "the list has it from the cache");
+
+    let created = plane.post(V2, &v2("b", "b:2")).await.expect(201);
+    assert_eq!(created["spec"], json!({"address": "b:2"}));
+    assert_eq!(stored_version(&plane, "b").await, "example.com/v1");
+    let generated = json!({"metadata": {"generateName": "db-"}, "spec": {"address": "c:3"}});
+    let generated = plane.post(V2, &generated).await.expect(201);
+    plane
+        .delete(&format!("{V2}/{}", generated["metadata"]["name"].as_str().expect("a name")), &Value::Null)
+        .await
+        .expect(200);
+    let mut b = plane.get(&format!("{DATABASES}/b")).await.expect(200);
+    assert_eq!(b["spec"], json!({"host": "b", "port": 2}));
+
+    let mut watch = [plane.watch(&format!("{V2}?watch=1")).await, plane.watch(&format!("{DATABASES}?watch=1")).await];
+    for (watch, spec) in watch.iter_mut().zip([json!({"address": "a:1"}), json!({"host": "a", "port": 1})]) {
+        assert_eq!(watch.next().await.expect("an event")["object"]["spec"], spec);
+        assert_eq!(watch.named().await, ("ADDED".to_owned(), "b".to_owned()));
+    }
+    b["spec"]["port"] = json!(3);
+    plane.put(&format!("{DATABASES}/b"), &b).await.expect(200);
+    let path = format!("{V2}/b");
+    let patched = plane.patch(&path, MERGE, &json!({"spec": {"address": "b:4"}})).await.expect(200);
+    let mut updated = patched.clone();
+    updated["spec"]["address"] = json!("b:5");
+    plane.put(&path, &updated).await.expect(200);
+    plane.put(&path, &patched).await.refusal(409, "Conflict");
+    let status =
+        plane.patch(&format!("{path}/status"), MERGE, &json!({"status": {"phase": "Ready"}})).await.expect(200);
+    assert_eq!((&status["spec"], &status["status"]), (&json!({"address": "b:5"}), &json!({"phase": "Ready"})));
+    plane.delete(&path, &Value::Null).await.expect(200);
+    for address in ["b:3", "b:4", "b:5", "b:5", "b:5"] {
+        let event = watch[0].next().await.expect("an event");
+        assert_eq!(event["object"]["spec"], json!({"address": address}), "{event}");
+    }
+    assert_eq!(plane.get(&format!("{V2}?labelSelector=x")).await.expect(200)["items"], json!([]));
+}
+
+/// Fields are owned under the names of the version that their manager uses.
+#[tokio::test]
+async fn owners_of_different_versions_conflict() {
+    let hook = Hook::start().await;
+    let plane = hook.plane().await;
+    let path = |collection: &str, manager: &str| format!("{collection}/a?fieldManager={manager}");
+    plane.patch(&path(DATABASES, "old"), APPLY, &v1("a")).await.expect(201);
+    plane.patch(&path(V2, "new"), APPLY, &v2("a", "a:1")).await.expect(200);
+    let refused = plane.patch(&path(V2, "new"), APPLY, &v2("a", "b:1")).await.refusal(409, "Conflict");
+    assert_eq!(refused["message"], "Apply failed with 1 conflict: conflict with \"old\": .spec.host");
+    let forced = format!("{}&force=true", path(V2, "new"));
+    let taken = plane.patch(&forced, APPLY, &v2("a", "b:1")).await.expect(200);
+    let owned = |manager: &str| {
+        let entries = taken["metadata"]["managedFields"].as_array().expect("records");
+        entries.iter().find(|entry| entry["manager"] == manager).expect("an owner")["fieldsV1"].clone()
+    };
+    assert_eq!((owned("old"), owned("new")), (json!({"f:spec": {"f:port": {}}}), json!({"f:spec": {"f:address": {}}})));
+    let created = plane.patch(&format!("{V2}/b?fieldManager=new"), APPLY, &v2("b", "b:1")).await.expect(201);
+    assert_eq!(created["spec"], json!({"address": "b:1"}));
+}
+
+/// Whatever the webhook does wrong is the message of a 500. Requests in the stored version do not notice, and once the
+/// webhook works again, everything does.
+#[tokio::test]
+async fn wrong_answers_are_clear_errors() {
+    const FAILED: &str = "conversion webhook for example.com/v1, Kind=Database";
+    let hook = Hook::start().await;
+    let plane = hook.plane().await;
+    let path = format!("{V2}/a");
+    plane.post(DATABASES, &v1("a")).await.expect(201);
+    for (mode, message) in [
+        (Mode::Fails, "failed: the address is not known"),
+        (Mode::SendsGarbage, "failed: the response is not a ConversionReview: "),
+        (Mode::SendsTooMuch, "failed: Post \""),
+        (Mode::Redirects, "failed: Post \""),
+        (Mode::ChangesReview, "failed: expected response.uid="),
+        (Mode::ChangesUid, "returned invalid object: must have the same UID: "),
+        (
+            Mode::ChangesVersion,
+            "returned invalid object at index 0: invalid groupVersion (expected example.com/v2, received example.com/v3)",
+        ),
+        (Mode::DropsObject, "returned 0 objects, expected 1"),
+    ] {
+        hook.set(mode);
+        for refused in [
+            plane.get(&path).await,
+            plane.get(V2).await,
+            plane.patch(&path, MERGE, &json!({"spec": {"address": "b:1"}})).await,
+        ] {
+            let refused = refused.expect(500);
+            let text = refused["message"].as_str().expect("a message");
+            assert!(text.starts_with(&format!("{FAILED} {message}")), "{mode:?}: {text}");
+            assert_eq!((&refused["kind"], refused.get("reason")), (&json!("Status"), None));
+        }
+        let mut watch = plane.watch(&format!("{V2}?watch=1")).await;
+        assert_eq!(watch.next().await.expect("an event")["type"], "ERROR");
+        assert!(watch.ends().await);
+        plane.get(DATABASES).await.expect(200);
+    }
+    hook.set(Mode::IsBusyOnce);
+    assert_eq!(plane.get(&path).await.expect(200)["spec"], json!({"address": "a:1"}));
+    plane.post(V2, &v2("b", "b:1")).await.expect(201);
+    hook.set(Mode::DropsObject);
+    let refused = plane.post(V2, &v2("c", "c:1")).await.expect(500);
+    assert!(
+        refused["message"].as_str().is_some_and(|text| text.ends_with("returned 0 objects, expected 1")),
+        "{refused}"
+    );
+    plane.get(&format!("{DATABASES}/c")).await.refusal(404, "NotFound");
+}
+
+/// A slow webhook delays requests that need it, up to their timeout, and no others.
+#[tokio::test]
+async fn slow_webhooks_delay_only_their_own_requests() {
+    let hook = Hook::start().await;
+    let plane = hook.plane().await;
+    plane.post(DATABASES, &v1("a")).await.expect(201);
+    hook.set(Mode::Sleeps);
+    let path = format!("{V2}/a?timeout=1500ms");
+    // More requests than calls are allowed at once.
+    let slow = futures::future::join_all((0..12).map(|_| plane.get(&path)));
+    let others = async {
+        for _ in 0..5 {
+            plane.get(DATABASES).await.expect(200);
+            plane
+                .patch(&format!("{DATABASES}/a"), MERGE, &json!({"metadata": {"labels": {"a": "b"}}}))
+                .await
+                .expect(200);
+        }
+        tokio::time::Instant::now()
+    };
+    let slow = async {
+        let answers = slow.await;
+        (answers, tokio::time::Instant::now())
+    };
+    let ((answers, end), others) = tokio::join!(slow, others);
+    assert!(others < end, "they did not wait");
+    for answer in answers {
+        let refused = answer.expect(500);
+        let text = refused["message"].as_str().expect("a message");
+        let is_late = text.ends_with("context deadline exceeded") || text.ends_with("took too long");
+        assert!(is_late, "{text}");
+    }
+}
+
+/// Without its webhook, an object can still be deleted in every version, by itself and in a collection, with and without
+/// finalizers.
+#[tokio::test]
+async fn objects_can_be_deleted_without_their_webhook() {
+    let hook = Hook::start().await;
+    let plane = hook.plane().await;
+    let mut held = v1("held");
+    held["metadata"]["finalizers"] = json!(["example.com/wait"]);
+    let held = plane.post(DATABASES, &held).await.expect(201);
+    // Its records name fields of the other version.
+    plane.patch(&format!("{V2}/held?fieldManager=new"), APPLY, &v2("held", "a:1")).await.expect(200);
+    for name in ["a", "b", "c"] {
+        plane.post(DATABASES, &v1(name)).await.expect(201);
+    }
+    let address = hook.address;
+    hook.stop().await;
+    let refused = plane.get(&format!("{V2}/a")).await.expect(500);
+    assert_eq!(
+        refused["message"],
+        format!(
+            "conversion webhook for example.com/v1, Kind=Database failed: Post \"https://{address}/convert?timeout=30s\": \
+                 dial tcp {address}: connect: connection refused"
+        )
+    );
+    assert_eq!(plane.delete(&format!("{V2}/a"), &Value::Null).await.expect(200)["status"], "Success");
+    let marked = plane.delete(&format!("{V2}/held"), &Value::Null).await.expect(200);
+    assert_eq!((&marked["kind"], &marked["details"]["uid"]), (&json!("Status"), &held["metadata"]["uid"]));
+    let marked = plane.get(&format!("{DATABASES}/held")).await.expect(200);
+    assert!(marked["metadata"]["deletionTimestamp"].is_string() && marked["spec"]["host"] == "a", "{marked}");
+    plane.delete_as(V2, "application/json").await.expect(200);
+    let left = plane.get(DATABASES).await.expect(200);
+    assert_eq!(left["items"].as_array().map(Vec::len), Some(1), "{left}");
+    let released = json!({"metadata": {"finalizers": null}});
+    plane.patch(&format!("{DATABASES}/held"), MERGE, &released).await.expect(200);
+    assert_eq!(plane.get(DATABASES).await.expect(200)["items"], json!([]));
+}
+
+/// An update without a change migrates an object to a new storage version, as clients do before they remove the old one.
+#[tokio::test]
+async fn updates_migrate_to_the_storage_version() {
+    let hook = Hook::start().await;
+    let plane = hook.plane().await;
+    plane.post(DATABASES, &v1("a")).await.expect(201);
+    let mut versions = hook.definition()["spec"]["versions"].clone();
+    versions[0]["storage"] = json!(false);
+    versions[1]["storage"] = json!(true);
+    plane.redefine(&json!({"spec": {"versions": versions}})).await;
+    let read = plane.get(&format!("{V2}/a")).await.expect(200);
+    assert_eq!(stored_version(&plane, "a").await, "example.com/v1");
+    let migrated = plane.put(&format!("{V2}/a"), &read).await.expect(200);
+    assert_eq!(
+        (&migrated["spec"], stored_version(&plane, "a").await),
+        (&json!({"address": "a:1"}), json!("example.com/v2"))
+    );
+    let again = plane.put(&format!("{V2}/a"), &migrated).await.expect(200);
+    assert_eq!(again["metadata"]["resourceVersion"], migrated["metadata"]["resourceVersion"]);
+}
+
+/// The control plane only connects to what its operator allows, and the refusal names the option.
+#[tokio::test]
+async fn other_hosts_are_not_called() {
+    let hook = Hook::start().await;
+    let plane = Plane::start().await;
+    plane.define(&hook.definition()).await;
+    plane.post(DATABASES, &v1("a")).await.expect(201);
+    let refused = plane.get(&format!("{V2}/a")).await.expect(500);
+    let text = refused["message"].as_str().expect("a message");
+    assert!(text.ends_with(&format!("unless it runs with --webhook-allow {}", hook.address)), "{text}");
+    let service = json!({"url": null, "service": {"name": "hook", "namespace": "default", "path": "/convert"}});
+    plane.redefine(&json!({"spec": {"conversion": {"webhook": {"clientConfig": service}}}})).await;
+    let refused = plane.get(&format!("{V2}/a")).await.expect(500);
+    assert!(refused["message"].as_str().is_some_and(|text| text.ends_with("service \"hook\" not found")), "{refused}");
+    assert_eq!(hook.calls(), 0);
+    plane.delete(&format!("{DEFINITIONS}/databases.example.com"), &Value::Null).await.expect(200);
+}

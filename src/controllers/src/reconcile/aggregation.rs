@@ -1,0 +1,84 @@
+//! Keeps the rules of an aggregated `ClusterRole`: all rules of the `ClusterRoles` that its selectors match.
+
+use quilt_objects::place;
+use quilt_objects::select::LabelSelector;
+use quilt_proto::{Key, KeyPrefix};
+use serde_json::Value;
+
+use crate::object::{Facts, Labels};
+use crate::plan::Plan;
+use crate::view::{LoadError, View, parse};
+
+pub(crate) const GROUP: &str = "rbac.authorization.k8s.io";
+pub(crate) const RESOURCE: &str = "clusterroles";
+/// The label of default roles. Most have no other and are not cached.
+const DEFAULT_LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaults");
+
+/// Roles that are read at a time.
+const PAGE: u32 = 100;
+/// A role cannot be larger than a transaction allows.
+const BYTES_MAX: usize = 768 << 10;
+
+/// The selectors of an `aggregationRule`. Invalid ones match nothing.
+pub(crate) fn selectors(rule: &Value) -> Vec<LabelSelector> {
+    let selectors = place::items(rule, &["clusterRoleSelectors"]).iter();
+    selectors.filter_map(|selector| LabelSelector::from_object(Some(selector)).ok()).collect()
+}
+
+/// Whether a role is cached: to find out which aggregated roles change with it, its labels are needed.
+pub(crate) fn is_cached(labels: &Labels, facts: &Facts) -> bool {
+    matches!(facts, Facts::Gathers(_)) || labels.keys().any(|label| label != DEFAULT_LABEL.0)
+}
+
+/// Whether a role with these selectors gathers the rules of one that is not cached.
+pub(crate) fn matches_uncached(selectors: &[LabelSelector]) -> bool {
+    let default = Labels::from([(DEFAULT_LABEL.0.to_owned(), DEFAULT_LABEL.1.to_owned())]);
+    selectors.iter().any(|selector| selector.matches_labels(&default) || selector.matches_labels(&Labels::new()))
+}
+
+pub fn reconcile(view: &View<'_>, key: &Key) -> Result<Plan, LoadError> {
+    let mut plan = Plan::nothing();
+    let Some(role) = view.cluster.get(key).filter(|role| role.deletion.is_none()) else { return Ok(plan) };
+    let Facts::Gathers(selectors) = &role.facts else { return Ok(plan) };
+    let Some(mut loaded) = view.load_if_current(role)? else { return Ok(plan) };
+    let Some(rules) = gather(view, key, selectors)? else {
+        tracing::warn!(?key, "the rules that an aggregated role gathers are too many; it stays as it is");
+        return Ok(plan);
+    };
+    if place::items(&loaded.value, &["rules"]) != rules {
+        place::set(&mut loaded.value, &["rules"], rules);
+        plan.update(loaded);
+    }
+    Ok(plan)
+}
+
+/// The rules for the role at `key`, each once, in the order of the selectors and names. `None` if they are too many.
+fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Option<Vec<Value>>, LoadError> {
+    let Ok(prefix) = KeyPrefix::resource(view.cluster.id(), GROUP, RESOURCE) else { return Ok(Some(Vec::new())) };
+    let mut found: Vec<Vec<Value>> = vec![Vec::new(); selectors.len()];
+    let (mut after, mut bytes) = (None, 0);
+    loop {
+        let page = view.source.page(&prefix, after.as_ref(), PAGE)?;
+        let Some((last, _)) = page.last() else { break };
+        after = Some(last.clone());
+        for (other, record) in page.iter().filter(|(other, _)| other != key) {
+            let role = parse(other, record)?;
+            for (selector, rules) in selectors.iter().zip(&mut found) {
+                if selector.matches_object(&role.value) {
+                    bytes += record.value.len();
+                    rules.extend_from_slice(place::items(&role.value, &["rules"]));
+                }
+            }
+            if bytes > BYTES_MAX {
+                return Ok(None);
+            }
+        }
+    }
+    let mut rules = Vec::new();
+    for rule in found.into_iter().flatten() {
+        if !rules.contains(&rule) {
+            rules.push(rule);
+        }
+    }
+    Ok(Some(rules))
+}

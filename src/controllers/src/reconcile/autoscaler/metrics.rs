@@ -1,0 +1,233 @@
+//! Looks at the metrics of an autoscaler: which number of replicas each of them asks for.
+
+use quilt_objects::quantity::Quantity;
+use quilt_objects::select::LabelSelector;
+use quilt_objects::timestamp::Timestamp;
+use quilt_objects::{condition, place};
+use quilt_proto::usage::{Measured, PodUsage};
+use serde_json::{Value, json};
+
+use super::proposal::{Measurement, Proposal, State, Target, Tolerance, propose};
+use crate::view::{LoadError, ReconcileContext, View};
+
+/// The CPU that a Pod uses after its start says little about its load.
+const CPU_INITIALIZATION_SECS: u64 = 300;
+/// A Pod that was not ready so soon after its start has never been ready.
+const INITIAL_READINESS_SECS: u64 = 30;
+/// A tenth, in billionths.
+const TOLERANCE: i128 = 100_000_000;
+
+/// The Pods of a target, and how many there should be.
+pub(super) struct Subject<'a, 'v> {
+    pub(super) view: &'a View<'v>,
+    pub(super) namespace: &'a str,
+    pub(super) selector: &'a LabelSelector,
+    pub(super) replicas: i64,
+}
+
+/// A metric that says nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Failure {
+    pub(super) reason: &'static str,
+    pub(super) message: String,
+    /// What could not be read.
+    value: String,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Recommendation {
+    /// `status.currentMetrics`.
+    pub(super) statuses: Vec<Value>,
+    /// The highest number that a metric asks for, and that metric.
+    pub(super) highest: Option<(i64, String)>,
+    pub(super) failures: Vec<Failure>,
+}
+
+impl Recommendation {
+    /// Why the metrics together say nothing. Without some of them, replicas may be added, but not removed.
+    pub(super) fn error(&self, replicas: i64) -> Option<String> {
+        let first = self.failures.first()?;
+        if self.highest.as_ref().is_some_and(|(highest, _)| *highest >= replicas) {
+            return None;
+        }
+        let (invalid, all) = (self.failures.len(), self.failures.len() + self.statuses.len());
+        let Failure { value, message, .. } = first;
+        Some(format!(
+            "invalid metrics ({invalid} invalid out of {all}), first error is: failed to get {value} metric value: {message}"
+        ))
+    }
+}
+
+/// Evaluates `spec.metrics`.
+pub(super) fn recommend(
+    subject: &Subject<'_, '_>,
+    spec: &Value,
+    context: &ReconcileContext,
+) -> Result<Recommendation, LoadError> {
+    let tolerance = |direction: &str| {
+        let own = place::get(spec, &["behavior", direction, "tolerance"]);
+        own.and_then(|own| Quantity::from_value(own).ok()).map_or(TOLERANCE, Quantity::nano)
+    };
+    let tolerance = Tolerance { up: tolerance("scaleUp"), down: tolerance("scaleDown") };
+    let mut all = Recommendation::default();
+    for metric in place::items(spec, &["metrics"]) {
+        match evaluate(subject, metric, tolerance, context)? {
+            Ok((replicas, name, status)) => {
+                all.statuses.push(status);
+                if all.highest.as_ref().is_none_or(|(highest, _)| replicas > *highest) {
+                    all.highest = Some((replicas, name));
+                }
+            }
+            Err(failure) => all.failures.push(failure),
+        }
+    }
+    Ok(all)
+}
+
+type Evaluated = Result<(i64, String, Value), Failure>;
+
+fn evaluate(
+    subject: &Subject<'_, '_>,
+    metric: &Value,
+    tolerance: Tolerance,
+    context: &ReconcileContext,
+) -> Result<Evaluated, LoadError> {
+    let (kind, field, reason) = match place::text_or_empty(metric, &["type"]) {
+        "Resource" => ("resource", "resource", "FailedGetResourceMetric"),
+        "ContainerResource" => ("container resource", "containerResource", "FailedGetContainerResourceMetric"),
+        other => return Ok(Err(unserved(metric, other))),
+    };
+    let Some(source) = place::get(metric, &[field]) else { return Ok(Err(unserved(metric, kind))) };
+    let resource = place::text_or_empty(source, &["name"]);
+    let container = place::text(source, &["container"]);
+    let average = place::get(source, &["target", "averageValue"]).and_then(|value| Quantity::from_value(value).ok());
+    let target = match (average, place::int(source, &["target", "averageUtilization"])) {
+        (Some(average), _) => Target::Average(i128::from(average.milli_value())),
+        (None, percent) => Target::Utilization(percent.unwrap_or_default()),
+    };
+    let failed = |error: String| Failure {
+        reason,
+        message: format!("failed to get {resource} utilization: {error}"),
+        value: format!("{resource} {kind}"),
+    };
+    let pods = match measure(subject, resource, container, target, context)? {
+        Ok(pods) => pods,
+        Err(error) => return Ok(Err(failed(error))),
+    };
+    let Proposal { replicas, utilization, average } = match propose(&pods, subject.replicas, target, tolerance) {
+        Ok(proposal) => proposal,
+        Err(error) => return Ok(Err(failed(error))),
+    };
+    let average = Quantity::milli(i64::try_from(average).unwrap_or(i64::MAX)).to_string();
+    let mut current = json!({"name": resource, "current": {"averageValue": average}});
+    let mut name = format!("{resource} {kind}");
+    if let Some(percent) = utilization {
+        place::set(&mut current, &["current", "averageUtilization"], percent);
+        name.push_str(" utilization (percentage of request)");
+    }
+    if let Some(container) = container {
+        place::set(&mut current, &["container"], container);
+    }
+    let status = json!({"type": place::get(metric, &["type"]), (field): current});
+    Ok(Ok((replicas, name, status)))
+}
+
+/// The failure of a metric that only an adapter could provide.
+fn unserved(metric: &Value, kind: &str) -> Failure {
+    let (reason, field, api) = match kind {
+        "Pods" => ("FailedGetPodsMetric", "pods", "custom"),
+        "Object" => ("FailedGetObjectMetric", "object", "custom"),
+        "External" => ("FailedGetExternalMetric", "external", "external"),
+        _ => ("InvalidMetricSourceType", "", "resource"),
+    };
+    let name = place::text_or_empty(metric, &[field, "metric", "name"]);
+    let message = format!("unable to get metric {name}: no {api} metrics API ({api}.metrics.k8s.io) registered");
+    Failure { reason, message, value: field.to_owned() }
+}
+
+/// What the Pods of the target use of a resource.
+fn measure(
+    subject: &Subject<'_, '_>,
+    resource: &str,
+    container: Option<&str>,
+    target: Target,
+    context: &ReconcileContext,
+) -> Result<Result<Vec<Measurement>, String>, LoadError> {
+    let Subject { view, namespace, selector, .. } = subject;
+    let (mut pods, mut has_values) = (Vec::new(), false);
+    for pod in view.cluster.pods_matching(namespace, selector) {
+        let (Some(facts), Some(loaded)) = (pod.pod(), view.load(&pod.key)?) else { continue };
+        let usage = view.heartbeats.usage_of_pod(view.cluster.id(), &facts.node, &pod.uid, context.cluster_ms);
+        let used = usage.as_ref().and_then(|usage| used(usage, resource, container));
+        has_values |= used.is_some();
+        let state = match (place::text_or_empty(&loaded.value, &["status", "phase"]), used, &usage) {
+            _ if pod.deletion.is_some() => State::Gone,
+            ("Failed", ..) => State::Gone,
+            ("Pending" | "", ..) => State::Unready,
+            (_, Some(_), Some(usage)) if resource == "cpu" && is_starting(&loaded.value, usage, context.now) => {
+                State::Unready
+            }
+            (_, Some(used), _) => State::Ready(used),
+            _ => State::Missing,
+        };
+        let request = match (target, request(&loaded.value, resource, container)) {
+            (_, Ok(request)) => request,
+            (Target::Average(_), Err(_)) => 0,
+            (Target::Utilization(_), Err(container)) => {
+                let name = pod.name();
+                return Ok(Err(format!("missing request for {resource} in container {container} of Pod {name}")));
+            }
+        };
+        pods.push(Measurement { state, request });
+    }
+    if !has_values {
+        let error =
+            format!("unable to get metrics for resource {resource}: no metrics returned from resource metrics API");
+        return Ok(Err(error));
+    }
+    Ok(Ok(pods))
+}
+
+/// The usage in thousandths, of one container or of all.
+fn used(usage: &Measured<PodUsage>, resource: &str, container: Option<&str>) -> Option<i128> {
+    let containers = usage.usage.containers.iter().filter(|own| container.is_none_or(|name| own.name == name));
+    let amounts = containers.map(|own| match resource {
+        "cpu" => Some(i128::from(own.cpu_nano).saturating_add(999_999) / 1_000_000),
+        "memory" => Some(i128::from(own.memory_kib) * 1024 * 1000),
+        _ => None,
+    });
+    amounts.collect::<Option<Vec<_>>>().filter(|amounts| !amounts.is_empty()).map(|amounts| amounts.iter().sum())
+}
+
+/// What a Pod requests, in thousandths.
+///
+/// # Errors
+/// The name of a container that requests nothing.
+fn request(pod: &Value, resource: &str, only: Option<&str>) -> Result<i128, String> {
+    let is_sidecar = |container: &&Value| place::text(container, &["restartPolicy"]) == Some("Always");
+    let sidecars = place::items(pod, &["spec", "initContainers"]).iter().filter(is_sidecar);
+    let mut sum = 0;
+    for container in place::items(pod, &["spec", "containers"]).iter().chain(sidecars) {
+        let name = place::text_or_empty(container, &["name"]);
+        if only.is_some_and(|only| only != name) {
+            continue;
+        }
+        let request = place::get(container, &["resources", "requests", resource]);
+        let request = request.and_then(|request| Quantity::from_value(request).ok()).ok_or_else(|| name.to_owned())?;
+        sum += i128::from(request.milli_value());
+    }
+    Ok(sum)
+}
+
+/// Whether the CPU usage of a Pod is still that of its start.
+fn is_starting(pod: &Value, usage: &Measured<PodUsage>, now: Timestamp) -> bool {
+    let time = |text: Option<&str>| text.and_then(Timestamp::parse);
+    let started = time(place::text(pod, &["status", "startTime"]));
+    let (Some(started), Some(ready)) = (started, condition::get(pod, "Ready")) else { return true };
+    let since = time(place::text(ready, &["lastTransitionTime"])).unwrap_or_default();
+    let is_unready = place::text(ready, &["status"]) == Some("False");
+    if started.plus_secs(CPU_INITIALIZATION_SECS) > now {
+        return is_unready || usage.at_ms < since.0.saturating_add(usage.window_ms);
+    }
+    is_unready && started.plus_secs(INITIAL_READINESS_SECS) > since
+}

@@ -1,0 +1,223 @@
+//! CronJobs: create a Job at each time of a schedule, and delete old ones.
+//!
+//! The name of a Job is made from its time, so there is one for each time, whichever replica leads.
+
+use std::cmp::Reverse;
+
+use quilt_objects::registry::registry;
+use quilt_objects::schedule::Schedule;
+use quilt_objects::stored::StoredObject;
+use quilt_objects::timestamp::Timestamp;
+use quilt_objects::{condition, hooks, place};
+use quilt_proto::Key;
+use serde_json::{Value, json};
+
+use super::job::is_finished;
+use crate::admission::Report;
+use crate::deletion::delete_object;
+use crate::object::Object;
+use crate::plan::{EventType, ObjectReference, Plan};
+use crate::pods::controller_reference;
+use crate::view::{LoadError, ReconcileContext, View};
+
+const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+const ACTIVE: [&str; 2] = ["status", "active"];
+/// More missed times than this are reported.
+const MISSED_MAX: usize = 100;
+
+pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
+    let mut plan = Plan::nothing();
+    let Some(object) = view.cluster.get(key).filter(|_| view.settings.jobs) else { return Ok(plan) };
+    let Some(mut cron) = view.load_if_current(object)? else { return Ok(plan) };
+    let before = cron.value.get("status").cloned();
+    let mut jobs = jobs_of(view, object)?;
+    observe(&mut plan, view, &mut cron.value, &jobs)?;
+    if object.deletion.is_none() {
+        delete_old(&mut plan, view, &cron.value, &mut jobs, context.now)?;
+        start_due(&mut plan, view, object, &mut cron.value, jobs, context)?;
+    }
+    if cron.value.get("status") != before.as_ref() || plan.creates_objects() {
+        plan.update(cron);
+    } else if !plan.writes.is_empty() {
+        plan.rely_on(key, cron.revision);
+    }
+    Ok(plan)
+}
+
+/// The Jobs that the CronJob controls.
+fn jobs_of(view: &View<'_>, cron: &Object) -> Result<Vec<StoredObject>, LoadError> {
+    let mut jobs = Vec::new();
+    for job in view.cluster.owned_by(&cron.uid) {
+        let parts = job.key.parts();
+        if (parts.group, parts.resource) == ("batch", "jobs")
+            && job.controller().is_some_and(|owner| owner.uid == cron.uid)
+        {
+            jobs.extend(view.load_if_current(job)?);
+        }
+    }
+    Ok(jobs)
+}
+
+fn record(plan: &mut Plan, cron: &Value, kind: EventType, reason: &'static str, message: String) {
+    plan.record_event(ObjectReference::of("batch/v1", "CronJob", cron), kind, reason, message);
+}
+
+/// Removes Jobs that have finished or do not exist from the active ones, and notes the last success.
+fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObject]) -> Result<(), LoadError> {
+    let mut active = place::items(cron, &ACTIVE).to_vec();
+    let mut gone = Vec::new();
+    for entry in &active {
+        let uid = place::text_or_empty(entry, &["uid"]);
+        let name = place::text_or_empty(entry, &["name"]);
+        match jobs.iter().find(|job| place::text_or_empty(&job.value, &["metadata", "uid"]) == uid) {
+            Some(job) if is_finished(&job.value) => {
+                let outcome = if condition::is_true(&job.value, "Complete") { "Complete" } else { "Failed" };
+                let message = format!("Saw completed job: {name}, condition: {outcome}");
+                record(plan, cron, EventType::Normal, "SawCompletedJob", message);
+            }
+            Some(_) => continue,
+            None => {
+                let namespace = place::text_or_empty(cron, &["metadata", "namespace"]);
+                let key = view.cluster.key("batch", "jobs", namespace, name);
+                let stored = key.map_or(Ok(None), |key| view.load(&key))?;
+                if stored.is_some_and(|job| place::text_or_empty(&job.value, &["metadata", "uid"]) == uid) {
+                    continue;
+                }
+                record(plan, cron, EventType::Normal, "MissingJob", format!("Active job went missing: {name}"));
+            }
+        }
+        gone.push(uid.to_owned());
+    }
+    active.retain(|entry| !gone.iter().any(|uid| uid == place::text_or_empty(entry, &["uid"])));
+    place::set_or_remove(cron, &ACTIVE, (!active.is_empty()).then(|| json!(active)));
+    let time = |object: &Value, field| place::text(object, &["status", field]).and_then(Timestamp::parse);
+    let successes = jobs.iter().filter(|job| condition::is_true(&job.value, "Complete"));
+    let last = successes.filter_map(|job| time(&job.value, "completionTime")).max();
+    if let Some(last) = last.filter(|last| time(cron, "lastSuccessfulTime").is_none_or(|known| *last > known)) {
+        place::set(cron, &["status", "lastSuccessfulTime"], last);
+    }
+    Ok(())
+}
+
+/// Deletes the oldest finished Jobs beyond the limits of the history.
+fn delete_old(
+    plan: &mut Plan,
+    view: &View<'_>,
+    cron: &Value,
+    jobs: &mut Vec<StoredObject>,
+    now: Timestamp,
+) -> Result<(), LoadError> {
+    jobs.sort_by_cached_key(|job| {
+        let started = place::text(&job.value, &["status", "startTime"]).and_then(Timestamp::parse);
+        Reverse((started.unwrap_or(Timestamp(u64::MAX)), job.key.clone()))
+    });
+    for (outcome, limit) in [("Complete", "successfulJobsHistoryLimit"), ("Failed", "failedJobsHistoryLimit")] {
+        let Some(limit) = place::int(cron, &["spec", limit]).and_then(|limit| usize::try_from(limit).ok()) else {
+            continue;
+        };
+        let finished = jobs.iter().filter(|job| condition::is_true(&job.value, outcome));
+        for job in finished.skip(limit) {
+            if plan.is_full() {
+                return Ok(());
+            }
+            if place::get(&job.value, &["metadata", "deletionTimestamp"]).is_none() {
+                delete(plan, view, cron, job.clone(), now)?;
+            }
+        }
+    }
+    jobs.retain(|job| !is_finished(&job.value));
+    Ok(())
+}
+
+fn delete(plan: &mut Plan, view: &View<'_>, cron: &Value, job: StoredObject, now: Timestamp) -> Result<(), LoadError> {
+    record(plan, cron, EventType::Normal, "SuccessfulDelete", format!("Deleted job {}", job.key.parts().name));
+    delete_object(plan, view, job, now)
+}
+
+/// Creates the Job of the last time that has passed, if there is one. Earlier times that were missed get none.
+fn start_due(
+    plan: &mut Plan,
+    view: &View<'_>,
+    object: &Object,
+    cron: &mut Value,
+    unfinished: Vec<StoredObject>,
+    context: &mut ReconcileContext,
+) -> Result<(), LoadError> {
+    let now = context.now;
+    if place::flag(cron, &["spec", "suspend"]) || view.cluster.is_terminating(object.namespace()) {
+        return Ok(());
+    }
+    let text = place::text_or_empty(cron, &["spec", "schedule"]);
+    let schedule = match Schedule::parse(text, place::text(cron, &["spec", "timeZone"])) {
+        Ok(schedule) => schedule,
+        Err(error) => {
+            let message = format!("unparseable schedule: {text:?} : {error}");
+            record(plan, cron, EventType::Warning, "UnparseableSchedule", message);
+            return Ok(());
+        }
+    };
+    if let Some(next) = schedule.next(now) {
+        plan.requeue(next);
+    }
+    let last = place::text(cron, &["status", "lastScheduleTime"]).and_then(Timestamp::parse);
+    let deadline = place::int(cron, &["spec", "startingDeadlineSeconds"]).and_then(|secs| u64::try_from(secs).ok());
+    let since = last.unwrap_or(object.created);
+    let since = deadline.map_or(since, |deadline| since.max(now.minus_secs(deadline)));
+    let Some(due) = schedule.latest(since, now) else { return Ok(()) };
+    let policy = place::text_or_empty(cron, &["spec", "concurrencyPolicy"]).to_owned();
+    if policy == "Forbid" && !place::items(cron, &ACTIVE).is_empty() {
+        let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
+        record(plan, cron, EventType::Normal, "JobAlreadyActive", message.to_owned());
+        return Ok(());
+    }
+    let missed = std::iter::successors(schedule.next(since), |time| schedule.next(*time));
+    if deadline.is_none() && missed.take_while(|time| *time <= now).take(MISSED_MAX + 1).count() > MISSED_MAX {
+        let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
+        record(plan, cron, EventType::Warning, "TooManyMissedTimes", message.to_owned());
+    }
+    let name = format!("{}-{}", object.name(), due.unix_secs() / 60);
+    let Some(key) = view.cluster.key("batch", "jobs", object.namespace(), &name) else { return Ok(()) };
+    if view.load(&key)?.is_none() {
+        if policy == "Replace" {
+            let active = place::items(cron, &ACTIVE).to_vec();
+            let is_active = |job: &StoredObject| {
+                active.iter().any(|entry| place::get(entry, &["uid"]) == place::get(&job.value, &["metadata", "uid"]))
+            };
+            for job in unfinished.into_iter().filter(is_active) {
+                delete(plan, view, cron, job, now)?;
+            }
+            place::remove(cron, &ACTIVE);
+        }
+        let job = job(cron, object, &name, &schedule.format(due), context);
+        let of = |field| place::text_or_empty(&job, &["metadata", field]);
+        let entry = json!({
+            "apiVersion": "batch/v1", "kind": "Job", "namespace": object.namespace(), "name": name, "uid": of("uid"),
+        });
+        let owner = ObjectReference::of("batch/v1", "CronJob", cron);
+        let report = Report { owner: &owner, created: format!("Created job {name}"), refused: "Error creating job: " };
+        if !plan.admit(view, key, job, now, report)? {
+            return Ok(());
+        }
+        place::push(cron, &ACTIVE, entry);
+    }
+    place::set(cron, &["status", "lastScheduleTime"], due);
+    Ok(())
+}
+
+/// The Job for one time, as the API would make it from the template.
+fn job(cron: &Value, object: &Object, name: &str, scheduled_at: &str, context: &mut ReconcileContext) -> Value {
+    let template = place::get(cron, &["spec", "jobTemplate"]).unwrap_or(&Value::Null);
+    let mut metadata = context.new_metadata(object.namespace(), name);
+    for field in ["labels", "annotations"] {
+        place::keep(&mut metadata, place::get(template, &["metadata"]).unwrap_or(&Value::Null), &[field]);
+    }
+    place::set(&mut metadata, &["annotations", SCHEDULED_AT], scheduled_at);
+    place::set(&mut metadata, &["ownerReferences"], json!([controller_reference("batch/v1", "CronJob", cron)]));
+    let spec = place::get(template, &["spec"]).cloned().unwrap_or_default();
+    let mut job = json!({ "metadata": metadata, "spec": spec });
+    if let Some(kind) = registry().stored("batch", "jobs") {
+        hooks::complete(kind, &mut job);
+        hooks::prepare_for_create(kind, &mut job);
+    }
+    job
+}

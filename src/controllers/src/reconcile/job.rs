@@ -1,0 +1,77 @@
+//! Jobs: run Pods until enough have succeeded or too many have failed.
+//!
+//! A Pod of a Job has a finalizer until it is counted. The transaction that removes the finalizer also adds the Pod to the
+//! counters in the Job's status, so every Pod is counted once, and none is deleted before.
+
+mod backoff;
+mod claim;
+mod counts;
+mod create;
+mod ended;
+mod finish;
+mod indexes;
+mod policy;
+mod spec;
+mod sync;
+
+use quilt_objects::place;
+use quilt_proto::Key;
+use serde_json::Value;
+
+use crate::object::{Object, label_selector};
+use crate::plan::Plan;
+use crate::view::{Cluster, LoadError, ReconcileContext, View};
+
+/// Keeps a Pod until its Job has counted it.
+pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
+/// `spec.managedBy` of Jobs that this controller runs, if it is set.
+const CONTROLLER: &str = "kubernetes.io/job-controller";
+/// The label and the annotation with the index of an indexed Job's Pod.
+const INDEX: &str = "batch.kubernetes.io/job-completion-index";
+/// Begin of the annotations that count the failures of an index.
+pub const INDEX_ANNOTATIONS: &str = "batch.kubernetes.io/job-index-";
+
+pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
+    let mut plan = Plan::nothing();
+    let Some(object) = view.cluster.get(key).filter(|_| view.settings.jobs) else { return Ok(plan) };
+    let Some(job) = view.load_if_current(object)? else { return Ok(plan) };
+    if place::text(&job.value, &["spec", "managedBy"]).is_some_and(|name| name != CONTROLLER) {
+        return Ok(plan);
+    }
+    if is_finished(&job.value) {
+        finish::clean_up(&mut plan, view, object, job, context.now)?;
+        return Ok(plan);
+    }
+    let Some(selector) = label_selector(place::get(&job.value, &["spec", "selector"])) else { return Ok(plan) };
+    let pods = claim::claim(&mut plan, view, object, &job.value, &selector)?;
+    if !plan.writes.is_empty() {
+        // The next plan counts the Pods as they are after this one.
+        plan.rely_on(key, job.revision);
+        plan.more = true;
+        return Ok(plan);
+    }
+    sync::JobSync::new(view, object, job, pods).run(context)
+}
+
+/// Whether a Job has finished.
+#[must_use]
+pub fn is_finished(job: &Value) -> bool {
+    finish::finished_at(job).is_some()
+}
+
+/// Whether a Job still has to count the Pod.
+#[must_use]
+pub fn is_tracked(pod: &Object) -> bool {
+    pod.finalizers.iter().any(|held| held == FINALIZER)
+}
+
+/// Whether the Pod waits for a Job that does not exist or no longer owns it.
+#[must_use]
+pub fn is_abandoned(cluster: &Cluster, pod: &Object) -> bool {
+    if !is_tracked(pod) {
+        return false;
+    }
+    let Some(owner) = pod.controller().filter(|owner| owner.kind == "Job") else { return true };
+    let job = cluster.key("batch", "jobs", pod.namespace(), &owner.name).and_then(|key| cluster.get(&key));
+    job.is_none_or(|job| job.uid != owner.uid)
+}

@@ -1,0 +1,57 @@
+//! Which Pods a Job has.
+
+use std::sync::Arc;
+
+use quilt_objects::place;
+use quilt_objects::select::LabelSelector;
+use serde_json::Value;
+
+use super::FINALIZER;
+use crate::object::Object;
+use crate::plan::Plan;
+use crate::pods;
+use crate::view::{LoadError, View};
+
+/// The Pods of the Job. Releases those that its selector no longer matches, and adopts matching ones without an owner.
+pub(super) fn claim(
+    plan: &mut Plan,
+    view: &View<'_>,
+    object: &Object,
+    job: &Value,
+    selector: &LabelSelector,
+) -> Result<Vec<Arc<Object>>, LoadError> {
+    let mut claimed = Vec::new();
+    for pod in view.cluster.pods_of(&object.uid) {
+        if selector.matches_labels(&pod.labels) {
+            claimed.push(Arc::clone(pod));
+        } else if pod.deletion.is_none()
+            && !plan.is_full()
+            && let Some(mut loaded) = view.load_if_current(pod)?
+        {
+            let metadata = |field| ["metadata", field];
+            place::retain(&mut loaded.value, &metadata("ownerReferences"), |owner| {
+                place::text_or_empty(owner, &["uid"]) != object.uid
+            });
+            place::retain(&mut loaded.value, &metadata("finalizers"), |held| held.as_str() != Some(FINALIZER));
+            plan.update(loaded);
+        }
+    }
+    if object.deletion.is_some() {
+        return Ok(claimed);
+    }
+    for pod in view.cluster.pods_matching(object.namespace(), selector) {
+        if pod.controller().is_none()
+            && pod.deletion.is_none()
+            && !plan.is_full()
+            && let Some(mut loaded) = view.load_if_current(pod)?
+        {
+            let owner = pods::controller_reference("batch/v1", "Job", job);
+            place::push(&mut loaded.value, &["metadata", "ownerReferences"], owner);
+            if !super::is_tracked(pod) {
+                place::push(&mut loaded.value, &["metadata", "finalizers"], FINALIZER);
+            }
+            plan.update(loaded);
+        }
+    }
+    Ok(claimed)
+}

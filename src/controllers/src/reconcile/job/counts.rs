@@ -1,0 +1,65 @@
+//! [`Counts`]: the Pods that a Job has counted.
+
+use quilt_objects::place;
+use serde_json::{Value, json};
+
+use super::ended::{End, Ended};
+use super::indexes::Indexes;
+use super::spec::Spec;
+
+#[derive(Clone)]
+pub(super) struct Counts {
+    /// Of Jobs without indexes.
+    successes: i64,
+    pub(super) failed: i64,
+    pub(super) completed: Indexes,
+    pub(super) failed_indexes: Indexes,
+}
+
+impl Counts {
+    pub(super) fn read(job: &Value, spec: &Spec) -> Self {
+        let count = |field: &str| place::int(job, &["status", field]).unwrap_or_default().max(0);
+        let end = spec.completions.unwrap_or_default();
+        let indexes = |field: &str| Indexes::parse(place::text_or_empty(job, &["status", field]), end);
+        Self {
+            successes: count("succeeded"),
+            failed: count("failed"),
+            completed: indexes("completedIndexes"),
+            failed_indexes: indexes("failedIndexes"),
+        }
+    }
+
+    pub(super) fn succeeded(&self, spec: &Spec) -> i64 {
+        if spec.is_indexed { self.completed.len() } else { self.successes }
+    }
+
+    pub(super) fn add(&mut self, spec: &Spec, ended: &Ended) {
+        if spec.is_indexed {
+            // A Pod without a valid index is not one that the Job has asked for.
+            let Some(index) = ended.index else { return };
+            if ended.end == End::Success {
+                self.completed.insert(index);
+            } else if ended.fails_index(spec) {
+                self.failed_indexes.insert(index);
+            }
+        } else if ended.end == End::Success {
+            self.successes = self.successes.saturating_add(1);
+        }
+        if ended.counts_as_failure() {
+            self.failed = self.failed.saturating_add(1);
+        }
+    }
+
+    pub(super) fn write(&self, spec: &Spec, job: &mut Value) {
+        let some = |count: i64| (count > 0).then(|| json!(count));
+        place::set_or_remove(job, &["status", "succeeded"], some(self.succeeded(spec)));
+        place::set_or_remove(job, &["status", "failed"], some(self.failed));
+        if spec.is_indexed {
+            let completed = Some(self.completed.to_string()).filter(|text| !text.is_empty());
+            place::set_or_remove(job, &["status", "completedIndexes"], completed.map(Value::from));
+        }
+        if spec.backoff_limit_per_index.is_some() {
+            place::set(job, &["status", "failedIndexes"], self.failed_indexes.to_string());
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Creates the Pods of a Job.
+
+use quilt_objects::hooks::join_service_account;
+use quilt_objects::place;
+use quilt_objects::stored::StoredObject;
+use quilt_proto::Key;
+use serde_json::{Value, json};
+
+use super::ended::{Ended, FAILURES, IGNORED_FAILURES};
+use super::{FINALIZER, INDEX};
+use crate::object::Object;
+use crate::pods;
+use crate::view::{LoadError, ReconcileContext, View};
+
+/// Longest part of a Pod's name before its random suffix.
+const PREFIX_BYTES_MAX: usize = 58;
+
+/// Makes Pods from the template of one Job.
+pub(super) struct Maker {
+    template: Value,
+    owner: Value,
+    account: Option<StoredObject>,
+}
+
+impl Maker {
+    pub(super) fn new(view: &View<'_>, object: &Object, job: &Value) -> Result<Self, LoadError> {
+        let mut template = place::get(job, &["spec", "template"]).cloned().unwrap_or_default();
+        let finalizers = ["metadata", "finalizers"];
+        if !place::items(&template, &finalizers).iter().any(|held| held == FINALIZER) {
+            place::push(&mut template, &finalizers, FINALIZER);
+        }
+        let account = pods::service_account(view, &template, object.namespace())?;
+        Ok(Self { template, owner: pods::controller_reference("batch/v1", "Job", job), account })
+    }
+
+    /// A Pod, for `index` if the Job has indexes. `replaced` is the failed Pod whose failures are counted on.
+    pub(super) fn pod(
+        &self,
+        view: &View<'_>,
+        job: &Object,
+        index: Option<i64>,
+        counts_failures: bool,
+        replaced: Option<&Ended>,
+        context: &mut ReconcileContext,
+    ) -> Option<(Key, Value)> {
+        let number = index.map(|index| format!("-{index}")).unwrap_or_default();
+        let base = job.name();
+        let base = &base[..base.floor_char_boundary(PREFIX_BYTES_MAX - 1 - number.len())];
+        let name = format!("{base}{number}-{}", context.entropy.suffix());
+        let mut template = self.template.clone();
+        if let Some(index) = index {
+            add_index(&mut template, job.name(), index);
+        }
+        if counts_failures {
+            let (counted, ignored) = replaced.map(Ended::failures_of_index).unwrap_or_default();
+            place::set(&mut template, &["metadata", "annotations", FAILURES], counted.to_string());
+            if ignored > 0 {
+                place::set(&mut template, &["metadata", "annotations", IGNORED_FAILURES], ignored.to_string());
+            }
+        }
+        let mut pod = pods::from_template(&template, job.namespace(), &name, &self.owner, view.settings, context);
+        if view.settings.service_account_tokens
+            && let Some(spec) = place::get_mut(&mut pod, &["spec"])
+        {
+            join_service_account(spec, self.account.as_ref().map(|account| &account.value), &context.entropy.suffix());
+        }
+        Some((view.cluster.key("", "pods", job.namespace(), &name)?, pod))
+    }
+}
+
+/// Gives a Pod its index as label, annotation, host name and environment variable.
+fn add_index(template: &mut Value, job: &str, index: i64) {
+    const VARIABLE: &str = "JOB_COMPLETION_INDEX";
+    for place_of_index in ["labels", "annotations"] {
+        place::set(template, &["metadata", place_of_index, INDEX], index.to_string());
+    }
+    place::set(template, &["spec", "hostname"], format!("{job}-{index}"));
+    let field = format!("metadata.labels['{INDEX}']");
+    for list in ["initContainers", "containers"] {
+        for container in place::items_mut(template, &["spec", list]) {
+            let is_it = |variable: &Value| place::text(variable, &["name"]) == Some(VARIABLE);
+            if !place::items(container, &["env"]).iter().any(is_it) {
+                let source = json!({"fieldRef": {"apiVersion": "v1", "fieldPath": field}});
+                place::push(container, &["env"], json!({"name": VARIABLE, "valueFrom": source}));
+            }
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! [`Ended`]: a Pod that has ended and is not counted yet.
+
+use std::sync::Arc;
+
+use quilt_objects::place;
+use serde_json::Value;
+
+use super::policy::{self, Action};
+use super::spec::Spec;
+use crate::object::{Object, Phase};
+use crate::view::{LoadError, View};
+
+/// Failures of an index before this Pod.
+pub(super) const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
+/// The same for failures that `podFailurePolicy` ignores.
+pub(super) const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
+
+pub(super) struct Ended {
+    pub(super) pod: Arc<Object>,
+    pub(super) index: Option<i64>,
+    pub(super) end: End,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum End {
+    Success,
+    Failure(Action),
+}
+
+impl Ended {
+    /// How `pod` has ended, if it has. `None` also if it has changed meanwhile: another reconcile follows.
+    pub(super) fn read(
+        view: &View<'_>,
+        job: &Value,
+        spec: &Spec,
+        pod: &Arc<Object>,
+    ) -> Result<Option<Self>, LoadError> {
+        let end = if pod.pod().is_some_and(|facts| facts.phase == Phase::Succeeded) {
+            End::Success
+        } else if !spec.has_failed(pod) {
+            return Ok(None);
+        } else if let Some(policy) = place::get(job, &["spec", "podFailurePolicy"]) {
+            let Some(loaded) = view.load_if_current(pod)? else { return Ok(None) };
+            End::Failure(policy::on_failure(policy, &loaded.value))
+        } else {
+            End::Failure(Action::Count)
+        };
+        Ok(Some(Self { pod: Arc::clone(pod), index: spec.index_of(pod), end }))
+    }
+
+    pub(super) fn counts_as_failure(&self) -> bool {
+        !matches!(self.end, End::Success | End::Failure(Action::Ignore))
+    }
+
+    /// Failures of its index with this one: those that count, and those that are ignored.
+    pub(super) fn failures_of_index(&self) -> (i64, i64) {
+        let before = |name| self.pod.annotation(name).and_then(|count| count.parse().ok()).unwrap_or(0_i64).max(0);
+        let (counted, ignored) = (before(FAILURES), before(IGNORED_FAILURES));
+        match self.end {
+            End::Success => (counted, ignored),
+            End::Failure(Action::Ignore) => (counted, ignored.saturating_add(1)),
+            End::Failure(_) => (counted.saturating_add(1), ignored),
+        }
+    }
+
+    /// Whether no other Pod gets its index.
+    pub(super) fn fails_index(&self, spec: &Spec) -> bool {
+        spec.backoff_limit_per_index.is_some_and(|limit| {
+            self.end == End::Failure(Action::FailIndex)
+                || (self.counts_as_failure() && self.failures_of_index().0 > limit)
+        })
+    }
+}

@@ -1,0 +1,205 @@
+//! When and why a Job finishes, and what happens after that.
+
+use std::sync::Arc;
+
+use quilt_objects::stored::StoredObject;
+use quilt_objects::timestamp::Timestamp;
+use quilt_objects::{condition, place};
+use serde_json::{Value, json};
+
+use super::counts::Counts;
+use super::ended::{End, Ended};
+use super::policy::{self, Action};
+use super::spec::Spec;
+use super::{FINALIZER, is_tracked};
+use crate::deletion::{mark_deleted, remove_finalizer};
+use crate::object::{Object, Phase};
+use crate::plan::{EventType, ObjectReference, Plan};
+use crate::view::{LoadError, View};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Complete,
+    Failed,
+}
+
+impl Outcome {
+    const ALL: [Self; 2] = [Self::Complete, Self::Failed];
+
+    /// The condition of a Job that will have this outcome once its last Pods have ended.
+    const fn announcement(self) -> &'static str {
+        match self {
+            Self::Complete => "SuccessCriteriaMet",
+            Self::Failed => "FailureTarget",
+        }
+    }
+
+    const fn condition(self) -> &'static str {
+        match self {
+            Self::Complete => "Complete",
+            Self::Failed => "Failed",
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Finish {
+    pub(super) outcome: Outcome,
+    reason: &'static str,
+    message: String,
+}
+
+/// Every reason for which a Job finishes.
+const REASONS: [&str; 7] = [
+    COMPLETIONS_REACHED,
+    "SuccessPolicy",
+    "PodFailurePolicy",
+    "BackoffLimitExceeded",
+    "DeadlineExceeded",
+    "MaxFailedIndexesExceeded",
+    "FailedIndexes",
+];
+const COMPLETIONS_REACHED: &str = "CompletionsReached";
+
+impl Finish {
+    fn failed(reason: &'static str, message: &str) -> Self {
+        Self { outcome: Outcome::Failed, reason, message: message.to_owned() }
+    }
+
+    /// Enough Pods have succeeded.
+    pub(super) fn completed() -> Self {
+        let message = "Reached expected number of succeeded pods".to_owned();
+        Self { outcome: Outcome::Complete, reason: COMPLETIONS_REACHED, message }
+    }
+
+    /// What an earlier plan has decided.
+    fn announced(job: &Value) -> Option<Self> {
+        Outcome::ALL.into_iter().find_map(|outcome| {
+            let known = condition::get(job, outcome.announcement())?;
+            let text = |field| place::text_or_empty(known, &[field]);
+            let reason = REASONS.into_iter().find(|reason| *reason == text("reason")).unwrap_or_default();
+            (text("status") == "True").then(|| Self { outcome, reason, message: text("message").to_owned() })
+        })
+    }
+
+    /// Sets the conditions. The last one waits until every Pod has ended and is counted.
+    pub(super) fn write(&self, job: &mut Value, all_ended: bool, now: Timestamp, plan: &mut Plan) {
+        let set =
+            |job: &mut Value, kind| condition::set(job, job_condition(kind, "True", self.reason, &self.message, now));
+        set(job, self.outcome.announcement());
+        if !all_ended {
+            return;
+        }
+        set(job, self.outcome.condition());
+        let reference = ObjectReference::of("batch/v1", "Job", job);
+        if self.outcome == Outcome::Complete {
+            place::set(job, &["status", "completionTime"], now);
+            plan.record_event(reference, EventType::Normal, "Completed", "Job completed".to_owned());
+        } else {
+            plan.record_event(reference, EventType::Warning, self.reason, self.message.clone());
+        }
+    }
+}
+
+/// A condition of a Job.
+pub(super) fn job_condition(kind: &str, status: &str, reason: &str, message: &str, now: Timestamp) -> Value {
+    json!({
+        "type": kind, "status": status, "reason": reason, "message": message, "lastProbeTime": now,
+        "lastTransitionTime": now,
+    })
+}
+
+/// Whether the Job is to finish before it has its completions. `counts` includes the Pods in `ended`.
+pub(super) fn decide(
+    job: &Value,
+    spec: &Spec,
+    pods: &[Arc<Object>],
+    ended: &[Ended],
+    counts: &Counts,
+    now: Timestamp,
+) -> Option<Finish> {
+    if let Some(finish) = Finish::announced(job) {
+        return Some(finish);
+    }
+    let fatal = ended.iter().find_map(|ended| match &ended.end {
+        End::Failure(Action::FailJob(message)) => Some(message),
+        _ => None,
+    });
+    if let Some(message) = fatal {
+        return Some(Finish::failed("PodFailurePolicy", message));
+    }
+    if counts.failed > spec.backoff_limit || restarts_too_often(job, spec, pods) {
+        return Some(Finish::failed("BackoffLimitExceeded", "Job has reached the specified backoff limit"));
+    }
+    if deadline(job, spec).is_some_and(|deadline| deadline <= now) {
+        return Some(Finish::failed("DeadlineExceeded", "Job was active longer than specified deadline"));
+    }
+    let completions = spec.completions.filter(|_| spec.is_indexed)?;
+    let failed = counts.failed_indexes.len();
+    if spec.max_failed_indexes.is_some_and(|most| failed > most) {
+        let message = "Job has exceeded the specified maximal number of failed indexes";
+        return Some(Finish::failed("MaxFailedIndexesExceeded", message));
+    }
+    if failed > 0 && failed + counts.completed.len() >= completions {
+        return Some(Finish::failed("FailedIndexes", "Job has failed indexes"));
+    }
+    let rule = policy::on_success(place::get(job, &["spec", "successPolicy"])?, completions, &counts.completed)?;
+    let message = format!("Matched rules at index {rule}");
+    Some(Finish { outcome: Outcome::Complete, reason: "SuccessPolicy", message })
+}
+
+/// Whether containers that are restarted in their Pods have failed too often.
+fn restarts_too_often(job: &Value, spec: &Spec, pods: &[Arc<Object>]) -> bool {
+    if place::text(job, &["spec", "template", "spec", "restartPolicy"]) != Some("OnFailure") {
+        return false;
+    }
+    let unfinished = pods.iter().filter_map(|pod| pod.pod()).filter(|facts| facts.phase < Phase::Succeeded);
+    let restarts = unfinished.map(|facts| facts.restarts).fold(0_u64, u64::saturating_add);
+    restarts > 0 && i64::try_from(restarts).unwrap_or(i64::MAX) >= spec.backoff_limit
+}
+
+/// When the Job has been active for too long.
+pub(super) fn deadline(job: &Value, spec: &Spec) -> Option<Timestamp> {
+    let allowed = place::int(job, &["spec", "activeDeadlineSeconds"]).filter(|_| !spec.is_suspended)?;
+    let started = place::text(job, &["status", "startTime"]).and_then(Timestamp::parse)?;
+    Some(started.plus_secs(u64::try_from(allowed).unwrap_or_default()))
+}
+
+/// When the Job has finished, if it has.
+pub(super) fn finished_at(job: &Value) -> Option<Timestamp> {
+    Outcome::ALL.into_iter().filter(|outcome| condition::is_true(job, outcome.condition())).find_map(|outcome| {
+        let since = place::text(condition::get(job, outcome.condition())?, &["lastTransitionTime"]);
+        Some(since.and_then(Timestamp::parse).unwrap_or_default())
+    })
+}
+
+/// Lets go of Pods that a finished Job did not count, and deletes the Job `ttlSecondsAfterFinished` after its end.
+pub(super) fn clean_up(
+    plan: &mut Plan,
+    view: &View<'_>,
+    object: &Object,
+    mut job: StoredObject,
+    now: Timestamp,
+) -> Result<(), LoadError> {
+    for pod in view.cluster.pods_of(&object.uid).filter(|pod| is_tracked(pod)) {
+        if plan.is_full() {
+            return Ok(());
+        }
+        if let Some(loaded) = view.load_if_current(pod)? {
+            remove_finalizer(plan, view.cluster, loaded, FINALIZER);
+        }
+    }
+    let ttl = place::int(&job.value, &["spec", "ttlSecondsAfterFinished"]);
+    let Some(ttl) = ttl.and_then(|ttl| u64::try_from(ttl).ok()).filter(|_| object.deletion.is_none()) else {
+        return Ok(());
+    };
+    let due = finished_at(&job.value).unwrap_or_default().plus_secs(ttl);
+    if due > now {
+        plan.requeue(due);
+        return Ok(());
+    }
+    place::push(&mut job.value, &["metadata", "finalizers"], "foregroundDeletion");
+    mark_deleted(&mut job.value, now, 0);
+    plan.update(job);
+    Ok(())
+}

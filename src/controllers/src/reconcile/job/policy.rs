@@ -1,0 +1,134 @@
+//! The rules of `podFailurePolicy` and `successPolicy`.
+
+use quilt_objects::place;
+use serde_json::Value;
+
+use super::indexes::Indexes;
+
+/// What the failure of a Pod means.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Count,
+    Ignore,
+    FailIndex,
+    /// With the reason.
+    FailJob(String),
+}
+
+/// Applies the first rule that matches a failed Pod.
+pub(super) fn on_failure(policy: &Value, pod: &Value) -> Action {
+    let of = |field| place::text_or_empty(pod, &["metadata", field]);
+    let name = format!("{}/{}", of("namespace"), of("name"));
+    for (at, rule) in place::items(policy, &["rules"]).iter().enumerate() {
+        let action = place::text_or_empty(rule, &["action"]);
+        let found = match place::get(rule, &["onExitCodes"]) {
+            Some(codes) => exit_code(codes, pod)
+                .map(|(container, code)| format!("Container {container} for pod {name} failed with exit code {code}")),
+            None => condition(rule, pod).map(|kind| format!("Pod {name} has condition {kind}")),
+        };
+        let Some(found) = found else { continue };
+        return match action {
+            "Ignore" => Action::Ignore,
+            "FailIndex" => Action::FailIndex,
+            "FailJob" => Action::FailJob(format!("{found} matching {action} rule at index {at}")),
+            _ => Action::Count,
+        };
+    }
+    Action::Count
+}
+
+/// The first container whose exit code the rule names. Zero is never a failure.
+fn exit_code<'a>(rule: &Value, pod: &'a Value) -> Option<(&'a str, i64)> {
+    let container = place::text(rule, &["containerName"]);
+    let listed = place::items(rule, &["values"]);
+    let wanted = place::text(rule, &["operator"]) == Some("In");
+    let containers = ["containerStatuses", "initContainerStatuses"];
+    let statuses = containers.into_iter().flat_map(|list| place::items(pod, &["status", list]));
+    statuses
+        .filter_map(|status| {
+            let name = place::text_or_empty(status, &["name"]);
+            Some((name, place::int(status, &["state", "terminated", "exitCode"])?))
+        })
+        .find(|(name, code)| {
+            *code != 0
+                && container.is_none_or(|container| container == *name)
+                && listed.iter().any(|value| value.as_i64() == Some(*code)) == wanted
+        })
+}
+
+/// The type of the Pod's first condition that the rule names.
+fn condition<'a>(rule: &Value, pod: &'a Value) -> Option<&'a str> {
+    let patterns = place::items(rule, &["onPodConditions"]);
+    let matches = |condition: &&Value| {
+        let is_same = |pattern: &Value, field| place::text(pattern, &[field]) == place::text(condition, &[field]);
+        patterns.iter().any(|pattern| is_same(pattern, "type") && is_same(pattern, "status"))
+    };
+    place::text(place::items(pod, &["status", "conditions"]).iter().find(matches)?, &["type"])
+}
+
+/// The position of the first rule that the successful indexes fulfil.
+pub(super) fn on_success(policy: &Value, completions: i64, succeeded: &Indexes) -> Option<usize> {
+    if succeeded.len() == 0 {
+        return None;
+    }
+    place::items(policy, &["rules"]).iter().position(|rule| {
+        let count = place::int(rule, &["succeededCount"]);
+        match place::text(rule, &["succeededIndexes"]) {
+            Some(indexes) => {
+                let required = Indexes::parse(indexes, completions);
+                required.common(succeeded) >= count.unwrap_or_else(|| required.len())
+            }
+            None => count.is_some_and(|count| succeeded.len() >= count),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// The first matching rule decides, by exit codes of one or all containers or by conditions.
+    #[test]
+    fn the_first_matching_rule_decides() {
+        let policy = json!({"rules": [
+            {"action": "FailJob", "onExitCodes": {"containerName": "main", "operator": "In", "values": [42]}},
+            {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
+            {"action": "FailIndex", "onExitCodes": {"operator": "NotIn", "values": [1, 42]}},
+        ]});
+        let pod = |name: &str, code: i64, condition: &str| {
+            json!({"metadata": {"name": "p", "namespace": "d"}, "status": {
+                "conditions": [{"type": condition, "status": "True"}],
+                "containerStatuses": [{"name": name, "state": {"terminated": {"exitCode": code}}}, {"name": "other"}]}})
+        };
+        let message = "Container main for pod d/p failed with exit code 42 matching FailJob rule at index 0";
+        for (pod, expected) in [
+            (pod("main", 42, "DisruptionTarget"), Action::FailJob(message.into())),
+            (pod("side", 42, "DisruptionTarget"), Action::Ignore),
+            (pod("side", 42, "Ready"), Action::Count),
+            (pod("main", 7, "Ready"), Action::FailIndex),
+            (pod("main", 1, "Ready"), Action::Count),
+            (pod("main", 0, "Ready"), Action::Count),
+        ] {
+            assert_eq!(on_failure(&policy, &pod), expected, "{pod}");
+        }
+    }
+
+    /// A rule names indexes, a count, or a count among some indexes.
+    #[test]
+    fn a_rule_needs_indexes_or_a_count() {
+        let succeeded = Indexes::parse("0,2-3", 10);
+        for (rule, expected) in [
+            (json!({"succeededIndexes": "0,2"}), true),
+            (json!({"succeededIndexes": "0-2"}), false),
+            (json!({"succeededIndexes": "0-2", "succeededCount": 2}), true),
+            (json!({"succeededCount": 3}), true),
+            (json!({"succeededCount": 4}), false),
+        ] {
+            let policy = json!({"rules": [{"succeededIndexes": "9"}, rule]});
+            assert_eq!(on_success(&policy, 10, &succeeded), expected.then_some(1), "{policy}");
+        }
+        assert_eq!(on_success(&json!({"rules": [{"succeededCount": 0}]}), 10, &Indexes::default()), None);
+    }
+}

@@ -1,0 +1,50 @@
+//! [`Spec`]: what a Job asks for.
+
+use quilt_objects::place;
+use serde_json::Value;
+
+use crate::object::{Object, Phase};
+
+pub(super) struct Spec {
+    /// Most Pods that run at a time.
+    pub(super) parallelism: usize,
+    /// Successful Pods that complete the Job. Without it, the first success does, once the other Pods have ended.
+    pub(super) completions: Option<i64>,
+    pub(super) backoff_limit: i64,
+    pub(super) backoff_limit_per_index: Option<i64>,
+    pub(super) max_failed_indexes: Option<i64>,
+    pub(super) is_indexed: bool,
+    pub(super) is_suspended: bool,
+    /// A Pod that is being deleted counts as failed, and is replaced, only when it has ended.
+    pub(super) replaces_only_failed: bool,
+}
+
+impl Spec {
+    pub(super) fn read(job: &Value) -> Self {
+        let int = |field: &str| place::int(job, &["spec", field]);
+        let is_indexed = place::text(job, &["spec", "completionMode"]) == Some("Indexed");
+        Self {
+            parallelism: usize::try_from(int("parallelism").unwrap_or(1)).unwrap_or_default(),
+            completions: int("completions"),
+            backoff_limit: int("backoffLimit").unwrap_or(6),
+            backoff_limit_per_index: int("backoffLimitPerIndex").filter(|_| is_indexed),
+            max_failed_indexes: int("maxFailedIndexes"),
+            is_indexed,
+            is_suspended: place::flag(job, &["spec", "suspend"]),
+            replaces_only_failed: place::text(job, &["spec", "podReplacementPolicy"]) == Some("Failed")
+                || place::get(job, &["spec", "podFailurePolicy"]).is_some(),
+        }
+    }
+
+    /// Whether the Pod has failed. One that is being deleted may never report its end.
+    pub(super) fn has_failed(&self, pod: &Object) -> bool {
+        let phase = pod.pod().map(|facts| facts.phase).unwrap_or_default();
+        phase == Phase::Failed || (!self.replaces_only_failed && pod.deletion.is_some() && phase != Phase::Succeeded)
+    }
+
+    /// The Pod's completion index, if it is one of an indexed Job's.
+    pub(super) fn index_of(&self, pod: &Object) -> Option<i64> {
+        let index = pod.labels.get(super::INDEX)?.parse().ok()?;
+        (self.is_indexed && (0..self.completions?).contains(&index)).then_some(index)
+    }
+}

@@ -1,0 +1,142 @@
+//! Mirrors the Endpoints of a Service without a selector, which users write, to `EndpointSlices`, which clients read.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use quilt_objects::place;
+use quilt_objects::stored::StoredObject;
+use quilt_objects::timestamp::Timestamp;
+use quilt_objects::well_known::LAST_APPLIED;
+use quilt_proto::Key;
+use serde_json::{Value, json};
+
+use super::slices::{self, Slice, Slices};
+use crate::deletion;
+use crate::plan::{EventType, ObjectReference, Plan};
+use crate::pods;
+use crate::view::{LoadError, ReconcileContext, View};
+
+const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
+/// Label of Endpoints that are not mirrored.
+const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
+/// Annotation of Endpoints that are only a lock.
+const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
+/// Annotations that are not copied.
+const OWN_ANNOTATIONS: [&str; 2] = [LAST_APPLIED, "endpoints.kubernetes.io/last-change-trigger-time"];
+/// Most addresses of one subset that are mirrored, and of one slice.
+const ADDRESSES_MAX: usize = 1000;
+
+/// Makes the slices of the Endpoints at `key` what their subsets say.
+pub(super) fn mirror(
+    plan: &mut Plan,
+    view: &View<'_>,
+    key: &Key,
+    context: &mut ReconcileContext,
+) -> Result<(), LoadError> {
+    // The slices of deleted Endpoints are deleted as their dependents.
+    let Some(endpoints) = view.load(key)?.filter(|_| view.settings.endpoint_mirroring) else { return Ok(()) };
+    let metadata = |field: &str| place::map(&endpoints.value, &["metadata", field]).cloned().unwrap_or_default();
+    let (labels, mut annotations) = (metadata("labels"), metadata("annotations"));
+    let is_deleted = place::get(&endpoints.value, &["metadata", "deletionTimestamp"]).is_some();
+    if is_deleted || annotations.contains_key(LEADER) || labels.get(SKIP).is_some_and(|skip| skip == "true") {
+        return remove(plan, view, &endpoints, context.now);
+    }
+    annotations.retain(|name, _| !OWN_ANNOTATIONS.contains(&name.as_str()));
+    let parts = key.parts();
+    let slices = Slices {
+        manager: MANAGER,
+        namespace: parts.namespace,
+        service: parts.name,
+        owner: pods::controller_reference("v1", "Endpoints", &endpoints.value),
+        labels,
+        annotations: Some(annotations),
+    };
+    let Mirrored { slices: wanted, invalid, surplus } = Mirrored::of(&endpoints.value);
+    slices.write(plan, view, wanted, context)?;
+    if plan.writes.is_empty() {
+        return Ok(());
+    }
+    plan.rely_on(key, endpoints.revision);
+    let reference = ObjectReference::of("v1", "Endpoints", &endpoints.value);
+    if invalid > 0 {
+        let message = format!("Skipped {invalid} invalid IP addresses when mirroring to EndpointSlices");
+        plan.record_event(reference.clone(), EventType::Warning, "InvalidIPAddress", message);
+    }
+    if surplus > 0 {
+        let message = format!(
+            "A max of {ADDRESSES_MAX} addresses can be mirrored to EndpointSlices per Endpoints subset. \
+             {surplus} addresses were skipped"
+        );
+        plan.record_event(reference, EventType::Warning, "TooManyAddressesToMirror", message);
+    }
+    Ok(())
+}
+
+/// Removes the slices that were mirrored from `endpoints`.
+pub(super) fn remove(
+    plan: &mut Plan,
+    view: &View<'_>,
+    endpoints: &StoredObject,
+    now: Timestamp,
+) -> Result<(), LoadError> {
+    for slice in slices::existing(view, endpoints.uid(), MANAGER)? {
+        deletion::delete_object(plan, view, slice, now)?;
+    }
+    Ok(())
+}
+
+/// What the subsets of Endpoints become.
+#[derive(Default)]
+struct Mirrored {
+    slices: Vec<Slice>,
+    /// Addresses that are none.
+    invalid: usize,
+    /// Addresses beyond the limit.
+    surplus: usize,
+}
+
+impl Mirrored {
+    fn of(endpoints: &Value) -> Self {
+        let mut mirrored = Self::default();
+        // One slice has one type of address and one list of ports.
+        let mut groups: BTreeMap<(&'static str, String), (Value, Vec<Value>)> = BTreeMap::new();
+        for subset in place::items(endpoints, &["subsets"]) {
+            let ports = place::get(subset, &["ports"]).cloned().unwrap_or_else(|| json!([]));
+            let group = ports.to_string();
+            let addresses = [("addresses", true), ("notReadyAddresses", false)]
+                .into_iter()
+                .flat_map(|(list, is_ready)| place::items(subset, &[list]).iter().map(move |one| (one, is_ready)));
+            let mut added = 0;
+            for (address, is_ready) in addresses {
+                let Ok(ip) = place::text_or_empty(address, &["ip"]).parse::<IpAddr>() else {
+                    mirrored.invalid += 1;
+                    continue;
+                };
+                if added >= ADDRESSES_MAX {
+                    mirrored.surplus += 1;
+                    continue;
+                }
+                added += 1;
+                let address_type = if ip.to_canonical().is_ipv4() { "IPv4" } else { "IPv6" };
+                let (_, endpoints) =
+                    groups.entry((address_type, group.clone())).or_insert_with(|| (ports.clone(), Vec::new()));
+                endpoints.push(endpoint(address, is_ready));
+            }
+        }
+        for ((address_type, _), (ports, endpoints)) in groups {
+            let chunks = endpoints.chunks(ADDRESSES_MAX);
+            let slice = |chunk: &[Value]| Slice { address_type, ports: ports.clone(), endpoints: chunk.to_vec() };
+            mirrored.slices.extend(chunks.map(slice));
+        }
+        mirrored
+    }
+}
+
+fn endpoint(address: &Value, is_ready: bool) -> Value {
+    let ip = place::text_or_empty(address, &["ip"]);
+    let mut endpoint = json!({ "addresses": [ip], "conditions": { "ready": is_ready } });
+    for field in ["targetRef", "nodeName", "hostname"] {
+        place::keep(&mut endpoint, address, &[field]);
+    }
+    endpoint
+}

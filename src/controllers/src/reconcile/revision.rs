@@ -1,0 +1,179 @@
+//! ControllerRevisions: the earlier Pod templates of a StatefulSet or DaemonSet, for partial updates and rollbacks.
+
+use quilt_objects::place;
+use quilt_objects::select::LabelSelector;
+use quilt_objects::stored::StoredObject;
+use quilt_proto::Key;
+use serde_json::{Value, json};
+
+use crate::object::Object;
+use crate::plan::Plan;
+use crate::pods;
+use crate::view::{LoadError, ReconcileContext, View, complete};
+
+const GROUP: &str = "apps";
+const RESOURCE: &str = "controllerrevisions";
+const TEMPLATE: [&str; 2] = ["spec", "template"];
+/// Maximum length of the owner's part of a name.
+const OWNER_BYTES_MAX: usize = 223;
+
+/// One ControllerRevision.
+pub(super) struct Revision {
+    object: StoredObject,
+    /// The Pod template, with the defaults of this release.
+    pub(super) template: Value,
+    change: Change,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    None,
+    Updated,
+    Created,
+}
+
+impl Revision {
+    pub(super) fn name(&self) -> &str {
+        self.object.name()
+    }
+
+    pub(super) fn label(&self, name: &str) -> &str {
+        self.object.text(&["metadata", "labels", name])
+    }
+
+    fn number(&self) -> i64 {
+        place::int(&self.object.value, &["revision"]).unwrap_or_default()
+    }
+}
+
+/// The revisions of one owner, oldest first.
+pub(super) struct History {
+    revisions: Vec<Revision>,
+    /// How often a name was taken by another template: `status.collisionCount` of the owner.
+    pub(super) collisions: i64,
+}
+
+impl History {
+    /// Loads the revisions of `owner`, and adopts matching orphans. `None` if the cached version of one is outdated: its
+    /// change will cause another reconcile.
+    ///
+    /// # Errors
+    /// One cannot be loaded.
+    pub(super) fn load(
+        view: &View<'_>,
+        owner: &StoredObject,
+        selector: &LabelSelector,
+        reference: &Value,
+    ) -> Result<Option<Self>, LoadError> {
+        let mut revisions = Vec::new();
+        for object in view.cluster.resource(GROUP, RESOURCE, owner.namespace()) {
+            let is_own = object.controller().is_some_and(|controller| controller.uid == owner.uid());
+            if object.deletion.is_some() || !(is_own || is_orphan(object, selector)) {
+                continue;
+            }
+            let Some(mut loaded) = view.load_if_current(object)? else { return Ok(None) };
+            if !is_own {
+                place::push(&mut loaded.value, &["metadata", "ownerReferences"], reference.clone());
+            }
+            let template = template_of(&loaded.value, &owner.key);
+            let change = if is_own { Change::None } else { Change::Updated };
+            revisions.push(Revision { object: loaded, template, change });
+        }
+        revisions.sort_by(|a, b| (a.number(), a.name()).cmp(&(b.number(), b.name())));
+        let collisions = place::int(&owner.value, &["status", "collisionCount"]).unwrap_or_default();
+        Ok(Some(Self { revisions, collisions }))
+    }
+
+    /// Makes the owner's template the newest revision: gives the one that has it the highest number, or creates it.
+    /// `hash_label` gets the hash that the name ends with.
+    pub(super) fn record(
+        &mut self,
+        view: &View<'_>,
+        owner: &StoredObject,
+        reference: &Value,
+        hash_label: &str,
+        context: &mut ReconcileContext,
+    ) {
+        let template = place::get(&owner.value, &TEMPLATE).cloned().unwrap_or_default();
+        let number = self.revisions.last().map_or(0, Revision::number).saturating_add(1);
+        if let Some(index) = self.revisions.iter().rposition(|revision| revision.template == template) {
+            if index + 1 < self.revisions.len() {
+                let mut revision = self.revisions.remove(index);
+                if revision.number() != number {
+                    place::set(&mut revision.object.value, &["revision"], number);
+                    revision.change = Change::Updated;
+                }
+                self.revisions.push(revision);
+            }
+            return;
+        }
+        let mut replacing = template.clone();
+        place::set(&mut replacing, &["$patch"], "replace");
+        // `kubectl rollout undo` sends this as a patch.
+        let data = json!({ "spec": { "template": replacing } });
+        let Some((hash, key)) = self.free_name(view, owner, &data) else { return };
+        let mut metadata = context.new_metadata(owner.namespace(), key.parts().name);
+        let mut labels = place::map(&template, &["metadata", "labels"]).cloned().unwrap_or_default();
+        labels.insert(hash_label.to_owned(), hash.into());
+        place::set(&mut metadata, &["labels"], labels);
+        let annotations = place::get(&owner.value, &["metadata", "annotations"]).cloned();
+        place::set_or_remove(&mut metadata, &["annotations"], annotations);
+        place::set(&mut metadata, &["ownerReferences"], json!([reference]));
+        let value = json!({ "metadata": metadata, "data": data, "revision": number });
+        self.revisions.push(Revision { object: StoredObject::new(key, value), template, change: Change::Created });
+    }
+
+    /// The hash of `data`, and a key that ends with it and is not taken.
+    fn free_name(&mut self, view: &View<'_>, owner: &StoredObject, data: &Value) -> Option<(String, Key)> {
+        let name = owner.name();
+        let prefix = &name[..name.floor_char_boundary(OWNER_BYTES_MAX)];
+        loop {
+            let hash = pods::hash_of(data, (self.collisions > 0).then_some(self.collisions));
+            let key = view.cluster.key(GROUP, RESOURCE, owner.namespace(), &format!("{prefix}-{hash}"))?;
+            if view.cluster.get(&key).is_none() {
+                return Some((hash, key));
+            }
+            self.collisions += 1;
+        }
+    }
+
+    /// The revision with the owner's template, once it is recorded.
+    pub(super) fn newest(&self) -> Option<&Revision> {
+        self.revisions.last()
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&Revision> {
+        self.revisions.iter().find(|revision| revision.name() == name)
+    }
+
+    /// Writes what has changed. Of the revisions that are not live it keeps the newest `limit`, and deletes the others.
+    pub(super) fn write(self, plan: &mut Plan, limit: i64, is_live: impl Fn(&Revision) -> bool) {
+        let unused = self.revisions.iter().filter(|revision| !is_live(revision)).count();
+        let mut surplus = unused.saturating_sub(usize::try_from(limit).unwrap_or_default());
+        for revision in self.revisions {
+            let is_surplus = surplus > 0 && !is_live(&revision);
+            match revision.change {
+                Change::Created => plan.create(revision.object.key, revision.object.value),
+                _ if is_surplus => {
+                    surplus -= 1;
+                    plan.delete(&revision.object.key, revision.object.revision);
+                }
+                Change::Updated => plan.update(revision.object),
+                Change::None => {}
+            }
+        }
+    }
+}
+
+fn is_orphan(object: &Object, selector: &LabelSelector) -> bool {
+    object.controller().is_none() && selector.matches_labels(&object.labels)
+}
+
+/// The Pod template of a revision, as the owner at `owner` would have it today.
+fn template_of(revision: &Value, owner: &Key) -> Value {
+    let mut template = place::get(revision, &["data", "spec", "template"]).cloned().unwrap_or_default();
+    place::remove(&mut template, &["$patch"]);
+    let mut with_defaults = json!({ "spec": { "template": template } });
+    complete(owner, &mut with_defaults);
+    place::remove(&mut with_defaults, &TEMPLATE).unwrap_or_default()
+}

@@ -1,0 +1,165 @@
+//! The PersistentVolumeClaims of a StatefulSet: one for each template and ordinal. Deleting them is left to garbage
+//! collection: as the retention policy says, they belong to the set, to a Pod that is scaled away, or to nobody.
+
+use quilt_objects::place;
+use quilt_objects::stored::StoredObject;
+use quilt_proto::Key;
+use serde_json::{Value, json};
+
+use crate::admission::Report;
+use crate::object::Object;
+use crate::plan::{ObjectReference, Plan};
+use crate::view::{LoadError, ReconcileContext, View};
+
+const VOLUMES: [&str; 2] = ["spec", "volumes"];
+const OWNERS: [&str; 2] = ["metadata", "ownerReferences"];
+
+pub(super) struct Claims<'a, 'v> {
+    view: &'a View<'v>,
+    set: &'a StoredObject,
+    /// The owner reference to the set.
+    owner: &'a Value,
+    reference: &'a ObjectReference,
+}
+
+impl<'a, 'v> Claims<'a, 'v> {
+    pub(super) const fn new(
+        view: &'a View<'v>,
+        set: &'a StoredObject,
+        owner: &'a Value,
+        reference: &'a ObjectReference,
+    ) -> Self {
+        Self { view, set, owner, reference }
+    }
+
+    /// Each template with the key of its claim.
+    fn of(&self, ordinal: i64) -> impl Iterator<Item = (&'a Value, Key)> {
+        let (view, set) = (self.view, self.set);
+        place::items(&set.value, &["spec", "volumeClaimTemplates"]).iter().filter_map(move |template| {
+            let name = format!("{}-{}-{ordinal}", template_name(template), set.name());
+            Some((template, view.cluster.key("", "persistentvolumeclaims", set.namespace(), &name)?))
+        })
+    }
+
+    fn is_deleted_with(&self, event: &str) -> bool {
+        self.set.text(&["spec", "persistentVolumeClaimRetentionPolicy", event]) == "Delete"
+    }
+
+    /// Creates the claims of a Pod that do not exist. Creates none and returns false while an earlier one is being
+    /// deleted: the new Pod would lose it.
+    pub(super) fn create(
+        &self,
+        plan: &mut Plan,
+        ordinal: i64,
+        pod: &str,
+        context: &mut ReconcileContext,
+    ) -> Result<bool, LoadError> {
+        let mut missing = Vec::new();
+        for (template, key) in self.of(ordinal) {
+            let Some(claim) = self.view.load(&key)? else {
+                missing.push((template, key));
+                continue;
+            };
+            let is_of_earlier_pod = place::items(&claim.value, &OWNERS).iter().any(|owner| {
+                let text = |field| place::text_or_empty(owner, &[field]);
+                text("kind") == "Pod" && text("name") == pod && !self.has_pod(text("uid"), pod)
+            });
+            if claim.is_terminating() || is_of_earlier_pod {
+                return Ok(false);
+            }
+        }
+        for (template, key) in missing {
+            let name = key.parts().name.to_owned();
+            let of_pod = format!("create Claim {name} Pod {pod} in StatefulSet {}", self.set.name());
+            let refused = format!("{of_pod} failed error: ");
+            let report = Report { owner: self.reference, created: format!("{of_pod} success"), refused: &refused };
+            let claim = self.new_claim(template, &name, context);
+            if !plan.admit(self.view, key, claim, context.now, report)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether the Pod `name` exists and has this uid.
+    fn has_pod(&self, uid: &str, name: &str) -> bool {
+        let key = self.view.cluster.key("", "pods", self.set.namespace(), name);
+        key.and_then(|key| self.view.cluster.get(&key)).is_some_and(|pod| pod.uid == uid)
+    }
+
+    fn new_claim(&self, template: &Value, name: &str, context: &mut ReconcileContext) -> Value {
+        let mut metadata = context.new_metadata(self.set.namespace(), name);
+        let mut labels = place::map(template, &["metadata", "labels"]).cloned().unwrap_or_default();
+        let selected = place::map(&self.set.value, &["spec", "selector", "matchLabels"]).cloned();
+        labels.extend(selected.unwrap_or_default());
+        place::set(&mut metadata, &["labels"], labels);
+        if let Some(annotations) = place::get(template, &["metadata", "annotations"]) {
+            place::set(&mut metadata, &["annotations"], annotations.clone());
+        }
+        if self.is_deleted_with("whenDeleted") {
+            place::set(&mut metadata, &["ownerReferences"], json!([self.owner]));
+        }
+        json!({
+            "metadata": metadata, "spec": place::get(template, &["spec"]).cloned().unwrap_or_default(),
+            "status": { "phase": "Pending" },
+        })
+    }
+
+    /// Adds the claims to the volumes of a Pod template, in place of those with the same names.
+    pub(super) fn mount(&self, template: &mut Value, ordinal: i64) {
+        let claims: Vec<Value> = self
+            .of(ordinal)
+            .map(|(claim, key)| {
+                json!({ "name": template_name(claim), "persistentVolumeClaim": { "claimName": key.parts().name } })
+            })
+            .collect();
+        if claims.is_empty() {
+            return;
+        }
+        place::retain(template, &VOLUMES, |volume| claims.iter().all(|claim| claim["name"] != volume["name"]));
+        for claim in claims {
+            place::push(template, &VOLUMES, claim);
+        }
+    }
+
+    /// Makes the claims of `pod` belong to whom the retention policy says. `is_wanted` says whether the set still has the
+    /// Pod's ordinal.
+    pub(super) fn set_owners(
+        &self,
+        plan: &mut Plan,
+        ordinal: i64,
+        pod: &Object,
+        is_wanted: bool,
+    ) -> Result<(), LoadError> {
+        let by_pod = !is_wanted && self.is_deleted_with("whenScaled");
+        let by_set = !by_pod && self.is_deleted_with("whenDeleted");
+        for (_, key) in self.of(ordinal) {
+            // A claim that is not cached has no owners.
+            let owners = self.view.cluster.get(&key).map(|claim| &*claim.owners).unwrap_or_default();
+            let is_ours = |uid: &str| uid == self.set.uid() || uid == pod.uid;
+            let has = |uid: &str| owners.iter().any(|owner| owner.uid == uid);
+            let is_managed_elsewhere = owners.iter().any(|owner| owner.controller && !is_ours(&owner.uid));
+            if is_managed_elsewhere || (has(&pod.uid) == by_pod && has(self.set.uid()) == by_set) {
+                continue;
+            }
+            let Some(mut claim) = self.view.load(&key)? else { continue };
+            place::retain(&mut claim.value, &OWNERS, |owner| !is_ours(place::text_or_empty(owner, &["uid"])));
+            if by_set {
+                place::push(&mut claim.value, &OWNERS, self.owner.clone());
+            }
+            if by_pod {
+                let owner = json!({
+                    "apiVersion": "v1", "kind": "Pod", "name": pod.name(), "uid": pod.uid,
+                    "controller": true, "blockOwnerDeletion": true,
+                });
+                place::push(&mut claim.value, &OWNERS, owner);
+            }
+            plan.update(claim);
+        }
+        Ok(())
+    }
+}
+
+fn template_name(template: &Value) -> &str {
+    place::text_or_empty(template, &["metadata", "name"])
+}

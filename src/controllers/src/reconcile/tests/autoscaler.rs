@@ -1,0 +1,184 @@
+//! Autoscalers, with agents that report what the Pods use.
+
+use quilt_proto::Key;
+use quilt_proto::leader_service::{HeartbeatsRequest, NodeName};
+use quilt_proto::usage::{ContainerUsage, NodeUsage, PodUsage, ReportedUsage};
+use serde_json::{Value, json};
+
+use super::{condition, deployment, status};
+use crate::reconcile::Controller;
+use crate::world::World;
+
+const SECOND: u64 = 1_000_000_000;
+
+fn scaler(world: &mut World, target: &Value, spec: &Value) -> Key {
+    let key = World::key("autoscaling", "horizontalpodautoscalers", "default", "web");
+    let resource = json!({"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}});
+    let mut object = json!({"metadata": {}, "spec": {"scaleTargetRef": target, "minReplicas": 1, "maxReplicas": 10,
+        "metrics": [{"type": "Resource", "resource": resource}]}});
+    for (field, value) in spec.as_object().expect("an object") {
+        object["spec"][field] = value.clone();
+    }
+    world.put(&key, object);
+    key
+}
+
+fn web() -> Value {
+    json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"})
+}
+
+/// A Deployment whose Pods request one CPU each, and have run for long.
+fn start(replicas: i64) -> (World, Key) {
+    let mut world = World::new();
+    world.node("n1");
+    let key = deployment(&mut world, replicas, "a", &json!({"maxUnavailable": 0, "maxSurge": 1}));
+    world.change(&key, |object| {
+        let container = &mut object["spec"]["template"]["spec"]["containers"][0];
+        container["resources"] = json!({"requests": {"cpu": "1", "memory": "64Mi"}});
+    });
+    world.settle();
+    run(&mut world);
+    (world, key)
+}
+
+/// Starts the pending Pods, as if that was an hour ago.
+fn run(world: &mut World) {
+    world.run_pods("n1");
+    for (key, _) in world.all("", "pods") {
+        world.change(&key, |pod| {
+            pod["status"]["startTime"] = json!("2026-01-08T09:00:00Z");
+            pod["status"]["conditions"][0]["lastTransitionTime"] = json!("2026-01-08T09:00:01Z");
+        });
+    }
+    world.settle();
+}
+
+/// Lets 15 seconds pass, after which every Pod uses so much CPU.
+fn pass(world: &mut World, cpu_nano: u64) {
+    world.now = world.now.plus_secs(15);
+    world.cluster_ms += 15_000;
+    let pods = world.all("", "pods").into_iter().map(|(_, pod)| PodUsage {
+        uid: pod["metadata"]["uid"].as_str().expect("a uid").to_owned(),
+        containers: vec![ContainerUsage { name: "main".into(), cpu_nano, memory_kib: 1024 }],
+    });
+    let usage = NodeUsage { window_ms: 15_000, pods: pods.collect(), ..NodeUsage::default() };
+    let node = NodeName { cluster: "c".into(), node: "n1".into() };
+    let usage = vec![ReportedUsage { cluster: "c".into(), node: "n1".into(), usage }];
+    let report = HeartbeatsRequest { beat: vec![node], usage, ..HeartbeatsRequest::default() };
+    world.heartbeats.answer(&report, world.cluster_ms, world.now.0).expect("leads");
+    world.settle();
+}
+
+fn replicas(world: &World, key: &Key) -> i64 {
+    world.get(key).expect("present")["spec"]["replicas"].as_i64().expect("a number")
+}
+
+/// Replicas are added at once, at most twice as many, and removed when nothing has asked for them in five minutes.
+#[test]
+fn a_deployment_follows_its_cpu_usage() {
+    let (mut world, web_key) = start(2);
+    let key = scaler(&mut world, &web(), &json!({}));
+    pass(&mut world, SECOND);
+    assert_eq!(replicas(&world, &web_key), 4);
+    let (seen, conditions) = (status(&world, &key), ["AbleToScale", "ScalingActive", "ScalingLimited"]);
+    assert_eq!((&seen["currentReplicas"], &seen["desiredReplicas"]), (&json!(2), &json!(4)));
+    let current = json!({"averageUtilization": 100, "averageValue": "1"});
+    assert_eq!(seen["currentMetrics"][0]["resource"], json!({"name": "cpu", "current": current}));
+    assert!(seen["lastScaleTime"].is_string());
+    let reasons = conditions.map(|kind| condition(&world, &key, kind).1);
+    assert_eq!(reasons, ["SucceededRescale", "ValidMetricFound", "DesiredWithinRange"]);
+    assert_eq!(world.get(&web_key).expect("present")["metadata"]["generation"], 2);
+
+    run(&mut world);
+    pass(&mut world, SECOND / 2);
+    assert_eq!(
+        (replicas(&world, &web_key), condition(&world, &key, "AbleToScale").1.as_str()),
+        (4, "ReadyForNewScale")
+    );
+    pass(&mut world, SECOND / 10);
+    assert_eq!(replicas(&world, &web_key), 4);
+    assert_eq!(condition(&world, &key, "AbleToScale").1, "ScaleDownStabilized");
+    for _ in 0..21 {
+        pass(&mut world, SECOND / 10);
+    }
+    assert_eq!(replicas(&world, &web_key), 1);
+}
+
+/// A scaler does nothing more than once in 15 seconds, and its plan is the same on a second look.
+#[test]
+fn metrics_are_looked_at_every_15_seconds() {
+    let (mut world, web_key) = start(2);
+    let key = scaler(&mut world, &web(), &json!({}));
+    pass(&mut world, SECOND);
+    assert_eq!(replicas(&world, &web_key), 4);
+    world.change(&web_key, |object| object["spec"]["replicas"] = json!(3));
+    world.change(&key, |object| object["metadata"]["labels"] = json!({"a": "b"}));
+    assert!(world.plan(Controller::Autoscaler, &key).writes.is_empty());
+    world.change(&key, |object| object["spec"]["minReplicas"] = json!(5));
+    world.settle();
+    assert_eq!(replicas(&world, &web_key), 5, "a new spec counts at once");
+}
+
+/// The conditions say why nothing is scaled.
+#[test]
+fn reasons_for_not_scaling() {
+    let (mut world, web_key) = start(2);
+    let key = scaler(&mut world, &web(), &json!({}));
+    world.settle();
+    assert_eq!(condition(&world, &key, "ScalingActive"), ("False".into(), "FailedGetResourceMetric".into()));
+    let events = |world: &mut World, spec: Value| {
+        world.change(&key, |object| {
+            for (field, value) in spec.as_object().expect("an object") {
+                object["spec"][field] = value.clone();
+            }
+        });
+        let plan = world.plan(Controller::Autoscaler, &key);
+        plan.events.iter().map(|event| format!("{}: {}", event.reason, event.message)).collect::<Vec<_>>()
+    };
+    let pods = json!([{"type": "Pods", "pods": {"metric": {"name": "rps"}, "target": {"averageValue": "1"}}}]);
+    let unserved = "unable to get metric rps: no custom metrics API (custom.metrics.k8s.io) registered";
+    let both = events(&mut world, json!({ "metrics": pods }));
+    assert_eq!(both[0], format!("FailedGetPodsMetric: {unserved}"));
+    assert!(both[1].starts_with("FailedComputeMetricsReplicas: invalid metrics (1 invalid out of 1)"), "{both:?}");
+    let none = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "none"});
+    let found = events(&mut world, json!({ "scaleTargetRef": none }));
+    assert_eq!(found, ["FailedGetScale: deployments.apps \"none\" not found"]);
+    let found = events(&mut world, json!({"scaleTargetRef": {"apiVersion": "v1", "kind": "Thing", "name": "x"}}));
+    assert_eq!(found, ["FailedGetScale: no matches for kind \"Thing\" in group \"\""]);
+    world.change(&web_key, |object| object["spec"]["replicas"] = json!(0));
+    world.change(&key, |object| object["spec"]["scaleTargetRef"] = web());
+    world.settle();
+    assert_eq!(condition(&world, &key, "ScalingActive"), ("False".into(), "ScalingDisabled".into()));
+    assert_eq!(replicas(&world, &web_key), 0);
+}
+
+/// Custom resources with the subresource `scale` are scaled at the path that their definition names.
+#[test]
+fn custom_resources_are_scaled() {
+    let mut world = World::new();
+    let names = json!({"plural": "shops", "singular": "shop", "kind": "Shop", "listKind": "ShopList"});
+    let scale = json!({"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"});
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    world.put(
+        &World::key("apiextensions.k8s.io", "customresourcedefinitions", "", "shops.example.com"),
+        json!({"metadata": {"generation": 1}, "spec": {"group": "example.com", "scope": "Namespaced", "names": names,
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema,
+                "subresources": {"status": {}, "scale": scale}}]}}),
+    );
+    world.settle();
+    let shop = World::key("example.com", "shops", "default", "s");
+    world.put(&shop, json!({"apiVersion": "example.com/v1", "kind": "Shop", "metadata": {}, "spec": {"size": 20}}));
+    scaler(&mut world, &json!({"apiVersion": "example.com/v1", "kind": "Shop", "name": "s"}), &json!({}));
+    world.settle();
+    assert_eq!(world.get(&shop).expect("present")["spec"]["size"], 10);
+}
+
+/// Before every replica has this controller, it does nothing.
+#[test]
+fn scaling_waits_for_its_feature() {
+    let (mut world, web_key) = start(2);
+    world.settings.autoscaling = false;
+    scaler(&mut world, &web(), &json!({"minReplicas": 5}));
+    world.settle();
+    assert_eq!(replicas(&world, &web_key), 2);
+}

@@ -1,0 +1,105 @@
+//! Claims of StatefulSets, and how long they are kept.
+
+use quilt_proto::Key;
+use serde_json::{Value, json};
+
+use super::statefulset::stateful_set;
+use crate::world::World;
+
+fn with_claims(world: &mut World, when_deleted: &str, when_scaled: &str) -> Key {
+    let template = json!({"metadata": {"name": "data", "labels": {"tier": "disk"}},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+    let policy = json!({"whenDeleted": when_deleted, "whenScaled": when_scaled});
+    let changes = json!({"podManagementPolicy": "Parallel", "volumeClaimTemplates": [template],
+        "persistentVolumeClaimRetentionPolicy": policy});
+    stateful_set(world, 2, &changes)
+}
+
+fn claims(world: &World) -> Vec<String> {
+    world.all("", "persistentvolumeclaims").iter().map(|(key, _)| key.parts().name.to_owned()).collect()
+}
+
+fn run(world: &mut World) {
+    for _ in 0..5 {
+        world.settle();
+        world.run_pods("n1");
+    }
+    world.settle();
+}
+
+/// Each Pod has its claim as a volume. A later Pod of the same ordinal gets the same claim, and a missing one is created
+/// while its Pod waits for a node.
+#[test]
+fn each_ordinal_has_its_claim() {
+    let mut world = World::new();
+    world.node("n1");
+    with_claims(&mut world, "Retain", "Retain");
+    world.settle();
+    assert_eq!(claims(&world), ["data-db-0", "data-db-1"]);
+    let claim = World::key("", "persistentvolumeclaims", "default", "data-db-1");
+    assert_eq!(world.get(&claim).expect("present")["metadata"]["labels"], json!({"app": "db", "tier": "disk"}));
+    let pod = World::key("", "pods", "default", "db-1");
+    let volumes = |world: &World| world.get(&pod).expect("present")["spec"]["volumes"].clone();
+    let expected = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data-db-1"}});
+    assert!(volumes(&world).as_array().expect("a list").contains(&expected));
+    world.delete(&claim);
+    world.settle();
+    assert_eq!(claims(&world), ["data-db-0", "data-db-1"]);
+    run(&mut world);
+    let uid = world.get(&claim).expect("present")["metadata"]["uid"].clone();
+    world.delete(&pod);
+    run(&mut world);
+    assert!(volumes(&world).as_array().expect("a list").contains(&expected));
+    assert_eq!(world.get(&claim).expect("present")["metadata"]["uid"], uid);
+}
+
+/// What is left after a set was scaled to one Pod, and after it was deleted.
+#[test]
+fn claims_are_kept_as_the_policy_says() {
+    let both: &[&str] = &["data-db-0", "data-db-1"];
+    let first: &[&str] = &["data-db-0"];
+    let none: &[&str] = &[];
+    for (when_deleted, when_scaled, scaled, deleted) in [
+        ("Retain", "Retain", both, both),
+        ("Retain", "Delete", first, first),
+        ("Delete", "Retain", both, none),
+        ("Delete", "Delete", first, none),
+    ] {
+        let mut world = World::new();
+        world.node("n1");
+        let key = with_claims(&mut world, when_deleted, when_scaled);
+        run(&mut world);
+        world.change(&key, |set| set["spec"]["replicas"] = json!(1));
+        run(&mut world);
+        assert_eq!(claims(&world), scaled, "scaled, {when_deleted} {when_scaled}");
+        world.delete(&key);
+        run(&mut world);
+        assert_eq!(claims(&world), deleted, "deleted, {when_deleted} {when_scaled}");
+        assert!(world.all("", "pods").is_empty());
+    }
+}
+
+/// Scaling up again while a Pod still ends keeps its claim, and a changed policy applies to existing claims.
+#[test]
+fn a_changed_mind_keeps_the_claim() {
+    let mut world = World::new();
+    world.node("n1");
+    let key = with_claims(&mut world, "Retain", "Delete");
+    run(&mut world);
+    let scale = |world: &mut World, replicas: i64| {
+        world.change(&key, |set| set["spec"]["replicas"] = json!(replicas));
+        world.settle();
+    };
+    let claim = World::key("", "persistentvolumeclaims", "default", "data-db-1");
+    let before = world.get(&claim).expect("present");
+    scale(&mut world, 1);
+    let owners = |world: &World| world.get(&claim).expect("present")["metadata"]["ownerReferences"].clone();
+    assert_eq!(owners(&world)[0]["kind"], "Pod");
+    scale(&mut world, 2);
+    run(&mut world);
+    assert_eq!((owners(&world), world.all("", "pods").len()), (Value::Null, 2));
+    assert_eq!(world.get(&claim).expect("present")["metadata"]["uid"], before["metadata"]["uid"]);
+    world.change(&key, |set| set["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] = json!("Delete"));
+    world.settle();
+    assert_eq!(owners(&world)[0]["kind"], "StatefulSet");
+}

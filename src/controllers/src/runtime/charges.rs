@@ -1,0 +1,92 @@
+//! [`Charges`]: when quotas are charged. Plans that charge the same quota wait for each other, since only one of them could
+//! succeed.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use quilt_proto::{Key, Revision};
+use quilt_raft::{Decision, ProposeError};
+use tokio::time::Instant;
+
+use crate::plan::{Plan, Write};
+use crate::route::Work;
+
+/// After this time a plan is made again that had to wait for another one.
+const PAUSE: Duration = Duration::from_millis(5);
+
+#[derive(Debug, Default)]
+pub(super) struct Charges {
+    /// Who writes a quota, and at which revision it did.
+    writes: HashMap<Key, (Work, Option<Revision>)>,
+}
+
+impl Charges {
+    /// Notes which quotas a plan is about to write. Returns when to try again if another plan writes one of them, or has
+    /// written it after `reached`, the revision that this plan is based on.
+    pub(super) fn begin(&mut self, work: &Work, plan: &Plan, reached: Revision) -> Option<Instant> {
+        let quotas = plan.writes.iter().filter_map(|write| match write {
+            Write::Update(object) => Some(&object.key),
+            _ => None,
+        });
+        let quotas: Vec<&Key> = quotas.filter(|key| is_quota(key)).collect();
+        if quotas.is_empty() {
+            return None;
+        }
+        self.writes.retain(|_, (_, written)| written.is_none_or(|written| written > reached));
+        if quotas.iter().any(|key| self.writes.contains_key(*key)) {
+            return Some(Instant::now() + PAUSE);
+        }
+        self.writes.extend(quotas.into_iter().map(|key| (key.clone(), (work.clone(), None))));
+        None
+    }
+
+    /// To be called with the result of every plan.
+    pub(super) fn end(&mut self, work: &Work, result: &Result<Decision, ProposeError>) {
+        if self.writes.is_empty() {
+            return;
+        }
+        if let Ok(Decision::Applied { last, .. }) = result {
+            let own = self.writes.values_mut().filter(|(writer, written)| writer == work && written.is_none());
+            own.for_each(|(_, written)| *written = Some(*last));
+        } else {
+            self.writes.retain(|_, (writer, written)| writer != work || written.is_some());
+        }
+    }
+}
+
+fn is_quota(key: &Key) -> bool {
+    let parts = key.parts();
+    (parts.group, parts.resource) == ("", "resourcequotas")
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_objects::stored::StoredObject;
+    use serde_json::json;
+
+    use super::*;
+    use crate::reconcile::Controller;
+
+    /// A plan waits while another one writes the same quota, and until its own view shows what that has written.
+    #[tokio::test]
+    async fn one_plan_charges_a_quota_at_a_time() {
+        let key = |resource: &str, name: &str| Key::new("c", "", resource, "n", name).expect("valid");
+        let work = |name: &str| (Controller::ReplicaSet, key("replicationcontrollers", name));
+        let plan = |quota: &str| {
+            let mut plan = Plan::nothing();
+            plan.update(StoredObject::new(key("resourcequotas", quota), json!({})));
+            plan
+        };
+        let mut charges = Charges::default();
+        let at = Revision::new;
+        assert!(charges.begin(&work("a"), &plan("q"), at(5)).is_none());
+        assert!(charges.begin(&work("b"), &plan("q"), at(5)).is_some());
+        assert!(charges.begin(&work("b"), &plan("other"), at(5)).is_none());
+        let applied = Ok(Decision::Applied { first: at(7), last: at(8), ranges: Vec::new() });
+        charges.end(&work("a"), &applied);
+        assert!(charges.begin(&work("c"), &plan("q"), at(7)).is_some());
+        assert!(charges.begin(&work("c"), &plan("q"), at(8)).is_none());
+        charges.end(&work("c"), &Err(ProposeError::NotApplied));
+        assert!(charges.begin(&work("a"), &plan("q"), at(8)).is_none());
+    }
+}

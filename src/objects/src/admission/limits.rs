@@ -1,0 +1,271 @@
+//! Limit ranges: default requests and limits of containers, and bounds for containers, Pods and claims.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::Resource;
+use crate::amounts::{Amounts, List};
+use crate::hooks::initial_pod_status;
+use crate::place;
+use crate::quantity::Quantity;
+
+/// Says in a Pod which amounts are defaults.
+const ANNOTATION: &str = "kubernetes.io/limit-ranger";
+
+/// Whether limit ranges apply to this kind.
+#[must_use]
+pub fn apply_to(resource: Resource<'_>) -> bool {
+    resource.is("pods") || resource.is("persistentvolumeclaims")
+}
+
+/// Whether they also apply to changed objects of this kind: the amounts of a Pod do not change.
+#[must_use]
+pub fn apply_to_changes(resource: Resource<'_>) -> bool {
+    resource.is("persistentvolumeclaims")
+}
+
+/// Gives the containers of a new Pod the defaults of all these limit ranges, and the Pod the status that follows from them.
+/// Returns whether any default was missing.
+pub fn set_defaults<'a>(ranges: impl IntoIterator<Item = &'a Value>, pod: &mut Value) -> bool {
+    let mut completed = false;
+    for range in ranges {
+        completed |= complete(range, pod);
+    }
+    if completed {
+        let status = initial_pod_status(pod);
+        place::set(pod, &["status"], status);
+    }
+    completed
+}
+
+/// Does that for one limit range, without the status.
+fn complete(range: &Value, pod: &mut Value) -> bool {
+    let (mut limits, mut requests) = (Amounts::default(), Amounts::default());
+    for limit in items(range, "Container") {
+        limits.add_missing(&Amounts::read(limit, &["default"]));
+        requests.add_missing(&Amounts::read(limit, &["defaultRequest"]));
+    }
+    let mut notes = Vec::new();
+    for (list, title) in [("containers", "container"), ("initContainers", "init container")] {
+        for container in place::items_mut(pod, &["spec", list]) {
+            let name = place::text_or_empty(container, &["name"]).to_owned();
+            for (field, defaults, what) in [("requests", &requests, "request"), ("limits", &limits, "limit")] {
+                let path = ["resources", field];
+                let known = Amounts::read(container, &path);
+                let missing = defaults.filtered(|resource, _| !known.has(resource));
+                for (resource, amount) in missing.iter() {
+                    place::set(container, &["resources", field, resource], amount.to_string());
+                }
+                if !missing.is_empty() {
+                    let names: Vec<&str> = missing.iter().map(|(name, _)| name).collect();
+                    notes.push(format!("{} {what} for {title} {name}", names.join(", ")));
+                }
+            }
+        }
+    }
+    if !notes.is_empty() {
+        let note = format!("LimitRanger plugin set: {}", notes.join("; "));
+        place::set(pod, &["metadata", "annotations", ANNOTATION], note);
+    }
+    !notes.is_empty()
+}
+
+/// Checks a Pod or a claim against a limit range.
+///
+/// # Errors
+/// What is out of bounds, in the words of Kubernetes.
+pub fn check(range: &Value, resource: Resource<'_>, object: &Value) -> Result<(), String> {
+    let mut errors = BTreeSet::new();
+    let Some(spec) = place::get(object, &["spec"]) else { return Ok(()) };
+    if resource.is("pods") {
+        let containers = ["containers", "initContainers"].into_iter().flat_map(|list| place::items(spec, &[list]));
+        for container in containers {
+            let (requests, limits) = (List::Requests.of(container), List::Limits.of(container));
+            items(range, "Container").for_each(|limit| bounds(limit, "Container", &requests, &limits, &mut errors));
+        }
+        let (requests, limits) = (List::Requests.of_pod(spec), List::Limits.of_pod(spec));
+        items(range, "Pod").for_each(|limit| bounds(limit, "Pod", &requests, &limits, &mut errors));
+    } else {
+        const KIND: &str = "PersistentVolumeClaim";
+        let requests = List::Requests.of(spec);
+        for limit in items(range, KIND) {
+            for (name, least) in Amounts::read(limit, &["min"]).iter() {
+                errors.extend(minimum(KIND, name, least, requests.get(name), None));
+            }
+            for (name, most) in Amounts::read(limit, &["max"]).iter() {
+                let start = format!("maximum {name} usage per {KIND} is {most}");
+                match requests.get(name) {
+                    None => errors.insert(format!("{start}.  No request is specified")),
+                    Some(request) if request > most => errors.insert(format!("{start}, but request is {request}")),
+                    Some(_) => false,
+                };
+            }
+        }
+    }
+    let errors: Vec<String> = errors.into_iter().collect();
+    match errors.as_slice() {
+        [] => Ok(()),
+        [error] => Err(error.clone()),
+        errors => Err(format!("[{}]", errors.join(", "))),
+    }
+}
+
+fn items<'a>(range: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+    place::items(range, &["spec", "limits"]).iter().filter(move |limit| place::text(limit, &["type"]) == Some(kind))
+}
+
+fn bounds(limit: &Value, kind: &str, requests: &Amounts, limits: &Amounts, errors: &mut BTreeSet<String>) {
+    for (name, least) in Amounts::read(limit, &["min"]).iter() {
+        errors.extend(minimum(kind, name, least, requests.get(name), limits.get(name)));
+    }
+    for (name, most) in Amounts::read(limit, &["max"]).iter() {
+        errors.extend(maximum(kind, name, most, requests.get(name), limits.get(name)));
+    }
+    for (name, ratio) in Amounts::read(limit, &["maxLimitRequestRatio"]).iter() {
+        errors.extend(over_ratio(kind, name, ratio, requests.get(name), limits.get(name)));
+    }
+}
+
+fn minimum(
+    kind: &str,
+    name: &str,
+    least: Quantity,
+    request: Option<Quantity>,
+    limit: Option<Quantity>,
+) -> Option<String> {
+    let start = format!("minimum {name} usage per {kind} is {least}");
+    match (request, limit) {
+        (None, _) => Some(format!("{start}.  No request is specified")),
+        (Some(request), _) if request < least => Some(format!("{start}, but request is {request}")),
+        (_, Some(limit)) if limit < least => Some(format!("{start}, but limit is {limit}")),
+        _ => None,
+    }
+}
+
+fn maximum(
+    kind: &str,
+    name: &str,
+    most: Quantity,
+    request: Option<Quantity>,
+    limit: Option<Quantity>,
+) -> Option<String> {
+    let start = format!("maximum {name} usage per {kind} is {most}");
+    match (request, limit) {
+        (_, None) => Some(format!("{start}.  No limit is specified")),
+        (_, Some(limit)) if limit > most => Some(format!("{start}, but limit is {limit}")),
+        (Some(request), _) if request > most => Some(format!("{start}, but request is {request}")),
+        _ => None,
+    }
+}
+
+fn over_ratio(
+    kind: &str,
+    name: &str,
+    ratio: Quantity,
+    request: Option<Quantity>,
+    limit: Option<Quantity>,
+) -> Option<String> {
+    const MILLIONTHS: i128 = 1_000_000;
+    let start = format!("{name} max limit to request ratio per {kind} is {ratio}, but");
+    let [request, limit] = [request, limit].map(|amount| amount.map_or(0, Quantity::nano));
+    if request <= 0 {
+        return Some(format!("{start} no request is specified or request is 0"));
+    }
+    if limit <= 0 {
+        return Some(format!("{start} no limit is specified or limit is 0"));
+    }
+    // A product that is too large for the type is larger than every limit.
+    let most = i128::from(ratio.milli_value()).checked_mul(request);
+    if most.is_none_or(|most| limit.saturating_mul(1000) <= most) {
+        return None;
+    }
+    let provided = (limit.saturating_mul(MILLIONTHS) + request / 2) / request;
+    Some(format!("{start} provided ratio is {}.{:06}", provided / MILLIONTHS, provided % MILLIONTHS))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const PODS: Resource<'_> = Resource::new("", "pods");
+
+    fn range(kind: &str, limit: &Value) -> Value {
+        let mut limit = limit.clone();
+        limit["type"] = json!(kind);
+        json!({"spec": {"limits": [limit]}})
+    }
+
+    fn pod(resources: &Value) -> Value {
+        json!({"metadata": {}, "spec": {"containers": [{"name": "a", "resources": resources}]}})
+    }
+
+    /// Containers get what they do not say, and the Pod says which amounts those are.
+    #[test]
+    fn defaults_of_containers() {
+        let defaults = json!({"default": {"cpu": "1", "memory": "1Gi"}, "defaultRequest": {"cpu": "500m"}});
+        let range = range("Container", &defaults);
+        let mut pod = pod(&json!({"limits": {"cpu": "2"}}));
+        assert!(set_defaults([&range], &mut pod));
+        assert_eq!(pod["status"]["qosClass"], "Burstable");
+        let resources = json!({"limits": {"cpu": "2", "memory": "1Gi"}, "requests": {"cpu": "500m"}});
+        assert_eq!(pod["spec"]["containers"][0]["resources"], resources);
+        assert_eq!(
+            pod["metadata"]["annotations"][ANNOTATION],
+            "LimitRanger plugin set: cpu request for container a; memory limit for container a"
+        );
+        let before = pod.clone();
+        assert!(!set_defaults([&range], &mut pod));
+        assert_eq!(pod, before);
+    }
+
+    /// The messages are those of Kubernetes.
+    #[test]
+    fn what_is_out_of_bounds_is_refused() {
+        let amounts = |request: &str, limit: &str| json!({"requests": {"cpu": request}, "limits": {"cpu": limit}});
+        let table = [
+            (json!({"min": {"cpu": "1"}}), json!({}), "minimum cpu usage per Pod is 1.  No request is specified"),
+            (json!({"min": {"cpu": "1"}}), amounts("500m", "2"), "minimum cpu usage per Pod is 1, but request is 500m"),
+            (json!({"max": {"cpu": "1"}}), json!({}), "maximum cpu usage per Pod is 1.  No limit is specified"),
+            (json!({"max": {"cpu": "1"}}), amounts("1", "2"), "maximum cpu usage per Pod is 1, but limit is 2"),
+            (
+                json!({"max": {"cpu": "1"}, "min": {"memory": "1"}}),
+                json!({}),
+                "[maximum cpu usage per Pod is 1.  No limit is specified, minimum memory usage per Pod is 1.  No request \
+                 is specified]",
+            ),
+            (
+                json!({"maxLimitRequestRatio": {"cpu": "2"}}),
+                amounts("300m", "1"),
+                "cpu max limit to request ratio per Pod is 2, but provided ratio is 3.333333",
+            ),
+            (
+                json!({"maxLimitRequestRatio": {"cpu": "2"}}),
+                json!({}),
+                "cpu max limit to request ratio per Pod is 2, but no request is specified or request is 0",
+            ),
+        ];
+        for (limit, resources, expected) in table {
+            assert_eq!(check(&range("Pod", &limit), PODS, &pod(&resources)), Err(expected.to_owned()));
+            let expected = expected.replace("per Pod", "per Container");
+            assert_eq!(check(&range("Container", &limit), PODS, &pod(&resources)), Err(expected));
+        }
+        let limit = json!({"min": {"cpu": "1"}, "max": {"cpu": "2"}, "maxLimitRequestRatio": {"cpu": "2"}});
+        assert_eq!(check(&range("Pod", &limit), PODS, &pod(&amounts("1", "2"))), Ok(()));
+    }
+
+    /// Claims have requests only.
+    #[test]
+    fn claims_are_bounded() {
+        let claims = Resource::new("", "persistentvolumeclaims");
+        let range = range("PersistentVolumeClaim", &json!({"min": {"storage": "1Gi"}, "max": {"storage": "2Gi"}}));
+        let claim = |size: &str| json!({"spec": {"resources": {"requests": {"storage": size}}}});
+        assert_eq!(check(&range, claims, &claim("2Gi")), Ok(()));
+        let refusal = "maximum storage usage per PersistentVolumeClaim is 2Gi, but request is 3Gi";
+        assert_eq!(check(&range, claims, &claim("3Gi")), Err(refusal.to_owned()));
+        let refusal = "minimum storage usage per PersistentVolumeClaim is 1Gi, but request is 1Mi";
+        assert_eq!(check(&range, claims, &claim("1Mi")), Err(refusal.to_owned()));
+    }
+}

@@ -1,0 +1,128 @@
+//! What a new Pod gets from its service account: secrets for pulling images, and a volume by which its programs reach the
+//! API. Clients look for the token, the CA and the namespace at [`API_ACCESS_PATH`] by themselves.
+
+use serde_json::{Value, json};
+
+use crate::place;
+use crate::system_objects::ROOT_CA;
+
+/// Where clients in a Pod look for their credentials.
+pub const API_ACCESS_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// The name of the volume starts with it.
+const VOLUME: &str = "kube-api-access-";
+/// As in upstream, not quite an hour: so a token whose validity nobody has chosen can be recognised.
+const TTL_SECS: i64 = 3607;
+const APPLIES_TO: [&str; 2] = ["initContainers", "containers"];
+
+/// Completes the spec of a new Pod. `account` is its service account, if that exists already, and `suffix` ends the name of
+/// the volume.
+pub fn join_service_account(spec: &mut Value, account: Option<&Value>, suffix: &str) {
+    if place::items(spec, &["imagePullSecrets"]).is_empty()
+        && let Some(secrets) = account.and_then(|account| place::get(account, &["imagePullSecrets"]))
+    {
+        place::set(spec, &["imagePullSecrets"], secrets.clone());
+    }
+    let automount = |object: &Value| place::get(object, &["automountServiceAccountToken"]).and_then(Value::as_bool);
+    if automount(spec).or_else(|| account.and_then(automount)).unwrap_or(true) {
+        mount_api_access(spec, suffix);
+    }
+}
+
+fn mount_api_access(spec: &mut Value, suffix: &str) {
+    let existing = own_volume(spec).map(|volume| place::text_or_empty(volume, &["name"]).to_owned());
+    let name = existing.clone().unwrap_or_else(|| format!("{VOLUME}{suffix}"));
+    let mut is_mounted = false;
+    for list in APPLIES_TO {
+        for container in place::items_mut(spec, &[list]) {
+            if mount(container).is_none() {
+                let own = json!({"name": name, "readOnly": true, "mountPath": API_ACCESS_PATH});
+                place::push(container, &["volumeMounts"], own);
+                is_mounted = true;
+            }
+        }
+    }
+    if is_mounted && existing.is_none() {
+        let namespace =
+            json!({"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}});
+        let sources = json!([
+            {"serviceAccountToken": {"expirationSeconds": TTL_SECS, "path": "token"}},
+            {"configMap": {"name": ROOT_CA, "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
+            {"downwardAPI": {"items": [namespace]}},
+        ]);
+        let volume = json!({"name": name, "projected": {"sources": sources, "defaultMode": 0o644}});
+        place::push(spec, &["volumes"], volume);
+    }
+}
+
+/// Keeps what a Pod got from its service account if an update omits it, such as one from the manifest of the Pod.
+pub(super) fn keep(new: &mut Value, old: &Value) {
+    if place::get(new, &["imagePullSecrets"]).is_none() {
+        place::keep(new, old, &["imagePullSecrets"]);
+    }
+    let Some(volume) = own_volume(old).filter(|_| own_volume(new).is_none()) else { return };
+    place::push(new, &["volumes"], volume.clone());
+    for list in APPLIES_TO {
+        for container in place::items_mut(new, &[list]) {
+            let before = place::items(old, &[list]).iter().find(|before| before["name"] == container["name"]);
+            let own = before.and_then(mount).filter(|own| own["name"] == volume["name"]);
+            if let Some(own) = own
+                && mount(container).is_none()
+            {
+                place::push(container, &["volumeMounts"], own.clone());
+            }
+        }
+    }
+}
+
+fn own_volume(spec: &Value) -> Option<&Value> {
+    let mut volumes = place::items(spec, &["volumes"]).iter();
+    volumes.find(|volume| place::text_or_empty(volume, &["name"]).starts_with(VOLUME))
+}
+
+/// What a container has at [`API_ACCESS_PATH`].
+fn mount(container: &Value) -> Option<&Value> {
+    let mut mounts = place::items(container, &["volumeMounts"]).iter();
+    mounts.find(|mount| place::text(mount, &["mountPath"]) == Some(API_ACCESS_PATH))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec() -> Value {
+        let other = json!({"name": "own", "volumeMounts": [{"name": "v", "mountPath": API_ACCESS_PATH}]});
+        json!({"containers": [{"name": "main"}, other], "volumes": [{"name": "v"}]})
+    }
+
+    /// Every container gets the volume unless it has something else there. An update without it changes nothing.
+    #[test]
+    fn pods_get_the_volume() {
+        let mut joined = spec();
+        join_service_account(&mut joined, None, "abcde");
+        let mounted = json!([{"name": "kube-api-access-abcde", "readOnly": true, "mountPath": API_ACCESS_PATH}]);
+        assert_eq!(joined["containers"][0]["volumeMounts"], mounted);
+        assert_eq!(joined["containers"][1], spec()["containers"][1]);
+        assert_eq!(joined["volumes"][1]["name"], "kube-api-access-abcde");
+        let once = joined.clone();
+        join_service_account(&mut joined, None, "other");
+        assert_eq!(joined, once);
+        let mut sent = spec();
+        keep(&mut sent, &joined);
+        assert_eq!(sent, joined);
+    }
+
+    /// The Pod decides, then its service account.
+    #[test]
+    fn pods_and_accounts_can_decline() {
+        let account = json!({"automountServiceAccountToken": false, "imagePullSecrets": [{"name": "s"}]});
+        let joined = |own: Value, account: Option<&Value>| {
+            let mut spec = spec();
+            place::set(&mut spec, &["automountServiceAccountToken"], own);
+            join_service_account(&mut spec, account, "a");
+            (spec["volumes"].as_array().map(Vec::len), spec["imagePullSecrets"].clone())
+        };
+        assert_eq!(joined(Value::Null, Some(&account)), (Some(1), account["imagePullSecrets"].clone()));
+        assert_eq!(joined(json!(true), Some(&account)).0, Some(2));
+        assert_eq!(joined(json!(false), None), (Some(1), Value::Null));
+    }
+}

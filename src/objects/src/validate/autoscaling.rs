@@ -1,0 +1,192 @@
+//! HorizontalPodAutoscalers.
+
+use serde_json::Value;
+
+use super::{FieldError, NOT_NEGATIVE, Path, invalid, one_of};
+use crate::names;
+use crate::place;
+use crate::quantity::Quantity;
+
+const PERIOD_SECS_MAX: i64 = 1800;
+const WINDOW_SECS_MAX: i64 = 3600;
+/// Where a metric of each type has its source, in the order in which sources are checked.
+const SOURCES: [(&str, &str); 5] = [
+    ("Object", "object"),
+    ("External", "external"),
+    ("Pods", "pods"),
+    ("Resource", "resource"),
+    ("ContainerResource", "containerResource"),
+];
+const METRIC_TYPES: [&str; 5] = ["ContainerResource", "External", "Object", "Pods", "Resource"];
+
+pub(crate) fn autoscaler(object: &Value, errors: &mut Vec<FieldError>) {
+    let (spec, at) = (&object["spec"], Path::new("spec"));
+    let min = place::int(spec, &["minReplicas"]);
+    if let Some(min) = min.filter(|min| *min < 1) {
+        errors.push(FieldError::invalid(&at.child("minReplicas"), &min.into(), "must be greater than or equal to 1"));
+    }
+    let max = place::int(spec, &["maxReplicas"]).unwrap_or_default();
+    let at_max = at.child("maxReplicas");
+    match max {
+        0 => errors.push(FieldError::required(&at_max, "must be set and greater than 0")),
+        ..0 => errors.push(FieldError::invalid(&at_max, &max.into(), "must be greater than or equal to 1")),
+        _ => {}
+    }
+    if min.is_some_and(|min| max < min) {
+        let detail = "must be greater than or equal to `minReplicas`";
+        errors.push(FieldError::invalid(&at_max, &max.into(), detail));
+    }
+    reference(&spec["scaleTargetRef"], &at.child("scaleTargetRef"), errors);
+    for (index, metric) in place::items(spec, &["metrics"]).iter().enumerate() {
+        check_metric(metric, &at.child("metrics").index(index), errors);
+    }
+    for direction in ["scaleUp", "scaleDown"] {
+        if let Some(rules) = place::get(spec, &["behavior", direction]) {
+            scaling_rules(rules, &at.child("behavior").child(direction), errors);
+        }
+    }
+}
+
+fn reference(reference: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+    for field in ["kind", "name"] {
+        path_segment(reference, field, "", at, errors);
+    }
+}
+
+/// The text at `key`, which must be given and fit into a path.
+fn path_segment(holder: &Value, key: &str, missing: &str, at: &Path, errors: &mut Vec<FieldError>) {
+    match place::text_or_empty(holder, &[key]) {
+        "" => errors.push(FieldError::required(&at.child(key), missing)),
+        text => invalid(errors, &at.child(key), text, names::path_segment(text)),
+    }
+}
+
+fn scaling_rules(rules: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+    if let Some(window) = place::int(rules, &["stabilizationWindowSeconds"]) {
+        let at = at.child("stabilizationWindowSeconds");
+        if window < 0 {
+            errors.push(FieldError::invalid(&at, &window.into(), "must be greater than or equal to zero"));
+        }
+        if window > WINDOW_SECS_MAX {
+            let detail = format!("must be less than or equal to {WINDOW_SECS_MAX}");
+            errors.push(FieldError::invalid(&at, &window.into(), &detail));
+        }
+    }
+    one_of(rules, "selectPolicy", &["Disabled", "Max", "Min"], at, errors);
+    let policies = place::items(rules, &["policies"]);
+    if policies.is_empty() {
+        errors.push(FieldError::required(&at.child("policies"), "must specify at least one Policy"));
+    }
+    for (index, policy) in policies.iter().enumerate() {
+        let at = at.child("policies").index(index);
+        let kind = place::text_or_empty(policy, &["type"]);
+        if !["Pods", "Percent"].contains(&kind) {
+            errors.push(FieldError::not_supported(&at.child("type"), &kind.into(), &["Percent", "Pods"]));
+        }
+        for field in ["value", "periodSeconds"] {
+            let number = place::int(policy, &[field]).unwrap_or_default();
+            if number <= 0 {
+                errors.push(FieldError::invalid(&at.child(field), &number.into(), "must be greater than zero"));
+            } else if field == "periodSeconds" && number > PERIOD_SECS_MAX {
+                let detail = format!("must be less than or equal to {PERIOD_SECS_MAX}");
+                errors.push(FieldError::invalid(&at.child(field), &number.into(), &detail));
+            }
+        }
+    }
+    if let Some(tolerance) = place::get(rules, &["tolerance"])
+        && Quantity::from_value(tolerance).is_ok_and(Quantity::is_negative)
+    {
+        errors.push(FieldError::invalid(&at.child("tolerance"), tolerance, NOT_NEGATIVE));
+    }
+}
+
+fn check_metric(metric: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+    let kind = place::text_or_empty(metric, &["type"]);
+    if kind.is_empty() {
+        errors.push(FieldError::required(&at.child("type"), "must specify a metric source type"));
+    } else {
+        one_of(metric, "type", &METRIC_TYPES, at, errors);
+    }
+    let mut present = SOURCES.iter().filter_map(|(_, field)| Some((*field, place::get(metric, &[*field])?)));
+    if let Some((field, source)) = present.next() {
+        check_source(field, source, &at.child(field), errors);
+    }
+    let expected = SOURCES.iter().find(|(name, _)| *name == kind).map(|(_, field)| *field);
+    if let Some(field) = expected.filter(|field| place::get(metric, &[*field]).is_none()) {
+        let detail = "must populate information for the given metric source";
+        errors.push(FieldError::required(&at.child(field), detail));
+    }
+    let others = SOURCES.iter().map(|(_, field)| *field).filter(|field| place::get(metric, &[*field]).is_some());
+    for other in others.filter(|field| expected.is_some_and(|expected| expected != *field)) {
+        errors.push(FieldError::forbidden(&at.child(other), "must populate the given metric source only"));
+    }
+}
+
+fn check_source(field: &str, source: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+    match field {
+        "resource" | "containerResource" => {
+            if place::text_or_empty(source, &["name"]).is_empty() {
+                errors.push(FieldError::required(&at.child("name"), "must specify a resource name"));
+            }
+            if field == "containerResource" {
+                match place::text_or_empty(source, &["container"]) {
+                    "" => errors.push(FieldError::required(&at.child("container"), "must specify a container")),
+                    name => invalid(errors, &at.child("container"), name, names::dns1123_label(name)),
+                }
+            }
+        }
+        _ => {
+            if field == "object" {
+                reference(&source["describedObject"], &at.child("describedObject"), errors);
+            }
+            path_segment(&source["metric"], "name", "must specify a metric name", &at.child("metric"), errors);
+        }
+    }
+    let (target, at) = (&source["target"], at.child("target"));
+    check_target(target, &at, errors);
+    let has = |field: &str| place::get(target, &[field]).is_some();
+    let (missing, detail) = match field {
+        "object" => ("averageValue", "must set either a target value or averageValue"),
+        "external" => ("averageValue", "must set either a target value for metric or a per-pod target"),
+        "pods" => ("averageValue", "must specify a positive target averageValue"),
+        _ => ("averageUtilization", "must set either a target raw value or a target utilization"),
+    };
+    let alternative = match field {
+        "object" | "external" => Some("value"),
+        "pods" => None,
+        _ => Some("averageValue"),
+    };
+    if !has(missing) && alternative.is_none_or(|field| !has(field)) {
+        errors.push(FieldError::required(&at.child(missing), detail));
+    }
+    let both = match field {
+        "external" => Some(("value", "may not set both a target value for metric and a per-pod target")),
+        "resource" | "containerResource" => {
+            Some(("averageValue", "may not set both a target raw value and a target utilization"))
+        }
+        _ => None,
+    };
+    if let Some((field, detail)) = both.filter(|(field, _)| has(field) && has(missing)) {
+        errors.push(FieldError::forbidden(&at.child(field), detail));
+    }
+}
+
+fn check_target(target: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+    let kind = place::text_or_empty(target, &["type"]);
+    if kind.is_empty() {
+        errors.push(FieldError::required(&at.child("type"), "must specify a metric target type"));
+    } else if !["Utilization", "Value", "AverageValue"].contains(&kind) {
+        let detail = "must be either Utilization, Value, or AverageValue";
+        errors.push(FieldError::invalid(&at.child("type"), &kind.into(), detail));
+    }
+    for field in ["value", "averageValue"] {
+        if let Some(amount) = place::get(target, &[field])
+            && Quantity::from_value(amount).is_ok_and(|amount| amount.nano() <= 0)
+        {
+            errors.push(FieldError::invalid(&at.child(field), amount, "must be positive"));
+        }
+    }
+    if let Some(percent) = place::int(target, &["averageUtilization"]).filter(|percent| *percent < 1) {
+        errors.push(FieldError::invalid(&at.child("averageUtilization"), &percent.into(), "must be greater than 0"));
+    }
+}

@@ -1,0 +1,257 @@
+//! Renews the certificates of a replica, long before they expire. The keys stay the same, so each certificate is replaced
+//! in one step. New connections use the new certificates, and open ones continue.
+//!
+//! Each replica renews its own: the keys of both CAs are in the replicated state, encrypted with the root key. So a
+//! replica whose certificates expired while it was stopped needs no help from the others. When the CAs are replaced, each
+//! replica changes over in the same way.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use quilt_api::roster::{Authorities, PemPair, Roster};
+use quilt_api::{RootKey, ServingCa};
+use quilt_proto::ReplicaId;
+use quilt_raft::{Consistency, Replica, View};
+
+use super::identity;
+use super::rotation::Rotation;
+use crate::join::token::ca_hash;
+use crate::tls::authority::{Authority, Subject};
+use crate::tls::files::{self, ReplicaFiles};
+use crate::tls::live::LiveCertificate;
+use crate::tls::validity::{self, Validity};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct Renewal {
+    pub(super) replica: Replica,
+    pub(super) data_dir: PathBuf,
+    pub(super) root_key: RootKey,
+    pub(super) serving: Arc<LiveCertificate>,
+    pub(super) serving_ca: ServingCa,
+    /// When the last request that was handled was made. If this host's clock is late, the new certificates look older
+    /// than the request.
+    pub(super) handled: u64,
+}
+
+impl Renewal {
+    /// Renews the certificates whenever they are due, until `stop` completes. On the leader also the CAs.
+    pub(super) async fn run(mut self, stop: impl Future<Output = ()>) {
+        tokio::pin!(stop);
+        let mut rotation = Rotation {
+            replica: self.replica.clone(),
+            root_key: self.root_key.clone(),
+            serving_ca: self.serving_ca.clone(),
+            published: String::new(),
+        };
+        let mut last_error = String::new();
+        while tokio::time::timeout(CHECK_INTERVAL, &mut stop).await.is_err() {
+            let latest = self.replica.read(Consistency::Linearizable, READ_TIMEOUT).await;
+            let mut result = match latest {
+                Ok(view) => self.renew(&view, Source::Latest),
+                Err(_) => self.check(),
+            };
+            if result.is_ok() {
+                result = rotation.check().await;
+            }
+            let error = result.err().map(|error| format!("{error:#}")).unwrap_or_default();
+            if !error.is_empty() && error != last_error {
+                tracing::error!(error, "cannot renew the certificates of this replica: retrying");
+            }
+            last_error = error;
+        }
+    }
+
+    /// Renews the certificates if they are due, as far as this replica knows without the others.
+    pub(super) fn check(&mut self) -> anyhow::Result<()> {
+        self.renew(&self.replica.own_view(), Source::Local)
+    }
+
+    fn renew(&mut self, view: &View, source: Source) -> anyhow::Result<()> {
+        let paths = ReplicaFiles::new(&self.data_dir);
+        let requested_at = Roster::renewal_requested_at(view)?;
+        let new_request = if requested_at == self.handled { 0 } else { requested_at };
+        let authorities = match Roster::authorities(view, &self.root_key)? {
+            Some(authorities) => Some(authorities),
+            None => identity::authorities(&paths)?,
+        };
+        let authorities = authorities.as_ref().map(|authorities| (authorities, source));
+        if renew(&paths, self.replica.id(), new_request, validity::now(), authorities)? {
+            self.serving.replace(&files::read_pair(&paths.serving())?)?;
+            self.serving_ca.replace(&files::read(&paths.serving_ca())?);
+            let peer = identity::peer_identity(&files::read_pair(&paths.peer())?, &files::read(&paths.peer_ca())?)?;
+            self.replica.renew_identity(peer)?;
+        }
+        self.handled = requested_at;
+        Ok(())
+    }
+}
+
+/// Where the CAs were read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    /// In the latest state of the control plane.
+    Latest,
+    /// On this replica, which may have been stopped for long. It may know newer CAs from joining.
+    Local,
+}
+
+/// Renews the certificates in a data directory that are old, were issued before `requested_at`, or by a CA that has been
+/// replaced. Returns whether there were any. `now` is in seconds since the Unix epoch.
+///
+/// Certificates of another CA are left alone: an operator has installed them.
+pub(super) fn renew(
+    paths: &ReplicaFiles,
+    id: ReplicaId,
+    requested_at: u64,
+    now: u64,
+    authorities: Option<(&Authorities, Source)>,
+) -> anyhow::Result<bool> {
+    let common_name = identity::common_name(id);
+    let renewed = |leaf, authority: (PathBuf, PathBuf), signer: fn(&Authorities) -> &PemPair| {
+        let mut signer = authorities.map(|(both, source)| (signer(both), source));
+        if let Some((pair, Source::Local)) = signer
+            && generation(&pair.certificate)? < generation(&files::read(&authority.0)?)?
+        {
+            signer = None;
+        }
+        anyhow::Ok(Renewed { leaf, authority, signer: signer.map(|(pair, _)| pair) })
+    };
+    let serving = renewed(paths.serving(), (paths.serving_ca(), paths.serving_ca_key()), |both| &both.serving)?;
+    let peer = renewed(paths.peer(), (paths.peer_ca(), paths.peer_ca_key()), |both| &both.peer)?;
+    let follows = serving.follow(Some(&paths.former_authorities()))? | peer.follow(None)?;
+    let mut is_renewed = false;
+    if let Some(old) = serving.due(requested_at, now)? {
+        let names = validity::names(&old.certificate)?;
+        serving.replace(&old, identity::serving_subject(&common_name, names), now)?;
+        is_renewed = true;
+    }
+    if let Some(old) = peer.due(requested_at, now)? {
+        peer.replace(&old, identity::peer_subject(&common_name, id), now)?;
+        is_renewed = true;
+    }
+    Ok(follows || is_renewed)
+}
+
+/// How often a CA was replaced, from its name.
+fn generation(pem: &str) -> anyhow::Result<u64> {
+    Ok(validity::numbered(&validity::common_name(pem)?).1)
+}
+
+/// A certificate of a replica, and the CA that issues it.
+struct Renewed<'a> {
+    leaf: (PathBuf, PathBuf),
+    authority: (PathBuf, PathBuf),
+    /// The CA as it is now.
+    signer: Option<&'a PemPair>,
+}
+
+impl Renewed<'_> {
+    /// Trusts the current CA if it has replaced the one in the directory. Returns whether it had. `former` is a file with
+    /// the hashes of all CAs that the directory has had.
+    fn follow(&self, former: Option<&Path>) -> anyhow::Result<bool> {
+        let (file, key) = &self.authority;
+        let trusted = files::read(file)?;
+        let Some(signer) = self.signer.filter(|signer| signer.certificate != trusted) else { return Ok(false) };
+        if !validity::is_issued_by(&signer.certificate, &trusted)? {
+            return Ok(false);
+        }
+        if let Some(former) = former {
+            let known = if former.exists() { files::read(former)? } else { String::new() };
+            let hash = ca_hash(&trusted)?;
+            if !known.contains(&hash) {
+                files::write_public(former, format!("{known}{hash}\n").as_bytes())?;
+            }
+        }
+        // It belongs to the earlier CA. The state has both keys.
+        if key.exists() {
+            std::fs::remove_file(key).with_context(|| format!("cannot delete '{}'", key.display()))?;
+        }
+        files::write_public(file, signer.certificate.as_bytes())?;
+        let name = validity::common_name(&signer.certificate)?;
+        tracing::info!(file = %file.display(), name, "follows a change of the CA");
+        Ok(true)
+    }
+
+    /// The certificate, if it has to be replaced.
+    fn due(&self, requested_at: u64, now: u64) -> anyhow::Result<Option<PemPair>> {
+        let trusted = files::read(&self.authority.0)?;
+        let pair = files::read_pair(&self.leaf)?;
+        // The certificates after the first one lead to earlier CAs, as long as these are trusted.
+        let count = |pem: &str| pem.matches("BEGIN CERTIFICATE").count();
+        let is_current = validity::issuer(&pair.certificate)? == validity::common_name(&trusted)?
+            && count(&pair.certificate) == 1 + count(&validity::intermediates(&trusted)?);
+        let is_due = !is_current || Validity::of(&pair.certificate)?.is_due(now, requested_at);
+        let is_own = validity::is_issued_by(&pair.certificate, &trusted)?;
+        let has_signer =
+            self.signer.map_or(Ok(true), |signer| validity::is_issued_by(&signer.certificate, &trusted))?;
+        Ok((is_due && is_own && has_signer).then_some(pair))
+    }
+
+    fn replace(&self, old: &PemPair, subject: Subject<'_>, now: u64) -> anyhow::Result<()> {
+        let signer = self.signer.context("neither the state nor the directory tls/ has the keys of the CAs")?;
+        let key = rcgen::KeyPair::from_pem(&old.key).context("invalid private key of the certificate")?;
+        let certificate = Authority::from_pair(signer.clone()).sign(subject, &key, now)?;
+        let file = &self.leaf.0;
+        files::write_public(file, certificate.as_bytes())?;
+        let (before, after) = (Validity::of(&old.certificate)?, Validity::of(&certificate)?);
+        tracing::info!(
+            file = %file.display(),
+            days_left_before = before.days_left(now),
+            days_left = after.days_left(now),
+            "renewed a certificate"
+        );
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Certificates are renewed on request and then not again. They keep their keys and names, and get new serial
+    /// numbers; one from another CA is not touched.
+    #[test]
+    fn due_certificates_are_renewed() {
+        let dir = std::env::temp_dir().join(format!("quiltd-renewal-{}", uuid::Uuid::new_v4()));
+        let paths = ReplicaFiles::new(&dir);
+        let create = |name| Authority::create(name).expect("creates");
+        let (serving_ca, peer_ca) = (create("serving"), create("peer"));
+        let id = ReplicaId(2);
+        let addresses = ["10.0.0.2".to_owned(), "cp-2.example".to_owned()];
+        identity::issue(&paths, id, &serving_ca, &peer_ca, &addresses).expect("issues");
+        identity::write_authorities(&paths, &serving_ca, &peer_ca).expect("writes");
+        let now = validity::now();
+        let renewed = |requested_at| {
+            let authorities = identity::authorities(&paths).expect("readable");
+            renew(&paths, id, requested_at, validity::now(), authorities.as_ref().map(|both| (both, Source::Local)))
+                .expect("renews")
+        };
+        let read = || {
+            let pair = files::read_pair(&paths.serving()).expect("reads");
+            (pair.certificate, pair.key, files::read(&paths.peer().0).expect("reads"))
+        };
+        let before = read();
+        assert!(!renewed(0) && read() == before, "they are new");
+        assert!(renewed(now + 60));
+        let after = read();
+        assert!(after.0 != before.0 && after.1 == before.1 && after.2 != before.2);
+        assert_eq!(validity::names(&after.0).expect("names"), validity::names(&before.0).expect("names"));
+        let serial =
+            |pem: &str| validity::parsed(pem, |certificate| Ok(certificate.raw_serial().to_vec())).expect("valid");
+        assert_ne!(serial(&after.0), serial(&before.0));
+        assert_ne!(serial(&after.2), serial(&before.2));
+        let chain = crate::http::certificates(&after.2).expect("certificates");
+        assert_eq!(quilt_raft::replica_of(&chain[0]), Some(2));
+        LiveCertificate::new(&files::read_pair(&paths.serving()).expect("reads")).expect("the key fits");
+
+        files::write_public(&paths.serving_ca(), create("of the company").pair().certificate.as_bytes())
+            .expect("writes");
+        assert!(renewed(now + 60));
+        assert!(read().0 == after.0 && read().2 != after.2, "only the peer certificate is renewed");
+        std::fs::remove_dir_all(dir).expect("removed");
+    }
+}

@@ -1,0 +1,150 @@
+//! Decades of renewed certificates and replaced CAs, without a refused connection.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use quilt_proto::ReplicaId;
+use rustls::RootCertStore;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::server::WebPkiClientVerifier;
+use rustls_pki_types::{ServerName, UnixTime};
+
+use super::*;
+use crate::assemble::identity;
+use crate::assemble::renewal::{self, Source};
+use crate::http::certificates;
+use crate::tls::files::{self, ReplicaFiles};
+
+const DAY: u64 = 24 * 60 * 60;
+
+/// Whether a client that trusts `roots` accepts the chain of a server, and a server that trusts them that of a client.
+fn accepts(roots: &str, chain: &str, name: &str, now: u64) -> Result<(), rustls::Error> {
+    let mut store = RootCertStore::empty();
+    for root in certificates(roots).expect("certificates") {
+        store.add(root)?;
+    }
+    let (store, provider) = (Arc::new(store), Arc::new(rustls::crypto::ring::default_provider()));
+    let chain = certificates(chain).expect("certificates");
+    let (leaf, rest) = chain.split_first().expect("a leaf");
+    let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
+    let name = ServerName::try_from(name.to_owned()).expect("a name");
+    let client = WebPkiServerVerifier::builder_with_provider(Arc::clone(&store), Arc::clone(&provider)).build();
+    client.expect("roots").verify_server_cert(leaf, rest, &name, &[], now)?;
+    let server = WebPkiClientVerifier::builder_with_provider(store, provider).build();
+    server.expect("roots").verify_client_cert(leaf, rest, now).map(drop)
+}
+
+struct Host {
+    paths: ReplicaFiles,
+    id: ReplicaId,
+    /// How many days it is late with every change.
+    late: u64,
+}
+
+impl Host {
+    fn read(&self, file: &Path) -> String {
+        files::read(file).expect("readable")
+    }
+}
+
+/// For twenty-five years, every replica accepts every other, whichever changes over first, and every client is accepted
+/// that has learned of the CA within the last three years. One replica was stopped for a year.
+#[test]
+fn no_connection_is_refused_for_decades() {
+    let dir = std::env::temp_dir().join(format!("quiltd-rotation-{}", uuid::Uuid::new_v4()));
+    let start = validity::now();
+    let create = |name| Authority::create(name).expect("creates");
+    let (serving, peer) = (create("quiltd serving CA"), create("quiltd peer CA"));
+    let hosts: Vec<Host> = [(1, 0), (2, 9), (3, 30)]
+        .map(|(id, late)| {
+            let (paths, id) = (ReplicaFiles::new(&dir.join(id.to_string())), ReplicaId(id));
+            identity::issue(&paths, id, &serving, &peer, &[]).expect("issues");
+            identity::write_authorities(&paths, &serving, &peer).expect("writes");
+            Host { paths, id, late }
+        })
+        .into();
+    let first = Authorities { serving: serving.pair().clone(), peer: peer.pair().clone() };
+    // What was in the state at which time.
+    let mut states = vec![(start, first)];
+    // What clients trust, and when they could last learn it.
+    let mut known: BTreeMap<String, u64> = BTreeMap::new();
+    // Trusted CAs, presented certificates and the expected name, with the first and the last time of such a connection.
+    let mut connections: BTreeMap<[String; 3], (u64, u64)> = BTreeMap::new();
+    let mut connect = |roots: &str, chain: &str, name: &str, now: u64| {
+        connections.entry([roots, chain, name].map(str::to_owned)).or_insert((now, now)).1 = now;
+    };
+    let mut changes = 0;
+    for day in (0..25 * 365).step_by(15) {
+        let now = start + day * DAY;
+        let (_, current) = states.last().expect("a state");
+        if let Some(next) = scheduled(current, now).expect("valid") {
+            states.push((now, next));
+            changes += 1;
+        }
+        for host in &hosts {
+            let is_stopped = host.id == ReplicaId(3) && (2_400..2_765).contains(&day);
+            let seen = states.iter().rev().find(|(since, _)| since + host.late * DAY <= now);
+            if let Some((_, seen)) = seen.filter(|_| !is_stopped) {
+                renewal::renew(&host.paths, host.id, 0, now, Some((seen, Source::Latest))).expect("renews");
+                // An old state on this replica changes nothing.
+                let (_, first) = &states[0];
+                renewal::renew(&host.paths, host.id, 0, now, Some((first, Source::Local))).expect("renews");
+            }
+        }
+        known.insert(hosts[0].read(&hosts[0].paths.serving_ca()), now);
+        known.retain(|_, learned| *learned + 3 * 365 * DAY > now);
+        for host in &hosts {
+            if host.id == ReplicaId(3) && (2_400..2_765).contains(&day) {
+                continue;
+            }
+            let chain = host.read(&host.paths.peer().0);
+            for other in &hosts {
+                connect(&other.read(&other.paths.peer_ca()), &chain, &quilt_raft::peer_name(host.id), now);
+            }
+            let chain = host.read(&host.paths.serving().0);
+            known.keys().for_each(|roots| connect(roots, &chain, "localhost", now));
+        }
+    }
+    // Certificates are valid from before their first use, so one that is accepted at the end was never refused.
+    for ([roots, chain, name], (first, last)) in &connections {
+        for now in [first, last] {
+            assert_eq!(accepts(roots, chain, name, *now), Ok(()), "{name} on day {}", (now - start) / DAY);
+        }
+    }
+    assert!(changes >= 5, "three new CAs, and expired ones dropped: {changes}");
+    assert!(!hosts[0].paths.serving_ca_key().exists(), "the key of an earlier CA is deleted");
+    let former = hosts[0].read(&hosts[0].paths.former_authorities());
+    let token = crate::join::token::ca_hash(&serving.pair().certificate).expect("a hash");
+    assert!(former.contains(&token), "the replica still recognises the token that it joined with");
+    std::fs::remove_dir_all(dir).expect("removed");
+}
+
+/// Once the earlier CAs are retired, nobody is accepted by them or with them any more.
+#[test]
+fn a_retired_authority_is_not_trusted() {
+    let dir = std::env::temp_dir().join(format!("quiltd-retired-{}", uuid::Uuid::new_v4()));
+    let (paths, now) = (ReplicaFiles::new(&dir), validity::now());
+    let (serving, peer) = (Authority::create("serving").expect("creates"), Authority::create("peer").expect("creates"));
+    identity::issue(&paths, ReplicaId(1), &serving, &peer, &[]).expect("issues");
+    identity::write_authorities(&paths, &serving, &peer).expect("writes");
+    let first = Authorities { serving: serving.pair().clone(), peer: peer.pair().clone() };
+    let second = successors(&first, now).expect("valid").expect("replaced");
+    let retired = alone(&second).expect("valid").expect("replaced");
+    // Whether a client of the first, the second, or only the second CA accepts the replica.
+    let accepted = || {
+        let chain = files::read(&paths.serving().0).expect("readable");
+        [&first, &second, &retired].map(|known| accepts(&known.serving.certificate, &chain, "localhost", now).is_ok())
+    };
+    let follow = |state: &Authorities| {
+        assert!(renewal::renew(&paths, ReplicaId(1), 0, now, Some((state, Source::Latest))).expect("renews"));
+        assert!(!renewal::renew(&paths, ReplicaId(1), 0, now, Some((state, Source::Latest))).expect("is current"));
+    };
+    assert_eq!(accepted(), [true, true, false]);
+    follow(&second);
+    assert_eq!(accepted(), [true, true, true]);
+    follow(&retired);
+    assert_eq!(accepted(), [false, true, true]);
+    std::fs::remove_dir_all(dir).expect("removed");
+}

@@ -1,0 +1,106 @@
+//! Writes the audit log. `quilt_api::audit` decides what is recorded, and hides secrets.
+
+pub(crate) mod chain;
+mod log_file;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_api::audit::{Audit, Event, Mode, Next, Policy};
+use quilt_api::settings::Files;
+
+pub(crate) use self::log_file::Limits;
+use self::log_file::LogFile;
+use crate::exit::{Failure, Hinted};
+
+/// How long the writer waits for an event before it looks whether it has to end.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Interval of attempts to write while requests are refused.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The configuration, from the command line.
+#[derive(Clone, Debug)]
+pub(crate) struct Options {
+    pub(crate) policy_file: PathBuf,
+    pub(crate) log: PathBuf,
+    pub(crate) limits: Limits,
+    pub(crate) mode: Mode,
+}
+
+/// The audit log of a running replica.
+pub(crate) struct AuditLog {
+    pub(crate) audit: Arc<Audit>,
+    options: Options,
+    files: Files,
+}
+
+impl AuditLog {
+    /// Reads the policy.
+    pub(crate) fn new(options: &Options) -> anyhow::Result<Self> {
+        let mut files = Files::default();
+        let policy = read(options, &mut files)
+            .map_err(Failure::Usage)
+            .hint("correct the file, or start without --audit-policy-file")?;
+        Ok(Self { audit: Audit::new(policy, options.mode), options: options.clone(), files })
+    }
+
+    /// Writes events until [`Audit::close`] was called. Blocks its thread.
+    pub(crate) fn writer(&self) -> impl FnOnce() + Send + use<> {
+        let audit = Arc::clone(&self.audit);
+        let mut file = LogFile::new(self.options.log.clone(), self.options.limits);
+        move || {
+            loop {
+                match audit.next(PATIENCE) {
+                    Next::Write(event) => write(&audit, &mut file, &event),
+                    Next::Idle => {}
+                    Next::Closed => return,
+                }
+            }
+        }
+    }
+
+    /// Replaces the policy when its file changes. An invalid one is reported, and the old one stays.
+    pub(crate) async fn follow_policy(mut self, stop: impl Future<Output = ()>) {
+        tokio::pin!(stop);
+        loop {
+            tokio::select! {
+                () = self.files.changed() => {}
+                () = &mut stop => return,
+            }
+            match read(&self.options, &mut self.files) {
+                Ok(policy) => {
+                    self.audit.set_policy(policy);
+                    tracing::info!("the audit policy has changed");
+                }
+                Err(problem) => tracing::error!("{problem}; the old policy stays in force"),
+            }
+        }
+    }
+}
+
+fn read(options: &Options, files: &mut Files) -> Result<Policy, String> {
+    let path = &options.policy_file;
+    let text = files.read(path).map_err(|error| format!("cannot use the audit policy: {error}"))?;
+    Policy::parse(&text).map_err(|error| format!("the audit policy {} is invalid: {error}", path.display()))
+}
+
+fn write(audit: &Audit, file: &mut LogFile, event: &Event) {
+    loop {
+        let lost = audit.lost();
+        let error = match file.append(event.render(), lost, event.at_ms()) {
+            Ok(()) => return audit.written(lost),
+            Err(error) => error,
+        };
+        if audit.alarm().is_none() {
+            tracing::error!(%error, "cannot write the audit log");
+        }
+        // In the strict mode requests are refused meanwhile, so nothing else may be lost.
+        let retries = audit.mode() == Mode::BlockingStrict && !audit.is_closed();
+        audit.failed(error.to_string(), !retries);
+        if !retries {
+            return;
+        }
+        std::thread::sleep(RETRY_INTERVAL);
+    }
+}

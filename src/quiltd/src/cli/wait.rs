@@ -1,0 +1,251 @@
+//! Waits for what a command has started, with an end on failure and after a time.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use quilt_objects::place;
+use quilt_objects::well_known;
+use serde_json::Value;
+
+use crate::cli::follow::Follower;
+use crate::cli::listing::{Resource, text};
+use crate::cli::placement::Placements;
+use crate::cli::scope::{TenantCluster, items};
+use crate::exit::{Failure, hinted};
+use crate::output;
+
+/// How long all replicas must run: a command that fails at once runs for a moment too.
+const RUNS_FOR: Duration = Duration::from_secs(1);
+/// How long a replica may be down. An agent restarts containers, and one that waits for another may need that.
+const DOWN_FOR: Duration = Duration::from_secs(5);
+
+/// How long to look for a reason after the time is up.
+const REASON_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    /// Replicas are still pending or starting.
+    Starts,
+    /// All replicas run.
+    Runs,
+    /// At least one replica has failed, or ended successfully, which a workload should not do.
+    IsDown,
+}
+
+impl Progress {
+    /// The progress of a workload since it got `generation`.
+    fn of(workload: &Value, generation: u64) -> Self {
+        let count = |field: &str| workload["status"][field].as_u64().unwrap_or(0);
+        if count("observed_generation") < generation {
+            return Self::Starts;
+        }
+        let (replicas, running) = (count("replicas"), count("running"));
+        match () {
+            () if running == replicas => Self::Runs,
+            () if count("pending") + count("assigned") + running < replicas => Self::IsDown,
+            () => Self::Starts,
+        }
+    }
+}
+
+/// Waits until all replicas of a workload run with the spec that it has now, and returns it.
+pub(crate) async fn until_it_runs(
+    cluster: &TenantCluster,
+    workload: &Value,
+    patience: Duration,
+) -> anyhow::Result<Value> {
+    let (id, name) = (text(&workload["id"]), text(&workload["name"]));
+    let waiting = runs(cluster, &id, workload["generation"].as_u64().unwrap_or(1));
+    if let Ok(result) = tokio::time::timeout(patience, waiting).await {
+        return result;
+    }
+    let waits = ["pending", "assigned", "starting", "failed", "stopped"];
+    let reason = match tokio::time::timeout(REASON_MAX, reason(cluster, &id, &waits)).await {
+        Ok(reason) => reason?,
+        Err(_) => "no replica of the control plane answers".to_owned(),
+    };
+    let failure = Failure::TimedOut(format!("workload '{name}' does not run after {}: {reason}", seconds(patience)));
+    Err(hinted(failure, format!("see quiltd workload get {name}; to wait longer, use --patience")))
+}
+
+async fn runs(cluster: &TenantCluster, id: &str, generation: u64) -> anyhow::Result<Value> {
+    let route = format!("workloads/{id}");
+    let pods = format!("api/v1/pods?labelSelector={}%3D{id}", well_known::WORKLOAD);
+    let mut follower = Follower::new(cluster, cluster.route(&route), &[&pods, "apis/quilt.sh/v1/workloads"])?;
+    let mut reported = String::new();
+    loop {
+        let workload = follower.next().await?;
+        let progress = Progress::of(&workload, generation);
+        let status = &workload["status"];
+        let report = format!("{} of {} replicas run", status["running"], status["replicas"]);
+        if report != reported {
+            output::note(&report);
+            reported = report;
+        }
+        // Until a replica with a new spec has a node, the old one is shown.
+        if progress == Progress::Starts || are_replaced(&cluster.metadata(&pods).await?) {
+            continue;
+        }
+        tokio::time::sleep(if progress == Progress::Runs { RUNS_FOR } else { DOWN_FOR }).await;
+        let workload = cluster.get(&route).await?;
+        match (progress, Progress::of(&workload, generation)) {
+            (Progress::Runs, Progress::Runs) => return Ok(workload),
+            (Progress::IsDown, Progress::IsDown) => {
+                let reason = reason(cluster, id, &["failed", "stopped"]).await?;
+                let hint = "correct the workload with quiltd workload update, or delete it";
+                return Err(hinted(anyhow::anyhow!("{reason}"), hint));
+            }
+            // The change is also an event, so the next read comes at once.
+            _ => {}
+        }
+    }
+}
+
+/// Whether the Pods of a workload are being replaced: they have different specs, or one of them is to take the place of
+/// another one that still runs.
+fn are_replaced(pods: &[Value]) -> bool {
+    let live = || pods.iter().filter(|pod| pod["deletionTimestamp"].is_null());
+    let uids: HashSet<&str> = live().filter_map(|pod| pod["uid"].as_str()).collect();
+    let annotations = |name: &'static str| live().filter_map(move |pod| place::text(pod, &["annotations", name]));
+    let specs: HashSet<&str> = annotations(well_known::SPEC_HASH).collect();
+    specs.len() > 1 || annotations(well_known::REPLACES).any(|uid| uids.contains(uid))
+}
+
+/// Describes the first placement of a workload in one of `states`.
+async fn reason(cluster: &TenantCluster, workload: &str, states: &[&str]) -> anyhow::Result<String> {
+    let list = cluster.list(Placements::PLURAL).await?;
+    let is_one = |placement: &&Value| {
+        placement["workload_id"] == workload && states.iter().any(|state| placement["state"] == *state)
+    };
+    let Some(placement) = list.iter().find(is_one) else { return Ok("its replicas change all the time".into()) };
+    let mut placements = Placements::default();
+    placements.learn(cluster, std::slice::from_ref(placement)).await?;
+    Ok(described(&placements, placement))
+}
+
+fn described(placements: &Placements, placement: &Value) -> String {
+    let node = if placement["node_id"].is_null() {
+        String::new()
+    } else {
+        format!(" on node '{}'", placements.known(&placement["node_id"]))
+    };
+    let message = placement["message"].as_str().filter(|message| !message.is_empty());
+    let message = message.map(|message| format!(": {message}")).unwrap_or_default();
+    let state = match text(&placement["state"]).as_str() {
+        "failed" => "has failed".to_owned(),
+        "stopped" => "has ended".to_owned(),
+        state => format!("is {state}"),
+    };
+    format!("placement {}{node} {state}{message}", placements.name(placement))
+}
+
+/// Waits until no container is left on any of the nodes.
+pub(crate) async fn until_empty(cluster: &TenantCluster, nodes: &[Value], patience: Duration) -> anyhow::Result<()> {
+    let objects = cluster.metadata("api/v1/nodes").await?;
+    let end = tokio::time::Instant::now() + patience;
+    for node in nodes {
+        let name = text(&node["name"]);
+        // A node that is gone has no containers.
+        let Some(object) = objects.iter().find(|object| object["uid"] == node["id"]) else { continue };
+        let (host, mut left) = (text(&object["name"]), Vec::new());
+        let waiting = empties(cluster, &host, &mut left);
+        let Ok(result) = tokio::time::timeout_at(end, waiting).await else {
+            let failure = Failure::TimedOut(format!(
+                "node '{name}' still has {} after {}: {}",
+                counted(left.len()),
+                seconds(patience),
+                left.join(", ")
+            ));
+            let hint = "they stay until another node has room for them: see quiltd node list and quiltd placement list";
+            return Err(hinted(failure, hint));
+        };
+        result?;
+        output::note(&format!("node '{name}' is empty"));
+    }
+    Ok(())
+}
+
+/// `left` has the names of the Pods that are still there. Pods are counted rather than placements, because a container
+/// that is being stopped is no placement any more.
+async fn empties(cluster: &TenantCluster, node: &str, left: &mut Vec<String>) -> anyhow::Result<()> {
+    let pods = format!("api/v1/pods?fieldSelector=spec.nodeName%3D{node}");
+    let mut follower = Follower::new(cluster, cluster.kubernetes(&pods), &[&pods])?;
+    loop {
+        let before = left.len();
+        *left = running(&items(follower.next().await?, "items"));
+        if left.is_empty() {
+            return Ok(());
+        }
+        if left.len() != before {
+            output::note(&format!("{} left", counted(left.len())));
+        }
+    }
+}
+
+/// The names of the Pods that have not ended and do not stay on a drained node.
+fn running(pods: &[Value]) -> Vec<String> {
+    let has_ended = |pod: &Value| ["Succeeded", "Failed"].iter().any(|phase| pod["status"]["phase"] == *phase);
+    // A DaemonSet would create its Pod on the same node again.
+    let stays = |pod: &Value| {
+        let is_of_node = |owner: &Value| ["DaemonSet", "Node"].iter().any(|kind| owner["kind"] == *kind);
+        let mut owners = place::items(pod, &["metadata", "ownerReferences"]).iter();
+        owners.any(|owner| owner["controller"] == true && is_of_node(owner))
+    };
+    pods.iter().filter(|pod| !has_ended(pod) && !stays(pod)).map(|pod| text(&pod["metadata"]["name"])).collect()
+}
+
+fn counted(pods: usize) -> String {
+    format!("{pods} pod{}", if pods == 1 { "" } else { "s" })
+}
+
+fn seconds(time: Duration) -> String {
+    quilt_objects::table::duration_text(i64::try_from(time.as_secs()).unwrap_or(i64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn progress_counts_the_present_generation() {
+        let of = |generation: u64, [pending, assigned, running, failed]: [u64; 4]| {
+            let status = json!({"replicas": 3, "pending": pending, "assigned": assigned, "running": running,
+                "failed": failed, "observed_generation": 2});
+            Progress::of(&json!({ "status": status }), generation)
+        };
+        assert_eq!(of(2, [0, 0, 3, 0]), Progress::Runs);
+        assert_eq!(of(3, [0, 0, 3, 0]), Progress::Starts, "it runs with the old spec");
+        assert_eq!(of(2, [1, 1, 1, 0]), Progress::Starts);
+        assert_eq!(of(2, [1, 0, 1, 1]), Progress::IsDown);
+        assert_eq!(of(2, [0, 0, 2, 0]), Progress::IsDown, "one has ended");
+    }
+
+    #[test]
+    fn a_replacement_is_noticed_while_the_old_pod_lives() {
+        let old = json!({"uid": "1", "name": "a"});
+        let new = json!({"uid": "2", "name": "b", "annotations": {"quilt.sh/replaces": "1"}});
+        let ending = json!({"uid": "1", "name": "a", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        assert!(are_replaced(&[old.clone(), new.clone()]));
+        assert!(!are_replaced(&[ending, new.clone()]) && !are_replaced(&[new]) && !are_replaced(&[old]));
+        let pod = |hash: &str| json!({"uid": hash, "annotations": {"quilt.sh/spec-hash": hash}});
+        assert!(are_replaced(&[pod("1"), pod("2")]) && !are_replaced(&[pod("1"), pod("1")]));
+    }
+
+    #[test]
+    fn ended_pods_do_not_count() {
+        let pod = |name: &str, phase: &str| json!({"metadata": {"name": name}, "status": {"phase": phase}});
+        assert_eq!(running(&[pod("a", "Running"), pod("b", "Succeeded"), pod("c", "Pending")]), ["a", "c"]);
+    }
+
+    /// A drain leaves the Pods of DaemonSets where they are, so nobody waits for their end.
+    #[test]
+    fn pods_that_belong_to_the_node_do_not_count() {
+        let pod = |kind: &str| {
+            let owner = json!({"kind": kind, "controller": true});
+            json!({"metadata": {"name": kind, "ownerReferences": [owner]}, "status": {"phase": "Running"}})
+        };
+        assert_eq!(running(&[pod("DaemonSet"), pod("ReplicaSet"), pod("Node")]), ["ReplicaSet"]);
+    }
+}

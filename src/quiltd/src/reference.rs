@@ -1,0 +1,168 @@
+//! Writes `docs/reference/kinds.md` and the tables of `docs/reference/kubernetes.md` from the tables of the code, and
+//! fails when they differ.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use quilt_api::{SUBRESOURCES, serves};
+use quilt_controllers::route::acts_on;
+use quilt_objects::kind::Kind;
+use quilt_objects::registry::registry;
+use quilt_objects::schema::{Node, Shape};
+use quilt_objects::unsupported::warnings;
+use quilt_scheduler::filter::FILTERS;
+use quilt_scheduler::score::PREFERENCES;
+use serde_json::{Value, json};
+
+const KINDS: &str = "# Kinds of the Kubernetes API\n\n\
+    Written by a test from the tables of the code. Every kind has all verbs unless others are listed.\n\n\
+    | here | meaning |\n| --- | --- |\n\
+    | runs | controllers of `quiltd` act on its objects, as those of Kubernetes do |\n\
+    | served | its objects are data for clients, nodes and the control plane |\n\
+    | stored | it has no effect, and who writes one gets a warning |\n\n\
+    | kind | API version | subresources | here |\n| --- | --- | --- | --- |\n";
+
+/// Every verb but `deletecollection`, which a few kinds lack.
+const ALL: usize = 7;
+
+/// A table in a page begins after a line `<!-- table: NAME -->` and ends before this line.
+const END: &str = "<!-- end -->";
+
+/// Compares a page with what it should be. `UPDATE=1` writes it.
+#[track_caller]
+fn compare(name: &str, expected: impl FnOnce(&str) -> String) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference").join(name);
+    let written = std::fs::read_to_string(&path).unwrap_or_default();
+    let expected = expected(&written);
+    if std::env::var_os("UPDATE").is_some() {
+        std::fs::write(&path, &expected).expect("the page is written");
+        return;
+    }
+    let lacking: Vec<&str> = expected.lines().filter(|line| !written.lines().any(|other| other == *line)).collect();
+    assert!(
+        written == expected,
+        "{} differs: run this test with UPDATE=1. It lacks these lines:\n{}",
+        path.display(),
+        lacking.join("\n")
+    );
+}
+
+#[test]
+fn the_page_has_every_kind() {
+    compare("kinds.md", |_| KINDS.to_owned() + &registry().kinds().iter().map(|kind| row(kind)).collect::<String>());
+}
+
+fn row(kind: &Kind) -> String {
+    let subresources = kind.subresources.iter().map(|it| &*it.name).filter(|name| SUBRESOURCES.contains(name));
+    let subresources = quoted(subresources);
+    format!("| {} | `{}` | {subresources} | {} |\n", kind.kind, kind.api_version(), remark(kind))
+}
+
+fn remark(kind: &Kind) -> String {
+    if !serves(kind) {
+        return "not served".to_owned();
+    }
+    if let Some(warning) = warnings(kind, &Value::Null).first() {
+        return format!("stored: {}", warning.split_once(": ").map_or("", |(_, effect)| effect));
+    }
+    let remark = if acts_on(&kind.storage_group, &kind.plural) { "runs" } else { "served" };
+    let verbs: Vec<&str> = kind.verbs.iter().map(|verb| verb.name()).collect();
+    if verbs.len() >= ALL { remark.to_owned() } else { format!("{remark}: only {}", verbs.join(", ")) }
+}
+
+fn quoted<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    names.map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
+}
+
+#[test]
+fn the_page_has_what_works() {
+    compare("kubernetes.md", |page| {
+        let (mut filled, mut is_table) = (String::new(), false);
+        for line in page.lines() {
+            is_table &= line != END;
+            if !is_table {
+                filled += &format!("{line}\n");
+            }
+            if let Some(name) = line.strip_prefix("<!-- table: ").and_then(|rest| rest.strip_suffix(" -->")) {
+                filled += &format!("\n{}\n", table(name));
+                is_table = true;
+            }
+        }
+        filled
+    });
+}
+
+fn table(name: &str) -> String {
+    match name {
+        "subresources" => {
+            format!("| subresources | |\n| --- | --- |\n| served | {} |\n| not served | {} |\n", served(), not_served())
+        }
+        "runs" => {
+            let kinds = registry().kinds().iter().filter(|kind| remark(kind).starts_with("runs"));
+            // A kind of two versions is listed once.
+            let mut kinds: Vec<&str> = kinds.map(|kind| &*kind.kind).collect();
+            kinds.dedup();
+            format!(
+                "| part | what it acts on |\n| --- | --- |\n| controllers | {} |\n| scheduler, rules for nodes | {} |\n\
+                 | scheduler, preferences | {} |\n",
+                kinds.join(", "),
+                quoted(FILTERS.iter().map(|filter| filter.name)),
+                quoted(PREFERENCES.iter().map(|preference| preference.name)),
+            )
+        }
+        "fields" => {
+            let rows = fields().into_iter().map(|(field, kinds)| {
+                // What a Pod lacks, its templates lack too.
+                let kinds = if kinds.contains(&"Pod") { "Pod and templates".to_owned() } else { kinds.join(", ") };
+                format!("| `{field}` | {kinds} |\n")
+            });
+            format!("| field | of |\n| --- | --- |\n{}", rows.collect::<String>())
+        }
+        _ => panic!("there is no table {name}"),
+    }
+}
+
+/// The fields that cause a warning, with their kinds.
+fn fields() -> BTreeMap<String, Vec<&'static str>> {
+    let mut found: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for kind in registry().kinds().iter().filter(|kind| warnings(kind, &Value::Null).is_empty()) {
+        for warning in warnings(kind, &filled(kind.node(), DEPTH)) {
+            let path = warning.split([' ', ':']).next().unwrap_or_default();
+            let field = path.rsplit_once("template.").map_or(path, |(_, field)| field);
+            found.entry(field.to_owned()).or_default().push(&kind.kind);
+        }
+    }
+    found
+}
+
+/// Fields are at most this deep in an object.
+const DEPTH: u8 = 14;
+
+/// An object in which every field is set.
+fn filled(node: Node<'_>, depth: u8) -> Value {
+    match node.shape() {
+        _ if depth == 0 => json!(1),
+        Shape::Object(object) => {
+            let fields = object.fields().iter();
+            fields.map(|field| (field.name.to_string(), filled(node.at(field.ty), depth - 1))).collect()
+        }
+        Shape::List(element, _) => json!([filled(node.at(*element), depth - 1)]),
+        _ => json!(1),
+    }
+}
+
+fn served() -> String {
+    quoted(SUBRESOURCES.into_iter())
+}
+
+/// Subresources that Kubernetes has, with their kinds.
+fn not_served() -> String {
+    let mut lacking: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for kind in registry().kinds().iter().filter(|kind| serves(kind)) {
+        for subresource in kind.subresources.iter().filter(|it| !SUBRESOURCES.contains(&&*it.name)) {
+            lacking.entry(&subresource.name).or_default().push(&kind.kind);
+        }
+    }
+    let lacking = lacking.into_iter().map(|(name, kinds)| format!("`{name}` of {}", kinds.join(", ")));
+    lacking.collect::<Vec<_>>().join("; ")
+}

@@ -1,0 +1,102 @@
+//! [`Indexes`]: which indexes the Pods of one owner have, so that the lowest free one is found without a look at them.
+
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Indexes {
+    /// How many Pods have each index. Two Pods have the same one if somebody has copied a Pod.
+    holders: BTreeMap<u32, usize>,
+    /// The first and the last index of each run without a gap.
+    runs: BTreeMap<u32, u32>,
+}
+
+impl Indexes {
+    pub(crate) fn hold(&mut self, index: u32) {
+        let holders = self.holders.entry(index).or_default();
+        *holders += 1;
+        if *holders > 1 {
+            return;
+        }
+        let before = self.runs.range(..index).next_back().filter(|(_, last)| **last + 1 == index);
+        let first = before.map_or(index, |(first, _)| *first);
+        let after = index.checked_add(1).and_then(|next| self.runs.remove(&next));
+        self.runs.insert(first, after.unwrap_or(index));
+    }
+
+    pub(crate) fn release(&mut self, index: u32) {
+        let Some(holders) = self.holders.get_mut(&index) else { return };
+        *holders -= 1;
+        if *holders > 0 {
+            return;
+        }
+        self.holders.remove(&index);
+        let Some((first, last)) = self.runs.range(..=index).next_back().map(|(first, last)| (*first, *last)) else {
+            return;
+        };
+        self.runs.remove(&first);
+        if first < index {
+            self.runs.insert(first, index - 1);
+        }
+        if index < last {
+            self.runs.insert(index + 1, last);
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.holders.is_empty()
+    }
+
+    /// The lowest index from `from` on that no Pod has.
+    fn free_from(&self, from: u32) -> u32 {
+        let run = self.runs.range(..=from).next_back().filter(|(_, last)| **last >= from);
+        run.map_or(from, |(_, last)| last.saturating_add(1))
+    }
+
+    /// The lowest index that no Pod of any of these owners has.
+    pub(crate) fn lowest_free<'a>(all: &(impl Iterator<Item = &'a Self> + Clone)) -> u32 {
+        let mut lowest = 0;
+        loop {
+            let next = all.clone().fold(lowest, |from, indexes| indexes.free_from(from));
+            if next == lowest {
+                return lowest;
+            }
+            lowest = next;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// Whatever is held and released, the lowest free index is that of a search through all.
+    #[test]
+    fn the_lowest_free_index_is_found() {
+        let mut random = 3_u64;
+        let mut draw = |below: u64| {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (random >> 33) % below
+        };
+        let mut held: [(Indexes, Vec<u32>); 2] = Default::default();
+        for _ in 0..3_000 {
+            let (indexes, list) = &mut held[usize::from(draw(2) == 0)];
+            if list.len() > 12 || (draw(2) == 0 && !list.is_empty()) {
+                let place = usize::try_from(draw(list.len() as u64)).expect("small");
+                indexes.release(list.swap_remove(place));
+            } else {
+                let index = if draw(20) == 0 { u32::MAX } else { u32::try_from(draw(16)).expect("small") };
+                indexes.hold(index);
+                list.push(index);
+            }
+            let all: BTreeSet<u32> = held.iter().flat_map(|(_, list)| list).copied().collect();
+            let expected = (0..).find(|index| !all.contains(index));
+            assert_eq!(Some(Indexes::lowest_free(&held.iter().map(|(indexes, _)| indexes))), expected, "{held:?}");
+        }
+        for (indexes, list) in &mut held {
+            list.drain(..).for_each(|index| indexes.release(index));
+            assert!(indexes.is_empty() && indexes.runs.is_empty());
+        }
+    }
+}

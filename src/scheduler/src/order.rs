@@ -1,0 +1,148 @@
+//! [`Order`]: the nodes in the orders in which decisions look at them, so that most need to look at few.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, btree_set};
+use std::sync::Arc;
+
+use quilt_proto::Revision;
+
+use crate::node::{Node, Taint};
+use crate::peers::ZONE;
+use crate::resources::Resources;
+use crate::score::{balanced_allocation, least_allocated};
+use crate::snapshot::Ledger;
+
+/// More groups than a decision looks at.
+const MANY_GROUPS: usize = 16;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Order {
+    ranks: HashMap<Arc<str>, Rank>,
+    /// By the number of placements and then by creation, which decides between equal nodes.
+    by_load: BTreeSet<(u32, Revision, Arc<str>)>,
+    /// Of each group, the least used and most evenly used nodes first, then as above.
+    by_group: BTreeMap<Group, BTreeSet<Place>>,
+    /// The number of nodes in each zone.
+    zones: BTreeMap<Arc<str>, usize>,
+}
+
+/// Nodes that are alike in what keeps many Pods away, of which the least used ones would otherwise always come first. They
+/// also have a similar size, as a large Pod changes more on a small node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Group {
+    /// Empty for nodes without one.
+    pub(crate) zone: Arc<str>,
+    /// They are cordoned, or not ready.
+    pub(crate) closed: bool,
+    pub(crate) taints: Vec<Taint>,
+    /// The binary logarithm of their CPU.
+    size: u32,
+}
+
+/// When a decision looks at the nodes of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Turn {
+    First,
+    /// If there are not enough others.
+    Last,
+    Never,
+}
+
+/// What is in use, the placements and the creation of a node, and its name.
+type Place = (i64, u32, Revision, Arc<str>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Rank {
+    group: Group,
+    /// From 0 for an empty node to 200.
+    used: i64,
+    placements: u32,
+    created: Revision,
+}
+
+impl Order {
+    /// Gives a node its place, or another one.
+    pub(crate) fn put(&mut self, name: &Arc<str>, node: &Node, ledger: &Ledger) {
+        let zone = node.labels.get(ZONE).map_or("", String::as_str);
+        let size = node.has("cpu").and_then(i64::checked_ilog2).unwrap_or_default();
+        let closed = node.cordoned || !node.ready;
+        let free = least_allocated::free_percent(node, ledger.footprint);
+        let used = 200 - free - balanced_allocation::balance(node, ledger, &Resources::default());
+        let (placements, created) = (ledger.placements, node.created);
+        if let Some(rank) = self.ranks.get(name) {
+            let group = &rank.group;
+            let is_in_group =
+                *group.zone == *zone && (group.closed, group.size) == (closed, size) && group.taints == node.taints;
+            if is_in_group && (rank.used, rank.placements, rank.created) == (used, placements, created) {
+                return;
+            }
+            self.remove(name);
+        }
+        let zone = self.zones.get_key_value(zone).map_or_else(|| zone.into(), |(zone, _)| Arc::clone(zone));
+        *self.zones.entry(Arc::clone(&zone)).or_default() += 1;
+        self.by_load.insert((placements, created, Arc::clone(name)));
+        let group = Group { zone, closed, taints: node.taints.clone(), size };
+        let nodes = self.by_group.entry(group.clone()).or_default();
+        nodes.insert((used, placements, created, Arc::clone(name)));
+        self.ranks.insert(Arc::clone(name), Rank { group, used, placements, created });
+    }
+
+    pub(crate) fn remove(&mut self, name: &Arc<str>) {
+        let Some(Rank { group, used, placements, created }) = self.ranks.remove(name) else { return };
+        self.by_load.remove(&(placements, created, Arc::clone(name)));
+        if let Some(nodes) = self.by_group.get_mut(&group) {
+            nodes.remove(&(used, placements, created, Arc::clone(name)));
+            if nodes.is_empty() {
+                self.by_group.remove(&group);
+            }
+        }
+        if let Some(nodes) = self.zones.get_mut(&group.zone) {
+            *nodes -= 1;
+            if *nodes == 0 {
+                self.zones.remove(&group.zone);
+            }
+        }
+    }
+
+    pub(crate) fn zones(&self) -> usize {
+        self.zones.len()
+    }
+
+    /// Those with the fewest placements first, and the oldest first of those.
+    pub(crate) fn by_load(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.by_load.iter().map(|(_, _, name)| name)
+    }
+
+    /// One node of each group after the other, the least used first. `seed` chooses the first group if there are many: a
+    /// decision does not look at all of them then, and not always at the same ones.
+    pub(crate) fn in_turns(&self, turn: impl Fn(&Group) -> Turn, seed: u64) -> impl Iterator<Item = &Arc<str>> {
+        let groups = self.by_group.len();
+        let start = if groups > MANY_GROUPS { usize::try_from(seed).unwrap_or_default() % groups } else { 0 };
+        let groups = self.by_group.iter().skip(start).chain(self.by_group.iter().take(start));
+        let mut last = Vec::new();
+        let mut first = Vec::new();
+        for (group, nodes) in groups {
+            match turn(group) {
+                Turn::First => first.push(nodes.iter()),
+                Turn::Last => last.push(nodes.iter()),
+                Turn::Never => {}
+            }
+        }
+        alternate(first).chain(alternate(last))
+    }
+}
+
+/// One node of each list after the other.
+fn alternate<'a>(mut lists: Vec<btree_set::Iter<'a, Place>>) -> impl Iterator<Item = &'a Arc<str>> {
+    let mut turn = 0;
+    std::iter::from_fn(move || {
+        while !lists.is_empty() {
+            turn %= lists.len();
+            if let Some((.., name)) = lists.get_mut(turn).and_then(Iterator::next) {
+                turn += 1;
+                return Some(name);
+            }
+            let _ended = lists.remove(turn);
+        }
+        None
+    })
+}

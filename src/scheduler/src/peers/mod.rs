@@ -1,0 +1,397 @@
+//! [`PeerIndex`]: how many Pods run in each topology domain, for the rules of all known Pods. It is kept up to date Pod by
+//! Pod. What a rule refers to is counted once, when a Pod with that rule is first decided on.
+
+mod tally;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, OnceLock};
+
+use quilt_objects::select::LabelSelector;
+
+use crate::node::Node;
+use crate::pod::Pod;
+use crate::rules::{Hashed, Peers, PodTerm, Rules, Topology};
+
+pub(crate) use tally::Tally;
+
+/// The label by which nodes are divided into zones.
+pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
+
+type Labels = BTreeMap<String, String>;
+type Nodes = HashMap<Arc<str>, Node>;
+type Groups = Vec<Arc<Hashed<Peers>>>;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PeerIndex {
+    lookup: Lookup,
+    /// Pods on existing nodes, by namespace and labels.
+    classes: HashMap<String, HashMap<Arc<Labels>, Class>>,
+    /// The rules of known Pods, and how many have each.
+    rules: HashMap<Arc<Hashed<Rules>>, usize>,
+    groups: HashMap<Arc<Hashed<Peers>>, Group>,
+    /// The numbers of nodes in the domains of spread constraints, and how many rules refer to them.
+    topologies: HashMap<Arc<Hashed<Topology>>, (usize, OnceLock<Tally>)>,
+    /// Pods by the uid of their owner, if it is one whose Pods are spread by default, and by zone.
+    zones_of_owners: HashMap<String, Tally>,
+}
+
+/// Finds the groups to which a Pod belongs.
+#[derive(Clone, Debug, Default)]
+struct Lookup {
+    namespaces: HashMap<String, Labels>,
+    /// By a label and its value that all Pods of the group have.
+    pinned: HashMap<String, HashMap<String, Groups>>,
+    unpinned: Groups,
+}
+
+/// Pods with the same namespace and labels: all of them on each node, and those that are being deleted.
+#[derive(Clone, Debug, Default)]
+struct Class {
+    nodes: HashMap<Arc<str>, (u32, u32)>,
+}
+
+/// The Pods that some rules are about.
+#[derive(Clone, Debug, Default)]
+struct Group {
+    counts: Vec<Count>,
+    holders: Vec<Holders>,
+}
+
+/// The Pods of a group by domain.
+#[derive(Clone, Debug)]
+struct Count {
+    topology: Arc<Hashed<Topology>>,
+    /// Whether Pods that are being deleted count.
+    terminating: bool,
+    users: usize,
+    pods: OnceLock<Tally>,
+}
+
+/// The Pods that have a rule about a group, by domain.
+#[derive(Clone, Debug)]
+pub(crate) struct Holders {
+    pub(crate) topology: Arc<Hashed<Topology>>,
+    /// `None` if they keep the group away, else how much they attract it.
+    pub(crate) weight: Option<i64>,
+    users: usize,
+    pub(crate) pods: Tally,
+}
+
+impl Lookup {
+    fn add(&mut self, peers: &Arc<Hashed<Peers>>) {
+        self.list(peers).push(Arc::clone(peers));
+    }
+
+    fn remove(&mut self, peers: &Arc<Hashed<Peers>>) {
+        self.list(peers).retain(|one| one != peers);
+        if let Some((key, value)) = peers.pinned()
+            && let Some(values) = self.pinned.get_mut(key)
+            && values.get(value).is_some_and(Vec::is_empty)
+        {
+            values.remove(value);
+            if values.is_empty() {
+                self.pinned.remove(key);
+            }
+        }
+    }
+
+    fn list(&mut self, peers: &Peers) -> &mut Groups {
+        match peers.pinned() {
+            Some((key, value)) => self.pinned.entry(key.to_owned()).or_default().entry(value.to_owned()).or_default(),
+            None => &mut self.unpinned,
+        }
+    }
+
+    fn matching<'a>(&'a self, namespace: &'a str, labels: &'a Labels) -> impl Iterator<Item = &'a Arc<Hashed<Peers>>> {
+        let of_namespace = self.namespaces.get(namespace);
+        let pinned = labels.iter().filter_map(|(key, value)| self.pinned.get(key)?.get(value)).flatten();
+        pinned.chain(&self.unpinned).filter(move |peers| peers.include(namespace, of_namespace, labels))
+    }
+}
+
+impl PeerIndex {
+    /// Keeps what the rules refer to up to date from now on.
+    pub(crate) fn register(&mut self, rules: &Arc<Hashed<Rules>>) {
+        if rules.are_about_nodes_only() {
+            return;
+        }
+        let users = self.rules.entry(Arc::clone(rules)).or_default();
+        *users += 1;
+        if *users > 1 {
+            return;
+        }
+        for (term, terminating) in rules.counted() {
+            let counts = &mut self.group(&term.peers).counts;
+            match counts.iter_mut().find(|count| count.is_of(term, terminating)) {
+                Some(count) => count.users += 1,
+                None => counts.push(Count {
+                    topology: Arc::clone(&term.topology),
+                    terminating,
+                    users: 1,
+                    pods: OnceLock::new(),
+                }),
+            }
+        }
+        for (weight, term) in rules.held() {
+            let holders = &mut self.group(&term.peers).holders;
+            match holders.iter_mut().find(|holders| holders.are_of(weight, term)) {
+                Some(holders) => holders.users += 1,
+                None => holders.push(Holders {
+                    topology: Arc::clone(&term.topology),
+                    weight,
+                    users: 1,
+                    pods: Tally::default(),
+                }),
+            }
+        }
+        for constraint in &rules.spread {
+            self.topologies.entry(Arc::clone(&constraint.on.topology)).or_default().0 += 1;
+        }
+    }
+
+    /// Ends one [`PeerIndex::register`].
+    pub(crate) fn release(&mut self, rules: &Arc<Hashed<Rules>>) {
+        let Some(users) = self.rules.get_mut(rules) else { return };
+        *users -= 1;
+        if *users > 0 {
+            return;
+        }
+        self.rules.remove(rules);
+        for (term, terminating) in rules.counted() {
+            if let Some(group) = self.groups.get_mut(&term.peers)
+                && let Some(place) = group.counts.iter().position(|count| count.is_of(term, terminating))
+                && let Some(count) = group.counts.get_mut(place)
+            {
+                count.users -= 1;
+                if count.users == 0 {
+                    group.counts.swap_remove(place);
+                }
+            }
+            self.drop_unused(&term.peers);
+        }
+        for (weight, term) in rules.held() {
+            if let Some(group) = self.groups.get_mut(&term.peers)
+                && let Some(place) = group.holders.iter().position(|holders| holders.are_of(weight, term))
+                && let Some(holders) = group.holders.get_mut(place)
+            {
+                holders.users -= 1;
+                if holders.users == 0 {
+                    group.holders.swap_remove(place);
+                }
+            }
+            self.drop_unused(&term.peers);
+        }
+        for constraint in &rules.spread {
+            if let Some((users, _)) = self.topologies.get_mut(&constraint.on.topology) {
+                *users -= 1;
+                if *users == 0 {
+                    self.topologies.remove(&constraint.on.topology);
+                }
+            }
+        }
+    }
+
+    fn group(&mut self, peers: &Arc<Hashed<Peers>>) -> &mut Group {
+        if !self.groups.contains_key(peers) {
+            self.lookup.add(peers);
+        }
+        self.groups.entry(Arc::clone(peers)).or_default()
+    }
+
+    fn drop_unused(&mut self, peers: &Arc<Hashed<Peers>>) {
+        if self.groups.get(peers).is_some_and(|group| group.counts.is_empty() && group.holders.is_empty()) {
+            self.groups.remove(peers);
+            self.lookup.remove(peers);
+        }
+    }
+
+    /// Counts a Pod on the node `name`. Its rules are registered.
+    pub(crate) fn add(&mut self, pod: &Pod, name: &Arc<str>, node: &Node) {
+        let (namespace, labels) = (pod.namespace(), &pod.labels);
+        if !self.classes.contains_key(namespace) {
+            self.classes.insert(namespace.to_owned(), HashMap::new());
+        }
+        if let Some(classes) = self.classes.get_mut(namespace) {
+            let class = classes.entry(Arc::clone(labels)).or_default();
+            let (all, terminating) = class.nodes.entry(Arc::clone(name)).or_default();
+            *all += 1;
+            *terminating += u32::from(pod.terminating);
+        }
+        self.change(pod, node, Tally::add);
+    }
+
+    /// Undoes [`PeerIndex::add`].
+    pub(crate) fn remove(&mut self, pod: &Pod, name: &str, node: &Node) {
+        let (namespace, labels) = (pod.namespace(), &pod.labels);
+        if let Some(classes) = self.classes.get_mut(namespace)
+            && let Some(class) = classes.get_mut(labels)
+            && let Some((all, terminating)) = class.nodes.get_mut(name)
+        {
+            *all = all.saturating_sub(1);
+            *terminating = terminating.saturating_sub(u32::from(pod.terminating));
+            if *all == 0 {
+                class.nodes.remove(name);
+            }
+            if class.nodes.is_empty() {
+                classes.remove(labels);
+            }
+            if classes.is_empty() {
+                self.classes.remove(namespace);
+            }
+        }
+        self.change(pod, node, Tally::remove);
+    }
+
+    fn change(&mut self, pod: &Pod, node: &Node, change: fn(&mut Tally, &str, u32)) {
+        for peers in self.lookup.matching(pod.namespace(), &pod.labels) {
+            let Some(group) = self.groups.get_mut(peers) else { continue };
+            for count in group.counts.iter_mut().filter(|count| count.terminating || !pod.terminating) {
+                if let Some(pods) = count.pods.get_mut()
+                    && let Some(domain) = count.topology.domain(node)
+                {
+                    change(pods, domain, 1);
+                }
+            }
+        }
+        for (weight, term) in pod.rules.held() {
+            let Some(group) = self.groups.get_mut(&term.peers) else { continue };
+            if let Some(holders) = group.holders.iter_mut().find(|holders| holders.are_of(weight, term))
+                && let Some(domain) = term.topology.domain(node)
+            {
+                change(&mut holders.pods, domain, 1);
+            }
+        }
+        if let Some(owner) = pod.spread_owner().filter(|_| !pod.terminating)
+            && let Some(zone) = node.labels.get(ZONE)
+        {
+            if !self.zones_of_owners.contains_key(owner) {
+                self.zones_of_owners.insert(owner.to_owned(), Tally::default());
+            }
+            if let Some(pods) = self.zones_of_owners.get_mut(owner) {
+                change(pods, zone, 1);
+                if pods.is_empty() {
+                    self.zones_of_owners.remove(owner);
+                }
+            }
+        }
+    }
+
+    /// Counts a changed node in its domains. Its Pods are added again by the caller.
+    pub(crate) fn change_node(&mut self, old: Option<&Node>, new: Option<&Node>) {
+        for (topology, (_, nodes)) in &mut self.topologies {
+            let Some(nodes) = nodes.get_mut() else { continue };
+            if let Some(domain) = old.and_then(|node| topology.domain(node)) {
+                nodes.remove(domain, 1);
+            }
+            if let Some(domain) = new.and_then(|node| topology.domain(node)) {
+                nodes.add(domain, 1);
+            }
+        }
+    }
+
+    pub(crate) fn namespace(&self, name: &str) -> Option<&Labels> {
+        self.lookup.namespaces.get(name)
+    }
+
+    /// Sets the labels of a namespace. Its Pods must not be counted at that time.
+    pub(crate) fn set_namespace(&mut self, name: &str, labels: Option<Labels>) {
+        match labels {
+            Some(labels) => self.lookup.namespaces.insert(name.to_owned(), labels),
+            None => self.lookup.namespaces.remove(name),
+        };
+    }
+
+    /// The Pods that a term is about, by domain.
+    pub(crate) fn count(&self, nodes: &Nodes, term: &PodTerm, terminating: bool) -> Cow<'_, Tally> {
+        let group = self.groups.get(&term.peers);
+        match group.and_then(|group| group.counts.iter().find(|count| count.is_of(term, terminating))) {
+            Some(count) => Cow::Borrowed(count.pods.get_or_init(|| self.count_anew(nodes, term, terminating))),
+            None => Cow::Owned(self.count_anew(nodes, term, terminating)),
+        }
+    }
+
+    pub(crate) fn count_anew(&self, nodes: &Nodes, term: &PodTerm, terminating: bool) -> Tally {
+        let mut pods = Tally::default();
+        let mut add = |namespace: &str, classes: &HashMap<Arc<Labels>, Class>| {
+            let of_namespace = self.namespace(namespace);
+            let matching = classes.iter().filter(|(labels, _)| term.peers.include(namespace, of_namespace, labels));
+            for (name, (all, being_deleted)) in matching.flat_map(|(_, class)| &class.nodes) {
+                let number = if terminating { *all } else { all.saturating_sub(*being_deleted) };
+                if let Some(domain) = nodes.get(name).and_then(|node| term.topology.domain(node)) {
+                    pods.add(domain, number);
+                }
+            }
+        };
+        let nowhere_else = LabelSelector::nothing();
+        match term.peers.scopes.iter().find(|scope| scope.namespace_selector == nowhere_else) {
+            Some(scope) => {
+                for namespace in &scope.namespaces {
+                    if let Some(classes) = self.classes.get(namespace) {
+                        add(namespace, classes);
+                    }
+                }
+            }
+            None => self.classes.iter().for_each(|(namespace, classes)| add(namespace, classes)),
+        }
+        pods
+    }
+
+    /// The number of domains that have nodes.
+    pub(crate) fn domains(&self, nodes: &Nodes, topology: &Arc<Hashed<Topology>>) -> usize {
+        let count = || {
+            let mut domains = Tally::default();
+            for domain in nodes.values().filter_map(|node| topology.domain(node)) {
+                domains.add(domain, 1);
+            }
+            domains
+        };
+        match self.topologies.get(topology) {
+            Some((_, known)) => known.get_or_init(count).domains(),
+            None => count().domains(),
+        }
+    }
+
+    /// The Pods with rules about `pod`, and what these rules are about.
+    pub(crate) fn concerning<'a>(
+        &'a self,
+        pod: &'a Pod,
+    ) -> impl Iterator<Item = (&'a Arc<Hashed<Peers>>, &'a Holders)> {
+        let groups = self.lookup.matching(pod.namespace(), &pod.labels);
+        let holders = groups.filter_map(|peers| Some((peers, self.groups.get(peers)?)));
+        let holders = holders.flat_map(|(peers, group)| group.holders.iter().map(move |holders| (peers, holders)));
+        holders.filter(|(_, holders)| !holders.pods.is_empty())
+    }
+
+    /// The Pods of an owner by zone, if there are any in zones.
+    pub(crate) fn zones_of(&self, owner: &str) -> Option<&Tally> {
+        self.zones_of_owners.get(owner)
+    }
+}
+
+#[cfg(test)]
+impl PeerIndex {
+    /// Whether it has forgotten all Pods and their rules.
+    pub(crate) fn keeps_nothing(&self) -> bool {
+        let Self { lookup, classes, rules, groups, topologies, zones_of_owners } = self;
+        lookup.pinned.is_empty()
+            && lookup.unpinned.is_empty()
+            && classes.is_empty()
+            && rules.is_empty()
+            && groups.is_empty()
+            && topologies.is_empty()
+            && zones_of_owners.is_empty()
+    }
+}
+
+impl Count {
+    fn is_of(&self, term: &PodTerm, terminating: bool) -> bool {
+        self.terminating == terminating && self.topology == term.topology
+    }
+}
+
+impl Holders {
+    fn are_of(&self, weight: Option<i64>, term: &PodTerm) -> bool {
+        self.weight == weight && self.topology == term.topology
+    }
+}

@@ -1,0 +1,117 @@
+//! [`Requests`]: what a Pod requests, from its containers and its own resources.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::resources::{Footprint, Resources};
+
+/// What scores count for a container that requests no CPU or no memory: a tenth of a CPU, and 200 MiB.
+const UNREQUESTED: Footprint = Footprint { cpu: 100, memory: 200 << 20 };
+
+pub(crate) struct Requests<'a> {
+    pub(crate) containers: &'a [RawContainer],
+    pub(crate) init_containers: &'a [RawContainer],
+    /// Resources of the Pod as a whole.
+    pub(crate) pod: Option<&'a RawResources>,
+    pub(crate) overhead: Option<&'a BTreeMap<String, Value>>,
+}
+
+impl Requests<'_> {
+    /// What all containers request together: the sum of those that run at the same time, or the largest init container if
+    /// that is more. Sidecars, which are init containers that keep running, count as both. What is requested for the Pod
+    /// as a whole replaces that.
+    pub(crate) fn total(&self) -> Resources {
+        self.sum(|container| container.resources.as_ref().map(RawResources::requested).unwrap_or_default())
+    }
+
+    pub(crate) fn footprint(&self) -> Footprint {
+        let sum = self.sum(|container| {
+            let mut requested = container.resources.as_ref().map(RawResources::requested).unwrap_or_default();
+            for (resource, least) in [("cpu", UNREQUESTED.cpu), ("memory", UNREQUESTED.memory)] {
+                if requested.get(resource).is_none() {
+                    requested.set(resource, least);
+                }
+            }
+            requested
+        });
+        let amount = |resource| sum.get(resource).unwrap_or_default();
+        Footprint { cpu: amount("cpu"), memory: amount("memory") }
+    }
+
+    fn sum(&self, of: impl Fn(&RawContainer) -> Resources) -> Resources {
+        let mut running = Resources::default();
+        for container in self.containers {
+            running.add(&of(container));
+        }
+        let mut sidecars = Resources::default();
+        let mut largest = Resources::default();
+        for container in self.init_containers {
+            let mut together = sidecars.clone();
+            together.add(&of(container));
+            largest.at_least(&together);
+            if container.restart_policy.as_deref() == Some("Always") {
+                sidecars = together;
+            }
+        }
+        running.add(&sidecars);
+        running.at_least(&largest);
+        if let Some(pod) = self.pod {
+            self.replace(&mut running, pod);
+        }
+        if let Some(overhead) = self.overhead {
+            running.add(&Resources::read(overhead));
+        }
+        running
+    }
+
+    /// Replaces what the containers request by what the Pod does. Its limit counts as its request if neither it nor a
+    /// container requests anything.
+    fn replace(&self, sum: &mut Resources, pod: &RawResources) {
+        let read = |map: &Option<BTreeMap<String, Value>>| map.as_ref().map(Resources::read).unwrap_or_default();
+        let mut replaced = read(&pod.limits);
+        let is_requested = |resource: &str| {
+            let containers = self.containers.iter().chain(self.init_containers);
+            containers
+                .filter_map(|one| one.resources.as_ref())
+                .any(|resources| resources.requested().get(resource).is_some())
+        };
+        replaced.retain(|resource| !is_requested(resource));
+        replaced.put_all(&read(&pod.requests));
+        replaced.retain(|resource| ["cpu", "memory"].contains(&resource) || resource.starts_with("hugepages-"));
+        sum.put_all(&replaced);
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RawContainer {
+    resources: Option<RawResources>,
+    pub(crate) ports: Option<Vec<RawPort>>,
+    restart_policy: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct RawResources {
+    requests: Option<BTreeMap<String, Value>>,
+    limits: Option<BTreeMap<String, Value>>,
+}
+
+impl RawResources {
+    /// A limit without a request counts as the request.
+    fn requested(&self) -> Resources {
+        let mut requested = self.limits.as_ref().map(Resources::read).unwrap_or_default();
+        requested.put_all(&self.requests.as_ref().map(Resources::read).unwrap_or_default());
+        requested
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RawPort {
+    pub(crate) host_port: Option<i64>,
+    #[serde(rename = "hostIP")]
+    pub(crate) host_ip: Option<String>,
+    pub(crate) protocol: Option<String>,
+}

@@ -1,0 +1,201 @@
+//! [`Rules`]: what a Pod asks of other Pods, and what it prefers. Selectors are parsed once, when the Pod is read.
+
+mod read;
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Deref;
+use std::sync::Arc;
+
+use quilt_objects::node_rules::{Term, Toleration};
+use quilt_objects::select::LabelSelector;
+
+use crate::node::Node;
+
+pub(crate) use read::{RawAffinity, RawConstraint, Reader};
+
+/// A value with its hash, so that looking it up costs the same whatever its size.
+#[derive(Clone, Debug)]
+pub struct Hashed<T> {
+    hash: u64,
+    value: T,
+}
+
+impl<T: Hash> Hashed<T> {
+    pub fn new(value: T) -> Self {
+        let mut hasher = DefaultHasher::new();
+        value.hash(&mut hasher);
+        Self { hash: hasher.finish(), value }
+    }
+}
+
+impl<T: Hash + Default> Default for Hashed<T> {
+    fn default() -> Self {
+        Self::new(T::default())
+    }
+}
+
+impl<T> Deref for Hashed<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+impl<T: PartialEq> PartialEq for Hashed<T> {
+    fn eq(&self, other: &Self) -> bool {
+        self.hash == other.hash && self.value == other.value
+    }
+}
+
+impl<T: Eq> Eq for Hashed<T> {}
+
+impl<T> Hash for Hashed<T> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.hash);
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Rules {
+    /// Required affinity. All have the same peers: those that match every term.
+    pub near: Vec<PodTerm>,
+    /// Required anti-affinity.
+    pub apart: Vec<PodTerm>,
+    /// Preferred affinity with its weight, which is negative for anti-affinity.
+    pub preferred: Vec<(i64, PodTerm)>,
+    /// The terms of required affinity, one by one: they also attract other Pods a little.
+    pub attracts: Vec<PodTerm>,
+    pub spread: Vec<Constraint>,
+    /// Preferred node affinity with its weight.
+    pub nodes: Vec<(i64, Term)>,
+}
+
+/// Pods, and how to divide the nodes on which they run.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct PodTerm {
+    pub peers: Arc<Hashed<Peers>>,
+    pub topology: Arc<Hashed<Topology>>,
+}
+
+/// One of `topologySpreadConstraints`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Constraint {
+    pub max_skew: i64,
+    pub min_domains: usize,
+    /// `DoNotSchedule`
+    pub required: bool,
+    pub on: PodTerm,
+}
+
+impl Rules {
+    #[must_use]
+    pub const fn are_about_nodes_only(&self) -> bool {
+        self.near.is_empty() && self.apart.is_empty() && self.preferred.is_empty() && self.spread.is_empty()
+    }
+
+    /// Whether a Pod with these rules may fit somewhere once others have been bound.
+    #[must_use]
+    pub fn wait_for_others(&self) -> bool {
+        !self.near.is_empty() || self.spread.iter().any(|constraint| constraint.required)
+    }
+
+    /// The terms that also concern Pods that come later: those that keep them away, without a weight, and those that
+    /// attract them or, with a negative weight, are avoided.
+    pub(crate) fn held(&self) -> impl Iterator<Item = (Option<i64>, &PodTerm)> {
+        let apart = self.apart.iter().map(|term| (None, term));
+        let attracts = self.attracts.iter().map(|term| (Some(1), term));
+        apart.chain(attracts).chain(self.preferred.iter().map(|(weight, term)| (Some(*weight), term)))
+    }
+
+    /// What is counted for a Pod with these rules, and whether Pods that are being deleted count.
+    pub(crate) fn counted(&self) -> impl Iterator<Item = (&PodTerm, bool)> {
+        let affinity = self.near.iter().chain(&self.apart).chain(self.preferred.iter().map(|(_, term)| term));
+        affinity.map(|term| (term, true)).chain(self.spread.iter().map(|constraint| (&constraint.on, false)))
+    }
+}
+
+/// The Pods that a rule is about: those in every scope.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Peers {
+    pub scopes: Vec<Scope>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Scope {
+    pub namespaces: Vec<String>,
+    /// Further namespaces, by their labels.
+    pub namespace_selector: LabelSelector,
+    pub selector: LabelSelector,
+}
+
+impl Peers {
+    /// Whether a Pod with these labels in this namespace, which has the labels `of_namespace`, is one of them.
+    #[must_use]
+    pub fn include(
+        &self,
+        namespace: &str,
+        of_namespace: Option<&BTreeMap<String, String>>,
+        labels: &BTreeMap<String, String>,
+    ) -> bool {
+        let label = |key: &str| match of_namespace.and_then(|labels| labels.get(key)) {
+            Some(value) => Some(value.as_str()),
+            // Every namespace has it.
+            None => (key == "kubernetes.io/metadata.name").then_some(namespace),
+        };
+        self.scopes.iter().all(|scope| {
+            scope.selector.matches_labels(labels)
+                && (scope.namespaces.iter().any(|name| name == namespace)
+                    || scope.namespace_selector.matches_with(label))
+        })
+    }
+
+    /// A label with its value that all of them have.
+    pub(crate) fn pinned(&self) -> Option<(&str, &str)> {
+        self.scopes.iter().find_map(|scope| scope.selector.pinned())
+    }
+}
+
+/// Divides nodes into domains: those with the same value of a label.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Topology {
+    pub key: String,
+    /// Further labels that a node must have to count.
+    pub also: Vec<String>,
+    pub nodes: NodeFilter,
+}
+
+/// Which nodes count.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct NodeFilter {
+    pub selector: Arc<BTreeMap<String, String>>,
+    /// Any of them must hold, if there are any.
+    pub terms: Option<Arc<[Term]>>,
+    /// Nodes with taints that these do not tolerate do not count.
+    pub tolerations: Option<Arc<[Toleration]>>,
+}
+
+impl Topology {
+    /// By the values of one label of all nodes.
+    #[must_use]
+    pub fn by(key: &str) -> Self {
+        Self { key: key.to_owned(), ..Self::default() }
+    }
+
+    /// The domain in which Pods on this node count.
+    #[must_use]
+    pub fn domain<'a>(&self, node: &'a Node) -> Option<&'a str> {
+        let value = node.labels.get(&self.key)?;
+        let counts = self.also.iter().all(|key| node.labels.contains_key(key)) && self.nodes.admits(node);
+        counts.then_some(value)
+    }
+}
+
+impl NodeFilter {
+    fn admits(&self, node: &Node) -> bool {
+        self.selector.iter().all(|(label, value)| node.labels.get(label) == Some(value))
+            && self.terms.as_ref().is_none_or(|terms| terms.iter().any(|term| term.holds(&node.name, &node.labels)))
+            && self.tolerations.as_ref().is_none_or(|tolerations| node.untolerated_taint(tolerations).is_none())
+    }
+}

@@ -1,0 +1,209 @@
+//! Reads [`Rules`] from a Pod's spec. Malformed selectors match nothing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quilt_objects::node_rules::{Term, Toleration};
+use quilt_objects::select::LabelSelector;
+use quilt_objects::select::label::{Requirement, Test};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{Constraint, Hashed, NodeFilter, Peers, PodTerm, Rules, Scope, Topology};
+
+/// What the rules of a Pod refer to besides their own fields.
+pub(crate) struct Reader<'a> {
+    pub(crate) namespace: &'a str,
+    pub(crate) labels: &'a BTreeMap<String, String>,
+    pub(crate) node_selector: &'a Arc<BTreeMap<String, String>>,
+    pub(crate) node_terms: Option<&'a Arc<[Term]>>,
+    pub(crate) tolerations: &'a Arc<[Toleration]>,
+}
+
+impl Reader<'_> {
+    pub(crate) fn rules(&self, affinity: RawAffinity, constraints: Vec<RawConstraint>) -> Rules {
+        let near = affinity.pod_affinity.unwrap_or_default();
+        let apart = affinity.pod_anti_affinity.unwrap_or_default();
+        let terms = |terms: Option<Vec<RawTerm>>| -> Vec<PodTerm> {
+            terms.unwrap_or_default().into_iter().map(|term| self.term(term)).collect()
+        };
+        let attracts = terms(near.required);
+        let nodes = affinity.node_affinity.and_then(|nodes| nodes.preferred).unwrap_or_default();
+        Rules {
+            near: together(&attracts),
+            apart: terms(apart.required),
+            preferred: self.weighted(near.preferred, 1).chain(self.weighted(apart.preferred, -1)).collect(),
+            attracts,
+            spread: self.constraints(constraints),
+            nodes: nodes.into_iter().map(|term| (term.weight, term.preference)).collect(),
+        }
+    }
+
+    fn weighted(&self, terms: Option<Vec<RawWeighted>>, sign: i64) -> impl Iterator<Item = (i64, PodTerm)> {
+        let terms = terms.unwrap_or_default().into_iter();
+        terms.map(move |one| (one.weight.saturating_mul(sign), self.term(one.pod_affinity_term)))
+    }
+
+    fn term(&self, raw: RawTerm) -> PodTerm {
+        let namespace_selector = LabelSelector::from_object(raw.namespace_selector.as_ref());
+        let mut namespaces = raw.namespaces.unwrap_or_default();
+        if namespaces.is_empty() && raw.namespace_selector.is_none() {
+            namespaces.push(self.namespace.to_owned());
+        }
+        namespaces.sort();
+        namespaces.dedup();
+        let selector = self.selector(raw.label_selector.as_ref(), raw.match_label_keys, raw.mismatch_label_keys);
+        let namespace_selector = namespace_selector.unwrap_or_else(|_| LabelSelector::nothing());
+        PodTerm {
+            peers: Arc::new(Hashed::new(Peers { scopes: vec![Scope { namespaces, namespace_selector, selector }] })),
+            topology: Arc::new(Hashed::new(Topology::by(&raw.topology_key))),
+        }
+    }
+
+    fn constraints(&self, raw: Vec<RawConstraint>) -> Vec<Constraint> {
+        let is_required = |one: &RawConstraint| one.when_unsatisfiable.as_deref() != Some("ScheduleAnyway");
+        // Only nodes with the labels of all constraints of the same kind count.
+        let keys = |required: bool| -> Vec<String> {
+            let same = raw.iter().filter(|one| is_required(one) == required);
+            same.map(|one| one.topology_key.clone()).collect()
+        };
+        let keys_of = [keys(false), keys(true)];
+        let read = |one: RawConstraint| {
+            let required = is_required(&one);
+            let [preferred_keys, required_keys] = &keys_of;
+            let others = if required { required_keys } else { preferred_keys };
+            let honors_affinity = one.node_affinity_policy.as_deref() != Some("Ignore");
+            let honors_taints = one.node_taints_policy.as_deref() == Some("Honor");
+            let topology = Topology {
+                also: others.iter().filter(|key| **key != one.topology_key).cloned().collect(),
+                key: one.topology_key,
+                nodes: NodeFilter {
+                    selector: if honors_affinity { Arc::clone(self.node_selector) } else { Arc::default() },
+                    terms: self.node_terms.filter(|_| honors_affinity).cloned(),
+                    tolerations: honors_taints.then(|| Arc::clone(self.tolerations)),
+                },
+            };
+            let scope = Scope {
+                namespaces: vec![self.namespace.to_owned()],
+                namespace_selector: LabelSelector::nothing(),
+                selector: self.selector(one.label_selector.as_ref(), one.match_label_keys, None),
+            };
+            Constraint {
+                max_skew: one.max_skew,
+                min_domains: one.min_domains.and_then(|domains| domains.try_into().ok()).unwrap_or(1),
+                required,
+                on: PodTerm {
+                    peers: Arc::new(Hashed::new(Peers { scopes: vec![scope] })),
+                    topology: Arc::new(Hashed::new(topology)),
+                },
+            }
+        };
+        raw.into_iter().map(read).collect()
+    }
+
+    /// The selector, limited to Pods with the same values as this one for some labels, and with others for `differ`.
+    fn selector(
+        &self,
+        selector: Option<&Value>,
+        same: Option<Vec<String>>,
+        differ: Option<Vec<String>>,
+    ) -> LabelSelector {
+        let selector = LabelSelector::from_object(selector).unwrap_or_else(|_| LabelSelector::nothing());
+        let requirement = |key: String, test: fn(Vec<String>) -> Test| {
+            let value = self.labels.get(&key)?.clone();
+            Some(Requirement { key, test: test(vec![value]) })
+        };
+        let same = same.unwrap_or_default().into_iter().filter_map(|key| requirement(key, Test::In));
+        let differ = differ.unwrap_or_default().into_iter().filter_map(|key| requirement(key, Test::NotIn));
+        selector.and(same.chain(differ))
+    }
+}
+
+/// The same terms for the Pods that match all of them.
+fn together(terms: &[PodTerm]) -> Vec<PodTerm> {
+    let [_, _, ..] = terms else { return terms.to_vec() };
+    let scopes = terms.iter().flat_map(|term| term.peers.scopes.iter().cloned()).collect();
+    let peers = Arc::new(Hashed::new(Peers { scopes }));
+    terms.iter().map(|term| PodTerm { peers: Arc::clone(&peers), topology: Arc::clone(&term.topology) }).collect()
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RawAffinity {
+    node_affinity: Option<RawNodeAffinity>,
+    pod_affinity: Option<RawPodAffinity>,
+    pod_anti_affinity: Option<RawPodAffinity>,
+}
+
+impl RawAffinity {
+    /// Takes out the terms of required node affinity.
+    pub(crate) fn required_node_terms(&mut self) -> Option<Vec<Term>> {
+        self.node_affinity.as_mut()?.required.take()?.terms
+    }
+}
+
+#[derive(Deserialize)]
+struct RawNodeAffinity {
+    #[serde(rename = "requiredDuringSchedulingIgnoredDuringExecution")]
+    required: Option<RawNodeSelector>,
+    #[serde(rename = "preferredDuringSchedulingIgnoredDuringExecution")]
+    preferred: Option<Vec<RawPreference>>,
+}
+
+#[derive(Deserialize)]
+struct RawNodeSelector {
+    #[serde(rename = "nodeSelectorTerms")]
+    terms: Option<Vec<Term>>,
+}
+
+#[derive(Deserialize)]
+struct RawPreference {
+    #[serde(default)]
+    weight: i64,
+    #[serde(default)]
+    preference: Term,
+}
+
+#[derive(Default, Deserialize)]
+struct RawPodAffinity {
+    #[serde(rename = "requiredDuringSchedulingIgnoredDuringExecution")]
+    required: Option<Vec<RawTerm>>,
+    #[serde(rename = "preferredDuringSchedulingIgnoredDuringExecution")]
+    preferred: Option<Vec<RawWeighted>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RawWeighted {
+    #[serde(default)]
+    weight: i64,
+    #[serde(default)]
+    pod_affinity_term: RawTerm,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RawTerm {
+    label_selector: Option<Value>,
+    namespaces: Option<Vec<String>>,
+    namespace_selector: Option<Value>,
+    #[serde(default)]
+    topology_key: String,
+    match_label_keys: Option<Vec<String>>,
+    mismatch_label_keys: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RawConstraint {
+    #[serde(default)]
+    max_skew: i64,
+    #[serde(default)]
+    topology_key: String,
+    when_unsatisfiable: Option<String>,
+    label_selector: Option<Value>,
+    min_domains: Option<i64>,
+    node_affinity_policy: Option<String>,
+    node_taints_policy: Option<String>,
+    match_label_keys: Option<Vec<String>>,
+}

@@ -1,0 +1,67 @@
+//! [`Explanations`]: what pending Pods say about why they are pending, so that an unchanged reason costs no look at the Pod.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+use quilt_proto::Key;
+use tokio::time::Instant;
+
+/// Reasons that are replaced in a second. With thousands of waiting Pods every change of a node would write all of them
+/// again. The others follow when they are decided the next time.
+const REPLACED_MAX: usize = 200;
+const SECOND: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(super) struct Explanations {
+    /// A hash of the reason in each Pod.
+    known: HashMap<Key, u64>,
+    hasher: RandomState,
+    /// Since when reasons are counted, and how many were replaced.
+    replaced: Option<(Instant, usize)>,
+}
+
+impl Explanations {
+    /// Whether this reason is to be written into the Pod now.
+    pub(super) fn is_due(&mut self, key: &Key, reason: &str, now: Instant) -> bool {
+        let Some(known) = self.known.get(key) else { return true };
+        if *known == self.hasher.hash_one(reason) {
+            return false;
+        }
+        let (since, count) = self.replaced.filter(|(since, _)| *since + SECOND > now).unwrap_or((now, 0));
+        self.replaced = Some((since, count + 1));
+        count < REPLACED_MAX
+    }
+
+    /// The Pod has this reason.
+    pub(super) fn note(&mut self, key: Key, reason: &str) {
+        self.known.insert(key, self.hasher.hash_one(reason));
+    }
+
+    /// The Pod waits no longer.
+    pub(super) fn forget(&mut self, key: &Key) {
+        self.known.remove(key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every Pod gets its first reason at once. Only so many get another one in a second.
+    #[test]
+    fn reasons_are_not_replaced_all_at_once() {
+        let (mut explanations, now) = (Explanations::default(), Instant::now());
+        let keys: Vec<Key> =
+            (0..500).map(|name| Key::new("c", "", "pods", "n", &format!("p{name}")).expect("valid")).collect();
+        let mut due = |reason: &str, at: Instant| {
+            let due: Vec<&Key> = keys.iter().filter(|key| explanations.is_due(key, reason, at)).collect();
+            due.iter().for_each(|key| explanations.note((*key).clone(), reason));
+            due.len()
+        };
+        assert_eq!([due("a", now), due("a", now), due("b", now), due("b", now)], [500, 0, REPLACED_MAX, 0]);
+        assert_eq!(due("b", now + SECOND), REPLACED_MAX);
+        explanations.forget(&keys[0]);
+        assert!(explanations.is_due(&keys[0], "b", now + SECOND));
+    }
+}

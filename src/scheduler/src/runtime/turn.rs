@@ -1,0 +1,273 @@
+//! One turn of the scheduler: it decides some Pods, one on what the other leaves, and writes all decisions together.
+
+use std::sync::atomic::Ordering;
+
+use quilt_objects::event::EventType;
+use quilt_objects::place;
+use quilt_objects::timestamp::Timestamp;
+use quilt_proto::{Compare, Key, Txn};
+use quilt_raft::{Consistency, Feature, ProposeError, RunnerError, View};
+use tokio::time::Instant;
+
+use crate::bind::{Basis, Batch, Binding, Read, load, unschedulable};
+use crate::pod::Pod;
+use crate::preempt::budgets::Budgets;
+use crate::preempt::{Eviction, Preemption};
+use crate::runtime::runner::{READ_DEADLINE, Runner};
+
+/// Limits of one turn: Pods, and bytes of a transaction.
+const BATCH_PODS: usize = 200;
+const BATCH_BYTES: usize = 512 << 10;
+
+/// What was decided.
+#[derive(Default)]
+struct Decisions {
+    bindings: Vec<Binding>,
+    bound: Batch,
+    evictions: Vec<(Pod, Eviction, String)>,
+    evicted: Batch,
+    refused: Vec<Refused>,
+    /// The Pods that the snapshot shows as if the decisions had been written, as they were before.
+    assumed: Vec<(Key, Pod)>,
+    /// The budgets before the first eviction.
+    budgets: Option<Budgets>,
+}
+
+/// A Pod that stays pending.
+struct Refused {
+    pod: Pod,
+    message: String,
+    /// Nothing leaves the node any more that it was nominated for.
+    is_stranded: bool,
+}
+
+impl Runner {
+    /// Decides a batch of Pods and writes the decisions.
+    pub(super) async fn turn(&mut self) -> Result<(), RunnerError> {
+        let keys = self.queue.pop(BATCH_PODS, Instant::now());
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let newest = self.shared.replica.read(Consistency::Stale, READ_DEADLINE).await?;
+        let view = newest.at(self.reached)?;
+        let now = Timestamp(self.shared.replica.wall_ms());
+        let Decisions { bindings, bound, evictions, evicted, refused, .. } = self.decide(keys, &view, now);
+        if !bound.is_empty() {
+            let (txn, bases) = bound.finish();
+            let rejected = self.propose(txn).await?;
+            self.settle(bindings, rejected.map(|compare| bases.get(compare).cloned()));
+        }
+        if !evicted.is_empty() {
+            let (txn, _) = evicted.finish();
+            let is_rejected = self.propose(txn).await?.is_some();
+            self.settle_evictions(evictions, is_rejected);
+        }
+        self.write_refusals(refused, &view, now).await
+    }
+
+    /// Decides in order, each Pod on what the ones before it leave.
+    fn decide(&mut self, keys: Vec<Key>, view: &View, now: Timestamp) -> Decisions {
+        let read = |key: &Key| view.get(key).ok().flatten();
+        let mut decisions = Decisions::default();
+        for key in keys {
+            let Some(pod) = self.snapshot.pod(&key).filter(|pod| pod.is_waiting()).cloned() else { continue };
+            if decisions.bound.bytes().max(decisions.evicted.bytes()) > BATCH_BYTES {
+                self.queue.push(&key, pod.priority, pod.created);
+                continue;
+            }
+            self.shared.metrics.decisions.fetch_add(1, Ordering::Relaxed);
+            match self.refusals.decide(&self.snapshot, &pod) {
+                Ok((node, gpus)) => {
+                    let needs_index = pod.replica_index.is_none();
+                    let index = needs_index.then(|| self.snapshot.free_index(&pod));
+                    let binding = Binding { pod: pod.clone(), node, gpus, index };
+                    if !decisions.bound.add(&binding, &self.snapshot, &read, now) {
+                        self.queue.retry(&key, pod.priority, pod.created, Instant::now());
+                        continue;
+                    }
+                    let taken = Pod {
+                        node: binding.node.clone(),
+                        gpu_ids: binding.gpus.clone(),
+                        replica_index: binding.index.or(pod.replica_index),
+                        ..pod
+                    };
+                    self.assume(&mut decisions, taken);
+                    decisions.bindings.push(binding);
+                }
+                Err(message) => self.make_room(pod, message, &mut decisions, &read, now),
+            }
+        }
+        // What was assumed is taken back: the watch brings what was written, and the barrier waits for it.
+        for (key, pod) in decisions.assumed.drain(..).rev() {
+            self.snapshot.put_pod(&key, pod);
+        }
+        if let Some(budgets) = decisions.budgets.take() {
+            self.preemptor.budgets = budgets;
+        }
+        decisions
+    }
+
+    /// Has the snapshot show `pod` as it will be.
+    fn assume(&mut self, decisions: &mut Decisions, pod: Pod) {
+        let Some(key) = pod.key.clone() else { return };
+        if let Some(before) = self.snapshot.pod(&key) {
+            decisions.assumed.push((key.clone(), before.clone()));
+        }
+        self.snapshot.put_pod(&key, pod);
+    }
+
+    /// Evicts others for a Pod that no node takes, if that helps. In any case it sleeps until something changes.
+    fn make_room(&mut self, pod: Pod, mut message: String, decisions: &mut Decisions, read: Read<'_>, now: Timestamp) {
+        let Some(key) = &pod.key else { return };
+        self.queue.sleep(key, pod.priority, pod.created, Instant::now());
+        self.waits_for_others |= pod.rules.wait_for_others();
+        let is_active = self.shared.replica.is_active(Feature::Preemption);
+        let preemption =
+            if is_active { self.preemptor.preempt(&self.snapshot, &pod) } else { Preemption::Nowhere(None) };
+        let is_stranded = match preemption {
+            Preemption::Evict(eviction) => {
+                if decisions.evicted.evict(&pod, &eviction, &message, &self.preemptor.budgets, read, now) {
+                    self.assume_eviction(&pod, &eviction, decisions);
+                    decisions.evictions.push((pod, eviction, message));
+                } else {
+                    self.queue.retry(key, pod.priority, pod.created, Instant::now());
+                }
+                return;
+            }
+            Preemption::Wait => false,
+            Preemption::Nowhere(reason) => {
+                if let Some(reason) = reason {
+                    message = format!("{message} {reason}");
+                }
+                is_active && pod.nominated.is_some()
+            }
+        };
+        decisions.refused.push(Refused { pod, message, is_stranded });
+    }
+
+    fn assume_eviction(&mut self, pod: &Pod, eviction: &Eviction, decisions: &mut Decisions) {
+        decisions.budgets.get_or_insert_with(|| self.preemptor.budgets.clone());
+        for victim in &eviction.victims {
+            self.preemptor.budgets.spend(victim);
+            self.assume(decisions, Pod { terminating: true, ..victim.clone() });
+        }
+        for displaced in &eviction.displaced {
+            self.assume(decisions, Pod { nominated: None, ..displaced.clone() });
+        }
+        self.assume(decisions, Pod { nominated: Some(eviction.node.clone()), ..pod.clone() });
+    }
+
+    /// Returns the index of the compare that failed, if one did.
+    async fn propose(&mut self, txn: Txn) -> Result<Option<usize>, RunnerError> {
+        match self.shared.replica.propose_local(self.shared.leader, txn).await {
+            Ok(quilt_raft::Decision::Applied { last, .. }) => {
+                self.inbox.run_requests.raise_barrier(last);
+                Ok(None)
+            }
+            Ok(quilt_raft::Decision::Rejected { compare, .. }) => Ok(Some(compare)),
+            Err(ProposeError::NotLeader | ProposeError::Stopped) => Err(RunnerError::NotLeader),
+            Err(ProposeError::Unknown) => Err(RunnerError::OutcomeUnknown),
+            Err(error @ (ProposeError::NotApplied | ProposeError::Overloaded { .. } | ProposeError::Invalid(_))) => {
+                tracing::warn!(%error, cluster = self.cluster, "decisions not applied");
+                Ok(Some(usize::MAX))
+            }
+        }
+    }
+
+    /// Reports the bindings, or queues their Pods again: at once those that were not the reason for the rejection.
+    fn settle(&mut self, bindings: Vec<Binding>, rejected: Option<Option<Basis>>) {
+        let metrics = &self.shared.metrics;
+        let Some(reason) = rejected else {
+            metrics.bound.fetch_add(bindings.len() as u64, Ordering::Relaxed);
+            for binding in &bindings {
+                self.record_scheduled(&binding.pod, &binding.node);
+            }
+            return;
+        };
+        metrics.rejected.fetch_add(1, Ordering::Relaxed);
+        for Binding { pod, node, .. } in bindings {
+            let Some(key) = pod.key.clone() else { continue };
+            let is_unaffected = match &reason {
+                Some(Basis::Pod(changed)) => *changed != key && pod.replaces.is_none(),
+                Some(Basis::Shared(changed)) => {
+                    let changed = changed.parts();
+                    changed.resource == "nodes" && changed.name != node
+                }
+                None => false,
+            };
+            if is_unaffected {
+                self.queue.push(&key, pod.priority, pod.created);
+            } else {
+                self.queue.retry(&key, pod.priority, pod.created, Instant::now());
+            }
+        }
+    }
+
+    /// Reports the evictions, or queues the Pods for which they were to be made again.
+    fn settle_evictions(&mut self, evictions: Vec<(Pod, Eviction, String)>, is_rejected: bool) {
+        if is_rejected {
+            self.shared.metrics.rejected.fetch_add(1, Ordering::Relaxed);
+        }
+        for (pod, eviction, message) in evictions {
+            if is_rejected {
+                if let Some(key) = &pod.key {
+                    self.queue.retry(key, pod.priority, pod.created, Instant::now());
+                }
+                continue;
+            }
+            for victim in &eviction.victims {
+                let message = format!("Preempted by pod {} on node {}", pod.uid, eviction.node);
+                self.record_event(victim, EventType::Normal, "Preempted", message);
+            }
+            self.record_event(&pod, EventType::Warning, "FailedScheduling", message);
+        }
+    }
+
+    /// Writes into each refused Pod why it is pending, unless it says so already.
+    async fn write_refusals(&mut self, refused: Vec<Refused>, view: &View, now: Timestamp) -> Result<(), RunnerError> {
+        let read = |key: &Key| view.get(key).ok().flatten();
+        let (mut compares, mut ops, mut reasons) = (Vec::new(), Vec::new(), Vec::new());
+        for Refused { pod, message, is_stranded } in refused {
+            let Some(key) = &pod.key else { continue };
+            if !self.explanations.is_due(key, &message, Instant::now()) && !is_stranded {
+                continue;
+            }
+            let Some(mut object) = load(&read, key, pod.revision) else { continue };
+            let is_news = unschedulable(&mut object.value, &message, now);
+            if is_stranded {
+                place::remove(&mut object.value, &["status", "nominatedNodeName"]);
+            }
+            if is_news || is_stranded {
+                compares.push(Compare::at(key, pod.revision));
+                ops.push(object.put().into());
+                reasons.push((key.clone(), message.clone()));
+            } else {
+                self.explanations.note(key.clone(), &message);
+            }
+            if is_news {
+                self.record_event(&pod, EventType::Warning, "FailedScheduling", message);
+            }
+        }
+        self.shared.metrics.unschedulable.fetch_add(ops.len() as u64, Ordering::Relaxed);
+        while !ops.is_empty() {
+            let Some(failed) = self.propose(Txn::new(compares.clone(), ops.clone())).await? else {
+                for (key, reason) in reasons {
+                    self.explanations.note(key, &reason);
+                }
+                break;
+            };
+            if failed >= ops.len() {
+                // Too large, or not the time for it.
+                for (compare, op) in compares.into_iter().zip(ops) {
+                    self.propose(Txn::new(vec![compare], vec![op])).await?;
+                }
+                break;
+            }
+            // One of the Pods has changed meanwhile. The other refusals still hold.
+            compares.remove(failed);
+            ops.remove(failed);
+            reasons.remove(failed);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,162 @@
+//! Affinity and anti-affinity between Pods.
+
+use serde_json::{Value, json};
+
+use super::{chosen, cluster, merge, node, pod, pod_value, put, record};
+use crate::decide::{decide, refuse};
+use crate::node::Node;
+use crate::pod::Pod;
+use crate::snapshot::Snapshot;
+
+const ZONE: &str = "topology.kubernetes.io/zone";
+const HOST: &str = "kubernetes.io/hostname";
+
+fn placed(name: &str, revision: u64, zone: &str) -> Node {
+    node(name, revision, &json!({"metadata": {"labels": {HOST: name, ZONE: zone}}}))
+}
+
+fn term(key: &str, labels: &Value) -> Value {
+    json!({"labelSelector": {"matchLabels": labels}, "topologyKey": key})
+}
+
+/// A Pod with labels and required terms.
+fn with(name: &str, labels: &Value, near: &[Value], apart: &[Value]) -> Pod {
+    let affinity = json!({
+        "podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": near},
+        "podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart},
+    });
+    pod(name, &json!({"metadata": {"labels": labels}, "spec": {"affinity": affinity}}))
+}
+
+fn place(snapshot: &mut Snapshot, name: &str, pod: Pod) -> String {
+    let node = chosen(decide(snapshot, &pod));
+    put(snapshot, name, pod, &node);
+    node
+}
+
+/// The example of Kubernetes' manual: each of three nodes gets one cache and one web server.
+#[test]
+fn web_servers_are_placed_with_their_caches() {
+    let mut snapshot = cluster([placed("a", 1, "z"), placed("b", 2, "z"), placed("c", 3, "z")]);
+    let (store, web) = (json!({"app": "store"}), json!({"app": "web-store"}));
+    let cache = |name: &str| with(name, &store, &[], &[term(HOST, &store)]);
+    let server = |name: &str| with(name, &web, &[term(HOST, &store)], &[term(HOST, &web)]);
+    let refused = chosen(decide(&snapshot, &server("early")));
+    assert_eq!(refused, "0/3 nodes are available: 3 node(s) didn't match pod affinity rules.");
+    let mut caches: Vec<String> =
+        (0..3).map(|n| place(&mut snapshot, &format!("c{n}"), cache(&format!("c{n}")))).collect();
+    let mut servers: Vec<String> =
+        (0..3).map(|n| place(&mut snapshot, &format!("w{n}"), server(&format!("w{n}")))).collect();
+    caches.sort();
+    servers.sort();
+    assert_eq!(caches, ["a", "b", "c"]);
+    assert_eq!(servers, ["a", "b", "c"]);
+    let refused = chosen(decide(&snapshot, &server("fourth")));
+    assert_eq!(refused, "0/3 nodes are available: 3 node(s) didn't match pod anti-affinity rules.");
+    // Its place is free again when a cache and its server are gone, and only then.
+    let victim = snapshot.pod(&super::pod_key("w0")).expect("known").clone();
+    let home = snapshot.node(&victim.node).expect("known");
+    let ledger = snapshot.ledger(&victim.node);
+    assert!(refuse(&snapshot, &server("fourth"), home, ledger, &[]).is_some());
+    assert_eq!(refuse(&snapshot, &server("fourth"), home, ledger, &[&victim]), None);
+}
+
+/// A Pod that is there keeps those away that its anti-affinity is about, though they have no rules.
+#[test]
+fn anti_affinity_works_both_ways() {
+    let mut snapshot = cluster([placed("a", 1, "z1"), placed("b", 2, "z2")]);
+    let noisy = json!({"app": "noisy"});
+    put(&mut snapshot, "quiet", with("quiet", &json!({}), &[], &[term(ZONE, &noisy)]), "a");
+    let newcomer = || pod("n", &json!({"metadata": {"labels": noisy}}));
+    assert_eq!(chosen(decide(&snapshot, &newcomer())), "b");
+    snapshot.remove_node("b");
+    let refused = chosen(decide(&snapshot, &newcomer()));
+    assert_eq!(refused, "0/1 nodes are available: 1 node(s) didn't satisfy existing pods anti-affinity rules.");
+    let quiet = snapshot.pod(&super::pod_key("quiet")).expect("known").clone();
+    let node = snapshot.node("a").expect("known");
+    assert_eq!(refuse(&snapshot, &newcomer(), node, snapshot.ledger("a"), &[&quiet]), None);
+    // The zone of a node may change.
+    snapshot.put_node(node_without_labels());
+    assert_eq!(chosen(decide(&snapshot, &newcomer())), "a");
+    snapshot.put_node(placed("a", 1, "z1"));
+    assert_ne!(chosen(decide(&snapshot, &newcomer())), "a");
+    snapshot.remove_pod(&super::pod_key("quiet"));
+    assert_eq!(chosen(decide(&snapshot, &newcomer())), "a");
+}
+
+fn node_without_labels() -> Node {
+    node("a", 1, &json!({}))
+}
+
+/// The first Pod of a group that wants to be together goes anywhere, the others follow. With two terms, only Pods that
+/// match both count.
+#[test]
+fn the_first_pod_of_a_group_goes_anywhere() {
+    let mut snapshot =
+        cluster([placed("a", 1, "z1"), placed("b", 2, "z2"), placed("c", 3, "z2"), node("d", 4, &json!({}))]);
+    let group = json!({"app": "group", "tier": "x"});
+    let terms = [term(ZONE, &json!({"app": "group"})), term(ZONE, &json!({"tier": "x"}))];
+    put(&mut snapshot, "half", pod("half", &json!({"metadata": {"labels": {"app": "group"}}})), "a");
+    let stranger = with("s", &json!({"app": "other"}), &terms, &[]);
+    assert!(chosen(decide(&snapshot, &stranger)).starts_with("0/4 nodes"));
+    let member = |name: &str| with(name, &group, &terms, &[]);
+    assert_eq!(place(&mut snapshot, "m0", member("m0")), "b", "it has the fewest Pods and a zone");
+    assert_eq!(place(&mut snapshot, "m1", member("m1")), "c");
+    assert_eq!(place(&mut snapshot, "m2", member("m2")), "b");
+}
+
+/// Terms are about the Pod's own namespace unless they say otherwise, by name or by labels.
+#[test]
+fn namespaces_are_selected() {
+    let mut snapshot = cluster([placed("a", 1, "z1"), placed("b", 2, "z2")]);
+    let web = json!({"app": "web"});
+    let key = quilt_proto::Key::new("c", "", "pods", "shop", "other").expect("valid");
+    let other = pod_value("other", &json!({"metadata": {"labels": web}, "spec": {"nodeName": "a"}}));
+    snapshot.put_pod(&key, Pod::read(&key, &record(&other, 50)).expect("a pod"));
+    snapshot.put_namespace("shop", Some([("team".to_owned(), "x".to_owned())].into()));
+    for (extra, expected) in [
+        (json!({}), "a"),
+        (json!({"namespaces": ["shop"]}), "b"),
+        (json!({"namespaces": ["default"]}), "a"),
+        (json!({"namespaceSelector": {}}), "b"),
+        (json!({"namespaceSelector": {"matchLabels": {"team": "x"}}}), "b"),
+        (json!({"namespaceSelector": {"matchLabels": {"team": "y"}}}), "a"),
+        (json!({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "shop"}}}), "b"),
+    ] {
+        let mut apart = term(HOST, &web);
+        merge(&mut apart, &extra);
+        // On equal terms `b`, which has no Pod, would be chosen.
+        put(&mut snapshot, "ballast", pod("ballast", &json!({})), "b");
+        put(&mut snapshot, "more", pod("more", &json!({})), "b");
+        assert_eq!(chosen(decide(&snapshot, &with("p", &json!({}), &[], &[apart]))), expected, "{extra}");
+    }
+    let of_team = json!({"namespaceSelector": {"matchLabels": {"team": "y"}}});
+    let mut apart = term(HOST, &web);
+    merge(&mut apart, &of_team);
+    let waiting = with("p", &json!({}), &[], &[apart]);
+    put(&mut snapshot, "p", waiting.clone(), "");
+    assert_eq!(chosen(decide(&snapshot, &waiting)), "a");
+    assert!(snapshot.put_namespace("shop", Some([("team".to_owned(), "y".to_owned())].into())));
+    assert_eq!(chosen(decide(&snapshot, &waiting)), "b");
+}
+
+/// With `matchLabelKeys` only Pods of the same revision count, with `mismatchLabelKeys` only those of others.
+#[test]
+fn pods_of_the_same_revision_are_told_apart() {
+    let mut snapshot = cluster([placed("a", 1, "z1"), placed("b", 2, "z2")]);
+    let labels = |hash: &str| json!({"app": "web", "pod-template-hash": hash});
+    put(&mut snapshot, "old", pod("old", &json!({"metadata": {"labels": labels("1")}})), "a");
+    put(&mut snapshot, "x", pod("x", &json!({})), "b");
+    put(&mut snapshot, "y", pod("y", &json!({})), "b");
+    for (keys, hash, expected) in [
+        (json!({}), "2", "b"),
+        (json!({"matchLabelKeys": ["pod-template-hash", "absent"]}), "2", "a"),
+        (json!({"matchLabelKeys": ["pod-template-hash"]}), "1", "b"),
+        (json!({"mismatchLabelKeys": ["pod-template-hash"]}), "2", "b"),
+        (json!({"mismatchLabelKeys": ["pod-template-hash"]}), "1", "a"),
+    ] {
+        let mut apart = term(HOST, &json!({"app": "web"}));
+        merge(&mut apart, &keys);
+        assert_eq!(chosen(decide(&snapshot, &with("p", &labels(hash), &[], &[apart]))), expected, "{keys} {hash}");
+    }
+}

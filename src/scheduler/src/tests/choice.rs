@@ -1,0 +1,70 @@
+//! Decisions look at few of the nodes, and choose the one that a look at all of them would have chosen.
+
+use serde_json::{Value, json};
+
+use super::{chosen, cluster, node, owned, pod_key};
+use crate::decide::decide;
+use crate::filter::{Candidate, FILTERS};
+use crate::others::Others;
+use crate::pod::Pod;
+use crate::score::COSTS;
+use crate::snapshot::Snapshot;
+
+/// The best of all nodes, by looking at each.
+fn best(snapshot: &Snapshot, pod: &Pod) -> Option<String> {
+    let replaced = pod.replaces.as_deref().and_then(|uid| snapshot.pod_by_uid(uid));
+    let home = replaced.map(|replaced| replaced.node.as_str());
+    let mut ranked = Vec::new();
+    for node in snapshot.nodes_by_load() {
+        let mut ledger = snapshot.ledger(&node.name).clone();
+        if let Some(replaced) = replaced.filter(|replaced| replaced.node == node.name) {
+            ledger.remove(replaced);
+        }
+        let candidate = Candidate { pod, node, ledger: &ledger, others: &Others::default() };
+        if FILTERS.iter().all(|filter| (filter.refuse)(&candidate).is_none()) {
+            ranked.push((COSTS.map(|cost| (cost.of)(&candidate, home)), node.created, node.name.clone()));
+        }
+    }
+    ranked.into_iter().min().map(|(_, _, name)| name)
+}
+
+/// Pods of several owners come, move and go on nodes of which some are cordoned, avoided or almost full.
+#[test]
+fn the_best_of_all_nodes_is_chosen() {
+    let nodes = (0..40_u64).map(|number| {
+        let extra: Value = match number % 8 {
+            1 => json!({"spec": {"unschedulable": true}}),
+            3 => json!({"spec": {"taints": [{"key": "k", "effect": "PreferNoSchedule"}]}}),
+            5 => json!({"status": {"allocatable": {"pods": "3"}}}),
+            _ => json!({}),
+        };
+        node(&format!("n{}", number * 7 % 40), number + 1, &extra)
+    });
+    let mut snapshot = cluster(nodes);
+    let (mut seed, mut live) = (1_u64, Vec::<String>::new());
+    let mut draw = |end: usize| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        usize::try_from(seed >> 33).expect("31 bits") % end
+    };
+    for step in 0..600 {
+        let name = format!("p{step}");
+        let mut pod = owned(&name, &format!("w{}", draw(5)));
+        if !live.is_empty() && draw(4) == 0 {
+            pod.replaces = Some(format!("uid-{}", live[draw(live.len())]));
+        }
+        let expected = best(&snapshot, &pod);
+        let found = chosen(decide(&snapshot, &pod));
+        let Some(expected) = expected else {
+            assert!(found.starts_with("0/40 nodes"), "{found}");
+            snapshot.remove_pod(&pod_key(&live.swap_remove(draw(live.len()))));
+            continue;
+        };
+        assert_eq!(found, expected, "step {step}");
+        super::put(&mut snapshot, &name, pod, &found);
+        live.push(name);
+        if draw(3) == 0 {
+            snapshot.remove_pod(&pod_key(&live.swap_remove(draw(live.len()))));
+        }
+    }
+    assert!(live.len() > 200, "{}", live.len());
+}

@@ -1,0 +1,65 @@
+//! What is remembered about refused Pods.
+
+use serde_json::json;
+
+use super::{chosen, cluster, node, pod, pod_key, put};
+use crate::decide::decide;
+use crate::refusals::Refusals;
+
+/// Whatever changes, the decisions are those of a scheduler that remembers nothing.
+#[test]
+fn a_remembered_refusal_is_as_a_new_one() {
+    let mut snapshot = cluster([]);
+    let mut refusals = Refusals::default();
+    let mut random = 7_u64;
+    let mut draw = |below: u64| {
+        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (random >> 33) % below
+    };
+    let (mut placed, mut refused) = (0, 0);
+    for step in 0..4_000 {
+        let name = format!("n{}", draw(5));
+        match draw(12) {
+            0 => snapshot.remove_node(&name),
+            1..=4 => {
+                let capacity = json!({"cpu": draw(4).to_string(), "pods": "3"});
+                let tainted = draw(3) == 0;
+                let taints = tainted.then(|| json!([{"key": "k", "effect": "NoSchedule"}]));
+                let extra = json!({"spec": {"taints": taints}, "status": {"allocatable": capacity}});
+                snapshot.put_node(node(&name, step + 1, &extra));
+            }
+            5..=8 => {
+                let held = format!("p{}", draw(9));
+                let requests = json!({"spec": {"containers": [{"resources": {"requests": {"cpu": "1"}}}]}});
+                put(&mut snapshot, &held, pod(&held, &requests), &name);
+            }
+            _ => drop(snapshot.remove_pod(&pod_key(&format!("p{}", draw(9))))),
+        }
+        for cpu in ["1", "3"] {
+            let wanted = pod("new", &json!({"spec": {"containers": [{"resources": {"requests": {"cpu": cpu}}}]}}));
+            let expected = chosen(decide(&snapshot, &wanted));
+            match refusals.decide(&snapshot, &wanted) {
+                Ok((node, _)) => {
+                    placed += 1;
+                    assert_eq!(node, expected, "step {step}");
+                }
+                Err(message) => {
+                    refused += 1;
+                    assert_eq!(message, expected, "step {step}");
+                }
+            }
+        }
+    }
+    assert!(placed > 500 && refused > 500, "{placed} {refused}");
+}
+
+/// After a change only the changed node is checked.
+#[test]
+fn only_changed_nodes_are_checked() {
+    let mut snapshot = cluster((1..=50).map(|number| node(&format!("n{number}"), number, &json!({}))));
+    let seen = snapshot.last_change();
+    assert_eq!(snapshot.changed_nodes(seen).count(), 0);
+    put(&mut snapshot, "p", pod("p", &json!({})), "n7");
+    put(&mut snapshot, "q", pod("q", &json!({})), "n7");
+    assert_eq!(snapshot.changed_nodes(seen).map(|name| &**name).collect::<Vec<_>>(), ["n7"]);
+}
