@@ -135,7 +135,19 @@ impl Build<'_> {
         let mut cargo = self.cargo();
         // The documentation of a crate links to its private modules, because it is read together with the source.
         cargo.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private_intra_doc_links");
-        check(cargo.args(["doc", "--workspace", "--no-deps", "--locked", "--profile", PROFILE]))
+        // With the examples, dependencies have the same features as for the lints, and are not checked again.
+        cargo.args([
+            "doc",
+            "--workspace",
+            "--lib",
+            "--bins",
+            "--examples",
+            "--no-deps",
+            "--locked",
+            "--profile",
+            PROFILE,
+        ]);
+        check(cargo.args(FEATURES))
     }
 
     /// Builds the tests and the binaries that they start. The shim is separate, because it is a library without tests.
@@ -151,7 +163,8 @@ impl Build<'_> {
     }
 
     fn doc_tests(&self) -> Result<()> {
-        check(self.cargo().args(["test", "--doc", "--quiet", "--workspace", "--locked", "--profile", PROFILE]))
+        let mut cargo = self.cargo();
+        check(cargo.args(["test", "--doc", "--quiet", "--workspace", "--locked", "--profile", PROFILE]).args(FEATURES))
     }
 
     fn tests(&self, programs: [(&str, Option<PathBuf>); 2], filter: &[String]) -> Result<()> {
