@@ -5,8 +5,8 @@ use std::path::Path;
 use quilt_state::Family;
 use quilt_state::store::stem;
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, LogLevel,
-    Options, SliceTransform,
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType,
+    DBRecoveryMode, LogLevel, LruCacheOptions, Options, SliceTransform,
 };
 use rustix::fs::{Mode, OFlags};
 
@@ -86,7 +86,11 @@ fn log_families(memory: &Memory) -> [ColumnFamilyDescriptor; 2] {
 
 /// The block cache of the state. It is reused when a snapshot replaces the database.
 pub(crate) fn block_cache(memory: &Memory) -> Cache {
-    Cache::new_lru_cache(memory.block_cache_bytes)
+    let mut options = LruCacheOptions::default();
+    options.set_capacity(memory.block_cache_bytes);
+    // A block that is larger than a shard is never cached. Tables of earlier releases have their whole index in one block.
+    options.set_num_shard_bits(3);
+    Cache::new_lru_cache_opts(&options)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,6 +190,9 @@ fn blocks(block_bytes: usize, cache: Option<&Cache>) -> BlockBasedOptions {
             blocks.set_block_cache(cache);
             blocks.set_cache_index_and_filter_blocks(true);
             blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
+            // The index of a table takes megabytes. In small blocks, a miss in the cache costs one of them and not all.
+            blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+            blocks.set_partition_filters(true);
         }
         // Entries of the log are mostly read once, and the latest ones are kept decoded anyway.
         None => blocks.disable_cache(),
@@ -202,6 +209,32 @@ mod tests {
         let files = std::fs::read_dir(dir).expect("readable").flatten();
         let newest = files.map(|file| file.path()).filter(|path| path.to_string_lossy().contains("OPTIONS-")).max();
         std::fs::read_to_string(newest.expect("RocksDB writes an options file")).expect("readable")
+    }
+
+    /// A lookup reads a few blocks of a table, even if its index does not fit into the cache.
+    #[test]
+    fn lookups_read_little_of_a_large_table() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let memory = Memory { block_cache_bytes: 64 << 10, ..Memory::default() };
+        let db = open_state(dir.path(), &memory, &block_cache(&memory), Presence::Create).expect("opens");
+        let family = db.cf_handle(Family::Sessions.name()).expect("a family");
+        // Long keys that do not compress. Each row fills a block, so all are in the index.
+        let key = |number: u64| {
+            let mix = |at: u64| ((number / 4 + 1) * (at + 1)).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
+            (0..64).flat_map(mix).chain(number.to_be_bytes()).collect::<Vec<u8>>()
+        };
+        for number in 0..1_000 {
+            db.put_cf(family, key(number), [0; 8 << 10]).expect("written");
+        }
+        db.flush_cf(family).expect("flushed");
+        // Only tables of level 0 keep their index in memory.
+        db.compact_range_cf(family, None::<&[u8]>, None::<&[u8]>);
+        rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::EnableCount);
+        let mut counters = rocksdb::PerfContext::default();
+        counters.reset();
+        assert!(db.get_pinned_cf(family, key(500)).expect("readable").is_some());
+        let read = counters.metric(rocksdb::PerfMetric::BlockReadByte);
+        assert!((1..16 << 10).contains(&read), "{read} bytes");
     }
 
     /// Both databases use direct IO if the file system supports it, and open in any case.
