@@ -4,22 +4,22 @@
 //! or its running Pods are counted, whichever are more, so that there are never more than `replicas + maxSurge`, even
 //! while surplus Pods are still being deleted.
 
-use std::cmp::Reverse;
+mod revisions;
+mod scaling;
+mod status;
 
 use quilt_objects::hooks::default_host_ports;
 use quilt_objects::int_or_string::RollingBounds;
+use quilt_objects::place;
 use quilt_objects::select::LabelSelector;
 use quilt_objects::stored::StoredObject;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::well_known::LAST_APPLIED;
-use quilt_objects::{condition, place};
 use quilt_proto::Key;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use self::status::progress_deadline;
 use crate::object::{Object, Phase, label_selector};
-use crate::plan::{EventType, ObjectReference, Plan};
+use crate::plan::{ObjectReference, Plan};
 use crate::pods;
-use crate::reconcile::replicaset::REPLICA_FAILURE;
 use crate::view::{LoadError, ReconcileContext, View};
 
 const HASH: &str = "pod-template-hash";
@@ -27,11 +27,6 @@ const REVISION: &str = "deployment.kubernetes.io/revision";
 const HISTORY: &str = "deployment.kubernetes.io/revision-history";
 const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
 const MAX: &str = "deployment.kubernetes.io/max-replicas";
-
-/// Annotations of a Deployment that are not copied to its sets.
-const OWN_ANNOTATIONS: [&str; 5] = [LAST_APPLIED, REVISION, HISTORY, DESIRED, MAX];
-/// Maximum length of the list of earlier revisions of a set.
-const HISTORY_BYTES_MAX: usize = 2000;
 
 /// One `ReplicaSet` of the Deployment, with its changes.
 struct Set {
@@ -72,17 +67,6 @@ fn annotation<'a>(object: &'a Value, name: &str) -> &'a str {
     place::map(object, &["metadata", "annotations"])
         .and_then(|annotations| annotations.get(name)?.as_str())
         .unwrap_or_default()
-}
-
-/// Adds a revision to a list. Drops the oldest ones if it becomes too long.
-fn with_revision(history: &str, number: i64) -> String {
-    let mut all: Vec<&str> = history.split(',').filter(|earlier| !earlier.is_empty()).collect();
-    let number = number.to_string();
-    all.push(&number);
-    while all.iter().map(|earlier| earlier.len() + 1).sum::<usize>() > HISTORY_BYTES_MAX + 1 {
-        all.remove(0);
-    }
-    all.join(",")
 }
 
 /// What the Deployment's spec says.
@@ -185,30 +169,6 @@ fn same_template(set: &Value, deployment: &Value) -> bool {
     template(set) == template(deployment)
 }
 
-/// When a rollout that is in progress exceeds its deadline.
-fn progress_deadline(deployment: &Value, deadline: i64) -> Option<Timestamp> {
-    let condition = condition::get(deployment, "Progressing")?;
-    let in_progress = place::text_or_empty(condition, &["status"]) == "True"
-        && place::text_or_empty(condition, &["reason"]) != "NewReplicaSetAvailable";
-    let since = Timestamp::parse(place::text_or_empty(condition, &["lastUpdateTime"]))?;
-    in_progress.then(|| since.plus_secs(u64::try_from(deadline).unwrap_or_default()))
-}
-
-fn set_condition(deployment: &mut Value, kind: &str, status: &str, reason: &str, message: &str, now: Timestamp) {
-    let condition =
-        json!({ "type": kind, "status": status, "reason": reason, "message": message, "lastTransitionTime": now });
-    if condition::set(deployment, condition) {
-        set_update_time(deployment, kind, now);
-    }
-}
-
-/// Conditions of Deployments also have the time of their last update, from which the progress deadline counts.
-fn set_update_time(deployment: &mut Value, kind: &str, now: Timestamp) {
-    if let Some(condition) = condition::get_mut(deployment, kind) {
-        place::set(condition, &["lastUpdateTime"], now);
-    }
-}
-
 struct Rollout<'a> {
     reference: ObjectReference,
     before: Value,
@@ -267,245 +227,11 @@ impl Rollout<'_> {
         })
     }
 
-    /// Whether `spec.replicas` has changed since the sets were last scaled.
-    fn was_scaled(&self) -> bool {
-        self.sets.iter().filter(|set| set.replicas() > 0).any(|set| {
-            let desired = annotation(&set.loaded.value, DESIRED).parse::<i64>();
-            desired.is_ok_and(|desired| desired != self.desired.replicas)
-        })
-    }
-
-    /// Copies the Deployment's annotations, such as the cause of a change, to the set of the current template. Gives
-    /// that set and the Deployment the highest revision number.
-    fn number_new_set(&mut self) {
-        let Some(new) = self.new else { return };
-        for (name, value) in self.copied_annotations() {
-            self.annotate(new, &name, value.as_str().unwrap_or_default());
-        }
-        let highest = self.old_sets().into_iter().map(|old| self.sets[old].revision()).max().unwrap_or_default();
-        let mut number = self.sets[new].revision();
-        if number <= highest {
-            if number > 0 {
-                // This is a rollback. The set keeps a list of its earlier numbers.
-                let history = with_revision(annotation(&self.sets[new].loaded.value, HISTORY), number);
-                self.annotate(new, HISTORY, &history);
-            }
-            number = highest + 1;
-            self.annotate(new, REVISION, &number.to_string());
-        }
-        self.show_revision(number);
-    }
-
-    fn copied_annotations(&self) -> serde_json::Map<String, Value> {
-        let mut annotations =
-            place::map(&self.deployment.value, &["metadata", "annotations"]).cloned().unwrap_or_default();
-        annotations.retain(|name, _| !OWN_ANNOTATIONS.contains(&name.as_str()));
-        annotations
-    }
-
-    fn show_revision(&mut self, number: i64) {
-        if annotation(&self.deployment.value, REVISION) != number.to_string() {
-            place::set(&mut self.deployment.value, &["metadata", "annotations", REVISION], number.to_string());
-        }
-    }
-
     fn annotate(&mut self, index: usize, name: &str, value: &str) {
         let set = &mut self.sets[index];
         if annotation(&set.loaded.value, name) != value {
             place::set(&mut set.loaded.value, &["metadata", "annotations", name], value);
             set.changed = true;
-        }
-    }
-
-    fn ensure_new_set(&mut self, view: &View<'_>, context: &mut ReconcileContext) {
-        if self.new.is_some() {
-            self.number_new_set();
-            let wait = place::int(&self.deployment.value, &["spec", "minReadySeconds"]).unwrap_or_default();
-            if let Some(new) = self.new
-                && place::int(&self.sets[new].loaded.value, &["spec", "minReadySeconds"]).unwrap_or_default() != wait
-            {
-                place::set(&mut self.sets[new].loaded.value, &["spec", "minReadySeconds"], wait);
-                self.sets[new].changed = true;
-            }
-            return;
-        }
-        let number = self.sets.iter().map(Set::revision).max().unwrap_or_default() + 1;
-        let collisions = place::int(&self.deployment.value, &["status", "collisionCount"]);
-        let template = place::get(&self.deployment.value, &["spec", "template"]).cloned().unwrap_or_default();
-        let hash = pods::hash_of(&template, collisions);
-        let parts = self.deployment.key.parts();
-        let name = format!("{}-{hash}", &parts.name[..parts.name.floor_char_boundary(240)]);
-        let Some(key) = view.cluster.key("apps", "replicasets", parts.namespace, &name) else { return };
-        if view.cluster.get(&key).is_some() {
-            // The set of that name has another template: the next reconcile tries another name.
-            place::set(&mut self.deployment.value, &["status", "collisionCount"], collisions.unwrap_or_default() + 1);
-            self.plan.more = true;
-            return;
-        }
-        let room =
-            if self.desired.recreate { self.desired.replicas } else { self.desired.max_pods() - self.possible() };
-        let replicas = room.clamp(0, self.desired.replicas);
-        let set = self.new_set(&name, &hash, template, replicas, number, context);
-        self.plan.create(key, set);
-        self.show_revision(number);
-        let mut message = format!("Created new replica set \"{name}\"");
-        let deployment = &mut self.deployment.value;
-        set_condition(deployment, "Progressing", "True", "NewReplicaSetCreated", &message, context.now);
-        message = format!("Scaled up replica set {name} from 0 to {replicas}");
-        self.plan.record_event(self.reference.clone(), EventType::Normal, "ScalingReplicaSet", message);
-    }
-
-    fn new_set(
-        &self,
-        name: &str,
-        hash: &str,
-        mut template: Value,
-        replicas: i64,
-        number: i64,
-        context: &mut ReconcileContext,
-    ) -> Value {
-        let deployment = &self.deployment.value;
-        place::set(&mut template, &["metadata", "labels", HASH], hash);
-        let mut selector = place::get(deployment, &["spec", "selector"]).cloned().unwrap_or_default();
-        place::set(&mut selector, &["matchLabels", HASH], hash);
-        let mut annotations = self.copied_annotations();
-        annotations.insert(REVISION.into(), number.to_string().into());
-        annotations.insert(DESIRED.into(), self.desired.replicas.to_string().into());
-        annotations.insert(MAX.into(), self.desired.max_pods().to_string().into());
-        let labels = place::get(&template, &["metadata", "labels"]).cloned().unwrap_or_default();
-        let mut spec = json!({ "replicas": replicas, "selector": selector, "template": template });
-        if let Some(wait) = place::int(deployment, &["spec", "minReadySeconds"]).filter(|wait| *wait > 0) {
-            place::set(&mut spec, &["minReadySeconds"], wait);
-        }
-        json!({
-            "metadata": {
-                "name": name, "namespace": place::text_or_empty(deployment, &["metadata", "namespace"]),
-                "uid": context.entropy.uid(), "generation": 1, "creationTimestamp": context.now.rfc3339(),
-                "labels": labels, "annotations": annotations,
-                "ownerReferences": [pods::controller_reference("apps/v1", "Deployment", deployment)],
-            },
-            "spec": spec, "status": { "replicas": 0 },
-        })
-    }
-
-    /// Scales a set, and notes the Deployment's size in it.
-    fn scale_set(&mut self, index: usize, replicas: i64) {
-        let (desired, max_pods) = (self.desired.replicas.to_string(), self.desired.max_pods().to_string());
-        let before = self.sets[index].replicas();
-        if before == replicas && before == 0 {
-            return;
-        }
-        self.annotate(index, DESIRED, &desired);
-        self.annotate(index, MAX, &max_pods);
-        if before == replicas {
-            return;
-        }
-        let set = &mut self.sets[index];
-        set.changed = true;
-        place::set(&mut set.loaded.value, &["spec", "replicas"], replicas);
-        let generation = place::int(&set.loaded.value, &["metadata", "generation"]).unwrap_or_default();
-        place::set(&mut set.loaded.value, &["metadata", "generation"], generation + 1);
-        let direction = if replicas > before { "up" } else { "down" };
-        let message = format!("Scaled {direction} replica set {} from {before} to {replicas}", set.name());
-        self.plan.record_event(self.reference.clone(), EventType::Normal, "ScalingReplicaSet", message);
-    }
-
-    /// Applies a change of `replicas` alone: several active sets share it in proportion to their sizes.
-    fn scale(&mut self) {
-        let active: Vec<usize> = (0..self.sets.len()).filter(|index| self.sets[*index].replicas() > 0).collect();
-        if let [only] | [only, ..] = active.as_slice()
-            && active.len() == 1
-        {
-            let only = *only;
-            let others: i64 = self.possible() - self.sets[only].possible();
-            let room = (self.desired.max_pods() - others).max(0);
-            self.scale_set(only, self.desired.replicas.min(room));
-            return;
-        }
-        if active.is_empty() {
-            if let Some(new) = self.new {
-                let room = (self.desired.max_pods() - self.possible()).max(0);
-                self.scale_set(new, self.desired.replicas.min(room));
-            }
-            return;
-        }
-        if self.desired.recreate {
-            return;
-        }
-        let total: i64 = active.iter().map(|index| self.sets[*index].replicas()).sum();
-        let allowed = if self.desired.replicas > 0 { self.desired.max_pods() } else { 0 };
-        let mut left = allowed - total;
-        // The largest set gets its share first; of equal ones the newest when growing, the oldest when shrinking.
-        let mut order = active;
-        order.sort_by_key(|index| (Reverse(self.sets[*index].replicas()), *index));
-        if left > 0 {
-            left = left.min(allowed - self.possible()).max(0);
-            order.sort_by_key(|index| (Reverse(self.sets[*index].replicas()), Reverse(*index)));
-        }
-        let mut sizes: Vec<(usize, i64)> = Vec::new();
-        for index in &order {
-            let size = self.sets[*index].replicas();
-            let share = self.share(*index).clamp(left.min(0), left.max(0));
-            left -= share;
-            sizes.push((*index, (size + share).max(0)));
-        }
-        if let Some(first) = sizes.first_mut() {
-            first.1 = (first.1 + left).max(0);
-        }
-        for (index, size) in sizes {
-            self.scale_set(index, size);
-        }
-    }
-
-    /// By how much a set grows or shrinks to keep its share of the Deployment, rounded.
-    fn share(&self, index: usize) -> i64 {
-        let set = &self.sets[index];
-        let size = set.replicas();
-        if self.desired.replicas == 0 {
-            return -size;
-        }
-        let before = annotation(&set.loaded.value, MAX).parse::<i64>().ok().filter(|before| *before > 0);
-        let before = before.or_else(|| place::int(&self.deployment.value, &["status", "replicas"])).unwrap_or_default();
-        let part = (2 * size * self.desired.max_pods() + before).checked_div(2 * before);
-        part.map_or(0, |part| part - size)
-    }
-
-    fn grow_new_set(&mut self) {
-        let Some(new) = self.new else { return };
-        let has = self.sets[new].replicas();
-        if has > self.desired.replicas {
-            self.scale_set(new, self.desired.replicas);
-            return;
-        }
-        let room = (self.desired.max_pods() - self.possible()).max(0);
-        self.scale_set(new, has + room.min(self.desired.replicas - has));
-    }
-
-    fn shrink_old_sets(&mut self) {
-        let Some(new) = self.new else { return };
-        let old = self.old_sets();
-        let total: i64 = self.sets.iter().map(Set::replicas).sum();
-        let new_unavailable = self.sets[new].replicas() - self.sets[new].available();
-        let mut surplus = total - self.desired.min_available() - new_unavailable;
-        // First the old Pods that are not available: deleting them does not reduce availability.
-        for index in &old {
-            let set = &self.sets[*index];
-            let idle = (set.replicas() - set.available()).min(surplus).max(0);
-            if idle > 0 {
-                let size = set.replicas() - idle;
-                self.scale_set(*index, size);
-                surplus -= idle;
-            }
-        }
-        let available: i64 = self.sets.iter().map(Set::available).sum();
-        let mut surplus = surplus.min(available - self.desired.min_available());
-        for index in old {
-            let removed = self.sets[index].replicas().min(surplus).max(0);
-            if removed > 0 {
-                let size = self.sets[index].replicas() - removed;
-                self.scale_set(index, size);
-                surplus -= removed;
-            }
         }
     }
 
@@ -517,30 +243,6 @@ impl Rollout<'_> {
                 && count("replicas") == self.desired.replicas
                 && count("availableReplicas") == self.desired.replicas
         })
-    }
-
-    /// Deletes the oldest empty sets beyond `revisionHistoryLimit`.
-    fn prune_old_sets(&mut self) {
-        let keep = place::int(&self.deployment.value, &["spec", "revisionHistoryLimit"]).unwrap_or(10);
-        let mut empty = self.old_sets();
-        empty.retain(|index| {
-            let set = &self.sets[*index];
-            set.replicas() == 0
-                && set.active == 0
-                && set.count("replicas") == 0
-                && !set.changed
-                && place::get(&set.loaded.value, &["metadata", "deletionTimestamp"]).is_none()
-                && place::items(&set.loaded.value, &["metadata", "finalizers"]).is_empty()
-        });
-        empty.sort_by_key(|index| self.sets[*index].revision());
-        let surplus = empty.len().saturating_sub(usize::try_from(keep).unwrap_or_default());
-        let mut deleted: Vec<usize> = empty.into_iter().take(surplus).collect();
-        deleted.sort_unstable_by_key(|index| Reverse(*index));
-        for index in deleted {
-            let set = self.sets.remove(index);
-            self.plan.delete(&set.loaded.key, set.loaded.revision);
-            self.new = self.new.map(|new| if new > index { new - 1 } else { new });
-        }
     }
 
     fn finish(self, context: &ReconcileContext) {
@@ -567,77 +269,6 @@ impl Rollout<'_> {
             }
         } else {
             plan.update(deployment);
-        }
-    }
-
-    fn status(&self, context: &ReconcileContext) -> Value {
-        let now = context.now;
-        let mut scratch = self.deployment.value.clone();
-        let count = |field: &str| -> i64 { self.sets.iter().map(|set| set.count(field)).sum() };
-        let (replicas, available) = (count("replicas"), count("availableReplicas"));
-        let updated = self.new.map_or(0, |new| self.sets[new].count("replicas"));
-        // Desired Pods that do not exist yet are unavailable too.
-        let desired: i64 = self.sets.iter().map(Set::replicas).sum();
-        let counts = [
-            ("replicas", replicas),
-            ("updatedReplicas", updated),
-            ("readyReplicas", count("readyReplicas")),
-            ("availableReplicas", available),
-            ("unavailableReplicas", (desired - available).max(0)),
-        ];
-        for (name, count) in counts {
-            place::set_or_remove(&mut scratch, &["status", name], (count > 0).then(|| json!(count)));
-        }
-        let generation = place::get(&scratch, &["metadata", "generation"]).cloned();
-        place::set_or_remove(&mut scratch, &["status", "observedGeneration"], generation);
-        if available >= self.desired.min_available() {
-            let message = "Deployment has minimum availability.";
-            set_condition(&mut scratch, "Available", "True", "MinimumReplicasAvailable", message, now);
-        } else {
-            let message = "Deployment does not have minimum availability.";
-            set_condition(&mut scratch, "Available", "False", "MinimumReplicasUnavailable", message, now);
-        }
-        let failure = self.new.and_then(|new| condition::get(&self.sets[new].loaded.value, REPLICA_FAILURE)).cloned();
-        condition::remove(&mut scratch, REPLICA_FAILURE);
-        if let Some(failure) = failure {
-            condition::set(&mut scratch, failure);
-        }
-        self.progress(&mut scratch, now, (replicas, updated, available));
-        scratch.get("status").cloned().unwrap_or_default()
-    }
-
-    fn progress(&self, scratch: &mut Value, now: Timestamp, (replicas, updated, available): (i64, i64, i64)) {
-        let Some(deadline) =
-            place::int(scratch, &["spec", "progressDeadlineSeconds"]).filter(|secs| *secs < 2_147_483_647)
-        else {
-            condition::remove(scratch, "Progressing");
-            return;
-        };
-        if place::flag(scratch, &["spec", "paused"]) {
-            set_condition(scratch, "Progressing", "Unknown", "DeploymentPaused", "Deployment is paused", now);
-            return;
-        }
-        let Some(new) = self.new else { return };
-        let name = self.sets[new].name();
-        if self.is_complete() {
-            let message = format!("ReplicaSet \"{name}\" has successfully progressed.");
-            set_condition(scratch, "Progressing", "True", "NewReplicaSetAvailable", &message, now);
-            return;
-        }
-        let was = |field: &str| place::int(&self.before, &["status", field]).unwrap_or_default();
-        let progressed = updated > was("updatedReplicas")
-            || replicas - updated < was("replicas") - was("updatedReplicas")
-            || available > was("availableReplicas");
-        if progressed {
-            let message = format!("ReplicaSet \"{name}\" is progressing.");
-            set_condition(scratch, "Progressing", "True", "ReplicaSetUpdated", &message, now);
-            set_update_time(scratch, "Progressing", now);
-            return;
-        }
-        let late = progress_deadline(scratch, deadline).is_some_and(|due| due <= now);
-        if late {
-            let message = format!("ReplicaSet \"{name}\" has timed out progressing.");
-            set_condition(scratch, "Progressing", "False", "ProgressDeadlineExceeded", &message, now);
         }
     }
 }
