@@ -18,7 +18,7 @@ use crate::view::complete;
 /// Most objects that one plan writes; the next plan writes the rest. Keeps a transaction far below the limits of the
 /// state machine (5,000 operations, 1 MiB).
 pub const WRITES_MAX: usize = 200;
-/// A plan is full once its updated objects reach this size.
+/// A plan is full once its objects reach this size.
 const BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub struct Plan {
     pub refusal: Option<String>,
     /// Created objects for which the quotas are charged.
     pub(crate) charged: BTreeSet<Key>,
-    /// The approximate size of the updated objects.
+    /// The approximate size of the created and updated objects.
     bytes: usize,
 }
 
@@ -67,6 +67,7 @@ impl Plan {
     /// get.
     pub fn create(&mut self, key: Key, mut value: Value) {
         complete(&key, &mut value);
+        self.bytes += size(&value);
         self.writes.push(Write::Create { key, value });
     }
 
@@ -143,7 +144,7 @@ impl Plan {
 }
 
 /// The approximate length of a document as JSON.
-fn size(value: &Value) -> usize {
+pub(crate) fn size(value: &Value) -> usize {
     match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => 6,
         Value::String(text) => text.len() + 3,

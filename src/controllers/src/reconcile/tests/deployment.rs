@@ -424,3 +424,37 @@ fn a_replication_controller_keeps_its_pods() {
     world.run_pods("n1");
     assert_eq!(active(&world), 0);
 }
+
+/// Pods with a large template are created by several transactions, each of which the state machine accepts.
+#[test]
+fn large_pods_are_created_in_parts() {
+    let mut world = World::new();
+    let key = deployment(&mut world, 30, "web:1", &json!({}));
+    world.change(&key, |web| web["spec"]["template"]["spec"]["containers"][0]["args"] = json!(["x".repeat(300 << 10)]));
+    let mut before = 0;
+    world.settle_with(|world| {
+        assert!(active(world) <= before + 4, "{} Pods at once", active(world) - before);
+        before = active(world);
+    });
+    assert_eq!(active(&world), 30);
+}
+
+/// The largest number of replicas is shared between two sets like any other.
+#[test]
+fn the_largest_scale_is_shared_in_proportion() {
+    let mut world = World::new();
+    world.node("n1");
+    let key = deployment(&mut world, 4, "web:1", &json!({"maxSurge": "100%", "maxUnavailable": 0}));
+    world.settle();
+    world.run_pods("n1");
+    set_image(&mut world, &key, "web:2");
+    world.settle();
+    for replicas in [i32::MAX - 1, i32::MAX] {
+        world.change(&key, |web| web["spec"]["replicas"] = json!(replicas));
+        let plan = world.plan(Controller::Deployment, &key);
+        world.apply(&plan);
+        for (_, set) in world.all("apps", "replicasets") {
+            assert_eq!(set["spec"]["replicas"], replicas);
+        }
+    }
+}
