@@ -1,7 +1,6 @@
 //! Endpoints and `EndpointSlices` of the Pods that a Service selects. Without a selector, users write the Endpoints.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use quilt_objects::place;
 use quilt_objects::select::LabelSelector;
@@ -10,10 +9,10 @@ use quilt_proto::Key;
 use serde_json::{Value, json};
 
 use super::mirroring;
-use super::slices::{Slice, Slices};
+use super::slices::{Group, Slices};
 use crate::deletion;
-use crate::object::{Object, Phase, map_selector};
-use crate::plan::Plan;
+use crate::object::{Object, Phase, PodFacts, map_selector};
+use crate::plan::{Plan, size};
 use crate::pods;
 use crate::view::{LoadError, ReconcileContext, View};
 
@@ -21,16 +20,23 @@ const SLICE_MAX: usize = 100;
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
+/// Endpoints with more than this would not fit into an object. They keep as many addresses as in Kubernetes, ready ones
+/// first, and say so with its annotation.
+const SUBSETS_BYTES_MAX: usize = 1_400 << 10;
+const TRUNCATED_ADDRESSES: usize = 1_000;
+const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
+
 /// A Pod that the Service selects.
-struct Member {
-    address: Value,
-    ip: String,
-    node: String,
-    target: Value,
+struct Member<'a> {
+    pod: &'a Object,
+    facts: &'a PodFacts,
+    hostname: Option<String>,
     ready: bool,
     serving: bool,
-    terminating: bool,
 }
+
+/// Members and the ports that they serve, by those ports as text: named target ports may differ from Pod to Pod.
+type Members<'a> = BTreeMap<String, (Value, Vec<Member<'a>>)>;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -50,8 +56,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
     if let Some(selector) = map_selector(place::get(&service.value, &["spec", "selector"])) {
         let groups = members(view, &service, &selector)?;
-        write_endpoints(&mut plan, view, &endpoints_key, &service, &groups, context)?;
+        // The slices first: large Endpoints alone fill a plan.
         write_slices(&mut plan, view, &service, &groups, context)?;
+        write_endpoints(&mut plan, view, &endpoints_key, &service, &groups, context)?;
     } else {
         mirroring::mirror(&mut plan, view, &endpoints_key, context)?;
     }
@@ -61,18 +68,15 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// The Service's members, grouped by ports: named target ports may differ from Pod to Pod.
-fn members(
-    view: &View<'_>,
-    service: &StoredObject,
-    selector: &LabelSelector,
-) -> Result<BTreeMap<String, (Value, Vec<Member>)>, LoadError> {
+fn members<'a>(view: &View<'a>, service: &StoredObject, selector: &LabelSelector) -> Result<Members<'a>, LoadError> {
     let publish_all = place::flag(&service.value, &["spec", "publishNotReadyAddresses"]);
     let ports = place::items(&service.value, &["spec", "ports"]);
     let by_name = ports.iter().any(|port| port.get("targetPort").is_some_and(Value::is_string));
     // Host names are needed for DNS, which has records of individual Pods only for headless Services.
     let headless = place::text_or_empty(&service.value, &["spec", "clusterIP"]) == "None";
-    let mut groups: BTreeMap<String, (Value, Vec<Member>)> = BTreeMap::new();
+    let mut groups = Members::new();
+    let numbered = resolve(ports, None);
+    let mut unnamed = Vec::new();
     let namespace = service.key.parts().namespace;
     for pod in view.cluster.pods_matching(namespace, selector) {
         let Some(facts) = pod.pod() else { continue };
@@ -83,40 +87,54 @@ fn members(
         if by_name && loaded.is_none() {
             continue;
         }
-        let ports = resolve(ports, loaded.as_ref().map(|pod| &pod.value));
-        let (_, members) = groups.entry(ports.to_string()).or_insert_with(|| (ports, Vec::new()));
-        let mut member = member(view, pod, publish_all);
-        if let Some(pod) = loaded.filter(|_| headless) {
+        let hostname = loaded.as_ref().filter(|_| headless).and_then(|pod| {
             let text = |field| place::text_or_empty(&pod.value, &["spec", field]);
-            if !text("hostname").is_empty() && text("subdomain") == service.key.parts().name {
-                place::set(&mut member.address, &["hostname"], text("hostname"));
-            }
+            (!text("hostname").is_empty() && text("subdomain") == service.name()).then(|| text("hostname").to_owned())
+        });
+        let serving = view.is_ready(pod);
+        let member =
+            Member { pod, facts, hostname, ready: (serving && pod.deletion.is_none()) || publish_all, serving };
+        if by_name {
+            let ports = resolve(ports, loaded.as_ref().map(|pod| &pod.value));
+            groups.entry(ports.to_string()).or_insert_with(|| (ports, Vec::new())).1.push(member);
+        } else {
+            unnamed.push(member);
         }
-        members.push(member);
+    }
+    if !unnamed.is_empty() {
+        groups.insert(numbered.to_string(), (numbered, unnamed));
     }
     for (_, members) in groups.values_mut() {
-        members.sort_by(|a, b| a.ip.cmp(&b.ip).then_with(|| a.target.to_string().cmp(&b.target.to_string())));
+        members.sort_by_key(|member| (&member.facts.ip, &member.pod.key));
     }
     Ok(groups)
 }
 
-fn member(view: &View<'_>, pod: &Arc<Object>, publish_all: bool) -> Member {
-    let facts = pod.pod().cloned().unwrap_or_default();
-    let target = json!({ "kind": "Pod", "namespace": pod.namespace(), "name": pod.name(), "uid": pod.uid });
-    let mut address = json!({ "ip": facts.ip, "targetRef": target });
-    if !facts.node.is_empty() {
-        place::set(&mut address, &["nodeName"], facts.node.as_str());
+impl Member<'_> {
+    /// Adds what an address of Endpoints and an endpoint of a slice have in common.
+    fn describe(&self, mut entry: Value) -> Value {
+        let Self { pod, facts, .. } = self;
+        let target = json!({ "kind": "Pod", "namespace": pod.namespace(), "name": pod.name(), "uid": pod.uid });
+        place::set(&mut entry, &["targetRef"], target);
+        if !facts.node.is_empty() {
+            place::set(&mut entry, &["nodeName"], facts.node.as_str());
+        }
+        if let Some(hostname) = &self.hostname {
+            place::set(&mut entry, &["hostname"], hostname.as_str());
+        }
+        entry
     }
-    let serving = view.is_ready(pod);
-    let terminating = pod.deletion.is_some();
-    Member {
-        address,
-        ip: facts.ip,
-        node: facts.node,
-        target,
-        ready: (serving && !terminating) || publish_all,
-        serving,
-        terminating,
+
+    fn address(&self) -> Value {
+        self.describe(json!({ "ip": self.facts.ip }))
+    }
+
+    fn endpoint(&self) -> Value {
+        let mut endpoint = self.describe(json!({ "addresses": [self.facts.ip] }));
+        let conditions =
+            json!({ "ready": self.ready, "serving": self.serving, "terminating": self.pod.deletion.is_some() });
+        place::set(&mut endpoint, &["conditions"], conditions);
+        endpoint
     }
 }
 
@@ -168,54 +186,64 @@ fn labels(service: &Value) -> serde_json::Map<String, Value> {
     labels
 }
 
+/// The subsets of Endpoints, with at most `most` addresses together.
+fn subsets(groups: &Members<'_>, mut most: usize) -> Vec<Value> {
+    let mut subsets = vec![json!({}); groups.len()];
+    for (list, ready) in [("addresses", true), ("notReadyAddresses", false)] {
+        for ((_, members), subset) in groups.values().zip(&mut subsets) {
+            // Terminating Pods are only ready where the Service publishes all addresses.
+            let shown =
+                members.iter().filter(|member| member.ready == ready && (ready || member.pod.deletion.is_none()));
+            let addresses: Vec<Value> = shown.take(most).map(Member::address).collect();
+            most -= addresses.len();
+            if !addresses.is_empty() {
+                place::set(subset, &[list], addresses);
+            }
+        }
+    }
+    let with_ports = |((ports, _), mut subset): (&(Value, _), Value)| {
+        subset.as_object().filter(|subset| !subset.is_empty())?;
+        if ports.as_array().is_some_and(|ports| !ports.is_empty()) {
+            place::set(&mut subset, &["ports"], ports.clone());
+        }
+        Some(subset)
+    };
+    groups.values().zip(subsets).filter_map(with_ports).collect()
+}
+
 fn write_endpoints(
     plan: &mut Plan,
     view: &View<'_>,
     key: &Key,
     service: &StoredObject,
-    groups: &BTreeMap<String, (Value, Vec<Member>)>,
+    groups: &Members<'_>,
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
-    let mut subsets = Vec::new();
-    for (ports, members) in groups.values() {
-        let pick = |ready: bool| -> Vec<Value> {
-            // Terminating Pods are only ready where the Service publishes all addresses.
-            let shown = |member: &&Member| member.ready == ready && (ready || !member.terminating);
-            let running = members.iter().filter(shown);
-            running.map(|member| member.address.clone()).collect()
-        };
-        let mut subset = json!({});
-        for (name, addresses) in [("addresses", pick(true)), ("notReadyAddresses", pick(false))] {
-            if !addresses.is_empty() {
-                place::set(&mut subset, &[name], addresses);
-            }
-        }
-        if subset.as_object().is_some_and(|subset| !subset.is_empty()) {
-            if ports.as_array().is_some_and(|ports| !ports.is_empty()) {
-                place::set(&mut subset, &["ports"], ports.clone());
-            }
-            subsets.push(subset);
-        }
-    }
+    let all = subsets(groups, usize::MAX);
+    let is_truncated = all.iter().map(size).sum::<usize>() > SUBSETS_BYTES_MAX;
+    let subsets = if is_truncated { subsets(groups, TRUNCATED_ADDRESSES) } else { all };
     let labels = labels(&service.value);
+    // Returns whether that changes anything.
+    let fill = |endpoints: &mut Value| {
+        let fields: [(&[&str], Option<Value>); 3] = [
+            (&["subsets"], (!subsets.is_empty()).then(|| subsets.into())),
+            (&["metadata", "labels"], (!labels.is_empty()).then(|| labels.into())),
+            (&["metadata", "annotations", OVER_CAPACITY], is_truncated.then(|| "truncated".into())),
+        ];
+        let is_changed = fields.iter().any(|(path, value)| place::get(endpoints, path) != value.as_ref());
+        fields.into_iter().for_each(|(path, value)| place::set_or_remove(endpoints, path, value));
+        is_changed
+    };
     let Some(mut endpoints) = view.load(key)? else {
         let parts = key.parts();
         let mut value = json!({ "metadata": context.new_metadata(parts.namespace, parts.name) });
-        if !labels.is_empty() {
-            place::set(&mut value, &["metadata", "labels"], labels);
-        }
-        if !subsets.is_empty() {
-            place::set(&mut value, &["subsets"], subsets);
-        }
+        fill(&mut value);
         plan.create(key.clone(), value);
         return Ok(());
     };
     // They may be of a time when the Service had no selector.
     mirroring::remove(plan, view, &endpoints, context.now)?;
-    let before = endpoints.value.clone();
-    place::set_or_remove(&mut endpoints.value, &["subsets"], (!subsets.is_empty()).then(|| subsets.into()));
-    place::set_or_remove(&mut endpoints.value, &["metadata", "labels"], (!labels.is_empty()).then(|| labels.into()));
-    if endpoints.value != before {
+    if fill(&mut endpoints.value) {
         plan.update(endpoints);
     }
     Ok(())
@@ -225,25 +253,23 @@ fn write_slices(
     plan: &mut Plan,
     view: &View<'_>,
     service: &StoredObject,
-    groups: &BTreeMap<String, (Value, Vec<Member>)>,
+    groups: &Members<'_>,
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
-    let slice = |ports: &Value, members: &[Member]| Slice {
+    let group = |ports: &Value, members: &[Member<'_>]| Group {
         address_type: "IPv4",
         ports: ports.clone(),
-        endpoints: members.iter().map(endpoint).collect(),
+        endpoints: members.iter().map(Member::endpoint).collect(),
     };
-    let mut wanted: Vec<Slice> = Vec::new();
-    for (ports, members) in groups.values() {
-        wanted.extend(members.chunks(SLICE_MAX).map(|chunk| slice(ports, chunk)));
-    }
+    let mut wanted: Vec<Group> = groups.values().map(|(ports, members)| group(ports, members)).collect();
     if wanted.is_empty() {
         // A Service without Pods has one empty slice, so that clients can tell it from one that was not reconciled yet.
-        wanted.push(slice(&json!([]), &[]));
+        wanted.push(group(&json!([]), &[]));
     }
     let parts = service.key.parts();
     let slices = Slices {
         manager: MANAGER,
+        capacity: SLICE_MAX,
         namespace: parts.namespace,
         service: parts.name,
         owner: pods::controller_reference("v1", "Service", &service.value),
@@ -251,19 +277,4 @@ fn write_slices(
         annotations: None,
     };
     slices.write(plan, view, wanted, context)
-}
-
-fn endpoint(member: &Member) -> Value {
-    let mut endpoint = json!({
-        "addresses": [member.ip],
-        "conditions": { "ready": member.ready, "serving": member.serving, "terminating": member.terminating },
-        "targetRef": member.target,
-    });
-    if !member.node.is_empty() {
-        place::set(&mut endpoint, &["nodeName"], member.node.as_str());
-    }
-    if let Some(hostname) = place::text(&member.address, &["hostname"]) {
-        place::set(&mut endpoint, &["hostname"], hostname);
-    }
-    endpoint
 }

@@ -10,7 +10,7 @@ use quilt_objects::well_known::LAST_APPLIED;
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
-use super::slices::{self, Slice, Slices};
+use super::slices::{self, Group, Slices};
 use crate::deletion;
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods;
@@ -45,14 +45,15 @@ pub(super) fn mirror(
     let parts = key.parts();
     let slices = Slices {
         manager: MANAGER,
+        capacity: ADDRESSES_MAX,
         namespace: parts.namespace,
         service: parts.name,
         owner: pods::controller_reference("v1", "Endpoints", &endpoints.value),
         labels,
         annotations: Some(annotations),
     };
-    let Mirrored { slices: wanted, invalid, surplus } = Mirrored::of(&endpoints.value);
-    slices.write(plan, view, wanted, context)?;
+    let Mirrored { groups, invalid, surplus } = Mirrored::of(&endpoints.value);
+    slices.write(plan, view, groups, context)?;
     if plan.writes.is_empty() {
         return Ok(());
     }
@@ -88,7 +89,7 @@ pub(super) fn remove(
 /// What the subsets of Endpoints become.
 #[derive(Default)]
 struct Mirrored {
-    slices: Vec<Slice>,
+    groups: Vec<Group>,
     /// Addresses that are none.
     invalid: usize,
     /// Addresses beyond the limit.
@@ -123,11 +124,8 @@ impl Mirrored {
                 endpoints.push(endpoint(address, is_ready));
             }
         }
-        for ((address_type, _), (ports, endpoints)) in groups {
-            let chunks = endpoints.chunks(ADDRESSES_MAX);
-            let slice = |chunk: &[Value]| Slice { address_type, ports: ports.clone(), endpoints: chunk.to_vec() };
-            mirrored.slices.extend(chunks.map(slice));
-        }
+        let group = |((address_type, _), (ports, endpoints))| Group { address_type, ports, endpoints };
+        mirrored.groups = groups.into_iter().map(group).collect();
         mirrored
     }
 }

@@ -1,5 +1,7 @@
 //! Endpoints of Services, and Service `default/kubernetes`.
 
+use quilt_objects::place;
+use quilt_proto::Key;
 use serde_json::{Value, json};
 
 use crate::reconcile::Controller;
@@ -190,4 +192,75 @@ fn endpoints_of_users_are_mirrored() {
     world.settle();
     let manager = &slices(&world)[0]["metadata"]["labels"]["endpointslice.kubernetes.io/managed-by"];
     assert_eq!((slices(&world).len(), manager), (1, &json!("endpointslice-controller.k8s.io")));
+}
+
+/// A Service with this many ready Pods, whose names end with `suffix`.
+fn large_service(pods: usize, suffix: &str) -> (World, Key) {
+    let mut world = World::new();
+    world.node("n1");
+    for number in 0..pods {
+        ready_pod(&mut world, &format!("web-{number}{suffix}"), &format!("10.1.{}.{}", number / 200, number % 200));
+    }
+    let service = World::key("", "services", "default", "web");
+    world.put(
+        &service,
+        json!({"spec": {"clusterIP": "10.96.0.5", "selector": {"app": "web"}, "ports": [{"port": 80}]}}),
+    );
+    world.settle();
+    (world, service)
+}
+
+fn ready_pod(world: &mut World, name: &str, ip: &str) {
+    let status = json!({"phase": "Running", "podIP": ip, "conditions": [{"type": "Ready", "status": "True"}]});
+    let pod = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"nodeName": "n1"}, "status": status});
+    world.put(&World::key("", "pods", "default", name), pod);
+}
+
+fn slice_lengths(world: &World) -> Vec<usize> {
+    let slices = world.all("discovery.k8s.io", "endpointslices");
+    let mut lengths: Vec<usize> = slices.iter().map(|(_, slice)| place::items(slice, &["endpoints"]).len()).collect();
+    lengths.sort_unstable();
+    lengths
+}
+
+/// A Pod that comes or goes changes one slice, wherever its address sorts. New ports change all, and empty ones go.
+#[test]
+fn endpoints_stay_in_their_slices() {
+    let (mut world, service) = large_service(250, "");
+    assert_eq!(slice_lengths(&world), [50, 100, 100]);
+    let changed_slices = |world: &mut World| {
+        let plan = world.plan(Controller::Endpoints, &service);
+        world.settle();
+        plan.writes.iter().filter(|write| write.key().parts().resource == "endpointslices").count()
+    };
+    ready_pod(&mut world, "first", "10.0.0.1");
+    assert_eq!((changed_slices(&mut world), slice_lengths(&world)), (1, vec![51, 100, 100]));
+    world.delete(&World::key("", "pods", "default", "web-0"));
+    assert_eq!((changed_slices(&mut world), slice_lengths(&world)), (1, vec![51, 99, 100]));
+    world.change(&service, |service| service["spec"]["ports"][0]["targetPort"] = json!(8080));
+    assert_eq!((changed_slices(&mut world), slice_lengths(&world)), (3, vec![50, 100, 100]));
+    for (pod, _) in world.all("", "pods") {
+        world.delete(&pod);
+    }
+    world.settle();
+    assert_eq!(slice_lengths(&world), [0]);
+}
+
+/// Endpoints that would not fit into an object are truncated, and say so. The slices have all Pods.
+#[test]
+fn endpoints_that_are_too_large_are_truncated() {
+    const PODS: usize = 2_600;
+    let (mut world, _) = large_service(PODS, &"x".repeat(240));
+    let listed = |world: &World| {
+        let endpoints = world.get(&World::key("", "endpoints", "default", "web")).expect("present");
+        let annotation = endpoints["metadata"]["annotations"]["endpoints.kubernetes.io/over-capacity"].clone();
+        (place::items(&endpoints["subsets"][0], &["addresses"]).len(), annotation)
+    };
+    assert_eq!(listed(&world), (1_000, json!("truncated")));
+    assert_eq!(slice_lengths(&world).iter().sum::<usize>(), PODS);
+    for (pod, _) in &world.all("", "pods")[1_001..] {
+        world.delete(pod);
+    }
+    world.settle();
+    assert_eq!(listed(&world), (1_001, Value::Null));
 }
