@@ -169,6 +169,10 @@ fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Resu
                 continue;
             }
         };
+        if view.cluster.get(&key).is_some_and(|cached| cached.uid == owner.uid && cached.deletion.is_none()) {
+            owners.exists = true;
+            continue;
+        }
         // From the whole state: most kinds are not cached.
         let found =
             view.load(&key)?.filter(|found| place::text_or_empty(&found.value, &["metadata", "uid"]) == owner.uid);
