@@ -26,10 +26,15 @@ pub(crate) struct World {
     pub(crate) cluster_ms: u64,
     pub(crate) urgency: Urgency,
     pub(crate) settings: Settings,
+    /// All writes so far, one for each revision.
+    pub(crate) history: Vec<Written>,
+    pub(crate) work: BTreeSet<Work>,
     revision: u64,
-    work: BTreeSet<Work>,
     later: BTreeMap<Work, Timestamp>,
 }
+
+/// A key and its new value, or `None` if it was deleted.
+pub(crate) type Written = (Key, Option<canonical::Canonical>);
 
 #[derive(Default)]
 pub(crate) struct Records(pub(crate) BTreeMap<Key, Record>);
@@ -60,8 +65,9 @@ impl World {
             cluster_ms: 0,
             urgency: Urgency::Normal,
             settings: Settings::default(),
-            revision: 0,
+            history: Vec::new(),
             work: BTreeSet::new(),
+            revision: 0,
             later: BTreeMap::new(),
         }
     }
@@ -89,6 +95,7 @@ impl World {
 
     fn store(&mut self, key: &Key, encoded: &canonical::Canonical) {
         self.revision += 1;
+        self.history.push((key.clone(), Some(encoded.clone())));
         let created = self.records.0.get(key).map_or(self.revision, |record| record.create_revision);
         let record = Record {
             create_revision: created,
@@ -112,6 +119,7 @@ impl World {
 
     pub(crate) fn delete(&mut self, key: &Key) {
         self.revision += 1;
+        self.history.push((key.clone(), None));
         let Some(record) = self.records.0.remove(key) else { return };
         let change = self.cluster.remove(key);
         let value: Value = serde_json::from_slice(&record.value).expect("json");
@@ -140,6 +148,10 @@ impl World {
 
     /// Reconciles without applying the plan.
     pub(crate) fn plan(&self, controller: Controller, key: &Key) -> Plan {
+        self.plan_with(controller, key, Entropy::new(u128::from(self.revision) << 64 | u128::from(self.now.0)))
+    }
+
+    pub(crate) fn plan_with(&self, controller: Controller, key: &Key, entropy: Entropy) -> Plan {
         let view = View {
             cluster: &self.cluster,
             source: &self.records,
@@ -148,23 +160,51 @@ impl World {
             scaling: &self.scaling,
             urgency: self.urgency,
         };
-        let mut context = ReconcileContext {
-            now: self.now,
-            cluster_ms: self.cluster_ms,
-            entropy: Entropy::new(u128::from(self.revision) << 64 | u128::from(self.now.0)),
-        };
+        let mut context = ReconcileContext { now: self.now, cluster_ms: self.cluster_ms, entropy };
         controller.reconcile(&view, key, &mut context).expect("readable")
     }
 
-    /// Applies a plan as the state machine would: all or nothing.
+    /// Applies a plan whose compares have to hold.
     pub(crate) fn apply(&mut self, plan: &Plan) {
+        assert!(self.commit(plan), "a compare fails:\n{plan}");
+    }
+
+    /// Applies a plan if its compares hold, as the state machine does. Returns whether they do.
+    pub(crate) fn commit(&mut self, plan: &Plan) -> bool {
         let txn = plan.txn();
-        for wanted in &txn.compares {
+        let holds = txn.compares.iter().all(|wanted| {
             let key = Key::from_bytes(wanted.key.clone()).expect("a key");
             let found = self.records.0.get(&key).map_or(0, |record| record.mod_revision);
-            assert_eq!(wanted.condition, Some(compare::Condition::ModRevision(found)), "compare on {key:?}");
+            wanted.condition == Some(compare::Condition::ModRevision(found))
+        });
+        if holds {
+            self.write(&txn);
         }
-        self.write(&txn);
+        holds
+    }
+
+    /// Repeats the writes of another world, as a watch delivers them.
+    pub(crate) fn replay(&mut self, writes: &[Written]) {
+        for (key, value) in writes {
+            match value {
+                Some(value) => self.store(key, value),
+                None => self.delete(key),
+            }
+        }
+    }
+
+    /// What a new leader knows after it has listed all records.
+    pub(crate) fn listed(&self) -> Self {
+        let mut world = Self {
+            records: Records(self.records.0.clone()),
+            now: self.now,
+            cluster_ms: self.cluster_ms,
+            revision: self.revision,
+            ..Self::new()
+        };
+        world.heartbeats.gained(self.cluster_ms);
+        world.restart();
+        world
     }
 
     /// Makes the writes of a transaction, whatever its compares say.
@@ -238,14 +278,18 @@ impl World {
         self.settle_with(|_| {});
     }
 
-    /// Lets time pass, with heartbeats of `alive`.
+    /// Lets time pass, with heartbeats of `alive`, and reconciles.
     pub(crate) fn pass(&mut self, seconds: u64, alive: &[&str]) {
+        self.pass_time(seconds, alive);
+        self.settle();
+    }
+
+    pub(crate) fn pass_time(&mut self, seconds: u64, alive: &[&str]) {
         self.now = self.now.plus_secs(seconds);
         self.cluster_ms += seconds * 1000;
         for node in alive {
             self.heartbeats.beat("c", node, self.cluster_ms, self.now.0).expect("leads");
         }
-        self.settle();
     }
 
     /// A ready node of a Quilt agent.

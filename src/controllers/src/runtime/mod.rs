@@ -8,6 +8,8 @@ mod charges;
 mod metrics;
 mod queue;
 mod runner;
+#[cfg(test)]
+mod simulation;
 
 use std::future::Future;
 use std::sync::Arc;

@@ -4,7 +4,6 @@ use quilt_proto::Key;
 use serde_json::{Value, json};
 
 use super::job::{end, running};
-use super::mutants::commit;
 use super::status;
 use crate::reconcile::Controller;
 use crate::world::{START, World};
@@ -132,7 +131,7 @@ fn a_time_has_one_job() {
     assert!(stale.creates_objects());
     world.restart();
     world.settle();
-    assert!(!commit(&mut world, &stale));
+    assert!(!world.commit(&stale));
     assert_eq!(jobs(&world), [name(10)]);
     world.delete(&World::key("batch", "jobs", "default", &name(10)));
     world.restart();

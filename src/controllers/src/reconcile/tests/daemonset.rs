@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
-use super::mutants::commit;
 use super::{revision_numbers, set_image, status};
 use crate::entropy::Entropy;
 use crate::reconcile::Controller;
@@ -228,7 +227,7 @@ fn random_histories_keep_one_pod_on_each_node() {
             if below(3) == 0
                 && let Some(plan) = late.pop()
             {
-                commit(&mut world, &plan);
+                world.commit(&plan);
                 check(&world, &format!("seed {seed}, step {step}, late"));
             }
         }

@@ -3,7 +3,6 @@
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
-use super::mutants::commit;
 use super::{deployment, status};
 use crate::reconcile::Controller;
 use crate::world::World;
@@ -56,12 +55,12 @@ fn two_drains_do_not_use_the_same_disruption() {
         drain(&mut world, node);
     }
     let plans = nodes.each_ref().map(|node| world.plan(Controller::Node, node));
-    assert!(commit(&mut world, &plans[0]));
+    assert!(world.commit(&plans[0]));
     assert_eq!(terminating(&world), 1);
     let spent = status(&world, &key);
     assert_eq!(spent["disruptionsAllowed"], 0);
     assert_eq!(spent["disruptedPods"].as_object().expect("a map").len(), 1);
-    assert!(!commit(&mut world, &plans[1]), "what it was decided on has changed");
+    assert!(!world.commit(&plans[1]), "what it was decided on has changed");
     world.settle();
     assert_eq!(terminating(&world), 1);
     assert_eq!(status(&world, &key)["disruptionsAllowed"], 0);

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::job::{end, job, running};
-use super::mutants::commit;
 use super::status;
 use crate::entropy::Entropy;
 use crate::reconcile::Controller;
@@ -70,7 +69,7 @@ fn every_pod_is_counted_once() {
                     check(&world);
                 }
             }
-            commit(&mut world, &stale);
+            world.commit(&stale);
             check(&world);
             let conditions = status(&world, &key)["conditions"].clone();
             let is_final =

@@ -1,6 +1,5 @@
 //! A planted bug: a controller that acts on a stale view. It is caught by how many Pods there are.
 
-use quilt_proto::{Key, compare};
 use serde_json::json;
 
 use super::{active, deployment, workload};
@@ -13,19 +12,6 @@ const SEEDS: u64 = 12;
 
 /// Commits a plan. Whether it was applied.
 type Commit = fn(&mut World, &Plan) -> bool;
-
-/// Applies a plan if its compares still hold, as the state machine does.
-pub(super) fn commit(world: &mut World, plan: &Plan) -> bool {
-    let holds = plan.txn().compares.iter().all(|wanted| {
-        let key = Key::from_bytes(wanted.key.clone()).expect("a key");
-        let found = world.records.0.get(&key).map_or(0, |record| record.mod_revision);
-        wanted.condition == Some(compare::Condition::ModRevision(found))
-    });
-    if holds {
-        world.apply(plan);
-    }
-    holds
-}
 
 /// The planted bug: the plan's compares are ignored.
 fn commit_stale(world: &mut World, plan: &Plan) -> bool {
@@ -67,7 +53,7 @@ fn too_many(seed: u64, commit: Commit) -> Option<(usize, i64)> {
 #[test]
 fn a_paused_controller_creates_nothing_twice() {
     for seed in 0..SEEDS {
-        assert_eq!(too_many(seed, commit), None, "seed {seed}");
+        assert_eq!(too_many(seed, World::commit), None, "seed {seed}");
     }
 }
 

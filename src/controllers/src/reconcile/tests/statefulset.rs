@@ -3,7 +3,6 @@
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
-use super::mutants::commit;
 use super::{revision_numbers, set_image, status};
 use crate::reconcile::Controller;
 use crate::world::World;
@@ -300,7 +299,7 @@ fn random_histories_keep_one_pod_for_each_ordinal() {
                 && let Some(plan) = late.pop()
             {
                 let before = world.all("", "pods");
-                commit(&mut world, &plan);
+                world.commit(&plan);
                 check_step(&world, &key, &before, &format!("seed {seed}, step {step}, late"));
             }
         }

@@ -1,0 +1,175 @@
+//! [`Invariants`]: what has to hold after every transaction; and [`at_rest`], what has to hold in the end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use quilt_proto::Key;
+use serde_json::Value;
+
+use super::environment::{COMPLETIONS, Environment, GUARDED, MIN_AVAILABLE, PARALLELISM, app, key, pods};
+use crate::object::{Object, Phase};
+use crate::reconcile::job;
+use crate::world::World;
+
+#[derive(Debug)]
+pub(super) struct Violation {
+    pub(super) rule: &'static str,
+    pub(super) detail: String,
+}
+
+fn require(holds: bool, rule: &'static str, detail: impl FnOnce() -> String) -> Result<(), Violation> {
+    if holds { Ok(()) } else { Err(Violation { rule, detail: detail() }) }
+}
+
+/// The Pods of an application that have not ended and are not being deleted.
+fn active<'a>(state: &'a World, name: &'a str) -> impl Iterator<Item = &'a Arc<Object>> {
+    pods(state).filter(move |pod| app(pod) == name && pod.is_active_pod())
+}
+
+fn ready(state: &World, name: &str) -> usize {
+    active(state, name).filter(|pod| pod.pod().is_some_and(|facts| facts.ready_since.is_some())).count()
+}
+
+fn number(value: &Value) -> usize {
+    usize::try_from(value.as_u64().unwrap_or_default()).expect("small")
+}
+
+fn object(state: &World, resource: &str, name: &str) -> Value {
+    state.get(&key(resource, name)).expect("nobody deletes it")
+}
+
+#[derive(Default)]
+pub(super) struct Invariants {
+    /// The most Pods that the Deployment may have. After it is scaled down, the old bound holds until all its sets
+    /// have shrunk to the new one.
+    web_pods_max: usize,
+    /// The uids of all Pods that the Job has ever had.
+    job_pods: BTreeSet<String>,
+    /// The uids of all Jobs that the CronJob has ever had, by their name, which stands for a scheduled time.
+    cron_jobs: BTreeMap<Key, String>,
+    /// The most Pods with a disruption budget that were ever ready.
+    guarded_ready: usize,
+}
+
+impl Invariants {
+    /// Checks the state after the transaction with these revisions.
+    pub(super) fn check(
+        &mut self,
+        state: &World,
+        environment: &Environment,
+        revisions: Range<usize>,
+    ) -> Result<(), Violation> {
+        let written = &state.history[revisions];
+        let writes = |resource: &str| written.iter().any(|(key, _)| key.parts().resource == resource);
+        self.surge(state, environment)?;
+        one_pod_per_ordinal(environment)?;
+        one_daemon_per_node(state)?;
+        self.counted_once(state)?;
+        if writes("jobs") {
+            self.one_job_per_time(state)?;
+        }
+        quota(state, environment)?;
+        self.budget(state)
+    }
+
+    fn surge(&mut self, state: &World, environment: &Environment) -> Result<(), Violation> {
+        let (pods, bound) = (active(state, "web").count(), environment.web_replicas + environment.surge);
+        if self.web_pods_max > bound && pods <= bound {
+            let sets = state.all("apps", "replicasets");
+            let sets = sets.iter().filter(|(_, set)| set["metadata"]["labels"]["app"] == "web");
+            let possible = |(_, set): &(Key, Value)| {
+                let own = state.cluster.pods_of(set["metadata"]["uid"].as_str().expect("a uid"));
+                number(&set["spec"]["replicas"]).max(own.filter(|pod| pod.is_active_pod()).count())
+            };
+            if sets.map(possible).sum::<usize>() <= bound {
+                self.web_pods_max = bound;
+            }
+        }
+        self.web_pods_max = self.web_pods_max.max(bound);
+        require(pods <= self.web_pods_max, "created Pods are at most the desired ones and the surge", || {
+            format!("{pods} Pods, at most {}", self.web_pods_max)
+        })
+    }
+
+    fn counted_once(&mut self, state: &World) -> Result<(), Violation> {
+        let own = || pods(state).filter(|pod| app(pod) == "sum");
+        self.job_pods.extend(own().map(|pod| pod.uid.clone()));
+        let released = self.job_pods.len() - own().filter(|pod| job::is_tracked(pod)).count();
+        let status = &object(state, "jobs", "sum")["status"];
+        let counted = number(&status["succeeded"]) + number(&status["failed"]);
+        require(counted == released, "a Job counts each Pod once", || format!("{released} Pods: {status}"))?;
+        let running = active(state, "sum").count();
+        require(running <= PARALLELISM, "a Job keeps to its parallelism", || format!("{running} Pods"))
+    }
+
+    fn one_job_per_time(&mut self, state: &World) -> Result<(), Violation> {
+        let mut unfinished = 0;
+        for job in state.cluster.resource("batch", "jobs", "default").filter(|job| job.controller().is_some()) {
+            let first = self.cron_jobs.entry(job.key.clone()).or_insert_with(|| job.uid.clone());
+            require(*first == job.uid, "a CronJob has one Job for each time", || job.name().to_owned())?;
+            unfinished += usize::from(!job::is_finished(&object(state, "jobs", job.name())));
+        }
+        require(unfinished <= 1, "Jobs that must not be concurrent are not", || format!("{unfinished} Jobs"))
+    }
+
+    fn budget(&mut self, state: &World) -> Result<(), Violation> {
+        let ready = ready(state, "guarded");
+        self.guarded_ready = self.guarded_ready.max(ready);
+        require(ready >= self.guarded_ready.min(MIN_AVAILABLE), "a disruption budget is kept", || {
+            format!("{ready} Pods are ready")
+        })
+    }
+}
+
+/// Counts what really runs, also on silent nodes, whose Pods may be gone.
+fn one_pod_per_ordinal(environment: &Environment) -> Result<(), Violation> {
+    let mut nodes = BTreeMap::new();
+    for process in environment.processes.values().filter(|process| process.pod.parts().name.starts_with("db-")) {
+        let other = nodes.insert(&process.pod, &process.node);
+        require(other.is_none(), "one Pod runs for each ordinal", || {
+            format!("{:?} on {other:?} and {}", process.pod, process.node)
+        })?;
+    }
+    Ok(())
+}
+
+fn one_daemon_per_node(state: &World) -> Result<(), Violation> {
+    let mut nodes = BTreeSet::new();
+    for facts in active(state, "log").filter_map(|pod| pod.pod()) {
+        let node = facts.only_node.as_deref().unwrap_or(&facts.node);
+        require(nodes.insert(node), "a DaemonSet has one Pod on each node", || node.to_owned())?;
+    }
+    Ok(())
+}
+
+/// A Pod counts until it has ended or its grace period is over.
+fn quota(state: &World, environment: &Environment) -> Result<(), Violation> {
+    let counts = |pod: &&Arc<Object>| {
+        pod.pod().is_some_and(|facts| facts.phase < Phase::Succeeded) && pod.deletion.is_none_or(|end| end > state.now)
+    };
+    let (used, most) = (pods(state).filter(counts).count(), environment.pods_max);
+    require(used <= most, "a quota is kept", || format!("{used} Pods, at most {most}"))
+}
+
+/// All Pods that should exist are ready and have the newest template, there are no others, and the Job is complete.
+pub(super) fn at_rest(state: &World, environment: &Environment) -> Result<(), Violation> {
+    const RULE: &str = "a healed cluster comes to rest";
+    for (resource, name, desired) in [
+        ("deployments", "web", environment.web_replicas),
+        ("deployments", "guarded", GUARDED),
+        ("statefulsets", "db", environment.db_replicas),
+        ("daemonsets", "log", environment.nodes.len()),
+    ] {
+        let owner = object(state, resource, name);
+        let image = |spec: &Value| spec["containers"][0]["image"].clone();
+        let own: Vec<Value> =
+            pods(state).filter(|pod| app(pod) == name).filter_map(|pod| state.get(&pod.key)).collect();
+        let is_updated = own.iter().all(|pod| image(&pod["spec"]) == image(&owner["spec"]["template"]["spec"]));
+        let is_done = is_updated && ready(state, name) == desired && own.len() == desired;
+        require(is_done, RULE, || format!("{name} has {} Pods and wants {desired}: {}", own.len(), owner["status"]))?;
+    }
+    let job = object(state, "jobs", "sum");
+    let is_complete = job::is_finished(&job) && number(&job["status"]["succeeded"]) == COMPLETIONS;
+    require(is_complete, RULE, || job["status"].to_string())
+}

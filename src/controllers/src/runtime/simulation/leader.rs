@@ -1,0 +1,83 @@
+//! [`Leader`]: the controllers of one leadership, with the product's queue and a cache that lags.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use quilt_objects::timestamp::Timestamp;
+use quilt_proto::Revision;
+use tokio::time::Instant;
+
+use super::Random;
+use crate::plan::Plan;
+use crate::route::Work;
+use crate::runtime::queue::Queue;
+use crate::world::{START, World};
+
+pub(super) struct Leader {
+    cache: World,
+    /// Transactions that the cache has.
+    seen: usize,
+    queue: Queue,
+    proposals: Vec<(Work, Plan)>,
+    /// What the queue takes for [`START`].
+    start: Instant,
+}
+
+impl Leader {
+    /// Lists the state after `seen` transactions.
+    pub(super) fn new(state: &World, seen: usize) -> Self {
+        Self { cache: state.listed(), seen, queue: Queue::default(), proposals: Vec::new(), start: Instant::now() }
+    }
+
+    fn instant(&self, at: Timestamp) -> Instant {
+        self.start + Duration::from_millis(at.0.saturating_sub(START.0))
+    }
+
+    /// Lets time pass, with heartbeats of these nodes.
+    pub(super) fn pass(&mut self, seconds: u64, nodes: &[&str]) {
+        self.cache.pass_time(seconds, nodes);
+    }
+
+    /// Receives up to `most` transactions.
+    pub(super) fn watch(&mut self, state: &World, log: &[Range<usize>], most: usize) {
+        for revisions in log[self.seen..].iter().take(most) {
+            self.cache.replay(&state.history[revisions.clone()]);
+            self.seen += 1;
+        }
+    }
+
+    /// Reconciles the next key, and proposes what that writes.
+    pub(super) fn reconcile(&mut self, random: &mut Random) {
+        for work in std::mem::take(&mut self.cache.work) {
+            self.queue.push(work);
+        }
+        let Some(work) = self.queue.pop(self.instant(self.cache.now), self.cache.cluster.revision()) else { return };
+        let plan = self.cache.plan_with(work.0, &work.1, random.entropy());
+        if let Some(at) = plan.requeue_at {
+            self.queue.push_at(work.clone(), self.instant(at));
+        }
+        if plan.writes.is_empty() {
+            self.settle(work, &plan, Some(self.cache.cluster.revision()));
+        } else {
+            self.proposals.push((work, plan));
+        }
+    }
+
+    /// Any of the proposals. To be followed by [`Leader::settle`].
+    pub(super) fn take_proposal(&mut self, random: &mut Random) -> Option<(Work, Plan)> {
+        (!self.proposals.is_empty()).then(|| self.proposals.swap_remove(random.below(self.proposals.len())))
+    }
+
+    /// `applied` is the revision after the plan, or `None` if it was rejected.
+    pub(super) fn settle(&mut self, work: Work, plan: &Plan, applied: Option<Revision>) {
+        let Some(revision) = applied else { return self.queue.failed(&work, self.instant(self.cache.now)) };
+        self.queue.wrote(&work, revision);
+        if plan.more {
+            self.queue.push(work);
+        }
+    }
+
+    pub(super) fn into_proposals(self) -> impl Iterator<Item = Plan> {
+        self.proposals.into_iter().map(|(_, plan)| plan)
+    }
+}

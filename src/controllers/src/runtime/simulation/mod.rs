@@ -1,0 +1,202 @@
+//! A simulation of all controllers in one cluster, in virtual time, from one seed.
+//!
+//! The leader's watch lags, its transactions are committed late and in any order, it is paused, and it is replaced at any
+//! moment. What a former leader has proposed is still committed if its compares hold, although the product would refuse
+//! it. Meanwhile users scale, update, drain and delete, and nodes fall silent. [`Invariants`] are checked after every
+//! transaction. In the end all faults are healed, and everything has to run.
+
+mod environment;
+mod invariants;
+mod leader;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use self::environment::Environment;
+use self::invariants::{Invariants, Violation};
+use self::leader::Leader;
+use crate::entropy::Entropy;
+use crate::plan::Plan;
+use crate::world::World;
+
+/// Seeds of every test run, and of a long one.
+const SEEDS: u64 = 6;
+const MANY_SEEDS: u64 = 100;
+/// Stretches of one world under faults. In each the leader has another pace.
+const PHASES: u32 = 60;
+const STEPS: u32 = 50;
+/// Rounds of ten seconds in which a healed world has to come to rest.
+const HEALING_ROUNDS: u32 = 200;
+
+struct Random(Entropy);
+
+impl Random {
+    fn below(&mut self, bound: usize) -> usize {
+        let number = u64::from_str_radix(&self.0.hex(), 16).expect("a number");
+        usize::try_from(number % bound as u64).expect("below the bound")
+    }
+
+    fn one<T: Clone>(&mut self, items: &[T]) -> Option<T> {
+        (!items.is_empty()).then(|| items[self.below(items.len())].clone())
+    }
+
+    fn entropy(&mut self) -> Entropy {
+        Entropy::new(uuid::Uuid::parse_str(&self.0.uid()).expect("a uid").as_u128())
+    }
+}
+
+/// Commits a plan. Returns whether it was applied.
+type Commit = fn(&mut World, &Plan) -> bool;
+
+/// What has happened. A run without it would prove nothing.
+#[derive(Debug, Default)]
+struct Counts {
+    leaders: u32,
+    applied: u32,
+    rejected: u32,
+    /// Plans of former leaders that were applied.
+    late: u32,
+    /// Plans that a quota has cut short.
+    refused: u32,
+}
+
+struct Simulation<'a> {
+    random: Random,
+    /// The replicated state.
+    state: World,
+    /// The revisions of each transaction, counted from zero.
+    log: Vec<Range<usize>>,
+    leader: Leader,
+    /// Proposals of former leaders.
+    late: Vec<Plan>,
+    environment: Environment,
+    invariants: Invariants,
+    commit: Commit,
+    counts: &'a mut Counts,
+}
+
+impl<'a> Simulation<'a> {
+    fn new(seed: u64, commit: Commit, counts: &'a mut Counts) -> Self {
+        let mut random = Random(Entropy::new(u128::from(seed)));
+        let mut state = World::new();
+        let environment = Environment::new(&mut state, &mut random);
+        let log = Vec::from([Range { start: 0, end: state.history.len() }]);
+        let leader = Leader::new(&state, log.len());
+        let invariants = Invariants::default();
+        Self { random, state, log, leader, late: Vec::new(), environment, invariants, commit, counts }
+    }
+
+    fn run(mut self) -> Result<(), Violation> {
+        for _ in 0..PHASES {
+            let (is_paused, is_lagging) = (self.random.below(8) == 0, self.random.below(4) == 0);
+            for _ in 0..STEPS {
+                match self.random.below(200) {
+                    0 => self.replace_leader(),
+                    1..=4 => self.commit_late(),
+                    5..=10 => self.environment.disturb(&mut self.state, &mut self.random),
+                    seconds @ 11..=18 => self.pass(3 * (seconds as u64 - 11) + 1),
+                    19..=69 => self.environment.work(&mut self.state, &mut self.random),
+                    _ if is_paused => {}
+                    70..=109 if !is_lagging => self.leader.watch(&self.state, &self.log, 1 + self.random.below(4)),
+                    110..=139 => self.commit_proposal(),
+                    _ => (0..3).for_each(|_| self.leader.reconcile(&mut self.random)),
+                }
+                self.check()?;
+            }
+        }
+        self.heal()
+    }
+
+    /// Ends the transaction that the last step has written, if it has, and checks the state after it.
+    fn check(&mut self) -> Result<(), Violation> {
+        let revisions = self.log.last().map_or(0, |last| last.end)..self.state.history.len();
+        if !revisions.is_empty() {
+            self.invariants.check(&self.state, &self.environment, revisions.clone())?;
+            self.log.push(revisions);
+        }
+        Ok(())
+    }
+
+    fn replace_leader(&mut self) {
+        let former = std::mem::replace(&mut self.leader, Leader::new(&self.state, self.log.len()));
+        self.late.extend(former.into_proposals());
+        self.counts.leaders += 1;
+    }
+
+    fn commit_proposal(&mut self) {
+        let Some((work, plan)) = self.leader.take_proposal(&mut self.random) else { return };
+        let is_applied = (self.commit)(&mut self.state, &plan);
+        *(if is_applied { &mut self.counts.applied } else { &mut self.counts.rejected }) += 1;
+        self.counts.refused += u32::from(plan.refusal.is_some());
+        self.leader.settle(work, &plan, is_applied.then(|| self.state.cluster.revision()));
+    }
+
+    fn commit_late(&mut self) {
+        if !self.late.is_empty() {
+            let plan = self.late.swap_remove(self.random.below(self.late.len()));
+            self.counts.late += u32::from((self.commit)(&mut self.state, &plan));
+        }
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        self.state.pass_time(seconds, &[]);
+        self.leader.pass(seconds, &self.environment.living_nodes());
+    }
+
+    fn heal(&mut self) -> Result<(), Violation> {
+        self.environment.heal(&mut self.state);
+        self.check()?;
+        for _ in 0..HEALING_ROUNDS {
+            self.pass(10);
+            for _ in 0..STEPS {
+                self.environment.work(&mut self.state, &mut self.random);
+                self.check()?;
+                self.leader.watch(&self.state, &self.log, usize::MAX);
+                self.leader.reconcile(&mut self.random);
+                self.commit_proposal();
+                self.check()?;
+            }
+            if invariants::at_rest(&self.state, &self.environment).is_ok() {
+                break;
+            }
+        }
+        invariants::at_rest(&self.state, &self.environment)
+    }
+}
+
+fn run_worlds(seeds: Range<u64>) {
+    let mut counts = Counts::default();
+    for seed in seeds {
+        if let Err(Violation { rule, detail }) = Simulation::new(seed, World::commit, &mut counts).run() {
+            panic!("seed {seed} breaks the rule \"{rule}\": {detail}");
+        }
+    }
+    println!("{counts:?}");
+    let Counts { leaders, applied, rejected, late, refused } = counts;
+    assert!([leaders, applied, rejected, late, refused].iter().all(|count| *count > 0), "{counts:?}");
+}
+
+/// No invariant is broken at any revision, and every world comes to rest.
+#[test]
+fn controllers_keep_their_invariants_under_faults() {
+    run_worlds(0..SEEDS);
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn many_more_worlds_hold() {
+    run_worlds(SEEDS..MANY_SEEDS);
+}
+
+/// A planted bug: transactions are applied whatever their compares say. Several rules catch it.
+#[test]
+fn ignored_compares_are_caught() {
+    let blindly: Commit = |state, plan| {
+        state.write(&plan.txn());
+        true
+    };
+    let run = |seed| Simulation::new(seed, blindly, &mut Counts::default()).run().expect_err("a violation").rule;
+    let rules: BTreeSet<&str> = (0..SEEDS).map(run).collect();
+    println!("{rules:?}");
+    assert!(rules.len() > 1, "{rules:?}");
+}
