@@ -12,6 +12,7 @@ mod field_error;
 mod job_policy;
 pub(crate) mod pod;
 pub(crate) mod policy;
+mod scheduling;
 pub(crate) mod service;
 pub(crate) mod workload;
 

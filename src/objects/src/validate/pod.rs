@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{FieldError, Path, invalid, labels, not_negative, one_of, port_number, required_text};
+use super::{FieldError, Path, invalid, labels, not_negative, one_of, port_number, required_text, scheduling};
 use crate::hooks::CONTAINER_LISTS;
 use crate::names;
 use crate::place;
@@ -87,8 +87,7 @@ fn pod_spec(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
             invalid(errors, &at.child(key), text, rule(text));
         }
     }
-    tolerations(spec, &at.child("tolerations"), errors);
-    spread_constraints(spec, &at.child("topologySpreadConstraints"), errors);
+    scheduling::rules(spec, at, errors);
 }
 
 fn volumes<'a>(spec: &'a Value, at: &Path, errors: &mut Vec<FieldError>) -> BTreeSet<&'a str> {
@@ -390,54 +389,13 @@ fn is_counted(resource: &str) -> bool {
     resource.contains('/') && !resource.starts_with("kubernetes.io/")
 }
 
-fn tolerations(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    for (index, toleration) in place::items(spec, &["tolerations"]).iter().enumerate() {
-        let at = at.index(index);
-        let key = place::text_or_empty(toleration, &["key"]);
-        let operator = place::text_or_empty(toleration, &["operator"]);
-        let value = place::text_or_empty(toleration, &["value"]);
-        if !key.is_empty() {
-            invalid(errors, &at.child("key"), key, names::qualified_name(key));
-        } else if operator != "Exists" {
-            let detail = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
-            errors.push(FieldError::invalid(&at.child("operator"), &operator.into(), detail));
-        }
-        one_of(toleration, "operator", &["Equal", "Exists"], &at, errors);
-        if operator == "Exists" && !value.is_empty() {
-            let detail = "value must be empty when `operator` is 'Exists'";
-            errors.push(FieldError::invalid(&at.child("operator"), &value.into(), detail));
-        }
-        one_of(toleration, "effect", &["NoExecute", "NoSchedule", "PreferNoSchedule"], &at, errors);
-        if place::get(toleration, &["tolerationSeconds"]).is_some()
-            && place::text_or_empty(toleration, &["effect"]) != "NoExecute"
-        {
-            let detail = "effect must be 'NoExecute' when `tolerationSeconds` is set";
-            let effect = place::text_or_empty(toleration, &["effect"]);
-            errors.push(FieldError::invalid(&at.child("effect"), &effect.into(), detail));
-        }
-    }
-}
-
-fn spread_constraints(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    for (index, constraint) in place::items(spec, &["topologySpreadConstraints"]).iter().enumerate() {
-        let at = at.index(index);
-        let skew = place::int(constraint, &["maxSkew"]).unwrap_or(0);
-        if skew <= 0 {
-            errors.push(FieldError::invalid(&at.child("maxSkew"), &skew.into(), "must be greater than zero"));
-        }
-        required_text(constraint, "topologyKey", &at, errors);
-        if required_text(constraint, "whenUnsatisfiable", &at, errors).is_some() {
-            one_of(constraint, "whenUnsatisfiable", &["DoNotSchedule", "ScheduleAnyway"], &at, errors);
-        }
-    }
-}
-
 const UPDATE_FORBIDDEN: &str = "pod updates may not change fields other than \
     `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only \
     additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was \
     previously negative)";
 
-/// Only images, the deadline and additional tolerations of a Pod can change.
+/// Only images, the deadline and additional tolerations of a Pod can change. While it has scheduling gates, its
+/// choice of nodes can also be narrowed.
 pub(crate) fn pod_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     let (Some(new_spec), Some(old_spec)) = (new.get("spec"), old.get("spec")) else { return };
     if new_spec == old_spec {
@@ -483,6 +441,14 @@ pub(crate) fn pod_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>)
         errors.push(FieldError::forbidden(&at.child("schedulingGates"), &detail));
     }
     place::keep(&mut checked, old_spec, &["schedulingGates"]);
+    if !gates.is_empty() {
+        scheduling::narrowed(new_spec, old_spec, &at, errors);
+        place::keep(&mut checked, old_spec, &["nodeSelector"]);
+        let of_pods = |spec| ["podAffinity", "podAntiAffinity"].map(|rule| place::get(spec, &["affinity", rule]));
+        if of_pods(new_spec) == of_pods(old_spec) {
+            place::keep(&mut checked, old_spec, &["affinity"]);
+        }
+    }
     if checked != *old_spec {
         errors.push(FieldError::forbidden(&at, UPDATE_FORBIDDEN));
     }

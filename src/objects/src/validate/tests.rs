@@ -2,6 +2,7 @@
 
 mod autoscaling;
 mod batch;
+mod scheduling;
 
 use serde_json::{Value, json};
 
