@@ -1,4 +1,4 @@
-//! One turn of the scheduler: it decides some Pods, one on what the other leaves, and writes all decisions together.
+//! One turn of the scheduler: it decides some Pods, one on what the other leaves, and writes the decisions in batches.
 
 use std::sync::atomic::Ordering;
 
@@ -15,9 +15,11 @@ use crate::preempt::budgets::Budgets;
 use crate::preempt::{Eviction, Preemption};
 use crate::runtime::runner::{READ_DEADLINE, Runner};
 
-/// Limits of one turn: Pods, and bytes of a transaction.
+/// Limits of one batch: Pods, and bytes of its transaction.
 const BATCH_PODS: usize = 200;
 const BATCH_BYTES: usize = 512 << 10;
+/// Batches of one turn. The snapshot takes no changes until it ends.
+const BATCHES: usize = 8;
 
 /// What was decided.
 #[derive(Default)]
@@ -27,9 +29,12 @@ struct Decisions {
     evictions: Vec<(Pod, Eviction, String)>,
     evicted: Batch,
     refused: Vec<Refused>,
-    /// The Pods that the snapshot shows as if the decisions had been written, as they were before.
-    assumed: Vec<(Key, Pod)>,
-    /// The budgets before the first eviction.
+}
+
+/// What the snapshot showed before it was changed as if the decisions of a turn had been written.
+#[derive(Default)]
+struct Assumed {
+    pods: Vec<(Key, Pod)>,
     budgets: Option<Budgets>,
 }
 
@@ -42,7 +47,7 @@ struct Refused {
 }
 
 impl Runner {
-    /// Decides a batch of Pods and writes the decisions.
+    /// Decides Pods and writes the decisions.
     pub(super) async fn turn(&mut self) -> Result<(), RunnerError> {
         let keys = self.queue.pop(BATCH_PODS, Instant::now());
         if keys.is_empty() {
@@ -50,23 +55,61 @@ impl Runner {
         }
         let newest = self.shared.replica.read(Consistency::Stale, READ_DEADLINE).await?;
         let view = newest.at(self.reached)?;
+        let mut assumed = Assumed::default();
+        let written = self.write_batches(keys, &view, &mut assumed).await;
+        // What was assumed is taken back: the watch brings what was written, and the barrier waits for it.
+        for (key, pod) in assumed.pods.into_iter().rev() {
+            self.snapshot.put_pod(&key, pod);
+        }
+        if let Some(budgets) = assumed.budgets {
+            self.preemptor.budgets = budgets;
+        }
+        written
+    }
+
+    /// Decides each batch while the bindings of the one before it are replicated. It is written only if they were applied,
+    /// since it relies on them.
+    async fn write_batches(&mut self, keys: Vec<Key>, view: &View, assumed: &mut Assumed) -> Result<(), RunnerError> {
         let now = Timestamp(self.shared.replica.wall_ms());
-        let Decisions { bindings, bound, evictions, evicted, refused, .. } = self.decide(keys, &view, now);
-        if !bound.is_empty() {
-            let (txn, bases) = bound.finish();
-            let rejected = self.propose(txn).await?;
-            self.settle(bindings, rejected.map(|compare| bases.get(compare).cloned()));
+        let mut batch = self.decide(keys, view, assumed, now);
+        for number in 1..=BATCHES {
+            let Decisions { bindings, bound, evictions, evicted, refused } = std::mem::take(&mut batch);
+            let has_next = number < BATCHES && evictions.is_empty() && refused.is_empty();
+            if !bound.is_empty() {
+                let (txn, bases) = bound.finish();
+                let (replica, leader) = (self.shared.replica.clone(), self.shared.leader);
+                let keys = if has_next { self.queue.pop(BATCH_PODS, Instant::now()) } else { Vec::new() };
+                let deciding = async { self.decide(keys.clone(), view, assumed, now) };
+                // The proposal is polled first, and so is on its way before the next batch is decided.
+                let (outcome, next) = futures::join!(replica.propose_local(leader, txn), deciding);
+                let rejected = self.failed_compare(outcome)?;
+                self.settle(bindings, rejected.map(|compare| bases.get(compare).cloned()));
+                match rejected {
+                    None => batch = next,
+                    Some(_) => self.queue_again(&keys),
+                }
+            }
+            if !evicted.is_empty() {
+                let (txn, _) = evicted.finish();
+                let is_rejected = self.propose(txn).await?.is_some();
+                self.settle_evictions(evictions, is_rejected);
+            }
+            self.write_refusals(refused, view, now).await?;
         }
-        if !evicted.is_empty() {
-            let (txn, _) = evicted.finish();
-            let is_rejected = self.propose(txn).await?.is_some();
-            self.settle_evictions(evictions, is_rejected);
+        Ok(())
+    }
+
+    /// Queues Pods whose decisions are not written.
+    fn queue_again(&mut self, keys: &[Key]) {
+        for key in keys {
+            if let Some(pod) = self.snapshot.pod(key) {
+                self.queue.push(key, pod.priority, pod.created);
+            }
         }
-        self.write_refusals(refused, &view, now).await
     }
 
     /// Decides in order, each Pod on what the ones before it leave.
-    fn decide(&mut self, keys: Vec<Key>, view: &View, now: Timestamp) -> Decisions {
+    fn decide(&mut self, keys: Vec<Key>, view: &View, assumed: &mut Assumed, now: Timestamp) -> Decisions {
         let read = |key: &Key| view.get(key).ok().flatten();
         let mut decisions = Decisions::default();
         for key in keys {
@@ -91,33 +134,34 @@ impl Runner {
                         replica_index: binding.index.or(pod.replica_index),
                         ..pod
                     };
-                    self.assume(&mut decisions, taken);
+                    self.assume(assumed, taken);
                     decisions.bindings.push(binding);
                 }
-                Err(message) => self.make_room(pod, message, &mut decisions, &read, now),
+                Err(message) => self.make_room(pod, message, &mut decisions, assumed, &read, now),
             }
-        }
-        // What was assumed is taken back: the watch brings what was written, and the barrier waits for it.
-        for (key, pod) in decisions.assumed.drain(..).rev() {
-            self.snapshot.put_pod(&key, pod);
-        }
-        if let Some(budgets) = decisions.budgets.take() {
-            self.preemptor.budgets = budgets;
         }
         decisions
     }
 
     /// Has the snapshot show `pod` as it will be.
-    fn assume(&mut self, decisions: &mut Decisions, pod: Pod) {
+    fn assume(&mut self, assumed: &mut Assumed, pod: Pod) {
         let Some(key) = pod.key.clone() else { return };
         if let Some(before) = self.snapshot.pod(&key) {
-            decisions.assumed.push((key.clone(), before.clone()));
+            assumed.pods.push((key.clone(), before.clone()));
         }
         self.snapshot.put_pod(&key, pod);
     }
 
     /// Evicts others for a Pod that no node takes, if that helps. In any case it sleeps until something changes.
-    fn make_room(&mut self, pod: Pod, mut message: String, decisions: &mut Decisions, read: Read<'_>, now: Timestamp) {
+    fn make_room(
+        &mut self,
+        pod: Pod,
+        mut message: String,
+        decisions: &mut Decisions,
+        assumed: &mut Assumed,
+        read: Read<'_>,
+        now: Timestamp,
+    ) {
         let Some(key) = &pod.key else { return };
         self.queue.sleep(key, pod.priority, pod.created, Instant::now());
         self.waits_for_others |= pod.rules.wait_for_others();
@@ -127,7 +171,7 @@ impl Runner {
         let is_stranded = match preemption {
             Preemption::Evict(eviction) => {
                 if decisions.evicted.evict(&pod, &eviction, &message, &self.preemptor.budgets, read, now) {
-                    self.assume_eviction(&pod, &eviction, decisions);
+                    self.assume_eviction(&pod, &eviction, assumed);
                     decisions.evictions.push((pod, eviction, message));
                 } else {
                     self.queue.retry(key, pod.priority, pod.created, Instant::now());
@@ -145,21 +189,29 @@ impl Runner {
         decisions.refused.push(Refused { pod, message, is_stranded });
     }
 
-    fn assume_eviction(&mut self, pod: &Pod, eviction: &Eviction, decisions: &mut Decisions) {
-        decisions.budgets.get_or_insert_with(|| self.preemptor.budgets.clone());
+    fn assume_eviction(&mut self, pod: &Pod, eviction: &Eviction, assumed: &mut Assumed) {
+        assumed.budgets.get_or_insert_with(|| self.preemptor.budgets.clone());
         for victim in &eviction.victims {
             self.preemptor.budgets.spend(victim);
-            self.assume(decisions, Pod { terminating: true, ..victim.clone() });
+            self.assume(assumed, Pod { terminating: true, ..victim.clone() });
         }
         for displaced in &eviction.displaced {
-            self.assume(decisions, Pod { nominated: None, ..displaced.clone() });
+            self.assume(assumed, Pod { nominated: None, ..displaced.clone() });
         }
-        self.assume(decisions, Pod { nominated: Some(eviction.node.clone()), ..pod.clone() });
+        self.assume(assumed, Pod { nominated: Some(eviction.node.clone()), ..pod.clone() });
     }
 
     /// Returns the index of the compare that failed, if one did.
     async fn propose(&mut self, txn: Txn) -> Result<Option<usize>, RunnerError> {
-        match self.shared.replica.propose_local(self.shared.leader, txn).await {
+        let outcome = self.shared.replica.propose_local(self.shared.leader, txn).await;
+        self.failed_compare(outcome)
+    }
+
+    fn failed_compare(
+        &mut self,
+        outcome: Result<quilt_raft::Decision, ProposeError>,
+    ) -> Result<Option<usize>, RunnerError> {
+        match outcome {
             Ok(quilt_raft::Decision::Applied { last, .. }) => {
                 self.inbox.run_requests.raise_barrier(last);
                 Ok(None)

@@ -1,5 +1,7 @@
 //! The scheduler on a real single replica, which is changed by transactions only.
 
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quilt_proto::leader_service::SpreadRequest;
@@ -98,6 +100,32 @@ async fn pods_are_pending_with_a_reason_until_there_are_nodes() {
     assert_eq!(replica.request_leader(&ask("default"), DEADLINE).await.expect("answered").moves, 2);
     assert!(replica.request_leader(&ask("nowhere"), DEADLINE).await.is_err());
     assert!(scheduler.schedule_now("nowhere").await.is_err());
+    running.stop().await;
+    replica.shutdown().await;
+}
+
+/// Batches are decided while earlier ones are written, and changes of the nodes have some of those rejected. Still every
+/// Pod gets one index of its own, and no node more Pods than it takes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backlog_fills_the_nodes_exactly() {
+    const NODES: usize = 10;
+    const PODS: usize = NODES * 110;
+    let replica = Replica::memory(ReplicaId(1)).await;
+    let nodes = || (0..NODES).map(|number| put(&key("nodes", &format!("n{number}")), node())).collect();
+    propose(&replica, nodes()).await;
+    propose(&replica, (0..PODS).map(|index| put(&key("pods", &format!("p{index}")), pod("web"))).collect()).await;
+    let scheduler = Scheduler::new(replica.clone());
+    let (running, metrics) = (Running::start(&scheduler), scheduler.metrics());
+    while metrics.rejected.load(Ordering::Relaxed) == 0 && metrics.bound.load(Ordering::Relaxed) < PODS as u64 {
+        propose(&replica, nodes()).await;
+    }
+    until("every Pod is bound", async || metrics.bound.load(Ordering::Relaxed) >= PODS as u64).await;
+    let pods = list(&replica, "pods").await;
+    let indexes = pods.iter().filter_map(|pod| pod["metadata"]["annotations"]["quilt.sh/replica-index"].as_str());
+    assert_eq!(indexes.collect::<BTreeSet<_>>().len(), PODS);
+    for number in 0..NODES {
+        assert_eq!(pods.iter().filter(|pod| pod["spec"]["nodeName"] == format!("n{number}")).count(), PODS / NODES);
+    }
     running.stop().await;
     replica.shutdown().await;
 }
