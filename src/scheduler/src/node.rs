@@ -60,6 +60,7 @@ impl Taint {
 
 impl Node {
     /// The amount of `resource` that it has for Pods; `None` when that is unlimited.
+    #[inline]
     #[must_use]
     pub fn has(&self, resource: &str) -> Option<i64> {
         match self.allocatable.get(resource) {

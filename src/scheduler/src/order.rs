@@ -1,8 +1,11 @@
 //! [`Order`]: the nodes in the orders in which decisions look at them, so that most need to look at few.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, btree_set};
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::BuildHasher;
 use std::sync::Arc;
 
+use foldhash::HashMap;
+use foldhash::quality::FixedState;
 use quilt_proto::Revision;
 
 use crate::node::{Node, Taint};
@@ -20,7 +23,7 @@ pub(crate) struct Order {
     /// By the number of placements and then by creation, which decides between equal nodes.
     by_load: BTreeSet<(u32, Revision, Arc<str>)>,
     /// Of each group, the least used and most evenly used nodes first, then as above.
-    by_group: BTreeMap<Group, BTreeSet<Place>>,
+    by_group: BTreeMap<Group, BTreeMap<Place, LabelFilter>>,
     /// The number of nodes in each zone.
     zones: BTreeMap<Arc<str>, usize>,
 }
@@ -50,6 +53,22 @@ pub enum Turn {
 /// What is in use, the placements and the creation of a node, and its name.
 type Place = (i64, u32, Revision, Arc<str>);
 
+/// A Bloom filter of labels with their values. Nodes that a selector is about fill up faster than others and so come late:
+/// this skips most of the others without looking at them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LabelFilter(u128);
+
+impl LabelFilter {
+    pub(crate) fn of(labels: &BTreeMap<String, String>) -> Self {
+        let bits = |hash: u64| 1_u128 << (hash % 128) | 1 << (hash / 128 % 128);
+        Self(labels.iter().fold(0, |all, label| all | bits(FixedState::default().hash_one(label))))
+    }
+
+    const fn may_include(self, other: Self) -> bool {
+        self.0 & other.0 == other.0
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Rank {
     group: Group,
@@ -68,11 +87,17 @@ impl Order {
         let free = least_allocated::free_percent(node, ledger.footprint);
         let used = 200 - free - balanced_allocation::balance(node, ledger, &Resources::default());
         let (placements, created) = (ledger.placements, node.created);
-        if let Some(rank) = self.ranks.get(name) {
+        let labels = LabelFilter::of(&node.labels);
+        if let Some(rank) = self.ranks.get_mut(name) {
             let group = &rank.group;
             let is_in_group =
                 *group.zone == *zone && (group.closed, group.size) == (closed, size) && group.taints == node.taints;
-            if is_in_group && (rank.used, rank.placements, rank.created) == (used, placements, created) {
+            if is_in_group && let Some(nodes) = self.by_group.get_mut(group) {
+                self.by_load.remove(&(rank.placements, rank.created, Arc::clone(name)));
+                self.by_load.insert((placements, created, Arc::clone(name)));
+                nodes.remove(&(rank.used, rank.placements, rank.created, Arc::clone(name)));
+                nodes.insert((used, placements, created, Arc::clone(name)), labels);
+                (rank.used, rank.placements, rank.created) = (used, placements, created);
                 return;
             }
             self.remove(name);
@@ -82,7 +107,7 @@ impl Order {
         self.by_load.insert((placements, created, Arc::clone(name)));
         let group = Group { zone, closed, taints: node.taints.clone(), size };
         let nodes = self.by_group.entry(group.clone()).or_default();
-        nodes.insert((used, placements, created, Arc::clone(name)));
+        nodes.insert((used, placements, created, Arc::clone(name)), labels);
         self.ranks.insert(Arc::clone(name), Rank { group, used, placements, created });
     }
 
@@ -103,8 +128,8 @@ impl Order {
         }
     }
 
-    pub(crate) fn zones(&self) -> usize {
-        self.zones.len()
+    pub(crate) fn zones(&self) -> impl ExactSizeIterator<Item = &str> {
+        self.zones.keys().map(|zone| &**zone)
     }
 
     /// Those with the fewest placements first, and the oldest first of those.
@@ -113,17 +138,25 @@ impl Order {
     }
 
     /// One node of each group after the other, the least used first. `seed` chooses the first group if there are many: a
-    /// decision does not look at all of them then, and not always at the same ones.
-    pub(crate) fn in_turns(&self, turn: impl Fn(&Group) -> Turn, seed: u64) -> impl Iterator<Item = &Arc<str>> {
+    /// decision does not look at all of them then, and not always at the same ones. Most nodes without the labels of
+    /// `selector` are left out.
+    pub(crate) fn in_turns(
+        &self,
+        turn: impl Fn(&Group) -> Turn,
+        selector: LabelFilter,
+        seed: u64,
+    ) -> impl Iterator<Item = &Arc<str>> {
         let groups = self.by_group.len();
         let start = if groups > MANY_GROUPS { usize::try_from(seed).unwrap_or_default() % groups } else { 0 };
         let groups = self.by_group.iter().skip(start).chain(self.by_group.iter().take(start));
         let mut last = Vec::new();
-        let mut first = Vec::new();
+        let mut first = Vec::with_capacity(self.by_group.len());
         for (group, nodes) in groups {
+            let nodes =
+                nodes.iter().filter(move |(_, labels)| labels.may_include(selector)).map(|((.., name), _)| name);
             match turn(group) {
-                Turn::First => first.push(nodes.iter()),
-                Turn::Last => last.push(nodes.iter()),
+                Turn::First => first.push(nodes),
+                Turn::Last => last.push(nodes),
                 Turn::Never => {}
             }
         }
@@ -132,12 +165,12 @@ impl Order {
 }
 
 /// One node of each list after the other.
-fn alternate<'a>(mut lists: Vec<btree_set::Iter<'a, Place>>) -> impl Iterator<Item = &'a Arc<str>> {
+fn alternate<I: Iterator>(mut lists: Vec<I>) -> impl Iterator<Item = I::Item> {
     let mut turn = 0;
     std::iter::from_fn(move || {
         while !lists.is_empty() {
             turn %= lists.len();
-            if let Some((.., name)) = lists.get_mut(turn).and_then(Iterator::next) {
+            if let Some(name) = lists.get_mut(turn).and_then(Iterator::next) {
                 turn += 1;
                 return Some(name);
             }

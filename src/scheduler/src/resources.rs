@@ -7,8 +7,15 @@ use serde_json::Value;
 
 pub const PODS: &str = "pods";
 
+/// The resources that every decision reads of every node.
+const COMMON: [&str; 3] = ["cpu", "memory", PODS];
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Resources(BTreeMap<String, i64>);
+pub struct Resources {
+    /// In the order of [`COMMON`].
+    common: [Option<i64>; COMMON.len()],
+    others: BTreeMap<String, i64>,
+}
 
 /// What scores count for Pods: also those that request nothing use something.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,52 +45,65 @@ impl Resources {
             let quantity = Quantity::from_value(value).unwrap_or(Quantity::ZERO);
             if name == "cpu" { quantity.milli_value() } else { quantity.value() }
         };
-        Self(map.iter().map(|(name, value)| (name.clone(), amount(name, value))).collect())
+        let mut resources = Self::default();
+        map.iter().for_each(|(name, value)| resources.set(name, amount(name, value)));
+        resources
     }
 
+    #[inline]
     #[must_use]
     pub fn get(&self, name: &str) -> Option<i64> {
-        self.0.get(name).copied()
+        match COMMON.iter().zip(self.common).find(|(common, _)| **common == name) {
+            Some((_, amount)) => amount,
+            None => self.others.get(name).copied(),
+        }
     }
 
     pub fn set(&mut self, name: &str, amount: i64) {
-        self.0.insert(name.to_owned(), amount);
+        match COMMON.iter().zip(&mut self.common).find(|(common, _)| **common == name) {
+            Some((_, known)) => *known = Some(amount),
+            None => drop(self.others.insert(name.to_owned(), amount)),
+        }
     }
 
     /// Takes over all amounts of `other`.
     pub fn put_all(&mut self, other: &Self) {
-        self.0.extend(other.0.iter().map(|(name, amount)| (name.clone(), *amount)));
+        self.combine(other, |_, amount| amount);
     }
 
     /// Keeps the resources whose names pass.
     pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
-        self.0.retain(|name, _| keep(name));
+        for (name, amount) in COMMON.iter().zip(&mut self.common) {
+            *amount = amount.filter(|_| keep(name));
+        }
+        self.others.retain(|name, _| keep(name));
+    }
+
+    fn all(&self) -> impl Iterator<Item = (&str, i64)> {
+        let common = COMMON.into_iter().zip(self.common).filter_map(|(name, amount)| Some((name, amount?)));
+        common.chain(self.others.iter().map(|(name, amount)| (name.as_str(), *amount)))
     }
 
     /// All amounts above zero.
     pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
-        self.0.iter().filter(|(_, amount)| **amount > 0).map(|(name, amount)| (name.as_str(), *amount))
+        self.all().filter(|(_, amount)| *amount > 0)
     }
 
     pub fn add(&mut self, other: &Self) {
-        for (name, amount) in &other.0 {
-            let sum = self.0.entry(name.clone()).or_default();
-            *sum = sum.saturating_add(*amount);
-        }
+        self.combine(other, i64::saturating_add);
     }
 
     pub fn subtract(&mut self, other: &Self) {
-        for (name, amount) in &other.0 {
-            let sum = self.0.entry(name.clone()).or_default();
-            *sum = sum.saturating_sub(*amount);
-        }
+        self.combine(other, i64::saturating_sub);
     }
 
     /// Raises each amount to that in `other`, if that is larger.
     pub fn at_least(&mut self, other: &Self) {
-        for (name, amount) in &other.0 {
-            let known = self.0.entry(name.clone()).or_default();
-            *known = (*known).max(*amount);
-        }
+        self.combine(other, i64::max);
+    }
+
+    /// Changes the resources that `other` has. Those that are absent here count as 0.
+    fn combine(&mut self, other: &Self, combine: impl Fn(i64, i64) -> i64) {
+        other.all().for_each(|(name, amount)| self.set(name, combine(self.get(name).unwrap_or_default(), amount)));
     }
 }

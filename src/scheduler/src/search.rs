@@ -18,7 +18,7 @@ use crate::spread;
 
 /// So many nodes are compared that meet the preferences of the Pod equally well. The least used ones of each zone and size
 /// come first.
-const ENOUGH: usize = 18;
+const ENOUGH: usize = 12;
 
 pub(crate) struct Search<'a> {
     snapshot: &'a Snapshot,
@@ -123,16 +123,27 @@ impl<'a> Search<'a> {
 
     /// The node with the most points of those that are compared, and of equal ones that with the fewest Pods.
     fn most_preferred(&self) -> Option<&'a Node> {
-        let soft_rules = SoftRules::of(self.snapshot, self.pod);
+        let soft_rules = SoftRules::of(self.snapshot, self.pod, &self.others);
         let most = compared_by_kubernetes(self.snapshot.node_count());
         let named = self.pod.only_nodes();
-        let anywhere =
-            self.snapshot.nodes_in_turns(|group| if named.is_none() { self.turn(group) } else { Turn::Never });
+        let anywhere = self
+            .snapshot
+            .nodes_in_turns(self.pod, |group| if named.is_none() { self.turn(group) } else { Turn::Never });
         let named = named.iter().flatten().filter_map(|name| self.snapshot.node(name));
         let mut found: Vec<Found<'a>> = Vec::with_capacity(ENOUGH);
         // How many nodes meet its preferences best, and how well.
         let (mut good, mut best) = (0, i64::from(soft_rules.are_for_some_nodes()));
+        let (mut worse, mut skipped) = (0, 0);
         for node in named.chain(anywhere).filter(|node| affinity::permits(self.pod, node)) {
+            let met = soft_rules.met_by(self.pod, node);
+            // While there are better ones, a few of the others are enough to compare them with.
+            if good > 0 && met < best && worse >= ENOUGH / 2 && !soft_rules.are_far {
+                skipped += 1;
+                if found.len() + skipped >= most {
+                    break;
+                }
+                continue;
+            }
             let ledger = self.ledger(node);
             if self.refuse(node, &ledger).is_some() {
                 continue;
@@ -141,7 +152,7 @@ impl<'a> Search<'a> {
             let values = PREFERENCES.map(|preference| (preference.value)(&candidate, &soft_rules));
             found.push(Found { node, placements: ledger.placements, values, points: 0 });
             if soft_taints::cost(&candidate, None) == 0 {
-                let met = soft_rules.met_by(self.pod, node);
+                worse += usize::from(met < best);
                 good = if met > best { 1 } else { good + usize::from(met == best) };
                 best = best.max(met);
             }

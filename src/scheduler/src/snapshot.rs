@@ -1,14 +1,15 @@
 //! [`Snapshot`]: nodes, Pods, and what the Pods use on each node. Kept up to date change by change.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
+use foldhash::HashMap;
 use quilt_proto::Key;
 
 use crate::indexes::Indexes;
 use crate::node::Node;
-use crate::order::{Group, Order, Turn};
+use crate::order::{Group, LabelFilter, Order, Turn};
 use crate::peers::PeerIndex;
 use crate::pod::{Owner, Pod};
 use crate::resources::{Footprint, Resources};
@@ -175,7 +176,7 @@ impl Snapshot {
         self.nodes.len()
     }
 
-    pub(crate) fn zone_count(&self) -> usize {
+    pub(crate) fn zones(&self) -> impl ExactSizeIterator<Item = &str> {
         self.order.zones()
     }
 
@@ -319,9 +320,11 @@ impl Snapshot {
         self.order.by_load().filter_map(|name| self.nodes.get(name))
     }
 
-    /// One node of each group after the other, the least used first.
-    pub fn nodes_in_turns(&self, turn: impl Fn(&Group) -> Turn) -> impl Iterator<Item = &Node> {
-        self.order.in_turns(turn, self.last_change).filter_map(|name| self.nodes.get(name))
+    /// One node of each group after the other, the least used first. Those that the Pod does not select may be left out.
+    pub fn nodes_in_turns(&self, pod: &Pod, turn: impl Fn(&Group) -> Turn) -> impl Iterator<Item = &Node> {
+        self.order
+            .in_turns(turn, LabelFilter::of(&pod.node_selector), self.last_change)
+            .filter_map(|name| self.nodes.get(name))
     }
 
     pub(crate) const fn nodes_by_name(&self) -> &HashMap<Arc<str>, Node> {

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use quilt_objects::well_known::HOSTNAME;
 
 use crate::node::Node;
-use crate::others::Counted;
+use crate::others::{Counted, Others};
 use crate::peers::{Tally, ZONE};
 use crate::pod::Pod;
 use crate::score::node_affinity;
@@ -59,14 +59,17 @@ impl Growth {
 
 impl<'a> SoftRules<'a> {
     #[must_use]
-    pub fn of(snapshot: &'a Snapshot, pod: &'a Pod) -> Self {
+    pub fn of(snapshot: &'a Snapshot, pod: &'a Pod, others: &Others<'_>) -> Self {
         let rules = &pod.rules;
         let preferred = rules.preferred.iter().map(|(weight, term)| (*weight, Counted::new(snapshot, term, true, &[])));
         let concerning = snapshot.peers().concerning(pod).filter_map(|(_, holders)| {
             Some((holders.weight?, Counted::known(&holders.topology.key, Cow::Borrowed(&holders.pods))))
         });
         let peers: Vec<(i64, Counted<'a>)> = preferred.chain(concerning).collect();
-        let for_some_nodes = !rules.nodes.is_empty() || peers.iter().any(|(weight, _)| *weight > 1);
+        // A search for preferred nodes would be in vain if required rules keep the Pod out of all their zones.
+        let zones = node_affinity::preferred_zones(pod, snapshot.zones());
+        let is_in_vain = zones.is_some_and(|zones| !zones.into_iter().any(|zone| others.permit_zone(zone)));
+        let for_some_nodes = (!rules.nodes.is_empty() && !is_in_vain) || peers.iter().any(|(weight, _)| *weight > 1);
         let mut are_far = false;
         let mut spread = Vec::new();
         for constraint in rules.spread.iter().filter(|constraint| !constraint.required) {
@@ -81,7 +84,7 @@ impl<'a> SoftRules<'a> {
             owner,
             zones: snapshot.peers().zones_of(owner),
             by_node: Growth::new(snapshot.node_count(), 3),
-            by_zone: Growth::new(snapshot.zone_count(), 5),
+            by_zone: Growth::new(snapshot.zones().len(), 5),
         });
         Self { peers, spread, spread_by_default, for_some_nodes, are_far }
     }

@@ -4,9 +4,10 @@
 mod tally;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
+use foldhash::HashMap;
 use quilt_objects::select::LabelSelector;
 
 use crate::node::Node;
@@ -210,7 +211,7 @@ impl PeerIndex {
     pub(crate) fn add(&mut self, pod: &Pod, name: &Arc<str>, node: &Node) {
         let (namespace, labels) = (pod.namespace(), &pod.labels);
         if !self.classes.contains_key(namespace) {
-            self.classes.insert(namespace.to_owned(), HashMap::new());
+            self.classes.insert(namespace.to_owned(), HashMap::default());
         }
         if let Some(classes) = self.classes.get_mut(namespace) {
             let class = classes.entry(Arc::clone(labels)).or_default();

@@ -1,6 +1,8 @@
 //! [`Tally`]: numbers of Pods, or of nodes, by topology domain.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+
+use foldhash::HashMap;
 
 /// Domains with none are not in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,7 +1,10 @@
 //! Preferred node affinity.
 
+use std::collections::BTreeMap;
+
 use crate::filter::Candidate;
 use crate::node::Node;
+use crate::peers::ZONE;
 use crate::pod::Pod;
 use crate::soft_rules::SoftRules;
 
@@ -13,4 +16,19 @@ pub(super) fn value(candidate: &Candidate<'_>, _soft_rules: &SoftRules<'_>) -> i
 pub(crate) fn weight(pod: &Pod, node: &Node) -> i64 {
     let met = pod.rules.nodes.iter().filter(|(_, term)| term.holds(&node.name, &node.labels));
     met.map(|(weight, _)| *weight).fold(0, i64::saturating_add)
+}
+
+/// The zones that a Pod prefers, if each of its terms prefers some of these zones to the others.
+pub(crate) fn preferred_zones<'z>(pod: &Pod, zones: impl Iterator<Item = &'z str>) -> Option<Vec<&'z str>> {
+    pod.rules.nodes.first()?;
+    let zones: Vec<_> = zones.map(|zone| (zone, BTreeMap::from([(ZONE.to_owned(), zone.to_owned())]))).collect();
+    let mut preferred = Vec::new();
+    for (_, term) in &pod.rules.nodes {
+        let before = preferred.len();
+        preferred.extend(zones.iter().filter(|(_, labels)| term.holds("", labels)).map(|(zone, _)| *zone));
+        if !(1..zones.len()).contains(&(preferred.len() - before)) {
+            return None;
+        }
+    }
+    Some(preferred)
 }
