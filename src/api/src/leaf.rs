@@ -16,10 +16,11 @@ pub enum AcceptedLeaf {
     /// Any certificate. Only for connections that are authenticated by other means afterwards.
     Any,
     /// Certificates that one of these authorities has issued to this user, for a server. If there is a SHA-256, only the
-    /// certificate that has it, whatever names and dates it has.
+    /// certificate that has it; that may be self-signed instead, as those of agents are, with any names and dates.
     ///
-    /// No SHA-256 replaces the authority for a kubelet. Tenants write the Nodes of their clusters, and could name the
-    /// certificate of another cluster's kubelet there, which trusts this control plane.
+    /// No SHA-256 replaces the authority for a kubelet, whose certificate always has an issuer, if only one that it has made
+    /// itself. Tenants write the Nodes of their clusters, and could name the certificate of another cluster's kubelet
+    /// there, which trusts this control plane.
     Node { sha256: Option<[u8; 32]>, user: String, authorities: Vec<CertificateDer<'static>> },
 }
 
@@ -37,10 +38,9 @@ impl AcceptedLeaf {
                 if sha256.is_some_and(|sha256| own.as_ref() != sha256) {
                     return Ok(false);
                 }
-                let parsed = x509_parser::parse_x509_certificate(certificate).ok();
-                let names = parsed.and_then(|(_, parsed)| user_and_groups(parsed.subject()));
-                let name = names.map(|(name, _)| name).unwrap_or_default();
-                if sha256.is_some() && !name.starts_with(NODE_USER) {
+                let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return Ok(false) };
+                let name = user_and_groups(parsed.subject()).map(|(name, _)| name).unwrap_or_default();
+                if sha256.is_some() && parsed.issuer() == parsed.subject() && !name.starts_with(NODE_USER) {
                     return Ok(true);
                 }
                 let mut roots = RootCertStore::empty();

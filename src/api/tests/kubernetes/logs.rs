@@ -37,6 +37,19 @@ impl Pair {
         Self { certificate: generated.cert.der().clone(), key: key.into() }
     }
 
+    /// What a kubelet makes when it is given no certificate: one from an authority of its own.
+    fn of_own_authority() -> Self {
+        let named = |name: &str| {
+            let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
+            params.distinguished_name.push(DnType::CommonName, name);
+            params
+        };
+        let authority = rcgen::Issuer::new(named("n1-ca@1767225600"), KeyPair::generate().expect("a key"));
+        let key = KeyPair::generate().expect("a key");
+        let certificate = named("n1@1767225600").signed_by(&key, &authority).expect("a certificate");
+        Self { certificate: certificate.der().clone(), key: PrivatePkcs8KeyDer::from(key.serialize_der()).into() }
+    }
+
     /// What the kubelet of a node gets from its cluster.
     async fn issued(plane: &Plane, node: &str) -> Self {
         let key = KeyPair::generate().expect("a key");
@@ -193,11 +206,13 @@ async fn kubelets_have_certificates_of_their_cluster() {
     }
     // Whoever writes the Node can name any certificate there.
     let foreign = Pair::issued(&elsewhere, "n1").await;
-    let named = foreign.sha256();
+    let unmanaged = Pair::of_own_authority();
+    let (named, named_unmanaged) = (foreign.sha256(), unmanaged.sha256());
     for (what, wrong, sha256) in [
         ("of another node", other, ""),
         ("of nobody", Pair::new(), ""),
         ("of another cluster", foreign, named.as_str()),
+        ("of its own authority", unmanaged, named_unmanaged.as_str()),
     ] {
         announce(&plane, endpoint(&wrong, &control_plane).await, sha256).await;
         let refused = plane.get(&log).await.refusal(503, "ServiceUnavailable");
