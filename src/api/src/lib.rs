@@ -27,6 +27,7 @@ mod field_manager;
 mod followed_body;
 mod health;
 pub mod identity;
+mod in_use;
 mod index;
 mod kubelet;
 mod kubernetes;

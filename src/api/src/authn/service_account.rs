@@ -2,6 +2,7 @@
 //! the object that it is bound to exist, and the tenant of its cluster is not disabled.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use quilt_objects::phase;
 use quilt_objects::well_known::SERVICE_ACCOUNT_TOKEN_ID;
@@ -13,19 +14,32 @@ use super::issuer::Issuer;
 use super::jwt::UnverifiedToken;
 use super::service_account_claims::{Binding, Claims, Reference, api_audiences, issuer};
 use crate::identity::{AUTHENTICATED, Identity, IdentityKind, Scope, service_account_groups, service_account_user};
+use crate::in_use::InUse;
 use crate::store::{self, Head, NODES, PODS, ResourceKind, SECRETS, SERVICE_ACCOUNTS};
 
 /// A token is accepted for this much longer, since a replica only estimates cluster time.
 const LEEWAY_MS: u64 = 5_000;
 
+/// Tokens whose signature was valid, by their text: a client sends the same one with each request. Everything that can
+/// change is checked each time.
+static SIGNED: LazyLock<InUse<Arc<str>, Arc<Parsed>, 512>> = LazyLock::new(InUse::default);
+
 /// A token in a request.
 #[derive(Clone, Debug)]
 pub(crate) struct ServiceAccountToken {
+    parsed: Arc<Parsed>,
+    /// Cluster time of the request.
+    pub(super) now_ms: u64,
+}
+
+#[derive(Debug)]
+struct Parsed {
+    text: Arc<str>,
     token: UnverifiedToken,
     /// Anybody can have written them, until the signature is verified.
     claims: Claims,
-    /// Cluster time of the request.
-    pub(super) now_ms: u64,
+    /// The public key that has verified it.
+    signer: OnceLock<Vec<u8>>,
 }
 
 /// A valid token.
@@ -39,14 +53,30 @@ pub(crate) struct ReviewedToken {
 impl ServiceAccountToken {
     /// `None` if `text` is no token of this form.
     pub(crate) fn parse(text: &str, now_ms: u64) -> Option<Self> {
+        // Keys are not looked up, and so need no lock.
+        if let Some(parsed) = text.contains('.').then(|| SIGNED.get(text)).flatten() {
+            return Some(Self { parsed, now_ms });
+        }
         let token = UnverifiedToken::parse(text)?;
         let claims = Claims::parse(&token.unverified_claims()?)?;
-        Some(Self { token, claims, now_ms })
+        Some(Self { parsed: Arc::new(Parsed { text: text.into(), token, claims, signer: OnceLock::new() }), now_ms })
+    }
+
+    fn is_signed_by(&self, public_key: &[u8]) -> bool {
+        let Parsed { text, token, signer, .. } = &*self.parsed;
+        if signer.get().is_some_and(|known| known == public_key) {
+            return true;
+        }
+        let is_signed = token.is_signed_by(public_key);
+        if is_signed && signer.set(public_key.to_vec()).is_ok() {
+            SIGNED.insert(Arc::clone(text), Arc::clone(&self.parsed));
+        }
+        is_signed
     }
 
     /// The cluster that the token says it belongs to. It is valid in no other.
     pub(crate) fn cluster(&self) -> &str {
-        &self.claims.cluster
+        &self.parsed.claims.cluster
     }
 
     /// Checks the token for the API.
@@ -68,16 +98,17 @@ impl ServiceAccountToken {
     }
 
     fn check(&self, view: &View, audiences: &[String]) -> Result<Option<ReviewedToken>, ReadError> {
-        let Claims { cluster, binding, .. } = &self.claims;
-        let Some(key) = Issuer::service_accounts(cluster).verifying_key(view, self.token.key_id())? else {
+        let Claims { cluster, binding, .. } = &self.parsed.claims;
+        let Some(key) = Issuer::service_accounts(cluster).verifying_key(view, self.parsed.token.key_id())? else {
             return Ok(None);
         };
-        let is_expired = self.claims.expires_at_ms.is_some_and(|end| self.now_ms >= end.saturating_add(LEEWAY_MS));
-        if is_expired || !self.token.is_signed_by(&key.public_key) {
+        let is_expired =
+            self.parsed.claims.expires_at_ms.is_some_and(|end| self.now_ms >= end.saturating_add(LEEWAY_MS));
+        if is_expired || !self.is_signed_by(&key.public_key) {
             return Ok(None);
         }
-        let own = match &self.claims.audiences {
-            Some(own) if self.claims.issuer == key.issuer => own.clone(),
+        let own = match &self.parsed.claims.audiences {
+            Some(own) if self.parsed.claims.issuer == key.issuer => own.clone(),
             Some(_) => return Ok(None),
             None => api_audiences(&key.issuer),
         };
@@ -95,11 +126,11 @@ impl ServiceAccountToken {
 
     /// Preconditions: the object that the token is bound to, if any, has not changed. `None` if the object is gone.
     fn bound_object(&self, view: &View) -> Result<Option<Vec<Compare>>, ReadError> {
-        let Claims { cluster, binding, .. } = &self.claims;
+        let Claims { cluster, binding, .. } = &self.parsed.claims;
         let living = |resource, namespace: &str, reference| living(view, cluster, resource, namespace, reference);
         let unchanged = match binding {
             Binding { pod: Some(pod), .. } => living(PODS, &binding.namespace, pod)?,
-            Binding { secret: Some(secret), .. } if self.claims.audiences.is_none() => {
+            Binding { secret: Some(secret), .. } if self.parsed.claims.audiences.is_none() => {
                 self.secret_with_token(view, secret)?
             }
             Binding { secret: Some(secret), .. } => living(SECRETS, &binding.namespace, secret)?,
@@ -111,7 +142,7 @@ impl ServiceAccountToken {
 
     /// The precondition that the Secret still has this token. `None` if it does not.
     fn secret_with_token(&self, view: &View, secret: &Reference) -> Result<Option<Compare>, ReadError> {
-        let Claims { cluster, binding, id, .. } = &self.claims;
+        let Claims { cluster, binding, id, .. } = &self.parsed.claims;
         let Some(key) = SECRETS.key(cluster, &binding.namespace, &secret.name) else { return Ok(None) };
         let Some(record) = view.get(&key)? else { return Ok(None) };
         let stored = store::parse(&key, &record)?;
@@ -120,7 +151,7 @@ impl ServiceAccountToken {
     }
 
     fn identity(&self) -> Identity {
-        let Claims { cluster, binding, id, audiences, .. } = &self.claims;
+        let Claims { cluster, binding, id, audiences, .. } = &self.parsed.claims;
         let Binding { namespace, serviceaccount, pod, node, .. } = binding;
         let mut extra = BTreeMap::new();
         let mut add = |name: &str, value: &str| {

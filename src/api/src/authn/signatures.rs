@@ -1,13 +1,12 @@
 //! [`Signatures`]: the signatures that this process has verified. Verifying one takes longer than all other checks of a
 //! request together, and a client sends the same token with each of its requests.
 
-use std::collections::HashSet;
 use std::sync::LazyLock;
 
-use parking_lot::Mutex;
 use ring::digest::{Context, Digest, SHA256, SHA256_OUTPUT_LEN};
 
-/// Signatures in each of the two sets. A flood of valid tokens only removes those that are not in use.
+use crate::in_use::InUse;
+
 const SIGNATURES_MAX: usize = 8_192;
 
 /// Digest of a public key, what it has signed, and the signature.
@@ -17,13 +16,7 @@ type Id = [u8; SHA256_OUTPUT_LEN];
 pub(super) static VERIFIED: LazyLock<Signatures> = LazyLock::new(Signatures::default);
 
 #[derive(Debug, Default)]
-pub(super) struct Signatures(Mutex<Sets>);
-
-#[derive(Debug, Default)]
-struct Sets {
-    newer: HashSet<Id>,
-    older: HashSet<Id>,
-}
+pub(super) struct Signatures(InUse<Id, (), SIGNATURES_MAX>);
 
 impl Signatures {
     /// Whether `signature` is valid, as `verify` says. Only valid ones are remembered.
@@ -35,12 +28,12 @@ impl Signatures {
         verify: impl FnOnce() -> bool,
     ) -> bool {
         let Some(id) = id([public_key, signed, signature]) else { return verify() };
-        if self.0.lock().knows(&id) {
+        if self.0.get(&id).is_some() {
             return true;
         }
         let is_valid = verify();
         if is_valid {
-            self.0.lock().add(id);
+            self.0.insert(id, ());
         }
         is_valid
     }
@@ -54,26 +47,6 @@ fn id(parts: [&[u8]; 3]) -> Option<Id> {
     }
     let digest: Digest = context.finish();
     digest.as_ref().try_into().ok()
-}
-
-impl Sets {
-    fn knows(&mut self, id: &Id) -> bool {
-        if self.newer.contains(id) {
-            return true;
-        }
-        let is_known = self.older.remove(id);
-        if is_known {
-            self.add(*id);
-        }
-        is_known
-    }
-
-    fn add(&mut self, id: Id) {
-        if self.newer.len() >= SIGNATURES_MAX {
-            self.older = std::mem::take(&mut self.newer);
-        }
-        self.newer.insert(id);
-    }
 }
 
 #[cfg(test)]
@@ -92,17 +65,5 @@ mod tests {
         {
             assert!(!known.check(key.as_bytes(), text.as_bytes(), signature.as_bytes(), refused), "{key} {text}");
         }
-    }
-
-    /// However many others there are, memory is limited, and a signature in use stays known.
-    #[test]
-    fn signatures_in_use_stay_known() {
-        let known = Signatures::default();
-        for number in 0..4 * SIGNATURES_MAX {
-            assert!(known.check(b"key", &number.to_le_bytes(), b"", || true));
-            assert!(known.check(b"key", b"in use", b"", || number == 0));
-        }
-        let sets = known.0.lock();
-        assert!(sets.newer.len() <= SIGNATURES_MAX && sets.older.len() <= SIGNATURES_MAX);
     }
 }
