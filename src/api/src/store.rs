@@ -64,7 +64,7 @@ pub(crate) fn kind_of(api_version: &str, kind: &str) -> Option<&'static Kind> {
 }
 
 /// Most records and bytes of one read: it blocks its thread.
-const PAGE: Limit = Limit { records: 500, bytes: 1 << 20 };
+pub(crate) const PAGE: Limit = Limit { records: 500, bytes: 1 << 20 };
 
 impl ResourceKind {
     pub(crate) fn kind(&self) -> &'static Kind {

@@ -23,8 +23,8 @@ use crate::query::DryRun;
 use crate::records;
 use crate::render::respond_value;
 use crate::request::KubeRequest;
+use crate::store::PAGE;
 use crate::verbs::delete::{self, DeleteOptions};
-use crate::verbs::list::PAGE;
 
 /// `Retry-After` of a refused eviction. Clients wait this long several times before they tell their user anything, and
 /// budgets are updated within milliseconds here.

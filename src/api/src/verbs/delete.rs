@@ -23,9 +23,10 @@ use crate::records;
 use crate::render::{Renderer, include, respond_value};
 use crate::request::KubeRequest;
 use crate::selection::Selection;
+use crate::store::PAGE;
 pub(crate) use crate::verbs::delete_options::DeleteOptions;
 use crate::verbs::delete_options::Propagation;
-use crate::verbs::list::{self, PAGE};
+use crate::verbs::list;
 use crate::verbs::update::respond_with_object;
 
 /// Finalizer that keeps an object until its dependents are deleted.
