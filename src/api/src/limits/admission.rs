@@ -18,6 +18,7 @@ use super::{Limits, owners};
 use crate::identity::{Identity, IdentityKind, Scope};
 use crate::problem::Problem;
 use crate::request::KubeRequest;
+use crate::server::mark_unique;
 
 const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
 const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
@@ -165,8 +166,11 @@ impl Standing {
     pub(crate) fn show<B>(&self, response: &mut Response<B>, now_ms: u64) {
         let headers = response.headers_mut();
         headers.insert(LIMIT, HeaderValue::from(self.limit));
-        headers.insert(REMAINING, HeaderValue::from(self.remaining));
-        headers.insert(RESET, HeaderValue::from(now_ms.saturating_add(self.resets_in_ms).div_ceil(1_000)));
+        let reset = now_ms.saturating_add(self.resets_in_ms).div_ceil(1_000);
+        for (name, mut value) in [(REMAINING, HeaderValue::from(self.remaining)), (RESET, HeaderValue::from(reset))] {
+            mark_unique(&mut value);
+            headers.insert(name, value);
+        }
     }
 }
 

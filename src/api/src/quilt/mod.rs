@@ -37,10 +37,12 @@ mod workload_spec;
 mod workloads;
 
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::Router;
 use axum::body::Body;
 use bytes::Bytes;
+use http::header::DATE;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response};
 use quilt_objects::decode;
@@ -49,6 +51,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use self::admin::keys::Keys;
+use self::agent::known_lists::KnownLists;
 use self::agent::peers::Peers;
 use self::agent::together::Registrations;
 use self::agent::unchanged::UnchangedHeartbeats;
@@ -68,7 +71,7 @@ use crate::authn::PresentedKeys;
 use crate::authn::token::CA_HEADER;
 use crate::context::Api;
 use crate::index::Indexes;
-use crate::limits::Standing;
+use crate::limits::{Admission, Standing};
 use crate::problem::{Abandon, Code, Envelope, Problem};
 use crate::request_body::BodyError;
 use crate::server::mark_unique;
@@ -88,6 +91,7 @@ pub struct Quilt {
     api: Arc<Api>,
     heartbeats: HeartbeatBatcher,
     unchanged: UnchangedHeartbeats,
+    known_lists: KnownLists,
     bound: Arc<Indexes<PodsByNode>>,
     peers: Indexes<Peers>,
     registrations: Registrations,
@@ -111,6 +115,7 @@ impl Quilt {
             api,
             heartbeats: HeartbeatBatcher::default(),
             unchanged: UnchangedHeartbeats::default(),
+            known_lists: KnownLists::default(),
             bound: Arc::default(),
             peers: Indexes::default(),
             registrations: Registrations::default(),
@@ -143,6 +148,12 @@ impl Quilt {
         if let Ok(mut value) = HeaderValue::from_str(&request_id) {
             mark_unique(&mut value);
             headers.insert(REQUEST_ID, value);
+        }
+        // Otherwise the HTTP server sets it, and each of thousands of connections remembers its last hundred values.
+        let now = UNIX_EPOCH + Duration::from_millis(self.api.replica.wall_ms());
+        if let Ok(mut date) = HeaderValue::from_str(&httpdate::fmt_http_date(now)) {
+            mark_unique(&mut date);
+            headers.insert(DATE, date);
         }
         // An agent that has another CA reads this one.
         if is_accepted
@@ -209,6 +220,20 @@ impl Quilt {
             let _seat = admission.begin().await?;
             return Box::pin(self.delete(&call, route, query)).await;
         }
+        Box::pin(self.write(call, route, parts, body, &admission, standing)).await
+    }
+
+    /// Receives the body of a POST, PUT or PATCH, and executes the request.
+    async fn write(
+        &self,
+        mut call: Call<'_>,
+        route: Route<'_>,
+        parts: &Parts,
+        body: Body,
+        admission: &Admission,
+        standing: &mut Option<Standing>,
+    ) -> Result<Reply, Problem> {
+        let (method, trail) = (&parts.method, call.trail);
         // Check the credential before reading any of the body. The tokens of most heartbeats were valid a few seconds
         // ago. Whether they still are is checked afterwards, with those of many other nodes.
         let body = if self.is_usual_heartbeat(&call, &route, parts) {

@@ -2,6 +2,7 @@
 //! The cost of building the list depends only on the Pods of this node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quilt_objects::canonical::Prefix;
@@ -14,7 +15,7 @@ use super::materials::Materials;
 use crate::context::RootKey;
 use crate::index::Indexes;
 use crate::problem::Problem;
-use crate::quilt::bound::PodsByNode;
+use crate::quilt::bound::{OnNode, PodsByNode};
 use crate::quilt::projection::Placement;
 use crate::quilt::reply::Tag;
 use crate::quilt::view::node::is_pod_agent;
@@ -33,7 +34,7 @@ pub(super) struct Assignments {
     /// The entity tag. It changes only if the agent may have something to do.
     pub(super) tag: String,
     /// Keys of everything that the list depends on besides the Pods of the node, including objects that do not exist.
-    pub(super) dependencies: BTreeSet<Key>,
+    pub(super) dependencies: Arc<[Key]>,
     /// Deleted Pods that are not in the list. They are removed once the agent has received it.
     pub(super) ended: Vec<StoredObject>,
 }
@@ -55,22 +56,19 @@ impl BoundPod {
     }
 }
 
-/// The Pods that the agent of `node` sees, or only that of the placement `wanted`. Also returns the deleted Pods that
-/// it no longer sees, and the view that all of them are from.
+/// Those of `pods` that the agent of `node` sees, and the deleted ones that it no longer sees.
 fn bound_pods(
-    bound: &Indexes<PodsByNode>,
     view: &View,
     cluster: &str,
     node: &StoredObject,
-    wanted: Option<&str>,
-) -> Result<(Vec<BoundPod>, Vec<StoredObject>, View), Problem> {
-    let (view, pods) = bound.read(view, cluster, |pods| pods.on(node.name()))?;
+    pods: OnNode,
+) -> Result<(Vec<BoundPod>, Vec<StoredObject>), Problem> {
     let (mut by_placement, mut ended) = (BTreeMap::<String, BoundPod>::new(), Vec::new());
     let mut owners = BTreeMap::new();
-    for (key, placement) in pods.into_iter().filter(|(_, placement)| wanted.is_none_or(|wanted| wanted == placement)) {
+    for (key, placement) in pods {
         let Some(record) = view.get(&key)? else { continue };
         let pod = store::parse(&key, &record)?;
-        let terminating = pod.is_terminating() || is_orphan(&view, cluster, &pod, &mut owners)?;
+        let terminating = pod.is_terminating() || is_orphan(view, cluster, &pod, &mut owners)?;
         if terminating && !is_pod_agent(node) {
             if pod.is_terminating() {
                 ended.push(pod);
@@ -82,7 +80,7 @@ fn bound_pods(
             by_placement.insert(bound.placement.clone(), bound);
         }
     }
-    Ok((by_placement.into_values().collect(), ended, view))
+    Ok((by_placement.into_values().collect(), ended))
 }
 
 /// The Pod of `placement` on `node`.
@@ -93,7 +91,9 @@ pub(super) fn find(
     node: &StoredObject,
     placement: &str,
 ) -> Result<Option<BoundPod>, Problem> {
-    Ok(bound_pods(bound, view, cluster, node, Some(placement))?.0.pop())
+    let (view, mut pods) = bound.read(view, cluster, |pods| pods.on(node.name()))?;
+    pods.retain(|(_, id)| id == placement);
+    Ok(bound_pods(&view, cluster, node, pods)?.0.pop())
 }
 
 /// Whether the Workload of a Pod was deleted, so that the Pod has to stop even before the garbage collector deletes it.
@@ -123,16 +123,16 @@ fn is_of(owner: Owner<'_>, resource: ResourceKind) -> bool {
 }
 
 impl Assignments {
-    /// Builds the list of `node` for `view`, or for a newer view.
+    /// Builds the list of `node`, which has `pods` in `view`.
     pub(super) fn of(
-        bound: &Indexes<PodsByNode>,
         view: &View,
         cluster: &str,
         root: &RootKey,
         node: &StoredObject,
+        pods: OnNode,
     ) -> Result<Self, Problem> {
-        let (pods, ended, view) = bound_pods(bound, view, cluster, node, None)?;
-        let mut workloads = Workloads { view: &view, cluster, known: BTreeMap::new(), read: BTreeSet::new() };
+        let (pods, ended) = bound_pods(view, cluster, node, pods)?;
+        let mut workloads = Workloads { view, cluster, known: BTreeMap::new(), read: BTreeSet::new() };
         let mut list = Vec::with_capacity(pods.len());
         for bound in pods {
             let workload = workloads.of(&bound.pod)?;
@@ -141,7 +141,7 @@ impl Assignments {
         list.sort_by(|(one, ..), (two, ..)| {
             (one.created_at, one.replica_index, &one.id).cmp(&(two.created_at, two.replica_index, &two.id))
         });
-        let materials = Materials::new(&view, cluster, root);
+        let materials = Materials::new(view, cluster, root);
         let typed = Prefix::new(PODS.api_version, PODS.kind);
         let (mut document, mut tag) = (br#"{"assignments":["#.to_vec(), Tag::default());
         for (index, (placement, workload, bound)) in list.iter().enumerate() {

@@ -6,6 +6,7 @@ mod assignments;
 pub(crate) mod deregister;
 pub(crate) mod events;
 pub(crate) mod heartbeat;
+pub(crate) mod known_lists;
 mod materials;
 pub(crate) mod peers;
 pub(crate) mod placements;

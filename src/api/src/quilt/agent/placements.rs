@@ -45,7 +45,7 @@ pub(crate) async fn list(
     quilt.index_pods(call, cluster, node).await?;
     let build = |view: &View| {
         let agent = call.agent(view, cluster, node)?;
-        Assignments::of(&quilt.bound, view, cluster, &call.api.options.root_key, &agent.node)
+        quilt.known_lists.list(call, &quilt.bound, view, cluster, &agent.node)
     };
     let mut list = call.read(build).await?;
     // Respond early if this replica is about to stop, so that the agent can use another one.

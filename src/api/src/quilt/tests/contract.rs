@@ -68,7 +68,8 @@ pub(super) fn check(method: &str, uri: &str, answer: &Answer, reads: &Reads) {
     let described = resolve(described);
     assert!(described.is_object(), "{place}: the document lacks the answer {status} {}", answer.body);
     let headers = described["headers"].as_object().expect("every answer has headers");
-    for name in answer.headers.keys().filter(|name| !matches!(name.as_str(), "content-type" | "content-length")) {
+    const OF_HTTP: [&str; 3] = ["content-type", "content-length", "date"];
+    for name in answer.headers.keys().filter(|name| !OF_HTTP.contains(&name.as_str())) {
         let is_described = headers.keys().any(|header| header.eq_ignore_ascii_case(name.as_str()));
         assert!(is_described, "{place}: the document lacks the header {name} of {status}");
     }

@@ -102,6 +102,43 @@ async fn polls_wake_only_for_relevant_changes() {
     }
 }
 
+/// A poll for a list that the agent has reads only its Node. Every change of the list is still seen by the next one.
+#[tokio::test]
+async fn known_lists_are_not_built_again() {
+    let plane = Plane::start().await;
+    let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let (node, pods) = busy_node(&plane, &cluster).await;
+    let poll = async |tag: &str| {
+        let known = [("X-Quilt-Node-Token", node.token.as_str()), ("If-None-Match", tag)];
+        parsed_objects::take();
+        let answer = plane.send("GET", &node.path("placements"), &known, "").await;
+        (answer.headers["etag"].to_str().expect("a tag").to_owned(), parsed_objects::take())
+    };
+    let (mut tag, _) = poll("\"none\"").await;
+    for change in ["a report", "a ConfigMap", "a new Pod"] {
+        assert_eq!(poll(&tag).await, (tag.clone(), 1), "before {change}");
+        match change {
+            "a report" => {
+                let report = format!("placements/{}/report", pods[0]);
+                plane.agent(&node, "POST", &report, json!({"state": "running"})).await.expect(200);
+            }
+            "a ConfigMap" => {
+                let object =
+                    json!({"metadata": {"name": "cfg", "namespace": "default", "uid": "cfg"}, "data": {"a": "9"}});
+                plane
+                    .store(&StoredObject::new(CONFIG_MAPS.key(&cluster, "default", "cfg").expect("a key"), object))
+                    .await;
+            }
+            _ => drop(bind(&plane, &cluster, "n1", "one-more").await),
+        }
+        let (changed, _) = poll(&tag).await;
+        assert_ne!(changed, tag, "{change}");
+        tag = changed;
+    }
+    let list = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
+    assert_eq!(list["assignments"].as_array().map(Vec::len), Some(6), "an agent that has lost its list gets it");
+}
+
 #[tokio::test]
 async fn owners_are_read_once() {
     let plane = Plane::start().await;

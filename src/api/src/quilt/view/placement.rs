@@ -250,8 +250,7 @@ impl Report<'_> {
         Err(refuse::invalid("state", message, &[derived.word()], json!(self.state.word())))
     }
 
-    /// Applies the report to the Pod. IdempotentRequest a Pod has succeeded or failed, its phase does not change any
-    /// more.
+    /// Applies the report to the Pod. Once a Pod has succeeded or failed, its phase does not change any more.
     pub(crate) fn apply(&self, pod: &mut Value, now: &str) {
         let ended = phase::terminal(place::text_or_empty(pod, &["status", "phase"]));
         match self.pod_status {
