@@ -34,6 +34,9 @@ struct Arguments {
     /// The number of kinds with schemas of a megabyte.
     #[arg(long, value_name = "N")]
     large_kinds: Option<usize>,
+    /// The size of floods, in percent of the full one.
+    #[arg(long, value_name = "N")]
+    flood_percent: Option<usize>,
 }
 
 /// The length of a slice in a full run and in a quick run.
@@ -58,11 +61,14 @@ async fn main() -> Result<()> {
         println!("{}", role.run().await?);
         return Ok(());
     }
-    let directory = options.directory()?;
+    let directory = options.common.directory()?;
     let plan = plan(&arguments, directory.path().to_owned());
-    let Plan { objects, hostile, large_kinds, .. } = plan;
-    let text = format!("a list of {objects} objects, {hostile} hostile schemas, {large_kinds} large kinds");
-    let facts = json!({"objects": objects, "hostile": hostile, "large_kinds": large_kinds});
+    let Plan { objects, hostile, large_kinds, flood_percent, .. } = plan;
+    let text = format!(
+        "a list of {objects} objects, {hostile} hostile schemas, {large_kinds} large kinds, floods at {flood_percent} %"
+    );
+    let facts =
+        json!({"objects": objects, "hostile": hostile, "large_kinds": large_kinds, "flood_percent": flood_percent});
     let about = options.about(&plan.slices, plan.estimate(), (&text, facts))?;
     println!("{}\n", about["text"].as_str().unwrap_or_default());
     let results = api::run(&plan, &mut |line| println!("{line}")).await?;
@@ -85,6 +91,7 @@ fn plan(arguments: &Arguments, under: PathBuf) -> Plan {
         objects: arguments.objects.unwrap_or(if quick { OBJECTS_QUICK } else { OBJECTS }).max(1),
         hostile: arguments.hostile.unwrap_or(if quick { HOSTILE_QUICK } else { HOSTILE }),
         large_kinds: arguments.large_kinds.unwrap_or(if quick { LARGE_KINDS_QUICK } else { LARGE_KINDS }).max(1),
+        flood_percent: arguments.flood_percent.unwrap_or(if quick { 10 } else { 100 }).clamp(1, 100),
         peer: options.peer(),
     };
     if let Some(minutes) = options.minutes {

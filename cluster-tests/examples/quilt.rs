@@ -4,12 +4,11 @@
 #![allow(clippy::print_stdout, reason = "figures are for the person who asked for them")]
 
 use std::path::PathBuf;
-use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Parser;
+use cluster_tests::bench::options::Common;
 use cluster_tests::bench::quilt::{self, Plan};
-use cluster_tests::binary;
 use serde_json::json;
 
 /// Measure what many nodes, their placements and manifests cost three replicas of quiltd.
@@ -34,15 +33,8 @@ struct Arguments {
     /// Another build of quiltd to compare with. It is measured after this one.
     #[arg(long, value_name = "PATH")]
     against: Option<PathBuf>,
-    /// The directory for the servers' data.
-    #[arg(long, value_name = "DIR")]
-    dir: Option<PathBuf>,
-    /// Also write the rows to this file, as JSON.
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-    /// How the binaries were built, for the result.
-    #[arg(long, value_name = "TEXT", default_value = "as given by QUILTD_BIN")]
-    built: String,
+    #[command(flatten)]
+    common: Common,
 }
 
 const NODES: usize = 10_000;
@@ -57,15 +49,10 @@ async fn main() -> Result<()> {
     ensure!(nodes > 0, "--nodes must be at least 1");
     let room = PLACEMENTS_EACH_MAX * nodes;
     ensure!((1..=room).contains(&placements), "--placements must be from 1 to {room} for {nodes} nodes");
-    let under = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
-    std::fs::create_dir_all(&under).with_context(|| format!("{} cannot be made", under.display()))?;
-    let directory = tempfile::Builder::new().prefix("quiltd-bench-").tempdir_in(&under)?;
-    let quiltd = binary::quiltd()?;
-    let version = Command::new(&quiltd).arg("--version").output().context("quiltd does not run")?;
-    let version = String::from_utf8_lossy(&version.stdout).trim().to_owned();
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let (directory, build) = (arguments.common.directory()?, arguments.common.build()?);
+    let processors = build.processors;
     println!("{nodes} nodes, {placements} placements, three replicas, {processors} processors");
-    println!("{version} ({})\n", arguments.built);
+    println!("{build}\n");
     let plan = Plan {
         nodes,
         placements,
@@ -75,11 +62,5 @@ async fn main() -> Result<()> {
     };
     let figures = quilt::run(&plan, &mut |line| println!("{line}")).await?;
     println!("\n{}", quilt::table(&figures));
-    if let Some(path) = &arguments.json {
-        let about = json!({"nodes": nodes, "placements": placements, "quiltd": version, "built": arguments.built,
-            "processors": processors});
-        let text = serde_json::to_string_pretty(&json!({"rows": figures, "about": about}))?;
-        std::fs::write(path, text).with_context(|| format!("{} cannot be written", path.display()))?;
-    }
-    Ok(())
+    arguments.common.write_rows(&figures, &build, json!({"nodes": nodes, "placements": placements}))
 }

@@ -55,7 +55,7 @@ async fn main() -> Result<()> {
         println!("{}", role.run().await?);
         return Ok(());
     }
-    let directory = options.directory()?;
+    let directory = options.common.directory()?;
     let plan = plan(&arguments, directory.path().to_owned());
     let (keys, rate) = (plan.slices.keys, plan.slices.rate);
     let mode = rate.map_or_else(|| "closed".to_owned(), |rate| format!("open ({rate}/s)"));

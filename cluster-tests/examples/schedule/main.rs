@@ -7,13 +7,10 @@ mod decisions;
 mod judge;
 mod trace;
 
-use std::path::PathBuf;
-use std::process::Command;
-
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Parser;
+use cluster_tests::bench::options::Common;
 use cluster_tests::bench::schedule::{self, Plan};
-use cluster_tests::binary;
 use serde_json::json;
 
 /// Measure how fast Pods get their nodes, and what that costs.
@@ -39,16 +36,13 @@ struct Arguments {
     /// The number of Pods in the backlog.
     #[arg(long, value_name = "N")]
     created: Option<usize>,
-    /// The directory for the servers' data.
-    #[arg(long, value_name = "DIR")]
-    dir: Option<PathBuf>,
-    /// Also write the rows to this file, as JSON.
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-    /// How the binaries were built, for the result.
-    #[arg(long, value_name = "TEXT", default_value = "as given by QUILTD_BIN")]
-    built: String,
+    #[command(flatten)]
+    common: Common,
 }
+
+/// That of quiltd, since the decisions are measured in this process.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const NODES: usize = 5_000;
 const PODS: usize = 50_000;
@@ -63,25 +57,14 @@ async fn main() -> Result<()> {
     let pods = arguments.pods.unwrap_or(PODS / share);
     let created = arguments.created.unwrap_or(CREATED / share);
     ensure!(nodes > 0 && pods > 0 && created > 0, "--nodes, --pods and --created must be at least 1");
-    let under = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
-    std::fs::create_dir_all(&under).with_context(|| format!("{} cannot be made", under.display()))?;
-    let directory = tempfile::Builder::new().prefix("quiltd-bench-").tempdir_in(&under)?;
-    let quiltd = binary::quiltd()?;
-    let version = Command::new(&quiltd).arg("--version").output().context("quiltd does not run")?;
-    let version = String::from_utf8_lossy(&version.stdout).trim().to_owned();
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let (directory, build) = (arguments.common.directory()?, arguments.common.build()?);
+    let processors = build.processors;
     println!("{nodes} nodes and {pods} Pods in memory, {created} Pods through the API, {processors} processors");
-    println!("{version} ({})\n", arguments.built);
+    println!("{build}\n");
     let plan = Plan { created, patterns: arguments.rows, under: directory.path().to_owned() };
     let mut say = |line: &str| println!("{line}");
     let mut rows = if plan.wants(&DECISIONS) { decisions::run(nodes, pods, &mut say)? } else { Vec::new() };
     rows.extend(schedule::run(&plan, &mut say).await?);
     println!("\n{}", schedule::table(&rows));
-    if let Some(path) = &arguments.json {
-        let about = json!({"nodes": nodes, "pods": pods, "created": created, "quiltd": version,
-            "built": arguments.built, "processors": processors});
-        let text = serde_json::to_string_pretty(&json!({"rows": rows, "about": about}))?;
-        std::fs::write(path, text).with_context(|| format!("{} cannot be written", path.display()))?;
-    }
-    Ok(())
+    arguments.common.write_rows(&rows, &build, json!({"nodes": nodes, "pods": pods, "created": created}))
 }

@@ -77,7 +77,7 @@ pub type Changes = Pin<Box<dyn Stream<Item = Result<Vec<Bytes>, Status>> + Send>
 impl Dial {
     pub async fn connect(&self, server: usize) -> Result<Client> {
         let address = self.servers[server % self.servers.len()].clone();
-        let tls = self.tls()?;
+        let tls = self.tls(b"h2")?;
         // With this scheme tonic adds no TLS of its own, which the connector does.
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
             .connect_timeout(CONNECT_TIMEOUT)
@@ -105,7 +105,8 @@ impl Dial {
         })
     }
 
-    fn tls(&self) -> Result<TlsConnector> {
+    /// A connector that offers one protocol.
+    pub(super) fn tls(&self, protocol: &[u8]) -> Result<TlsConnector> {
         // It is already installed after the first call.
         let _already_installed = rustls::crypto::ring::default_provider().install_default();
         let mut roots = rustls::RootCertStore::empty();
@@ -113,7 +114,7 @@ impl Dial {
             roots.add(certificate?)?;
         }
         let mut config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
-        config.alpn_protocols = vec![b"h2".to_vec()];
+        config.alpn_protocols = vec![protocol.to_vec()];
         Ok(TlsConnector::from(Arc::new(config)))
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::report::{self, Results};
@@ -15,6 +16,74 @@ use super::slices::Slices;
 use super::{etcd, load};
 use crate::binary;
 
+/// The options of every benchmark.
+#[derive(Debug, Args)]
+pub struct Common {
+    /// The directory for the servers' data. Its disk is part of what is measured.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Also write the rows to this file, as JSON.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+    /// How the binaries were built, for the result.
+    #[arg(long, value_name = "TEXT", default_value = "as given by QUILTD_BIN")]
+    built: String,
+}
+
+/// What is measured, and on how many processors.
+#[derive(Debug, Serialize)]
+pub struct Build {
+    quiltd: String,
+    built: String,
+    pub processors: usize,
+}
+
+impl std::fmt::Display for Build {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({})", self.quiltd, self.built)
+    }
+}
+
+impl Common {
+    fn under(&self) -> PathBuf {
+        self.dir.clone().unwrap_or_else(std::env::temp_dir)
+    }
+
+    /// Creates a directory for the data of the run.
+    pub fn directory(&self) -> Result<tempfile::TempDir> {
+        let under = self.under();
+        std::fs::create_dir_all(&under).with_context(|| format!("{} cannot be made", under.display()))?;
+        Ok(tempfile::Builder::new().prefix("quiltd-bench-").tempdir_in(under)?)
+    }
+
+    pub fn build(&self) -> Result<Build> {
+        let version = Command::new(binary::quiltd()?).arg("--version").output().context("quiltd does not run")?;
+        ensure!(version.status.success(), "quiltd does not run");
+        Ok(Build {
+            quiltd: String::from_utf8_lossy(&version.stdout).trim().to_owned(),
+            built: self.built.clone(),
+            processors: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
+        })
+    }
+
+    /// Writes the result to the requested file, if there is one.
+    pub fn write_json(&self, result: &Value) -> Result<()> {
+        let Some(path) = &self.json else { return Ok(()) };
+        let text = serde_json::to_string_pretty(result)?;
+        std::fs::write(path, text).with_context(|| format!("{} cannot be written", path.display()))
+    }
+
+    /// As [`Common::write_json`], for rows that are not paired. `sizes` are facts about the run.
+    pub fn write_rows(&self, rows: &impl Serialize, build: &Build, sizes: Value) -> Result<()> {
+        let mut about = json!(build);
+        if let (Some(about), Value::Object(sizes)) = (about.as_object_mut(), sizes) {
+            about.extend(sizes);
+        }
+        self.write_json(&json!({"rows": rows, "about": about}))
+    }
+}
+
+/// The options of benchmarks with pairs of slices.
 #[derive(Debug, Args)]
 pub struct Options {
     /// Only rows whose name contains this. * stands for anything. Can be repeated.
@@ -35,15 +104,8 @@ pub struct Options {
     /// Another build of quiltd to compare with instead of etcd, to measure a change.
     #[arg(long, value_name = "PATH", conflicts_with = "etcd")]
     against: Option<PathBuf>,
-    /// The directory for the servers' data. Its disk is part of what is measured.
-    #[arg(long, value_name = "DIR")]
-    dir: Option<PathBuf>,
-    /// Also write the rows to this file, as JSON.
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-    /// How the binaries were built, for the result.
-    #[arg(long, value_name = "TEXT", default_value = "as given by QUILTD_BIN")]
-    built: String,
+    #[command(flatten)]
+    pub common: Common,
 }
 
 #[derive(Clone, Copy, Debug, Subcommand)]
@@ -69,45 +131,30 @@ impl Options {
         self.against.clone().map(Peer::Quiltd).or_else(|| self.etcd.clone().map(Peer::Etcd))
     }
 
-    fn under(&self) -> PathBuf {
-        self.dir.clone().unwrap_or_else(std::env::temp_dir)
-    }
-
-    /// Creates a directory for the data of the run.
-    pub fn directory(&self) -> Result<tempfile::TempDir> {
-        let under = self.under();
-        std::fs::create_dir_all(&under).with_context(|| format!("{} cannot be made", under.display()))?;
-        Ok(tempfile::Builder::new().prefix("quiltd-bench-").tempdir_in(under)?)
-    }
-
     /// What a reader needs to assess and repeat the run. `more` are facts about this benchmark, as text and as JSON.
     pub fn about(&self, slices: &Slices, estimate: Duration, more: (&str, Value)) -> Result<Value> {
-        let quiltd = binary::quiltd()?;
-        let version = Command::new(&quiltd).arg("--version").output().context("quiltd does not run")?;
-        ensure!(version.status.success(), "quiltd does not run");
-        let version = String::from_utf8_lossy(&version.stdout).trim().to_owned();
+        let build = self.common.build()?;
         let peer = match self.peer() {
             Some(Peer::Etcd(path)) => format!("etcd {} {}", etcd::version(&path)?, etcd::FLAGS.join(" ")),
             Some(Peer::Quiltd(path)) => format!("another build: {}", path.display()),
             None => "etcd: absent".to_owned(),
         };
-        let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let processors = build.processors;
         let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
         let load = load.split_whitespace().take(3).collect::<Vec<_>>().join(" ");
         let kind = if self.quick { "quick run, a first look only" } else { "run" };
         let (text, more) = more;
         let text = format!(
             "{kind}: {} pairs of slices of {:?} per case, {text}, about {} minutes\n\
-             {version} ({}), server --kv-api, else as installed\n{peer}\n\
+             {build}, server --kv-api, else as installed\n{peer}\n\
              TLS on both sides, 10 clients a connection; {processors} processors, load before the run {load}; data in {}",
             slices.pairs,
             slices.length,
             estimate.as_secs().div_ceil(60),
-            self.built,
-            self.under().display(),
+            self.common.under().display(),
         );
         let mut about = json!({
-            "text": text, "quick": self.quick, "quiltd": version, "built": self.built, "peer": peer,
+            "text": text, "quick": self.quick, "quiltd": build.quiltd, "built": build.built, "peer": peer,
             "pairs": slices.pairs, "slice_ms": slices.length.as_millis(),
             "processors": processors, "load_before": load,
         });
@@ -119,10 +166,7 @@ impl Options {
 
     /// Writes the rows to the requested file, and returns the table.
     pub fn finish(&self, results: &Results, about: &Value) -> Result<String> {
-        if let Some(path) = &self.json {
-            let text = serde_json::to_string_pretty(&report::json(results, about))?;
-            std::fs::write(path, text).with_context(|| format!("{} cannot be written", path.display()))?;
-        }
+        self.common.write_json(&report::json(results, about))?;
         let mut text = report::table(results);
         if results.peer.is_none() {
             text.push_str("etcd was absent: nothing here is a comparison with it.\n");

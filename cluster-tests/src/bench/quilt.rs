@@ -13,14 +13,11 @@ mod side;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
-use rustix::process::{Resource, getrlimit, setrlimit};
+use anyhow::Result;
 use serde::Serialize;
 
 use self::side::Side;
-
-/// Open files besides the connections of the nodes.
-const OTHER_FILES: u64 = 1_000;
+use super::usage::allow_connections;
 
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -70,7 +67,7 @@ impl Figure {
 
 /// Measures this build, and then the other one, if there is one.
 pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Figure>> {
-    allow_open_files(plan.nodes)?;
+    allow_connections(plan.nodes)?;
     let ours = side(plan, None, say).await;
     ours.1?;
     let other = match &plan.against {
@@ -109,21 +106,6 @@ fn figures(ours: &[Value], other: &[Value]) -> Vec<Figure> {
         goal: goals::most(&value.row, ours),
     };
     ours.iter().map(figure).collect()
-}
-
-/// Raises the limit of open files for this process and the servers that it starts.
-fn allow_open_files(nodes: usize) -> Result<()> {
-    let needed = nodes as u64 + OTHER_FILES;
-    let mut limit = getrlimit(Resource::Nofile);
-    if limit.current.is_some_and(|current| current < needed) {
-        ensure!(
-            limit.maximum.is_none_or(|maximum| maximum >= needed),
-            "{nodes} nodes need {needed} open files, more than this user may have: raise the hard limit (ulimit -Hn)"
-        );
-        limit.current = Some(needed);
-        setrlimit(Resource::Nofile, limit).context("the limit of open files cannot be raised")?;
-    }
-    Ok(())
 }
 
 /// All figures as a table.

@@ -3,11 +3,14 @@
 use std::fs::read_to_string;
 use std::ops::Sub;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 /// A tick of `/proc` is always a hundredth of a second.
 const TICK_US: u64 = 10_000;
+/// Open files besides connections.
+const OTHER_FILES: u64 = 1_000;
 
 /// The total of several processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +78,22 @@ pub fn forget_peak(pid: i32) -> Result<()> {
 pub fn rss_kib(pids: &[i32]) -> Result<Vec<u64>> {
     let of = |pid: &i32| field(&read_to_string(format!("/proc/{pid}/status"))?, "VmRSS:").context("no VmRSS");
     pids.iter().map(of).collect()
+}
+
+/// Raises the limit of open files for this process and the servers that it starts.
+pub fn allow_connections(connections: usize) -> Result<()> {
+    let needed = connections as u64 + OTHER_FILES;
+    let mut limit = getrlimit(Resource::Nofile);
+    if limit.current.is_some_and(|current| current < needed) {
+        ensure!(
+            limit.maximum.is_none_or(|maximum| maximum >= needed),
+            "{connections} connections need {needed} open files, more than this user may have: raise the hard limit \
+             (ulimit -Hn)"
+        );
+        limit.current = Some(needed);
+        setrlimit(Resource::Nofile, limit).context("the limit of open files cannot be raised")?;
+    }
+    Ok(())
 }
 
 /// CPU time of this host.

@@ -22,6 +22,8 @@ pub enum What {
     List,
     /// A client beside another one that writes and uses hostile schemas.
     Hostile,
+    /// A client beside floods of another tenant.
+    Floods,
     /// Many kinds with large schemas.
     LargeKinds,
 }
@@ -41,7 +43,7 @@ const fn case(what: What, clients: usize, value_bytes: usize) -> Case {
 const KIB: usize = 1_024;
 
 /// In the order in which they run. The last ones leave the most data in the servers.
-pub const ALL: [Case; 9] = [
+pub const ALL: [Case; 10] = [
     case(What::Create, 256, 256),
     case(What::Create, 256, KIB),
     case(What::Get, 64, 5 * KIB),
@@ -49,6 +51,7 @@ pub const ALL: [Case; 9] = [
     case(What::Roles, 256, KIB),
     case(What::FirstObject, 1, 256),
     case(What::List, 1, KIB),
+    case(What::Floods, 1, KIB),
     case(What::Hostile, 1, KIB),
     case(What::LargeKinds, 1, KIB * KIB),
 ];
@@ -87,7 +90,7 @@ impl Case {
             What::Roles => quantities![
                 "cpu-us-per-create-by-roles" "us" cpu_us, "create-by-roles" "1/s" per_second,
             ],
-            What::FirstObject | What::List | What::Hostile | What::LargeKinds => &[],
+            What::FirstObject | What::List | What::Hostile | What::Floods | What::LargeKinds => &[],
         }
     }
 
@@ -101,6 +104,7 @@ impl Case {
             What::FirstObject => vec![FIRST_OBJECT],
             What::List => vec![LIST_MEMORY, LIST_READ_BEFORE, LIST_FIRST_BYTE, LIST_WHOLE],
             What::Hostile => vec![HOSTILE_CREATE, HOSTILE_GET],
+            What::Floods => super::floods::rows().collect(),
             What::LargeKinds => vec![
                 LARGE_MEMORY,
                 LARGE_SERVED,

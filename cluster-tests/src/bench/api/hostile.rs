@@ -62,7 +62,7 @@ async fn write_hostile(client: Client, progress: Arc<Progress>) -> Result<()> {
     }
 }
 
-fn p99(result: &SliceResult) -> Option<f64> {
+pub(super) fn p99(result: &SliceResult) -> Option<f64> {
     Some(result.latency.permille(990)?.as_secs_f64() * 1_000.0)
 }
 

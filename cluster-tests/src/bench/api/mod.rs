@@ -5,6 +5,7 @@
 
 pub mod case;
 mod definitions;
+mod floods;
 mod hostile;
 mod large_kinds;
 mod list;
@@ -13,6 +14,7 @@ mod roles;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 
 use self::case::{Case, What};
 use super::client::Freshness;
@@ -39,6 +41,8 @@ pub struct Plan {
     pub hostile: usize,
     /// Kinds with large schemas.
     pub large_kinds: usize,
+    /// The size of floods, in percent of the full one.
+    pub flood_percent: usize,
     pub peer: Option<Peer>,
 }
 
@@ -59,6 +63,7 @@ impl Plan {
             What::FirstObject => Duration::from_secs(5),
             What::List => Duration::from_millis(10_000 + self.objects),
             What::Hostile => self.slices.time(2 * self.slices.pairs) + Duration::from_secs(self.hostile as u64),
+            What::Floods => self.slices.time(floods::COUNT * self.slices.pairs) + Duration::from_secs(20),
             What::LargeKinds => Duration::from_secs(2 * self.large_kinds as u64),
         });
         cases.sum::<Duration>() + Duration::from_secs(30)
@@ -107,7 +112,7 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
                 compared(plan, &loads, &case, say).await?
             }
             What::Rules => rules(plan, &sides.ours, &case, say).await?,
-            What::Roles => by_roles(plan, &sides.ours, &case, say).await?,
+            What::Roles => counted(&sides.ours, by_roles(plan, &sides.ours, &case, say)).await?,
             What::FirstObject => {
                 let measure = async |servers: &Servers| definitions::first_objects(servers, FIRST_OBJECTS).await;
                 on_each(&sides, &case, measure).await?
@@ -117,6 +122,7 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
                 on_each(&sides, &case, measure).await?
             }
             What::Hostile => hostile::beside(&plan.slices, &sides.ours, plan.hostile, &case, say).await?,
+            What::Floods => counted(&sides.ours, floods::beside(plan, &sides.ours, &case, say)).await?,
             What::LargeKinds => {
                 let measure = async |servers: &Servers| large_kinds::create(servers, plan.large_kinds).await;
                 on_each(&sides, &case, measure).await?
@@ -152,6 +158,23 @@ async fn rules(plan: &Plan, servers: &Servers, case: &Case, say: &mut dyn FnMut(
     let loads = [load(Objects::new(&path, "rules", &content)), load(Objects::config_maps(NAMESPACE, "plain"))];
     let measured = compared(plan, &loads, case, say).await?;
     Ok(Measured { baseline: Some("a ConfigMap on the same replicas"), ..measured })
+}
+
+/// Measures with the limits on. Requests are counted and wait for their turn, but no budget is used up.
+async fn counted(servers: &Servers, measure: impl Future<Output = Result<Measured>>) -> Result<Measured> {
+    let set = async |enabled: bool| {
+        let most = u32::MAX;
+        let limits = json!({"enabled": enabled, "list": most, "get": most, "write": most, "controllers": most});
+        // Each replica that is asked applies them at once.
+        for server in 0..servers.pids().len() {
+            definitions::client(servers, server)?.patch("/api/admin/limits", &limits).await?.expect(200)?;
+        }
+        anyhow::Ok(())
+    };
+    set(true).await?;
+    let measured = Box::pin(measure).await?;
+    set(false).await?;
+    Ok(measured)
 }
 
 /// Compares a user whom roles limit, beside many others, with the admin.

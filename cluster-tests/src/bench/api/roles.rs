@@ -10,10 +10,8 @@ const RBAC: &str = "rbac.authorization.k8s.io";
 const BINDINGS: usize = 1_000;
 const NAME: &str = "writer";
 
-/// The token of the service account. Its requests are counted, but never too many.
+/// The token of the service account.
 pub(super) async fn user(admin: &Client, namespace: &str) -> Result<String> {
-    let limits = json!({"controllers": u32::MAX, "queue": u32::MAX});
-    admin.patch("/api/admin/limits", &limits).await?.expect(200)?;
     let role = json!({
         "metadata": {"name": NAME},
         "rules": [{"apiGroups": [""], "resources": ["configmaps"], "verbs": ["create"]}],
