@@ -57,6 +57,10 @@ impl Proxy {
                 self.bytes.fetch_add(count as u64, Ordering::Relaxed);
             }
             self.broken.fetch_add(1, Ordering::Relaxed);
+            // A reset would also drop what a slow receiver has not read yet. It ends the connection once it has.
+            if to_write.shutdown().await.is_ok() {
+                std::future::pending::<()>().await;
+            }
         };
         let back = copy(&mut to_read, &mut from_write);
         // When one direction ends, both do.
