@@ -256,3 +256,24 @@ fn controllers_own_status_and_dependents() {
         "Apply failed with 1 conflict: conflict with \"kube-controller-manager\" using v1: .spec.containers[name=\"c\"].image"
     );
 }
+
+/// The slots of the largest Workload fit into one object only if its records do not name each of them. Stored records
+/// that do are replaced.
+#[test]
+fn records_do_not_grow_with_the_slots_of_a_workload() {
+    let workloads = registry().stored("quilt.sh", "workloads").expect("a kind");
+    let document = json!({
+        "apiVersion": "quilt.sh/v1", "kind": "Workload", "metadata": {"name": "w", "namespace": "default"},
+        "spec": {"name": "w", "replicas": 2, "command": ["x"]},
+    });
+    let mut live = created(workloads, document, "creator");
+    let by_slot = json!({
+        "manager": "kube-controller-manager", "operation": "Update", "apiVersion": "quilt.sh/v1", "subresource": "status",
+        "fieldsType": "FieldsV1", "fieldsV1": {"f:status": {"f:slots": {"k:{\"index\":0}": {".": {}, "f:index": {}}}}},
+    });
+    live["metadata"]["managedFields"].as_array_mut().expect("records").push(by_slot);
+    let slot = |index: u32| json!({"index": index, "placementId": "id", "podName": "pod"});
+    live["status"] = json!({"slots": [slot(0), slot(1)]});
+    own_status(workloads, &mut live);
+    assert_eq!(owned_by(&live, "kube-controller-manager"), json!({"f:status": {"f:slots": {}}}));
+}
