@@ -161,7 +161,7 @@ impl Call<'_> {
         &self,
         plan: impl FnMut(&View) -> Result<WritePlan<T>, Problem>,
     ) -> Result<WriteOutcome<T>, Problem> {
-        plan_and_commit(self.replica(), self.deadline, DryRun::Off, plan, refuse::no_leader).await
+        plan_and_commit(self.replica(), self.deadline, DryRun::Off, plan, refuse::contended).await
     }
 
     /// The tenant of this request in `view`.

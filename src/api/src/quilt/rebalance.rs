@@ -35,15 +35,17 @@ pub(crate) async fn start(call: &Call<'_>, cluster: &str, id: &str) -> Result<Re
         return Err(earlier_release());
     }
     loop {
-        let seen = call.read(|view| Ok(find(view)?.2.revision)).await?;
+        let progress =
+            |view: &View| find(view).map(|(_, _, workload)| (workload.revision, moves_left(&workload.value)));
+        let (seen, left) = call.read(progress).await?;
         let wanted = count_moves(call, cluster, id, seen).await?;
         let written = call.write(|view| {
             let (tenant, entry, workload) = find(view)?;
-            if workload.revision != seen {
-                // A move may have begun since. Then it must not be counted again.
+            // A move that has begun since must not be counted again. The revision would not tell: the status of a large
+            // workload changes all the time.
+            if moves_left(&workload.value) != left {
                 return Ok(WritePlan::Unchanged(None));
             }
-            let left: u32 = place::text_or_empty(&workload.value, &MOVES_LEFT).parse().unwrap_or_default();
             let target =
                 Target::new(call, tenant.authorized(entry), WORKLOADS.kind(), workload.namespace(), workload.name());
             let changed = |workload: &mut Value| {
@@ -59,6 +61,10 @@ pub(crate) async fn start(call: &Call<'_>, cluster: &str, id: &str) -> Result<Re
             return Ok(reply);
         }
     }
+}
+
+fn moves_left(workload: &Value) -> u32 {
+    place::text_or_empty(workload, &MOVES_LEFT).parse().unwrap_or_default()
 }
 
 /// How many placements have to move in a state that is at least as new as `seen`.

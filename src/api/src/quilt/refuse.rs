@@ -71,6 +71,11 @@ pub(crate) fn no_leader() -> Problem {
     Problem::unavailable("no leader responded in time; nothing was changed")
 }
 
+/// Other writes came first until the deadline, so nothing was applied.
+pub(crate) fn contended() -> Problem {
+    Problem::unavailable("other writes kept changing the same objects; nothing was changed")
+}
+
 /// The leader did not execute a request in time. While leadership changes this is expected, so the client should retry.
 pub(crate) fn leader_failed(error: AskError) -> Problem {
     match error {

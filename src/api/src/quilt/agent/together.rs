@@ -142,7 +142,7 @@ async fn commit(
         begun = Instant::now();
         plan(subnets, cluster, view, registrations)
     };
-    let written = plan_and_commit(first.replica(), deadline, DryRun::Off, planned, refuse::no_leader).await;
+    let written = plan_and_commit(first.replica(), deadline, DryRun::Off, planned, refuse::contended).await;
     (written.map(|written| written.answer.into()), begun.elapsed())
 }
 

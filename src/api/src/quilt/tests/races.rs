@@ -1,12 +1,14 @@
-//! Writes that fail when they are committed: too large, in a deleted cluster, or with an unknown outcome.
+//! Writes that meet other writes, or fail when they are committed: too large, in a deleted cluster, or with an unknown
+//! outcome.
 
 use std::cell::Cell;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue};
 use quilt_objects::canonical;
-use quilt_proto::Compare;
-use quilt_raft::ProposeError;
+use quilt_proto::leader_service::{SpreadReply, SpreadRequest};
+use quilt_proto::{Compare, Txn};
+use quilt_raft::{Consistency, ProposeError};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -19,7 +21,7 @@ use crate::problem::{Code, Problem};
 use crate::quilt::call::Call;
 use crate::quilt::refuse;
 use crate::records::OBJECT_BYTES_MAX;
-use crate::store::{NODES, PODS, put};
+use crate::store::{NODES, PODS, WORKLOADS, put};
 
 fn call<'a>(api: &'a Arc<Api>, headers: &'a HeaderMap, tenant_keys: &'a PresentedKeys) -> Call<'a> {
     Call {
@@ -118,4 +120,27 @@ fn a_stopped_replica_reports_no_outcome() {
     for error in [ProposeError::Stopped, ProposeError::Unknown] {
         assert!(!Problem::from(error).is_answerable());
     }
+}
+
+/// The controller of a large workload writes its status more often than the scheduler can be asked.
+#[tokio::test]
+async fn a_workload_whose_status_keeps_changing_is_rebalanced() {
+    let plane = Plane::start().await;
+    let id = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let spec = json!({"name": "w", "replicas": 1, "command": ["x"]});
+    let uid =
+        plane.make(WORKLOADS, &id, json!({"metadata": {"name": "w", "namespace": "default"}, "spec": spec})).await;
+    let replica = plane.replica.clone();
+    plane.replica.serve_requests(move |request: SpreadRequest| {
+        let replica = replica.clone();
+        async move {
+            let view = replica.read(Consistency::Linearizable, LONG).await.expect("view");
+            let mut workload = WORKLOADS.get(&view, &request.cluster, "default", "w").expect("read").expect("stored");
+            workload.value["status"]["pending"] = json!(request.revision);
+            replica.propose(Txn::new(vec![], vec![put(&workload.key, &workload.value)]), LONG).await.expect("proposed");
+            Ok(SpreadReply { moves: 3 })
+        }
+    });
+    let rebalanced = plane.tenant("POST", &format!("/api/clusters/{id}/workloads/{uid}/rebalance"), json!({})).await;
+    assert_eq!(rebalanced.expect(200)["moved"], 3);
 }
