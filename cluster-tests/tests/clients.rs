@@ -136,6 +136,9 @@ async fn answers_match_the_openapi_document() -> Result<()> {
     let workload = text(&tenant.post(&format!("{path}/workloads"), &spec).await?.expect(201)?["id"]);
     let placements = tenant.get(&format!("{path}/placements")).await?.expect(200)?;
     let placement = text(&placements["placements"][0]["id"]);
+    // Calls with boundary values ask for 10,000 replicas, whose Pods would keep an unoptimised build busy for a minute.
+    let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "few"}, "spec": {"hard": {"pods": "200"}}});
+    tenant.post(&format!("/clusters/{id}/api/v1/namespaces/default/resourcequotas"), &quota).await?.expect(201)?;
     let other = cluster.admin(1)?.post("/api/admin/tenants", &json!({"name": "other"})).await?.expect(201)?;
 
     let seconds = std::env::var_os("SCHEMATHESIS_SECONDS").and_then(|seconds| seconds.to_str()?.parse().ok());

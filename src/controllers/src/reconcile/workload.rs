@@ -309,6 +309,10 @@ impl SlotReconciler<'_, '_> {
         annotations: &[(&str, &str)],
         context: &mut ReconcileContext,
     ) -> Result<Option<String>, LoadError> {
+        // Thousands of slots may be left.
+        if self.plan.refusal.is_some() {
+            return Ok(None);
+        }
         let namespace = place::text_or_empty(self.workload, &["metadata", "namespace"]);
         let base = place::text_or_empty(self.workload, &["metadata", "name"]);
         let base = &base[..base.floor_char_boundary(57)];
