@@ -133,7 +133,7 @@ fn write_map(
     out.push(b'}');
 }
 
-fn write_value(out: &mut Vec<u8>, value: &Value) {
+pub(crate) fn write_value(out: &mut Vec<u8>, value: &Value) {
     match value {
         Value::Object(map) => write_map(out, map, &[], None, |_| {}),
         Value::Array(items) => {
@@ -150,7 +150,7 @@ fn write_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
-fn write_scalar(out: &mut Vec<u8>, scalar: &impl serde::Serialize) {
+pub(crate) fn write_scalar(out: &mut Vec<u8>, scalar: &impl serde::Serialize) {
     serde_json::to_writer(out, scalar).expect("strings, numbers and booleans always serialize into memory");
 }
 

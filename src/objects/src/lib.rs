@@ -25,6 +25,7 @@ pub mod manifest;
 pub mod names;
 pub mod node_rules;
 pub mod openapi;
+pub mod partial;
 pub mod patch;
 pub mod phase;
 pub mod place;

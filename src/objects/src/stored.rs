@@ -30,7 +30,7 @@ fn is_custom(key: &Key) -> bool {
     registry().stored(parts.group, parts.resource).is_none()
 }
 
-fn put_encoded(key: &Key, object: &Value, encoded: Canonical, sealed: Bytes) -> Put {
+pub(crate) fn put_encoded(key: &Key, object: &Value, encoded: Canonical, sealed: Bytes) -> Put {
     let parts = key.parts();
     let node = place::text_or_empty(object, &["spec", "nodeName"]);
     let (tags, ttl_ms) = match (parts.group, parts.resource) {

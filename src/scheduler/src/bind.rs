@@ -3,15 +3,20 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use quilt_objects::partial::PartialObject;
 use quilt_objects::stored::{StoredObject, mark_deleted};
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::well_known::{GPU_IDS, PLACEMENT_ID, REPLACES, REPLICA_INDEX};
 use quilt_objects::{condition, place};
-use quilt_proto::{Compare, Key, Op, Record, Revision, Txn};
+use quilt_proto::{Compare, Key, Op, Put, Record, Revision, Txn};
 use serde_json::{Value, json};
 
 use crate::pod::Pod;
 use crate::snapshot::Snapshot;
+
+/// The fields of a Pod that its binding changes.
+const BOUND_FIELDS: [[&str; 2]; 4] =
+    [["metadata", "annotations"], ["spec", "nodeName"], ["status", "conditions"], ["status", "nominatedNodeName"]];
 
 #[derive(Clone, Debug)]
 pub struct Binding {
@@ -60,7 +65,8 @@ impl Batch {
     /// Adds a binding. Returns `false`, and adds nothing, when the Pod has changed since the decision.
     pub fn add(&mut self, binding: &Binding, snapshot: &Snapshot, read: Read<'_>, now: Timestamp) -> bool {
         let Some(key) = &binding.pod.key else { return false };
-        let Some(mut pod) = load(read, key, binding.pod.revision) else { return false };
+        let Some(record) = read_at(read, key, binding.pod.revision) else { return false };
+        let Ok(mut pod) = PartialObject::parse(key, &record, &BOUND_FIELDS) else { return false };
         let Some(node) = snapshot.node(&binding.node) else { return false };
         place::set(&mut pod.value, &["spec", "nodeName"], binding.node.as_str());
         scheduled(&mut pod.value, now);
@@ -81,7 +87,7 @@ impl Batch {
         if let Some(node_key) = &node.key {
             self.compare(Basis::Shared(node_key.clone()), node_key, node.revision);
         }
-        self.put(&pod);
+        self.push(pod.put());
         if let Some(uid) = &binding.pod.replaces {
             self.replace(binding, uid, placement.as_deref(), snapshot, read, now);
         }
@@ -141,7 +147,10 @@ impl Batch {
     }
 
     pub(crate) fn put(&mut self, object: &StoredObject) {
-        let put = object.put();
+        self.push(object.put());
+    }
+
+    fn push(&mut self, put: Put) {
         self.bytes += put.key.len() + put.value.len();
         self.ops.push(put.into());
     }
@@ -158,8 +167,11 @@ impl Batch {
 
 /// The object at `key`, if it is still at `revision`.
 pub(crate) fn load(read: Read<'_>, key: &Key, revision: Revision) -> Option<StoredObject> {
-    let record = read(key).filter(|record| record.mod_revision == revision.get())?;
-    StoredObject::parse(key.clone(), &record).ok()
+    StoredObject::parse(key.clone(), &read_at(read, key, revision)?).ok()
+}
+
+fn read_at(read: Read<'_>, key: &Key, revision: Revision) -> Option<Record> {
+    read(key).filter(|record| record.mod_revision == revision.get())
 }
 
 /// Marks a Pod as being deleted, with its grace period.
