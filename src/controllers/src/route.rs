@@ -88,7 +88,7 @@ pub fn is_followed(key: &Key) -> bool {
 
 /// Adds the work that a change causes. `deleted_uid` is the uid of an object that was deleted, cached or not.
 pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, into: &mut BTreeSet<Work>) {
-    for object in change.versions() {
+    for object in change.versions().skip(usize::from(affects_the_same(change))) {
         own_controller(cluster, object, into);
         owning_controllers(cluster, object, into);
     }
@@ -122,6 +122,15 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
         release_volumes(cluster, change, into);
     }
     wake_waiting_owners(cluster, change, into);
+}
+
+/// Whether the new version of a Pod affects everything that the old one did.
+fn affects_the_same(change: &Change) -> bool {
+    let Some((before, after)) = change.before.as_ref().zip(change.after.as_ref()) else { return false };
+    let Some((old, new)) = before.pod().zip(after.pod()) else { return false };
+    (&before.labels, &before.owners, &before.finalizers) == (&after.labels, &after.owners, &after.finalizers)
+        && (before.deletion, &old.claims) == (after.deletion, &new.claims)
+        && (old.node.is_empty() || old.node == new.node)
 }
 
 /// Adds the work after a change of kinds that are not cached. The controller of their Service corrects what others write

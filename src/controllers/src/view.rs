@@ -74,17 +74,31 @@ impl Cluster {
     }
 
     pub fn put(&mut self, mut object: Object) -> Change {
-        let key = object.key.clone();
-        let siblings = object.owners.first().and_then(|owner| self.by_owner.get(&owner.uid));
-        if let Some(sibling) = siblings.and_then(|siblings| self.objects.get(siblings.first()?)) {
-            object.share(sibling);
+        let known = self.objects.get(&object.key);
+        if let Some(known) = known {
+            // The indexes have this copy.
+            object.key = known.key.clone();
         }
-        let object = Arc::new(object);
+        let sibling = || self.objects.get(self.by_owner.get(&object.owners.first()?.uid)?.first()?);
+        if let Some(similar) = known.or_else(sibling) {
+            object.share(similar);
+        }
+        let (key, object) = (object.key.clone(), Arc::new(object));
         let before = self.objects.insert(key.clone(), Arc::clone(&object));
-        if let Some(before) = &before {
-            self.unindex(before);
+        match before.as_deref().map(|before| (before, before.pod().zip(object.pod()))) {
+            // Most changes are those of a Pod's status, or its binding.
+            Some((before, Some((old, new)))) if before.owners == object.owners && before.labels == object.labels => {
+                if old.node != new.node {
+                    remove_from_index(&mut self.by_node, &old.node, &key);
+                    self.index_by_node(&new.node, &key);
+                }
+            }
+            Some((before, _)) => {
+                self.unindex(before);
+                self.index(&object);
+            }
+            None => self.index(&object),
         }
-        self.index(&object);
         Change { key, before, after: Some(object) }
     }
 
@@ -104,12 +118,16 @@ impl Cluster {
             self.by_kind.entry(kind_index_key(definition)).or_default().insert(object.key.clone());
         }
         if let Some(pod) = object.pod() {
-            if !pod.node.is_empty() {
-                self.by_node.entry(pod.node.clone()).or_default().insert(object.key.clone());
-            }
+            self.index_by_node(&pod.node, &object.key);
             for entry in label_index_keys(object) {
                 self.by_label.entry(entry).or_default().insert(object.key.clone());
             }
+        }
+    }
+
+    fn index_by_node(&mut self, node: &str, key: &Key) {
+        if !node.is_empty() {
+            self.by_node.entry(node.to_owned()).or_default().insert(key.clone());
         }
     }
 
