@@ -11,7 +11,7 @@ use axum::Router;
 use axum::body::Body;
 use bytes::Bytes;
 use http::header::{CONNECTION, EXPECT};
-use http::{HeaderName, HeaderValue, Request, Response, Version};
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -78,6 +78,9 @@ impl Server {
         let mut response = self.respond(request).await;
         if response.extensions().get::<Abandon>().is_some() {
             return Err(Abandoned);
+        }
+        if response.status() == StatusCode::TOO_MANY_REQUESTS {
+            Box::pin(self.api.limits.delay_refusal()).await;
         }
         if let Some(rest) = unread.take().filter(|_| must_discard)
             && discard(rest).await

@@ -42,8 +42,6 @@ pub(crate) struct Admission {
 struct Place {
     turns: Arc<Turns>,
     waiting: Waiting,
-    /// Whether the body is made while it is sent.
-    is_streamed: bool,
 }
 
 /// A request that is over a limit.
@@ -94,9 +92,10 @@ impl Limits {
                 user: (!goes_first).then_some(user),
                 seats: seats(class),
                 queue: settings.queue,
+                is_list: class == Class::List,
             };
             let turns = Arc::clone(&self.turns);
-            admission.place = Some(Place { turns, waiting, is_streamed: class == Class::List });
+            admission.place = Some(Place { turns, waiting });
         }
         Ok(admission)
     }
@@ -216,7 +215,7 @@ impl Admission {
                 }))
             });
         }
-        match self.place.filter(|place| place.is_streamed) {
+        match self.place.filter(|place| place.waiting.is_list) {
             Some(place) => response.map(|body| in_turn(body, place)),
             None => response,
         }
@@ -224,10 +223,11 @@ impl Admission {
 }
 
 /// Each chunk of a list waits for its turn. While the client receives one, other requests can begin.
-fn in_turn(body: Body, place: Place) -> Body {
+fn in_turn(body: Body, mut place: Place) -> Body {
+    // The response has begun: it cannot be refused any more.
+    place.waiting.queue = u32::MAX;
     let chunks = body.into_data_stream();
     Body::from_stream(futures::stream::unfold((chunks, place), |(mut chunks, place)| async move {
-        // The response has begun: it cannot be refused any more.
         let _working = place.turns.begin(&place.waiting).await;
         let chunk = chunks.next().await?;
         Some((chunk, (chunks, place)))

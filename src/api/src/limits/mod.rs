@@ -10,6 +10,7 @@ mod change;
 mod class;
 mod ledger;
 mod owners;
+mod refusals;
 mod seats;
 mod settings;
 mod share;
@@ -33,6 +34,7 @@ pub(crate) use self::share::Standing;
 
 use self::budgets::{Budgets, RENEW_EVERY};
 use self::owners::Owners;
+use self::refusals::Refusals;
 use self::turns::Turns;
 pub(crate) use self::watches::{OpenWatch, Watches};
 use crate::context::Api;
@@ -52,6 +54,7 @@ pub(crate) struct Limits {
     turns: Arc<Turns>,
     watches: Arc<Watches>,
     owners: Owners,
+    refusals: Refusals,
     counters: [Counter; Class::COUNTED.len()],
 }
 
@@ -84,6 +87,7 @@ impl Limits {
             turns: Arc::new(Turns::new(u32::try_from(processors).unwrap_or(1).saturating_mul(SEATS))),
             watches: Arc::default(),
             owners: Owners::default(),
+            refusals: Refusals::new(),
             counters: Default::default(),
         }
     }
@@ -91,6 +95,11 @@ impl Limits {
     /// Whether anything is limited.
     pub(crate) fn are_on(&self) -> bool {
         self.in_force().is_some()
+    }
+
+    /// Completes when a response with status 429 may be sent.
+    pub(crate) async fn delay_refusal(&self) {
+        self.refusals.turn().await;
     }
 
     /// The settings; `None` if nothing is limited.

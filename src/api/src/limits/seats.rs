@@ -85,6 +85,11 @@ impl Seats {
         }
     }
 
+    /// How many requests of a user wait.
+    pub(super) fn waiting(&self, user: &str) -> usize {
+        self.state.lock().users.get(user).map_or(0, |own| own.waiting.len())
+    }
+
     fn seat(self: &Arc<Self>, user: &Arc<str>, seats: u32) -> Seat {
         Seat { of: Arc::clone(self), user: Arc::clone(user), seats }
     }

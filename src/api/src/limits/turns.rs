@@ -3,19 +3,38 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::seats::{Bounds, Full, Seat, Seats};
 
 /// Groups of users that are remembered before those without requests are removed.
 const GROUPS_KEPT: usize = 1_000;
 
+/// A user with this many waiting requests floods the replica.
+const FLOOD: usize = 16;
+/// The pause before each part of a list of such a user, while another group uses the replica. A thread that never pauses
+/// keeps its processor for milliseconds at a time, and everything that is scheduled there waits.
+const PAUSE: Duration = Duration::from_millis(1);
+/// For how long after its last request a group counts as using the replica.
+const RECENTLY: Duration = Duration::from_secs(1);
+
 pub(super) struct Turns {
     /// Seats that the users of one group can take. All groups together get twice as many.
     seats_of_group: u32,
     groups: Arc<Seats>,
     users: Mutex<HashMap<Arc<str>, Weak<Seats>>>,
+    recent: Mutex<Recent>,
+}
+
+#[derive(Default)]
+struct Recent {
+    /// The group of the last request, and when that came.
+    last: Option<(Arc<str>, Instant)>,
+    /// When the last request of any other group came.
+    other: Option<Instant>,
 }
 
 /// Who waits for a turn.
@@ -28,6 +47,8 @@ pub(super) struct Waiting {
     pub(super) seats: u32,
     /// Requests of a user that may wait.
     pub(super) queue: u32,
+    /// Whether the response is made while it is sent, each part in a turn of its own.
+    pub(super) is_list: bool,
 }
 
 /// A request that is worked on, until this is dropped.
@@ -39,11 +60,12 @@ pub(crate) struct Working {
 
 impl Turns {
     pub(super) fn new(seats_of_group: u32) -> Self {
-        Self { seats_of_group, groups: Arc::default(), users: Mutex::default() }
+        Self { seats_of_group, groups: Arc::default(), users: Mutex::default(), recent: Mutex::default() }
     }
 
     pub(super) async fn begin(&self, waiting: &Waiting) -> Result<Working, Full> {
-        let Waiting { group, user, seats, queue } = waiting;
+        let Waiting { group, user, seats, queue, .. } = waiting;
+        let is_shared = self.note_request(group, Instant::now());
         let all = self.seats_of_group;
         // Some are left for the small requests of other users.
         let most = all - all / 4;
@@ -51,13 +73,27 @@ impl Turns {
         let user = match user {
             Some(user) => {
                 let bounds = Bounds { user: most, all, queue: *queue };
-                Some(self.users_of(group).enter(user, seats, bounds).await?)
+                let users = self.users_of(group);
+                let seat = users.enter(user, seats, bounds).await?;
+                if is_shared && waiting.is_list && users.waiting(user) >= FLOOD {
+                    tokio::time::sleep(PAUSE).await;
+                }
+                Some(seat)
             }
             None => None,
         };
         // What has got here is bounded already, except for system identities.
         let bounds = Bounds { user: all, all: all.saturating_mul(2), queue: u32::MAX };
         Ok(Working { _user: user, _group: self.groups.enter(group, seats, bounds).await? })
+    }
+
+    /// Returns whether another group has sent a request recently.
+    fn note_request(&self, group: &Arc<str>, now: Instant) -> bool {
+        let mut recent = self.recent.lock();
+        if let Some((_, at)) = recent.last.replace((Arc::clone(group), now)).filter(|(last, _)| last != group) {
+            recent.other = Some(at);
+        }
+        recent.other.is_some_and(|at| now.duration_since(at) < RECENTLY)
     }
 
     fn users_of(&self, group: &Arc<str>) -> Arc<Seats> {
@@ -90,6 +126,7 @@ mod tests {
             user: user.map(|user| user.to_string().into()),
             seats: 1,
             queue: 100,
+            is_list: false,
         };
         let flood: Vec<Waiting> = (0..200).map(|number| waiting("flood", Some(number % 50))).collect();
         let mut flood: Vec<_> = flood.iter().map(|waiting| Box::pin(turns.begin(waiting))).collect();
@@ -102,5 +139,16 @@ mod tests {
         assert!((&mut node).now_or_never().is_none());
         drop(working);
         assert!(node.now_or_never().is_some_and(|turn| turn.is_ok()), "it does not wait for the users of its cluster");
+    }
+
+    /// Floods are slowed down only for the sake of another tenant.
+    #[test]
+    fn a_replica_is_shared_for_a_while_after_the_request_of_another_group() {
+        let (turns, start) = (Turns::new(8), Instant::now());
+        let (flood, other) = (Arc::from("flood"), Arc::from("other"));
+        assert!(!turns.note_request(&flood, start) && !turns.note_request(&flood, start));
+        assert!(turns.note_request(&other, start));
+        assert!(turns.note_request(&flood, start) && turns.note_request(&flood, start + RECENTLY / 2));
+        assert!(!turns.note_request(&flood, start + RECENTLY));
     }
 }

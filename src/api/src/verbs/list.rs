@@ -23,7 +23,7 @@ use crate::request::KubeRequest;
 use crate::selection::Selection;
 
 /// Most records and bytes of one read. It blocks its thread, and stays in memory until the client has received it.
-pub(crate) const PAGE: Limit = Limit { records: 500, bytes: 128 << 10 };
+pub(crate) const PAGE: Limit = Limit { records: 500, bytes: 64 << 10 };
 
 /// The first read of a list is shorter, so that the response begins soon.
 const FIRST_PAGE: Limit = Limit { records: 50, ..PAGE };

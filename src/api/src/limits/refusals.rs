@@ -1,0 +1,74 @@
+//! [`Refusals`]: spaces the answers to requests that are over a limit.
+//!
+//! A client that ignores `Retry-After` sends its next request as soon as it has the answer. Refusing is cheap, but
+//! without a delay such clients would use all processors.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+/// Time between two refusals.
+const INTERVAL: Duration = Duration::from_millis(2);
+/// The shortest `Retry-After`.
+const DELAY_MAX: Duration = Duration::from_secs(1);
+/// Limits the memory of refusals that wait. Further ones are sent at once.
+const WAITING_MAX: usize = 4_096;
+
+#[derive(Debug)]
+pub(super) struct Refusals {
+    /// When the next one may be sent.
+    next: Mutex<Option<Instant>>,
+    waiting: Semaphore,
+}
+
+impl Refusals {
+    pub(super) const fn new() -> Self {
+        Self { next: Mutex::new(None), waiting: Semaphore::const_new(WAITING_MAX) }
+    }
+
+    /// Completes when a refusal may be sent.
+    pub(super) async fn turn(&self) {
+        let Ok(_waiting) = self.waiting.try_acquire() else { return };
+        let now = Instant::now();
+        let due = self.reserve(now);
+        if due > now {
+            tokio::time::sleep_until(due).await;
+        }
+    }
+
+    /// The time for a refusal that is ready `now`.
+    fn reserve(&self, now: Instant) -> Instant {
+        let mut next = self.next.lock();
+        let due = next.unwrap_or(now).clamp(now, now + DELAY_MAX);
+        *next = Some(due + INTERVAL);
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn only_floods_are_delayed() {
+        let (refusals, now) = (Refusals::new(), Instant::now());
+        let delays: Vec<Duration> = (0..1_000).map(|_| refusals.reserve(now) - now).collect();
+        assert_eq!(delays[..3], [Duration::ZERO, INTERVAL, 2 * INTERVAL]);
+        assert_eq!(delays.last(), Some(&DELAY_MAX));
+        let later = now + DELAY_MAX + INTERVAL;
+        assert_eq!(refusals.reserve(later), later);
+    }
+
+    #[tokio::test]
+    async fn a_limited_number_waits() {
+        let refusals = Refusals::new();
+        *refusals.next.lock() = Some(Instant::now() + 3_600 * DELAY_MAX);
+        assert!(refusals.turn().now_or_never().is_none());
+        refusals.waiting.forget_permits(WAITING_MAX);
+        assert!(refusals.turn().now_or_never().is_some());
+    }
+}
