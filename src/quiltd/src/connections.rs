@@ -5,7 +5,7 @@
 //! with keep-alive connections. This costs its client at most a new handshake, and clients that open connections
 //! without using them cannot lock out others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,8 @@ use tokio::time::Instant;
 const OTHER_FILES: usize = 512;
 /// Limits the memory for connections if the limit of open files is high.
 const CONNECTIONS_MAX: usize = 16_384;
+/// Connections that have not sent a request yet. Each takes up to 40 KiB.
+const UNUSED_MAX: usize = 4_096;
 /// Served even if the limit of open files is very low.
 const CONNECTIONS_MIN: usize = 64;
 /// Large headers received at once. Each may take a few megabytes.
@@ -27,6 +29,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConnectionLimits {
     pub(crate) connections: usize,
+    /// Those of them that have not sent a request yet.
+    pub(crate) unused: usize,
     /// Time for a TLS handshake.
     pub(crate) handshake: Duration,
     /// Time for the header of a request, and until the first request.
@@ -39,6 +43,7 @@ impl ConnectionLimits {
     pub(crate) fn with_files(open_files: usize) -> Self {
         Self {
             connections: open_files.saturating_sub(OTHER_FILES).clamp(CONNECTIONS_MIN, CONNECTIONS_MAX),
+            unused: UNUSED_MAX,
             handshake: Duration::from_secs(10),
             header: Duration::from_secs(30),
             idle: Duration::from_secs(90),
@@ -60,8 +65,32 @@ struct Idle {
     next: u64,
     /// Closes an idle connection.
     closers: BTreeMap<u64, Arc<Notify>>,
+    /// The keys of those that have not sent a request yet.
+    unused: BTreeSet<u64>,
     /// Whether it was logged that the limit is reached.
     limit_logged: bool,
+}
+
+impl Idle {
+    fn remove(&mut self, key: u64) -> Option<Arc<Notify>> {
+        self.unused.remove(&key);
+        self.closers.remove(&key)
+    }
+
+    /// Closes the connection that has been idle the longest, if there is one.
+    fn close_oldest(&mut self) -> Option<()> {
+        let key = *self.closers.first_key_value()?.0;
+        self.remove(key).map(|closer| closer.notify_one())
+    }
+
+    /// Closes the oldest unused connection if there are more than `most`.
+    fn limit_unused(&mut self, most: usize) {
+        if let Some(closer) =
+            self.unused.first().copied().filter(|_| self.unused.len() > most).and_then(|key| self.remove(key))
+        {
+            closer.notify_one();
+        }
+    }
 }
 
 impl Connections {
@@ -84,8 +113,7 @@ impl Connections {
             }
             Err(_) => {
                 self.log_limit(true);
-                let (_, longest_idle) = self.idle.lock().closers.pop_first()?;
-                longest_idle.notify_one();
+                self.idle.lock().close_oldest()?;
                 let closed = Arc::clone(&self.permits).acquire_owned();
                 tokio::time::timeout(CLOSE_TIMEOUT, closed).await.ok()?.ok()?
             }
@@ -148,7 +176,7 @@ impl Connection {
         activity.requests += 1;
         activity.served += 1;
         if let Some(idle) = activity.idle.take() {
-            self.all.idle.lock().closers.remove(&idle);
+            self.all.idle.lock().remove(idle);
         }
         InRequest(Arc::clone(self))
     }
@@ -160,6 +188,10 @@ impl Connection {
         let key = idle.next;
         idle.closers.insert(key, Arc::clone(&self.closer));
         activity.idle = Some(key);
+        if activity.served == 0 {
+            idle.unused.insert(key);
+            idle.limit_unused(self.all.limits.unused);
+        }
     }
 
     pub(crate) fn limits(&self) -> &ConnectionLimits {
@@ -207,7 +239,7 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         if let Some(idle) = self.activity.lock().idle.take() {
-            self.all.idle.lock().closers.remove(&idle);
+            self.all.idle.lock().remove(idle);
         }
     }
 }

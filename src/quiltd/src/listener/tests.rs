@@ -22,7 +22,7 @@ struct Fixture {
 
 fn limits() -> ConnectionLimits {
     let short = Duration::from_millis(50);
-    ConnectionLimits { connections: 100, handshake: short, header: short, idle: short }
+    ConnectionLimits { connections: 100, unused: 100, handshake: short, header: short, idle: short }
 }
 
 impl Fixture {
@@ -146,6 +146,23 @@ async fn idle_connections_are_closed_for_new_ones() {
     fixture.finish.add_permits(2);
     read_until(&mut held, "second").await;
     read_until(&mut second, "second").await;
+}
+
+/// Connections that have never sent a request have a lower limit. It does not concern those that have.
+#[tokio::test]
+async fn unused_connections_are_closed_for_new_ones() {
+    let long = Duration::from_secs(3600);
+    let fixture = Fixture::start(ConnectionLimits { unused: 2, header: long, idle: long, ..limits() }).await;
+    let request = "GET /version HTTP/1.1\r\nhost: x\r\n\r\n";
+    let mut used = fixture.send(request).await;
+    read_until(&mut used, "gitVersion").await;
+    let oldest = fixture.send("G").await;
+    let newer = [fixture.send("").await, fixture.send("").await];
+    assert_eq!(read_to_end(oldest).await, "");
+    for mut client in newer.into_iter().chain([used]) {
+        client.write_all(request.as_bytes()).await.expect("open");
+        read_until(&mut client, "gitVersion").await;
+    }
 }
 
 /// Hundreds of clients that send their requests slowly, or never read the response, keep nobody out.
