@@ -34,7 +34,8 @@ impl Replica {
         request: &Q,
         deadline: Duration,
     ) -> Result<Q::Reply, AskError> {
-        let reply = self.ask_leader(Q::SERVICE, encode(request), deadline).await?;
+        // Boxed: it takes 8 KiB, and most callers, such as a request within its budget, never get here.
+        let reply = Box::pin(self.ask_leader(Q::SERVICE, encode(request), deadline)).await?;
         decode(&reply).map_err(|error| AskError::Failed(format!("malformed reply of service {}: {error}", Q::SERVICE)))
     }
 }

@@ -263,13 +263,13 @@ async fn run(
 ) -> Result<Response<Body>, Problem> {
     let weight = weight(&request, &method, &body);
     let place = request.api.parsers.place(Some(request.cluster.id.as_str()), weight);
-    let response = place.run(async move {
+    let response = place.run(Box::pin(async move {
         if subresource.is_empty() {
             main_resource(request, verb, body).await
         } else {
             sub_resource(request, &subresource, &method, body).await
         }
-    });
+    }));
     response.await.unwrap_or_else(|| Err(Problem::unknown_outcome()))
 }
 

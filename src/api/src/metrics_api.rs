@@ -8,7 +8,7 @@ use quilt_objects::status::{Resource, Status};
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::usage::{Measured, PodOnNode, UsageReply, UsageRequest};
 use quilt_proto::{Key, KeyPrefix, Record};
-use quilt_raft::{AskError, Limit};
+use quilt_raft::AskError;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -20,11 +20,9 @@ use crate::quilt::refuse::leader_failed;
 use crate::render::{Renderer, include, respond, respond_value};
 use crate::request::KubeRequest;
 use crate::selection::Selection;
-use crate::store::{NODES, PODS, ResourceKind, corrupt};
+use crate::store::{NODES, PAGE, PODS, ResourceKind, corrupt};
 
 const GROUP: &str = "metrics.k8s.io";
-/// Records read at once.
-const PAGE: Limit = Limit { records: 500, bytes: 1 << 20 };
 /// Nodes or Pods in one request to the leader.
 const ASKED_MAX: usize = 5_000;
 
