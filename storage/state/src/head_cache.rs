@@ -1,10 +1,11 @@
 //! [`HeadCache`]: the latest versions of recently used keys, so that writing them again needs no read.
 //!
 //! The store returns the same versions, so no outcome depends on what is cached. Every write looks up its keys here,
-//! and the cost of a lookup is the memory it touches. So each key has exactly one slot, chosen by its hash; when two
-//! keys collide, the later one takes the slot.
+//! and the cost of a lookup is the memory it touches. So the hash of a key chooses a few adjacent slots; when all are
+//! taken, the key replaces the one with the oldest version. A miss is expensive too: it may have to wait for the disk.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -20,6 +21,8 @@ const OVERHEAD_BYTES: usize = 400;
 /// Slots for keys: a power of two, and several times the versions that fit, so that collisions are rare. They take 1
 /// MiB, which the operating system allocates as it is used.
 const SLOTS: usize = 1 << 18;
+/// Slots that one key can take.
+const WAYS: usize = 4;
 
 /// Latest versions by key, up to a limit of bytes. The oldest ones are evicted first: versions that were allocated
 /// together are freed together, which keeps memory from fragmenting.
@@ -53,8 +56,9 @@ impl Default for HeadCache {
     }
 }
 
-fn slot(key: &[u8]) -> usize {
-    usize::try_from(xxh3_64(key) % SLOTS as u64).unwrap_or(0)
+fn slots(key: &[u8]) -> Range<usize> {
+    let first = usize::try_from(xxh3_64(key) % (SLOTS / WAYS) as u64).unwrap_or(0) * WAYS;
+    first..first + WAYS
 }
 
 impl HeadCache {
@@ -70,9 +74,14 @@ impl HeadCache {
 
     /// Index in `versions` of the version of `key`.
     fn index(&self, key: &[u8]) -> Option<usize> {
-        let index = self.slots.get(slot(key))?.wrapping_sub(self.first) as usize;
-        let cached = self.versions.get(index)?.as_ref()?;
-        (cached.key == key).then_some(index)
+        let mut versions = slots(key).filter_map(|slot| self.version_in(slot));
+        versions.find(|(_, cached)| cached.key == key).map(|(index, _)| index)
+    }
+
+    /// The version in a slot with its index in `versions`, unless it was evicted or replaced.
+    fn version_in(&self, slot: usize) -> Option<(usize, &Cached)> {
+        let index = self.slots.get(slot)?.wrapping_sub(self.first) as usize;
+        Some((index, self.versions.get(index)?.as_ref()?))
     }
 
     /// Adds the versions that an applied batch read or wrote; `None` for keys that are absent now.
@@ -99,7 +108,8 @@ impl HeadCache {
     fn push(&mut self, cached: Cached) {
         // `evict` bounds the length far below the range of `u32`.
         let number = self.first.wrapping_add(u32::try_from(self.versions.len()).unwrap_or(0));
-        if let Some(slot) = self.slots.get_mut(slot(&cached.key)) {
+        let oldest = slots(&cached.key).min_by_key(|slot| self.version_in(*slot).map(|(index, _)| index));
+        if let Some(slot) = oldest.and_then(|slot| self.slots.get_mut(slot)) {
             *slot = number;
         }
         self.versions.push_back(Some(cached));
@@ -192,15 +202,23 @@ mod tests {
         assert_eq!(cache.get(b"b").expect("cached").record.mod_revision, 2);
         update(&mut cache, "a", None);
         assert!(cache.get(b"a").is_none());
-        // Two keys with the same slot: the later one takes it, and the earlier one is no longer found.
-        let other =
-            (0..).map(|n| format!("k{n}")).find(|key| slot(key.as_bytes()) == slot(b"b")).expect("a colliding key");
-        update(&mut cache, &other, head(4, 10));
+        // One key more than there are slots for: the one with the oldest version is no longer found.
+        let colliding = (0..).map(|n| format!("k{n}")).filter(|key| slots(key.as_bytes()) == slots(b"b"));
+        let others: Vec<String> = colliding.take(WAYS).collect();
+        for (revision, other) in (4..).zip(&others) {
+            assert!(cache.get(b"b").is_some());
+            update(&mut cache, other, head(revision, 10));
+        }
         assert!(cache.get(b"b").is_none());
-        assert_eq!(cache.get(other.as_bytes()).expect("cached").record.mod_revision, 4);
         update(&mut cache, "b", None);
-        assert!(cache.get(other.as_bytes()).is_some(), "deleting one key does not remove the other");
-        assert_eq!(contents(&cache), (2, cache.bytes), "the version of the earlier key stays until it is evicted");
+        for (revision, other) in (4..).zip(&others) {
+            assert_eq!(cache.get(other.as_bytes()).expect("cached").record.mod_revision, revision);
+        }
+        assert_eq!(
+            contents(&cache),
+            (WAYS + 1, cache.bytes),
+            "the version of the earlier key stays until it is evicted"
+        );
     }
 
     /// Lookups stay correct when the numbers of versions wrap around.
