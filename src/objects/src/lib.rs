@@ -30,6 +30,7 @@ pub mod patch;
 pub mod phase;
 pub mod place;
 pub mod quantity;
+pub mod rebalance;
 pub mod registry;
 pub mod schedule;
 pub mod schema;

@@ -4,8 +4,7 @@
 //! The scheduler counts the moves, and an annotation of the Workload has what is left of them. Its controller makes one
 //! move after the other, so they continue after a change of the leader.
 
-use quilt_objects::place;
-use quilt_objects::well_known::SPREAD;
+use quilt_objects::rebalance::{moves_left, set_moves_left};
 use quilt_proto::Revision;
 use quilt_proto::leader_service::SpreadRequest;
 use quilt_raft::{AskError, Feature, View};
@@ -21,8 +20,6 @@ use crate::admission::Part;
 use crate::commit::WritePlan;
 use crate::problem::Problem;
 use crate::store::WORKLOADS;
-
-const MOVES_LEFT: [&str; 3] = ["metadata", "annotations", SPREAD];
 
 pub(crate) async fn start(call: &Call<'_>, cluster: &str, id: &str) -> Result<Reply, Problem> {
     let find = |view: &View| {
@@ -50,7 +47,7 @@ pub(crate) async fn start(call: &Call<'_>, cluster: &str, id: &str) -> Result<Re
                 Target::new(call, tenant.authorized(entry), WORKLOADS.kind(), workload.namespace(), workload.name());
             let changed = |workload: &mut Value| {
                 if wanted > left {
-                    place::set(workload, &MOVES_LEFT, wanted.to_string());
+                    set_moves_left(workload, wanted);
                 }
                 Ok(())
             };
@@ -61,10 +58,6 @@ pub(crate) async fn start(call: &Call<'_>, cluster: &str, id: &str) -> Result<Re
             return Ok(reply);
         }
     }
-}
-
-fn moves_left(workload: &Value) -> u32 {
-    place::text_or_empty(workload, &MOVES_LEFT).parse().unwrap_or_default()
 }
 
 /// How many placements have to move in a state that is at least as new as `seen`.

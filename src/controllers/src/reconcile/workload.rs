@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use quilt_objects::names;
 use quilt_objects::place;
+use quilt_objects::rebalance::{moves_left, set_moves_left};
 use quilt_objects::well_known::{
     self, GPU, GPU_IDS, LABELS, MESSAGE, NO_IMAGE, PLACEMENT_ID, REPLACES, REPLICA_INDEX, SPEC_HASH, SPREAD, WORKLOAD,
 };
@@ -92,18 +93,11 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         plan.can_wait = counts && moves == moves_left && plan.writes.is_empty();
         place::set(&mut workload.value, &["status"], status);
         if moves != moves_left {
-            place::set_or_remove(&mut workload.value, &MOVES_LEFT, (moves > 0).then(|| moves.to_string().into()));
+            set_moves_left(&mut workload.value, moves);
         }
         plan.update(workload);
     }
     Ok(plan)
-}
-
-const MOVES_LEFT: [&str; 3] = ["metadata", "annotations", SPREAD];
-
-/// How many Pods are still to move so that they are spread evenly.
-fn moves_left(workload: &Value) -> u32 {
-    place::text_or_empty(workload, &MOVES_LEFT).parse().unwrap_or_default()
 }
 
 /// Whether two statuses differ in nothing but how many Pods are in which state.
