@@ -117,6 +117,19 @@ fn write_map(
     // The map type is sorted today; a dependency may switch serde_json to insertion order for the whole build.
     entries.sort_unstable_by_key(|(key, _)| *key);
     let mut write_own = Some(write_own);
+    write_entries(out, entries, |out, value| match (value, write_own.take_if(|_| value.is_none())) {
+        (Some(value), _) => write_value(out, value),
+        (None, Some(write)) => write(out),
+        (None, None) => {}
+    });
+}
+
+/// Writes a map whose entries are sorted already. `write` writes a value.
+pub(crate) fn write_entries<'a, T>(
+    out: &mut Vec<u8>,
+    entries: impl IntoIterator<Item = (&'a str, T)>,
+    mut write: impl FnMut(&mut Vec<u8>, T),
+) {
     out.push(b'{');
     for (position, (key, value)) in entries.into_iter().enumerate() {
         if position > 0 {
@@ -124,11 +137,7 @@ fn write_map(
         }
         write_scalar(out, &key);
         out.push(b':');
-        match (value, write_own.take_if(|_| value.is_none())) {
-            (Some(value), _) => write_value(out, value),
-            (None, Some(write)) => write(out),
-            (None, None) => {}
-        }
+        write(out, value);
     }
     out.push(b'}');
 }
@@ -150,7 +159,7 @@ pub(crate) fn write_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
-pub(crate) fn write_scalar(out: &mut Vec<u8>, scalar: &impl serde::Serialize) {
+fn write_scalar(out: &mut Vec<u8>, scalar: &impl serde::Serialize) {
     serde_json::to_writer(out, scalar).expect("strings, numbers and booleans always serialize into memory");
 }
 

@@ -1,4 +1,4 @@
-//! [`PartialObject`]: changes a few fields of a stored object without parsing the others, which is several times faster.
+//! [`PartialObject`]: changes a few fields of a stored object without parsing the others.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use quilt_proto::{Key, Put, Record};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use crate::canonical::{Canonical, write_scalar, write_value};
+use crate::canonical::{Canonical, write_entries, write_value};
 use crate::place;
 use crate::stored::put_encoded;
 
@@ -71,8 +71,8 @@ impl<'a> PartialObject<'a> {
         sections.entry("metadata").or_default().insert("resourceVersion", Field::Revision);
         let mut out = Vec::with_capacity(self.record.value.len() + 256);
         let mut splice_at = 0;
-        write_map(&mut out, sections, |out, fields| {
-            write_map(out, fields, |out, field| match field {
+        write_entries(&mut out, sections, |out, fields| {
+            write_entries(out, fields, |out, field| match field {
                 Field::Parsed(value) => write_value(out, value),
                 Field::Unparsed(raw) => out.extend_from_slice(raw.get().as_bytes()),
                 Field::Revision => {
@@ -83,19 +83,6 @@ impl<'a> PartialObject<'a> {
         });
         Canonical { bytes: out.into(), splice_at: u32::try_from(splice_at).expect("an object has a few MiB at most") }
     }
-}
-
-fn write_map<T>(out: &mut Vec<u8>, map: BTreeMap<&str, T>, mut write: impl FnMut(&mut Vec<u8>, T)) {
-    out.push(b'{');
-    for (position, (name, value)) in map.into_iter().enumerate() {
-        if position > 0 {
-            out.push(b',');
-        }
-        write_scalar(out, &name);
-        out.push(b':');
-        write(out, value);
-    }
-    out.push(b'}');
 }
 
 #[cfg(test)]
