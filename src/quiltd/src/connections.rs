@@ -77,18 +77,25 @@ impl Idle {
         self.closers.remove(&key)
     }
 
+    fn close(&mut self, key: u64) {
+        if let Some(closer) = self.remove(key) {
+            closer.notify_one();
+        }
+    }
+
     /// Closes the connection that has been idle the longest, if there is one.
     fn close_oldest(&mut self) -> Option<()> {
-        let key = *self.closers.first_key_value()?.0;
-        self.remove(key).map(|closer| closer.notify_one())
+        let oldest = *self.closers.first_key_value()?.0;
+        self.close(oldest);
+        Some(())
     }
 
     /// Closes the oldest unused connection if there are more than `most`.
     fn limit_unused(&mut self, most: usize) {
-        if let Some(closer) =
-            self.unused.first().copied().filter(|_| self.unused.len() > most).and_then(|key| self.remove(key))
+        if self.unused.len() > most
+            && let Some(&oldest) = self.unused.first()
         {
-            closer.notify_one();
+            self.close(oldest);
         }
     }
 }
