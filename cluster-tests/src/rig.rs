@@ -36,6 +36,9 @@ const PROXY_HOSTS: u16 = 100;
 
 /// A replica that does not answer the harness within this counts as unavailable.
 const ANSWER: Duration = Duration::from_secs(2);
+/// The longest wait for `/readyz`. On a host that is too slow for the load, every request takes longer than [`ANSWER`],
+/// however often it is repeated. Callers have their own limits, which account for such a host.
+const READY: Duration = Duration::from_secs(30);
 /// The longest time for a control plane of this size to start, on a busy host.
 const START: Duration = Duration::from_secs(60);
 
@@ -421,7 +424,7 @@ impl Rig {
     /// Fails unless a replica is ready.
     pub async fn serves(&self, id: u16) -> Result<()> {
         let client = self.admin(id)?;
-        let asked = tokio::time::timeout(ANSWER, client.get("/readyz")).await;
+        let asked = tokio::time::timeout(READY, client.get("/readyz")).await;
         let reply = asked.with_context(|| format!("replica {id} does not answer"))??;
         reply.expect(200).with_context(|| format!("replica {id} is not ready")).map(drop)
     }

@@ -96,7 +96,7 @@ async fn reports_damage(rig: &Rig, id: u16, mut proof: Proof) -> Result<Proof> {
         Ok(())
     });
     output.await.with_context(|| format!("replica {id}, whose write-ahead log is damaged"))?;
-    if rig.serves(id).await.is_ok() {
+    if matches!(tokio::time::timeout(ANSWER, rig.serves(id)).await, Ok(Ok(()))) {
         let explanation = format!("replica {id} serves although it is unknown what it had acknowledged");
         return Ok(proof.broken(Promise::G13, "nobody serves what may be incomplete", explanation));
     }
