@@ -96,6 +96,13 @@ impl Key {
         &self.0
     }
 
+    /// The first part. Much cheaper than all of them.
+    #[must_use]
+    pub fn cluster(&self) -> &str {
+        let part = self.0.split(|byte| *byte == 0).next().unwrap_or_default();
+        std::str::from_utf8(part).unwrap_or_default()
+    }
+
     /// The parts.
     #[must_use]
     pub fn parts(&self) -> KeyParts<'_> {

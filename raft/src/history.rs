@@ -32,7 +32,7 @@ impl Written {
         for event in events {
             let record = event.record.as_ref().map_or(0, |record| record.value.len() + record.sealed.len());
             let bytes = ROW_OVERHEAD_BYTES + (event.key.bytes().len() + record) as u64;
-            let cluster = event.key.parts().cluster;
+            let cluster = event.key.cluster();
             match since_last.get_mut(cluster) {
                 Some(sum) => *sum += bytes,
                 None => drop(since_last.insert(cluster.to_owned(), bytes)),

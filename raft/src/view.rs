@@ -152,7 +152,7 @@ impl View {
         if let Some(written) = self.pending.as_ref().and_then(|pending| pending.get(key)) {
             return Ok(written.cloned());
         }
-        self.read(key.parts().cluster, self.revision, |view| view.get(key))
+        self.read(key.cluster(), self.revision, |view| view.get(key))
     }
 
     /// As [`View::get`], for small records that most requests read, such as credentials. They stay in memory until
@@ -165,7 +165,7 @@ impl View {
             return self.get(key);
         }
         if let Some(record) = self.applied.recent().get(key, self.revision) {
-            if self.applied.is_dropped(key.parts().cluster) {
+            if self.applied.is_dropped(key.cluster()) {
                 return Err(ReadError::Dropped);
             }
             let is_hidden = match self.expired_keys {
@@ -197,7 +197,7 @@ impl View {
         if let Some(written) = self.pending.as_ref().and_then(|pending| pending.get(key)) {
             return Ok(written.map(|record| Revision::new(record.mod_revision)));
         }
-        self.read(key.parts().cluster, self.revision, |view| view.revision_of(key))
+        self.read(key.cluster(), self.revision, |view| view.revision_of(key))
     }
 
     /// The live keys under `prefix` in key order, each with the revision at which it was last written.

@@ -186,7 +186,7 @@ impl ParsedDefinitions {
             let (bytes, memory) = (record.value.len(), memory(&record.value));
             let before = self.before(key, &cell);
             let parse = async move { Arc::new(Parsed::new(&record, before)) };
-            let parsed = api.parsers.place(Some(key.parts().cluster), bytes).run(parse);
+            let parsed = api.parsers.place(Some(key.cluster()), bytes).run(parse);
             let parsed = parsed.await.ok_or_else(|| Problem::internal("a definition could not be parsed"))?;
             self.account(key, &cell, memory);
             Ok::<_, Problem>(parsed)

@@ -71,7 +71,7 @@ pub fn new_epoch<S: Store + ?Sized>(store: &S, options: &EpochOptions<'_>) -> Re
         }
         let key = Key::from_bytes(Bytes::copy_from_slice(key))
             .map_err(|_| ApplyError::Broken("a version row has a malformed key"))?;
-        clusters.insert(key.parts().cluster.to_owned());
+        clusters.insert(key.cluster().to_owned());
         if newest && !value.is_empty() {
             if !(options.forget)(&key) {
                 return Ok(());

@@ -107,7 +107,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
     /// # Errors
     /// See [`ViewError`].
     pub fn get(&self, key: &Key) -> Result<Option<Record>, ViewError> {
-        self.check(key.parts().cluster)?;
+        self.check(key.cluster())?;
         let mut found = None;
         self.store.first_version(&[row::version(key.bytes(), self.revision)], &mut |_, value| {
             found = Some(Bytes::copy_from_slice(value));
@@ -139,7 +139,7 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
     /// # Errors
     /// See [`ViewError`].
     pub fn revision_of(&self, key: &Key) -> Result<Option<Revision>, ViewError> {
-        self.check(key.parts().cluster)?;
+        self.check(key.cluster())?;
         let mut found = Ok(None);
         self.store.first_version(&[row::version(key.bytes(), self.revision)], &mut |_, value| {
             found = self.live_revision(key.bytes(), value);

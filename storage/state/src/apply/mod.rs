@@ -88,7 +88,7 @@ pub(crate) fn change<S: Store + ?Sized>(
         previous_revision: previous.as_ref().map_or(0, |record| record.mod_revision),
         txn_end: txn_end.get(),
     };
-    pending.batch.put(Family::Changes, row::change(key.parts().cluster, revision), Bytes::from(row.encode_to_vec()));
+    pending.batch.put(Family::Changes, row::change(key.cluster(), revision), Bytes::from(row.encode_to_vec()));
     pending.events.push(Arc::new(Event { revision, txn_end, key: key.clone(), kind, record, previous }));
     Ok(())
 }

@@ -185,8 +185,8 @@ fn check(facts: &Facts, txn: &Txn) -> Result<Vec<Key>, String> {
     let keys = named.map(|key| parse(Bytes::copy_from_slice(key))).collect::<Result<Vec<_>, _>>()?;
     let compared = txn.compares.iter().map(|Compare { key, .. }| parse(key.clone())).collect::<Result<Vec<_>, _>>()?;
     let emptied = range::clusters(&ranges, &keys)?;
-    let written = keys.iter().map(cluster).chain(emptied.iter().map(String::as_str));
-    let compared = compared.iter().map(cluster).filter(|cluster| !cluster.is_empty());
+    let written = keys.iter().map(Key::cluster).chain(emptied.iter().map(String::as_str));
+    let compared = compared.iter().map(Key::cluster).filter(|cluster| !cluster.is_empty());
     let mut clusters = written.chain(compared);
     if let Some(own) = clusters.next() {
         if let Some(other) = clusters.find(|cluster| *cluster != own) {
@@ -197,10 +197,6 @@ fn check(facts: &Facts, txn: &Txn) -> Result<Vec<Key>, String> {
         }
     }
     Ok(keys)
-}
-
-fn cluster(key: &Key) -> &str {
-    key.parts().cluster
 }
 
 /// The key of a put or delete.

@@ -83,7 +83,7 @@ impl Index for Peers {
         let Some(record) = record else { return Ok(()) };
         let node = store::parse(&key, record)?;
         let Some(address) = reachable(&node).filter(|_| !node.is_terminating()) else { return Ok(()) };
-        let allocation = view_of::allocation(key.parts().cluster, &node);
+        let allocation = view_of::allocation(key.cluster(), &node);
         let document = json!({"node_id": node.uid(), "reachable_ip": address, "allocation": allocation}).to_string();
         let place = place(&node);
         let hash = digest(&SHA256, format!("{} {document}", place.0).as_bytes());
