@@ -1,5 +1,6 @@
 //! [`KubeRequest`]: one request on a Kubernetes path, with the ways it reads and writes state.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -163,11 +164,11 @@ impl KubeRequest {
     ///
     /// Whoever acts as another user is still the sender, so that nobody gets the limits of others. Only operators count as
     /// that user: they have no limits themselves.
-    pub(crate) async fn sender(&mut self, writes: bool) -> Result<Option<Identity>, Problem> {
+    pub(crate) async fn sender(&mut self, writes: bool) -> Result<Option<Cow<'_, Identity>>, Problem> {
         if self.credentials.is_impersonating() {
             let client = self.credentials.identify(&self.stale_view().await?)?;
             if client.as_ref().is_none_or(|client| client.kind != IdentityKind::Admin) {
-                return Ok(client);
+                return Ok(client.map(Cow::Owned));
             }
         }
         if self.authorized.is_none() && (writes || self.credentials.is_impersonating()) {
@@ -178,8 +179,8 @@ impl KubeRequest {
             }
         }
         match &self.authorized {
-            Some(known) => Ok(Some(known.identity.clone())),
-            None => self.credentials.identify(&self.stale_view().await?),
+            Some(known) => Ok(Some(Cow::Borrowed(&known.identity))),
+            None => Ok(self.credentials.identify(&self.stale_view().await?)?.map(Cow::Owned)),
         }
     }
 

@@ -4,15 +4,18 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, OnceLock};
 
+use parking_lot::Mutex;
 use quilt_objects::phase;
 use quilt_objects::well_known::SERVICE_ACCOUNT_TOKEN_ID;
-use quilt_proto::{Compare, Revision};
+use quilt_proto::compare::Condition;
+use quilt_proto::{Compare, Key, Record, Revision};
 use quilt_raft::{ReadError, View};
 
 use super::credential::{Authenticated, Principal, active_tenant_of};
 use super::issuer::Issuer;
 use super::jwt::UnverifiedToken;
 use super::service_account_claims::{Binding, Claims, Reference, api_audiences, issuer};
+use crate::directory::{self, Entry};
 use crate::identity::{AUTHENTICATED, Identity, IdentityKind, Scope, service_account_groups, service_account_user};
 use crate::in_use::InUse;
 use crate::store::{self, Head, NODES, PODS, ResourceKind, SECRETS, SERVICE_ACCOUNTS};
@@ -40,6 +43,33 @@ struct Parsed {
     claims: Claims,
     /// The public key that has verified it.
     signer: OnceLock<Vec<u8>>,
+    /// The last time that the API accepted it.
+    accepted: Mutex<Option<Arc<Accepted>>>,
+}
+
+/// The result of a check, which is the same until the token expires or one of the records changes.
+#[derive(Debug)]
+struct Accepted {
+    authenticated: Authenticated,
+    /// Everything that the check has read.
+    records: Vec<(Key, Revision)>,
+}
+
+impl Accepted {
+    /// `None` if a precondition is not about the revision of a record.
+    fn new(authenticated: &Authenticated, cluster: Entry) -> Option<Self> {
+        let record = |compare: &Compare| match compare.condition {
+            Some(Condition::ModRevision(at)) => Some((Key::from_bytes(compare.key.clone()).ok()?, Revision::new(at))),
+            _ => None,
+        };
+        let records = authenticated.compares.iter().map(record).chain([Some((cluster.key, cluster.revision))]);
+        Some(Self { records: records.collect::<Option<_>>()?, authenticated: authenticated.clone() })
+    }
+
+    fn holds(&self, view: &View) -> bool {
+        let revision_of = |key| Some(Revision::new(read(view, key).ok()??.mod_revision));
+        self.records.iter().all(|(key, revision)| revision_of(key) == Some(*revision))
+    }
 }
 
 /// A valid token.
@@ -59,7 +89,8 @@ impl ServiceAccountToken {
         }
         let token = UnverifiedToken::parse(text)?;
         let claims = Claims::parse(&token.unverified_claims()?)?;
-        Some(Self { parsed: Arc::new(Parsed { text: text.into(), token, claims, signer: OnceLock::new() }), now_ms })
+        let parsed = Parsed { text: text.into(), token, claims, signer: OnceLock::new(), accepted: Mutex::default() };
+        Some(Self { parsed: Arc::new(parsed), now_ms })
     }
 
     fn is_signed_by(&self, public_key: &[u8]) -> bool {
@@ -81,8 +112,19 @@ impl ServiceAccountToken {
 
     /// Checks the token for the API.
     pub(super) fn authenticate(&self, view: &View) -> Result<Option<Authenticated>, ReadError> {
-        let reviewed = self.review(view, &api_audiences(&issuer(self.cluster())))?;
-        Ok(reviewed.map(|reviewed| reviewed.authenticated))
+        let accepted = self.parsed.accepted.lock().clone();
+        if let Some(accepted) = accepted.filter(|accepted| !self.is_expired() && accepted.holds(view)) {
+            return Ok(Some(accepted.authenticated.clone()));
+        }
+        let Some(reviewed) = self.review(view, &api_audiences(&issuer(self.cluster())))? else { return Ok(None) };
+        let cluster = directory::find(view, self.cluster())?;
+        let accepted = cluster.and_then(|cluster| Accepted::new(&reviewed.authenticated, cluster));
+        *self.parsed.accepted.lock() = accepted.map(Arc::new);
+        Ok(Some(reviewed.authenticated))
+    }
+
+    fn is_expired(&self) -> bool {
+        self.parsed.claims.expires_at_ms.is_some_and(|end| self.now_ms >= end.saturating_add(LEEWAY_MS))
     }
 
     /// Checks the token for a service that is one of `audiences`.
@@ -102,9 +144,7 @@ impl ServiceAccountToken {
         let Some(key) = Issuer::service_accounts(cluster).verifying_key(view, self.parsed.token.key_id())? else {
             return Ok(None);
         };
-        let is_expired =
-            self.parsed.claims.expires_at_ms.is_some_and(|end| self.now_ms >= end.saturating_add(LEEWAY_MS));
-        if is_expired || !self.is_signed_by(&key.public_key) {
+        if self.is_expired() || !self.is_signed_by(&key.public_key) {
             return Ok(None);
         }
         let own = match &self.parsed.claims.audiences {
@@ -180,6 +220,11 @@ impl ServiceAccountToken {
     }
 }
 
+fn read(view: &View, key: &Key) -> Result<Option<Record>, ReadError> {
+    // Pods change all the time.
+    if key.parts().resource == PODS.resource { view.get(key) } else { view.get_cached(key) }
+}
+
 /// The precondition that an object has not changed. `None` if it does not exist any more, has another uid, or is being
 /// deleted. A deleted Pod counts until its containers have ended.
 fn living(
@@ -190,9 +235,7 @@ fn living(
     reference: &Reference,
 ) -> Result<Option<Compare>, ReadError> {
     let Some(key) = resource.key(cluster, namespace, &reference.name) else { return Ok(None) };
-    // Pods change all the time.
-    let record = if resource == PODS { view.get(&key)? } else { view.get_cached(&key)? };
-    let Some(record) = record else { return Ok(None) };
+    let Some(record) = read(view, &key)? else { return Ok(None) };
     let head = Head::read(&key, &record)?;
     if head.uid != reference.uid {
         return Ok(None);

@@ -246,9 +246,10 @@ pub(crate) async fn admit(request: &mut KubeRequest) -> Result<Admission, Refuse
     if is_watch && request.query.flag("sendInitialEvents").unwrap_or(false) {
         class = Class::List;
     }
+    let namespace = request.namespace.clone();
     let sender = request.sender(matches!(class, Class::Write | Class::Delete)).await;
     let sender = sender.map_err(|problem| Refused { problem, standing: None })?;
     // A credential that this replica does not know is checked on a newer state, and mostly refused.
     let Some(identity) = sender else { return unlimited };
-    limits.admit(&identity, &request.namespace, class, is_watch).await
+    limits.admit(&identity, &namespace, class, is_watch).await
 }
