@@ -37,6 +37,7 @@ pub mod limits;
 mod metadata;
 mod metrics_api;
 pub mod negotiate;
+mod node_lease;
 mod object_write;
 mod offload;
 mod permission;

@@ -6,7 +6,7 @@
 
 mod escalation;
 mod impersonation;
-mod node;
+pub(crate) mod node;
 mod node_pods;
 mod node_restriction;
 mod roles;

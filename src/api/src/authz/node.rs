@@ -12,7 +12,7 @@ use crate::identity::{Identity, NODE_USER, NODES};
 use crate::store::{ResourceKind, record};
 
 /// The namespace of the leases by which kubelets show that they are alive.
-pub(super) const LEASES: &str = "kube-node-lease";
+pub(crate) const LEASES: &str = "kube-node-lease";
 const STORAGE: &str = "storage.k8s.io";
 
 /// The node whose kubelet this is.

@@ -9,6 +9,8 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
+use quilt_objects::condition;
+use quilt_objects::timestamp::Timestamp;
 use quilt_proto::leader_service::{HeartbeatsRequest, NodeName};
 use quilt_proto::usage::{NodeUsage, ReportedUsage};
 use quilt_raft::{AskError, Consistency, Replica};
@@ -18,6 +20,7 @@ use super::agent::unchanged::Unchanged;
 use super::leader::request_leader;
 use super::refuse;
 use crate::problem::Problem;
+use crate::store::StoredObject;
 
 /// How long a batch of heartbeats that have changed something is open: others may wait for the change.
 const OPEN_FOR: Duration = Duration::from_millis(25);
@@ -161,6 +164,12 @@ impl Requests {
         }
         request.beat.push(node);
     }
+}
+
+/// The last heartbeat that changed a Node, in Unix seconds.
+pub(crate) fn stored_heartbeat(node: &StoredObject) -> Option<u64> {
+    let ready = condition::get(&node.value, "Ready")?;
+    Timestamp::parse(ready["lastHeartbeatTime"].as_str()?).map(Timestamp::unix_secs)
 }
 
 /// The last heartbeats of nodes, by node name, in Unix seconds. Nodes from which the leader has received none are left

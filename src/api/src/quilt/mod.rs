@@ -11,7 +11,7 @@ mod capabilities;
 mod clusters;
 mod drops;
 mod fields;
-mod heartbeats;
+pub(crate) mod heartbeats;
 mod idempotency;
 mod join_tokens;
 pub(crate) mod leader;

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use quilt_objects::condition;
 use quilt_objects::timestamp::Timestamp;
 use quilt_raft::View;
 use serde_json::{Value, json};
 
 use super::call::Call;
-use super::heartbeats::last_heartbeats;
+use super::heartbeats::{last_heartbeats, stored_heartbeat};
 use super::node_report;
 use super::objects::Target;
 use super::refuse;
@@ -41,10 +40,8 @@ struct Shown {
 
 impl Shown {
     fn of(cluster: &str, node: &StoredObject) -> Self {
-        let ready = condition::get(&node.value, "Ready");
-        let heartbeat = ready.and_then(|ready| Timestamp::parse(ready["lastHeartbeatTime"].as_str()?));
         let document = view_of::render(cluster, node);
-        Self { name: node.name().to_owned(), heartbeat: heartbeat.map(Timestamp::unix_secs), document }
+        Self { name: node.name().to_owned(), heartbeat: stored_heartbeat(node), document }
     }
 }
 

@@ -5,9 +5,10 @@ use bytes::BytesMut;
 use http::{Response, StatusCode};
 
 use crate::negotiate::{Shapes, accept};
+use crate::node_lease;
 use crate::problem::Problem;
 use crate::query::{ReadAt, resource_version};
-use crate::render::{Renderer, include, respond};
+use crate::render::{Renderer, include, respond, respond_value};
 use crate::request::KubeRequest;
 
 pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem> {
@@ -19,16 +20,21 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
         Some(version) => ReadAt::NotOlderThan(version),
     };
     let key = request.key(&request.name)?;
-    let view = request.view(at).await?;
-    let record = match view.get(&key)? {
-        Some(record) => record,
+    let mut view = request.view(at).await?;
+    let mut record = view.get(&key)?;
+    if record.is_none() && at == ReadAt::Any {
         // The local state may be older than the object.
-        None if at == ReadAt::Any => request
-            .linearizable_view()
-            .await?
-            .get(&key)?
-            .ok_or_else(|| Problem::not_found(&request.kind, &request.name))?,
-        None => return Err(Problem::not_found(&request.kind, &request.name)),
+        view = request.linearizable_view().await?;
+        record = view.get(&key)?;
+    }
+    let Some(record) = record else {
+        let lease = Box::pin(node_lease::of_agent(request, &view)).await?;
+        let lease = lease.ok_or_else(|| Problem::not_found(&request.kind, &request.name))?;
+        return respond_value(
+            StatusCode::OK,
+            form.encoding,
+            &Renderer::new(request, form, include_object).value(&lease),
+        );
     };
     let record = request.converted(key, record).await?;
     let renderer = Renderer::new(request, form, include_object);

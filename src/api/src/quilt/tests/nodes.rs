@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use http::Request;
+use quilt_objects::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use super::{Plane, registration};
@@ -421,4 +422,33 @@ async fn one_object_is_found_without_looking_at_the_others() {
     let again = plane.register(&id, "n3", json!({})).await;
     plane.tenant("GET", &path(&nodes[3]), Value::Null).await.refused(404, "NOT_FOUND");
     assert_eq!(plane.tenant("GET", &path(&again), Value::Null).await.expect(200)["node"]["name"], "n3");
+}
+
+/// The Lease of an agent's node shows its last heartbeat, which is no write. A kubelet finds none until it creates one.
+#[tokio::test]
+async fn leases_of_agents_show_the_last_heartbeat() {
+    let plane = Plane::start().await;
+    let id = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let node = plane.register(&id, "n", json!({})).await;
+    plane.ready(&node).await;
+    plane.make(NODES, &id, json!({"metadata": {"name": "kubelet"}})).await;
+    let mut stored = NODES.by_uid(&plane.view().await, &id, &node.id).expect("read").expect("node");
+    stored.value["status"]["conditions"][0]["lastHeartbeatTime"] = json!("2020-01-01T00:00:00Z");
+    plane.store(&stored).await;
+    let get = async |namespace: &str, name: &str| {
+        let path = format!("/clusters/{id}/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{name}");
+        let request = Request::get(path).header("x-api-key", &plane.key).body(Body::empty()).expect("a request");
+        let body = plane.kubernetes().handle(request).await.expect("an answer").into_body();
+        serde_json::from_slice::<Value>(&axum::body::to_bytes(body, usize::MAX).await.expect("a body")).expect("JSON")
+    };
+    let shown = plane.tenant("GET", &format!("/api/clusters/{id}/nodes/{}", node.id), Value::Null).await.expect(200);
+    let received = shown["node"]["last_heartbeat_at"].as_u64().expect("a heartbeat");
+    let renewed = Timestamp(received * 1000).rfc3339().replace('Z', ".000000Z");
+    assert!(!renewed.starts_with("2020"), "{renewed}");
+    let lease = get("kube-node-lease", "n").await;
+    assert_eq!(lease["spec"], json!({"holderIdentity": "n", "leaseDurationSeconds": 40, "renewTime": renewed}));
+    assert_eq!(lease["metadata"]["ownerReferences"][0]["uid"], node.id);
+    for (namespace, name) in [("kube-node-lease", "kubelet"), ("kube-node-lease", "absent"), ("default", "n")] {
+        assert_eq!(get(namespace, name).await["reason"], "NotFound", "{namespace}/{name}");
+    }
 }
