@@ -115,6 +115,8 @@ pub struct ApiOptions {
     pub parsers: Option<Handle>,
     /// Where webhooks may be, besides the Pods of the built-in cluster.
     pub webhook_allow: Vec<WebhookAllow>,
+    /// The networks in which nodes are connected to. Empty for all.
+    pub node_allow: Vec<ipnet::IpNet>,
     /// Services that issue or review tokens.
     pub external: Option<Arc<ExternalLogins>>,
     /// Records requests. Without it nothing is recorded.
@@ -136,6 +138,7 @@ impl ApiOptions {
             bodies: BodyLimits::default(),
             parsers: None,
             webhook_allow: Vec::new(),
+            node_allow: Vec::new(),
             external: None,
             audit: None,
         }

@@ -2,9 +2,9 @@
 //! whose hash the Node object announces, as agents do, or one that the cluster has issued to the kubelet of that node.
 //!
 //! Tenants can write the Nodes of their clusters, and register any address as a node. So the control plane connects only to
-//! addresses that other hosts can have, unless it runs on a single host itself. What it asks for names the uid of a Pod,
-//! which agents of other clusters do not have. Kubelets look only at its name, but are reached only by a certificate of
-//! their own cluster.
+//! addresses that other hosts can have, unless it runs on a single host itself, and only in the networks of
+//! `--node-allow`, if there are any. What it asks for names the uid of a Pod, which agents of other clusters do not have.
+//! Kubelets look only at its name, but are reached only by a certificate of their own cluster.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -32,6 +32,7 @@ use crate::context::Api;
 use crate::identity::NODE_USER;
 use crate::leaf::AcceptedLeaf;
 use crate::problem::Problem;
+use crate::webhook::METADATA;
 
 /// Includes the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -129,9 +130,15 @@ impl KubeletEndpoint {
             tokio::net::lookup_host((self.host.as_str(), self.port)).await.map_err(|error| error.to_string())?;
         let is_on_one_host = api.options.advertise.is_some_and(|own| own.ip().is_loopback());
         let may_be_local = !self.is_of_tenant || is_on_one_host;
-        let allowed: Vec<SocketAddr> = found.filter(|address| may_connect(address.ip(), may_be_local)).collect();
+        let mut allowed: Vec<SocketAddr> = found.filter(|address| may_connect(address.ip(), may_be_local)).collect();
         if allowed.is_empty() {
             return Err(format!("{} is not an address of a host", self.host));
+        }
+        let networks = &api.options.node_allow;
+        let is_allowed = |address: IpAddr| networks.is_empty() || networks.iter().any(|one| one.contains(&address));
+        allowed.retain(|address| is_allowed(address.ip().to_canonical()));
+        if allowed.is_empty() {
+            return Err(format!("{} is in no network of --node-allow", self.host));
         }
         let stream = TcpStream::connect(allowed.as_slice()).await.map_err(|error| error.to_string())?;
         let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
@@ -142,11 +149,11 @@ impl KubeletEndpoint {
 /// Whether a node can have this address.
 fn may_connect(address: IpAddr, may_be_local: bool) -> bool {
     let address = address.to_canonical();
-    let is_link_local = match address {
-        IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
+    let is_special = match address {
+        IpAddr::V4(address) => address.is_link_local() || address.is_broadcast() || METADATA.contains(&address),
         IpAddr::V6(address) => address.is_unicast_link_local(),
     };
-    !(address.is_unspecified() || address.is_multicast() || is_link_local) && (may_be_local || !address.is_loopback())
+    !(address.is_unspecified() || address.is_multicast() || is_special) && (may_be_local || !address.is_loopback())
 }
 
 #[cfg(test)]
@@ -162,7 +169,16 @@ mod tests {
         for local in ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1"] {
             assert!(may(local, true) && !may(local, false), "{local}");
         }
-        for never in ["0.0.0.0", "::", "169.254.169.254", "::ffff:169.254.169.254", "224.0.0.1", "fe80::1", "ff02::1"] {
+        for never in [
+            "0.0.0.0",
+            "::",
+            "169.254.169.254",
+            "::ffff:169.254.169.254",
+            "224.0.0.1",
+            "fe80::1",
+            "ff02::1",
+            "168.63.129.16",
+        ] {
             assert!(!may(never, true), "{never}");
         }
     }

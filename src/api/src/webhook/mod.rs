@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use crate::context::Api;
 use crate::directory;
 
+pub(crate) use self::pods::METADATA;
 pub use allow::WebhookAllow;
 pub(crate) use target::Target;
 pub(crate) use tls::config as tls_config;

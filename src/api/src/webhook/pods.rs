@@ -17,7 +17,7 @@ use crate::store::{ENDPOINTS, NODES, PODS, SERVICES};
 const ADDRESSES_MAX: usize = 3;
 
 /// Where clouds serve the credentials of their machines, besides the link-local addresses.
-const METADATA: [Ipv4Addr; 3] =
+pub(crate) const METADATA: [Ipv4Addr; 3] =
     [Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(192, 0, 0, 192)];
 
 /// The Service through which a webhook is reached.

@@ -141,6 +141,10 @@ pub(crate) async fn announce(plane: &Plane, address: SocketAddr, sha256: &str) {
 pub(crate) async fn plane(credential: Option<Arc<dyn ResolvesClientCert>>) -> Plane {
     let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
     options.agent_credential = credential;
+    plane_with(options).await
+}
+
+async fn plane_with(options: ApiOptions) -> Plane {
     let plane = Box::pin(Plane::start_with(options)).await;
     let mut bound = pod("p");
     bound["spec"]["nodeName"] = json!("n1");
@@ -191,6 +195,23 @@ async fn wrong_certificates_are_refused() {
     announce(&without, endpoint(&node, &control_plane).await, &node.sha256()).await;
     let refused = message(&without.get(&log).await.refusal(503, "ServiceUnavailable"));
     assert!(refused.contains("no client certificate"), "{refused}");
+}
+
+/// An operator can name the networks of nodes. Then no other address is connected to.
+#[tokio::test]
+async fn nodes_are_reached_only_in_allowed_networks() {
+    let (node, control_plane) = (Pair::new(), Pair::new());
+    let address = endpoint(&node, &control_plane).await;
+    for (networks, status) in [(["192.0.2.0/24", "fd00::/8"], 503), (["192.0.2.0/24", "127.0.0.0/8"], 200)] {
+        let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
+        options.agent_credential = Some(control_plane.credential());
+        options.node_allow = networks.map(|network| network.parse().expect("a network")).to_vec();
+        let plane = plane_with(options).await;
+        announce(&plane, address, &node.sha256()).await;
+        let answer = plane.get(&format!("{PODS}/p/log")).await;
+        let text = String::from_utf8_lossy(&answer.bytes);
+        assert_eq!((answer.status, text.contains("in no network of --node-allow")), (status, status == 503), "{text}");
+    }
 }
 
 /// The certificate of a kubelet is for one node, and its cluster has issued it.

@@ -48,6 +48,7 @@ mod tests {
             kv_api: KvApi::Off,
             log_keep_bytes: 1 << 20,
             webhook_allow: Vec::new(),
+            node_allow: Vec::new(),
             external: None,
             audit: None,
         }

@@ -59,6 +59,8 @@ pub(crate) struct Options {
     pub(crate) log_keep_bytes: u64,
     /// Where webhooks may be.
     pub(crate) webhook_allow: Vec<WebhookAllow>,
+    /// Where nodes may be. Empty for anywhere.
+    pub(crate) node_allow: Vec<ipnet::IpNet>,
     /// Services that issue or review tokens.
     pub(crate) external: Option<Arc<ExternalLogins>>,
     /// `None` records no requests.
@@ -336,6 +338,7 @@ fn api_options(options: &Options, identity: &identity::ReplicaIdentity) -> ApiOp
     let mut api = ApiOptions::new(env!("CARGO_PKG_VERSION"), identity.root_key.clone());
     api.advertise = advertise::address(options);
     api.webhook_allow.clone_from(&options.webhook_allow);
+    api.node_allow.clone_from(&options.node_allow);
     api.external.clone_from(&options.external);
     api
 }

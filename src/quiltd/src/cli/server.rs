@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use ipnet::IpNet;
 use quilt_api::WebhookAllow;
 use quilt_proto::ReplicaId;
 
@@ -72,6 +73,10 @@ pub(crate) struct Server {
     /// of tenants' clusters, such as 10.42.0.0/16; repeatable. Pods of the built-in cluster are always allowed.
     #[arg(long, env = "QUILTD_WEBHOOK_ALLOW", value_delimiter = ',', value_name = "HOST[:PORT]")]
     webhook_allow: Vec<WebhookAllow>,
+    /// Connect to nodes, for logs, exec and port forwarding, only in this network, such as 10.0.0.0/16; repeatable. Without
+    /// it, at the address that each node announces.
+    #[arg(long, env = "QUILTD_NODE_ALLOW", value_delimiter = ',', value_parser = network, value_name = "CIDR")]
+    node_allow: Vec<IpNet>,
     #[command(flatten)]
     logins: LoginFlags,
     #[command(flatten)]
@@ -213,8 +218,13 @@ impl Server {
             kv_api: self.kv_api.into(),
             log_keep_bytes: self.log_keep,
             webhook_allow: self.webhook_allow,
+            node_allow: self.node_allow,
         })
     }
+}
+
+fn network(text: &str) -> Result<IpNet, &'static str> {
+    text.trim().parse().map_err(|_| "expected a network, such as 10.0.0.0/16 or fd00::/64, or 10.0.0.5/32 for one host")
 }
 
 #[cfg(test)]
