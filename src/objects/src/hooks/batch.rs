@@ -27,8 +27,20 @@ pub(super) fn job_defaults(object: &mut Value) {
     }
 }
 
-/// A new Job selects its Pods by its own uid, so that two Jobs never share one.
+/// A Job without labels has those of its template, including the generated ones.
 pub(super) fn job_prepare(new: &mut Value, old: Option<&Value>) {
+    generate_selector(new, old);
+    let labels = |path: &[&str]| place::get(new, path).filter(|labels| **labels != json!({}));
+    if let (None, Some(of_template)) =
+        (labels(&["metadata", "labels"]), labels(&["spec", "template", "metadata", "labels"]))
+    {
+        let labels = of_template.clone();
+        place::set(new, &["metadata", "labels"], labels);
+    }
+}
+
+/// A new Job selects its Pods by its own uid, so that two Jobs never share one.
+fn generate_selector(new: &mut Value, old: Option<&Value>) {
     if let Some(old) = old {
         if place::get(new, &["spec", "selector"]).is_none() {
             place::keep(new, old, &["spec", "selector"]);

@@ -229,6 +229,12 @@ fn jobs() {
         defaulted(jobs, json!({"metadata": {"name": "j"}, "spec": {"template": {"spec": {"restartPolicy": "Never"}}}}));
     prepare_for_update(jobs, &mut again, &job, Part::Main);
     assert_eq!(again["spec"], job["spec"]);
+    for unlabelled in [&job, &again] {
+        assert_eq!(unlabelled["metadata"]["labels"], job["spec"]["template"]["metadata"]["labels"]);
+    }
+    again["metadata"]["labels"] = json!({"own": "yes"});
+    prepare_for_update(jobs, &mut again, &job, Part::Main);
+    assert_eq!(again["metadata"]["labels"], json!({"own": "yes"}));
 }
 
 /// Every scalable kind can be read and written as a Scale.

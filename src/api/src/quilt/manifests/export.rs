@@ -98,6 +98,10 @@ fn job(object: &mut Value) {
     place::remove(object, &["spec", "selector"]);
     for label in JOB_LABELS {
         place::remove(object, &["spec", "template", "metadata", "labels", label]);
+        place::remove(object, &["metadata", "labels", label]);
+    }
+    if place::get(object, &["metadata", "labels"]) == Some(&json!({})) {
+        place::remove(object, &["metadata", "labels"]);
     }
 }
 
