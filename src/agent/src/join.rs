@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
+use quilt_objects::well_known;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
 use tracing::{info, warn};
@@ -149,7 +150,9 @@ async fn register(
 fn body(node: &NodeInfo) -> Value {
     let mut body = node.fields();
     body["name"] = json!(node.name);
-    body["labels"] = json!(node.labels);
+    let mut labels = node.labels.clone();
+    labels.entry(well_known::ARCH.to_owned()).or_insert_with(|| well_known::architecture().to_owned());
+    body["labels"] = json!(labels);
     body["bridge_name"] = json!(BRIDGE_NAME);
     body["dns_port"] = json!(DNS_PORT);
     body["egress_limit_mbit"] = json!(0);

@@ -223,7 +223,7 @@ pub(crate) fn version(api: &Api) -> Result<Response<Body>, Problem> {
         "buildDate": "1970-01-01T00:00:00Z",
         "goVersion": "",
         "compiler": "rustc",
-        "platform": format!("{}/{}", std::env::consts::OS, std::env::consts::ARCH),
+        "platform": format!("{}/{}", std::env::consts::OS, quilt_objects::well_known::architecture()),
     });
     respond_value(StatusCode::OK, Encoding::Json, &value)
 }

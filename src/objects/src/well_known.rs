@@ -6,6 +6,8 @@ pub const PREFIX: &str = "quilt.sh/";
 
 /// Node, label: a Quilt agent runs it.
 pub const AGENT: &str = "quilt.sh/agent";
+/// Node, label: the architecture of its processors.
+pub const ARCH: &str = "kubernetes.io/arch";
 /// Node: its exact Quilt name.
 pub const NAME: &str = "quilt.sh/name";
 /// Node and Pod: the labels exactly as sent, valid in Kubernetes or not, as JSON.
@@ -109,3 +111,14 @@ pub const FAILING_REASONS: [&str; 8] = [
 
 /// Group of the control plane's own records, such as join tokens. No object of it is served.
 pub const INTERNAL_GROUP: &str = "internal.quilt.sh";
+
+/// The architecture of this program, by its name in Go and so in Kubernetes.
+#[must_use]
+pub fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        "powerpc64" => "ppc64le",
+        same => same,
+    }
+}
