@@ -18,7 +18,7 @@ use crate::{place, stored};
 pub const WAITING_MAX: usize = 1_000;
 /// Bytes of Events in one transaction. More important writes may have to wait for that long.
 pub const BATCH_BYTES_MAX: usize = 32 << 10;
-/// Bytes of Events that one component may write about a cluster at once, and per second after that: about 20 Events.
+/// Bytes of Events that one recorder may write about a cluster at once, and per second after that: about 20 Events.
 const BURST_BYTES: u64 = 256 << 10;
 const BYTES_PER_SECOND: u64 = 16 << 10;
 /// Events remembered, so that a repetition increments the count of an Event instead of creating another.
@@ -133,44 +133,45 @@ struct Recorded {
     count: u64,
 }
 
-/// The queue of one component for the objects of one cluster.
+/// A queue of Events about the objects of one cluster.
 #[derive(Debug)]
 pub struct Recorder {
     cluster: String,
-    component: &'static str,
-    waiting: VecDeque<PendingEvent>,
+    /// Each with the component that reports it.
+    waiting: VecDeque<(&'static str, PendingEvent)>,
     /// By uid, reason and message.
     recorded: HashMap<(String, &'static str, String), Recorded>,
     /// Bytes that may be written, as of `counted_ms`. Negative after an Event that was larger than the rest.
     allowance: i64,
     counted_ms: Option<u64>,
     dropped: u64,
+    /// The time in the name of the last Event.
+    named_ns: u64,
 }
 
 impl Recorder {
-    /// `component` is the name in `reportingComponent`.
     #[must_use]
-    pub fn new(cluster: &str, component: &'static str) -> Self {
+    pub fn new(cluster: &str) -> Self {
         Self {
             cluster: cluster.to_owned(),
-            component,
             waiting: VecDeque::new(),
             recorded: HashMap::new(),
             allowance: i64::try_from(BURST_BYTES).unwrap_or(i64::MAX),
             counted_ms: None,
             dropped: 0,
+            named_ns: 0,
         }
     }
 
-    /// Queues `event`, or drops it if too many wait.
-    pub fn add(&mut self, mut event: PendingEvent) {
+    /// Queues `event`, or drops it if too many wait. `component` is the name in `reportingComponent`.
+    pub fn add(&mut self, component: &'static str, mut event: PendingEvent) {
         if self.waiting.len() >= WAITING_MAX {
             self.dropped = self.dropped.saturating_add(1);
             return;
         }
         let end = event.message.floor_char_boundary(MESSAGE_BYTES_MAX);
         event.message.truncate(end);
-        self.waiting.push_back(event);
+        self.waiting.push_back((component, event));
     }
 
     /// Number of Events dropped so far.
@@ -205,12 +206,16 @@ impl Recorder {
             return None;
         }
         let now = Timestamp(wall_ms).rfc3339();
+        // As in Kubernetes, names end with the time in nanoseconds: kubectl shows Events of one second in their order.
+        // The random part keeps the names of two recorders apart.
+        let part_of_ms = u64::try_from(draw() % 1_000_000).unwrap_or(0);
+        self.named_ns = self.named_ns.max(wall_ms.saturating_mul(1_000_000).saturating_add(part_of_ms));
         let (mut ops, mut bytes) = (Vec::new(), 0_usize);
         while self.allowance > 0
             && bytes < BATCH_BYTES_MAX
-            && let Some(event) = self.waiting.pop_front()
+            && let Some((component, event)) = self.waiting.pop_front()
         {
-            let Some((op, size)) = self.record(&event, &now, draw) else { continue };
+            let Some((op, size)) = self.record(component, &event, &now, draw) else { continue };
             bytes = bytes.saturating_add(size);
             self.allowance = self.allowance.saturating_sub(i64::try_from(size).unwrap_or(i64::MAX));
             ops.push(op);
@@ -218,7 +223,13 @@ impl Recorder {
         (!ops.is_empty()).then(|| Txn::new(Vec::new(), ops))
     }
 
-    fn record(&mut self, event: &PendingEvent, now: &str, draw: &mut dyn FnMut() -> u128) -> Option<(Op, usize)> {
+    fn record(
+        &mut self,
+        component: &str,
+        event: &PendingEvent,
+        now: &str,
+        draw: &mut dyn FnMut() -> u128,
+    ) -> Option<(Op, usize)> {
         let namespace = match event.regarding.namespace.as_str() {
             "" => "default",
             namespace => namespace,
@@ -234,14 +245,15 @@ impl Recorder {
             }
             None => {
                 let group = registry().resource("", "v1", "events").map_or("", |kind| &*kind.storage_group);
-                let name = format!("{}.{:016x}", event.regarding.name, draw() & u128::from(u64::MAX));
+                self.named_ns = self.named_ns.saturating_add(1);
+                let name = format!("{}.{:016x}", event.regarding.name, self.named_ns);
                 let key = Key::new(&self.cluster, group, "events", namespace, &name).ok()?;
                 let recorded = Recorded { key, uid: uid(draw()), first: now.to_owned(), count: 1 };
                 self.recorded.insert(same, recorded.clone());
                 recorded
             }
         };
-        let put = stored::put(&recorded.key, &object(event, namespace, &recorded, now, self.component), Bytes::new());
+        let put = stored::put(&recorded.key, &object(event, namespace, &recorded, now, component), Bytes::new());
         let size = put.value.len();
         Some((Op::from(put), size))
     }
@@ -300,14 +312,14 @@ mod tests {
     /// A repetition increments the count of the same Event; another message creates another Event.
     #[test]
     fn repetitions_are_counted() {
-        let mut recorder = Recorder::new("c", "default-scheduler");
+        let mut recorder = Recorder::new("c");
         let mut bits = 0_u128;
         let mut draw = || {
             bits += 1;
             bits << 64 | bits
         };
         for message in ["no node", "no node", "too small"] {
-            recorder.add(pending("a", message));
+            recorder.add("default-scheduler", pending("a", message));
         }
         assert_eq!(recorder.due_ms(5), Some(5));
         let events = values(&recorder.batch(5, NOW, &mut draw).expect("due"));
@@ -320,6 +332,25 @@ mod tests {
         let uid = events[0]["metadata"]["uid"].as_str().expect("text");
         assert_eq!((uid.len(), uid.split('-').count()), (36, 5), "{uid}");
         assert_eq!(recorder.due_ms(5), None);
+    }
+
+    /// Names sort in the order of the Events, also if the clock is set back.
+    #[test]
+    fn names_keep_the_order() {
+        let (mut recorder, mut names) = (Recorder::new("c"), Vec::new());
+        let mut bits = u128::MAX;
+        let mut draw = || {
+            bits /= 3;
+            bits
+        };
+        for (batch, wall_ms) in [NOW, NOW, NOW + 1, NOW - 5_000].into_iter().enumerate() {
+            for event in 0..3 {
+                recorder.add("job-controller", pending("a", &format!("{batch} {event}")));
+            }
+            let events = values(&recorder.batch(5, wall_ms, &mut draw).expect("due"));
+            names.extend(events.iter().map(|event| event["metadata"]["name"].to_string()));
+        }
+        assert!(names.len() == 12 && names.is_sorted_by(|earlier, later| earlier < later), "{names:?}");
     }
 
     /// An Event of a node is refused if a field is empty, or has a value that nodes do not report.
@@ -343,10 +374,10 @@ mod tests {
     /// Events beyond the budget are delayed, one transaction stays small, and Events beyond the limit are dropped and counted.
     #[test]
     fn too_many_events_are_delayed_and_then_dropped() {
-        let mut recorder = Recorder::new("c", "default-scheduler");
+        let mut recorder = Recorder::new("c");
         let mut draw = || 7;
         for at in 0..WAITING_MAX + 3 {
-            recorder.add(pending(&format!("p{at}"), &"é".repeat(2_000)));
+            recorder.add("default-scheduler", pending(&format!("p{at}"), &"é".repeat(2_000)));
         }
         assert_eq!(recorder.dropped(), 3);
         let mut written = 0;

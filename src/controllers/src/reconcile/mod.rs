@@ -31,7 +31,7 @@ pub mod workload;
 
 use quilt_proto::Key;
 
-use crate::plan::Plan;
+use crate::plan::{PendingEvent, Plan};
 use crate::view::{LoadError, ReconcileContext, View};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -122,6 +122,35 @@ impl Controller {
             Self::Quota => "quota",
             Self::Claim => "claim",
             Self::Volume => "volume",
+        }
+    }
+
+    /// The source of one of its Events: the name of the controller that reports it in Kubernetes.
+    #[must_use]
+    pub fn component(self, event: &PendingEvent) -> &'static str {
+        match self {
+            Self::Autoscaler => "horizontal-pod-autoscaler",
+            Self::Workload => "workload-controller",
+            Self::Deployment => "deployment-controller",
+            Self::ReplicaSet if event.regarding.kind == "ReplicationController" => "replication-controller",
+            Self::ReplicaSet => "replicaset-controller",
+            Self::StatefulSet => "statefulset-controller",
+            Self::DaemonSet => "daemonset-controller",
+            Self::CronJob => "cronjob-controller",
+            Self::Job => "job-controller",
+            Self::Endpoints => "endpoint-slice-mirroring-controller",
+            Self::Node if event.reason == taint::EVICTED => "taint-eviction-controller",
+            Self::Node => "node-controller",
+            Self::Termination => "pod-garbage-collector-controller",
+            Self::Garbage => "garbage-collector-controller",
+            Self::Claim | Self::Volume => "persistentvolume-controller",
+            Self::Budget
+            | Self::NamespaceDefaults
+            | Self::Namespace
+            | Self::Definition
+            | Self::CustomObjects
+            | Self::Aggregation
+            | Self::Quota => "controllermanager",
         }
     }
 

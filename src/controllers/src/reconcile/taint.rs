@@ -14,6 +14,8 @@ use crate::reconcile::termination::{has_identity, is_kept_by_workload};
 use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
 pub(super) const EFFECT: &str = "NoExecute";
+/// The reason in the Event about an evicted Pod.
+pub(super) const EVICTED: &str = "TaintManagerEviction";
 
 /// Whether the taint says that the node is unavailable. The control plane sets it.
 fn is_of_unavailable_node(taint: &Taint) -> bool {
@@ -52,7 +54,7 @@ pub(super) fn evict(
             break;
         }
         let message = format!("Marking for deletion Pod {}/{}", pod.namespace(), pod.name());
-        plan.record_event(pod.reference(), EventType::Normal, "TaintManagerEviction", message);
+        plan.record_event(pod.reference(), EventType::Normal, EVICTED, message);
         if is_silent_agent && pod.finalizers.is_empty() && !has_identity(pod) {
             // The agent cannot report its end, and stops Pods that are no longer assigned when it reconnects.
             plan.delete(&pod.key, pod.revision);

@@ -22,6 +22,7 @@ use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
 use crate::object::Object;
 use crate::plan::{PendingEvent, Plan};
+use crate::reconcile::Controller;
 use crate::route::{Work, is_cached, is_followed, is_ignored, is_plain, work_of, work_of_uncached};
 use crate::runtime::charges::Charges;
 use crate::runtime::metrics::{Counter, Metrics};
@@ -93,7 +94,7 @@ impl ClusterRunner for Runner {
                     self.queue.hurry();
                     self.queue_everything();
                 }
-                Some(event) = self.inbox.messages.recv() => self.node_recorder.add(event),
+                Some(event) = self.inbox.messages.recv() => self.node_recorder.add("quilt-agent", event),
                 Ok(()) = self.inbox.record.changed() => {
                     let settings = read_settings(&self.shared.replica, &self.inbox.record.borrow_and_update());
                     if settings != self.settings {
@@ -121,8 +122,8 @@ impl Runner {
             cluster: Cluster::new(cluster),
             queue: Queue::default(),
             scaling: ScalingHistory::default(),
-            recorder: Recorder::new(cluster, "quilt-controllers"),
-            node_recorder: Recorder::new(cluster, "quilt-agent"),
+            recorder: Recorder::new(cluster),
+            node_recorder: Recorder::new(cluster),
             writing_events: false,
             charges: Charges::default(),
             in_flight: FuturesUnordered::new(),
@@ -286,7 +287,7 @@ impl Runner {
             self.queue.push_at(work.clone(), Instant::now() + pause);
         }
         if plan.writes.is_empty() {
-            self.record(plan.events);
+            self.record(work.0, plan.events);
             self.queue.done(&work);
             if plan.more {
                 self.queue.push(work);
@@ -316,9 +317,9 @@ impl Runner {
         }));
     }
 
-    fn record(&mut self, events: Vec<PendingEvent>) {
+    fn record(&mut self, controller: Controller, events: Vec<PendingEvent>) {
         let dropped = self.recorder.dropped();
-        events.into_iter().for_each(|event| self.recorder.add(event));
+        events.into_iter().for_each(|event| self.recorder.add(controller.component(&event), event));
         self.shared.metrics.dropped(self.recorder.dropped() - dropped);
     }
 
@@ -365,10 +366,10 @@ impl Runner {
                 metrics.count(work.0, Counter::Applied);
                 self.queue.wrote(&work, last);
                 self.inbox.run_requests.raise_barrier(last);
+                self.record(work.0, events);
                 if more {
                     self.queue.push(work);
                 }
-                self.record(events);
             }
             Ok(Decision::Rejected { .. }) => {
                 metrics.count(work.0, Counter::Rejected);

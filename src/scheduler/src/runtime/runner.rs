@@ -121,7 +121,7 @@ impl Runner {
             waits_for_others: false,
             reached: Revision::ZERO,
             queue: Queue::default(),
-            recorder: Recorder::new(cluster, "default-scheduler"),
+            recorder: Recorder::new(cluster),
             writing_events: None,
         }
     }
@@ -298,7 +298,7 @@ impl Runner {
     pub(super) fn record_event(&mut self, pod: &Pod, kind: EventType, reason: &'static str, message: String) {
         let Some(key) = &pod.key else { return };
         let regarding = ObjectReference::pod(key.parts().namespace, key.parts().name, &pod.uid);
-        self.recorder.add(PendingEvent { regarding, kind, reason, message });
+        self.recorder.add("default-scheduler", PendingEvent { regarding, kind, reason, message });
     }
 
     /// When Events are to be written, unless some are being written.
