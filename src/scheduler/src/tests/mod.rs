@@ -215,6 +215,26 @@ fn the_ledger_releases_what_pods_used() {
     assert_eq!(chosen(decide(&snapshot, &pod("p", &whole))), "n");
 }
 
+/// What a Pod requests as a whole counts instead of what its containers request, and its overhead is added.
+#[test]
+fn resources_of_the_pod_replace_those_of_containers() {
+    let snapshot = cluster([node("n", 1, &json!({"status": {"allocatable": {"cpu": "1", "pods": "10"}}}))]);
+    let cpu = |field: &str, amount: &str| json!({field: {"cpu": amount}});
+    let cases = [
+        (cpu("requests", "1"), cpu("requests", "500m"), "0", true),
+        (cpu("requests", "1001m"), cpu("requests", "500m"), "0", false),
+        (cpu("requests", "1"), json!({}), "1m", false),
+        // A limit counts as the request only if no container has one.
+        (cpu("limits", "2"), json!({}), "0", false),
+        (cpu("limits", "2"), cpu("requests", "500m"), "0", true),
+    ];
+    for (whole, container, overhead, fits) in cases {
+        let spec = json!({"resources": whole, "containers": [{"resources": container}], "overhead": {"cpu": overhead}});
+        let expected = if fits { "n" } else { "0/1 nodes are available: 1 Insufficient cpu." };
+        assert_eq!(chosen(decide(&snapshot, &pod("p", &json!({"spec": spec})))), expected, "{spec}");
+    }
+}
+
 /// A device belongs to one Pod, and devices requested by id must be free. A replacement may use those of the replaced
 /// Pod, and stays on its node.
 #[test]
