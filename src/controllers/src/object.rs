@@ -33,7 +33,7 @@ pub struct Object {
     /// `metadata.ownerReferences`.
     pub owners: Arc<[Owner]>,
     /// `metadata.finalizers`.
-    pub finalizers: Vec<String>,
+    pub finalizers: Box<[String]>,
     /// `metadata.deletionTimestamp`: when its grace period ends.
     pub deletion: Option<Timestamp>,
     /// `metadata.creationTimestamp`.

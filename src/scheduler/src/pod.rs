@@ -46,7 +46,7 @@ pub struct Pod {
     /// What it asks of other Pods, and what it prefers.
     pub rules: Arc<Hashed<Rules>>,
     /// Host ports: protocol, address, port.
-    pub host_ports: Vec<(String, String, i64)>,
+    pub host_ports: Box<[(String, String, i64)]>,
     /// The claims whose volumes it uses.
     pub claims: Arc<[Key]>,
     /// Ids of devices that it requests, or has.
@@ -215,7 +215,7 @@ impl Pod {
             node_terms,
             rules: Arc::new(Hashed::new(rules)),
             claims: claims.collect(),
-            host_ports,
+            host_ports: host_ports.into(),
             gpu_ids: gpu_ids.unwrap_or_default(),
             replaces: annotations.get(REPLACES).cloned(),
             spreads: annotations.contains_key(SPREAD),

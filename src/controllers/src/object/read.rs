@@ -73,7 +73,7 @@ impl Object {
             labels: Arc::new(meta.labels.unwrap_or_default()),
             annotations: annotations.map(|(name, value)| (name.into(), value.into())).collect(),
             owners: meta.owner_references.unwrap_or_default().into_iter().map(Owner::from).collect(),
-            finalizers: meta.finalizers.unwrap_or_default(),
+            finalizers: meta.finalizers.unwrap_or_default().into(),
             deletion: meta.deletion_timestamp.as_deref().and_then(Timestamp::parse),
             created: meta.creation_timestamp.as_deref().and_then(Timestamp::parse).unwrap_or_default(),
             facts,
