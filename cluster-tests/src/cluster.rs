@@ -356,6 +356,16 @@ impl Cluster {
         until(&format!("replica {id} is ready"), || async { client.get("/readyz").await?.expect(200).map(drop) }).await
     }
 
+    /// Waits until all features are in force. The feature level only rises while all replicas run.
+    pub async fn wait_for_features(&self) -> Result<()> {
+        until("the feature level is raised", || async {
+            let level = &self.status(1).await?["feature_level"];
+            ensure!(level["in_force"] == level["highest_supported"], "{level}");
+            Ok(())
+        })
+        .await
+    }
+
     /// Waits until at least `count` nodes are ready.
     pub async fn wait_nodes_ready(&self, count: usize) -> Result<()> {
         let client = self.admin(self.running().first().copied().context("no replica lives")?)?;
