@@ -25,6 +25,7 @@ pub mod reader;
 pub mod rig;
 pub mod rules;
 mod starvation;
+pub mod transcript;
 mod validator;
 pub mod wait;
 pub mod watch;

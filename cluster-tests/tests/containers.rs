@@ -33,6 +33,12 @@ async fn kubectl_runs_commands_and_copies_files() -> Result<()> {
     ensure!(std::fs::read_to_string(path("there"))? == input, "the copy in the container differs");
     kubectl.run(&["cp", &format!("web:{}", path("there")), &path("back")]).await?;
     ensure!(std::fs::read_to_string(path("back"))? == input, "the copy from the container differs");
+
+    let reader = ["run", "reader", "--image=none", "--stdin", "--attach=false", "--command", "--", "head", "-n", "1"];
+    kubectl.run(&reader).await?;
+    kubectl.run(&["wait", "--for=condition=Ready", "pod/reader", "--timeout=60s"]).await?;
+    let printed = kubectl.run_with(&["attach", "--stdin", "reader"], "typed\n").await?;
+    ensure!(printed == "typed\n", "{printed}");
     cluster.passed();
     Ok(())
 }

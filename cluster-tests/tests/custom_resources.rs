@@ -1,10 +1,11 @@
 //! A change of a definition takes effect on every replica at once, and kubectl works with custom kinds as with built-in
 //! ones.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use cluster_tests::client::Client;
 use cluster_tests::cluster::{Cluster, Shape};
 use cluster_tests::kubectl::Kubectl;
+use cluster_tests::transcript;
 use cluster_tests::wait::until;
 use serde_json::{Value, json};
 
@@ -346,36 +347,11 @@ Error from server (NotFound): gardens.example.com "herbs" not found
 exit status: 1
 "#;
 
-/// Lines with these words differ from run to run.
-const VARYING: [&str; 6] = ["creationTimestamp: ", "resourceVersion: ", "uid: ", "diff -", "--- /", "+++ /"];
-
-/// Runs each command of a session through the next replica. It must print what the session shows. There, `...` stands
-/// for any text.
-async fn replay(session: &str) -> Result<()> {
+async fn replay(transcript: &str) -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
     let kubectl = Kubectl::new(&cluster)?.with_editor("sed -i s/thyme/mint/");
-    let replicas = cluster.manifest().replicas.iter().cycle();
-    for (step, replica) in session.split("\n$ kubectl ").skip(1).zip(replicas) {
-        let (command, expected) = step.split_once('\n').unwrap_or((step, ""));
-        let (arguments, file) = command.split_once(" < ").unwrap_or((command, ""));
-        let input = match file {
-            "" => "",
-            "gardens" => GARDENS,
-            "herbs" => HERBS,
-            "more-herbs" => MORE_HERBS,
-            _ => bail!("no input is named {file}"),
-        };
-        let arguments: Vec<&str> = arguments.split(' ').collect();
-        let printed = kubectl.through(replica).prints(&arguments, input).await?;
-        let lines = printed.lines().filter(|line| !VARYING.iter().any(|varying| line.contains(varying)));
-        let lines: Vec<String> = lines.map(|line| line.trim_end().replace('\t', " ")).collect();
-        let (shown, expected) = (lines.join("\n"), expected.trim());
-        let matches = match expected.split_once("...") {
-            Some((start, end)) => shown.trim().starts_with(start) && shown.trim().ends_with(end),
-            None => shown.trim() == expected,
-        };
-        ensure!(matches, "kubectl {command} printed:\n{printed}\ninstead of:\n{expected}");
-    }
+    let inputs = [("gardens", GARDENS), ("herbs", HERBS), ("more-herbs", MORE_HERBS)];
+    transcript::replay(&cluster, &kubectl, transcript, &inputs).await?;
     cluster.passed();
     Ok(())
 }

@@ -1,0 +1,204 @@
+//! What kubectl prints about the work of controllers: the same events, conditions and reasons as elsewhere.
+
+use anyhow::Result;
+use cluster_tests::cluster::{Cluster, Shape};
+use cluster_tests::kubectl::Kubectl;
+use cluster_tests::transcript;
+
+/// Uses more memory than it requests.
+const WEB: &str = r"
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers:
+      - {name: main, image: 'web:1', command: [sleep, '1000'], resources: {requests: {cpu: 200m, memory: 1Ki}}}
+";
+
+const AUTOSCALER: &str = r"
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata: {name: web}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: web}
+  maxReplicas: 3
+  metrics: [{type: Resource, resource: {name: memory, target: {type: Utilization, averageUtilization: 50}}}]
+";
+
+const SETS: &str = r"
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db}
+spec:
+  replicas: 2
+  selector: {matchLabels: {app: db}}
+  template:
+    metadata: {labels: {app: db}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: main, image: 'db:1', command: [sleep, '1000']}]
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: logs}
+spec:
+  selector: {matchLabels: {app: logs}}
+  template:
+    metadata: {labels: {app: logs}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: main, image: 'logs:1', command: [sleep, '1000']}]
+";
+
+const FAILING: &str = r"
+apiVersion: batch/v1
+kind: Job
+metadata: {name: failing}
+spec:
+  backoffLimit: 0
+  template:
+    spec:
+      restartPolicy: Never
+      containers: [{name: main, image: none, command: ['false']}]
+";
+
+const ROLLOUTS: &str = r#"
+$ kubectl apply -f - < web
+deployment.apps/web created
+$ kubectl apply -f - < sets
+statefulset.apps/db created
+daemonset.apps/logs created
+$ kubectl rollout status deployment/web --timeout=120s
+...deployment "web" successfully rolled out
+$ kubectl rollout status statefulset/db --timeout=120s
+...partitioned roll out complete: 2 new pods have been updated...
+$ kubectl rollout status daemonset/logs --timeout=120s
+...daemon set "logs" successfully rolled out
+$ kubectl rollout pause deployment/web
+deployment.apps/web paused
+$ kubectl set image deployment/web statefulset/db daemonset/logs main=next:2
+deployment.apps/web image updated
+statefulset.apps/db image updated
+daemonset.apps/logs image updated
+$ until kubectl describe deployment web
+...Progressing    Unknown  DeploymentPaused...
+$ kubectl rollout resume deployment/web
+deployment.apps/web resumed
+$ kubectl rollout status deployment/web --timeout=120s
+...deployment "web" successfully rolled out
+$ kubectl rollout status statefulset/db --timeout=120s
+...partitioned roll out complete: 2 new pods have been updated...
+$ kubectl rollout status daemonset/logs --timeout=120s
+...daemon set "logs" successfully rolled out
+$ kubectl rollout undo deployment/web statefulset/db daemonset/logs
+...deployment.apps/web rolled back
+statefulset.apps/db rolled back
+daemonset.apps/logs rolled back...
+$ until kubectl rollout history deployment/web statefulset/db daemonset/logs
+deployment.apps/web
+REVISION  CHANGE-CAUSE
+2         <none>
+3         <none>
+
+statefulset.apps/db
+REVISION  CHANGE-CAUSE
+2         <none>
+3         <none>
+
+daemonset.apps/logs
+REVISION  CHANGE-CAUSE
+2         <none>
+3         <none>
+$ kubectl rollout undo deployment/web --to-revision=1
+...error: unable to find specified revision 1 in history
+exit status: 1
+$ until kubectl get pods -o jsonpath={.items[*].spec.containers[0].image}
+db:1 db:1 logs:1 web:1
+$ until kubectl describe deployment web
+...Available      True    MinimumReplicasAvailable...Normal  ScalingReplicaSet  ...deployment-controller  Scaled up replica set web-...
+$ until kubectl describe replicasets
+...Normal  SuccessfulCreate  ...replicaset-controller  Created pod: web-...
+$ until kubectl describe statefulset db
+...Normal  SuccessfulCreate  ...statefulset-controller  create Pod db-0 in StatefulSet db successful...
+$ until kubectl describe daemonset logs
+...Normal  SuccessfulDelete  ...daemonset-controller  Deleted pod: logs-...
+$ until kubectl describe pod db-0
+...Controlled By:  StatefulSet/db...Normal  Scheduled  ...default-scheduler  Successfully assigned default/db-0 to ...
+$ until kubectl describe pod db-0
+...Normal  Created  ...Created container: main...Normal  Started  ...Started container main...
+$ kubectl describe nodes
+...kubernetes.io/arch=...Lease:
+  HolderIdentity:  ...
+  AcquireTime:     <unset>
+  RenewTime:       ...Ready   True ...Non-terminated Pods: ...
+"#;
+
+const AUTOSCALING: &str = r"
+$ kubectl apply -f - < web
+deployment.apps/web created
+$ kubectl autoscale deployment web --min=2 --max=5
+horizontalpodautoscaler.autoscaling/web autoscaled
+$ until kubectl get deployment web --no-headers
+web   2/2 ...
+$ until kubectl describe hpa web
+...AbleToScale True ...Normal SuccessfulRescale ...horizontal-pod-autoscaler  New size: 2; reason: Current number of replicas below Spec.MinReplicas...
+$ kubectl replace -f - < autoscaler
+horizontalpodautoscaler.autoscaling/web replaced
+$ until kubectl get deployment web --no-headers
+web   3/3 ...
+$ until kubectl describe hpa web
+...ScalingActive True ValidMetricFound ...ScalingLimited True TooManyReplicas ...New size: 3; reason: memory resource utilization (percentage of request) above target...
+";
+
+const JOBS: &str = r"
+$ kubectl create cronjob report --image=none --schedule=@yearly -- echo done
+cronjob.batch/report created
+$ kubectl create job now --from=cronjob/report
+job.batch/now created
+$ kubectl wait --for=condition=Complete job/now --timeout=120s
+job.batch/now condition met
+$ kubectl logs job/now
+done
+$ kubectl get jobs --selector=job-name=now --no-headers
+now   Complete   1/1 ...
+$ until kubectl describe job now
+...Controlled By: ...CronJob/report...1 Succeeded / 0 Failed...Normal  SuccessfulCreate ...job-controller  Created pod: now-...Normal  Completed ...job-controller  Job completed
+$ kubectl apply -f - < failing
+job.batch/failing created
+$ kubectl wait --for=condition=Failed job/failing --timeout=120s
+job.batch/failing condition met
+$ until kubectl describe job failing
+...Warning  BackoffLimitExceeded ...job-controller  Job has reached the specified backoff limit
+$ kubectl delete cronjob report
+...deleted...
+$ until kubectl get jobs -o name
+job.batch/failing
+";
+
+async fn replay(transcript: &str) -> Result<()> {
+    let cluster = Cluster::start(Shape { replicas: 3, agents: 1 }).await?;
+    let inputs = [("web", WEB), ("autoscaler", AUTOSCALER), ("sets", SETS), ("failing", FAILING)];
+    transcript::replay(&cluster, &Kubectl::new(&cluster)?, transcript, &inputs).await?;
+    cluster.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kubectl_rolls_out_and_back() -> Result<()> {
+    replay(ROLLOUTS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kubectl_autoscales() -> Result<()> {
+    replay(AUTOSCALING).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kubectl_runs_jobs() -> Result<()> {
+    replay(JOBS).await
+}
