@@ -375,7 +375,11 @@ impl ReportedState {
         };
         place::set(node, &["metadata", "annotations", well_known::REPORTED_STATE], remembered.word());
         match remembered {
-            Self::Ready => set_ready(node, "True", "AgentReady", "the agent reports ready", now),
+            Self::Ready => {
+                set_ready(node, "True", "AgentReady", "the agent reports ready", now);
+                // The node controller would do this a moment later. But a node that is shown as ready must take Pods.
+                remove_taints(node, [well_known::TAINT_NOT_READY, well_known::TAINT_UNREACHABLE]);
+            }
             Self::Registered => {
                 set_ready(node, "False", "NodeRegistered", "the agent has registered, but is not ready yet", now);
             }
@@ -398,10 +402,11 @@ pub(crate) fn drain(node: &mut Value, now: &str) {
 /// Ends a drain or a cordon.
 pub(crate) fn uncordon(node: &mut Value) {
     place::remove(node, &["spec", "unschedulable"]);
-    place::retain(node, &["spec", "taints"], |taint| {
-        let key = place::text_or_empty(taint, &["key"]);
-        ![well_known::TAINT_DRAINING, well_known::TAINT_UNSCHEDULABLE].contains(&key)
-    });
+    remove_taints(node, [well_known::TAINT_DRAINING, well_known::TAINT_UNSCHEDULABLE]);
+}
+
+fn remove_taints(node: &mut Value, keys: [&str; 2]) {
+    place::retain(node, &["spec", "taints"], |taint| !keys.contains(&place::text_or_empty(taint, &["key"])));
 }
 
 /// Sets the condition Ready. Changes nothing if status and reason are the same and it already has a heartbeat.
@@ -463,6 +468,17 @@ mod tests {
         ReportedState::Ready.apply(&mut node, "2026-01-01T00:00:10Z");
         assert_eq!(node, before);
         assert_eq!(node["status"]["capacity"], json!({"cpu": "4", "quilt.sh/gpu": "1"}));
+    }
+
+    /// A node takes Pods from the write on that makes it ready.
+    #[test]
+    fn a_ready_node_loses_the_taints_of_its_state() {
+        let taints = [well_known::TAINT_NOT_READY, "own", well_known::TAINT_UNREACHABLE].map(|key| json!({"key": key}));
+        let mut node = json!({"spec": {"taints": taints}});
+        ReportedState::NotReady.apply(&mut node, "t");
+        assert_eq!(node["spec"]["taints"], json!(taints));
+        ReportedState::Ready.apply(&mut node, "t");
+        assert_eq!(node["spec"]["taints"], json!([{"key": "own"}]));
     }
 
     /// A node stays draining until it is uncordoned, and then has the state that was reported last.

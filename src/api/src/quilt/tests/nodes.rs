@@ -235,9 +235,8 @@ async fn heartbeats_and_drain() {
     assert_eq!(state().await, "not_ready", "the last reported state");
     let uncordoned = NODES.by_uid(&plane.view().await, &id, &node.id).expect("read").expect("node");
     let spec = &uncordoned.value["spec"];
-    // The taint of a new node is removed by the controller of nodes, which does not run here.
-    let taints: Vec<&Value> = spec["taints"].as_array().expect("taints").iter().map(|taint| &taint["key"]).collect();
-    assert!(spec["unschedulable"].is_null() && taints == ["node.kubernetes.io/not-ready"], "{spec}");
+    // The controller of nodes would taint it as not ready, but does not run here.
+    assert!(spec["unschedulable"].is_null() && spec["taints"].is_null(), "{spec}");
     plane.tenant("POST", &format!("/api/clusters/{id}/nodes/none/drain"), Value::Null).await.refused(404, "NOT_FOUND");
 }
 
