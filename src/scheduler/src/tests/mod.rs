@@ -215,6 +215,15 @@ fn the_ledger_releases_what_pods_used() {
     assert_eq!(chosen(decide(&snapshot, &pod("p", &whole))), "n");
 }
 
+/// A Pod is left alone while it has a gate, or if it names another scheduler.
+#[test]
+fn gated_pods_and_those_of_other_schedulers_do_not_wait() {
+    let is_waiting = |spec: Value| pod("p", &json!({"spec": spec})).is_waiting();
+    assert!(is_waiting(json!({"schedulingGates": [], "schedulerName": "default-scheduler"})));
+    assert!(!is_waiting(json!({"schedulingGates": [{"name": "example.com/quota"}]})));
+    assert!(!is_waiting(json!({"schedulerName": "other"})));
+}
+
 /// What a Pod requests as a whole counts instead of what its containers request, and its overhead is added.
 #[test]
 fn resources_of_the_pod_replace_those_of_containers() {

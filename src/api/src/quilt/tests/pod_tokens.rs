@@ -14,8 +14,8 @@ use crate::context::RootKey;
 use crate::records;
 use crate::store::{PODS, SECRETS, SERVICE_ACCOUNTS, contains, visit};
 
-/// An agent gets the tokens that volumes of its own Pods ask for, as soon as the service account exists. They end with the
-/// Pod.
+/// An agent gets the tokens that volumes of its own Pods ask for, as soon as the service account exists. They end after
+/// their time, and with the Pod.
 #[tokio::test]
 async fn agents_get_the_tokens_of_their_pods() {
     let plane = Plane::start().await;
@@ -67,6 +67,11 @@ async fn agents_get_the_tokens_of_their_pods() {
     assert_eq!(user(tokens[1]).await, None, "it is for another service");
     let keys = PresentedKeys::of_text(tokens[0]["token"].as_str().expect("a token"), plane.replica.cluster_time_ms());
     let found = keys.authenticate(&plane.view().await, |_| true).expect("readable").expect("valid");
+    let view = plane.view().await;
+    for (later_secs, is_valid) in [(3_500, true), (3_610, false)] {
+        let later = keys.clone().at(plane.replica.cluster_time_ms() + later_secs * 1000, 0);
+        assert_eq!(later.authenticate(&view, |_| true).expect("readable").is_some(), is_valid, "after {later_secs} s");
+    }
     let key = PODS.key(&id, "default", "p").expect("a key");
     plane.replica.propose(Txn::new(vec![], vec![Op::delete(&key)]), LONG).await.expect("proposed");
     assert_eq!(user(tokens[0]).await, None, "its Pod is gone");
