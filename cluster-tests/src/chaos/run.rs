@@ -236,7 +236,8 @@ impl Run<'_> {
                 rig.shim(id)?.check_loaded(rig.instance(id)?.pid()?)?;
             }
         }
-        let load = Arc::new(workload::start(targets(&rig), self.mix(), seed).await.context("the load")?);
+        let mix = Mix { backs_off: true, ..self.mix() };
+        let load = Arc::new(workload::start(targets(&rig), mix, seed).await.context("the load")?);
         let sampler = Sampler::start(&rig, Arc::clone(&load), Arc::clone(&self.board), self.begun)?;
         let mut found = Vec::new();
         let mut judging = Judging::new(rig.directory().to_owned());

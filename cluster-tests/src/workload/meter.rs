@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 
 /// The period of the measured values.
 const SPAN: Duration = Duration::from_secs(2);
+/// With a higher median latency and this many unfinished steps, the load is more than the host can serve.
+const OVERLOADED_LATENCY: Duration = Duration::from_secs(1);
+const OVERLOADED_STEPS: usize = 24;
 
 /// The latency of steps.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -17,6 +20,13 @@ pub struct Latency {
     /// The age of the oldest unfinished step.
     pub waiting: Duration,
     pub under_way: usize,
+}
+
+impl Latency {
+    /// Whether steps wait for each other. A replica that hangs does not cause this: its steps do not end.
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.p50 > OVERLOADED_LATENCY && self.under_way >= OVERLOADED_STEPS
+    }
 }
 
 /// How many requests ended in which way, since the start.
@@ -134,6 +144,19 @@ impl Meter {
 mod tests {
     use super::{Fate, Meter};
     use std::time::{Duration, Instant};
+
+    /// Steps that hang are no overload. Steps that end slowly while many others wait are.
+    #[test]
+    fn slow_steps_show_an_overload() {
+        let meter = Meter::default();
+        let due = Instant::now().checked_sub(Duration::from_secs(3)).expect("the host runs longer");
+        (0..30).for_each(|step| meter.begin(step, due));
+        assert!(!meter.latency().is_overloaded());
+        meter.end(0);
+        assert!(meter.latency().is_overloaded());
+        (1..20).for_each(|step| meter.end(step));
+        assert!(!meter.latency().is_overloaded());
+    }
 
     /// An unfinished step counts as waiting. One that ends late has the latency from when it was due.
     #[test]

@@ -95,11 +95,13 @@ pub struct Mix {
     pub clients: u16,
     /// How long a client waits for an answer.
     pub patience: Duration,
+    /// Whether steps are skipped while the host is too slow for the rate.
+    pub backs_off: bool,
 }
 
 impl Mix {
     fn of(parts: &[(Kind, f64)]) -> Self {
-        Self { parts: parts.to_vec(), clients: 6, patience: Duration::from_secs(35) }
+        Self { parts: parts.to_vec(), clients: 6, patience: Duration::from_secs(35), backs_off: false }
     }
 
     #[must_use]
@@ -214,7 +216,7 @@ impl Shared {
         for number in 0_u32.. {
             let due = started + between * number;
             tokio::time::sleep_until(due.into()).await;
-            if self.meter.under_way() >= most {
+            if self.meter.under_way() >= most || (self.mix.backs_off && self.meter.latency().is_overloaded()) {
                 self.meter.shed();
                 continue;
             }
