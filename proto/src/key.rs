@@ -65,6 +65,11 @@ fn encode(parts: &[&str]) -> Result<Bytes, KeyError> {
     Ok(out.into())
 }
 
+fn first_part(encoded: &[u8]) -> &str {
+    let part = encoded.split(|byte| *byte == 0).next().unwrap_or_default();
+    std::str::from_utf8(part).unwrap_or_default()
+}
+
 impl Key {
     /// Longest encoded key. Five of the longest names that Kubernetes and Quilt allow (253 bytes) fit easily.
     pub const BYTES_MAX: usize = 2048;
@@ -99,8 +104,7 @@ impl Key {
     /// The first part. Much cheaper than all of them.
     #[must_use]
     pub fn cluster(&self) -> &str {
-        let part = self.0.split(|byte| *byte == 0).next().unwrap_or_default();
-        std::str::from_utf8(part).unwrap_or_default()
+        first_part(&self.0)
     }
 
     /// The parts.
@@ -191,8 +195,7 @@ impl KeyPrefix {
     /// The cluster part (empty for the tenant range).
     #[must_use]
     pub fn cluster_part(&self) -> &str {
-        let text = std::str::from_utf8(&self.0).unwrap_or_default();
-        text.split('\0').next().unwrap_or_default()
+        first_part(&self.0)
     }
 }
 
