@@ -7,14 +7,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quilt_objects::admission::priority::Class;
+use quilt_objects::custom::approval;
 use quilt_objects::event::ObjectReference;
 use quilt_objects::node_rules::Toleration;
 use quilt_objects::select::LabelSelector;
 use quilt_objects::timestamp::Timestamp;
+use quilt_objects::well_known::{PLACEMENT_ID, POD_AGENT, POD_DELETION_COST, REPLACES, SPEC_HASH, SPREAD};
 use quilt_proto::{Key, Revision};
 use serde_json::Value;
 
 use crate::definition::Definition;
+use crate::reconcile::job;
 
 pub type Labels = BTreeMap<String, String>;
 
@@ -27,8 +30,7 @@ pub struct Object {
     pub uid: String,
     /// `metadata.labels`.
     pub labels: Arc<Labels>,
-    /// Annotations of the control plane (`quilt.sh/…`), the deletion cost, the failures of a Job's index, and the
-    /// approval of a definition. Others are not cached. A map would need several times the memory.
+    /// Those that [`is_cached_annotation`] accepts. A map would need several times the memory.
     annotations: Box<[(Arc<str>, Arc<str>)]>,
     /// `metadata.ownerReferences`.
     pub owners: Arc<[Owner]>,
@@ -216,6 +218,7 @@ impl Object {
 
     #[must_use]
     pub fn annotation(&self, name: &str) -> Option<&str> {
+        debug_assert!(is_cached_annotation(name), "annotation {name} is not cached");
         self.annotations.iter().find(|(known, _)| **known == *name).map(|(_, value)| &**value)
     }
 
@@ -241,6 +244,12 @@ impl Object {
             own.tolerations = Arc::clone(&other.tolerations);
         }
     }
+}
+
+/// Whether a controller reads this annotation from the cache.
+fn is_cached_annotation(name: &str) -> bool {
+    [PLACEMENT_ID, SPEC_HASH, REPLACES, SPREAD, POD_AGENT, POD_DELETION_COST, approval::ANNOTATION].contains(&name)
+        || name.starts_with(job::INDEX_ANNOTATIONS)
 }
 
 /// The selector of a controller; `None`, which selects nothing, when it is absent or malformed.

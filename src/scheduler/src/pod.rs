@@ -73,7 +73,7 @@ pub struct Pod {
 pub struct Owner {
     pub kind: String,
     pub name: String,
-    pub uid: String,
+    pub uid: Arc<str>,
 }
 
 impl Pod {
@@ -100,7 +100,7 @@ impl Pod {
     pub fn spread_owner(&self) -> Option<&str> {
         let spread =
             |owner: &&Arc<Owner>| ["ReplicaSet", "StatefulSet", "ReplicationController"].contains(&owner.kind.as_str());
-        self.owner.as_ref().filter(spread).map(|owner| owner.uid.as_str())
+        self.owner.as_ref().filter(spread).map(|owner| &*owner.uid)
     }
 
     /// The names of the nodes that its required affinity permits, if it names them, as for Pods of a `DaemonSet`.
@@ -199,7 +199,7 @@ impl Pod {
                 Arc::new(Owner {
                     kind: owner.kind.unwrap_or_default(),
                     name: owner.name.unwrap_or_default(),
-                    uid: owner.uid.unwrap_or_default(),
+                    uid: owner.uid.unwrap_or_default().into(),
                 })
             }),
             labels,

@@ -27,7 +27,7 @@ pub struct Ledger {
     pub pods: i64,
     /// Pods that are not being deleted.
     pub placements: u32,
-    pub by_owner: HashMap<String, u32>,
+    pub by_owner: HashMap<Arc<str>, u32>,
     /// Devices in use, and the uids of their Pods.
     pub gpus: BTreeMap<String, String>,
     /// Devices in use whose ids are not known.
@@ -54,9 +54,9 @@ pub struct Snapshot {
     /// The Pod that was put last.
     recent: Option<Key>,
     by_uid: HashMap<Arc<str>, Key>,
-    by_owner: HashMap<String, BTreeSet<Key>>,
+    by_owner: HashMap<Arc<str>, BTreeSet<Key>>,
     /// The indexes that the Pods of each owner have.
-    indexes: HashMap<String, Indexes>,
+    indexes: HashMap<Arc<str>, Indexes>,
     /// The Pods that are bound to each node.
     by_node: HashMap<String, BTreeSet<Key>>,
     /// The pending Pods for which others were evicted, by the node where that was.
@@ -190,9 +190,9 @@ impl Snapshot {
         }
         self.recent = Some(key.clone());
         if let Some(owner) = &pod.owner {
-            self.by_owner.entry(owner.uid.clone()).or_default().insert(key.clone());
+            self.by_owner.entry(Arc::clone(&owner.uid)).or_default().insert(key.clone());
             if let Some(index) = held_index(&pod) {
-                self.indexes.entry(owner.uid.clone()).or_default().hold(index);
+                self.indexes.entry(Arc::clone(&owner.uid)).or_default().hold(index);
             }
         }
         if !pod.node.is_empty() {
@@ -407,8 +407,8 @@ impl Snapshot {
     }
 
     fn owner_uids<'a>(&'a self, owner: &'a Owner) -> Vec<&'a str> {
-        let sets = self.parents.get(&owner.uid).and_then(|deployment| self.children.get(deployment));
-        sets.map_or_else(|| vec![owner.uid.as_str()], |sets| sets.iter().map(String::as_str).collect())
+        let sets = self.parents.get(&*owner.uid).and_then(|deployment| self.children.get(deployment));
+        sets.map_or_else(|| vec![&*owner.uid], |sets| sets.iter().map(String::as_str).collect())
     }
 }
 
@@ -456,7 +456,7 @@ impl Ledger {
         if !pod.terminating {
             self.placements += 1;
             if let Some(owner) = &pod.owner {
-                *self.by_owner.entry(owner.uid.clone()).or_default() += 1;
+                *self.by_owner.entry(Arc::clone(&owner.uid)).or_default() += 1;
             }
         }
     }

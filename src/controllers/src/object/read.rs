@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quilt_objects::admission::priority::Class;
-use quilt_objects::custom::approval;
 use quilt_objects::node_rules::{Term, Toleration};
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::well_known::{self, TAINT_DRAINING, TAINT_NOT_READY, TAINT_OUT_OF_SERVICE, TAINT_UNREACHABLE};
@@ -14,10 +13,11 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::{
-    Facts, Labels, NodeFacts, Object, Owner, Phase, PodFacts, QuotaFacts, Ready, Taint, label_selector, map_selector,
+    Facts, Labels, NodeFacts, Object, Owner, Phase, PodFacts, QuotaFacts, Ready, Taint, is_cached_annotation,
+    label_selector, map_selector,
 };
 use crate::definition::{self, Definition};
-use crate::reconcile::{aggregation, job};
+use crate::reconcile::aggregation;
 
 impl Object {
     /// Reads the cached part from stored bytes.
@@ -60,12 +60,8 @@ impl Object {
             _ => Facts::Plain,
         };
         let meta = raw.metadata.unwrap_or_default();
-        let kept = |name: &str| {
-            name.starts_with(well_known::PREFIX)
-                || name.starts_with(job::INDEX_ANNOTATIONS)
-                || [well_known::POD_DELETION_COST, approval::ANNOTATION].contains(&name)
-        };
-        let annotations = meta.annotations.unwrap_or_default().into_iter().filter(|(name, _)| kept(name));
+        let annotations =
+            meta.annotations.unwrap_or_default().into_iter().filter(|(name, _)| is_cached_annotation(name));
         Ok(Self {
             key: key.clone(),
             revision,
