@@ -76,6 +76,9 @@ async fn expired_certificates_are_renewed() -> Result<()> {
         Ok(())
     };
     until("all certificates are valid for a year", || async { valid(days_left(&cli).await?) }).await?;
+    let status = cli.run("status").await?;
+    let first = status.lines().find(|line| line.starts_with("certificates: the first to expire"));
+    ensure!(first.is_some_and(|line| line.ends_with("in 364 days") || line.ends_with("in 365 days")), "{status}");
 
     let file = tls_dir(&cluster, 3)?.join("peer.crt");
     let before = fs::read(&file)?;

@@ -44,6 +44,13 @@ impl Cache {
         }
     }
 
+    /// Makes all outcomes older, as if `time` had passed.
+    #[cfg(test)]
+    pub(super) fn age_by(&self, time: Duration) {
+        self.users.lock().values_mut().for_each(|(_, since)| *since -= time);
+        self.invalid.lock().values_mut().for_each(|((), since)| *since -= time);
+    }
+
     fn insert<T>(&self, entries: &mut Entries<T>, token: &Digest, value: T) {
         if entries.len() >= OUTCOMES_MAX {
             entries.retain(|_, (_, since)| since.elapsed() < self.ttl);

@@ -16,10 +16,13 @@ use super::*;
 use crate::authn::external::ExternalFiles;
 use crate::settings::{Files, Settings};
 
+const TTL: Duration = Duration::from_secs(60);
+
 #[derive(Default)]
 struct Service {
     calls: AtomicUsize,
     is_down: AtomicBool,
+    has_revoked_all: AtomicBool,
 }
 
 /// Accepts tokens that begin with `ok-`.
@@ -35,6 +38,7 @@ async fn answer(
         return Err(StatusCode::SERVICE_UNAVAILABLE);
     }
     let name = review["spec"]["token"].as_str().expect("a token").strip_prefix("ok-");
+    let name = name.filter(|_| !service.has_revoked_all.load(Ordering::Relaxed));
     let user = json!({"username": name, "uid": "7", "groups": ["dev"], "extra": {"example.com/team": ["core"]}});
     let status = name.map_or_else(|| json!({"error": "unknown"}), |_| json!({"authenticated": true, "user": user}));
     Ok(Json(json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "status": status})))
@@ -70,7 +74,7 @@ async fn start_at(path: &str) -> (Webhook, Arc<Service>) {
     let moved = post(|| std::future::ready(Redirect::temporary("/review")));
     let router = Router::new().route("/review", post(answer)).route("/moved", moved).with_state(Arc::clone(&service));
     tokio::spawn(async move { axum::serve(listener, router).await.expect("serves") });
-    (parse(&kubeconfig(&server), Duration::from_secs(60)).expect("a webhook"), service)
+    (parse(&kubeconfig(&server), TTL).expect("a webhook"), service)
 }
 
 /// Both outcomes are cached, and requests with the same token share a call.
@@ -91,6 +95,23 @@ async fn outcomes_are_cached() {
     }
     assert_eq!(service.calls.load(Ordering::Relaxed), 2);
     assert!(webhook.pending.lock().is_empty());
+}
+
+/// A token that the service has revoked is accepted until its review has been cached for its time, and no longer.
+#[tokio::test]
+async fn cached_reviews_expire() {
+    let (webhook, service) = start().await;
+    assert!(webhook.review("ok-ada").await.expect("reviewed").is_some());
+    service.has_revoked_all.store(true, Ordering::Relaxed);
+    webhook.cache.age_by(TTL / 2);
+    assert!(webhook.review("ok-ada").await.expect("cached").is_some());
+    webhook.cache.age_by(TTL / 2);
+    assert_eq!(webhook.review("ok-ada").await, Ok(None));
+    service.has_revoked_all.store(false, Ordering::Relaxed);
+    assert_eq!(webhook.review("ok-ada").await, Ok(None), "the refusal is cached too");
+    webhook.cache.age_by(TTL);
+    assert!(webhook.review("ok-ada").await.expect("reviewed").is_some());
+    assert_eq!(service.calls.load(Ordering::Relaxed), 3);
 }
 
 /// While the service is down, known tokens are accepted, and others are soon refused without a call.
