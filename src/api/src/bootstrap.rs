@@ -22,6 +22,7 @@ use crate::commit::{WritePlan, plan_and_commit};
 use crate::directory::{
     Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, SERVICE_CIDR,
 };
+use crate::kubelet::restriction_key;
 use crate::limits::Settings;
 use crate::problem::Refusal;
 use crate::query::DryRun;
@@ -107,8 +108,9 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
     let until = Instant::now() + deadline;
     cluster_objects(replica, &cluster, &first.serving_ca_pem, deadline).await?;
     let tenant = json!({"id": DEFAULT_TENANT, "name": DEFAULT_TENANT, "disabled": false, "token_epoch": 0, "created_at": created_at});
-    // Only with the first tenant: a control plane that is older than the limits keeps working without them.
-    let limits = Settings::key().map(|key| (key, json!(first.limits))).into_iter().collect();
+    // Only with the first tenant: a control plane that is older than these settings keeps working without them.
+    let limits = Settings::key().map(|key| (key, json!(first.limits)));
+    let settings = limits.into_iter().chain(restriction_key().map(|key| (key, json!({})))).collect();
     let tenant_key = first.tenant_key.as_ref().map(|digest| {
         (tenant_range("credentials", "", digest.as_str()), api_key_record(DEFAULT_TENANT, &fresh_id(), created_at))
     });
@@ -125,7 +127,7 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
         .filter_map(|(key, record)| key.map(|key| Wanted { op: put_record(&key, &record), key, records: Vec::new() }))
         .collect();
     if let Some(tenant) = wanted.first_mut() {
-        tenant.records = limits;
+        tenant.records = settings;
     }
     create_missing(replica, &wanted, until).await
 }

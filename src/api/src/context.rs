@@ -115,7 +115,8 @@ pub struct ApiOptions {
     pub parsers: Option<Handle>,
     /// Where webhooks may be, besides the Pods of the built-in cluster.
     pub webhook_allow: Vec<WebhookAllow>,
-    /// The networks in which nodes are connected to. Empty for all.
+    /// The networks in which nodes are connected to. If it is empty, a new control plane reaches only the nodes of the
+    /// built-in cluster.
     pub node_allow: Vec<ipnet::IpNet>,
     /// Services that issue or review tokens.
     pub external: Option<Arc<ExternalLogins>>,

@@ -3,7 +3,8 @@
 //!
 //! Tenants can write the Nodes of their clusters, and register any address as a node. So the control plane connects only to
 //! addresses that other hosts can have, unless it runs on a single host itself, and only in the networks of
-//! `--node-allow`, if there are any. What it asks for names the uid of a Pod, which agents of other clusters do not have.
+//! `--node-allow`. Without that flag it connects to no node of a tenant, unless it is older than the flag: see
+//! [`restriction_key`]. What it asks for names the uid of a Pod, which agents of other clusters do not have.
 //! Kubelets look only at its name, but are reached only by a certificate of their own cluster.
 
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +19,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use quilt_objects::place;
 use quilt_objects::well_known::KUBELET_CERT_SHA256;
-use quilt_proto::ClusterId;
+use quilt_proto::{ClusterId, Key};
 use quilt_raft::View;
 use rustls::ClientConfig;
 use rustls::client::danger::ServerCertVerifier;
@@ -28,6 +29,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::authn::certificate_authority::certificates;
+use crate::authn::credential::tenant_range;
 use crate::context::Api;
 use crate::identity::NODE_USER;
 use crate::leaf::AcceptedLeaf;
@@ -47,6 +49,14 @@ pub(crate) struct KubeletEndpoint {
     certificate: Arc<AcceptedLeaf>,
     /// Whether a tenant can have written the address. Then errors do not say what is there.
     is_of_tenant: bool,
+    /// Whether it is connected to only if `--node-allow` is given.
+    needs_networks: bool,
+}
+
+/// Where a new control plane records that it connects to nodes of tenants only in networks that an operator has named.
+/// One that an earlier release has created has no such record, and keeps reaching its nodes.
+pub(crate) fn restriction_key() -> Option<Key> {
+    tenant_range("settings", "", "restricted-node-networks")
 }
 
 impl KubeletEndpoint {
@@ -69,6 +79,8 @@ impl KubeletEndpoint {
             user: format!("{NODE_USER}{name}"),
             authorities: certificates(view, cluster.as_str())?,
         };
+        let is_of_tenant = *cluster != ClusterId::built_in();
+        let restriction = restriction_key().filter(|_| is_of_tenant).map(|key| view.get(&key)).transpose()?;
         Ok(Self {
             node: name.to_owned(),
             host: host.ok_or_else(|| missing("address"))?.to_owned(),
@@ -77,7 +89,8 @@ impl KubeletEndpoint {
                 .filter(|port| *port > 0)
                 .ok_or_else(|| missing("port"))?,
             certificate: Arc::new(certificate),
-            is_of_tenant: *cluster != ClusterId::built_in(),
+            is_of_tenant,
+            needs_networks: restriction.flatten().is_some(),
         })
     }
 
@@ -89,6 +102,13 @@ impl KubeletEndpoint {
     /// Sends a request without a body. The body of the response streams, and after a 101 the response has the connection.
     pub(crate) async fn send(&self, api: &Arc<Api>, request: Builder) -> Result<Response<Incoming>, Problem> {
         let failed = |why: String| Problem::unavailable(format!("the request to node {:?} failed: {why}", self.node));
+        if self.needs_networks && api.options.node_allow.is_empty() && !is_on_one_host(api) {
+            return Err(failed(
+                "the control plane connects to nodes of this cluster only in networks that its operator has allowed: \
+                 start every replica with --node-allow CIDR"
+                    .into(),
+            ));
+        }
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect(api)).await;
         let stream = connected.unwrap_or_else(|_| Err("connecting timed out".into())).map_err(|why| {
             if !self.is_of_tenant {
@@ -128,8 +148,7 @@ impl KubeletEndpoint {
             .with_client_cert_resolver(Arc::clone(credential));
         let found =
             tokio::net::lookup_host((self.host.as_str(), self.port)).await.map_err(|error| error.to_string())?;
-        let is_on_one_host = api.options.advertise.is_some_and(|own| own.ip().is_loopback());
-        let may_be_local = !self.is_of_tenant || is_on_one_host;
+        let may_be_local = !self.is_of_tenant || is_on_one_host(api);
         let mut allowed: Vec<SocketAddr> = found.filter(|address| may_connect(address.ip(), may_be_local)).collect();
         if allowed.is_empty() {
             return Err(format!("{} is not an address of a host", self.host));
@@ -144,6 +163,11 @@ impl KubeletEndpoint {
         let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
         TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| error.to_string())
     }
+}
+
+/// Whether the API is only reached on loopback, so that all tenants and nodes are on the operator's host.
+fn is_on_one_host(api: &Api) -> bool {
+    api.options.advertise.is_some_and(|own| own.ip().is_loopback())
 }
 
 /// Whether a node can have this address.

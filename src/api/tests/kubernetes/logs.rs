@@ -122,6 +122,10 @@ pub(crate) async fn endpoint(own: &Pair, client: &Pair) -> SocketAddr {
 
 /// Stores the Node `n1` as it is after its agent has joined. That of a kubelet has no hash.
 pub(crate) async fn announce(plane: &Plane, address: SocketAddr, sha256: &str) {
+    announce_in(plane, "default", address, sha256).await;
+}
+
+async fn announce_in(plane: &Plane, cluster: &str, address: SocketAddr, sha256: &str) {
     let mut node = json!({
         "metadata": {"name": "n1", "uid": "u1", "creationTimestamp": "2026-01-01T00:00:00Z",
             "annotations": {"quilt.sh/kubelet-cert-sha256": sha256}},
@@ -132,8 +136,11 @@ pub(crate) async fn announce(plane: &Plane, address: SocketAddr, sha256: &str) {
     if sha256.is_empty() {
         node["metadata"]["annotations"] = json!({});
     }
-    let key = Key::new("default", "", "nodes", "", "n1").expect("a key");
-    let put = Op::put(&key, node.to_string());
+    store(plane, &Key::new(cluster, "", "nodes", "", "n1").expect("a key"), &node).await;
+}
+
+async fn store(plane: &Plane, key: &Key, value: &Value) {
+    let put = Op::put(key, value.to_string());
     let stored = plane.replica.propose(Txn::new(Vec::new(), vec![put]), std::time::Duration::from_secs(10));
     stored.await.expect("stored");
 }
@@ -211,6 +218,43 @@ async fn nodes_are_reached_only_in_allowed_networks() {
         let answer = plane.get(&format!("{PODS}/p/log")).await;
         let text = String::from_utf8_lossy(&answer.bytes);
         assert_eq!((answer.status, text.contains("in no network of --node-allow")), (status, status == 503), "{text}");
+    }
+}
+
+/// Without networks from its operator, a new control plane does not try to reach a tenant's node, unless everything is on
+/// one host. An upgraded one tries, and here refuses the loopback address. The built-in cluster is the operator's own.
+#[tokio::test]
+async fn nodes_of_tenants_need_allowed_networks() {
+    let (node, control_plane) = (Pair::new(), Pair::new());
+    let address = endpoint(&node, &control_plane).await;
+    let pods = format!("/clusters/c1{PODS}");
+    for (is_new, advertise, network, expected) in [
+        (true, None, None, "start every replica with --node-allow CIDR"),
+        (true, None, Some("127.0.0.0/8"), "no connection to the address"),
+        (false, None, None, "no connection to the address"),
+        (true, Some(address), None, "asked /containerLogs"),
+        (true, Some(address), Some("127.0.0.0/8"), "asked /containerLogs"),
+    ] {
+        let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
+        options.agent_credential = Some(control_plane.credential());
+        options.advertise = advertise;
+        options.node_allow = network.map(|network| network.parse().expect("a network")).into_iter().collect();
+        let plane = plane_with(options).await;
+        if is_new {
+            let key = Key::new("", "quilt.sh", "settings", "", "restricted-node-networks").expect("a key");
+            store(&plane, &key, &json!({})).await;
+        }
+        plane.post("/clusters/c1/api/v1/namespaces", &json!({"metadata": {"name": "default"}})).await.expect(201);
+        let mut bound = pod("p");
+        bound["spec"]["nodeName"] = json!("n1");
+        plane.post(&pods, &bound).await.expect(201);
+        for cluster in ["default", "c1"] {
+            announce_in(&plane, cluster, address, &node.sha256()).await;
+        }
+        let answer = plane.get(&format!("{pods}/p/log")).await;
+        let text = String::from_utf8_lossy(&answer.bytes);
+        assert!(text.contains(expected), "{is_new} {advertise:?} {network:?}: {text}");
+        assert_eq!(plane.get(&format!("{PODS}/p/log")).await.status, 200);
     }
 }
 

@@ -74,7 +74,7 @@ pub(crate) struct Server {
     #[arg(long, env = "QUILTD_WEBHOOK_ALLOW", value_delimiter = ',', value_name = "HOST[:PORT]")]
     webhook_allow: Vec<WebhookAllow>,
     /// Connect to nodes, for logs, exec and port forwarding, only in this network, such as 10.0.0.0/16; repeatable. Without
-    /// it, at the address that each node announces.
+    /// it, a new control plane on several hosts reaches only the nodes of the built-in cluster.
     #[arg(long, env = "QUILTD_NODE_ALLOW", value_delimiter = ',', value_parser = network, value_name = "CIDR")]
     node_allow: Vec<IpNet>,
     #[command(flatten)]

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::{Answer, LONG, Plane};
 use crate::authn::Digest;
 use crate::bootstrap::{ControlPlane, control_plane};
+use crate::kubelet::restriction_key;
 use crate::limits::Settings;
 use crate::store::put_record;
 
@@ -65,13 +66,14 @@ async fn nodes_have_the_budget_of_kubelets() {
     assert_eq!((peers.status, remaining(&peers)), (200, Some("9999")));
 }
 
-/// A new control plane gets its limits with the first tenant. One that has that tenant already gets none when a release
-/// with limits starts.
+/// A new control plane gets its limits with the first tenant, and restricts the networks of nodes. One that has that
+/// tenant already does neither when a release with both starts.
 #[tokio::test]
 async fn existing_control_planes_get_no_limits() {
     let plane = Plane::start().await;
-    let key = Settings::key().expect("a key");
-    plane.replica.propose(Txn::new(vec![], vec![Op::delete(&key)]), LONG).await.expect("as an earlier release left it");
+    let restriction = restriction_key().expect("a key");
+    let deletions = vec![Op::delete(&Settings::key().expect("a key")), Op::delete(&restriction)];
+    plane.replica.propose(Txn::new(vec![], deletions), LONG).await.expect("as an earlier release left it");
     let first = ControlPlane {
         admin_key: Digest::of(&plane.admin),
         tenant_key: None,
@@ -83,9 +85,11 @@ async fn existing_control_planes_get_no_limits() {
     plane.quilt.api.reload_limits();
     let answer = plane.tenant("GET", "/api/clusters/default", Value::Null).await;
     assert_eq!((answer.status, remaining(&answer)), (200, None));
+    assert_eq!(plane.view().await.get(&restriction).expect("readable"), None);
 
     let replica = Replica::memory(ReplicaId(1)).await;
     control_plane(&replica, &first, LONG).await.expect("a new one");
     let view = replica.read(Consistency::Linearizable, LONG).await.expect("view");
     assert!(Settings::read(&view).expect("readable").enabled);
+    assert!(view.get(&restriction).expect("readable").is_some());
 }
