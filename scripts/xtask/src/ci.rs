@@ -50,6 +50,15 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     build.tests(programs, &args.tests)
 }
 
+/// Runs the ignored tests of one file in a `tests` directory, on the same build as all others.
+pub(crate) fn ignored_tests(workspace: &Workspace, file: &str, variable: (&str, PathBuf)) -> Result<()> {
+    let build = Build { workspace, library: rocksdb::ensure(workspace)? };
+    build.build_tests()?;
+    let mut cargo = build.test_runner();
+    cargo.args(["test", "--workspace", "--locked", "--profile", PROFILE, "--test", file]).args(FEATURES);
+    check(cargo.args(["--", "--ignored", "--nocapture"]).envs([variable]))
+}
+
 /// Formats the code, and applies the suggestions of clippy.
 pub(crate) fn fix(workspace: &Workspace) -> Result<()> {
     let build = Build { workspace, library: rocksdb::ensure(workspace)? };
@@ -167,15 +176,20 @@ impl Build<'_> {
         check(cargo.args(["test", "--doc", "--quiet", "--workspace", "--locked", "--profile", PROFILE]).args(FEATURES))
     }
 
-    fn tests(&self, programs: [(&str, Option<PathBuf>); 2], filter: &[String]) -> Result<()> {
+    /// Tells tests where the built programs are. A test that runs cargo for a single package would rebuild half of
+    /// everything, with fewer features.
+    fn test_runner(&self) -> Command {
         let mut cargo = self.cargo();
-        cargo.envs(programs.into_iter().filter_map(|(variable, path)| Some((variable, path?))));
-        // Everything is already built. A test that runs cargo for a single package would rebuild half of it, with fewer
-        // features.
         let built = self.workspace.target_directory.join(PROFILE);
         cargo.env("QUILTD_BIN", built.join("quiltd"));
         cargo.env("QUILTD_FAULT_SHIM", built.join("libquilt_fault_shim.so"));
         cargo.env("QUILTD_EXAMPLES", built.join("examples"));
+        cargo
+    }
+
+    fn tests(&self, programs: [(&str, Option<PathBuf>); 2], filter: &[String]) -> Result<()> {
+        let mut cargo = self.test_runner();
+        cargo.envs(programs.into_iter().filter_map(|(variable, path)| Some((variable, path?))));
         if has_nextest(self.workspace) {
             cargo.args(["nextest", "run", "--workspace", "--locked", "--cargo-profile", PROFILE, "--no-fail-fast"]);
             if !std::io::stderr().is_terminal() {

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{cache, rocksdb};
+use crate::{cache, ci, rocksdb};
 
 /// The last release.
 const RELEASED: &str = "873ac71";
@@ -21,13 +21,8 @@ pub(crate) struct Args {
 
 pub(crate) fn run(workspace: &Workspace, Args { from }: &Args) -> Result<()> {
     let previous = previous(workspace, from)?;
-    let library = rocksdb::ensure(workspace)?;
-    let mut test = workspace.cargo();
-    test.args(["test", "--locked", "--profile", "ci", "--package", "cluster-tests", "--test", "upgrade"]);
-    test.args(["--", "--ignored", "--nocapture"]).env("QUILTD_PREVIOUS", &previous);
-    if !rocksdb::link(&mut test, &library).status().context("cannot run cargo test")?.success() {
-        bail!("the upgrade from {from} failed; the error is above");
-    }
+    ci::ignored_tests(workspace, "upgrade", ("QUILTD_PREVIOUS", previous))
+        .with_context(|| format!("the upgrade from {from} failed; the error is above"))?;
     println!("the rolling upgrade from {from} works");
     Ok(())
 }
