@@ -176,8 +176,8 @@ impl Build<'_> {
         check(cargo.args(["test", "--doc", "--quiet", "--workspace", "--locked", "--profile", PROFILE]).args(FEATURES))
     }
 
-    /// Tells tests where the built programs are. A test that runs cargo for a single package would rebuild half of
-    /// everything, with fewer features.
+    /// Cargo with the paths of the built programs in its environment. A test that runs cargo for a single package would
+    /// rebuild half of everything, with fewer features.
     fn test_runner(&self) -> Command {
         let mut cargo = self.cargo();
         let built = self.workspace.target_directory.join(PROFILE);

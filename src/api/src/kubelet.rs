@@ -3,7 +3,7 @@
 //!
 //! Tenants can write the Nodes of their clusters, and register any address as a node. So the control plane connects only to
 //! addresses that other hosts can have, unless it runs on a single host itself, and only in the networks of
-//! `--node-allow`. Without that flag it connects to no node of a tenant, unless it is older than the flag: see
+//! `--node-allow`. Without that flag, a new control plane on several hosts connects to no node of a tenant: see
 //! [`restriction_key`]. What it asks for names the uid of a Pod, which agents of other clusters do not have.
 //! Kubelets look only at its name, but are reached only by a certificate of their own cluster.
 
@@ -165,7 +165,7 @@ impl KubeletEndpoint {
     }
 }
 
-/// Whether the API is only reached on loopback, so that all tenants and nodes are on the operator's host.
+/// Whether this replica advertises a loopback address, so that all tenants and nodes are on the operator's host.
 fn is_on_one_host(api: &Api) -> bool {
     api.options.advertise.is_some_and(|own| own.ip().is_loopback())
 }
