@@ -73,12 +73,18 @@ fn last_read(text: &str, error: &serde_json::Error) -> usize {
     text.floor_char_boundary((line + error.column().saturating_sub(1)).min(text.len()))
 }
 
-/// Adds line and column of `offset`, both counted from 1, in characters.
+/// Adds line and column of `offset`.
 fn at(text: &str, offset: usize, problem: &str) -> String {
+    let (line, column) = line_and_column(text, offset);
+    format!("line {line}, column {column}: {problem}")
+}
+
+/// Both are counted from 1, the column in characters.
+pub(super) fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
     let before = &text[..offset];
     let line = before.matches('\n').count() + 1;
     let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
-    format!("line {line}, column {column}: {problem}")
+    (line, column)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! Every route that accepts manifests uses this parser. Errors name the line, the column and the cause.
 
 mod cause;
+mod comment;
 mod lines;
 mod scalar;
 
@@ -14,7 +15,7 @@ use serde_saphyr::granit_parser::{self, Event, Marker, Parser, ScalarStyle, Tag}
 pub use lines::{YamlStep, yaml_line};
 
 use super::parse::Parsed;
-use super::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_FIELD_ERRORS, MAX_VALUES, Place, text};
+use super::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_FIELD_ERRORS, MAX_VALUES, Place, syntax, text};
 
 /// Maximum number of values that aliases (`*name`) may repeat. Nested aliases multiply: without a limit, a few hundred
 /// bytes expand to gigabytes.
@@ -60,6 +61,9 @@ pub(crate) fn documents_up_to(body: &[u8], bytes_max: usize) -> Result<Vec<YamlD
     }
     let bytes = text::utf8(body)?;
     let text = std::str::from_utf8(&bytes).map_err(|error| not_utf8(&bytes, error))?;
+    if let Some(offset) = comment::in_json(text) {
+        return Err(error_at(text, offset, comment::PROBLEM));
+    }
     let options = granit_parser::options! { emit_comments: false };
     let mut documents = Vec::new();
     let mut tree = Tree::default();
@@ -90,11 +94,13 @@ pub(crate) fn documents_up_to(body: &[u8], bytes_max: usize) -> Result<Vec<YamlD
 }
 
 fn not_utf8(bytes: &[u8], error: std::str::Utf8Error) -> DecodeError {
-    let valid = bytes.get(..error.valid_up_to()).unwrap_or_default();
-    let lines = valid.split(|byte| *byte == b'\n');
-    let column = lines.clone().next_back().map_or(0, |line| String::from_utf8_lossy(line).chars().count()) + 1;
-    let problem = "invalid UTF-8: save the file as UTF-8".into();
-    DecodeError::Yaml { line: lines.count(), column, problem }
+    let valid = String::from_utf8_lossy(bytes.get(..error.valid_up_to()).unwrap_or_default());
+    error_at(&valid, valid.len(), "invalid UTF-8: save the file as UTF-8")
+}
+
+fn error_at(text: &str, offset: usize, problem: &str) -> DecodeError {
+    let (line, column) = syntax::line_and_column(text, offset);
+    DecodeError::Yaml { line, column, problem: problem.into() }
 }
 
 /// The parser returns `~` for a missing value.

@@ -97,6 +97,7 @@ fn refusals() {
         (format!("text\n```yaml\n{A}a: @x\n```\n"), "line 6, column 4: '@' cannot begin a value"),
         ("{\"a\": 1}\n{\"b\": 1\n".into(), "line 2, column "),
         ("{\"a\": 1} {\"b\": @}".into(), "line 1, column 16: '@'"),
+        ("{\"a\": 1}\n{\"b\": [1, // one\n 2]}".into(), "line 2, column 11: JSON and YAML have no comments with //"),
     ];
     for (text, expected) in table {
         let message = objects(&text).expect_err(&text);

@@ -2,6 +2,7 @@
 
 use serde_saphyr::granit_parser::{ErrorKind, ScanError};
 
+use super::comment;
 use crate::decode::DecodeError;
 
 pub(super) fn error(text: &str, error: &ScanError) -> DecodeError {
@@ -10,10 +11,17 @@ pub(super) fn error(text: &str, error: &ScanError) -> DecodeError {
     }
     let problem = cause(error.kind());
     let found = super::error(*error.marker(), problem.as_str());
-    if problem != TAB { found } else { at_tab(text, error.marker().line(), &problem).unwrap_or(found) }
+    let line = error.marker().line();
+    if problem == TAB {
+        return at_tab(text, line, &problem).unwrap_or(found);
+    }
+    let comment = [NO_COLON, STRAY_COLON].contains(&problem.as_str()).then(|| comment::before(text, line)).flatten();
+    comment.map_or(found, |(line, column)| DecodeError::Yaml { line, column, problem: comment::PROBLEM.into() })
 }
 
 const TAB: &str = "a tab where YAML allows only spaces: indent with spaces";
+const NO_COLON: &str = "a key without \":\" after it";
+const STRAY_COLON: &str = "a \":\" that does not belong here: quote text that contains one";
 
 /// Finds a line that is indented with a tab. The parser reports a position before it.
 fn at_tab(text: &str, from: usize, problem: &str) -> Option<DecodeError> {
@@ -58,11 +66,11 @@ fn cause(kind: &ErrorKind) -> String {
         | Kind::MissingLowSurrogate
         | Kind::UnpairedLowSurrogate
         | Kind::InvalidUnicodeEscape => "an unknown escape in quoted text: write a backslash twice",
-        Kind::SimpleKeyExpected | Kind::InvalidSimpleKey => "a key without \":\" after it",
+        Kind::SimpleKeyExpected | Kind::InvalidSimpleKey => NO_COLON,
         Kind::MappingValueNotAllowed
         | Kind::InvalidColonPlacement
         | Kind::FlowMappingValueAdjacentCollection
-        | Kind::InvalidMappingValueWhitespace => "a \":\" that does not belong here: quote text that contains one",
+        | Kind::InvalidMappingValueWhitespace => STRAY_COLON,
         Kind::MappingKeyNotAllowed => "a key that does not belong here",
         Kind::BlockEntryInFlowCollection
         | Kind::BlockSequenceEntryNotAllowed

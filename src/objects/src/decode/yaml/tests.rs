@@ -104,6 +104,7 @@ fn errors() {
         ("a: 'x\nb: y\n", "line 2, column 1: quoted text that is not closed"),
         ("a: b: c\n", "line 1, column 5: a \":\" that does not belong here"),
         ("a: @x\n", "line 1, column 4: '@' cannot begin a value"),
+        ("a: |\n  // code\nb: @x\n", "line 3, column 4: '@' cannot begin a value"),
         ("a: *x\n", "line 1, column 4: an alias (*name) without an anchor"),
         ("a: 1\n  b: 2\n", "line 2, column 4: a \":\" that does not belong here"),
         ("a:\n  - 1\n - 2\n", "line 3, column 2: the indentation does not match"),
@@ -119,6 +120,37 @@ fn errors() {
     }
     let message = yaml(b"a: 1\nb: \xE4\n").expect_err("Latin-1").to_string();
     assert!(message.contains("line 2, column 4: invalid UTF-8"), "{message}");
+}
+
+/// Comments as in JavaScript are refused at their place, also where YAML would take them for part of a value.
+#[test]
+fn comments_of_other_languages() {
+    for (text, line, column) in [
+        ("// note\n{\"a\": 1}", 1, 1),
+        ("/* note\n */\na: 1\n", 1, 1),
+        ("{\n  // note\n  \"a\": 1\n}", 2, 3),
+        ("{\"a\": 1 // note\n}", 1, 9),
+        ("{\"a\": [\"ä\\\"\", // note\n \"b\"]}", 1, 15),
+        ("{\"a\": [true,], # it's one\n \"b\": -1e3 /* note */}", 2, 12),
+        ("{\"a\": null}\n// the end\n", 2, 1),
+        ("a:\n  // note\n  b: 1\n", 2, 3),
+        ("a: 1\n// note\n\nb: 2\n", 2, 1),
+    ] {
+        let message = read(text).expect_err(text);
+        assert!(
+            message.contains(&format!("line {line}, column {column}: {}", comment::PROBLEM)),
+            "{text:?}: {message}"
+        );
+    }
+    for (text, expected) in [
+        ("{\"a\": \"// /* */\"} # // note", json!("// /* */")),
+        ("{\"a\": [/*]}", json!(["/*"])),
+        ("{a: https://host // path}", json!("https://host // path")),
+        ("{\"a\": '// x'}", json!("// x")),
+        ("a: |\n  // code\n", json!("// code\n")),
+    ] {
+        assert_eq!(read(text), Ok(json!({"a": expected})), "{text}");
+    }
 }
 
 /// An object's own keys take precedence over merged ones, and duplicates are reported like those of JSON.
@@ -162,7 +194,7 @@ fn limits() {
 proptest::proptest! {
     /// No text causes a panic, and JSON parsed as YAML gives the same value.
     #[test]
-    fn any_text(text in "[-a-c0-9 :,\\[\\]{}&*!|>'\"#%@`~<\\\\\t\r\n.eE+_]{0,60}") {
+    fn any_text(text in "[-a-c0-9 :,\\[\\]{}&*!|>'\"#%@`~</\\\\\t\r\n.eE+_]{0,60}") {
         let _ = yaml_documents(text.as_bytes());
         let json = json!({"a": [text, 1, true, null]});
         proptest::prop_assert_eq!(read(&json.to_string()), Ok(json));
