@@ -14,7 +14,7 @@ use quilt_proto::command::Kind;
 use crate::machine::{Input, Payload};
 
 /// The highest level this release supports.
-pub const SUPPORTED: u32 = 1;
+pub const SUPPORTED: u32 = 2;
 
 /// Behaviour that depends on the feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,10 +77,22 @@ pub enum Feature {
     SchedulingRules,
     /// PersistentVolumes are bound to claims. Controllers of earlier releases would neither bind nor release them.
     Volumes,
+    /// Pods in new clusters tolerate a lost node for 300 s. Earlier releases would give them another default, and drop the
+    /// setting of the cluster.
+    ClusterTolerations,
+    /// Nodes of kubelets get a subnet for their Pods. Earlier releases would not release it.
+    KubeletSubnets,
+    /// `kube-public/cluster-info` is published and signed with each bootstrap token. Earlier releases would keep the
+    /// signatures of deleted tokens.
+    ClusterInfo,
+    /// Names in the state are in every serving certificate. Earlier releases would issue certificates without them.
+    SharedNames,
+    /// The state names its root key by a fingerprint. Earlier releases would start with any key.
+    RootKeyFingerprint,
 }
 
 impl Feature {
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 29] = [
         Self::LevelInData,
         Self::CustomResources,
         Self::PressureTaints,
@@ -105,6 +117,11 @@ impl Feature {
         Self::Quotas,
         Self::SchedulingRules,
         Self::Volumes,
+        Self::ClusterTolerations,
+        Self::KubeletSubnets,
+        Self::ClusterInfo,
+        Self::SharedNames,
+        Self::RootKeyFingerprint,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -135,6 +152,11 @@ impl Feature {
             | Self::Quotas
             | Self::SchedulingRules
             | Self::Volumes => 1,
+            Self::ClusterTolerations
+            | Self::KubeletSubnets
+            | Self::ClusterInfo
+            | Self::SharedNames
+            | Self::RootKeyFingerprint => 2,
         }
     }
 
