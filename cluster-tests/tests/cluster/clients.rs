@@ -14,7 +14,7 @@ use cluster_tests::programs::Programs;
 use cluster_tests::wait::until;
 use serde_json::json;
 
-const DEFINITION: &str = include_str!("../clients/databases.yaml");
+const DEFINITION: &str = include_str!("../../clients/databases.yaml");
 
 const DATABASE: &str = r"
 apiVersion: example.com/v1

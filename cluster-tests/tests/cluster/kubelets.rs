@@ -1,0 +1,1 @@
+//! Kubelets, kube-proxy and CoreDNS of upstream run containers while replicas fail.

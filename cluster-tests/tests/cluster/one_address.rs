@@ -1,0 +1,1 @@
+//! Clients that know one address survive the loss of its replica.

@@ -1,0 +1,1 @@
+//! A backup and the root key restore a control plane on any address.

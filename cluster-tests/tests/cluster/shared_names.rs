@@ -1,0 +1,1 @@
+//! Names that all replicas share are in every serving certificate.
