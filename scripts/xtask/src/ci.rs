@@ -1,62 +1,73 @@
 //! `cargo xtask ci`: all checks of a change. Fast ones run first.
 
-use std::io::IsTerminal;
-use std::path::PathBuf;
-use std::process::Command;
-use std::time::Instant;
+use std::io::{BufRead, BufReader, IsTerminal};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus, Stdio};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
+use crate::timing::{self, Timing};
 use crate::workspace::Workspace;
-use crate::{clients, edges, kubectl, licences, rocksdb, tidy};
+use crate::{clients, edges, kubectl, licences, nodes, rocksdb, tidy};
 
 /// The same for lints, documentation and tests, so that nothing is built twice.
 const PROFILE: &str = "ci";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Names or a filter for the test runner. All other checks run as well.
+    /// Names or a filter for the test runner. With any, only those tests run, and no other check.
     tests: Vec<String>,
 }
 
 /// Optional features that are checked and tested too.
 const FEATURES: [&str; 2] = ["--features", "xtask/kinds"];
 
-const STEPS: u32 = 12;
+/// The steps of the gate, and those of them that a run of single tests has.
+const STEPS: usize = 13;
+const TEST_STEPS: usize = 6;
 
 /// Stops at the first step that fails.
 pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
-    let mut steps = Steps { started: 0 };
-    steps.run("formatting", "run cargo xtask fix", || check(workspace.cargo().args(["fmt", "--all", "--check"])))?;
-    steps.run("crate dependencies", "move the code to a crate that may depend on it", || edges::check(workspace))?;
-    steps.run("conventions", "fix the lines above", || tidy::check(workspace))?;
-    steps.run("licences", "see deny.toml: an exception needs a reason", || licences::check(workspace))?;
+    let is_whole = args.tests.is_empty();
+    let mut steps = Steps { all: if is_whole { STEPS } else { TEST_STEPS }, done: Vec::new() };
+    if is_whole {
+        steps
+            .run("formatting", "run cargo xtask fix", || check(workspace.cargo().args(["fmt", "--all", "--check"])))?;
+        steps
+            .run("crate dependencies", "move the code to a crate that may depend on it", || edges::check(workspace))?;
+        steps.run("conventions", "fix the lines above", || tidy::check(workspace))?;
+        steps.run("licences", "see deny.toml: an exception needs a reason", || licences::check(workspace))?;
+    }
     let library = steps.run("RocksDB", "the compiler's message is above", || rocksdb::ensure(workspace))?;
     let build = Build { workspace, library };
-    steps.run("lints", "run cargo xtask fix, then fix the rest yourself", || build.clippy())?;
-    steps.run("documentation", "rustdoc's message is above", || build.doc())?;
+    if is_whole {
+        steps.run("lints", "run cargo xtask fix, then fix the rest yourself", || build.clippy())?;
+        steps.run("documentation", "rustdoc's message is above", || build.doc())?;
+    }
     let programs = [
-        (kubectl::VARIABLE, steps.run("kubectl", "the tests need one", || optional("kubectl", kubectl::ensure()))?),
-        (
-            clients::VARIABLE,
-            steps.run("clients in Python and JavaScript", "the tests need them", || {
-                optional("clients in Python and JavaScript", clients::ensure(workspace))
-            })?,
-        ),
+        (kubectl::VARIABLE, steps.install("kubectl", kubectl::ensure)?),
+        (clients::VARIABLE, steps.install("clients in Python and JavaScript", || clients::ensure(workspace))?),
+        (nodes::VARIABLE, steps.install("programs of test hosts", nodes::ensure)?),
     ];
     steps.run("test build", "the compiler's message is above", || build.build_tests())?;
-    steps.run("documentation tests", "the failing example is above", || build.doc_tests())?;
-    steps.start("tests");
-    build.tests(programs, &args.tests)
+    if is_whole {
+        steps.run("documentation tests", "the failing example is above", || build.doc_tests())?;
+    }
+    let record = workspace.target_directory.join("test-times.jsonl");
+    let (status, summary) = steps.measure("tests", || build.tests(programs, &args.tests, &record))?;
+    eprint!("{}\n{summary}", timing::report(&steps.done, &record));
+    ensure!(status.success(), "tests failed; each failing test and its output is above");
+    Ok(())
 }
 
-/// Runs the ignored tests of one file in a `tests` directory, on the same build as all others.
-pub(crate) fn ignored_tests(workspace: &Workspace, file: &str, variable: (&str, PathBuf)) -> Result<()> {
+/// Runs the ignored tests of one module of the tests with real processes, on the same build as all others.
+pub(crate) fn ignored_tests(workspace: &Workspace, module: &str, variable: (&str, PathBuf)) -> Result<()> {
     let build = Build { workspace, library: rocksdb::ensure(workspace)? };
     build.build_tests()?;
     let mut cargo = build.test_runner();
-    cargo.args(["test", "--workspace", "--locked", "--profile", PROFILE, "--test", file]).args(FEATURES);
-    check(cargo.args(["--", "--ignored", "--nocapture"]).envs([variable]))
+    cargo.args(["test", "--workspace", "--locked", "--profile", PROFILE, "--test", "cluster"]).args(FEATURES);
+    cargo.args(["--", &format!("{module}::"), "--ignored", "--nocapture", "--test-threads=1"]);
+    check(cargo.envs([variable]))
 }
 
 /// Formats the code, and applies the suggestions of clippy.
@@ -76,27 +87,36 @@ pub(crate) fn fix(workspace: &Workspace) -> Result<()> {
 }
 
 struct Steps {
-    started: u32,
+    all: usize,
+    done: Vec<Timing>,
 }
 
 impl Steps {
-    fn start(&mut self, name: &str) {
-        self.started += 1;
-        eprintln!("── {} of {STEPS}: {name}", self.started);
+    fn measure<T>(&mut self, name: &str, run: impl FnOnce() -> T) -> T {
+        eprintln!("── {} of {}: {name}", self.done.len() + 1, self.all);
+        let (result, timing) = timing::measure(name, run);
+        self.done.push(timing);
+        result
     }
 
     fn run<T>(&mut self, name: &str, remedy: &str, run: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.start(name);
-        let started = Instant::now();
-        let result = run();
-        let seconds = started.elapsed().as_secs_f32();
-        match result {
-            Ok(value) => {
-                eprintln!("   {name}: ok, {seconds:.1} s");
-                Ok(value)
+        let result = self.measure(name, run);
+        let seconds = self.done.last().map_or(0.0, |timing| timing.wall_seconds);
+        let value = result.with_context(|| format!("{name} failed after {seconds:.1} s; {remedy}"))?;
+        eprintln!("   {name}: ok, {seconds:.1} s");
+        Ok(value)
+    }
+
+    /// Programs that only some tests need. If one cannot be installed, CI fails at once. Elsewhere only those tests fail.
+    fn install(&mut self, name: &str, ensure: impl FnOnce() -> Result<PathBuf>) -> Result<Option<PathBuf>> {
+        self.run(name, "tests cannot run without", || match ensure() {
+            Ok(path) => Ok(Some(path)),
+            Err(error) if std::env::var_os("CI").is_some() => Err(error),
+            Err(error) => {
+                eprintln!("   WARNING: tests that need {name} will fail: {error:#}");
+                Ok(None)
             }
-            Err(error) => Err(error.context(format!("{name} failed after {seconds:.1} s; {remedy}"))),
-        }
+        })
     }
 }
 
@@ -107,18 +127,6 @@ fn check(command: &mut Command) -> Result<()> {
         bail!("cargo {} failed: {status}", arguments.join(" "));
     }
     Ok(())
-}
-
-/// Programs that only some tests need. If one cannot be installed, CI fails at once. Elsewhere only those tests fail.
-fn optional(name: &str, found: Result<PathBuf>) -> Result<Option<PathBuf>> {
-    match found {
-        Ok(path) => Ok(Some(path)),
-        Err(error) if std::env::var_os("CI").is_some() => Err(error),
-        Err(error) => {
-            eprintln!("   WARNING: tests that need {name} will fail: {error:#}");
-            Ok(None)
-        }
-    }
 }
 
 struct Build<'a> {
@@ -187,19 +195,42 @@ impl Build<'_> {
         cargo
     }
 
-    fn tests(&self, programs: [(&str, Option<PathBuf>); 2], filter: &[String]) -> Result<()> {
+    /// Runs the tests and writes their times to `record`. Returns the summary of the runner instead of printing it, so
+    /// that it can be the last output.
+    fn tests(
+        &self,
+        programs: [(&str, Option<PathBuf>); 3],
+        filter: &[String],
+        record: &Path,
+    ) -> Result<(ExitStatus, String)> {
+        std::fs::write(record, "").with_context(|| format!("cannot write {}", record.display()))?;
         let mut cargo = self.test_runner();
         cargo.envs(programs.into_iter().filter_map(|(variable, path)| Some((variable, path?))));
-        if has_nextest(self.workspace) {
-            cargo.args(["nextest", "run", "--workspace", "--locked", "--cargo-profile", PROFILE, "--no-fail-fast"]);
-            if !std::io::stderr().is_terminal() {
-                cargo.args(["--status-level", "slow"]);
-            }
-        } else {
-            eprintln!("   WARNING: cargo-nextest is not installed: using cargo test, which is slower");
+        if !has_nextest(self.workspace) {
+            eprintln!(
+                "   WARNING: cargo-nextest is not installed: using cargo test, which is slower and times no test"
+            );
             cargo.args(["test", "--workspace", "--all-targets", "--locked", "--profile", PROFILE, "--no-fail-fast"]);
+            let status = cargo.args(FEATURES).args(filter).env("RUST_TEST_THREADS", "2").status();
+            return Ok((status.context("cannot run cargo test")?, String::new()));
         }
-        check(cargo.args(FEATURES).args(filter)).context("tests failed; each failing test and its output is above")
+        let xtask = self.workspace.target_directory.join(PROFILE).join("xtask");
+        let runner = serde_json::to_string(&[&xtask, Path::new("time-test"), record])?;
+        cargo.args(["nextest", "run", "--workspace", "--locked", "--cargo-profile", PROFILE, "--no-fail-fast"]);
+        cargo.args(["--config", &format!("target.'cfg(unix)'.runner={runner}")]);
+        cargo.args(if std::io::stderr().is_terminal() { ["--color", "always"] } else { ["--status-level", "slow"] });
+        let mut nextest =
+            cargo.args(FEATURES).args(filter).stderr(Stdio::piped()).spawn().context("cannot run nextest")?;
+        let mut summary = String::new();
+        for line in BufReader::new(nextest.stderr.take().context("standard error is piped")?).split(b'\n') {
+            let line = String::from_utf8_lossy(&line?).into_owned() + "\n";
+            if summary.is_empty() && !(line.contains("Summary") && line.contains(" run: ")) {
+                eprint!("{line}");
+            } else {
+                summary += &line;
+            }
+        }
+        Ok((nextest.wait()?, summary))
     }
 }
 

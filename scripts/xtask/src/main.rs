@@ -19,8 +19,10 @@ mod kindgen;
 mod kinds;
 mod kubectl;
 mod licences;
+mod nodes;
 mod rocksdb;
 mod tidy;
+mod timing;
 mod upgrade;
 mod workspace;
 
@@ -66,6 +68,11 @@ enum Command {
     Kubectl,
     /// Install clients in Python and JavaScript in the cache, for the tests, and print their directory.
     Clients,
+    /// Install containerd, kubelet and the other programs of test hosts in the cache, and print their directory.
+    Nodes,
+    /// Run a test program and record its time.
+    #[command(hide = true)]
+    TimeTest(timing::Args),
     /// Generate files that are checked in.
     #[command(subcommand)]
     Gen(Gen),
@@ -78,8 +85,8 @@ enum Gen {
 }
 
 fn main() -> ExitCode {
-    match run() {
-        Ok(()) => ExitCode::SUCCESS,
+    match run(Cli::parse().command) {
+        Ok(code) => code,
         Err(error) => {
             for cause in error.chain() {
                 eprintln!("{cause}");
@@ -89,8 +96,9 @@ fn main() -> ExitCode {
     }
 }
 
-fn run() -> Result<()> {
-    match Cli::parse().command {
+fn run(command: Command) -> Result<ExitCode> {
+    let done = match command {
+        Command::TimeTest(args) => return timing::run_test(&args),
         Command::Ci(args) => ci::run(&Workspace::load()?, &args),
         Command::Fix => ci::fix(&Workspace::load()?),
         Command::Tidy => tidy::check(&Workspace::load()?),
@@ -114,6 +122,11 @@ fn run() -> Result<()> {
             println!("{}", clients::ensure(&Workspace::load()?)?.display());
             Ok(())
         }
+        Command::Nodes => {
+            println!("{}", nodes::ensure()?.display());
+            Ok(())
+        }
         Command::Gen(Gen::Kinds(args)) => kinds::run(&Workspace::load()?, &args),
-    }
+    };
+    done.map(|()| ExitCode::SUCCESS)
 }

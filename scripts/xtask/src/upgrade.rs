@@ -9,8 +9,8 @@ use anyhow::{Context, Result, bail};
 use crate::workspace::Workspace;
 use crate::{cache, ci, rocksdb};
 
-/// The last release.
-const RELEASED: &str = "873ac71";
+/// The last release, 0.2.0.
+const RELEASED: &str = "5807e09";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
