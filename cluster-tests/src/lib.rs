@@ -15,6 +15,7 @@ pub mod cluster;
 pub mod fault;
 pub mod history;
 pub mod kubectl;
+pub mod loopback;
 pub mod mutants;
 pub mod oracle;
 pub mod pages;

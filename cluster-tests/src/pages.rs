@@ -1,5 +1,5 @@
 //! Reads the README and the pages below `docs/`, and finds their commands in fenced `sh` blocks. It reports commands in
-//! other places, since they would not be tested.
+//! other places, since they would not be tested. An `output` block shows what the `sh` block before it prints.
 
 use std::path::Path;
 
@@ -20,12 +20,41 @@ pub struct Page {
     pub blocks: Vec<Block>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Block {
     /// The line of its first command, from 1.
     pub line: usize,
     /// Without the indentation of the fence.
     pub text: String,
+    /// What it must print, see [`matches_output`].
+    pub output: Option<String>,
+}
+
+/// Stands for any text within a line. Alone in a line, it stands for any number of lines.
+const ANY: &str = "…";
+
+/// Whether a block has printed what the page shows. Empty lines and the number of spaces between words do not count.
+#[must_use]
+pub fn matches_output(shown: &str, printed: &str) -> bool {
+    let lines = |text: &str| -> Vec<String> {
+        let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
+        lines.filter(|line| !line.is_empty()).collect()
+    };
+    matches_lines(&lines(shown), &lines(printed))
+}
+
+fn matches_lines(shown: &[String], printed: &[String]) -> bool {
+    match (shown, printed) {
+        ([any, rest @ ..], _) if any == ANY => (0..=printed.len()).any(|skip| matches_lines(rest, &printed[skip..])),
+        ([line, shown @ ..], [first, printed @ ..]) => matches_line(line, first) && matches_lines(shown, printed),
+        _ => shown.is_empty() && printed.is_empty(),
+    }
+}
+
+fn matches_line(shown: &str, printed: &str) -> bool {
+    let Some((start, rest)) = shown.split_once(ANY) else { return shown == printed };
+    let Some(printed) = printed.strip_prefix(start) else { return false };
+    (0..=printed.len()).filter_map(|skip| printed.get(skip..)).any(|end| matches_line(rest, end))
 }
 
 /// Reads all pages, the README first, and returns what is wrong in them.
@@ -73,10 +102,20 @@ pub fn read(name: &str, text: &str) -> (Page, Vec<String>) {
                     page.blocks.push(block);
                 }
             }
+            Some(Fence { is_output: true, .. }) => {
+                if let Some(output) = page.blocks.last_mut().and_then(|block| block.output.as_mut()) {
+                    output.extend([line, "\n"]);
+                }
+            }
             Some(fence) => match &mut fence.block {
                 Some(block) => {
                     if takes_input(line) {
                         complaints.push(format!("{name}:{at}: ssh reads the commands after it if the block is piped into a shell: use ssh -n"));
+                    }
+                    if line.contains("|| [ $?") {
+                        complaints.push(format!(
+                            "{name}:{at}: this also passes if the command succeeds: print $? and show the output"
+                        ));
                     }
                     block
                         .text
@@ -91,12 +130,18 @@ pub fn read(name: &str, text: &str) -> (Page, Vec<String>) {
             None if marks >= 3 => {
                 let language = line.trim().trim_start_matches('`').trim();
                 let runs = language == "sh";
-                if !runs && !READ.contains(&language) {
+                let is_output = language == "output";
+                if is_output {
+                    match page.blocks.last_mut().filter(|block| block.output.is_none()) {
+                        Some(block) => block.output = Some(String::new()),
+                        None => complaints.push(format!("{name}:{at}: this output belongs to no ```sh block")),
+                    }
+                } else if !runs && !READ.contains(&language) {
                     let known = READ.join(", ");
                     complaints.push(format!("{name}:{at}: ```{language} is not tested: use ```sh, or one of {known}"));
                 }
-                let block = runs.then(|| Block { line: at + 1, text: String::new() });
-                open = Some(Fence { marks, indent: line.len() - line.trim_start().len(), block });
+                let block = runs.then(|| Block { line: at + 1, ..Block::default() });
+                open = Some(Fence { marks, indent: line.len() - line.trim_start().len(), block, is_output });
             }
             None if line.starts_with("    ") && is_command(line) => {
                 complaints.push(format!("{name}:{at}: this command is not tested: put it into a ```sh block"));
@@ -114,6 +159,7 @@ struct Fence {
     marks: usize,
     indent: usize,
     block: Option<Block>,
+    is_output: bool,
 }
 
 /// Whether a line starts ssh so that it reads the input of the shell.
@@ -137,12 +183,12 @@ mod tests {
     /// Blocks are returned in order with the line of their first command, and only those with commands.
     #[test]
     fn blocks_are_read() {
-        let text = "# A\n\n```sh\necho one\necho two\n```\n\n- a list:\n\n  ```sh\n  cat <<E\n    in\n  E\n  ```\n\n```text\nout\n```\n";
+        let text = "# A\n\n```sh\necho one\necho two\n```\n\n- a list:\n\n  ```sh\n  cat <<E\n    in\n  E\n  ```\n\n```text\nout\n```\n```output\n  in\n```\n";
         let (page, complaints) = read("a.md", text);
         assert_eq!(complaints, Vec::<String>::new());
         let blocks = vec![
-            Block { line: 4, text: "echo one\necho two\n".into() },
-            Block { line: 11, text: "cat <<E\n  in\nE\n".into() },
+            Block { line: 4, text: "echo one\necho two\n".into(), output: None },
+            Block { line: 11, text: "cat <<E\n  in\nE\n".into(), output: Some("  in\n".into()) },
         ];
         assert_eq!(page, Page { name: "a.md".into(), blocks });
     }
@@ -165,12 +211,33 @@ mod tests {
         }
     }
 
+    #[test]
+    fn output_is_compared_line_by_line() {
+        let printed = "NAME   READY\nweb-1  1/1\n\nweb-2  0/1\nexit code 4\n";
+        for shown in
+            [printed, "NAME READY\nweb-… 1/1\n…2 …\nexit code 4", "…\nexit code 4", "NAME …\n…\n…0/1\n…\nexit…"]
+        {
+            assert!(matches_output(shown, printed), "{shown}");
+        }
+        for shown in
+            ["", "NAME READY", "…\nexit code 0", "…\nexit code", "…\nweb-2 …\nweb-1 …\n…", "…\nexit code 4\nmore"]
+        {
+            assert!(!matches_output(shown, printed), "{shown}");
+        }
+    }
+
+    #[test]
+    fn checks_that_cannot_fail_are_named() {
+        assert_eq!(read("a.md", "```sh\nquiltd status || [ $? = 4 ]\n```\n").1.len(), 1);
+        assert_eq!(read("a.md", "```output\nok\n```\n").1.len(), 1);
+    }
+
     /// A longer fence may contain a shorter one.
     #[test]
     fn fences_nest() {
         let (page, complaints) = read("a.md", "````text\n```sh\nx\n```\n````\n```sh\ny\n```\n");
         assert_eq!(complaints, Vec::<String>::new());
-        assert_eq!(page.blocks, [Block { line: 7, text: "y\n".into() }]);
+        assert_eq!(page.blocks, [Block { line: 7, text: "y\n".into(), output: None }]);
     }
 
     /// Commands are reported in blocks of another language, in blocks without a language, and by indentation.

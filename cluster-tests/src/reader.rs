@@ -19,11 +19,11 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::binary;
 use crate::cluster::Manifest;
 use crate::pages::{self, Block, Page};
 use crate::rules::{self, Awaits, Places, Step, Terminal};
 use crate::wait::LIMIT;
+use crate::{binary, loopback};
 
 /// Far above what any block needs.
 const BLOCK_LIMIT: Duration = Duration::from_secs(240);
@@ -185,7 +185,8 @@ impl Reader {
         let replies = BufReader::new(shell.stdout.take().context("standard output is piped")?).lines();
         let xtask = quiltd.with_file_name("xtask");
         let clone = prepare_build(&root, &quiltd, &xtask, &kubectl)?;
-        let (chaos, network) = (quiltd.with_file_name("chaos"), Places::network_of(std::process::id()));
+        let [x, y] = loopback::reserve_network()?;
+        let (chaos, network) = (quiltd.with_file_name("chaos"), format!("127.{x}.{y}"));
         let places = Places { xtask, chaos, clone, quiltd, network, ports: Vec::new(), root };
         let (page, directory, open) = (page.name.clone(), Some(directory), Vec::new());
         Ok(Self { page, directory, places, shell, stdin, replies, open, steps: 0, _hold: held })
@@ -195,7 +196,7 @@ impl Reader {
         self.stdin.write_all(STRICT.as_bytes()).await?;
         let starts_one = |block: &Block| block.text.contains("quiltd dev") || block.text.contains("scripts/dev");
         if mentions(page, "/tmp/quilt") && !page.blocks.iter().any(starts_one) {
-            self.block(&Block { line: 1, text: README_CLUSTER.into() }).await?;
+            self.block(&Block { line: 1, text: README_CLUSTER.into(), output: None }).await?;
         }
         let makes_hosts = |block: &Block| block.text.contains("quiltd init ");
         if mentions(page, "root@10.0.0.") && !page.blocks.iter().any(makes_hosts) {
@@ -220,15 +221,20 @@ impl Reader {
     }
 
     async fn block(&mut self, block: &Block) -> Result<()> {
-        match rules::step(block, &self.places)? {
-            Step::Gate => Ok(()),
-            Step::Typed(text) => self.typed(block.line, &text).await,
-            Step::Terminal(terminal) => self.terminal(block.line, terminal).await,
+        let printed = match rules::step(block, &self.places)? {
+            Step::Gate => String::new(),
+            Step::Typed(text) => self.typed(block.line, &text).await?,
+            Step::Terminal(terminal) => self.terminal(block.line, terminal).await?,
+        };
+        if let Some(shown) = &block.output {
+            let shown = self.places.substitute(shown);
+            ensure!(pages::matches_output(&shown, &printed), "the page shows:\n{shown}── but it printed:\n{printed}");
         }
+        Ok(())
     }
 
-    /// Runs a block in the shell, so that the next block has its variables.
-    async fn typed(&mut self, line: usize, text: &str) -> Result<()> {
+    /// Runs a block in the shell, so that the next block has its variables. Returns its output.
+    async fn typed(&mut self, line: usize, text: &str) -> Result<String> {
         self.steps += 1;
         let file = self.places.root.join(format!("steps/{:03}-line-{line}.sh", self.steps));
         let output = file.with_extension("out");
@@ -240,7 +246,7 @@ impl Reader {
             bail!("still running after {BLOCK_LIMIT:?}\n{text}── output:\n{}", read(&output));
         };
         if replies? == Some("done".to_owned()) {
-            return Ok(());
+            return Ok(read(&output));
         }
         let status = self.shell.wait().await?;
         let at = read(&self.places.root.join("failed-line"));
@@ -248,8 +254,9 @@ impl Reader {
         bail!("line {at}: {}\n{text}── output:\n{}", shown(status), read(&output));
     }
 
-    /// Runs a command in the background with the shell's variables, so that `wait` ignores it.
-    async fn terminal(&mut self, line: usize, terminal: Terminal) -> Result<()> {
+    /// Runs a command in the background with the shell's variables, so that `wait` ignores it. Returns its output
+    /// so far.
+    async fn terminal(&mut self, line: usize, terminal: Terminal) -> Result<String> {
         let output = self.places.root.join(format!("steps/line-{line}.terminal"));
         // With this variable, quiltd stops when its standard input ends.
         let build = self.places.root.join("build.env");
@@ -276,7 +283,7 @@ impl Reader {
             }
             self.learn_ports(&read(&output))?;
         }
-        Ok(())
+        Ok(read(&output))
     }
 
     /// Reads the ports of the replicas that `quiltd dev` has started. Its first line names its directory.

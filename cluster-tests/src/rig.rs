@@ -110,19 +110,13 @@ pub struct Rig {
     agents: Vec<Child>,
 }
 
-/// Loopback addresses that only this process uses.
+/// Loopback addresses that only this rig uses.
 #[derive(Debug, Clone, Copy)]
 struct Addresses {
     network: [u8; 2],
 }
 
 impl Addresses {
-    fn of_process() -> Self {
-        // 127.0 is in use everywhere. Processes of the harness use different networks from 127.1 on.
-        let [.., high, low] = std::process::id().to_be_bytes();
-        Self { network: [high.clamp(1, 254), low] }
-    }
-
     fn at(self, host: u16, port: u16) -> SocketAddr {
         let [high, low] = self.network;
         SocketAddr::from((Ipv4Addr::new(127, high, low, u8::try_from(host).unwrap_or(u8::MAX)), port))
@@ -132,7 +126,7 @@ impl Addresses {
 impl Rig {
     /// Creates the directories, starts all replicas and waits until they serve.
     pub async fn start(plan: Plan) -> Result<Self> {
-        let addresses = Addresses::of_process();
+        let addresses = Addresses { network: crate::loopback::reserve_network()? };
         std::fs::create_dir_all(&plan.directory)?;
         let cp = plan.directory.join("cp");
         let ids: Vec<u16> = (1..=plan.replicas).collect();

@@ -179,13 +179,6 @@ impl Places {
         }
         text.replace("127.0.0.1:,", "127.0.0.1:")
     }
-
-    /// A loopback network that other processes hardly use.
-    #[must_use]
-    pub fn network_of(process: u32) -> String {
-        let [.., x, y] = process.to_be_bytes();
-        format!("127.{}.{}", x.max(1), y)
-    }
 }
 
 #[cfg(test)]
@@ -205,7 +198,7 @@ mod tests {
     }
 
     fn to(text: &str) -> Step {
-        step(&Block { line: 1, text: text.into() }, &places()).expect("a step")
+        step(&Block { line: 1, text: text.into(), output: None }, &places()).expect("a step")
     }
 
     /// Other commands are typed unchanged.
@@ -245,7 +238,8 @@ mod tests {
     #[test]
     fn scripts_are_run_in_the_clone() {
         let places = Places { clone: Some("/c".into()), ..places() };
-        let block = Block { line: 1, text: "./scripts/dev --yes --dir /tmp/quilt --api-port 7000\n".into() };
+        let block =
+            Block { line: 1, text: "./scripts/dev --yes --dir /tmp/quilt --api-port 7000\n".into(), output: None };
         let command = "./scripts/dev --yes --dir /t/tmp/quilt --api-port 7000".into();
         let terminal = Terminal { command, at: Some("/c".into()), awaits: Awaits::Ready };
         assert_eq!(step(&block, &places).expect("a step"), Step::Terminal(terminal));
@@ -267,7 +261,7 @@ mod tests {
     #[test]
     fn staying_commands_stand_alone() {
         for wrong in ["quiltd dev\nkubectl get nodes\n", "quiltd server & echo\n", "./scripts/test\nls\n"] {
-            assert!(step(&Block { line: 1, text: wrong.into() }, &places()).is_err(), "{wrong}");
+            assert!(step(&Block { line: 1, text: wrong.into(), output: None }, &places()).is_err(), "{wrong}");
         }
     }
 }

@@ -32,17 +32,94 @@ async fn the_first_walk_is_what_dev_prints() -> Result<()> {
     Ok(())
 }
 
-/// Each of the other pages works on its own.
-#[tokio::test]
-async fn pages_work() -> Result<()> {
-    let mut failures = Vec::new();
-    for page in pages()?.iter().filter(|page| page.name != WALK && !page.blocks.is_empty()) {
-        if let Err(error) = reader::follow(page).await {
-            failures.push(format!("{error:#}"));
+/// The page that `kubelets.rs` follows, on hosts with containers.
+const KUBELETS: &str = "docs/start/kubelets.md";
+
+async fn follow(name: &str) -> Result<()> {
+    let page = pages()?.into_iter().find(|page| page.name == name).with_context(|| format!("{name} does not exist"))?;
+    reader::follow(&page).await.map(drop)
+}
+
+/// Makes a test for each page, which works on its own.
+macro_rules! page_tests {
+    ($($test:ident: $page:literal,)*) => {
+        const TESTED: &[&str] = &[WALK, KUBELETS, $($page),*];
+
+        mod page {
+            $(#[tokio::test]
+            async fn $test() -> anyhow::Result<()> {
+                super::follow($page).await
+            })*
         }
+    };
+}
+
+page_tests! {
+    readme: "README.md",
+    extend_a_controller: "docs/extend/a-controller.md",
+    extend_a_feature: "docs/extend/a-feature.md",
+    extend_a_kind: "docs/extend/a-kind.md",
+    extend_a_route: "docs/extend/a-route.md",
+    extend_tests: "docs/extend/tests.md",
+    operate_access: "docs/operate/access.md",
+    operate_audit: "docs/operate/audit.md",
+    operate_backup: "docs/operate/backup.md",
+    operate_chaos: "docs/operate/chaos.md",
+    operate_failover: "docs/operate/failover.md",
+    operate_logins: "docs/operate/logins.md",
+    operate_recovery: "docs/operate/recovery.md",
+    operate_removal: "docs/operate/removal.md",
+    operate_replicas: "docs/operate/replicas.md",
+    operate_upgrading: "docs/operate/upgrading.md",
+    reference_custom_resources: "docs/reference/custom-resources.md",
+    reference_kubernetes: "docs/reference/kubernetes.md",
+    reference_limits: "docs/reference/limits.md",
+    reference_manifests: "docs/reference/manifests.md",
+    reference_metrics: "docs/reference/metrics.md",
+    reference_quilt_api: "docs/reference/quilt-api.md",
+    reference_service_accounts: "docs/reference/service-accounts.md",
+    reference_simulation: "docs/reference/simulation.md",
+    start_agents: "docs/start/agents.md",
+    start_daily_work: "docs/start/daily-work.md",
+    start_install: "docs/start/install.md",
+    start_three_hosts: "docs/start/three-hosts.md",
+}
+
+#[test]
+fn every_page_with_commands_has_a_test() -> Result<()> {
+    for page in pages()?.iter().filter(|page| !page.blocks.is_empty()) {
+        ensure!(TESTED.contains(&page.name.as_str()), "add {} to page_tests!", page.name);
     }
-    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
     Ok(())
+}
+
+#[tokio::test]
+#[ignore = "follows the page that the variable PAGE names"]
+async fn one_page() -> Result<()> {
+    follow(&std::env::var("PAGE")?).await
+}
+
+/// A page fails if a block prints something else than the page shows.
+#[tokio::test]
+async fn output_is_compared() -> Result<()> {
+    let page = |command: &str| {
+        let text = format!("```sh\n{command} || echo \"exit code $?\"\n```\n\n```output\nexit code 4\n```\n");
+        pages::read("docs/page.md", &text).0
+    };
+    reader::follow(&page("(exit 4)")).await?;
+    let message = failure_of(&page("true")).await?;
+    ensure!(message.starts_with("docs/page.md:2: the page shows:\nexit code 4"), "{message}");
+    Ok(())
+}
+
+/// Follows a page that must fail, and returns why it did.
+async fn failure_of(page: &Page) -> Result<String> {
+    let error = reader::follow(page).await.err().with_context(|| format!("{page:?} passed"))?;
+    let message = format!("{error:#}");
+    if let Some((_, kept)) = message.rsplit_once("its directory is kept: ") {
+        std::fs::remove_dir_all(kept.trim())?;
+    }
+    Ok(message)
 }
 
 /// Messages that operators look up in a page, by a part that is the same each time.
@@ -86,15 +163,11 @@ async fn a_failing_command_is_reported() -> Result<()> {
     let text = "# Page\n\n```sh\nexport WORD=kept\ncd ..\n```\n\nthen\n\n```sh\necho \"$WORD\"\npwd | grep -v clone\n(exit 7)\necho not reached\n```\n";
     let (page, complaints) = pages::read("docs/page.md", text);
     ensure!(complaints.is_empty(), "{complaints:?}");
-    let error = reader::follow(&page).await.err().context("it fails")?;
-    let message = format!("{error:#}");
+    let message = failure_of(&page).await?;
     for word in ["docs/page.md:11", "line 13", "exit code 7", "kept\n"] {
         ensure!(message.contains(word), "{word} is missing: {message}");
     }
     ensure!(!message.contains("not reached\n── ") || message.matches("not reached").count() == 1, "{message}");
-    if let Some((_, kept)) = message.rsplit_once("its directory is kept: ") {
-        std::fs::remove_dir_all(kept.trim())?;
-    }
     Ok(())
 }
 
@@ -103,12 +176,8 @@ async fn a_failing_command_is_reported() -> Result<()> {
 async fn the_shell_is_strict() -> Result<()> {
     for command in ["echo \"$NOT_SET\"", "false | cat", "no-such-program --now", "exit 0", "for i in 1; do\n"] {
         let (page, _) = pages::read("docs/page.md", &format!("```sh\n{command}\n```\n"));
-        let error = reader::follow(&page).await.err().with_context(|| format!("{command} passed"))?;
-        let message = format!("{error:#}");
+        let message = failure_of(&page).await?;
         ensure!(message.starts_with("docs/page.md:2: line "), "{message}");
-        if let Some((_, kept)) = message.rsplit_once("its directory is kept: ") {
-            std::fs::remove_dir_all(kept.trim())?;
-        }
     }
     Ok(())
 }
