@@ -3,16 +3,17 @@
 //! Each replica records its own address. From these records the leader writes Endpoints and EndpointSlices into every
 //! cluster. It removes the record of a replica that left the membership or has not responded to it for [`LEASE`].
 //! Responses to Raft messages renew that lease, so an idle control plane writes nothing. A replica that returns records
-//! itself again.
+//! itself again. Clients learn the replicas from the same records: see [`add_replicas_header`].
 
 mod addresses;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::{HeaderMap, HeaderValue};
 use quilt_objects::kind::Kind;
 use quilt_objects::{place, well_known};
 use quilt_proto::{Compare, Key, KeyPrefix, Op, ReplicaId};
@@ -88,6 +89,23 @@ pub async fn run(api: Arc<Api>, stop: impl Future<Output = ()> + Send) {
         tracing::debug!(
             "this replica's address was not removed from the Endpoints; the leader does so when its lease ends"
         );
+    }
+}
+
+/// Adds the header `X-Quilt-Replicas`, from which clients learn the other replicas: `1=10.0.0.1:6443,2=,3=10.0.0.3:6443`.
+/// A member that is down has no address there, and clients keep the one that they know. It reads only local state.
+pub fn add_replicas_header(api: &Api, headers: &mut HeaderMap) {
+    let mut addresses = BTreeMap::new();
+    let read = each_record(&api.replica.own_view(), |key, record| {
+        addresses.insert(key.parts().name.to_owned(), place::text_or_empty(record, &["address"]).to_owned());
+    });
+    let ids = api.replica.status().members.into_iter().map(|member| member.id.0.to_string());
+    let entries: Vec<String> = ids.map(|id| format!("{id}={}", addresses.remove(&id).unwrap_or_default())).collect();
+    if read.is_ok()
+        && !entries.is_empty()
+        && let Ok(value) = HeaderValue::from_str(&entries.join(","))
+    {
+        headers.insert("x-quilt-replicas", value);
     }
 }
 
@@ -404,6 +422,22 @@ mod tests {
         run(moved, std::future::ready(())).await;
         let view = api.replica.read(Consistency::Linearizable, DEADLINE).await.expect("view");
         assert_eq!(recorded_addresses(&view, |_| true).expect("read"), ApiAddresses::default());
+    }
+
+    /// The header has every member, with its address once that is recorded, and no replica that has left.
+    #[tokio::test]
+    async fn clients_are_told_the_members() {
+        let api = plane("[fd00::1]:6443").await;
+        let header = || {
+            let mut headers = HeaderMap::new();
+            add_replicas_header(&api, &mut headers);
+            headers["x-quilt-replicas"].clone()
+        };
+        assert_eq!(header(), "1=");
+        let former = put_record(&tenant_range(RECORDS, "", "9").expect("key"), &json!({"address": "192.0.2.9:6443"}));
+        api.replica.propose(Txn::new(vec![], vec![former]), DEADLINE).await.expect("proposed");
+        advertise(&api, DEADLINE).await.expect("recorded");
+        assert_eq!(header(), "1=[fd00::1]:6443");
     }
 
     /// A lease starts with the member's last response, but never before this replica was elected.
