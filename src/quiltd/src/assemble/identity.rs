@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use quilt_api::RootKey;
+use quilt_api::directory::SERVICE_CIDR;
 use quilt_api::roster::{Authorities, PemPair};
+use quilt_objects::system_objects::api_address;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::TlsAcceptor;
 
@@ -198,6 +200,8 @@ pub(crate) fn serving_names(own: &[String]) -> Vec<String> {
         "kubernetes.default.svc.cluster.local",
     ];
     let mut names: Vec<String> = NAMES.iter().map(|name| (*name).to_owned()).chain(own.iter().cloned()).collect();
+    // Programs in Pods connect to the address of that Service, which is the same in every cluster.
+    names.extend(api_address(SERVICE_CIDR).map(|address| address.to_string()));
     names.retain(|name| name != "0.0.0.0" && name != "::");
     names.sort();
     names.dedup();

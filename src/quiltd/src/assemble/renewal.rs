@@ -99,8 +99,8 @@ pub(super) enum Source {
     Local,
 }
 
-/// Renews the certificates in a data directory that are old, were issued before `requested_at`, or by a CA that has been
-/// replaced. Returns whether there were any. `now` is in seconds since the Unix epoch.
+/// Renews the certificates in a data directory that are old, lack a name, were issued before `requested_at`, or by a CA
+/// that has been replaced. Returns whether there were any. `now` is in seconds since the Unix epoch.
 ///
 /// Certificates of another CA are left alone: an operator has installed them.
 pub(super) fn renew(
@@ -124,8 +124,10 @@ pub(super) fn renew(
     let peer = renewed(paths.peer(), (paths.peer_ca(), paths.peer_ca_key()), |both| &both.peer)?;
     let follows = serving.follow(Some(&paths.former_authorities()))? | peer.follow(None)?;
     let mut is_renewed = false;
-    if let Some(old) = serving.due(requested_at, now)? {
-        let names = validity::names(&old.certificate)?;
+    let present = validity::names(&files::read(&serving.leaf.0)?)?;
+    let names = identity::serving_names(&present);
+    let lacks_names = serving.signer.is_some() && names.iter().any(|name| !present.contains(name));
+    if let Some(old) = serving.due(if lacks_names { u64::MAX } else { requested_at }, now)? {
         serving.replace(&old, identity::serving_subject(&common_name, names), now)?;
         is_renewed = true;
     }
@@ -211,6 +213,28 @@ impl Renewed<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Earlier releases left out the address of the Service `kubernetes`.
+    #[test]
+    fn a_missing_name_is_added() {
+        let dir = std::env::temp_dir().join(format!("quiltd-renewal-{}", uuid::Uuid::new_v4()));
+        let (paths, id) = (ReplicaFiles::new(&dir), ReplicaId(1));
+        let create = |name| Authority::create(name).expect("creates");
+        let (serving_ca, peer_ca) = (create("serving"), create("peer"));
+        identity::issue(&paths, id, &serving_ca, &peer_ca, &[]).expect("issues");
+        identity::write_authorities(&paths, &serving_ca, &peer_ca).expect("writes");
+        let names = || validity::names(&files::read(&paths.serving().0).expect("reads")).expect("names");
+        assert!(names().contains(&"10.96.0.1".to_owned()), "{:?}", names());
+
+        let old = serving_ca.issue(identity::serving_subject("replica-1", vec!["cp-1".into()])).expect("issues");
+        files::write_pair(&paths.serving(), &old).expect("writes");
+        let both = identity::authorities(&paths).expect("readable").expect("present");
+        let renewed = |authorities| renew(&paths, id, 0, validity::now(), authorities).expect("renews");
+        assert!(!renewed(None), "a replica that has just joined waits for the keys of the CAs");
+        assert!(renewed(Some((&both, Source::Local))) && !renewed(Some((&both, Source::Local))));
+        assert!(["10.96.0.1", "cp-1"].iter().all(|name| names().contains(&(*name).to_owned())), "{:?}", names());
+        std::fs::remove_dir_all(dir).expect("removed");
+    }
 
     /// Certificates are renewed on request and then not again. They keep their keys and names, and get new serial
     /// numbers; one from another CA is not touched.
