@@ -96,7 +96,7 @@ fn every_page_with_commands_has_a_test() -> Result<()> {
 #[tokio::test]
 #[ignore = "follows the page that the variable PAGE names"]
 async fn one_page() -> Result<()> {
-    follow(&std::env::var("PAGE")?).await
+    follow(&std::env::var_os("PAGE").context("PAGE is not set")?.to_string_lossy()).await
 }
 
 /// A page fails if a block prints something else than the page shows.

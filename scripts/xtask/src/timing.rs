@@ -55,7 +55,7 @@ pub(crate) struct Args {
 
 /// Runs a test program for nextest, which knows only the wall time of a test.
 pub(crate) fn run_test(Args { record, program, arguments }: &Args) -> Result<ExitCode> {
-    let variable = |name| std::env::var(name).unwrap_or_default();
+    let variable = |name| std::env::var_os(name).unwrap_or_default().to_string_lossy().into_owned();
     let test = variable("NEXTEST_TEST_NAME");
     let name = format!("{} {test}", variable("NEXTEST_BINARY_ID"));
     let (status, timing) = measure(&name, || Command::new(program).args(arguments).status());
