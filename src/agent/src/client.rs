@@ -4,24 +4,23 @@
 //! one. So every request must be idempotent. Reads, heartbeats and reports are; a registration has an
 //! `Idempotency-Key`. The next request starts with the replica that responded last.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use reqwest::{Certificate, Client, Method, StatusCode, Url, header};
+use reqwest::{Client, Method, StatusCode, Url, header};
 use rustls_pki_types::CertificateDer;
 use serde_json::Value;
 use thiserror::Error;
 use tracing::debug;
 
 use crate::error::AgentError;
+use crate::replicas::{Discovery, PROBE_TIMEOUT, Replica, Replicas, http_client, root_cause};
 
 /// Longer than the 10 s for which a replica without a leader holds a write, so that its error response arrives.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pings detect a frozen replica long before the timeout of a long poll.
-const PING_INTERVAL: Duration = Duration::from_secs(5);
-const PING_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const CA_TIMEOUT: Duration = Duration::from_secs(3);
 /// Enough for the largest list of a node. It limits the memory that a broken server can cost.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 const CA_BYTES_MAX: u64 = 1 << 20;
@@ -36,12 +35,13 @@ pub(crate) struct ApiRequest {
     path: String,
     headers: Vec<(&'static str, String)>,
     body: Option<Value>,
-    timeout: Duration,
+    /// How long the replica may hold it.
+    wait: Duration,
 }
 
 impl ApiRequest {
     pub(crate) fn get(path: impl Into<String>) -> Self {
-        Self { method: Method::GET, path: path.into(), headers: Vec::new(), body: None, timeout: REQUEST_TIMEOUT }
+        Self { method: Method::GET, path: path.into(), headers: Vec::new(), body: None, wait: Duration::ZERO }
     }
 
     pub(crate) fn post(path: impl Into<String>, body: Value) -> Self {
@@ -53,8 +53,8 @@ impl ApiRequest {
         self
     }
 
-    pub(crate) fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+    pub(crate) fn long_poll(mut self, wait: Duration) -> Self {
+        self.wait = wait;
         self
     }
 }
@@ -99,40 +99,34 @@ pub(crate) struct Unavailable {
 
 #[derive(Debug, Clone)]
 pub(crate) struct ControlPlane {
-    inner: Arc<Inner>,
-}
-
-#[derive(Debug)]
-struct Inner {
-    /// Replaced when the control plane has other CAs.
-    http: Mutex<Client>,
-    servers: Vec<Url>,
-    preferred: AtomicUsize,
+    pub(crate) replicas: Replicas,
+    interruptions: Arc<AtomicU64>,
 }
 
 impl ControlPlane {
-    /// Trusts only the certificates in `authority`, and not those of the system.
-    pub(crate) fn new(servers: &[String], authority: &[CertificateDer<'static>]) -> Result<Self, AgentError> {
-        let servers = servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
-        let http = Mutex::new(trusting(authority)?);
-        Ok(Self { inner: Arc::new(Inner { http, servers, preferred: AtomicUsize::new(0) }) })
+    /// Trusts only the certificates in `authority`, and not those of the system. `learned` is the file for the replicas
+    /// that `servers` name.
+    pub(crate) fn new(
+        servers: &[Url],
+        authority: &[CertificateDer<'static>],
+        learned: PathBuf,
+    ) -> Result<Self, AgentError> {
+        let given: Vec<String> = servers.iter().map(|url| url.as_str().trim_end_matches('/').to_owned()).collect();
+        let http = http_client(authority, &given)?;
+        let replicas = Replicas::new(given, http, Discovery::On(Some(learned)), PROBE_TIMEOUT);
+        Ok(Self { replicas, interruptions: Arc::default() })
     }
 
-    /// The client in use.
-    pub(crate) fn http(&self) -> Client {
-        self.inner.http.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Sends further requests with another client.
-    pub(crate) fn trust(&self, http: Client) {
-        *self.inner.http.lock().unwrap_or_else(PoisonError::into_inner) = http;
+    /// How often a replica has not responded. Each time, the control plane may have been restored from a backup.
+    pub(crate) fn interruptions(&self) -> u64 {
+        self.interruptions.load(Ordering::Relaxed)
     }
 
     /// The CA file of the control plane, if `http` accepts the certificate of any server.
     pub(crate) async fn authority(&self, http: &Client) -> Option<String> {
-        for server in self.by_preference() {
-            let url = format!("{}/api/admin/ca", server.as_str().trim_end_matches('/'));
-            let Ok(response) = http.get(url).timeout(CONNECT_TIMEOUT).send().await else { continue };
+        for replica in self.replicas.by_preference(&[]) {
+            let url = format!("{}/api/admin/ca", replica.url);
+            let Ok(response) = http.get(url).timeout(CA_TIMEOUT).send().await else { continue };
             let is_short = response.content_length().is_some_and(|bytes| bytes <= CA_BYTES_MAX);
             if response.status().is_success()
                 && is_short
@@ -144,52 +138,69 @@ impl ControlPlane {
         None
     }
 
-    pub(crate) fn servers(&self) -> &[Url] {
-        &self.inner.servers
-    }
-
-    /// The servers, beginning with the one that responded last.
-    pub(crate) fn by_preference(&self) -> impl Iterator<Item = &Url> {
-        let (before, after) = self.inner.servers.split_at(self.inner.preferred.load(Ordering::Relaxed));
-        after.iter().chain(before)
-    }
-
-    /// Tries the servers in turn, beginning with the one that responded last.
+    /// Tries the replicas in turn, beginning with the one that responded last.
     pub(crate) async fn send(&self, request: &ApiRequest) -> Result<ApiResponse, Unavailable> {
-        let servers = &self.inner.servers;
-        let first = self.inner.preferred.load(Ordering::Relaxed);
         let mut unavailable = Unavailable { attempts: Vec::new(), may_have_applied: false };
-        for step in 0..servers.len() {
-            let index = (first + step) % servers.len();
-            match self.send_to(&servers[index], request).await {
-                Ok(response) => {
-                    self.inner.preferred.store(index, Ordering::Relaxed);
-                    return Ok(response);
+        let mut tried = Vec::new();
+        loop {
+            let replica = match self.replicas.choose(&tried, Duration::MAX).await {
+                Ok(replica) => replica,
+                Err(unreachable) => {
+                    self.interruptions.fetch_add(u64::from(!unreachable.is_empty()), Ordering::Relaxed);
+                    for (replica, error) in unreachable {
+                        unavailable.attempts.push(format!("{}: {}", replica.url, root_cause(&error)));
+                    }
+                    return Err(unavailable);
                 }
-                Err(failure) => {
-                    debug!(server = %servers[index], reason = %failure.reason, "trying the next server");
-                    unavailable.may_have_applied |= failure.may_have_applied;
-                    unavailable.attempts.push(format!("{}: {}", servers[index], failure.reason));
+            };
+            let given_up = async {
+                // Every agent has a long poll all the time, and probes for all of them would be a load.
+                if request.wait.is_zero() {
+                    self.replicas.supervise(&replica).await;
+                } else {
+                    self.replicas.supervise_if_suspect(&replica).await;
                 }
-            }
+                Err(self.no_response(&replica, "it does not respond or is not ready".to_owned(), true))
+            };
+            let result = tokio::select! {
+                biased;
+                result = Box::pin(self.send_to(&replica, request)) => result,
+                result = Box::pin(given_up) => result,
+            };
+            let failure = match result {
+                Ok(response) => return Ok(response),
+                Err(failure) => failure,
+            };
+            debug!(server = %replica.url, reason = %failure.reason, "trying the next server");
+            unavailable.may_have_applied |= failure.may_have_applied;
+            unavailable.attempts.push(format!("{}: {}", replica.url, failure.reason));
+            tried.push(replica);
         }
-        Err(unavailable)
     }
 
-    async fn send_to(&self, server: &Url, request: &ApiRequest) -> Result<ApiResponse, Failure> {
-        let url = format!("{}{}", server.as_str().trim_end_matches('/'), request.path);
-        let mut builder = self.http().request(request.method.clone(), url).timeout(request.timeout);
+    fn no_response(&self, replica: &Replica, reason: String, may_have_applied: bool) -> Failure {
+        replica.mark_failed(&reason);
+        self.interruptions.fetch_add(1, Ordering::Relaxed);
+        Failure { may_have_applied, reason }
+    }
+
+    async fn send_to(&self, replica: &Replica, request: &ApiRequest) -> Result<ApiResponse, Failure> {
+        let url = format!("{}{}", replica.url, request.path);
+        let mut builder =
+            self.replicas.http().request(request.method.clone(), url).timeout(REQUEST_TIMEOUT + request.wait);
         for (name, value) in &request.headers {
             builder = builder.header(*name, value);
         }
         if let Some(body) = &request.body {
             builder = builder.json(body);
         }
-        let mut response = builder.send().await.map_err(|error| Failure {
-            may_have_applied: !error.is_connect() && !error.is_builder(),
-            reason: root_cause(&error),
+        let mut response = builder.send().await.map_err(|error| {
+            self.no_response(replica, root_cause(&error), !error.is_connect() && !error.is_builder())
         })?;
         let status = response.status();
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            replica.mark_failed(&format!("HTTP status {status}"));
+        }
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
             // 503 guarantees that the request has no effect. Other 5xx do not.
             return Err(Failure {
@@ -220,23 +231,6 @@ impl ControlPlane {
     }
 }
 
-/// A client that trusts only these certificates.
-pub(crate) fn trusting(authority: &[CertificateDer<'static>]) -> Result<Client, AgentError> {
-    let mut http = Client::builder()
-        .use_rustls_tls()
-        .tls_built_in_root_certs(false)
-        .no_proxy()
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(PING_INTERVAL)
-        .http2_keep_alive_timeout(PING_TIMEOUT)
-        .redirect(reqwest::redirect::Policy::none());
-    for certificate in authority {
-        let certificate = Certificate::from_der(certificate).map_err(|error| AgentError::Tls(error.to_string()))?;
-        http = http.add_root_certificate(certificate);
-    }
-    http.build().map_err(|error| AgentError::Tls(error.to_string()))
-}
-
 struct Failure {
     may_have_applied: bool,
     reason: String,
@@ -257,17 +251,6 @@ pub(crate) fn parse_server(server: &str) -> Result<Url, AgentError> {
         return Err(refuse(format!("\"{server}\" must have only a host and a port, such as https://10.0.0.1:6443")));
     }
     Ok(url)
-}
-
-/// The innermost cause. The text of reqwest itself is only "error sending request".
-fn root_cause(error: &reqwest::Error) -> String {
-    let mut text = if error.is_timeout() { "timeout".to_owned() } else { error.to_string() };
-    let mut source = std::error::Error::source(error);
-    while let Some(cause) = source {
-        text = cause.to_string();
-        source = cause.source();
-    }
-    text
 }
 
 /// Exponential backoff between attempts that reached no server: from 200 ms to 5 s, with jitter of up to a quarter.

@@ -1,40 +1,56 @@
-//! [`Gateway`]: the address at which containers reach the API of the control plane. Its connections lead to a replica that
-//! responds, because clients in a container know only one address, and nothing forwards traffic to Services on this host.
+//! [`Gateway`]: one address for clients that know only one. Its connections lead to a replica that is ready, and are
+//! closed when that replica fails, so that the client connects again. Containers reach the API through the agent's
+//! gateway, and `quiltd proxy` is the same for all others.
 //!
-//! It passes on TLS as it is. A client verifies the replica by the name `127.0.0.1`, which is in the serving certificates
-//! that the control plane makes for itself.
+//! It passes on TLS as it is, and so sees no credential. A client verifies the replica by the name `127.0.0.1`, which is in
+//! the serving certificates that the control plane makes for itself.
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::io::copy_bidirectional;
+use reqwest::Url;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::client::ControlPlane;
 use crate::durable;
 use crate::error::AgentError;
 use crate::identity::DataDirectory;
+use crate::replicas::{ATTEMPT_DELAY, FRESH, PROBE_TIMEOUT, Replica, Replicas, race};
 
-/// The most connections of all containers together. Others wait.
+/// The most connections of all clients together. Others wait.
 const CONNECTIONS_MAX: usize = 4096;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// After an error that affects all connections, such as too many open files.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a client has to send its first message.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a replica may go on sending after the client has closed its side.
+const LINGER: Duration = Duration::from_secs(30);
+const BUFFER_BYTES: usize = 16 << 10;
+/// The first byte of a TLS record with a handshake message.
+const HANDSHAKE: u8 = 22;
+
+/// In the response to a request without TLS: the name of the gateway.
+pub const NAME_HEADER: &str = "x-quilt-gateway";
 
 #[derive(Debug)]
-pub(crate) struct Gateway {
-    listener: TcpListener,
-    control: ControlPlane,
-    pub(crate) address: SocketAddr,
+pub struct Gateway {
+    pub listener: TcpListener,
+    pub replicas: Replicas,
+    /// By it a program tells this gateway from others that may have the port.
+    pub name: String,
+    /// The gateway ends after this time without a connection.
+    pub idle_timeout: Option<Duration>,
 }
 
 impl Gateway {
-    /// Listens on the port of the previous run, which containers that are still running know.
-    pub(crate) async fn open(data: &DataDirectory, control: &ControlPlane) -> Result<Self, AgentError> {
+    /// The gateway of an agent. It listens on the port of the previous run, which containers that are still running know.
+    pub(crate) async fn open(data: &DataDirectory, replicas: Replicas) -> Result<(Self, SocketAddr), AgentError> {
         let file = data.join("gateway.port");
         let stored = durable::read_optional(&file).map_err(AgentError::file(&file))?.unwrap_or_default();
         let port: u16 = std::str::from_utf8(&stored).ok().and_then(|port| port.trim().parse().ok()).unwrap_or(0);
@@ -52,39 +68,112 @@ impl Gateway {
         if address.port() != port {
             durable::replace(&file, address.port().to_string().as_bytes()).map_err(AgentError::file(&file))?;
         }
-        Ok(Self { listener, control: control.clone(), address })
+        Ok((Self { listener, replicas, name: "agent".to_owned(), idle_timeout: None }, address))
     }
 
-    pub(crate) async fn serve(self) {
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    /// Serves until it has been idle for its timeout. Dropping the future closes all connections.
+    pub async fn serve(self) {
+        let mut connections = JoinSet::new();
         loop {
-            let Ok(place) = places.clone().acquire_owned().await else { return };
-            match self.listener.accept().await {
-                Ok((client, _)) => {
-                    let control = self.control.clone();
-                    tokio::spawn(async move {
-                        carry(client, &control).await;
-                        drop(place);
-                    });
-                }
-                Err(error) => {
-                    debug!(%error, "cannot accept a connection to the API");
-                    tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
-                }
+            let idle_timeout = self.idle_timeout.filter(|_| connections.is_empty());
+            tokio::select! {
+                biased;
+                Some(_) = connections.join_next() => {}
+                accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                    Ok((client, _)) => drop(connections.spawn(serve(client, self.replicas.clone(), self.name.clone()))),
+                    Err(error) => {
+                        debug!(%error, "cannot accept a connection to the API");
+                        sleep(ACCEPT_RETRY_INTERVAL).await;
+                    }
+                },
+                () = sleep(idle_timeout.unwrap_or_default()), if idle_timeout.is_some() => return,
             }
         }
     }
 }
 
-/// Connects a client to the first replica that accepts, until one of them closes the connection.
-async fn carry(mut client: TcpStream, control: &ControlPlane) {
-    for server in control.by_preference() {
-        let (Some(host), Some(port)) = (server.host_str(), server.port_or_known_default()) else { continue };
-        let host = host.trim_matches(['[', ']']);
-        if let Ok(Ok(mut replica)) = timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await {
-            let _closed = copy_bidirectional(&mut client, &mut replica).await;
-            return;
+/// Connects a client to a replica, until one of them closes the connection or the replica is given up.
+async fn serve(mut client: TcpStream, replicas: Replicas, name: String) {
+    let _slower = client.set_nodelay(true);
+    let Ok(Ok(hello)) = timeout(HELLO_TIMEOUT, read_hello(&mut client, &name)).await else { return };
+    let all = replicas.by_preference(&[]);
+    let opened = match replicas.open_ready(all.clone(), FRESH, |replica| open(replica, &hello)).await {
+        Ok(opened) => Some(opened),
+        // A learned address that has not proven to be a replica may be another server's in this network.
+        Err(none) => {
+            let given = all.iter().filter(|one| one.is_given && !none.responded.iter().any(|it| it.url == one.url));
+            let attempts = none.responded.iter().chain(given).map(|one| open(Arc::clone(one), &hello)).collect();
+            race(attempts, ATTEMPT_DELAY).await
         }
-        debug!(%server, "a container's connection goes to the next server");
+    };
+    let Some((replica, upstream)) = opened else {
+        debug!("no replica accepts a connection");
+        return;
+    };
+    tokio::select! {
+        () = carry(client, upstream, &replica) => {}
+        () = replicas.supervise(&replica) => debug!(replica = %replica.url, "closing a connection to the replica"),
+    }
+}
+
+/// The first TLS record of a client. Others are refused: what they send first may be a write, which must not go to two
+/// replicas.
+async fn read_hello(client: &mut TcpStream, name: &str) -> io::Result<Vec<u8>> {
+    let mut header = [0_u8; 5];
+    client.read_exact(&mut header).await?;
+    let [kind, _, _, high, low] = header;
+    if kind != HANDSHAKE {
+        let refusal = format!("HTTP/1.0 400 Bad Request\r\n{NAME_HEADER}: {name}\r\n\r\nThis port expects https://.\n");
+        client.write_all(refusal.as_bytes()).await?;
+        client.shutdown().await?;
+        // Closing with unread data would reset the connection.
+        tokio::io::copy(client, &mut tokio::io::sink()).await?;
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let mut hello = header.to_vec();
+    hello.resize(header.len() + usize::from(u16::from_be_bytes([high, low])), 0);
+    client.read_exact(&mut hello[header.len()..]).await?;
+    Ok(hello)
+}
+
+/// A connection on which a replica has begun to answer `hello`. That the host accepts it says nothing: the kernel does
+/// that for a process that hangs.
+async fn open(replica: Arc<Replica>, hello: &[u8]) -> Option<(Arc<Replica>, TcpStream)> {
+    let url = Url::parse(&replica.url).ok()?;
+    let address = (url.host_str()?.trim_matches(['[', ']']), url.port_or_known_default()?);
+    let opening = async {
+        let mut upstream = TcpStream::connect(address).await?;
+        upstream.set_nodelay(true)?;
+        upstream.write_all(hello).await?;
+        if upstream.peek(&mut [0]).await? == 0 {
+            Err(io::Error::other("it closed the connection"))
+        } else {
+            Ok(upstream)
+        }
+    };
+    let opened = timeout(PROBE_TIMEOUT, opening).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let upstream = opened.inspect_err(|error| replica.mark_failed(&error.to_string())).ok()?;
+    Some((replica, upstream))
+}
+
+async fn carry(mut client: TcpStream, mut upstream: TcpStream, replica: &Replica) {
+    let ((mut from_client, mut to_client), (mut from_replica, mut to_replica)) = (client.split(), upstream.split());
+    let requests = async {
+        let _closed = tokio::io::copy(&mut from_client, &mut to_replica).await;
+        let _closed = to_replica.shutdown().await;
+        sleep(LINGER).await;
+    };
+    let responses = async {
+        let mut buffer = vec![0_u8; BUFFER_BYTES];
+        while let Ok(count @ 1..) = from_replica.read(&mut buffer).await {
+            replica.received.fetch_add(count as u64, Ordering::Relaxed);
+            if to_client.write_all(&buffer[..count]).await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = requests => {}
+        () = responses => {}
     }
 }

@@ -1,7 +1,8 @@
 //! Sends heartbeats to the control plane, which marks the node as not ready without them.
 //!
 //! The first heartbeat also has the address, the capacity and the kubelet endpoint, which may have changed since the last
-//! run. Later ones have only the state, and what was measured.
+//! run. So has the first one after an interruption, since a backup may have older ones. Others have only the state, and
+//! what was measured.
 
 use std::time::Duration;
 
@@ -21,17 +22,18 @@ const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Runs until the node is removed.
 pub(crate) async fn run(session: Session, node: &NodeInfo, pods: PodTable, trust: &mut Trust, interval: Duration) {
     let mut meter = UsageMeter::default();
-    let mut is_first = true;
+    let mut described_at = None;
     let mut backoff = RetryBackoff::default();
     loop {
-        let mut body = if is_first { node.fields() } else { json!({}) };
+        let interruptions = Some(session.interruptions());
+        let mut body = if described_at == interruptions { json!({}) } else { node.fields() };
         body["state"] = json!("ready");
         if let Some(metrics) = meter.measure(pods.running()).await {
             body["metrics"] = metrics;
         }
         match session.heartbeat(body, trust.sha256()).await {
             Ok(ca) => {
-                is_first = false;
+                described_at = interruptions;
                 meter.sent();
                 backoff.reset();
                 if let Some(ca) = ca {

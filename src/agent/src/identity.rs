@@ -7,6 +7,8 @@
 //! identity.json      ID, name and token of the node
 //! kubelet.{crt,key}  the certificate of the kubelet endpoint
 //! gateway.port       the port at which containers reach the API
+//! replicas.json      the replicas that the agent has learned
+//! finished/          the last reports of pods that have finished and were deleted
 //! pods/<uid>/        a pod: its state, its volumes and its logs
 //! ```
 

@@ -1,7 +1,7 @@
 //! The node agent: it makes a host a node of a Quilt cluster, and runs the pods that are placed on it.
 //!
 //! It uses only the public HTTP API, without Raft or storage, and does not know which replica leads. [`client`] fails
-//! over between the given servers.
+//! over between the [`replicas`], which it learns from those that it is given.
 //!
 //! ```text
 //! join ──► session ───┬─► heartbeat   every 10 s
@@ -19,6 +19,7 @@
 //! - *The node is removed*, and its token refused: the agent stops its pods and exits with [`AgentError::NodeRemoved`].
 //!   If it is started again with a valid join token, it joins as a new node, like a kubelet.
 //! - *The control plane is unavailable*: pods keep running, and reports are sent later.
+//! - *It is restored from a backup*: the agent reports again what it has forgotten, and starts no pod that has finished.
 //!
 //! The `process` runtime runs containers as processes of the host: without images, namespaces or cgroups.
 //! [`runtime::process`] describes what a container sees.
@@ -31,7 +32,8 @@ mod clock;
 mod durable;
 mod error;
 mod events;
-mod gateway;
+mod finished;
+pub mod gateway;
 mod heartbeat;
 mod host;
 mod identity;
@@ -42,6 +44,7 @@ mod logs;
 mod options;
 mod pod;
 mod processes;
+pub mod replicas;
 mod report;
 mod runtime;
 mod session;
@@ -62,11 +65,13 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tracing::{info, warn};
 
-use crate::client::ControlPlane;
+use crate::client::{ControlPlane, parse_server};
+use crate::finished::Finished;
 use crate::gateway::Gateway;
 use crate::identity::DataDirectory;
 use crate::join::NodeInfo;
 use crate::kubelet::KubeletServer;
+use crate::replicas::Refresh;
 use crate::runtime::Runtime;
 use crate::sync::Sync;
 use crate::trust::{Authority, Trust};
@@ -83,11 +88,12 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
     options.check()?;
     let data = Arc::new(DataDirectory::open(&options.data_dir)?);
     let authority = Authority::read(&options.ca_file, &data)?;
-    let control = ControlPlane::new(&options.servers, &authority.certificates)?;
+    let servers = options.servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
+    let control = ControlPlane::new(&servers, &authority.certificates, data.join("replicas.json"))?;
     let name = options.name.clone().map_or_else(host::name, Ok)?;
     let address = match options.address {
         Some(address) => address,
-        None => host::detect_address(control.servers()).await,
+        None => host::detect_address(&servers).await,
     };
     let certificate = certificate::KubeletCertificate::load_or_create(&data, &name, address)?;
     let listen = SocketAddr::new(address, options.kubelet_port);
@@ -112,14 +118,16 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
 
     let (events, queued_events) = events::EventReporter::new();
     let events_task = tokio::spawn(events::run(session.clone(), queued_events));
-    let gateway = Gateway::open(&data, &control).await?;
-    let runtime = Runtime::new(&options, session.node_name(), address, gateway.address, data.join("pods"), events);
+    let replicas = control.replicas.clone();
+    let (gateway, api) = Gateway::open(&data, replicas.clone()).await?;
+    let runtime = Runtime::new(&options, session.node_name(), address, api, data.join("pods"), events);
     let gateway_task = tokio::spawn(gateway.serve());
+    let refresh_task = tokio::spawn(async move { replicas.refresh(Refresh::InUse).await });
     let pods = sync::PodTable::default();
     let server = KubeletServer::new(&certificate, &authority.certificates, pods.clone())?;
     let server_task = tokio::spawn(server.clone().serve(listener));
     let mut trust = Trust::new(Arc::clone(&data), control, server, certificate, authority);
-    let mut sync = Sync::new(session.clone(), runtime, pods.clone(), address);
+    let mut sync = Sync::new(session.clone(), runtime, pods.clone(), address, Finished(data.join("finished")));
     sync.restore();
 
     let result = tokio::select! {
@@ -146,6 +154,7 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
     }
     server_task.abort();
     gateway_task.abort();
+    refresh_task.abort();
     events_task.abort();
     result
 }

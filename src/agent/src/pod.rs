@@ -22,6 +22,8 @@ pub(crate) struct Pod {
     pub(crate) conditions: Vec<Value>,
     /// The phase in the control plane; empty if the Pod was restored from disk.
     pub(crate) phase: String,
+    /// The [`summary`](crate::status::summary) of the status in the control plane.
+    pub(crate) status: Value,
     /// The object without its status, which is stored on disk to restore the Pod.
     pub(crate) object: Value,
 }
@@ -357,10 +359,11 @@ impl Pod {
         }
         let conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let phase = object["status"]["phase"].as_str().unwrap_or_default().to_owned();
+        let status = crate::status::summary(&object["status"]);
         if let Some(fields) = object.as_object_mut() {
             fields.remove("status");
         }
-        Ok(Self { namespace, name, uid, metadata, spec, conditions, phase, object })
+        Ok(Self { namespace, name, uid, metadata, spec, conditions, phase, status, object })
     }
 
     /// The phase in which it has ended, if it has: that one never changes.

@@ -1,9 +1,12 @@
-//! Reports the status of a pod to the control plane.
+//! Reports the status of a pod to the control plane. A report is repeated if the Pod there does not show it, as after the
+//! restore of a backup.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 use tracing::{debug, warn};
 
 use crate::assignment::Assignment;
@@ -11,6 +14,11 @@ use crate::client::RetryBackoff;
 use crate::clock;
 use crate::session::{Session, SessionError};
 use crate::status::{self, Observation, Progress, Report, Reported};
+
+/// How long after a report the list of placements shows it at the latest, unless the control plane is busy. Doubled with
+/// each repetition.
+const REPEAT_AFTER: Duration = Duration::from_secs(3);
+const REPEAT_AFTER_MAX: Duration = Duration::from_secs(60);
 
 /// Reports every change of a pod until it has stopped or the node is removed.
 pub(crate) async fn run(
@@ -22,6 +30,7 @@ pub(crate) async fn run(
     let mut sent: Option<Report> = None;
     let mut reported = Reported::of(&assignment.borrow().pod);
     let mut backoff = RetryBackoff::default();
+    let (mut sent_at, mut repeat_after) = (Instant::now(), REPEAT_AFTER);
     loop {
         let seen = observed.borrow_and_update().clone();
         let Assignment { placement_id, pod, materials, terminating, .. } = assignment.borrow_and_update().clone();
@@ -52,12 +61,21 @@ pub(crate) async fn run(
                     continue;
                 }
             }
-            sent = Some(report);
+            (sent, sent_at) = (Some(report), Instant::now());
         }
         if is_last {
             return;
         }
+        let differs = |sent: &Report| status::summary(&sent.pod_status) != pod.status;
+        let is_missing = materials.is_some() && sent.as_ref().is_some_and(differs);
+        if !is_missing {
+            repeat_after = REPEAT_AFTER;
+        }
         tokio::select! {
+            () = sleep_until(sent_at + repeat_after), if is_missing => {
+                debug!(placement = %placement_id, "the control plane has another status: reporting again");
+                (sent, repeat_after) = (None, (repeat_after * 2).min(REPEAT_AFTER_MAX));
+            }
             changed = observed.changed() => if changed.is_err() { return; },
             // The conditions of readiness gates may have changed.
             () = assignment_changed(&mut assignment) => {}
@@ -70,6 +88,13 @@ async fn assignment_changed(assignment: &mut watch::Receiver<Assignment>) {
     if assignment.changed().await.is_err() {
         std::future::pending::<()>().await;
     }
+}
+
+/// The last report of a pod that has run to its end by itself. `None` for others.
+pub(crate) fn of_finished(assignment: &Assignment, seen: &Observation, node: IpAddr) -> Option<Value> {
+    let (pod, now) = (&assignment.pod, clock::to_seconds(clock::now()));
+    let has_finished = matches!(seen.progress, Progress::Done | Progress::DeadlineExceeded);
+    has_finished.then(|| body(&status::report(pod, seen, node, &Reported::of(pod), &now)))
 }
 
 fn body(report: &Report) -> Value {

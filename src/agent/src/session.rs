@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use thiserror::Error;
 
-use crate::client::{ApiRequest, ApiResponse, CA_HEADER, ControlPlane, REQUEST_TIMEOUT, Unavailable};
+use crate::client::{ApiRequest, ApiResponse, CA_HEADER, ControlPlane, Unavailable};
 use crate::identity::Identity;
 
 /// How long the control plane may hold a long poll of the placements.
@@ -67,6 +67,11 @@ impl Session {
         self.inner.removed.load(Ordering::Acquire)
     }
 
+    /// See [`ControlPlane::interruptions`].
+    pub(crate) fn interruptions(&self) -> u64 {
+        self.inner.control.interruptions()
+    }
+
     pub(crate) async fn allocation(&self) -> Result<Value, SessionError> {
         Ok(self.send(ApiRequest::get(self.path("/allocation"))).await?.body)
     }
@@ -81,7 +86,7 @@ impl Session {
     /// minute.
     pub(crate) async fn placements(&self, etag: Option<&str>) -> Result<ApiResponse, SessionError> {
         let mut request = ApiRequest::get(self.path(&format!("/placements?wait_secs={WAIT_SECS}")))
-            .timeout(REQUEST_TIMEOUT + Duration::from_secs(WAIT_SECS));
+            .long_poll(Duration::from_secs(WAIT_SECS));
         if let Some(etag) = etag {
             request = request.header("if-none-match", etag);
         }

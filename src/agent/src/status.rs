@@ -202,6 +202,19 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
     }
 }
 
+/// The parts of a Pod's status that the control plane stores as they are reported. If they differ there, it has lost a
+/// report.
+pub(crate) fn summary(status: &Value) -> Value {
+    let items = |field: &str| status[field].as_array().into_iter().flatten();
+    let containers = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"].into_iter();
+    let containers = containers.flat_map(items).map(|container| {
+        let state = ["waiting", "running", "terminated"].map(|state| container["state"][state].is_object());
+        json!([container["name"], container["ready"] == true, container["restartCount"].as_u64().unwrap_or(0), state])
+    });
+    let is_ready = items("conditions").any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+    json!([status["phase"], status["podIP"], is_ready, containers.collect::<Vec<_>>()])
+}
+
 /// The phase as a kubelet determines it: Pending until all containers have started, Running while any of them runs or
 /// will be restarted, then Succeeded or Failed. A running sidecar keeps the Pod Running, but its exit code does not
 /// matter.

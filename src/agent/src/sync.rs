@@ -13,6 +13,7 @@ use tracing::{debug, info, warn};
 use crate::assignment::{Assignment, AssignmentError};
 use crate::client::RetryBackoff;
 use crate::error::AgentError;
+use crate::finished::Finished;
 use crate::logs::PodLogs;
 use crate::report;
 use crate::runtime::process::PodCommands;
@@ -97,6 +98,28 @@ struct ManagedPod {
     reporter: JoinHandle<()>,
 }
 
+impl ManagedPod {
+    /// Stops a pod that was deleted or moved.
+    fn stop(&self, grace: Duration, finished: &Finished, node: IpAddr) {
+        if self.handle.stop.borrow().is_none() {
+            let assignment = self.handle.assignment.borrow().clone();
+            let seen = self.handle.observed.borrow().clone();
+            if let Some(report) = report::of_finished(&assignment, &seen, node) {
+                finished.store(&assignment.pod.uid, &report);
+            }
+        }
+        self.handle.stop(grace, StopCause::Removed);
+    }
+}
+
+/// What a poll of the placements has found.
+struct Polled {
+    /// `None` if it is the same as before.
+    list: Option<Value>,
+    /// Whether the control plane was unavailable since the last poll.
+    was_interrupted: bool,
+}
+
 pub(crate) struct Sync {
     session: Session,
     runtime: Runtime,
@@ -105,15 +128,16 @@ pub(crate) struct Sync {
     /// By uid.
     pods: BTreeMap<String, ManagedPod>,
     desired: Vec<Assignment>,
-    /// Placements without a pod on this host whose end was reported already.
-    reported_ended: BTreeSet<String>,
+    /// Placements without a pod on this host whose end was reported already, and the tasks that report it.
+    reported_ended: BTreeMap<String, JoinHandle<()>>,
+    finished: Finished,
     /// Receives the uids of pods that have stopped.
     stopped: mpsc::UnboundedReceiver<String>,
     stopped_sender: mpsc::UnboundedSender<String>,
 }
 
 impl Sync {
-    pub(crate) fn new(session: Session, runtime: Runtime, table: PodTable, node: IpAddr) -> Self {
+    pub(crate) fn new(session: Session, runtime: Runtime, table: PodTable, node: IpAddr, finished: Finished) -> Self {
         // The scheduler limits the pods of a node, and each sends at most one message.
         let (stopped_sender, stopped) = mpsc::unbounded_channel();
         Self {
@@ -123,7 +147,8 @@ impl Sync {
             table,
             pods: BTreeMap::new(),
             desired: Vec::new(),
-            reported_ended: BTreeSet::new(),
+            reported_ended: BTreeMap::new(),
+            finished,
             stopped,
             stopped_sender,
         }
@@ -144,8 +169,13 @@ impl Sync {
         let result = loop {
             tokio::select! {
                 list = lists.recv() => match list {
-                    Some(list) => {
-                        self.set_desired(&list);
+                    Some(Polled { list, was_interrupted }) => {
+                        if let Some(list) = list {
+                            self.set_desired(&list);
+                        }
+                        if was_interrupted {
+                            self.forget_lost_reports();
+                        }
                         self.reconcile();
                     }
                     None => break Err(AgentError::NodeRemoved {
@@ -172,12 +202,21 @@ impl Sync {
                     warn!("ignoring an entry without placement.id in the list of placements");
                 }
                 Err(AssignmentError::Pod { placement_id, source }) => {
-                    self.report_ended(placement_id, format!("invalid pod: {source}"));
+                    self.report_ended(placement_id, failed(&format!("invalid pod: {source}")));
                 }
             }
         }
         let placements: BTreeSet<&str> = entries().filter_map(|entry| entry["placement"]["id"].as_str()).collect();
-        self.reported_ended.retain(|id| placements.contains(id.as_str()));
+        self.reported_ended.retain(|id, _| placements.contains(id.as_str()));
+    }
+
+    /// Lets the end of a pod be reported again if the control plane has received it but does not show it.
+    fn forget_lost_reports(&mut self) {
+        for assignment in self.desired.iter().filter(|assignment| assignment.pod.ended_phase().is_none()) {
+            if self.reported_ended.get(&assignment.placement_id).is_some_and(JoinHandle::is_finished) {
+                self.reported_ended.remove(&assignment.placement_id);
+            }
+        }
     }
 
     fn reconcile(&mut self) {
@@ -185,7 +224,7 @@ impl Sync {
         for (uid, managed) in &self.pods {
             if !desired_uids.contains(uid.as_str()) {
                 let grace = managed.handle.assignment.borrow().pod.grace();
-                managed.handle.stop(grace, StopCause::Removed);
+                managed.stop(grace, &self.finished, self.node);
             }
         }
         let desired = std::mem::take(&mut self.desired);
@@ -200,13 +239,18 @@ impl Sync {
         if let Some(managed) = self.pods.get(&pod.uid) {
             managed.handle.assignment.send_if_modified(|current| current.update(assignment));
             if assignment.terminating {
-                managed.handle.stop(pod.grace(), StopCause::Removed);
+                managed.stop(pod.grace(), &self.finished, self.node);
             }
+            return;
+        }
+        if let Some(report) = self.finished.find(&pod.uid) {
+            debug!(pod = %pod.name, "pod has finished before: not starting it again");
+            self.report_ended(assignment.placement_id.clone(), report);
             return;
         }
         if assignment.terminating {
             let message = "the pod was not running on this node when it was deleted";
-            self.report_ended(assignment.placement_id.clone(), message.to_owned());
+            self.report_ended(assignment.placement_id.clone(), failed(message));
             return;
         }
         if pod.ended_phase().is_some() {
@@ -231,7 +275,8 @@ impl Sync {
             }
             Err(error) => {
                 warn!(pod = %pod.name, %error, "cannot start the pod");
-                self.report_ended(assignment.placement_id.clone(), format!("the node cannot start the pod: {error}"));
+                let message = format!("the node cannot start the pod: {error}");
+                self.report_ended(assignment.placement_id.clone(), failed(&message));
             }
         }
     }
@@ -269,24 +314,24 @@ impl Sync {
         let assignment = managed.handle.assignment.borrow().clone();
         info!(pod = %assignment.pod.name, "pod stopped");
         // The placement stays in the list until the last report has arrived. Do not report it as unknown until then.
-        self.reported_ended.insert(assignment.placement_id.clone());
+        self.reported_ended.insert(assignment.placement_id.clone(), managed.reporter);
         self.table.remove(&assignment);
         self.runtime.delete(uid);
     }
 
-    /// Reports a placement without a pod on this host as failed, once.
-    fn report_ended(&mut self, placement_id: String, message: String) {
-        if !self.reported_ended.insert(placement_id.clone()) {
+    /// Reports the end of a placement without a pod on this host, once.
+    fn report_ended(&mut self, placement_id: String, body: Value) {
+        if self.reported_ended.contains_key(&placement_id) {
             return;
         }
-        let session = self.session.clone();
-        tokio::spawn(async move {
-            let body = json!({"state": "failed", "message": message});
+        let (session, id) = (self.session.clone(), placement_id.clone());
+        let reporter = tokio::spawn(async move {
             let mut backoff = RetryBackoff::default();
             while let Err(SessionError::Unavailable(_)) = session.report(&placement_id, body.clone()).await {
                 backoff.wait().await;
             }
         });
+        self.reported_ended.insert(id, reporter);
     }
 
     /// Stops all pods without reporting it, and waits for them.
@@ -314,18 +359,27 @@ impl Sync {
     }
 }
 
+/// The report of a placement that has failed.
+fn failed(message: &str) -> Value {
+    json!({"state": "failed", "message": message})
+}
+
 /// Sends each new list of placements, and returns when the node is removed.
-async fn poll(session: Session, lists: mpsc::Sender<Value>) {
+async fn poll(session: Session, lists: mpsc::Sender<Polled>) {
     let mut etag: Option<String> = None;
     let mut backoff = RetryBackoff::default();
+    let mut interruptions = session.interruptions();
     loop {
         match session.placements(etag.as_deref()).await {
-            Ok(response) if response.status == 304 => backoff.reset(),
             Ok(response) => {
                 backoff.reset();
-                let unchanged = response.etag.is_some() && response.etag == etag;
-                etag = response.etag;
-                if !unchanged && lists.send(response.body).await.is_err() {
+                let was_interrupted = std::mem::replace(&mut interruptions, session.interruptions()) != interruptions;
+                let unchanged = response.status == 304 || (response.etag.is_some() && response.etag == etag);
+                if !unchanged {
+                    etag = response.etag;
+                }
+                let polled = Polled { list: (!unchanged).then_some(response.body), was_interrupted };
+                if (!unchanged || was_interrupted) && lists.send(polled).await.is_err() {
                     return;
                 }
                 if etag.is_none() {

@@ -12,10 +12,11 @@ use serde::{Deserialize, Serialize};
 use tracing::{debug, info, warn};
 
 use crate::certificate::KubeletCertificate;
-use crate::client::{self, ControlPlane};
+use crate::client::ControlPlane;
 use crate::error::AgentError;
 use crate::identity::DataDirectory;
 use crate::kubelet::KubeletServer;
+use crate::replicas::http_client;
 
 /// A change of the CAs must not delay heartbeats until the node counts as dead.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -98,13 +99,13 @@ impl Trust {
     }
 
     async fn take(&self, current: &str) -> Result<(), String> {
-        let trusted = self.control.http();
+        let trusted = self.control.replicas.http();
         let pem = self.control.authority(&trusted).await.ok_or("no server has sent it")?;
         if sha256(pem.as_bytes()) != current {
             return Err("the servers do not have the same one yet".to_owned());
         }
         let certificates = certificates(&pem)?;
-        let next = client::trusting(&certificates).map_err(|error| error.to_string())?;
+        let next = http_client(&certificates, self.control.replicas.given()).map_err(|error| error.to_string())?;
         if self.control.authority(&next).await.is_none() {
             // The servers may just have become unavailable.
             self.control.authority(&trusted).await.ok_or("no server responds any more")?;
@@ -114,7 +115,7 @@ impl Trust {
             return Ok(());
         }
         self.kubelet.trust(&self.certificate, &certificates).map_err(|error| error.to_string())?;
-        self.control.trust(next);
+        self.control.replicas.trust(next);
         let successor = Successor { given: self.given.clone(), pem };
         self.data.store_successor(&successor).map_err(|error| error.to_string())?;
         info!("trusting the new CA of the control plane");

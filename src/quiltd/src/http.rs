@@ -14,23 +14,44 @@ use crate::exit::{Failure, hinted};
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// What `--timeout` limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Limit {
+    /// The whole request.
+    Total,
+    /// The time without any data.
+    Idle,
+    /// The time until the response begins.
+    Begin,
+}
+
 /// A client that trusts only `ca_pem`, or no certificate at all without it.
 pub(crate) fn client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<reqwest::Client> {
-    Ok(trusting(ca_pem)?.timeout(timeout).build()?)
+    Ok(reqwest::Client::builder().use_preconfigured_tls(tls_config(ca_pem)?).timeout(timeout).build()?)
 }
 
-/// The same for large responses: `timeout` limits the time without any data.
-pub(crate) fn download_client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<reqwest::Client> {
-    Ok(trusting(ca_pem)?.connect_timeout(timeout).read_timeout(timeout).build()?)
-}
-
-/// The same for watches, which take any time: requests share one HTTP/2 connection, and pings notice when the replica
-/// stops responding.
-pub(crate) fn watch_client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<reqwest::Client> {
-    let mut config = tls_config(ca_pem)?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+/// A client for the replicas at `given` and those that are learned from them, with the trust of [`client`].
+pub(crate) fn replicas_client(
+    ca_pem: Option<&str>,
+    given: &[String],
+    limit: Limit,
+    timeout: Duration,
+) -> anyhow::Result<reqwest::Client> {
+    let mut config = match ca_pem {
+        Some(pem) => quilt_agent::replicas::tls_config(&certificates(pem)?, given).context("invalid CA certificate")?,
+        None => tls_config(None)?,
+    };
+    if limit == Limit::Begin {
+        // Watches share one HTTP/2 connection, and pings notice when the replica stops responding.
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    }
     let client = reqwest::Client::builder().use_preconfigured_tls(config).connect_timeout(timeout);
-    Ok(client.http2_keep_alive_interval(PING_INTERVAL).http2_keep_alive_timeout(PING_TIMEOUT).build()?)
+    let client = match limit {
+        Limit::Total => client.timeout(timeout),
+        Limit::Idle => client.read_timeout(timeout),
+        Limit::Begin => client.http2_keep_alive_interval(PING_INTERVAL).http2_keep_alive_timeout(PING_TIMEOUT),
+    };
+    Ok(client.build()?)
 }
 
 /// A client that does not verify certificates. What it receives must be verified by other means.
@@ -40,10 +61,6 @@ pub(crate) fn unverified_client(timeout: Duration) -> anyhow::Result<reqwest::Cl
         .with_custom_certificate_verifier(Arc::new(AcceptedLeaf::Any))
         .with_no_client_auth();
     Ok(reqwest::Client::builder().use_preconfigured_tls(config).timeout(timeout).build()?)
-}
-
-fn trusting(ca_pem: Option<&str>) -> anyhow::Result<reqwest::ClientBuilder> {
-    Ok(reqwest::Client::builder().use_preconfigured_tls(tls_config(ca_pem)?))
 }
 
 fn tls_config(ca_pem: Option<&str>) -> anyhow::Result<rustls::ClientConfig> {

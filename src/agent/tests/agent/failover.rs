@@ -1,18 +1,17 @@
 //! Failover between replicas that are dead, frozen or without a leader, lost responses, and refusals.
 
-use crate::support::{Agent, FakeControlPlane, Fault};
-use quilt_agent::AgentError;
+use std::time::Duration;
 
-fn set(plane: &FakeControlPlane, server: usize, fault: Fault) {
-    *plane.servers[server].fault.lock().expect("lock") = fault;
-}
+use quilt_agent::{AgentError, AgentOptions};
+
+use crate::support::{Agent, FakeControlPlane, Fault, State};
 
 /// With the first replica dead and the second without a leader, the agent joins through the third, and keeps using it.
 #[tokio::test]
 async fn joins_through_any_replica() {
     let plane = FakeControlPlane::start(3).await;
     plane.servers[0].kill();
-    set(&plane, 1, Fault::Status(503));
+    plane.servers[1].set(Fault::Status(503));
     let agent = Agent::start(plane.options("data"));
     let beat = plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
     assert_eq!(beat["state"], "ready");
@@ -30,7 +29,7 @@ async fn joins_through_any_replica() {
 #[tokio::test]
 async fn a_frozen_replica_is_skipped() {
     let plane = FakeControlPlane::start(2).await;
-    set(&plane, 0, Fault::Silent);
+    plane.servers[0].set(Fault::Silent);
     let agent = Agent::start(plane.options("data"));
     plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
     agent.stop().await.expect("stops");
@@ -55,12 +54,57 @@ async fn fails_over_when_its_replica_dies() {
     agent.stop().await.expect("stops");
 }
 
+/// Given one replica, the agent goes to another when that dies, hangs or has no leader, and also after a restart. It
+/// skips a learned address at which there is another server, and accepts one that is not in the replica's certificate.
+#[tokio::test]
+async fn learns_the_other_replicas() {
+    for fault in [None, Some(Fault::Silent), Some(Fault::Status(503))] {
+        let (plane, foreign) = (FakeControlPlane::start(1).await, FakeControlPlane::start(1).await);
+        let second = plane.listen(1, "127.0.0.2").await;
+        let replicas = format!("1={},2={},3={}", plane.servers[0].address, foreign.servers[0].address, second.address);
+        plane.change(|state| state.replicas = Some(replicas));
+        let options = AgentOptions { heartbeat: Duration::from_millis(50), ..plane.options("data") };
+        let agent = Agent::start(options.clone());
+        plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
+        match fault {
+            Some(fault) => plane.servers[0].set(fault),
+            None => plane.servers[0].kill(),
+        }
+        let polls_second = |state: &mut State| {
+            state.requests.iter().any(|(server, _, path)| *server == 1 && path.ends_with("/placements")).then_some(())
+        };
+        plane.until("a poll of the second replica", polls_second).await;
+        agent.stop().await.expect("stops");
+
+        plane.change(|state| state.heartbeats.clear());
+        let agent = Agent::start(options);
+        plane
+            .until("its first heartbeat", |state| state.heartbeats.iter().find_map(|it| it["kubelet_port"].as_u64()))
+            .await;
+        agent.stop().await.expect("stops");
+        assert!(foreign.state(|state| state.requests.is_empty() && state.probes == 0), "nothing was sent to it");
+    }
+}
+
+/// An address that the user names must be in the certificate.
+#[tokio::test]
+async fn a_given_address_is_verified() {
+    let plane = FakeControlPlane::start(1).await;
+    let unnamed = plane.listen(1, "127.0.0.2").await;
+    let mut options = plane.options("data");
+    options.servers.insert(0, format!("https://{}", unnamed.address));
+    let agent = Agent::start(options);
+    plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
+    assert!(plane.state(|state| state.requests.iter().all(|(server, ..)| *server == 0)));
+    agent.stop().await.expect("stops");
+}
+
 /// If the response to a registration is lost, the retry has the same key and body. So another replica returns the first
 /// response, and there is only one node.
 #[tokio::test]
 async fn a_retried_registration_creates_one_node() {
     let plane = FakeControlPlane::start(2).await;
-    set(&plane, 0, Fault::LoseResponses);
+    plane.servers[0].set(Fault::LoseResponses);
     let agent = Agent::start(plane.options("data"));
     plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
     assert_eq!(plane.state(|state| state.names.clone()), ["node-a"]);
@@ -71,11 +115,11 @@ async fn a_retried_registration_creates_one_node() {
 #[tokio::test]
 async fn a_restarted_agent_completes_its_registration() {
     let plane = FakeControlPlane::start(1).await;
-    set(&plane, 0, Fault::LoseResponses);
+    plane.servers[0].set(Fault::LoseResponses);
     let agent = Agent::start(plane.options("data"));
     plane.until("a registration", |state| (!state.names.is_empty()).then_some(())).await;
     agent.stop().await.expect("stops");
-    set(&plane, 0, Fault::None);
+    plane.servers[0].set(Fault::None);
     let agent = Agent::start(plane.options("data"));
     plane.until("a heartbeat", |state| state.heartbeats.first().cloned()).await;
     assert_eq!(plane.state(|state| state.names.clone()), ["node-a"]);

@@ -33,7 +33,7 @@ pub(crate) enum Fault {
     Status(u16),
     /// Requests take effect, but the connection is closed without a response.
     LoseResponses,
-    /// Connections are accepted, but there is no data, not even a TLS handshake.
+    /// Connections are accepted, but there is no data on any, not even a TLS handshake.
     Silent,
 }
 
@@ -56,6 +56,10 @@ pub(crate) struct State {
     pub(crate) ca: Option<String>,
     /// The digest of the CA file that the last heartbeat has reported.
     pub(crate) reported_ca: String,
+    /// The header with the replicas. Release 0.2.0 has none.
+    pub(crate) replicas: Option<String>,
+    /// How many probes were answered.
+    pub(crate) probes: usize,
 }
 
 pub(crate) struct FakeControlPlane {
@@ -68,12 +72,16 @@ pub(crate) struct FakeControlPlane {
 
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
-    pub(crate) fault: Arc<Mutex<Fault>>,
+    fault: Arc<Mutex<Fault>>,
     task: JoinHandle<()>,
     connections: Arc<Mutex<Vec<JoinHandle<()>>>>,
 }
 
 impl Server {
+    pub(crate) fn set(&self, fault: Fault) {
+        *self.fault.lock().expect("lock") = fault;
+    }
+
     /// Closes the listener and all connections, like `kill -9`.
     pub(crate) fn kill(&self) {
         self.task.abort();
@@ -112,19 +120,20 @@ impl FakeControlPlane {
         let mut plane =
             Self { directory, authority, servers: Vec::new(), state: Arc::default(), version: watch::Sender::new(1) };
         for index in 0..servers {
-            let server = plane.listen(index).await;
+            let server = plane.listen(index, "127.0.0.1").await;
             plane.servers.push(server);
         }
         plane
     }
 
-    async fn listen(&self, index: usize) -> Server {
-        let mut params = CertificateParams::new(Vec::<String>::new()).expect("params");
-        params.subject_alt_names = vec![SanType::IpAddress("127.0.0.1".parse().expect("ip"))];
+    /// Its certificate has the address 127.0.0.1, also if `ip` is another.
+    pub(crate) async fn listen(&self, index: usize, ip: &str) -> Server {
+        let mut params = CertificateParams::new(["kubernetes.default.svc".to_owned()]).expect("params");
+        params.subject_alt_names.push(SanType::IpAddress("127.0.0.1".parse().expect("ip")));
         let key = KeyPair::generate().expect("key");
         let certificate = params.signed_by(&key, &self.authority).expect("leaf");
         let acceptor = TlsAcceptor::from(Arc::new(tls_of(&certificate, &key)));
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+        let listener = TcpListener::bind((ip, 0)).await.expect("binds");
         let address = listener.local_addr().expect("address");
         let fault = Arc::new(Mutex::new(Fault::None));
         let connections: Arc<Mutex<Vec<JoinHandle<()>>>> = Arc::default();
@@ -323,12 +332,25 @@ async fn answer(
     let bytes = body.collect().await.ok()?.to_bytes();
     let body: Value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
     let path = parts.uri.path().to_owned();
-    state.lock().expect("lock").requests.push((index, parts.method.clone(), path.clone()));
+    if path != "/readyz" {
+        state.lock().expect("lock").requests.push((index, parts.method.clone(), path.clone()));
+    }
     version.send_modify(|version| *version += 1);
     let fault = *fault.lock().expect("lock");
     match fault {
         Fault::Status(status) => return refuse(status, "NO_LEADER"),
-        Fault::None | Fault::LoseResponses | Fault::Silent => {}
+        Fault::Silent => std::future::pending().await,
+        Fault::None | Fault::LoseResponses => {}
+    }
+    if path == "/readyz" {
+        let mut answer = json_answer(200, &json!(index))?;
+        let mut state = state.lock().expect("lock");
+        state.probes += 1;
+        if let Some(replicas) = &state.replicas {
+            answer.headers_mut().insert("x-quilt-replicas", replicas.parse().expect("a header"));
+        }
+        version.send_modify(|version| *version += 1);
+        return Some(answer);
     }
     let header =
         |name: &str| parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();

@@ -14,15 +14,15 @@ pub(crate) const CONTAINER_KEEPER: &str = "container-keeper";
 
 /// Join this host to a Quilt cluster as a node, and run the pods scheduled on it.
 ///
-/// The agent talks to any one of the given servers and fails over to another by itself. Its identity is stored in the
-/// data directory: after a restart it is the same node, and needs no join token.
+/// The agent learns all replicas from any one of them, and fails over by itself. Its identity is stored in the data
+/// directory: after a restart it is the same node, and needs no join token.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  quiltd agent --server https://cp-1:6443 --server https://cp-2:6443 --cluster default --join-token-file join.token --ca ca.crt\n  quiltd agent --server https://cp-1:6443 --cluster default --ca ca.crt --runtime simulated --data-dir /var/lib/quilt-agent"
+    after_help = "Examples:\n  quiltd agent --server https://cp-1:6443,https://cp-2:6443 --cluster default --join-token-file join.token --ca ca.crt\n  quiltd agent --server https://cp-1:6443 --cluster default --ca ca.crt --runtime simulated --data-dir /var/lib/quilt-agent"
 )]
 pub(crate) struct Agent {
-    /// URL of a replica's API; repeat the flag for every replica.
-    #[arg(long, required = true, value_name = "URL", value_parser = tls_address)]
+    /// URL of a replica's API; several are separated by commas, or the flag is repeated.
+    #[arg(long, required = true, value_delimiter = ',', value_name = "URL", value_parser = tls_address)]
     server: Vec<String>,
     /// ID of the Quilt cluster to join; `default` is the built-in one.
     #[arg(long, value_name = "ID")]

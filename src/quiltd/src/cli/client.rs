@@ -7,6 +7,7 @@ use anyhow::Context;
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
 
+use crate::cli::discovery::DiscoveryOptions;
 use crate::cli::session::{Limit, Request, Session};
 use crate::exit::{Failure, hinted};
 use crate::tls::files;
@@ -19,7 +20,8 @@ const ADMIN_KEY_PREFIX: &str = "qa_";
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Connection options")]
 pub(crate) struct Connection {
-    /// URL of a replica; several, separated by commas or by repeating the flag, are tried in order.
+    /// URL of a replica; several, separated by commas or by repeating the flag, are tried in order, and then those
+    /// that were learned from them.
     #[arg(
         long,
         global = true,
@@ -42,6 +44,8 @@ pub(crate) struct Connection {
     /// How long to wait for a response, such as 500ms, 5s or 2m.
     #[arg(long, global = true, default_value = "15s", value_parser = duration, value_name = "TIME")]
     pub(crate) timeout: Duration,
+    #[command(flatten)]
+    pub(crate) discovery: DiscoveryOptions,
 }
 
 impl Connection {
@@ -212,6 +216,7 @@ mod tests {
             token_file,
             tenant_key_file,
             timeout: Duration::from_secs(1),
+            discovery: DiscoveryOptions::default(),
         };
         let key = |connection: &Connection, path| connection.key(path).expect("readable");
         let both = connection(file("admin.key", "qa_a\n"), file("api.key", "qk_t\n"));

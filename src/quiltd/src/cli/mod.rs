@@ -8,6 +8,8 @@ mod cluster;
 mod completions;
 mod confirm;
 mod dev;
+mod discovery;
+mod exec_credential;
 mod find;
 mod follow;
 mod format;
@@ -20,6 +22,7 @@ mod manifest;
 mod node;
 mod operator;
 mod placement;
+mod proxy;
 #[cfg(test)]
 mod reference;
 mod scope;
@@ -68,6 +71,7 @@ enum Command {
     Init(init::Init),
     Server(server::Server),
     Agent(agent::Agent),
+    Proxy(proxy::Proxy),
     Status(status::Status),
     Tenant(tenant::Tenant),
     Cluster(cluster::Cluster),
@@ -79,6 +83,7 @@ enum Command {
     Export(manifest::Export),
     Token(token::Token),
     Kubeconfig(kubeconfig::Kubeconfig),
+    ExecCredential(exec_credential::ExecCredential),
     Operator(operator::Operator),
     Completions(completions::Completions),
     Version(version::Version),
@@ -90,6 +95,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Init(command) => command.run(),
         Command::Server(command) => command.run(&cli.log),
         Command::Agent(command) => command.run(&cli.log),
+        Command::Proxy(command) => command.run(&cli.log),
         Command::Status(command) => command.run(),
         Command::Tenant(command) => command.run(),
         Command::Cluster(command) => command.run(),
@@ -101,6 +107,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Export(command) => command.run(),
         Command::Token(command) => command.run(),
         Command::Kubeconfig(command) => command.run(),
+        Command::ExecCredential(command) => command.run(),
         Command::Operator(command) => command.run(),
         Command::Completions(command) => command.run(Cli::command()),
         Command::Version(command) => command.run(),

@@ -1,14 +1,18 @@
-//! [`Session`]: requests to the replicas at `--address`, and what happens when one of them does not respond.
+//! [`Session`]: requests to the replicas at `--address` and those learned from them, and what happens when one of them
+//! does not respond.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use reqwest::{Method, header};
+use quilt_agent::replicas::{FRESH, Replica, Replicas, Unreachable};
+use reqwest::{Method, StatusCode, header};
 use serde_json::Value;
 
 use crate::cli::client::{Connection, is_quilt_route, response_error};
 use crate::exit::{self, Failure};
+pub(crate) use crate::http::Limit;
 use crate::{http, output};
 
 /// Pauses between attempts while no replica responds.
@@ -16,17 +20,8 @@ const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The longest that a request waits until the limits of its user allow it again.
 const LIMITED_MAX: Duration = Duration::from_secs(120);
-
-/// What `--timeout` limits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Limit {
-    /// The whole request.
-    Total,
-    /// The time without any data.
-    Idle,
-    /// The time until the response begins.
-    Begin,
-}
+/// Its response is the view of the replica that is asked, which need not be ready.
+const STATUS: &str = "/api/admin/status";
 
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'a> {
@@ -47,10 +42,8 @@ impl<'a> Request<'a> {
 pub(crate) struct Session {
     connection: Connection,
     ca_pem: Option<String>,
-    http: reqwest::Client,
+    replicas: Replicas,
     limit: Limit,
-    /// The address that responded last. The next request begins there.
-    current: Cell<usize>,
     /// Whether [`Session::persistently`] waits for a replica.
     persists: Cell<bool>,
     pause: Cell<Duration>,
@@ -62,18 +55,19 @@ struct Budget {
     remaining: u64,
     /// In seconds since the Unix epoch.
     resets_at: i64,
-    /// With a refusal.
+    /// With a refusal because of the limit.
     retry_after: Option<Duration>,
 }
 
 impl Budget {
     fn of(response: &reqwest::Response) -> Option<Self> {
         let number = |name: &str| response.headers().get(name)?.to_str().ok()?.parse::<u64>().ok();
+        let is_limited = response.status() == StatusCode::TOO_MANY_REQUESTS;
         Some(Self {
             limit: number("x-ratelimit-limit")?,
             remaining: number("x-ratelimit-remaining")?,
             resets_at: number("x-ratelimit-reset")?.try_into().ok()?,
-            retry_after: number("retry-after").map(Duration::from_secs),
+            retry_after: number("retry-after").filter(|_| is_limited).map(Duration::from_secs),
         })
     }
 
@@ -90,17 +84,21 @@ impl Budget {
 impl Session {
     pub(crate) fn open(connection: &Connection, limit: Limit) -> anyhow::Result<Self> {
         let ca_pem = connection.ca.as_ref().map(|path| crate::tls::files::read(path)).transpose().context("--ca")?;
-        let client = match limit {
-            Limit::Total => http::client(ca_pem.as_deref(), connection.timeout),
-            Limit::Idle => http::download_client(ca_pem.as_deref(), connection.timeout),
-            Limit::Begin => http::watch_client(ca_pem.as_deref(), connection.timeout),
-        };
+        let Connection { address, timeout, discovery, .. } = connection;
+        let client = http::replicas_client(ca_pem.as_deref(), address, limit, *timeout);
         let http = match &connection.ca {
             Some(file) => client.with_context(|| format!("--ca '{}'", file.display()))?,
             None => client?,
         };
-        let (current, persists, pause) = (Cell::new(0), Cell::new(false), Cell::new(Duration::ZERO));
-        Ok(Self { connection: connection.clone(), ca_pem, http, limit, current, persists, pause })
+        let discovery = discovery.discovery(address, ca_pem.as_deref().unwrap_or_default());
+        let replicas = Replicas::new(address.clone(), http, discovery, *timeout);
+        let (persists, pause) = (Cell::new(false), Cell::new(Duration::ZERO));
+        Ok(Self { connection: connection.clone(), ca_pem, replicas, limit, persists, pause })
+    }
+
+    /// The URLs of the replicas: the given ones, and those learned so far.
+    pub(crate) fn urls(&self) -> Vec<String> {
+        self.replicas.urls()
     }
 
     /// Sends one request and returns the JSON of the response.
@@ -134,14 +132,12 @@ impl Session {
             if pause == RETRY_MIN {
                 output::note(&format!("{}; trying again until a replica answers", exit::first_line(&error)));
             }
-            // This replica may be cut off from the others.
-            self.current.set((self.current.get() + 1) % self.connection.address.len().max(1));
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(RETRY_MAX);
         }
     }
 
-    /// Sends one request to the first replica that is reachable, and once more when the limits of this user allow it
+    /// Sends one request to the first replica that can serve it, and once more when the limits of this user allow it
     /// again. A response with an error status is an error.
     pub(crate) async fn send(&self, request: &Request<'_>) -> anyhow::Result<reqwest::Response> {
         let mut waited = Duration::ZERO;
@@ -172,39 +168,68 @@ impl Session {
         let Request { method, path, body, accept } = *request;
         let key = self.connection.key(path)?;
         // By this key a replica recognizes a request that another one has executed, so it can be sent again.
-        let repeatable = (*method == Method::POST && is_quilt_route(path)).then(|| uuid::Uuid::new_v4().to_string());
-        let mut last = None;
-        let addresses = &self.connection.address;
-        for step in 0..addresses.len() {
-            let at = (self.current.get() + step) % addresses.len();
-            let address = &addresses[at];
-            let mut sent = self.http.request(method.clone(), format!("{address}{path}")).header(header::ACCEPT, accept);
+        let id = (*method == Method::POST && is_quilt_route(path)).then(|| uuid::Uuid::new_v4().to_string());
+        let is_repeatable = *method == Method::GET || id.is_some();
+        let mut tried = Vec::new();
+        // The outcome if no other replica does better. A response says more than the lack of one.
+        let (mut refusal, mut failure) = (None, None);
+        loop {
+            let replica = match Box::pin(self.choose(path, &tried)).await {
+                Ok(replica) => replica,
+                Err(unreachable) => {
+                    return refusal.ok_or_else(|| failure.unwrap_or_else(|| self.explain(&unreachable)));
+                }
+            };
+            let address = &replica.url;
+            let mut sent = self.replicas.http().request(method.clone(), format!("{address}{path}"));
+            sent = sent.header(header::ACCEPT, accept);
             if let Some(key) = &key {
                 sent = sent.bearer_auth(key);
             }
-            if let Some(repeatable) = &repeatable {
-                sent = sent.header("idempotency-key", repeatable);
+            if let Some(id) = &id {
+                sent = sent.header("idempotency-key", id);
             }
             if let Some(body) = body {
                 sent = sent.json(body);
             }
+            let outcome = tokio::select! {
+                biased;
+                outcome = self.begin(sent.send()) => outcome,
+                () = Box::pin(self.replicas.supervise(&replica)), if is_repeatable && !path.starts_with(STATUS) => None,
+            };
             let unreachable = |error: &reqwest::Error| http::unreachable(address, self.ca_pem.as_deref(), error);
-            match self.begin(sent.send()).await {
-                None => last = Some(http::too_slow(address)),
-                Some(Ok(response)) => {
-                    if response.status().is_success() {
-                        self.current.set(at);
-                    }
-                    return Ok(response);
-                }
+            match outcome {
+                Some(Ok(response)) if is_for_another_replica(&response, is_repeatable) => refusal = Some(response),
+                Some(Ok(response)) => return Ok(response),
+                Some(Err(error)) if is_repeatable || error.is_connect() => failure = Some(unreachable(&error)),
+                None if is_repeatable => failure = Some(http::too_slow(address)),
                 // A write that may have been sent is not repeated: it may have taken effect.
-                Some(Err(error)) if *method != Method::GET && repeatable.is_none() && !error.is_connect() => {
-                    return Err(unreachable(&error));
-                }
-                Some(Err(error)) => last = Some(unreachable(&error)),
+                Some(Err(error)) => return Err(unreachable(&error)),
+                None => return Err(http::too_slow(address)),
             }
+            replica.mark_failed("a request has failed");
+            tried.push(replica);
         }
-        Err(last.context("--address is empty")?)
+    }
+
+    async fn choose(&self, path: &str, tried: &[Arc<Replica>]) -> Result<Arc<Replica>, Unreachable> {
+        if !path.starts_with(STATUS) {
+            return self.replicas.choose(tried, FRESH).await;
+        }
+        let replica = self.replicas.choose_given_first(tried).await?;
+        if !replica.is_given && !self.persists.get() {
+            output::note(&format!("warning: no replica of --address responds; asking '{}'", replica.url));
+        }
+        Ok(replica)
+    }
+
+    /// Why no replica responds, told for the last one that the user has named.
+    fn explain(&self, unreachable: &Unreachable) -> anyhow::Error {
+        let place = |replica: &Replica| self.connection.address.iter().position(|address| *address == replica.url);
+        match unreachable.iter().max_by_key(|(replica, _)| place(replica)) {
+            Some((replica, error)) => http::unreachable(&replica.url, self.ca_pem.as_deref(), error),
+            None => anyhow::anyhow!("--address is empty"),
+        }
     }
 
     /// `None` if the response does not begin in time. The client of [`Limit::Begin`] has no other limit.
@@ -213,6 +238,16 @@ impl Session {
             Limit::Begin => tokio::time::timeout(self.connection.timeout, response).await.ok(),
             Limit::Total | Limit::Idle => Some(response.await),
         }
+    }
+}
+
+/// Whether a request with this response is sent to the next replica. A 503 of a replica means that nothing was applied.
+/// One of a load balancer, which has no `audit-id`, does not.
+fn is_for_another_replica(response: &reqwest::Response, is_repeatable: bool) -> bool {
+    match response.status() {
+        StatusCode::SERVICE_UNAVAILABLE => is_repeatable || response.headers().contains_key("audit-id"),
+        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => is_repeatable,
+        _ => false,
     }
 }
 
@@ -225,16 +260,4 @@ async fn json(response: reqwest::Response) -> anyhow::Result<Value> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A follower slows down only when its limit runs out, and then reaches the end of the window.
-    #[test]
-    fn requests_are_spread_over_the_rest_of_the_window() {
-        let now = jiff::Timestamp::from_second(1_000).expect("a time");
-        let pause = |remaining, resets_at| {
-            Budget { limit: 100, remaining, resets_at, retry_after: None }.pause(now).as_millis()
-        };
-        assert_eq!([pause(99, 1_060), pause(50, 1_030), pause(1, 1_030), pause(10, 990)], [0, 600, 5_000, 0]);
-    }
-}
+mod tests;

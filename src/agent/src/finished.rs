@@ -1,0 +1,67 @@
+//! [`Finished`]: the last reports of pods that ran to their end on this node and were then deleted. A control plane that
+//! is restored from a backup believes that they still run, and without these the agent would start them again.
+
+use std::io;
+use std::path::PathBuf;
+
+use serde_json::Value;
+use tracing::warn;
+
+use crate::durable;
+
+/// How many are kept at least. The oldest are deleted when there are a tenth more.
+const KEPT: usize = 1000;
+
+/// A directory with a file for each pod, named by its uid.
+#[derive(Debug)]
+pub(crate) struct Finished(pub(crate) PathBuf);
+
+impl Finished {
+    fn file(&self, uid: &str) -> PathBuf {
+        self.0.join(format!("{uid}.json"))
+    }
+
+    pub(crate) fn find(&self, uid: &str) -> Option<Value> {
+        serde_json::from_slice(&std::fs::read(self.file(uid)).ok()?).ok()
+    }
+
+    pub(crate) fn store(&self, uid: &str, report: &Value) {
+        let stored = durable::private_directory(&self.0)
+            .and_then(|()| durable::replace_unsynced(&self.file(uid), report.to_string().as_bytes()))
+            .and_then(|()| self.prune());
+        if let Err(error) = stored {
+            warn!(uid, %error, "cannot record that the pod has finished: after a restore it may run again");
+        }
+    }
+
+    fn prune(&self) -> io::Result<()> {
+        let mut files = std::fs::read_dir(&self.0)?.collect::<io::Result<Vec<_>>>()?;
+        if files.len() <= KEPT + KEPT / 10 {
+            return Ok(());
+        }
+        files.sort_by_cached_key(|file| file.metadata().and_then(|metadata| metadata.modified()).ok());
+        files[..files.len() - KEPT].iter().try_for_each(|file| durable::remove_optional(&file.path()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_oldest_reports_are_deleted() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let finished = Finished(directory.path().to_owned());
+        for number in 0..KEPT + KEPT / 10 {
+            let file = std::fs::File::create(finished.file(&number.to_string())).expect("a file");
+            file.set_modified(SystemTime::UNIX_EPOCH).expect("a time");
+        }
+        finished.store("new", &json!({"state": "stopped"}));
+        assert_eq!(std::fs::read_dir(directory.path()).expect("reads").count(), KEPT);
+        assert_eq!((finished.find("new"), finished.find("other")), (Some(json!({"state": "stopped"})), None));
+    }
+}

@@ -1,0 +1,91 @@
+//! [`Members`]: the addresses that a client has learned from the control plane, and the file that keeps them.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::durable;
+
+/// In responses to `/readyz`: `1=10.0.0.1:6443,2=,3=10.0.0.3:6443`. A member that is down has no address.
+pub(super) const HEADER: &str = "x-quilt-replicas";
+/// Far more than a control plane has. It limits what a broken server can make a client try.
+const MEMBERS_MAX: usize = 32;
+
+/// By replica ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Members(BTreeMap<u64, SocketAddr>);
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    /// The addresses that they were learned from. Others may be those of another control plane.
+    given: Vec<String>,
+    members: Members,
+}
+
+impl Members {
+    /// The members in a header. Those that are down keep their address. `None` if the header is invalid.
+    pub(super) fn updated(&self, header: &str) -> Option<Self> {
+        let mut members = BTreeMap::new();
+        for entry in header.split(',').take(MEMBERS_MAX) {
+            let (id, address) = entry.trim().split_once('=')?;
+            let id = id.parse().ok()?;
+            let address = if address.is_empty() { self.0.get(&id).copied() } else { Some(address.parse().ok()?) };
+            members.extend(address.map(|address| (id, address)));
+        }
+        Some(Self(members))
+    }
+
+    /// In the form of URLs that have been parsed: without the default port.
+    pub(super) fn urls(&self) -> impl Iterator<Item = String> {
+        self.0.values().map(|address| format!("https://{address}").trim_end_matches(":443").to_owned())
+    }
+
+    /// A file that is missing or damaged has no members: they are learned again.
+    pub(super) fn read(file: &Path, given: &[String]) -> Self {
+        let stored = std::fs::read(file).ok().and_then(|bytes| serde_json::from_slice::<Stored>(&bytes).ok());
+        let is_related = |stored: &Stored| stored.given.iter().any(|url| given.contains(url));
+        stored.filter(is_related).map(|stored| stored.members).unwrap_or_default()
+    }
+
+    pub(super) fn write(&self, file: &Path, given: &[String]) -> std::io::Result<()> {
+        file.parent().map_or(Ok(()), durable::private_directory)?;
+        durable::replace(file, &serde_json::to_vec_pretty(&Stored { given: given.to_vec(), members: self.clone() })?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn urls(members: &Members) -> String {
+        members.urls().collect::<Vec<_>>().join(" ")
+    }
+
+    /// A member that is down is remembered, and one that was removed is not.
+    #[test]
+    fn headers_update_the_members() {
+        let first = Members::default().updated("1=10.0.0.1:6443, 2=[fd00::2]:443,3=").expect("valid");
+        assert_eq!(urls(&first), "https://10.0.0.1:6443 https://[fd00::2]");
+        let second = first.updated("1=,3=10.0.0.3:6443").expect("valid");
+        assert_eq!(urls(&second), "https://10.0.0.1:6443 https://10.0.0.3:6443");
+        for invalid in ["", "1", "one=10.0.0.1:6443", "1=10.0.0.1", "1=example.org:443"] {
+            assert_eq!(first.updated(invalid), None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn stored_members_belong_to_the_given_addresses() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("new/replicas.json");
+        let [a, b] = ["https://a", "https://b"].map(str::to_owned);
+        let members = Members::default().updated("1=10.0.0.1:6443").expect("valid");
+        members.write(&file, std::slice::from_ref(&a)).expect("writes");
+        assert_eq!(Members::read(&file, std::slice::from_ref(&b)), Members::default());
+        let both = [b, a];
+        assert_eq!(Members::read(&file, &both), members);
+        std::fs::write(&file, "{").expect("writes");
+        assert_eq!(Members::read(&file, &both), Members::default());
+    }
+}

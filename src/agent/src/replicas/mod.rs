@@ -1,0 +1,341 @@
+//! [`Replicas`]: the replicas of a control plane as a client sees them. The agent, its gateway and the command line
+//! choose their replica here.
+//!
+//! A *probe* is `GET /readyz` without a credential. It tells whether a replica can serve, and its response names the
+//! other replicas. A probe can be sent to several replicas at a time, which a write cannot: so a request goes only to a
+//! replica that has just answered one.
+
+mod members;
+mod race;
+mod replica;
+mod tls;
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use reqwest::Client;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use self::members::Members;
+pub(crate) use self::race::race;
+use self::replica::Health;
+pub use self::replica::Replica;
+pub use self::tls::{http_client, tls_config};
+
+/// How long a replica has to answer before the next one is tried as well.
+pub(crate) const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// The longest wait for a probe, unless the user sets another for the addresses that were given.
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Between the probes of a replica that is in use.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a replica may be silent or not ready before its clients move to one that is ready.
+const GRACE: Duration = Duration::from_secs(1);
+/// For how long the result of a probe can stand for a new one.
+pub const FRESH: Duration = Duration::from_secs(1);
+/// How long [`Replicas::choose_given_first`] waits for the given addresses alone.
+const GIVEN_DELAY: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// Whether a client uses more replicas than those that it was given.
+#[derive(Debug, Clone)]
+pub enum Discovery {
+    Off,
+    /// With the file that keeps them for the next run.
+    On(Option<PathBuf>),
+}
+
+/// Which replicas [`Replicas::refresh`] probes.
+#[derive(Debug, Clone, Copy)]
+pub enum Refresh {
+    All,
+    /// Thousands of agents must not each have a connection to every replica.
+    InUse,
+}
+
+/// The replicas that did not respond to a probe, and why.
+pub type Unreachable = Vec<(Arc<Replica>, reqwest::Error)>;
+
+/// The outcome of probes that found no replica ready.
+#[derive(Debug, Default)]
+pub(crate) struct NoneReady {
+    pub(crate) responded: Vec<Arc<Replica>>,
+    unreachable: Unreachable,
+}
+
+/// Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Replicas {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    given: Vec<String>,
+    discovery: Discovery,
+    timeout: Duration,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// Replaced when the control plane has other CAs.
+    http: Client,
+    members: Members,
+    /// The given ones, then the learned ones.
+    all: Vec<Arc<Replica>>,
+    /// The URL of the one that was chosen last.
+    in_use: Option<String>,
+}
+
+impl State {
+    fn set_members(&mut self, members: Members) {
+        self.all.retain(|replica| replica.is_given || members.urls().any(|url| url == replica.url));
+        for url in members.urls() {
+            if self.all.iter().all(|replica| replica.url != url) {
+                self.all.push(Arc::new(Replica::new(url, false)));
+            }
+        }
+        self.members = members;
+    }
+}
+
+impl Replicas {
+    /// `given` are URLs without a slash at their end, and `timeout` limits their probes.
+    #[must_use]
+    pub fn new(given: Vec<String>, http: Client, discovery: Discovery, timeout: Duration) -> Self {
+        let all = given.iter().map(|url| Arc::new(Replica::new(url.clone(), true))).collect();
+        let mut state = State { http, members: Members::default(), all, in_use: None };
+        if let Discovery::On(Some(file)) = &discovery {
+            state.set_members(Members::read(file, &given));
+        }
+        Self { inner: Arc::new(Inner { given, discovery, timeout, state: Mutex::new(state) }) }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.inner.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[must_use]
+    pub fn given(&self) -> &[String] {
+        &self.inner.given
+    }
+
+    /// The URLs of the given replicas, then those of the learned ones.
+    #[must_use]
+    pub fn urls(&self) -> Vec<String> {
+        self.state().all.iter().map(|replica| replica.url.clone()).collect()
+    }
+
+    #[must_use]
+    pub fn http(&self) -> Client {
+        self.state().http.clone()
+    }
+
+    /// Sends further requests with another client.
+    pub fn trust(&self, http: Client) {
+        self.state().http = http;
+    }
+
+    /// All but those in `except`. The one in use is first, and those that have failed are last.
+    pub(crate) fn by_preference(&self, except: &[Arc<Replica>]) -> Vec<Arc<Replica>> {
+        let state = self.state();
+        let mut all = state.all.clone();
+        all.retain(|replica| except.iter().all(|other| other.url != replica.url));
+        // Cached, because the health may change meanwhile.
+        all.sort_by_cached_key(|one| (one.health() == Health::Failed, state.in_use.as_ref() != Some(&one.url)));
+        all
+    }
+
+    /// A replica that is not in `tried`: one that was ready at most `max_age` ago, or else one that responds at all.
+    ///
+    /// # Errors
+    /// None responds. The list is empty if all were tried.
+    pub async fn choose(&self, tried: &[Arc<Replica>], max_age: Duration) -> Result<Arc<Replica>, Unreachable> {
+        self.choose_among(self.by_preference(tried), max_age).await
+    }
+
+    /// Like [`Replicas::choose`], but a learned replica only if no given one responds: for questions about the replica
+    /// itself.
+    ///
+    /// # Errors
+    /// None responds. The list is empty if all were tried.
+    pub async fn choose_given_first(&self, tried: &[Arc<Replica>]) -> Result<Arc<Replica>, Unreachable> {
+        let (given, learned) = self.by_preference(tried).into_iter().partition(|replica| replica.is_given);
+        let unreachable = Mutex::new(Vec::new());
+        let attempt = async |group| {
+            let chosen = self.choose_among(group, FRESH).await;
+            chosen.map_err(|more| unreachable.lock().unwrap_or_else(PoisonError::into_inner).extend(more)).ok()
+        };
+        let chosen = race(vec![attempt(given), attempt(learned)], GIVEN_DELAY).await;
+        chosen.ok_or_else(|| unreachable.into_inner().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    async fn choose_among(&self, among: Vec<Arc<Replica>>, max_age: Duration) -> Result<Arc<Replica>, Unreachable> {
+        let chosen = self.open_ready(among, max_age, |replica| std::future::ready(Some(replica))).await;
+        chosen.or_else(|NoneReady { responded, unreachable }| responded.into_iter().next().ok_or(unreachable))
+    }
+
+    /// The first result of `open` for a replica that is ready. That replica is the one in use from then on.
+    pub(crate) async fn open_ready<T, F: Future<Output = Option<T>>>(
+        &self,
+        among: Vec<Arc<Replica>>,
+        max_age: Duration,
+        open: impl Fn(Arc<Replica>) -> F,
+    ) -> Result<T, NoneReady> {
+        let (outcome, responded) = (Mutex::new(NoneReady::default()), Notify::new());
+        let mut attempts = Vec::new();
+        for replica in among {
+            let (outcome, responded, open) = (&outcome, &responded, &open);
+            attempts.push(async move {
+                let is_fresh = matches!(replica.health(), Health::Ready(at) if at.elapsed() < max_age);
+                match if is_fresh { Ok(true) } else { self.probe(&replica).await } {
+                    Ok(true) => {
+                        let opened = open(Arc::clone(&replica)).await?;
+                        self.prefer(&replica);
+                        return Some(opened);
+                    }
+                    Ok(false) => {
+                        outcome.lock().unwrap_or_else(PoisonError::into_inner).responded.push(replica);
+                        responded.notify_one();
+                    }
+                    Err(error) => {
+                        outcome.lock().unwrap_or_else(PoisonError::into_inner).unreachable.push((replica, error));
+                    }
+                }
+                None
+            });
+        }
+        let opened = tokio::select! {
+            biased;
+            opened = race(attempts, ATTEMPT_DELAY) => opened,
+            // Without a majority the others may all hang, and the one that responds can at least say so.
+            () = async { responded.notified().await; sleep(GRACE).await; } => None,
+        };
+        opened.ok_or_else(|| outcome.into_inner().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn prefer(&self, replica: &Replica) {
+        let before = self.state().in_use.replace(replica.url.clone());
+        if let Some(before) = before.filter(|before| *before != replica.url) {
+            info!(from = %before, to = %replica.url, "using another replica");
+        }
+    }
+
+    /// Whether a replica is ready. Something in front of it that does not pass `/readyz` on leaves that to the requests.
+    async fn probe(&self, replica: &Replica) -> Result<bool, reqwest::Error> {
+        let timeout = if replica.is_given { self.inner.timeout } else { self.inner.timeout.min(PROBE_TIMEOUT) };
+        let response = self.http().get(format!("{}/readyz", replica.url)).timeout(timeout).send().await;
+        let mut response = response.inspect_err(|error| replica.mark_failed(&root_cause(error)))?;
+        // Only a response that was read leaves its connection to the next request.
+        let body = response.chunk().await.ok().flatten().unwrap_or_default();
+        if response.status().is_server_error() {
+            let body = String::from_utf8_lossy(&body);
+            let check = body.lines().find_map(|line| line.strip_prefix("[-]"));
+            replica.mark_failed(&check.map_or_else(|| format!("HTTP status {}", response.status()), str::to_owned));
+            return Ok(false);
+        }
+        replica.mark_ready();
+        // Only TLS shows that the addresses come from the control plane.
+        if let Some(header) = response.headers().get(members::HEADER).filter(|_| response.url().scheme() == "https") {
+            self.learn(header.to_str().unwrap_or_default());
+        }
+        Ok(true)
+    }
+
+    fn learn(&self, header: &str) {
+        let Discovery::On(file) = &self.inner.discovery else { return };
+        let mut state = self.state();
+        let Some(members) = state.members.updated(header).filter(|members| *members != state.members) else { return };
+        let knew_more = state.all.len() > self.given().len();
+        state.set_members(members.clone());
+        let knows_more = state.all.len() > self.given().len();
+        drop(state);
+        info!(replicas = %members.urls().collect::<Vec<_>>().join(","), "learned the replicas");
+        if let Some(file) = file.as_ref().filter(|_| knew_more || knows_more)
+            && let Err(error) = members.write(file, self.given())
+        {
+            warn!(file = %file.display(), %error, "cannot store the replicas: the next start knows only the given ones");
+        }
+    }
+
+    /// Keeps the list of replicas up to date, and never completes. It asks more often at first, when replicas may still
+    /// be starting.
+    pub async fn refresh(&self, which: Refresh) {
+        let mut pause = PROBE_INTERVAL;
+        loop {
+            match which {
+                Refresh::InUse => drop(self.choose(&[], Duration::ZERO).await),
+                Refresh::All => {
+                    let all = self.by_preference(&[]);
+                    futures::future::join_all(all.iter().map(|replica| self.probe(replica))).await;
+                }
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(REFRESH_INTERVAL_MAX);
+        }
+    }
+
+    /// Completes when a replica that is in use has hung or not been ready for a second, and another one is ready.
+    pub async fn supervise(&self, replica: &Arc<Replica>) {
+        let probe = async {
+            let _turn = replica.prober.lock().await;
+            loop {
+                sleep(PROBE_INTERVAL).await;
+                tokio::select! {
+                    biased;
+                    () = self.wait_until_ready(replica) => {}
+                    () = self.find_replacement(replica) => break,
+                }
+            }
+            replica.mark_failed("it does not respond");
+            replica.lost.notify_waiters();
+        };
+        tokio::select! {
+            biased;
+            () = replica.lost.notified() => {}
+            () = probe => {}
+        }
+    }
+
+    /// Like [`Replicas::supervise`], but probes only once other requests have failed there or gone elsewhere.
+    pub(crate) async fn supervise_if_suspect(&self, replica: &Arc<Replica>) {
+        while replica.health() != Health::Failed && self.state().in_use.as_ref() == Some(&replica.url) {
+            sleep(PROBE_INTERVAL).await;
+        }
+        self.supervise(replica).await;
+    }
+
+    async fn wait_until_ready(&self, replica: &Replica) {
+        while !self.probe(replica).await.unwrap_or(false) {
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    /// The other replica is probed anew, so that a pause of this host or of its network moves nothing.
+    async fn find_replacement(&self, replica: &Arc<Replica>) {
+        loop {
+            let received = replica.received();
+            sleep(GRACE).await;
+            if replica.health() == Health::Failed || replica.received() == received {
+                let others = self.by_preference(std::slice::from_ref(replica));
+                if self.open_ready(others, Duration::ZERO, |_| std::future::ready(Some(()))).await.is_ok() {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// The innermost cause. The text of reqwest itself is only "error sending request".
+pub(crate) fn root_cause(error: &reqwest::Error) -> String {
+    let mut text = if error.is_timeout() { "timeout".to_owned() } else { error.to_string() };
+    let mut source = std::error::Error::source(error);
+    while let Some(cause) = source {
+        text = cause.to_string();
+        source = cause.source();
+    }
+    text
+}

@@ -1,0 +1,101 @@
+//! How clients verify replicas. A learned IP address need not be in a certificate, which may have host names only. There
+//! a client accepts the name that every replica has, as the clients in Pods do.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use reqwest::{Client, Url};
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+
+use crate::error::AgentError;
+
+const COMMON_NAME: &str = "kubernetes.default.svc";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pings detect a frozen replica long before the timeout of a long poll.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Trusts only `authority`. The hosts of the URLs in `given` must be in their certificates.
+///
+/// # Errors
+/// A certificate is invalid, or there is none.
+pub fn tls_config(authority: &[CertificateDer<'static>], given: &[String]) -> Result<ClientConfig, Error> {
+    let mut roots = RootCertStore::empty();
+    for certificate in authority {
+        roots.add(certificate.clone())?;
+    }
+    let inner =
+        WebPkiServerVerifier::builder(Arc::new(roots)).build().map_err(|error| Error::General(error.to_string()))?;
+    let host = |url: &String| {
+        let host = Url::parse(url).ok()?.host_str()?.trim_matches(['[', ']']).to_owned();
+        ServerName::try_from(host).ok()
+    };
+    let verifier = Arc::new(Verifier { inner, given: given.iter().filter_map(host).collect() });
+    Ok(ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+}
+
+/// A client for a program that keeps running, with the trust of [`tls_config`]. It ignores HTTP proxies.
+///
+/// # Errors
+/// A certificate is invalid, or there is none.
+pub fn http_client(authority: &[CertificateDer<'static>], given: &[String]) -> Result<Client, AgentError> {
+    let mut config = tls_config(authority, given).map_err(|error| AgentError::Tls(error.to_string()))?;
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Client::builder()
+        .use_preconfigured_tls(config)
+        .no_proxy()
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .http2_keep_alive_timeout(PING_TIMEOUT)
+        .redirect(reqwest::redirect::Policy::none())
+        .build()
+        .map_err(|error| AgentError::Tls(error.to_string()))
+}
+
+#[derive(Debug)]
+struct Verifier {
+    inner: Arc<WebPkiServerVerifier>,
+    given: Vec<ServerName<'static>>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verify = |name: &ServerName<'_>| self.inner.verify_server_cert(leaf, intermediates, name, ocsp, now);
+        verify(name).or_else(|error| match ServerName::try_from(COMMON_NAME) {
+            Ok(common) if !self.given.contains(&name.to_owned()) => verify(&common).map_err(|_| error),
+            _ => Err(error),
+        })
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
+}

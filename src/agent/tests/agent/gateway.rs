@@ -1,0 +1,104 @@
+//! The gateway alone, as `quiltd proxy` runs it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_agent::gateway::Gateway;
+use quilt_agent::replicas::{Discovery, PROBE_TIMEOUT, Replicas, http_client, tls_config};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use crate::support::{FakeControlPlane, Fault, LIMIT};
+
+/// A gateway that is given the first replica, and learns the others.
+async fn start(plane: &FakeControlPlane, idle_timeout: Option<Duration>) -> (SocketAddr, JoinHandle<()>) {
+    let members = plane.servers.iter().enumerate().map(|(id, server)| format!("{id}={}", server.address));
+    plane.change(|state| state.replicas = Some(members.collect::<Vec<_>>().join(",")));
+    let http = http_client(std::slice::from_ref(plane.authority.der()), &[]).expect("a client");
+    let given = vec![format!("https://{}", plane.servers[0].address)];
+    let replicas = Replicas::new(given, http, Discovery::On(None), PROBE_TIMEOUT);
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let address = listener.local_addr().expect("bound");
+    (address, tokio::spawn(Gateway { listener, replicas, name: "test".to_owned(), idle_timeout }.serve()))
+}
+
+/// A connection through the gateway, and the number of its replica.
+async fn connect(plane: &FakeControlPlane, gateway: SocketAddr) -> (TlsStream<TcpStream>, usize) {
+    let config = tls_config(std::slice::from_ref(plane.authority.der()), &[]).expect("a configuration");
+    let stream = TcpStream::connect(gateway).await.expect("connects");
+    let mut stream = TlsConnector::from(Arc::new(config)).connect(gateway.ip().into(), stream).await.expect("TLS");
+    let replica = ask(plane, &mut stream).await;
+    (stream, replica)
+}
+
+/// Sends a request, and returns the number of the replica that has answered it.
+async fn ask(plane: &FakeControlPlane, stream: &mut TlsStream<TcpStream>) -> usize {
+    stream.write_all(b"GET /api HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("sends");
+    while timeout(LIMIT, stream.read_u8()).await.expect("in time").expect("a response") != b'}' {}
+    plane.state(|state| state.requests.last().expect("received").0)
+}
+
+/// The connection to a replica that dies, hangs or is not ready is closed, and the next one leads to another replica.
+#[tokio::test]
+async fn clients_are_moved_away_from_a_failed_replica() {
+    for fault in [None, Some(Fault::Silent), Some(Fault::Status(500))] {
+        let plane = FakeControlPlane::start(2).await;
+        let (gateway, _task) = start(&plane, None).await;
+        let (mut stream, replica) = connect(&plane, gateway).await;
+        assert_eq!(replica, 0);
+        match fault {
+            Some(fault) => plane.servers[0].set(fault),
+            None => plane.servers[0].kill(),
+        }
+        timeout(LIMIT, stream.read_u8()).await.expect("it is closed").expect_err("without data");
+        assert_eq!(connect(&plane, gateway).await.1, 1, "{fault:?}");
+    }
+}
+
+/// A new connection does not wait until the gateway has found out that its replica hangs.
+#[tokio::test]
+async fn a_replica_that_only_accepts_is_skipped() {
+    let plane = FakeControlPlane::start(2).await;
+    let (gateway, _task) = start(&plane, None).await;
+    drop(connect(&plane, gateway).await);
+    plane.servers[0].set(Fault::Silent);
+    assert_eq!(connect(&plane, gateway).await.1, 1);
+}
+
+/// If no replica is ready, clients get the answer of one that responds.
+#[tokio::test]
+async fn without_a_ready_replica_any_is_used() {
+    let plane = FakeControlPlane::start(2).await;
+    let (gateway, _task) = start(&plane, None).await;
+    drop(connect(&plane, gateway).await);
+    plane.servers[0].kill();
+    plane.servers[1].set(Fault::Status(503));
+    assert_eq!(connect(&plane, gateway).await.1, 1);
+}
+
+/// A silent connection keeps the gateway running for longer than its idle timeout.
+#[tokio::test]
+async fn the_gateway_ends_when_it_is_idle() {
+    let plane = FakeControlPlane::start(1).await;
+    let (gateway, task) = start(&plane, Some(Duration::from_secs(1))).await;
+    let (mut stream, _) = connect(&plane, gateway).await;
+    plane.until("the probes of two seconds", |state| (state.probes > 4).then_some(())).await;
+    assert_eq!(ask(&plane, &mut stream).await, 0);
+    drop(stream);
+    timeout(LIMIT, task).await.expect("it ends").expect("no panic");
+}
+
+#[tokio::test]
+async fn a_request_without_tls_reaches_no_replica() {
+    let plane = FakeControlPlane::start(1).await;
+    let (gateway, _task) = start(&plane, None).await;
+    let client = reqwest::Client::builder().no_proxy().build().expect("a client");
+    let response = client.post(format!("http://{gateway}/api")).body("{}").send().await.expect("a response");
+    assert_eq!((response.status().as_u16(), response.headers()["x-quilt-gateway"].as_bytes()), (400, &b"test"[..]));
+    assert!(plane.state(|state| state.requests.is_empty()));
+}
