@@ -1,9 +1,13 @@
-//! Compiles the definition of the key-value API, without `protoc`, and keeps the names of functions of release builds.
+//! Compiles the definition of the key-value API, without `protoc`, records the commit, and keeps the names of functions
+//! of release builds.
 
 use std::env;
+use std::path::Path;
+use std::process::Command;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     keep_function_names();
+    println!("cargo:rustc-env=QUILTD_COMMIT={}", commit().as_deref().unwrap_or("unknown"));
     println!("cargo:rerun-if-changed=../../proto/proto/kv.proto");
     let files = protox::compile(["../../proto/proto/kv.proto"], ["../../proto/proto"])?;
     tonic_prost_build::configure()
@@ -12,6 +16,26 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .codec_path("crate::kv::codec::SmallCodec")
         .compile_fds(files)?;
     Ok(())
+}
+
+/// The commit that is checked out. Sources without a repository can name theirs in `QUILTD_COMMIT`.
+fn commit() -> Option<String> {
+    println!("cargo:rerun-if-env-changed=QUILTD_COMMIT");
+    if let Some(given) = env::var_os("QUILTD_COMMIT") {
+        return given.into_string().ok();
+    }
+    // It grows with every commit and checkout.
+    if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]).filter(|log| Path::new(log).exists()) {
+        println!("cargo:rerun-if-changed={log}");
+    }
+    // Sources that were unpacked inside another repository do not have its commit.
+    git(&["ls-files", "--error-unmatch", "build.rs"])?;
+    git(&["rev-parse", "--short=7", "HEAD"])
+}
+
+fn git(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(arguments).output().ok().filter(|output| output.status.success())?;
+    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// Release builds have no symbols. Their addresses in profiles and backtraces can be looked up in this map.

@@ -30,6 +30,9 @@ mod tls;
 use clap::Parser;
 use std::process::ExitCode;
 
+/// The release and the commit that it was built from.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+", env!("QUILTD_COMMIT"));
+
 /// All memory, also that of C and C++ libraries (decision 33).
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

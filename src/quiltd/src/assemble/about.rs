@@ -16,6 +16,7 @@ pub(super) async fn run(api: Arc<Api>, data_dir: std::path::PathBuf, stop: impl 
     loop {
         let about = json!({
             "version": env!("CARGO_PKG_VERSION"),
+            "commit": env!("QUILTD_COMMIT"),
             "disk_free_percent": disk_free_percent(&data_dir),
             "certificates": certificates::of(&data_dir),
             "audit_alarm": api.options.audit.as_ref().and_then(|audit| audit.alarm()),

@@ -44,7 +44,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 /// Highly available control plane for container hosts, with the Kubernetes API and the Quilt API.
 #[derive(Debug, Parser)]
-#[command(name = "quiltd", version, max_term_width = 110, after_help = AFTER_HELP)]
+#[command(name = "quiltd", version = crate::VERSION, max_term_width = 110, after_help = AFTER_HELP)]
 pub(crate) struct Cli {
     /// Log levels, in RUST_LOG syntax.
     #[arg(

@@ -3,7 +3,7 @@
 use crate::cli::format::Output;
 use crate::output;
 
-/// Print the version of this binary, and the Kubernetes version that it reports to clients.
+/// Print the version and the commit of this binary, and the Kubernetes version that it reports to clients.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  quiltd version\n  quiltd version -o jsonpath={.kubernetes}")]
 pub(crate) struct Version {
@@ -15,8 +15,10 @@ impl Version {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let quiltd = env!("CARGO_PKG_VERSION");
         let kubernetes = concat!("v1.36.0+quilt.", env!("CARGO_PKG_VERSION"));
-        self.output.show(&serde_json::json!({ "quiltd": quiltd, "kubernetes": kubernetes }), |_| {
-            output::line(&format!("quiltd {quiltd}"));
+        let versions =
+            serde_json::json!({ "quiltd": quiltd, "commit": env!("QUILTD_COMMIT"), "kubernetes": kubernetes });
+        self.output.show(&versions, |_| {
+            output::line(&format!("quiltd {}", crate::VERSION));
             output::line(&format!("kubernetes {kubernetes}"));
         })
     }
