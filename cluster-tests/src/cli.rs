@@ -20,9 +20,14 @@ pub struct Cli {
 impl Cli {
     /// With the admin key.
     pub fn of(cluster: &Cluster, replica: u16) -> Result<Self> {
-        let ca = cluster.manifest().ca.clone();
-        let key = Path::new(&ca).with_file_name("admin.key").display().to_string();
-        Ok(Self { address: cluster.replica(replica)?.api.clone(), ca, key })
+        Ok(Self::at(&cluster.replica(replica)?.api, Path::new(&cluster.manifest().ca)))
+    }
+
+    /// With the admin key that is beside the CA certificate.
+    #[must_use]
+    pub fn at(address: &str, ca: &Path) -> Self {
+        let key = ca.with_file_name("admin.key").display().to_string();
+        Self { address: address.to_owned(), ca: ca.display().to_string(), key }
     }
 
     /// The same with the key in another file.

@@ -22,6 +22,7 @@ mod state_machine;
 
 // Read and watch: the applied state, linearizable reads, and the events of every change.
 mod applied;
+mod contact;
 mod hub;
 mod read;
 mod recent;
@@ -81,6 +82,7 @@ pub(crate) mod peer {
 
 pub use admin::Admin;
 pub use cluster_runners::{ClusterRunner, ClusterRunners, NotRunning, RunRequests, RunnerError, RunnerInbox};
+pub use contact::{CONTACT_TIMEOUT, Contact};
 pub use error::{AdminError, AskError, OpenError, ProposeError, ReadError, SilentVoter, UnsafeChange, WatchError};
 pub use feature_level::refusal as feature_level_refusal;
 pub use hub::{Batch, EventStream};

@@ -7,6 +7,7 @@ use quilt_proto::ReplicaId;
 use quilt_state::Horizon;
 
 use crate::clock::{micros, millis};
+use crate::contact::Contact;
 use crate::leadership::Leadership;
 use crate::rebuild::Repaired;
 use crate::scan::Scanned;
@@ -78,8 +79,9 @@ pub struct Status {
     /// The leadership as published to the layers above.
     pub leadership: Leadership,
     pub term: u64,
-    /// The current leader, as far as this replica knows.
+    /// The current leader, if this replica has contact with it.
     pub leader: Option<ReplicaId>,
+    pub contact: Contact,
     /// Whether this replica has caught up once since it started, and serves reads.
     pub ready: bool,
     /// The last index of the local log.
@@ -109,9 +111,10 @@ pub struct Status {
     pub members: Vec<Member>,
     /// Whether a membership change is under way.
     pub membership_changing: bool,
-    /// How many more voters may fail before writes stop. The leader counts the voters that answer it; other replicas
-    /// count all.
+    /// How many more voters may fail before writes stop. Only voters that answer this replica count.
     pub failures_tolerated: u64,
+    /// The voters that do not answer this replica.
+    pub silent_voters: Vec<ReplicaId>,
     /// Load of this replica.
     pub load: Load,
     /// Result of the last complete scan of the state; `None` before the first.
@@ -247,6 +250,18 @@ pub(crate) fn alive(metrics: &Metrics, peers: &Peers, id: u64) -> bool {
     id == metrics.id || answered() && peers.is_connected(id)
 }
 
+/// The voters that do not answer the heartbeats of this replica, or its pings if it does not lead.
+pub(crate) fn silent_voters(metrics: &Metrics, peers: &Peers) -> Vec<u64> {
+    let answers = |id: u64| match metrics.state {
+        ServerState::Leader => alive(metrics, peers, id),
+        _ => {
+            id == metrics.id
+                || peers.is_connected(id) && peers.silent_for(id).is_some_and(|time| time <= REPORTS_WITHIN)
+        }
+    };
+    metrics.membership_config.voter_ids().filter(|id| !answers(*id)).collect()
+}
+
 /// Whether a member has answered a message that the leader sent after `since`; the leader itself always has.
 pub(crate) fn has_answered_since(metrics: &Metrics, id: u64, since: Instant) -> bool {
     let answered = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref());
@@ -260,7 +275,7 @@ pub(crate) fn members(
     report: impl Fn(u64) -> Option<PeerReport>,
 ) -> (Vec<Member>, u64) {
     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-    let leads = metrics.state == ServerState::Leader;
+    let silent = silent_voters(metrics, peers);
     let last = metrics.last_log_index;
     let members: Vec<Member> = metrics
         .membership_config
@@ -290,7 +305,7 @@ pub(crate) fn members(
     // During a joint change each configuration needs its own majority: the weaker one counts.
     let spare = metrics.membership_config.get_joint_config().iter().map(|config| {
         let quorum = config.len() / 2 + 1;
-        config.iter().filter(|id| !leads || alive(metrics, peers, **id)).count().saturating_sub(quorum)
+        config.iter().filter(|id| !silent.contains(id)).count().saturating_sub(quorum)
     });
     let spare = u64::try_from(spare.min().unwrap_or(0)).unwrap_or(0);
     (members, spare)
@@ -340,7 +355,8 @@ mod tests {
         assert!([2, 3].iter().all(|id| last_contact_ms(&metrics, *id).is_some_and(|ms| ms < millis(ALIVE_WITHIN))));
         assert_eq!(members(&metrics, &Peers::default(), |_| None).1, 0);
         metrics.state = ServerState::Follower;
-        assert_eq!(members(&metrics, &Peers::default(), |_| None).1, 1, "other replicas count all voters");
+        assert_eq!(members(&metrics, &Peers::default(), |_| None).1, 0, "on a follower too");
+        assert_eq!(silent_voters(&metrics, &Peers::default()), [2, 3]);
     }
 
     /// A leader that no quorum has answered for a while does not count, not even for itself. The only voter needs no

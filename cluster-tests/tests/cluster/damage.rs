@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use cluster_tests::binary;
 use cluster_tests::cluster::{Cluster, Shape, items};
 use cluster_tests::fault::shim::Shim;
+use cluster_tests::wait::until;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
@@ -117,8 +118,7 @@ async fn a_corrupt_state_is_replaced() -> Result<()> {
     cluster.wait_converged(MAPS).await?;
     let list = reader.get(MAPS).await?.expect(200)?;
     ensure!(ours(&list) == 39, "{list}");
-    let status = cluster.status(hit).await?;
-    ensure!(status["alarms"].as_array().is_some_and(Vec::is_empty), "{status}");
+    wait_for_no_alarm(&cluster, hit).await?;
     cluster.passed();
     Ok(())
 }
@@ -274,11 +274,20 @@ async fn a_follower_recovers_from_a_full_disk() -> Result<()> {
     ensure!(ours(&here) == 44, "{here}");
     cluster.wait_converged(MAPS).await?;
     for id in cluster.ids() {
-        let status = cluster.status(id).await?;
-        ensure!(status["alarms"].as_array().is_some_and(Vec::is_empty), "{status}");
+        wait_for_no_alarm(&cluster, id).await?;
     }
     ensure!(!data.join("damaged").exists() && !data.join("damaged-log").exists(), "something was set aside");
     drop(process);
     cluster.passed();
     Ok(())
+}
+
+/// A replica that was away is an alarm until all others have heard of it.
+async fn wait_for_no_alarm(cluster: &Cluster, id: u16) -> Result<()> {
+    until("there is no alarm", || async {
+        let status = cluster.status(id).await?;
+        ensure!(status["alarms"].as_array().is_some_and(Vec::is_empty), "{status}");
+        Ok(())
+    })
+    .await
 }

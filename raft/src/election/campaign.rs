@@ -8,7 +8,7 @@ use openraft::raft::TransferLeaderRequest;
 use openraft::type_config::TypeConfigExt;
 use openraft::{Instant as _, ServerState};
 
-use super::{Delays, Lease};
+use super::{Delays, LEASE_MAX, Lease};
 use crate::state_machine::Raft;
 use crate::types::{Metrics, TypeConfig};
 
@@ -60,6 +60,7 @@ impl Elections {
     pub(crate) async fn run(self) {
         let mut server = self.raft.server_metrics();
         let mut timeout = self.delays.election_timeout(TypeConfig::now());
+        let mut last_attempt = None;
         loop {
             drop(server.borrow_and_update());
             let now = part(&self.raft.metrics().borrow_watched());
@@ -71,7 +72,12 @@ impl Elections {
             if let Some(at) = at
                 && TypeConfig::now() >= at
             {
-                tracing::info!("there is no leader: starting an election");
+                // Without a majority, attempts follow each other for as long as that lasts.
+                if last_attempt.replace(at).is_none_or(|last| at > last + LEASE_MAX) {
+                    tracing::info!("there is no leader: starting an election");
+                } else {
+                    tracing::debug!("there is no leader: starting another election");
+                }
                 self.lease.postpone_election();
                 if !campaign(&self.raft).await {
                     return;

@@ -79,7 +79,9 @@ async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
         if peers.silent_for(leader).is_some_and(|silent_for| TypeConfig::now() - silent_for > alive_from) {
             return;
         }
-        tracing::info!(leader, round, "the leader's process has ended: starting an election");
+        if round == 0 {
+            tracing::info!(leader, "the leader's process has ended: starting an election");
+        }
         if !campaign(raft).await {
             return;
         }

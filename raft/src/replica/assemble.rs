@@ -11,6 +11,7 @@ use super::tasks::{self, Listening, Wiring};
 use super::{Inner, Options, Parts};
 use crate::applied::Applied;
 use crate::clock::Clock;
+use crate::contact::Contact;
 use crate::destination::Destination;
 use crate::disk::Disk;
 use crate::election::{Delays, Lease};
@@ -91,6 +92,7 @@ pub(super) async fn assemble(
 
     let leadership = watch::Sender::new(Leadership::Follower);
     let destination = watch::Sender::new(Destination::default());
+    let contact = watch::Sender::new(if options.contact_timeout.is_some() { Contact::Starting } else { Contact::Held });
     let proposer = Arc::new(Proposer::new(leadership.subscribe(), disk.space.clone()));
     let reads = Arc::new(ReadIndex::new(id, Arc::clone(&applied)));
     let services = Services::new(id, leadership.subscribe(), destination.subscribe(), Arc::clone(&peers));
@@ -140,11 +142,13 @@ pub(super) async fn assemble(
         retention,
         leadership: leadership.subscribe(),
         destination: destination.subscribe(),
+        contact: contact.subscribe(),
         threads: parking_lot::Mutex::new(Some(threads)),
         control,
         options,
     };
-    let wiring = Wiring { leadership, destination, transferred_term, delays, levels, written, audit, listening };
+    let wiring =
+        Wiring { leadership, destination, contact, transferred_term, delays, levels, written, audit, listening };
     tasks::start(&inner, wiring);
     Ok(inner)
 }

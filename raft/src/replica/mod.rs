@@ -28,6 +28,7 @@ use quilt_storage::LogEngine;
 use crate::admin::Admin;
 use crate::applied::{Applied, Mark};
 use crate::clock::{self, Clock};
+use crate::contact::Contact;
 use crate::destination::Destination;
 use crate::disk::Disk;
 use crate::election::Lease;
@@ -65,6 +66,8 @@ const LOCAL_DEADLINE: Duration = Duration::from_secs(10);
 const LED_WITHIN: Duration = Duration::from_millis(500);
 /// How long a background write may wait to be proposed.
 const BACKGROUND_PATIENCE: Duration = Duration::from_secs(60);
+/// How long a request waits for contact that was lost. Without any wait, a loop that retries would spin.
+const CONTACT_WAIT: Duration = Duration::from_millis(100);
 
 struct Inner {
     options: Options,
@@ -94,6 +97,7 @@ struct Inner {
     retention: Retention,
     leadership: watch::Receiver<Leadership>,
     destination: watch::Receiver<Destination>,
+    contact: watch::Receiver<Contact>,
     stopper: Stopper,
     threads: parking_lot::Mutex<Option<Threads>>,
     control: Handle,
@@ -159,8 +163,11 @@ impl Replica {
     /// lags.
     ///
     /// # Errors
-    /// See [`ProposeError`]. Without a leader, this waits until the deadline.
+    /// See [`ProposeError`]. Without a leader, this waits until the deadline, unless [contact](Contact) is lost already.
     pub async fn propose(&self, txn: Txn, deadline: Duration) -> Result<Decision, ProposeError> {
+        if self.is_cut_off().await {
+            return Err(ProposeError::NotApplied);
+        }
         self.request(txn, deadline, None).await
     }
 
@@ -243,6 +250,7 @@ impl Replica {
         let inner = &self.inner;
         let reading = async {
             match consistency {
+                Consistency::Linearizable if self.is_cut_off().await => return Err(ReadError::NoLeader),
                 Consistency::Linearizable => inner.reads.linearize(deadline).await?,
                 Consistency::Stale => self.caught_up_once(deadline).await?,
                 Consistency::AtLeast(revision) => {
@@ -274,6 +282,9 @@ impl Replica {
         if *ready.borrow() {
             return Ok(());
         }
+        if self.is_cut_off().await {
+            return Err(ReadError::NoLeader);
+        }
         let ready = async { ready.wait_for(|ready| *ready).await.map(drop) };
         match TypeConfig::timeout(deadline, ready).await {
             Ok(Ok(())) => Ok(()),
@@ -286,6 +297,39 @@ impl Replica {
     #[must_use]
     pub fn ready(&self) -> watch::Receiver<bool> {
         self.inner.reads.ready()
+    }
+
+    /// Whether this replica can serve, as far as it knows.
+    #[must_use]
+    pub fn contact(&self) -> Contact {
+        *self.inner.contact.borrow()
+    }
+
+    /// False once this replica has [lost contact](Contact::Lost): what needs a leader fails at once then.
+    #[must_use]
+    pub fn has_contact(&self) -> bool {
+        self.contact() != Contact::Lost
+    }
+
+    /// Completes when [`Replica::has_contact`] is false.
+    pub fn contact_lost(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut contact = self.inner.contact.clone();
+        async move {
+            if contact.wait_for(|contact| *contact == Contact::Lost).await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Whether contact is lost, and does not return within a moment.
+    async fn is_cut_off(&self) -> bool {
+        if self.has_contact() {
+            return false;
+        }
+        let mut contact = self.inner.contact.clone();
+        let returned = async move { contact.wait_for(|contact| *contact != Contact::Lost).await.map(drop) };
+        // Boxed, so that the future of every request does not have room for it.
+        Box::pin(TypeConfig::timeout(CONTACT_WAIT, returned)).await.is_err()
     }
 
     /// Every change under `prefix` after revision `from`, in order, each once.
@@ -304,6 +348,16 @@ impl Replica {
         let mut alarms = self.inner.alarms.lock().clone();
         if self.inner.removal.is_confirmed() {
             alarms.push(removal::ALARM.to_owned());
+        }
+        alarms.extend(self.inner.peers.other_epochs.alarms(self.inner.options.id.0, self.inner.options.epoch));
+        if self.inner.leadership.borrow().held().is_some() {
+            let unreached = members.iter().filter(|member| !member.voter && member.last_heard_ms.is_none());
+            alarms.extend(unreached.map(|Member { id, address, .. }| {
+                format!(
+                    "replica {id} has not answered at {address}: start it; if that address is wrong, run quiltd operator \
+                     raft remove {id}, and let it join again with an empty directory and the right --peer-advertise"
+                )
+            }));
         }
         let mut clocks = self.inner.peers.wall_clocks();
         clocks.push(WallClock { id: self.inner.options.id, ahead_ms: 0 });
@@ -340,6 +394,8 @@ impl Replica {
         let feature_level = FeatureLevels::of(mark.feature_level, &members);
         let error = inner.stopper.reason();
         let removed = inner.removal.is_confirmed();
+        let contact = self.contact();
+        let leader = status::leader(&metrics).filter(|_| !removed && contact.has_leader()).map(ReplicaId);
         Status {
             id: inner.options.id,
             cluster: inner.options.cluster.clone(),
@@ -347,7 +403,8 @@ impl Replica {
             role: status::role(&metrics),
             leadership: *inner.leadership.borrow(),
             term: metrics.current_term,
-            leader: status::leader(&metrics).filter(|_| !removed).map(ReplicaId),
+            leader,
+            contact,
             ready: *inner.reads.ready().borrow(),
             last_log_index: metrics.last_log_index.unwrap_or(0),
             committed_index: metrics.cluster_committed.as_ref().map_or(0, |id| id.index),
@@ -365,7 +422,8 @@ impl Replica {
             feature_level,
             members,
             membership_changing: metrics.membership_config.get_joint_config().len() > 1,
-            failures_tolerated,
+            failures_tolerated: if leader.is_some() { failures_tolerated } else { 0 },
+            silent_voters: status::silent_voters(&metrics, &inner.peers).into_iter().map(ReplicaId).collect(),
             load: Load {
                 proposals_waiting: inner.proposer.waiting(),
                 event_ring_bytes: inner.hub.bytes(),
@@ -447,6 +505,9 @@ impl Replica {
         request: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, AskError> {
+        if self.is_cut_off().await {
+            return Err(AskError::NoLeader);
+        }
         let asking = self.inner.services.ask(service, request, deadline);
         self.unless_stopped(asking).await.unwrap_or(Err(AskError::Stopped))
     }

@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use super::Inner;
 use super::stopper::Stopper;
 use crate::admin;
+use crate::contact::{Contact, Monitor};
 use crate::destination::{self, Destination};
 use crate::disk::DiskWatch;
 use crate::election::{Delays, Elections, Heartbeats, campaign_on_reset};
@@ -37,6 +38,7 @@ const DAMAGE_CHECK: Duration = Duration::from_millis(250);
 pub(super) struct Wiring {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) destination: watch::Sender<Destination>,
+    pub(super) contact: watch::Sender<Contact>,
     pub(super) transferred_term: watch::Receiver<u64>,
     pub(super) delays: Arc<Delays>,
     pub(super) levels: Arc<Levels>,
@@ -57,7 +59,8 @@ pub(super) struct Listening {
 
 /// Starts all tasks. The simulation's seeds depend on their order.
 pub(super) fn start(inner: &Inner, wiring: Wiring) {
-    let Wiring { leadership, destination, transferred_term, delays, levels, written, audit, listening } = wiring;
+    let Wiring { leadership, destination, contact, transferred_term, delays, levels, written, audit, listening } =
+        wiring;
     let Inner { options, raft, peers, applied, .. } = inner;
     let space = inner.disk.space.clone();
     TypeConfig::spawn(space.watch(Arc::clone(&inner.snapshots), options.disk_reserve_bytes));
@@ -87,6 +90,21 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
         serve_peers(inner, listening);
     }
     become_ready(inner);
+    if let Some(timeout) = options.contact_timeout {
+        monitor_contact(inner, contact, timeout);
+    }
+}
+
+fn monitor_contact(inner: &Inner, contact: watch::Sender<Contact>, timeout: Duration) {
+    let monitor = Monitor {
+        raft: inner.raft.clone(),
+        peers: Arc::clone(&inner.peers),
+        reads: Arc::clone(&inner.reads),
+        applied: Arc::clone(&inner.applied),
+        contact,
+        timeout,
+    };
+    TypeConfig::spawn(monitor.run());
 }
 
 /// Raises the feature level, finishes abandoned membership changes, and carries out new ones.

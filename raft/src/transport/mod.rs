@@ -7,6 +7,7 @@ mod connection;
 mod control;
 mod convert;
 mod credit;
+mod epochs;
 #[cfg(simulated)]
 mod modelled;
 mod network;
@@ -116,11 +117,12 @@ impl Dialer {
 pub(crate) struct Peers {
     dialer: Option<Dialer>,
     connections: RwLock<BTreeMap<u64, Arc<Connection>>>,
+    pub(crate) other_epochs: epochs::OtherEpochs,
 }
 
 impl Peers {
     pub(crate) fn new(dialer: Option<Dialer>) -> Self {
-        Self { dialer, connections: RwLock::default() }
+        Self { dialer, ..Self::default() }
     }
 
     /// Sets the current members, including this replica. Must be called on the replica's own runtime.

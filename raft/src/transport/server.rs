@@ -78,6 +78,12 @@ impl Service {
             Ok(peer) => self.peers.note_received(*peer),
             Err(reason) => tracing::warn!(peer = proven, reason, "a peer was refused"),
         }
+        if let Some(peer) = proven
+            && hello.cluster == self.admission.cluster
+            && hello.epoch != self.admission.epoch
+        {
+            self.peers.other_epochs.note(peer, hello.epoch);
+        }
         admitted
     }
 

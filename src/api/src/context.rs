@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use quilt_objects::timestamp::Timestamp;
 use quilt_raft::{Feature, Replica};
@@ -208,6 +209,18 @@ impl Api {
     #[must_use]
     pub fn draining(&self) -> watch::Receiver<bool> {
         self.draining.subscribe()
+    }
+
+    /// Completes when waiting clients should go to another replica: this one shuts down, or has lost contact with the
+    /// majority and learns of no more changes.
+    pub(crate) fn unavailable(&self) -> BoxFuture<'static, ()> {
+        let (mut draining, contact_lost) = (self.draining(), self.replica.contact_lost());
+        Box::pin(async move {
+            tokio::select! {
+                true = async { draining.wait_for(|draining| *draining).await.is_ok() } => {}
+                () = contact_lost => {}
+            }
+        })
     }
 
     /// Whether a feature is active, after waiting for it a moment.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
-use quilt_raft::Consistency;
+use quilt_raft::{Consistency, Contact};
 
 use crate::context::Api;
 use crate::problem::Problem;
@@ -21,6 +21,27 @@ struct Check {
     failure: Option<String>,
 }
 
+impl Api {
+    /// Whether `/readyz` answers `ok`.
+    pub async fn is_ready(self: &Arc<Self>) -> bool {
+        check(self, Endpoint::Readyz).await.iter().all(|check| check.failure.is_none())
+    }
+}
+
+async fn check(api: &Arc<Api>, endpoint: Endpoint) -> Vec<Check> {
+    let mut checks = vec![Check { name: "ping", failure: None }];
+    if endpoint != Endpoint::Livez {
+        checks.push(Check { name: "state", failure: state_failure(api).await });
+    }
+    if endpoint == Endpoint::Readyz {
+        checks.push(Check { name: "leader", failure: leader_failure(api.replica.contact()).map(str::to_owned) });
+        checks.push(Check { name: "bootstrap", failure: bootstrap_failure(api).await });
+        let failure = api.draining().borrow().then(|| "this replica is shutting down".to_owned());
+        checks.push(Check { name: "shutdown", failure });
+    }
+    checks
+}
+
 /// Answers a health endpoint, or only its check `only`.
 pub(crate) async fn serve(
     api: &Arc<Api>,
@@ -28,15 +49,7 @@ pub(crate) async fn serve(
     only: Option<&str>,
     query: &Query,
 ) -> Result<Response<Body>, Problem> {
-    let mut checks = vec![Check { name: "ping", failure: None }];
-    if endpoint != Endpoint::Livez {
-        checks.push(Check { name: "state", failure: state_failure(api).await });
-    }
-    if endpoint == Endpoint::Readyz {
-        checks.push(Check { name: "bootstrap", failure: bootstrap_failure(api).await });
-        let failure = api.draining().borrow().then(|| "this replica is shutting down".to_owned());
-        checks.push(Check { name: "shutdown", failure });
-    }
+    let mut checks = check(api, endpoint).await;
     if let Some(only) = only {
         checks.retain(|check| check.name == only);
         if checks.is_empty() {
@@ -63,6 +76,15 @@ pub(crate) async fn serve(
 /// A replica whose state is not readable yet must not receive requests.
 async fn state_failure(api: &Arc<Api>) -> Option<String> {
     api.replica.read(Consistency::Stale, LOCAL_READ_DEADLINE).await.err().map(|error| error.to_string())
+}
+
+/// Only readiness depends on it: a restart cures no network partition.
+const fn leader_failure(contact: Contact) -> Option<&'static str> {
+    match contact {
+        Contact::Held => None,
+        Contact::Starting | Contact::Lost => Some("this replica has no contact with a majority"),
+        Contact::Behind => Some("this replica is far behind the leader"),
+    }
 }
 
 /// Until the first objects exist, every credential is unknown.

@@ -40,6 +40,8 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const LEADER_CHECKS_MAX: u32 = 4;
 /// How long an idle client may take to close its connection after it was asked to.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a new connection stays open on a replica without contact: long enough to ask for its status.
+const WITHOUT_CONTACT: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The APIs that a listener serves.
@@ -191,6 +193,9 @@ async fn serve_stream<S>(
     let connection = Arc::new(connection);
     let stream = HeaderLimit::new(stream, Arc::clone(&connection));
     let requests = Arc::clone(&connection);
+    // A client that connects again may get another replica from DNS or a load balancer.
+    let contact_lost = services.replica.contact_lost();
+    let contact_lost = Box::pin(tokio::time::sleep(WITHOUT_CONTACT).then(|()| contact_lost));
     let service = service_fn(move |request| {
         let guard = requests.request();
         let handled = services.handle(request, peer, &certificate);
@@ -214,6 +219,7 @@ async fn serve_stream<S>(
         }
         reason = connection.must_close() => reason,
         () = stopped(&mut stop) => CloseReason::Shutdown,
+        () = contact_lost => CloseReason::Shutdown,
     };
     if reason == CloseReason::Replaced {
         return;

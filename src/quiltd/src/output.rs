@@ -51,6 +51,11 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{}", lines.join("\n"));
 }
 
+/// A number with its noun.
+pub(crate) fn counted(count: u64, one: &str, many: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { many })
+}
+
 /// Prints a whole table.
 pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) {
     Table::new(header).append(rows);

@@ -16,10 +16,9 @@ use quilt_objects::canonical;
 use quilt_objects::status::Status;
 use quilt_objects::table::Definitions;
 use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
-use quilt_raft::{Batch, EventStream, View, WatchError};
+use quilt_raft::{Batch, EventStream, ReadError, View, WatchError};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::conversion::Hook;
@@ -57,6 +56,9 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         // Clients that resume a watch look for it there, and some of them retry for ever on any other error.
         WatchStart::After(version) => (request.authorized_view(ReadAt::Exact(version)).await?, false),
     };
+    if !request.api.replica.has_contact() {
+        return Err(ReadError::NoLeader.into());
+    }
     let from = view.revision();
     let now = Instant::now();
     let end = now + options.timeout.unwrap_or_else(default_timeout);
@@ -73,7 +75,7 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         bookmark_at: options.bookmarks.then(|| next_bookmark(now, end)),
         end,
         columns: Definitions::Shown,
-        draining: request.api.draining(),
+        unavailable: request.api.unavailable(),
         refused: Box::pin(permission::lost(request.clone(), authorized, from)),
         position: from.get(),
         state: State::Open,
@@ -114,18 +116,11 @@ enum State {
 enum Wakeup {
     Changes(Result<Batch, WatchError>),
     Timer,
-    Draining,
+    Unavailable,
     /// The client may not watch any more.
     Refused(Problem),
     /// The definition of the custom kind was changed or deleted at this revision.
     Redefined(Revision),
-}
-
-/// Returns when the replica starts to shut down.
-async fn drained(draining: &mut watch::Receiver<bool>) {
-    if draining.wait_for(|draining| *draining).await.is_err() {
-        std::future::pending::<()>().await;
-    }
 }
 
 /// Returns when the definition of a custom kind has changed. Never returns for a built-in kind.
@@ -153,7 +148,7 @@ struct Watcher {
     bookmark_at: Option<Instant>,
     end: Instant,
     columns: Definitions,
-    draining: watch::Receiver<bool>,
+    unavailable: Pin<Box<dyn Future<Output = ()> + Send>>,
     refused: Pin<Box<dyn Future<Output = Problem> + Send>>,
     position: u64,
     state: State,
@@ -197,7 +192,7 @@ impl Watcher {
         let wakeup = tokio::select! {
             batch = self.events.next() => Wakeup::Changes(batch),
             () = tokio::time::sleep_until(wake) => Wakeup::Timer,
-            () = drained(&mut self.draining) => Wakeup::Draining,
+            () = &mut self.unavailable => Wakeup::Unavailable,
             refusal = &mut self.refused => Wakeup::Refused(refusal),
             revision = redefined(&mut self.custom) => Wakeup::Redefined(revision),
         };
@@ -241,7 +236,7 @@ impl Watcher {
                     self.state = State::Ended;
                 }
             }
-            Wakeup::Draining => {
+            Wakeup::Unavailable => {
                 if self.bookmark_at.is_some() {
                     self.bookmark(None, out);
                 }
@@ -251,13 +246,13 @@ impl Watcher {
         Ok(())
     }
 
-    /// The events in the version of the request. `None` if the replica shuts down before the webhook has answered.
+    /// The events in the version of the request. `None` if the watch ends before the webhook has answered.
     async fn converted(&mut self, events: Vec<Arc<Event>>) -> Result<Option<Vec<Arc<Event>>>, Problem> {
         let Some(hook) = &self.hook else { return Ok(Some(events)) };
         let needs_previous = |event: &Event| event.record.is_none() || !self.selection.is_everything();
         tokio::select! {
             converted = Box::pin(hook.events(&events, needs_previous)) => converted.map(Some),
-            () = drained(&mut self.draining) => Ok(None),
+            () = &mut self.unavailable => Ok(None),
         }
     }
 

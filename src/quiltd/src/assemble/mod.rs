@@ -168,6 +168,7 @@ async fn serve(
     let transport = TransportOptions { listener: peer_listener.into_std()?, identity: identity.peer_identity()? };
     let settings = quilt_raft::Options {
         epoch: home.epoch(),
+        contact_timeout: Some(quilt_raft::CONTACT_TIMEOUT),
         log_keep_bytes: options.log_keep_bytes,
         peers: options.members.iter().cloned().collect(),
         ..quilt_raft::Options::new(options.id, identity.control_plane.clone())
@@ -268,7 +269,7 @@ async fn serve(
         let services = Services { server, kv: None, replica: replica.clone() };
         tasks.spawn(listener::serve(http_listener, None, services, connections, stopping));
     }
-    tracing::info!(replica = options.id.0, listen = %options.listen, version = env!("CARGO_PKG_VERSION"), "replica is starting");
+    tracing::info!(replica = options.id.0, listen = %options.listen, version = crate::VERSION, "replica is starting");
 
     let failure = tokio::select! {
         () = termination() => None,

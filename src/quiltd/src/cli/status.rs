@@ -1,15 +1,20 @@
 //! `quiltd status`: the health of the control plane in one sentence, then a table of its replicas.
 
+use std::time::{Duration, Instant};
+
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::cli::client::Connection;
+use crate::cli::client::{Connection, duration};
 use crate::cli::format::Output;
-use crate::exit::{Failure, hinted};
+use crate::exit::{self, Failure, hinted};
 use crate::operator::certificates::reported;
 use crate::operator::inactive;
 use crate::output;
 use crate::tls::validity::{self, Validity};
+
+/// Pause between two requests of `--wait` and `--watch`.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Show the health of the control plane, its leader, and the progress of each replica.
 ///
@@ -17,12 +22,19 @@ use crate::tls::validity::{self, Validity};
 /// the others, and the exit code is 4.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  quiltd status --ca ca.crt --token-file admin.key\n  quiltd status -o json --ca ca.crt --token-file admin.key\n  quiltd status -o jsonpath={.leader} --ca ca.crt --token-file admin.key"
+    after_help = "Examples:\n  quiltd status --ca ca.crt --token-file admin.key\n  quiltd status -o json --ca ca.crt --token-file admin.key\n  quiltd status -o jsonpath={.leader} --ca ca.crt --token-file admin.key\n  quiltd status --wait=5m --ca ca.crt --token-file admin.key"
 )]
 pub(crate) struct Status {
     /// Also count objects of kinds that are stored but have no effect, such as network policies
     #[arg(long)]
     inactive: bool,
+    /// Wait until there is a leader, all voters answer it and have caught up, and the replica that is asked is ready; at
+    /// most 60s, or this long. The exit code is 6 if the time is up
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "60s", value_parser = duration, value_name = "TIME")]
+    wait: Option<Duration>,
+    /// Keep running, and print the status again whenever its first line or the alarms change
+    #[arg(short, long, conflicts_with = "wait")]
+    watch: bool,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -31,13 +43,90 @@ pub(crate) struct Status {
 
 impl Status {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
-        let path = "/api/admin/status?from=leader";
-        let path = if self.inactive { format!("{path}&inactive=true") } else { path.to_owned() };
-        let status = self.connection.request(&Method::GET, &path, None).map_err(name_the_release)?;
+        if self.watch {
+            return self.watch();
+        }
+        let status = match self.wait {
+            Some(limit) => self.wait_until_healthy(limit)?,
+            None => self.fetch(&self.connection)?,
+        };
         let shown = self.output.show(&status, table);
         require_leader(&status)?;
         shown
     }
+
+    fn fetch(&self, connection: &Connection) -> anyhow::Result<Value> {
+        let path = "/api/admin/status?from=leader";
+        let path = if self.inactive { format!("{path}&inactive=true") } else { path.to_owned() };
+        connection.request(&Method::GET, &path, None).map_err(name_the_release)
+    }
+
+    fn wait_until_healthy(&self, limit: Duration) -> anyhow::Result<Value> {
+        let (started, mut committed) = (Instant::now(), None);
+        loop {
+            let timeout =
+                limit.saturating_sub(started.elapsed()).max(Duration::from_secs(2)).min(self.connection.timeout);
+            let connection = Connection { timeout, ..self.connection.clone() };
+            let obstacle = match self.fetch(&connection) {
+                Ok(status) => match obstacle(&status, &mut committed) {
+                    Some(obstacle) => obstacle,
+                    None => return Ok(status),
+                },
+                Err(error) if exit::is_temporary(&error) => exit::first_line(&error),
+                Err(error) => return Err(error),
+            };
+            if started.elapsed() >= limit {
+                let failure =
+                    Failure::TimedOut(format!("the control plane is not healthy after {limit:?}: {obstacle}"));
+                return Err(hinted(failure, "see quiltd status, and the logs of the replicas"));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn watch(&self) -> anyhow::Result<()> {
+        let mut shown = None;
+        while !output::is_useless() {
+            let status = match self.fetch(&self.connection) {
+                Ok(status) => Ok(status),
+                Err(error) if exit::is_temporary(&error) => Err(exit::first_line(&error)),
+                Err(error) => return Err(error),
+            };
+            let now = status
+                .as_ref()
+                .map(|status| [status["summary"].clone(), status["alarms"].clone()])
+                .map_err(String::clone);
+            if shown.as_ref() != Some(&now) {
+                match &status {
+                    Ok(status) if self.output.detail().is_some() => {
+                        table(status);
+                        output::line("");
+                    }
+                    Ok(status) => self.output.show_next(status)?,
+                    Err(error) => output::note(error),
+                }
+                shown = Some(now);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+}
+
+/// What `--wait` still waits for. Voters must have stored the log up to `committed`, which the first healthy status sets:
+/// under load they never have all of it.
+fn obstacle(status: &Value, committed: &mut Option<u64>) -> Option<String> {
+    let summary = status["summary"].as_str().unwrap_or_default();
+    if !summary.starts_with("healthy") {
+        return Some(summary.to_owned());
+    }
+    let committed = *committed.get_or_insert_with(|| status["committed_index"].as_u64().unwrap_or(0));
+    let mut voters = status["members"].as_array().into_iter().flatten().filter(|member| member["voter"] == true);
+    if let Some(behind) = voters.find(|voter| voter["matched_index"].as_u64() < Some(committed)) {
+        return Some(format!("replica {} has not caught up", behind["id"]));
+    }
+    let asked = &status["answered_by"];
+    (asked["ready"] == false).then(|| format!("replica {} is not ready", asked["id"]))
 }
 
 /// Replicas of release 873ac71 refuse `--inactive`, with a message about the query of the request.
@@ -152,10 +241,13 @@ fn row(status: &Value, replica: &Value) -> Vec<String> {
         role.to_owned(),
         text(&replica["term"], ""),
         text(&replica["applied_index"], ""),
-        text(&replica["lag_entries"], " entries"),
+        replica["lag_entries"].as_u64().map_or_else(|| "-".to_owned(), |lag| output::counted(lag, "entry", "entries")),
         text(&replica["last_contact_ms"], " ms"),
         log_sync(replica),
-        text(&replica["about"]["version"], ""),
+        match replica["about"]["commit"].as_str() {
+            Some(commit) => format!("{}+{commit}", text(&replica["about"]["version"], "")),
+            None => text(&replica["about"]["version"], ""),
+        },
         text(&replica["feature_level"], ""),
         text(&replica["about"]["disk_free_percent"], " %"),
     ]
@@ -172,7 +264,26 @@ fn log_sync(replica: &Value) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::{feature_level, history, name_the_release, row};
+    use super::{feature_level, history, name_the_release, obstacle, row};
+
+    #[test]
+    fn waiting_ends_when_all_voters_have_caught_up() {
+        let status = |summary: &str, committed: u64, matched: Option<u64>, ready: bool| {
+            let members = json!([{"id": 2, "voter": true, "matched_index": matched}, {"id": 4, "voter": false}]);
+            json!({"summary": summary, "committed_index": committed, "members": members, "answered_by": {"id": 4, "ready": ready}})
+        };
+        let mut committed = None;
+        for (status, expected) in [
+            (status("no leader: …", 5, Some(5), true), Some("no leader: …")),
+            (status("degraded: …", 5, Some(5), true), Some("degraded: …")),
+            (status("healthy: …", 10, None, true), Some("replica 2 has not caught up")),
+            (status("healthy: …", 20, Some(9), true), Some("replica 2 has not caught up")),
+            (status("healthy: …", 30, Some(10), false), Some("replica 4 is not ready")),
+            (status("healthy: …", 40, Some(10), true), None),
+        ] {
+            assert_eq!(obstacle(&status, &mut committed).as_deref(), expected, "{status}");
+        }
+    }
 
     #[test]
     fn the_feature_level_names_the_replicas_that_hold_it_back() {
@@ -212,6 +323,8 @@ mod tests {
             row(&status, &leader),
             ["2", "cp-2:7443", "leader", "4", "9", "0 entries", "0 ms", "61.2 ms, slow", "0.1.0", "1", "71 %"]
         );
+        let newer = json!({"id": 1, "lag_entries": 1, "about": {"version": "0.3.0", "commit": "1234abc"}});
+        assert_eq!([&row(&status, &newer)[5], &row(&status, &newer)[8]], ["1 entry", "0.3.0+1234abc"]);
         let learner = json!({"id": 3, "address": "cp-3:7443", "voter": false, "about": null});
         assert_eq!(row(&status, &learner), ["3", "cp-3:7443", "learner", "-", "-", "-", "-", "-", "-", "-", "-"]);
     }

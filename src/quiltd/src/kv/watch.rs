@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use futures::Stream;
+use futures::future::BoxFuture;
 use quilt_proto::{EventKind, KeyPrefix, Revision};
 use quilt_raft::{Batch, EventStream, Replica, WatchError};
 use tonic::Status;
@@ -19,6 +20,7 @@ struct Watch {
     /// Filters the events by name. The event stream itself can only filter by complete parts of a key.
     prefix: Option<String>,
     state: State,
+    contact_lost: BoxFuture<'static, ()>,
 }
 
 enum State {
@@ -35,7 +37,8 @@ pub(super) fn open(replica: &Replica, what: Option<What>, after: Revision) -> Re
         Some(What::Prefix(prefix)) => (keyspace::all(), Some(prefix).filter(|prefix| !prefix.is_empty())),
         None => return Err(Status::invalid_argument("key or prefix is required")),
     };
-    let watch = Watch { events: replica.watch(range, after), prefix, state: State::Opening };
+    let contact_lost = Box::pin(replica.contact_lost());
+    let watch = Watch { events: replica.watch(range, after), prefix, state: State::Opening, contact_lost };
     Ok(Box::pin(futures::stream::unfold(watch, |mut watch| async move {
         let reply = watch.next().await?;
         Some((reply, watch))
@@ -53,7 +56,11 @@ impl Watch {
             State::Open => {}
         }
         loop {
-            match self.events.next().await {
+            let next = tokio::select! {
+                next = self.events.next() => next.map_err(|error| watch_error(&error)),
+                () = &mut self.contact_lost => Err(Status::unavailable("this replica has no contact with a majority")),
+            };
+            match next {
                 Ok(batch) => {
                     let reply = self.reply(&batch);
                     if !reply.events.is_empty() {
@@ -62,7 +69,7 @@ impl Watch {
                 }
                 Err(error) => {
                     self.state = State::Ended;
-                    return Some(Err(watch_error(&error)));
+                    return Some(Err(error));
                 }
             }
         }

@@ -9,7 +9,7 @@ use quilt_api::Api;
 use quilt_api::authn::LoginCount;
 use quilt_api::authn::external::ServiceCalls;
 use quilt_api::limits::ClassCount;
-use quilt_raft::{Repaired, Role, Status};
+use quilt_raft::{Repaired, Status};
 
 use super::refusal::Refusal;
 use super::{Operator, certificates};
@@ -96,12 +96,12 @@ fn render(status: &Status, now_ms: u64, requests: &Requests) -> String {
     use Kind::{Counter, Gauge};
 
     let mut page = Page(String::new());
-    page.one(
-        "quiltd_raft_leader",
-        Gauge,
-        "Whether this replica is the leader.",
-        u64::from(status.role == Role::Leader),
-    );
+    let help = "Whether this replica is the leader, and a majority follows it.";
+    page.one("quiltd_raft_leader", Gauge, help, u64::from(status.leader == Some(status.id)));
+    let help = "Whether this replica has contact with a leader that a majority follows.";
+    page.one("quiltd_raft_has_leader", Gauge, help, u64::from(status.contact.has_leader()));
+    let help = "How many more voters may fail before writes stop.";
+    page.one("quiltd_raft_failures_tolerated", Gauge, help, status.failures_tolerated);
     page.one("quiltd_raft_term", Gauge, "Current term.", status.term);
     page.one("quiltd_raft_applied_index", Gauge, "Index of the last applied log entry.", status.applied_index);
     page.one("quiltd_log_bytes", Gauge, "Size of the Raft log.", status.log_bytes);

@@ -6,12 +6,13 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use quilt_raft::{Handler, Replica, Role, Status};
+use quilt_raft::{Contact, Handler, Replica, Role, Status};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::refusal::Refusal;
 use super::{Operator, certificates, inactive};
+use crate::output::counted;
 use crate::tls::validity;
 
 /// Internal service by which the leader sends its status to other replicas.
@@ -55,6 +56,7 @@ pub(super) async fn status(
     };
     let mut document = document.unwrap_or_else(|| self::document(&replica.status()));
     add_feature_levels(&mut document, &replica.status());
+    document["answered_by"] = json!({ "id": replica.id(), "ready": operator.api.is_ready().await });
     if parameters.inactive {
         let (replica, view) = (replica.clone(), replica.own_view());
         let counting = tokio::task::spawn_blocking(move || inactive::count(&replica, &view));
@@ -97,7 +99,8 @@ pub(super) fn document(status: &Status) -> Value {
         let about = member["about"].as_str().and_then(|text| serde_json::from_str(text).ok());
         member["about"] = about.unwrap_or(Value::Null);
     }
-    let mut reported = certificates::alarms(&document, validity::now());
+    let mut reported = Vec::from_iter(availability_alarm(status));
+    reported.extend(certificates::alarms(&document, validity::now()));
     reported.extend(member_alarms(&document));
     if let Value::Object(fields) = &mut document {
         fields.insert("summary".into(), json!(summary(status)));
@@ -117,21 +120,34 @@ fn member_alarms(document: &Value) -> impl Iterator<Item = String> {
     })
 }
 
-fn summary(status: &Status) -> String {
-    let voters = status.members.iter().filter(|member| member.voter).count();
-    match (status.leader, status.role) {
-        _ if status.removed => format!("removed: replica {} is no longer a member of the control plane", status.id),
-        (None, _) => format!("no leader: replica {} knows of {voters} voters (term {})", status.id, status.term),
-        (Some(leader), Role::Leader) => format!(
-            "{}: replica {leader} leads {voters} voters (term {}), {} {} tolerated",
-            if status.failures_tolerated > 0 || voters < 3 { "healthy" } else { "degraded" },
-            status.term,
-            status.failures_tolerated,
-            if status.failures_tolerated == 1 { "failure" } else { "failures" }
-        ),
-        (Some(leader), _) => {
-            format!("replica {leader} leads {voters} voters (term {}), as replica {} sees it", status.term, status.id)
+/// An election is no alarm: a replica keeps its contact through it.
+fn availability_alarm(status: &Status) -> Option<String> {
+    let id = status.id;
+    let silent: Vec<String> = status.silent_voters.iter().map(ToString::to_string).collect();
+    match (status.contact, silent.as_slice()) {
+        _ if status.removed => None,
+        (Contact::Starting | Contact::Lost, _) => {
+            Some(format!("no leader: replica {id} has no contact with a majority"))
         }
+        (Contact::Behind, _) => Some(format!("replica {id} is far behind the leader")),
+        (Contact::Held, []) => None,
+        (Contact::Held, [one]) => Some(format!("degraded: replica {one} does not answer replica {id}")),
+        (Contact::Held, more) => Some(format!("degraded: replicas {} do not answer replica {id}", more.join(", "))),
+    }
+}
+
+fn summary(status: &Status) -> String {
+    let voters = counted(status.members.iter().map(|member| u64::from(member.voter)).sum(), "voter", "voters");
+    let (id, term) = (status.id, status.term);
+    match (status.leader, status.role) {
+        _ if status.removed => format!("removed: replica {id} is no longer a member of the control plane"),
+        (None, _) => format!("no leader: replica {id} knows of {voters} (term {term})"),
+        (Some(leader), Role::Leader) => format!(
+            "{}: replica {leader} leads {voters} (term {term}), {} tolerated",
+            if status.silent_voters.is_empty() { "healthy" } else { "degraded" },
+            counted(status.failures_tolerated, "failure", "failures"),
+        ),
+        (Some(leader), _) => format!("replica {leader} leads {voters} (term {term}), as replica {id} sees it"),
     }
 }
 
@@ -156,6 +172,28 @@ mod tests {
         replica.shutdown().await;
     }
 
+    #[tokio::test]
+    async fn lost_availability_is_an_alarm() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let healthy = replica.status();
+        let silent =
+            |ids: &[u64]| Status { silent_voters: ids.iter().copied().map(ReplicaId).collect(), ..healthy.clone() };
+        let lost = Status { leader: None, contact: Contact::Lost, ..silent(&[2, 3]) };
+        let behind = Status { contact: Contact::Behind, ..healthy.clone() };
+        for (status, summary, alarm) in [
+            (healthy.clone(), "healthy: replica 1 leads 1 voter (term 1), 0 failures tolerated", None),
+            (silent(&[3]), "degraded: ", Some("degraded: replica 3 does not answer replica 1")),
+            (silent(&[2, 3]), "degraded: ", Some("degraded: replicas 2, 3 do not answer replica 1")),
+            (lost, "no leader: ", Some("no leader: replica 1 has no contact with a majority")),
+            (behind, "healthy: ", Some("replica 1 is far behind the leader")),
+        ] {
+            let document = document(&status);
+            assert!(document["summary"].as_str().is_some_and(|text| text.starts_with(summary)), "{document}");
+            assert_eq!(document["alarms"], json!(Vec::from_iter(alarm)));
+        }
+        replica.shutdown().await;
+    }
+
     /// During a rolling upgrade the status has feature levels even if the leader is of a release without them.
     #[tokio::test]
     async fn feature_levels_are_added_to_an_older_leaders_status() {
@@ -165,7 +203,8 @@ mod tests {
         let mut leaders = json!({"leader": 2, "members": [{"id": 1}, {"id": 2}]});
         add_feature_levels(&mut leaders, &own);
         assert_eq!(leaders["feature_level"]["held_back_by"], json!([2]));
-        assert_eq!(leaders["members"], json!([{"id": 1, "feature_level": 1}, {"id": 2, "feature_level": null}]));
+        let level = quilt_raft::FEATURE_LEVEL_SUPPORTED;
+        assert_eq!(leaders["members"], json!([{"id": 1, "feature_level": level}, {"id": 2, "feature_level": null}]));
         let newer = leaders.clone();
         add_feature_levels(&mut leaders, &replica.status());
         assert_eq!(leaders, newer, "levels from the leader are kept");

@@ -48,15 +48,15 @@ pub(crate) async fn list(
         quilt.known_lists.list(call, &quilt.bound, view, cluster, &agent.node)
     };
     let mut list = call.read(build).await?;
-    // Respond early if this replica is about to stop, so that the agent can use another one.
-    let mut draining = call.api.draining();
+    // Respond early if this replica stops or is cut off, so that the agent can use another one.
+    let mut unavailable = call.api.unavailable();
     while wait_secs > 0 && is_known(call.headers, &list.tag) {
         // Most polls wait for most of the time, and only need the document of another list.
         list.document = Bytes::new();
         let changed = tokio::select! {
             changed = wait_for_change(call.replica(), cluster, &list) => changed,
             () = tokio::time::sleep_until(until) => false,
-            _ = draining.wait_for(|draining| *draining) => false,
+            () = &mut unavailable => false,
         };
         if !changed {
             break;
