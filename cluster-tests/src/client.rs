@@ -12,6 +12,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone)]
 pub enum Credential {
+    /// A client certificate and its key (PEM). Only [`Client::new`] takes it.
+    Certificate(String),
     None,
     /// The admin key, or any other bearer token.
     Bearer(String),
@@ -50,7 +52,11 @@ impl Client {
         // It is already installed after the first call.
         let _already_installed = rustls::crypto::ring::default_provider().install_default();
         let certificate = reqwest::Certificate::from_pem(ca_pem.as_bytes())?;
-        let http = reqwest::Client::builder()
+        let mut builder = reqwest::Client::builder();
+        if let Credential::Certificate(pem) = &credential {
+            builder = builder.identity(reqwest::Identity::from_pem(pem.as_bytes())?);
+        }
+        let http = builder
             .use_rustls_tls()
             .tls_built_in_root_certs(false)
             .add_root_certificate(certificate)
@@ -74,7 +80,7 @@ impl Client {
     pub fn request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
         let request = self.http.request(method, format!("{}{path}", self.base));
         match &self.credential {
-            Credential::None => request,
+            Credential::None | Credential::Certificate(_) => request,
             Credential::Bearer(token) => request.bearer_auth(token),
             Credential::ApiKey(key) => request.header("x-api-key", key),
             Credential::Node(token) => request.header("x-quilt-node-token", token),

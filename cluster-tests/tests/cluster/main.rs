@@ -34,6 +34,7 @@ mod scripts;
 mod service_accounts;
 mod shared_names;
 mod shim;
+mod stored_data;
 mod tenant_commands;
 mod upgrade;
 mod volumes;

@@ -1,162 +1,20 @@
-//! Data of an earlier release, and replicas of an earlier release beside those of this one.
+//! Replicas and agents of an earlier release beside those of this one.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use cluster_tests::binary;
 use cluster_tests::client::Client;
-use cluster_tests::cluster::{Cluster, Launch, Shape};
+use cluster_tests::cluster::{condition, items};
 use cluster_tests::rig::{Build, Plan, RemovedData, Rig};
 use cluster_tests::wait::until;
-use prost::Message;
-use quilt_proto::state::MachineState;
-use quilt_state::{Batch, Family, Store, row};
-use quilt_storage::Home;
+use quilt_state::feature::SUPPORTED as LEVEL;
 use serde_json::{Value, json};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const LEVEL: u64 = 1;
-
-fn fixture(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/873ac71").join(file)
-}
-
-/// Unpacks the data of release 873ac71, for replicas on free ports and with new certificates.
-fn fill(dir: &Path) -> Result<()> {
-    let parent = dir.parent().context("it is in a directory")?;
-    let unpacked = Command::new("tar").arg("xzf").arg(fixture("data.tgz")).arg("-C").arg(parent).status()?;
-    ensure!(unpacked.success(), "tar failed: {unpacked}");
-    std::fs::rename(parent.join("d"), dir)?;
-    let path = dir.join("ports.json");
-    let mut ports: BTreeMap<String, Vec<u16>> = serde_json::from_slice(&std::fs::read(&path)?)?;
-    let before = ports.get("peer").context("replicas know each other by ports")?.clone();
-    let listeners: Vec<TcpListener> = (0..9).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-    let free: Vec<u16> = listeners.iter().map(|free| Ok(free.local_addr()?.port())).collect::<Result<_>>()?;
-    for (taken, free) in ports.values_mut().zip(free.chunks(3)) {
-        *taken = free.to_vec();
-    }
-    std::fs::write(&path, serde_json::to_vec(&ports)?)?;
-    let now = ports.get("peer").context("as before")?;
-    let moved: Vec<(String, String)> =
-        before.iter().zip(now).map(|(old, new)| (format!("127.0.0.1:{old}"), format!("127.0.0.1:{new}"))).collect();
-    for id in 1..=3 {
-        let data = dir.join(format!("replica-{id}"));
-        readdress(&data, &moved)?;
-        // `quiltd dev` issues missing certificates.
-        std::fs::remove_file(data.join("bootstrap.json"))?;
-        std::fs::remove_dir_all(data.join("tls"))?;
-    }
-    Ok(())
-}
-
-/// Changes the members' addresses, whose ports may be in use now.
-fn readdress(data: &Path, moved: &[(String, String)]) -> Result<()> {
-    let identity = Home::identity_of(data)?.context("it holds a replica")?;
-    let home = Home::open(data, identity)?;
-    let machine = home.state.get(Family::Meta, row::MACHINE)?.context("it has a state")?;
-    let mut machine = MachineState::decode(machine)?;
-    let mut members = machine.membership.to_vec();
-    for (old, new) in moved {
-        // The record contains lengths, so both must be equal.
-        ensure!(old.len() == new.len(), "{old} cannot become {new}");
-        let at = members.windows(old.len()).position(|text| text == old.as_bytes());
-        let at = at.with_context(|| format!("{old} is no member's address"))?;
-        members.splice(at..at + old.len(), new.bytes());
-    }
-    machine.membership = Bytes::from(members);
-    let mut batch = Batch::default();
-    batch.put(Family::Meta, row::MACHINE, machine.encode_to_vec());
-    home.state.write(&batch)?;
-    home.state.flush()?;
-    let lines = moved.iter().zip(1..).map(|((_, new), id)| format!("{id} {new}\n"));
-    Ok(std::fs::write(data.join("members"), lines.collect::<String>())?)
-}
-
-/// The API path of an object.
-fn path(kind: &str, namespace: &str, name: &str) -> Result<String> {
-    let (group, plural) = match kind {
-        "ClusterRole" => ("apis/rbac.authorization.k8s.io/v1", "clusterroles"),
-        "ConfigMap" => ("api/v1", "configmaps"),
-        "Deployment" => ("apis/apps/v1", "deployments"),
-        "Ingress" => ("apis/networking.k8s.io/v1", "ingresses"),
-        "Job" => ("apis/batch/v1", "jobs"),
-        "Namespace" => ("api/v1", "namespaces"),
-        "Node" => ("api/v1", "nodes"),
-        "PodDisruptionBudget" => ("apis/policy/v1", "poddisruptionbudgets"),
-        "ReplicaSet" => ("apis/apps/v1", "replicasets"),
-        "ResourceQuota" => ("api/v1", "resourcequotas"),
-        "RoleBinding" => ("apis/rbac.authorization.k8s.io/v1", "rolebindings"),
-        "Secret" => ("api/v1", "secrets"),
-        "Service" => ("api/v1", "services"),
-        "ServiceAccount" => ("api/v1", "serviceaccounts"),
-        other => anyhow::bail!("{other} is not in the table"),
-    };
-    Ok(match namespace {
-        "" => format!("/{group}/{plural}/{name}"),
-        namespace => format!("/{group}/namespaces/{namespace}/{plural}/{name}"),
-    })
-}
-
-/// All objects of release 873ac71 are served by three replicas of this release from its data. Writes work, and the
-/// feature level rises, and the default roles get their rules. Quotas without an effect in that
-/// release apply now.
-#[tokio::test]
-async fn data_of_an_earlier_release_is_served() -> Result<()> {
-    let expected: BTreeMap<String, Value> = serde_json::from_slice(&std::fs::read(fixture("expected.json"))?)?;
-    ensure!(expected.len() == 67, "{} objects are expected", expected.len());
-    let shape = Shape { replicas: 3, agents: 0 };
-    let cluster =
-        Cluster::launch(Launch { shape, arguments: &[], under: None, program: None, fill: Some(fill) }).await?;
-    for id in cluster.ids() {
-        let client = cluster.admin(id)?;
-        for (name, was) in &expected {
-            let [kind, namespace, object] = name.splitn(3, '/').collect::<Vec<_>>()[..] else {
-                anyhow::bail!("{name} is no kind, namespace and name")
-            };
-            let found = client.get(&path(kind, namespace, object)?).await?.expect(200).context(name.clone())?;
-            ensure!(found["metadata"]["uid"] == was["uid"], "{name} is another object: {found}");
-            // Only for objects that no controller changes.
-            if !was["rv"].is_null() {
-                ensure!(found["metadata"]["resourceVersion"] == was["rv"], "{name} has changed: {found}");
-                ensure!(found["data"] == was["data"], "{name} holds something else: {found}");
-            }
-        }
-        let made = client.post(MAPS, &json!({"metadata": {"name": format!("by-{id}")}})).await?.expect(201)?;
-        ensure!(made["metadata"]["uid"].is_string(), "{made}");
-    }
-    for id in cluster.ids() {
-        until(&format!("replica {id} is at the feature level of this release"), || async {
-            let status = cluster.status(id).await?;
-            ensure!(status["feature_level"]["in_force"] == LEVEL, "{}", status["feature_level"]);
-            Ok(())
-        })
-        .await?;
-    }
-    let admin = cluster.admin(1)?;
-    until("the default roles have rules", || async {
-        let role = admin.get("/apis/rbac.authorization.k8s.io/v1/clusterroles/view").await?.expect(200)?;
-        ensure!(role["rules"].as_array().is_some_and(|rules| !rules.is_empty()), "{role}");
-        Ok(())
-    })
-    .await?;
-    let status = admin.get("/api/admin/status?inactive=true").await?.expect(200)?;
-    let kinds = status["inactive"]["kinds"].as_array().context("it was asked for")?;
-    ensure!(kinds.iter().all(|counted| counted["kind"] != "ResourceQuota"), "{}", status["inactive"]);
-    until("the usage of a quota is counted", || async {
-        let quota = admin.get(&path("ResourceQuota", "team-a", "q")?).await?.expect(200)?;
-        ensure!(quota["status"]["used"].is_object(), "{quota}");
-        Ok(())
-    })
-    .await?;
-    cluster.passed();
-    Ok(())
-}
+const PODS: &str = "/api/v1/namespaces/default/pods";
 
 /// How long an orderly stop may take.
 const STOPS: Duration = Duration::from_secs(20);
@@ -164,6 +22,8 @@ const STOPS: Duration = Duration::from_secs(20);
 struct Mixed {
     rig: Rig,
     upgraded: Vec<u16>,
+    /// The feature level of the earlier release.
+    level: u64,
     /// The created objects and their content.
     written: BTreeMap<String, String>,
 }
@@ -234,7 +94,7 @@ impl Mixed {
         for id in &self.upgraded {
             until(&format!("replica {id} knows who holds the level back"), || async {
                 let level = self.rig.status(*id).await?["feature_level"].clone();
-                ensure!(level["in_force"] == 0, "the level rose with older replicas there: {level}");
+                ensure!(level["in_force"] == self.level, "the level rose with older replicas there: {level}");
                 ensure!(level["held_back_by"] == older, "{level}, and older ones are {older}");
                 Ok(())
             })
@@ -242,7 +102,8 @@ impl Mixed {
         }
         for id in self.rig.ids() {
             let identity = self.identity(id)?;
-            ensure!(identity.starts_with("format = 3\n"), "the earlier release cannot read replica {id}: {identity}");
+            let format = if self.level == 0 { "format = 3\n" } else { "format = 4\n" };
+            ensure!(identity.starts_with(format), "the earlier release cannot read replica {id}: {identity}");
         }
         Ok(())
     }
@@ -272,6 +133,18 @@ async fn new_pods_have_tokens(admin: &Client) -> Result<()> {
     .await
 }
 
+/// Creates a Pod, and returns it when it runs.
+async fn run_pod(admin: &Client, name: &str) -> Result<Value> {
+    let container = json!({"name": "main", "image": "none", "command": ["sleep", "600"]});
+    admin.post(PODS, &json!({"metadata": {"name": name}, "spec": {"containers": [container]}})).await?.expect(201)?;
+    until(&format!("Pod {name} is ready"), || async {
+        let pod = admin.get(&format!("{PODS}/{name}")).await?.expect(200)?;
+        ensure!(condition(&pod, "Ready"), "{pod}");
+        Ok(pod)
+    })
+    .await
+}
+
 /// A rolling upgrade from an earlier release. After each step both releases lead in turn under writes through every
 /// replica, and one replica is downgraded and upgraded again. Nothing that the earlier release does not know is written
 /// before its last replica is replaced. Then the feature level rises, all data is there, and the earlier release
@@ -287,12 +160,21 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
         previous: Some(previous.into()),
         shim: None,
         directory: directory.path().join("rig"),
-        agents: 0,
+        agents: 1,
         arguments: Vec::new(),
         seed: 1,
         removed_data: RemovedData::Kept,
     };
-    let mut mixed = Mixed { rig: Rig::start(plan).await?, upgraded: Vec::new(), written: BTreeMap::new() };
+    let rig = Rig::start(plan).await?;
+    let level = until("the earlier release is at its feature level", || async {
+        let level = rig.status(1).await?["feature_level"].clone();
+        ensure!(level["in_force"] == level["highest_supported"], "{level}");
+        // The first release reports none.
+        Ok(level["in_force"].as_u64().unwrap_or(0))
+    })
+    .await?;
+    let mut mixed = Mixed { rig, upgraded: Vec::new(), level, written: BTreeMap::new() };
+    let pod = run_pod(&mixed.rig.admin(1)?, "before").await?;
     mixed.write("before").await?;
     for (step, id) in mixed.rig.ids().into_iter().enumerate() {
         mixed.become_of(id, Build::Current).await?;
@@ -319,7 +201,14 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
         .await?;
         mixed.holds_all(&mixed.rig.admin(id)?).await?;
     }
-    new_pods_have_tokens(&mixed.rig.admin(1)?).await?;
+    let admin = mixed.rig.admin(1)?;
+    new_pods_have_tokens(&admin).await?;
+    // The agent is still of the earlier release.
+    let now = admin.get(&format!("{PODS}/before")).await?.expect(200)?;
+    ensure!(now["status"]["containerStatuses"] == pod["status"]["containerStatuses"], "{pod} became {now}");
+    run_pod(&admin, "after").await?;
+    let nodes = admin.get("/api/v1/nodes").await?.expect(200)?;
+    ensure!(items(&nodes).filter(|node| condition(node, "Ready")).count() == 1, "{nodes}");
     mixed.agree().await?;
 
     mixed.rig.stop(1, STOPS).await?;
@@ -331,6 +220,7 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     })
     .await?;
     let output = refused.last_words;
-    ensure!(!refused.status.success() && output.contains("newer quiltd"), "{}: {output}", refused.status);
+    let remedy = if level == 0 { "newer quiltd" } else { concat!("start quiltd ", env!("CARGO_PKG_VERSION")) };
+    ensure!(!refused.status.success() && output.contains(remedy), "{}: {output}", refused.status);
     Ok(())
 }
