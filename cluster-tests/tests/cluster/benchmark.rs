@@ -16,11 +16,11 @@ const COUNTS: [(&str, f64); 3] = [
 ];
 
 /// Runs a benchmark without a peer. Returns the table, and what it wrote as JSON.
-fn run(example: &str, arguments: &[&str]) -> Result<(String, Value)> {
+fn run(benchmark: &str, arguments: &[&str]) -> Result<(String, Value)> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("rows.json");
-    let mut command = Command::new(binary::example(example)?);
-    command.env("QUILTD_BIN", binary::quiltd()?).args(["--quick", "--json"]).arg(&file);
+    let mut command = Command::new(binary::example("bench")?);
+    command.env("QUILTD_BIN", binary::quiltd()?).args([benchmark, "--quick", "--json"]).arg(&file);
     let output = command.arg("--dir").arg(directory.path()).args(arguments).output()?;
     let table = String::from_utf8_lossy(&output.stdout).into_owned();
     ensure!(output.status.success(), "{table}{}", String::from_utf8_lossy(&output.stderr));

@@ -24,8 +24,8 @@ pub(crate) enum Bench {
 }
 
 impl Bench {
-    /// The example of cluster-tests that measures, and its arguments.
-    const fn example(&self) -> (&'static str, &Args) {
+    /// The subcommand of the program that measures, and its arguments.
+    const fn subcommand(&self) -> (&'static str, &Args) {
         match self {
             Self::Store(args) => ("store", args),
             Self::Api(args) => ("api", args),
@@ -46,7 +46,7 @@ pub(crate) struct Args {
 const PROFILE: &str = "release";
 
 pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
-    let (example, Args { arguments }) = bench.example();
+    let (subcommand, Args { arguments }) = bench.subcommand();
     let library = rocksdb::ensure(workspace)?;
     let dir = workspace.target_directory.join(PROFILE);
     if !dir.join("quiltd").exists() {
@@ -54,14 +54,14 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
     }
     let mut build = workspace.cargo();
     build.args(["build", "--locked", "--profile", PROFILE, "--package", "quiltd", "--package", "cluster-tests"]);
-    build.args(["--bin", "quiltd", "--example", example]);
+    build.args(["--bin", "quiltd", "--example", "bench"]);
     let status = rocksdb::link(&mut build, &library).status().context("cannot run cargo build")?;
     if !status.success() {
         bail!("the build failed; the compiler's message is above");
     }
-    let program = dir.join("examples").join(example);
+    let program = dir.join("examples/bench");
     let mut benchmark = Command::new(&program);
-    benchmark.env("QUILTD_BIN", dir.join("quiltd")).args(["--built", &profile()]);
+    benchmark.env("QUILTD_BIN", dir.join("quiltd")).args([subcommand, "--built", &profile()]);
     // Without one of these flags, compare with any etcd that can be found.
     let selects_etcd =
         |argument: &OsString| ["--etcd", "--against"].iter().any(|flag| argument.to_string_lossy().starts_with(flag));

@@ -1,28 +1,20 @@
-//! Benchmarks the Kubernetes API, paired with etcd. `./scripts/bench api` builds everything and runs this. To run it
-//! directly:
-//!
-//! `QUILTD_BIN=target/release/quiltd cargo run --release -p cluster-tests --example api -- --etcd /usr/bin/etcd --quick`
-#![allow(clippy::print_stdout, reason = "figures are for the person who asked for them")]
+//! Benchmarks the Kubernetes API, paired with etcd.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
-use clap::Parser;
 use cluster_tests::bench::api::{self, Plan};
-use cluster_tests::bench::options::{Options, Role};
+use cluster_tests::bench::options::Options;
 use cluster_tests::bench::slices::Slices;
 use serde_json::json;
 
 /// Benchmark the Kubernetes API of three replicas of quiltd, paired with three members of etcd.
 ///
-/// Slices of both alternate on the same disk. The first rows are the processor time of the servers for each request,
+/// Slices of both alternate on the same disk. The first rows are the CPU time of the servers for each request,
 /// which other work on the host hardly changes. Latencies need an idle host.
-#[derive(Debug, Parser)]
-#[command(name = "api", bin_name = "./scripts/bench api", max_term_width = 110)]
-struct Arguments {
-    #[command(subcommand)]
-    role: Option<Role>,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
     #[command(flatten)]
     options: Options,
     /// The number of objects in the list.
@@ -53,14 +45,8 @@ const HOSTILE_QUICK: usize = 20;
 const LARGE_KINDS: usize = 200;
 const LARGE_KINDS_QUICK: usize = 20;
 
-#[tokio::main]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let options = &arguments.options;
-    if let Some(role) = arguments.role {
-        println!("{}", role.run().await?);
-        return Ok(());
-    }
     let directory = options.common.directory()?;
     let plan = plan(&arguments, directory.path().to_owned());
     let Plan { objects, hostile, large_kinds, flood_percent, .. } = plan;

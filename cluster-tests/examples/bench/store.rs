@@ -1,15 +1,10 @@
-//! Benchmarks the store side by side with etcd. `./scripts/bench store` builds everything and runs this. To run it
-//! directly:
-//!
-//! `QUILTD_BIN=target/release/quiltd cargo run --release -p cluster-tests --example store -- --etcd /usr/bin/etcd --quick`
-#![allow(clippy::print_stdout, reason = "figures are for the person who asked for them")]
+//! Benchmarks the store side by side with etcd.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
-use clap::Parser;
-use cluster_tests::bench::options::{Options, Role};
+use cluster_tests::bench::options::Options;
 use cluster_tests::bench::run::{self, Plan};
 use cluster_tests::bench::slices::Slices;
 use serde_json::json;
@@ -18,11 +13,8 @@ use serde_json::json;
 ///
 /// Slices of both alternate on the same disk. The result has the medians of the ratios of neighbouring slices with
 /// their 95 % intervals, and counts. Closed loop unless --rate is given.
-#[derive(Debug, Parser)]
-#[command(name = "store", bin_name = "./scripts/bench store", max_term_width = 110)]
-struct Arguments {
-    #[command(subcommand)]
-    role: Option<Role>,
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
     #[command(flatten)]
     options: Options,
     /// Requests due per second over all clients (open loop). Latency counts from when a request was due.
@@ -47,14 +39,8 @@ const LOSSES_MIN: usize = 3;
 const KEYS: u64 = 100_000;
 const KEYS_QUICK: u64 = 20_000;
 
-#[tokio::main]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let options = &arguments.options;
-    if let Some(role) = arguments.role {
-        println!("{}", role.run().await?);
-        return Ok(());
-    }
     let directory = options.common.directory()?;
     let plan = plan(&arguments, directory.path().to_owned());
     let (keys, rate) = (plan.slices.keys, plan.slices.rate);

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use crate::trace::{App, Host, Rule, Taint, Trace, ZONES};
+use super::trace::{App, Host, Rule, Taint, Trace, ZONES};
 
 /// Kubernetes scores only a part of a large cluster: of 5,000 nodes it looks for 500 that fit.
 const SAMPLE: usize = 500;

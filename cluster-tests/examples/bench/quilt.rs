@@ -1,12 +1,8 @@
-//! Measures the Quilt API with many nodes. `./scripts/bench quilt` builds everything and runs this. To run it directly:
-//!
-//! `QUILTD_BIN=target/release/quiltd cargo run --release -p cluster-tests --example quilt -- --quick`
-#![allow(clippy::print_stdout, reason = "figures are for the person who asked for them")]
+//! Measures the Quilt API with many nodes.
 
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use clap::Parser;
 use cluster_tests::bench::options::Common;
 use cluster_tests::bench::quilt::{self, Plan};
 use serde_json::json;
@@ -14,10 +10,9 @@ use serde_json::json;
 /// Measure what many nodes, their placements and manifests cost three replicas of quiltd.
 ///
 /// Simulated nodes register, send heartbeats and poll, each over a connection of its own. In the end the leader is
-/// killed, and no node may count as not ready for that. All figures are processor time and memory of the servers.
-#[derive(Debug, Parser)]
-#[command(name = "quilt", bin_name = "./scripts/bench quilt", max_term_width = 110)]
-struct Arguments {
+/// killed, and no node may count as not ready for that. All figures are CPU time and memory of the servers.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
     /// Only rows whose name contains this, and the steps that they need. Can be repeated.
     #[arg(long = "row", value_name = "PART")]
     rows: Vec<String>,
@@ -41,9 +36,7 @@ const NODES: usize = 10_000;
 /// The most that a node takes.
 const PLACEMENTS_EACH_MAX: usize = 110;
 
-#[tokio::main]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let nodes = arguments.nodes.unwrap_or(if arguments.quick { NODES / 10 } else { NODES });
     let placements = arguments.placements.unwrap_or(10 * nodes);
     ensure!(nodes > 0, "--nodes must be at least 1");

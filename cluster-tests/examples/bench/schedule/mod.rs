@@ -1,14 +1,10 @@
-//! Measures the scheduler. `./scripts/bench schedule` builds everything and runs this. To run it directly:
-//!
-//! `QUILTD_BIN=target/release/quiltd cargo run --release -p cluster-tests --example schedule -- --quick`
-#![allow(clippy::print_stdout, reason = "figures are for the person who asked for them")]
+//! Measures the scheduler.
 
 mod decisions;
 mod judge;
 mod trace;
 
 use anyhow::{Result, ensure};
-use clap::Parser;
 use cluster_tests::bench::options::Common;
 use cluster_tests::bench::schedule::{self, Plan};
 use serde_json::json;
@@ -18,9 +14,8 @@ use serde_json::json;
 /// First the decisions alone, on a made-up cluster in memory: how many a second, and how close they are to the best ones
 /// by the formulas of Kubernetes' default plugins. Then three replicas with simulated nodes: Pods of Deployments until they
 /// are ready, and a backlog of Pods until they are bound.
-#[derive(Debug, Parser)]
-#[command(name = "schedule", bin_name = "./scripts/bench schedule", max_term_width = 110)]
-struct Arguments {
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
     /// Only rows whose name contains this, and the steps that they need. Can be repeated.
     #[arg(long = "row", value_name = "PART")]
     rows: Vec<String>,
@@ -40,18 +35,12 @@ struct Arguments {
     common: Common,
 }
 
-/// That of quiltd, since the decisions are measured in this process.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 const NODES: usize = 5_000;
 const PODS: usize = 50_000;
 const CREATED: usize = 20_000;
 const DECISIONS: [&str; 4] = ["decisions", "decision-score", "decisions-against-rules", "pods-without-node"];
 
-#[tokio::main]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let share = if arguments.quick { 10 } else { 1 };
     let nodes = arguments.nodes.unwrap_or(NODES / share);
     let pods = arguments.pods.unwrap_or(PODS / share);

@@ -9,8 +9,8 @@ use quilt_scheduler::pod::Pod;
 use quilt_scheduler::snapshot::Snapshot;
 use quilt_scheduler::{Decision, decide};
 
-use crate::judge::{Judge, by_name};
-use crate::trace::{Trace, node, pod};
+use super::judge::{Judge, by_name};
+use super::trace::{Trace, node, pod};
 
 /// One decision in this many is compared with all other nodes.
 const JUDGED: usize = 50;

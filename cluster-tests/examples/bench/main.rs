@@ -1,0 +1,42 @@
+//! The benchmarks. `./scripts/bench` builds everything and runs this. To run it directly:
+//!
+//! `QUILTD_BIN=target/release/quiltd cargo run --release -p cluster-tests --example bench -- store --etcd /usr/bin/etcd --quick`
+#![allow(clippy::print_stdout, reason = "figures are for the person who asked for them")]
+
+mod api;
+mod quilt;
+mod schedule;
+mod store;
+
+use anyhow::Result;
+use clap::Parser;
+use cluster_tests::bench::options::Role;
+
+/// That of quiltd, since the scheduler's decisions are measured in this process.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+#[derive(Debug, Parser)]
+#[command(name = "bench", bin_name = "./scripts/bench", max_term_width = 110)]
+enum Benchmark {
+    Store(store::Arguments),
+    Api(api::Arguments),
+    Quilt(quilt::Arguments),
+    Schedule(schedule::Arguments),
+    #[command(flatten)]
+    Role(Role),
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    match Benchmark::parse() {
+        Benchmark::Store(arguments) => store::run(arguments).await,
+        Benchmark::Api(arguments) => api::run(arguments).await,
+        Benchmark::Quilt(arguments) => quilt::run(arguments).await,
+        Benchmark::Schedule(arguments) => schedule::run(arguments).await,
+        Benchmark::Role(role) => {
+            println!("{}", role.run().await?);
+            Ok(())
+        }
+    }
+}
