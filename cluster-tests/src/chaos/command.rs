@@ -251,6 +251,7 @@ async fn campaign(args: &Args, chosen: &[&'static Scenario]) -> Result<Outcome> 
         stretch: args.stretch,
         limits: Limits::default(),
         soak,
+        planted: None,
     };
     let begun = Instant::now();
     let board = Arc::new(Mutex::new(Board { begun: Some(begun), total, ..Board::default() }));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use super::scenario::{SCENARIOS, Scenario};
-use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G20, G21};
+use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G20, G21, G22, G23};
 
 /// Faults under which at least one scenario must test a promise.
 pub const REQUIRED: &[(Promise, &[&str])] = &[
@@ -23,6 +23,8 @@ pub const REQUIRED: &[(Promise, &[&str])] = &[
     (G17, &["cut", "pause"]),
     (G20, ALL),
     (G21, &["kill", "client links", "power cut", "peer links"]),
+    (G22, ALL),
+    (G23, ALL),
 ];
 
 pub const ALL: &[&str] = &[
@@ -72,7 +74,7 @@ pub fn page() -> String {
     let mut page = String::from(
         "# Chaos scenarios\n\n\
          Generated from `cluster-tests/src/chaos/scenario.rs` by a test. How to run them: [chaos](../operate/chaos.md).\n\n\
-         | scenario | what it shows | faults | promises besides G1 to G5, G20, G21 |\n| --- | --- | --- | --- |\n",
+         | scenario | what it shows | faults | promises besides G1 to G5, G20 to G23 |\n| --- | --- | --- | --- |\n",
     );
     for Scenario { name, shows, phases, promises, .. } in SCENARIOS {
         let phases = phases.iter().map(|phase| {

@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 
+use super::bystanders::Bystanders;
 use super::judge;
 pub use super::judge::Outcome;
 use super::memory::Memory;
 use super::progress::{Board, Sample, Sampler};
+use super::readiness::Readiness;
 use super::scenario::{Phase, Scenario, Work};
 use super::settle;
 pub use super::settle::Settled;
@@ -76,6 +78,16 @@ pub struct Setting {
     pub limits: Limits,
     /// Runs random phases instead of the scenario's own.
     pub soak: Option<Arc<Soak>>,
+    pub planted: Option<Planted>,
+}
+
+/// A bug that a run must find, which shows that it can.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Planted {
+    /// `/readyz` does not check that there is a leader.
+    ReadyWithoutLeader,
+    /// The heartbeats of one node never reach the controllers, which evict its Pods.
+    HeartbeatsLost,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -236,6 +248,8 @@ impl Run<'_> {
                 rig.shim(id)?.check_loaded(rig.instance(id)?.pid()?)?;
             }
         }
+        let bystanders = Bystanders::start(&rig, self.setting.planted).await.context("the bystanders")?;
+        let readiness = Readiness::start(&rig, self.setting.planted)?;
         let mix = Mix { backs_off: true, ..self.mix() };
         let load = Arc::new(workload::start(targets(&rig), mix, seed).await.context("the load")?);
         let sampler = Sampler::start(&rig, Arc::clone(&load), Arc::clone(&self.board), self.begun)?;
@@ -259,6 +273,13 @@ impl Run<'_> {
         let history = load.stop().await;
         settle::equal(&rig, self.setting.limits, &mut report.settled, &mut found).await;
         let is_stuck = found.iter().any(|violation| violation.promise == Promise::G20);
+        readiness.finish(&mut found, &mut self.void);
+        if !is_stuck {
+            match bystanders.finish(&rig).await {
+                Ok(evicted) => found.extend(evicted),
+                Err(error) => self.void.push(format!("{error:#}")),
+            }
+        }
         if is_stuck && settle::no_copy_is_intact(&rig) {
             // Only an operator can restore the state then. What was served has to be right nevertheless.
             found.retain(|violation| violation.promise != Promise::G20);

@@ -6,7 +6,7 @@ use std::ops::Range;
 use crate::fault::{
     Clock, DiskFault, Fault, Files, LinkFault, LinkSet, MembershipChange, Order, Partition, Steps, Tail, Target, When,
 };
-use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G20, G21};
+use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G20, G21, G22, G23};
 
 /// What clients do meanwhile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct Scenario {
 }
 
 /// The promises that every kind of load checks.
-pub const ALWAYS: &[Promise] = &[G1, G2, G3, G4, G5, G20, G21];
+pub const ALWAYS: &[Promise] = &[G1, G2, G3, G4, G5, G20, G21, G22, G23];
 
 impl Scenario {
     /// All promises that are checked in it.
@@ -124,6 +124,9 @@ use Work::{Both, Objects, Quilt, Rollout};
 
 /// By then a token of one minute has expired, whatever clocks do.
 const TOKENS_END_MS: u64 = 74_000;
+
+/// Longer than a replica may take to say that it cannot serve, and than the bystanders' nodes may be silent.
+const OUTAGE_MS: Range<u64> = 10_000..11_000;
 
 const DAY: i64 = 86_400;
 
@@ -193,6 +196,10 @@ pub const SCENARIOS: &[Scenario] = &[
         &[phase(&[Fault::Cut(Partition::Mask)], 700..1_200), phase(&[Fault::Cut(Partition::Mask)], 700..1_200), phase(&[Fault::Cut(Partition::Mask)], 700..1_200)], &[G17]),
     on("cut-leader-rollout", "Controllers of an isolated leader change nothing.", Rollout,
         &[phase(&[Fault::Cut(Partition::Around(Target::Leader))], 1_500..2_500)], &[G7, G17]),
+    on("outage-of-one", "A leader that stays cut off says so, and the nodes that know only its address keep their Pods.", Objects,
+        &[phase(&[Fault::Cut(Partition::Around(Target::Leader))], OUTAGE_MS)], &[G17]),
+    on("outage-of-majority", "The last replica says that it cannot serve, and no Pod is evicted when the others are back.", Objects,
+        &[phase(&[Fault::Kill(Target::Majority)], OUTAGE_MS)], &[]),
     on("links-slow", "High latency costs throughput, not safety.", Objects,
         &[phase(&[Fault::Links(LinkSet::Peers, LinkFault::Delay { ms: 10, jitter_ms: 30 })], 2_000..3_000)], &[]),
     on("links-narrow", "Low bandwidth costs throughput, not safety.", Objects,

@@ -56,6 +56,10 @@ pub enum Promise {
     G20,
     /// A request takes effect once. 503 is the answer only if it did not and will not.
     G21,
+    /// A replica that cannot serve never says that it can.
+    G22,
+    /// No Pod is evicted because of a fault of the control plane.
+    G23,
 }
 
 impl Display for Promise {

@@ -2,7 +2,7 @@
 //! `./scripts/chaos` runs all scenarios, these are one of each kind.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
@@ -11,11 +11,12 @@ use anyhow::{Context, Result, bail, ensure};
 use cluster_tests::binary;
 use cluster_tests::chaos::progress::Board;
 use cluster_tests::chaos::report::summary;
-use cluster_tests::chaos::run::{Limits, Outcome, Setting, run};
+use cluster_tests::chaos::run::{Limits, Outcome, Planted, RunReport, Setting, run};
 use cluster_tests::chaos::scenario::{LYING_DISK, Phase, Scenario, Work, named};
-use cluster_tests::fault::{DiskFault, Fault, Target};
+use cluster_tests::fault::{DiskFault, Fault, Partition, Target};
 use cluster_tests::oracle::Promise;
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
 
 const SEED: u64 = 1;
 
@@ -29,33 +30,93 @@ fn setting() -> Result<Setting> {
         stretch: 1,
         limits: Limits::default(),
         soak: None,
+        planted: None,
     })
 }
 
-async fn pass(names: &[&str]) -> Result<()> {
-    pass_with(names, SEED).await
+/// Runs a scenario. The directory of the run is kept as long as the second value.
+async fn run_once(scenario: &'static Scenario, setting: &Setting, seed: u64) -> Result<(RunReport, TempDir)> {
+    let directory = tempfile::Builder::new().prefix("quiltd-chaos-").tempdir()?;
+    let place = directory.path().join("run");
+    Ok((run(scenario, setting, seed, place, Arc::new(Mutex::new(Board::default()))).await, directory))
 }
 
-async fn pass_with(names: &[&str], seed: u64) -> Result<()> {
-    let setting = setting()?;
-    let mut bad = Vec::new();
-    for name in names {
-        let scenario = named(name).ok_or_else(|| anyhow::anyhow!("no scenario is called {name}"))?;
-        let directory = tempfile::Builder::new().prefix("quiltd-chaos-").tempdir()?;
-        let place = directory.path().join("run");
-        let report = run(scenario, &setting, seed, place, Arc::new(Mutex::new(Board::default()))).await;
+/// A void run proves nothing, so it is repeated once with the next seed. A failed run is never repeated.
+async fn repeat_if_void(seed: u64, mut run: impl AsyncFnMut(u64) -> Result<Outcome>) -> Result<Outcome> {
+    match run(seed).await? {
+        Outcome::Void => run(seed + 1).await,
+        outcome => Ok(outcome),
+    }
+}
+
+#[tokio::test]
+async fn only_a_void_run_is_repeated() -> Result<()> {
+    use Outcome::{Fail, Pass, Void};
+    for (outcomes, runs) in
+        [([Pass, Fail, Fail], 1), ([Fail, Pass, Pass], 1), ([Void, Pass, Fail], 2), ([Void, Void, Pass], 2)]
+    {
+        let mut seeds = Vec::new();
+        let outcome = repeat_if_void(7, async |seed| {
+            seeds.push(seed);
+            Ok(outcomes[seeds.len() - 1])
+        });
+        ensure!(outcome.await? == outcomes[runs - 1] && seeds == [7, 8][..runs], "{outcomes:?}: {seeds:?}");
+    }
+    Ok(())
+}
+
+/// The scenario of a test has the name of the test.
+async fn pass(test: &str, seed: u64) -> Result<()> {
+    let name = test.replace('_', "-");
+    let scenario = named(&name).with_context(|| format!("no scenario is called {name}"))?;
+    let mut summaries = String::new();
+    let outcome = repeat_if_void(seed, async |seed| {
+        let (report, directory) = run_once(scenario, &setting()?, seed).await?;
         let text = summary(&report, &format!("./scripts/chaos --scenario {name} --seed {seed} --rate 80"));
-        #[expect(clippy::print_stdout, reason = "a failing test shows what every run of it came to")]
-        {
-            print!("{text}");
-        }
         if report.outcome != Outcome::Pass {
             let _kept = directory.keep();
-            bad.push(text);
         }
-    }
-    ensure!(bad.is_empty(), "{}", bad.join("\n"));
+        // The gate shows these lines, also if the next run passes.
+        if let Some(notes) = std::env::var_os("QUILTD_TEST_NOTES").filter(|_| report.outcome == Outcome::Void) {
+            fs::OpenOptions::new().append(true).open(notes)?.write_all(text.as_bytes())?;
+        }
+        summaries += &text;
+        Ok(report.outcome)
+    });
+    ensure!(outcome.await? == Outcome::Pass, "{summaries}");
     Ok(())
+}
+
+/// Runs an outage with a planted bug, which must break this promise.
+async fn find(planted: Planted, promise: Promise) -> Result<()> {
+    let setting = Setting { planted: Some(planted), ..setting()? };
+    // The bystanders' nodes talk to the first leader, and go on when another replica is cut off.
+    static SCENARIO: Scenario = Scenario {
+        name: "planted",
+        shows: "A planted bug is found.",
+        work: Work::Objects,
+        phases: &[Phase {
+            faults: &[Fault::Cut(Partition::Around(Target::Follower))],
+            hold_ms: 14_000..15_000,
+            calm_ms: 100..200,
+        }],
+        promises: &[],
+        arguments: &[],
+    };
+    let (report, _directory) = run_once(&SCENARIO, &setting, SEED).await?;
+    let is_found = report.outcome == Outcome::Fail && report.violations.iter().any(|found| found.promise == promise);
+    ensure!(is_found, "{planted:?} was not found: {}", summary(&report, ""));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn false_readiness_fails_the_run() -> Result<()> {
+    find(Planted::ReadyWithoutLeader, Promise::G22).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_eviction_fails_the_run() -> Result<()> {
+    find(Planted::HeartbeatsLost, Promise::G23).await
 }
 
 /// A disk acknowledges syncs that it does not do, and the power fails. Acknowledged writes are lost, and the run fails
@@ -66,9 +127,7 @@ async fn a_lost_write_fails_the_run() -> Result<()> {
     static SCENARIO: Scenario = LYING_DISK;
     let mut summaries = String::new();
     for seed in [7, 4, 3, 5] {
-        let directory = tempfile::tempdir()?;
-        let place = directory.path().join("run");
-        let report = run(&SCENARIO, &setting()?, seed, place, Arc::new(Mutex::new(Board::default()))).await;
+        let (report, _directory) = run_once(&SCENARIO, &setting()?, seed).await?;
         if report.violations.iter().any(|violation| violation.promise == Promise::G3) {
             ensure!(report.outcome == Outcome::Fail, "it did not fail: {}", summary(&report, ""));
             return Ok(());
@@ -154,9 +213,8 @@ fn a_void_run_is_reported() -> Result<()> {
 
 /// Runs a scenario that must be void, and returns the reason.
 async fn void(scenario: &'static Scenario, setting: &Setting) -> Result<String> {
-    let directory = tempfile::tempdir()?;
+    let (report, directory) = run_once(scenario, setting, SEED).await?;
     let place = directory.path().join("run");
-    let report = run(scenario, setting, SEED, place.clone(), Arc::new(Mutex::new(Board::default()))).await;
     ensure!(report.outcome == Outcome::Void, "it is not void: {}", summary(&report, ""));
     ensure!(report.kept.as_ref() == Some(&place) && place.join("replica-1.log").exists(), "its logs are not kept");
     Ok(report.void.join("\n"))
@@ -197,88 +255,32 @@ async fn processes_without_the_shim_are_void() -> Result<()> {
     Ok(())
 }
 
-/// Kills of the leader, of a majority and of all replicas, under Kubernetes and Quilt clients and running controllers.
-#[tokio::test(flavor = "multi_thread")]
-async fn kills() -> Result<()> {
-    pass(&["calm", "kill-leader", "kill-majority", "kill-all", "kill-leader-quilt", "kill-leader-rollout"]).await
+/// Makes a test of each scenario, with [`SEED`] or the given one.
+macro_rules! scenario_tests {
+    ($($test:ident $(= $seed:literal)?,)*) => {
+        mod scenario {
+            $(#[tokio::test(flavor = "multi_thread")]
+            async fn $test() -> anyhow::Result<()> {
+                let seeds = [$($seed,)? super::SEED];
+                super::pass(stringify!($test), seeds[0]).await
+            })*
+        }
+    };
 }
 
-/// Power cuts, which lose what was not synced.
-#[tokio::test(flavor = "multi_thread")]
-async fn power_cuts() -> Result<()> {
-    pass(&["power-cut-all", "power-cut-torn", "power-cut-leader", "power-cut-quilt"]).await
-}
-
-/// Paused processes and orderly restarts.
-#[tokio::test(flavor = "multi_thread")]
-async fn pauses_and_restarts() -> Result<()> {
-    pass(&["pause-leader", "pause-majority", "pause-leader-rollout", "restart-rolling", "restart-all"]).await
-}
-
-/// Network partitions, in one direction or both.
-#[tokio::test(flavor = "multi_thread")]
-async fn cuts() -> Result<()> {
-    pass(&["cut-leader", "cut-to-leader", "cut-from-leader", "cut-bridge", "cut-masks", "cut-leader-rollout"]).await
-}
-
-/// Bad links between replicas and to clients.
-#[tokio::test(flavor = "multi_thread")]
-async fn links() -> Result<()> {
-    pass(&[
-        "links-slow",
-        "links-reset",
-        "links-half-closed",
-        "links-corrupt",
-        "clients-reset",
-        "clients-reset-quilt",
-        "clients-stalled",
-        "clients-corrupt",
-    ])
-    .await
-}
-
-/// Disks that fail, fill up or stall, and clocks that jump, drift or stop.
-#[tokio::test(flavor = "multi_thread")]
-async fn disks_and_clocks() -> Result<()> {
-    pass(&[
-        "sync-fails-on-leader",
-        "sync-fails-on-follower",
-        "disk-full",
-        "disk-slow-leader",
-        "disk-stalls-leader",
-        "disk-sick-leader",
-        "clock-jumps",
-        "clock-drifts",
-        "clock-frozen",
-    ])
-    .await
-}
-
-/// Corrupted files on one replica, on a majority and on all. They are repaired from intact copies, or by an operator
-/// where there are none.
-#[tokio::test(flavor = "multi_thread")]
-async fn rot() -> Result<()> {
-    pass(&["rot-in-state", "rot-in-log", "rot-in-logs", "rot-in-logs-of-two", "rot-in-states"]).await?;
+scenario_tests! {
+    calm, kill_leader, kill_majority, kill_all, kill_leader_quilt, kill_leader_rollout,
+    power_cut_all, power_cut_torn, power_cut_leader, power_cut_quilt,
+    pause_leader, pause_majority, pause_leader_rollout, restart_rolling, restart_all,
+    cut_leader, cut_to_leader, cut_from_leader, cut_bridge, cut_masks, cut_leader_rollout, outage_of_one,
+    outage_of_majority,
+    links_slow, links_reset, links_half_closed, links_corrupt, clients_reset, clients_reset_quilt, clients_stalled,
+    clients_corrupt,
+    sync_fails_on_leader, sync_fails_on_follower, disk_full, disk_slow_leader, disk_stalls_leader, disk_sick_leader,
+    clock_jumps, clock_drifts, clock_frozen,
+    rot_in_state, rot_in_log, rot_in_logs, rot_in_logs_of_two, rot_in_states,
+    members_transfer, members_replaced, members_grow, members_demoted, members_abandoned, absence, backups,
+    pause_and_kill, cut_and_jump, slow_and_power_cut, rolling_under_loss,
     // With seed 1 no copy of the state is left intact, which makes the run void.
-    pass_with(&["rot-everywhere"], 2).await
-}
-
-/// Membership changes, and a replica that is away for so long that it needs a snapshot.
-#[tokio::test(flavor = "multi_thread")]
-async fn members() -> Result<()> {
-    pass(&[
-        "members-transfer",
-        "members-replaced",
-        "members-grow",
-        "members-demoted",
-        "members-abandoned",
-        "absence",
-        "backups",
-    ])
-    .await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn pairs() -> Result<()> {
-    pass(&["pause-and-kill", "cut-and-jump", "slow-and-power-cut", "rolling-under-loss"]).await
+    rot_everywhere = 2,
 }

@@ -54,8 +54,16 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
         steps.run("documentation tests", "the failing example is above", || build.doc_tests())?;
     }
     let record = workspace.target_directory.join("test-times.jsonl");
-    let (status, summary) = steps.measure("tests", || build.tests(programs, &args.tests, &record))?;
-    eprint!("{}\n{summary}", timing::report(&steps.done, &record));
+    let notes = workspace.target_directory.join("test-notes.txt");
+    for file in [&record, &notes] {
+        std::fs::write(file, "").with_context(|| format!("cannot write {}", file.display()))?;
+    }
+    let mut cargo = build.test_runner();
+    cargo.envs(programs.into_iter().filter_map(|(variable, path)| Some((variable, path?))));
+    // What passing tests have to say: void chaos runs that were repeated.
+    cargo.env("QUILTD_TEST_NOTES", &notes);
+    let (status, summary) = steps.measure("tests", || build.tests(cargo, &args.tests, &record))?;
+    eprint!("{}\n{}{summary}", timing::report(&steps.done, &record), std::fs::read_to_string(notes)?);
     ensure!(status.success(), "tests failed; each failing test and its output is above");
     Ok(())
 }
@@ -197,15 +205,7 @@ impl Build<'_> {
 
     /// Runs the tests and writes their times to `record`. Returns the summary of the runner instead of printing it, so
     /// that it can be the last output.
-    fn tests(
-        &self,
-        programs: [(&str, Option<PathBuf>); 3],
-        filter: &[String],
-        record: &Path,
-    ) -> Result<(ExitStatus, String)> {
-        std::fs::write(record, "").with_context(|| format!("cannot write {}", record.display()))?;
-        let mut cargo = self.test_runner();
-        cargo.envs(programs.into_iter().filter_map(|(variable, path)| Some((variable, path?))));
+    fn tests(&self, mut cargo: Command, filter: &[String], record: &Path) -> Result<(ExitStatus, String)> {
         if !has_nextest(self.workspace) {
             eprintln!(
                 "   WARNING: cargo-nextest is not installed: using cargo test, which is slower and times no test"

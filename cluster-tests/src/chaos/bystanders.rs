@@ -1,0 +1,109 @@
+//! [`Bystanders`]: checks that no Pod is evicted because of a fault of the control plane.
+//!
+//! They are the Pods of a cluster of their own, on two nodes that never fail. The nodes know only the replica that leads
+//! at first, and the cluster gives them seven seconds, so that a short outage does what a long one does by default.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use super::run::Planted;
+use crate::client::{Client, Credential};
+use crate::cluster::items;
+use crate::oracle::{Promise, Violation};
+use crate::rig::Rig;
+use crate::wait::until;
+
+const NODES: [&str; 2] = ["bystander-1", "bystander-2"];
+const NODE_TIMEOUT_SECS: u32 = 5;
+const GRACE_SECS: u32 = 2;
+const HEARTBEAT: Duration = Duration::from_millis(500);
+
+pub(super) struct Bystanders {
+    /// The path of the Pods.
+    pods: String,
+    before: BTreeSet<String>,
+    /// They end when this is dropped.
+    _heartbeats: JoinSet<()>,
+}
+
+impl Bystanders {
+    /// Runs a Pod without an owner on each node, and a Quilt workload.
+    pub(super) async fn start(rig: &Rig, planted: Option<Planted>) -> Result<Self> {
+        let leader = until("a leader", || async { rig.leader().await.context("there is none") }).await?;
+        let tenant = rig.admin(leader)?.with(Credential::ApiKey(rig.api_key().to_owned()));
+        let cluster = json!({"name": "bystanders", "pod_cidr": "10.99.0.0/16",
+            "node_timeout_secs": NODE_TIMEOUT_SECS, "placement_grace_secs": GRACE_SECS});
+        let id = text(&tenant.post("/api/clusters", &cluster).await?.expect(201)?["id"]);
+        let pods = format!("/clusters/{id}/api/v1/namespaces/default/pods");
+        let (mut heartbeats, mut last) = (JoinSet::new(), None);
+        for name in NODES {
+            let (node, path) = register(&tenant, &id, name).await?;
+            last = Some(heartbeats.spawn(async move {
+                loop {
+                    let _unavailable = node.post(&path, &json!({"state": "ready"})).await;
+                    tokio::time::sleep(HEARTBEAT).await;
+                }
+            }));
+        }
+        let workload = json!({"name": "workload", "replicas": NODES.len(), "command": ["true"]});
+        tenant.post(&format!("/api/clusters/{id}/workloads"), &workload).await?.expect(201)?;
+        for name in NODES {
+            let tolerations = ["unreachable", "not-ready"].map(|taint| {
+                json!({"key": format!("node.kubernetes.io/{taint}"), "operator": "Exists", "effect": "NoExecute",
+                    "tolerationSeconds": GRACE_SECS})
+            });
+            let spec = json!({"nodeName": name, "tolerations": tolerations, "containers": [{"name": "main", "image": "none"}]});
+            tenant.post(&pods, &json!({"metadata": {"name": name}, "spec": spec})).await?.expect(201)?;
+        }
+        let before = until("all bystanders have a node", || async {
+            let placed = list_placed(&tenant, &pods).await?;
+            ensure!(placed.len() == NODES.len() * 2, "{placed:?}");
+            Ok(placed)
+        })
+        .await?;
+        if let (Some(Planted::HeartbeatsLost), Some(last)) = (planted, last) {
+            last.abort();
+        }
+        Ok(Self { pods, before, _heartbeats: heartbeats })
+    }
+
+    /// Must be called after the faults. An eviction cannot be undone, so one look is enough.
+    pub(super) async fn finish(self, rig: &Rig) -> Result<Option<Violation>> {
+        let leader = until("a leader", || async { rig.leader().await.context("there is none") }).await?;
+        let tenant = rig.admin(leader)?.with(Credential::ApiKey(rig.api_key().to_owned()));
+        let now = until("the bystanders are listed", || list_placed(&tenant, &self.pods)).await?;
+        let evicted: Vec<&str> = self.before.difference(&now).map(String::as_str).collect();
+        let explanation = format!("their nodes never failed: {}", evicted.join(", "));
+        Ok((!evicted.is_empty()).then(|| Violation::new(Promise::G23, "no Pod is evicted", explanation)))
+    }
+}
+
+/// Returns the node's client, and the path for its heartbeats.
+async fn register(tenant: &Client, cluster: &str, name: &str) -> Result<(Client, String)> {
+    let token = tenant.post(&format!("/api/clusters/{cluster}/join-tokens"), &json!({})).await?.expect(201)?;
+    let nodes = format!("/api/agent/clusters/{cluster}/nodes");
+    let node = json!({"name": name, "bridge_name": "quilt0", "dns_port": 53, "egress_limit_mbit": 0});
+    let joining = tenant.with(Credential::Join(text(&token["join_token"])));
+    let joined = joining.post(&format!("{nodes}/register"), &node).await?.expect(201)?;
+    let heartbeat = format!("{nodes}/{}/heartbeat", text(&joined["node"]["id"]));
+    Ok((tenant.with(Credential::Node(text(&joined["node_token"]))), heartbeat))
+}
+
+/// The Pods that have a node and are not being deleted.
+async fn list_placed(tenant: &Client, pods: &str) -> Result<BTreeSet<String>> {
+    let list = tenant.get(pods).await?.expect(200)?;
+    let describe = |pod: &Value| {
+        let (metadata, node) = (&pod["metadata"], pod["spec"]["nodeName"].as_str()?);
+        let description = format!("{} ({}) on {node}", text(&metadata["name"]), text(&metadata["uid"]));
+        metadata["deletionTimestamp"].is_null().then_some(description)
+    };
+    Ok(items(&list).filter_map(describe).collect())
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
