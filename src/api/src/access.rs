@@ -19,13 +19,15 @@ use crate::authn::{PresentedKeys, Principal};
 use crate::authz::{self, Attributes, Impersonation};
 use crate::context::Api;
 use crate::directory::{self, Entry};
-use crate::identity::{AUTHENTICATED, Identity, IdentityKind, MASTERS, PeerCertificate, Scope, TENANT_ADMINS};
+use crate::identity::{
+    ANONYMOUS, AUTHENTICATED, Identity, IdentityKind, MASTERS, PeerCertificate, Scope, TENANT_ADMINS, UNAUTHENTICATED,
+};
 use crate::problem::Problem;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
     presented: PresentedKeys,
-    /// Whom the bearer token belongs to, if another service has issued or reviewed it.
+    /// Whom the bearer token belongs to, if another service has issued or reviewed it. Or the anonymous user.
     reviewed: Option<Identity>,
     trail: Trail,
     /// The user that the client acts as.
@@ -40,6 +42,20 @@ impl Credentials {
 
     pub(crate) fn acting_as(self, user: Option<Impersonation>) -> Self {
         Self { impersonation: user.map(Arc::new), ..self }
+    }
+
+    /// The user `system:anonymous`, in place of credentials that are missing.
+    pub(crate) fn anonymous_in(self, cluster: &ClusterId) -> Self {
+        let user = Identity {
+            user: ANONYMOUS.into(),
+            uid: String::new(),
+            groups: vec![UNAUTHENTICATED.into()],
+            extra: BTreeMap::new(),
+            scope: Scope::Cluster(cluster.0.clone()),
+            kind: IdentityKind::User,
+            guards: Vec::new(),
+        };
+        Self { reviewed: Some(user), ..self }
     }
 
     /// Whether the client acts as another user.
@@ -161,6 +177,15 @@ impl ClusterPath {
     }
 }
 
+/// The refusal of an unknown credential, or 503 while a new control plane has not stored its first keys yet: clients repeat
+/// that, and give up on a 401.
+pub(crate) fn unless_starting(view: &View, refusal: Problem) -> Problem {
+    match directory::find(view, ClusterId::built_in().as_str()) {
+        Ok(None) => Problem::unavailable("the control plane is starting: its first keys are not stored yet"),
+        Ok(Some(_)) | Err(_) => refusal,
+    }
+}
+
 /// An identity that may do what it asks.
 #[derive(Clone, Debug)]
 pub(crate) struct Authorized {
@@ -177,7 +202,7 @@ pub(crate) fn authorize(
     path: &ClusterPath,
     attributes: &Attributes,
 ) -> Result<Authorized, Problem> {
-    let mut identity = credentials.identify(view)?.ok_or_else(Problem::unauthorized)?;
+    let mut identity = credentials.identify(view)?.ok_or_else(|| unless_starting(view, Problem::unauthorized()))?;
     let found = directory::find(view, path.id.as_str())?;
     let Some(Entry { cluster, .. }) = found else { return Err(Problem::no_such_path()) };
     // Anybody can write a token that names a cluster as its issuer, and send it next to a valid key.

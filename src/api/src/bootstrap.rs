@@ -22,6 +22,7 @@ use crate::commit::{WritePlan, plan_and_commit};
 use crate::directory::{
     Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, SERVICE_CIDR,
 };
+use crate::joining::config_maps;
 use crate::kubelet::restriction_key;
 use crate::limits::Settings;
 use crate::problem::Refusal;
@@ -171,6 +172,10 @@ pub async fn cluster_objects(
             );
             want(CONFIG_MAPS.key(&cluster.id, namespace, system_objects::ROOT_CA), &map, Vec::new());
         }
+    }
+    for ((namespace, name), data) in config_maps::initial(cluster, serving_ca_pem) {
+        let map = json!({"metadata": metadata(name, Some(namespace)), "data": data});
+        want(CONFIG_MAPS.key(&cluster.id, namespace, name), &map, Vec::new());
     }
     if let Some(address) = system_objects::api_address(&cluster.service_cidr) {
         let (namespace, name) = system_objects::API_SERVICE;

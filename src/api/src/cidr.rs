@@ -51,6 +51,11 @@ impl Ipv4Block {
         Some(Self { base: self.base + u32::try_from(offset).ok()?, prefix })
     }
 
+    /// The index of `subnet`, if it is one of the subnets with this prefix length.
+    pub(crate) fn index_of(self, prefix: u8, subnet: Self) -> Option<u64> {
+        (subnet.prefix == prefix && self.includes(subnet)).then(|| u64::from(subnet.base - self.base) >> (32 - prefix))
+    }
+
     /// The number of addresses.
     pub(crate) fn size(self) -> u32 {
         u32::try_from(self.subnets(32)).unwrap_or(u32::MAX)

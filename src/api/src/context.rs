@@ -28,6 +28,7 @@ use crate::index::Indexes;
 use crate::limits::{Limits, Watches};
 use crate::offload::Parsers;
 use crate::request_body::{BodyError, BodyLimits, BodyReader};
+use crate::subnets::Subnets;
 use crate::uids::ByUid;
 use crate::webhook::{Calls, WebhookAllow};
 
@@ -161,6 +162,7 @@ pub struct Api {
     /// The roles of the clusters with users whom roles limit.
     pub(crate) roles: Indexes<Roles>,
     pub(crate) pods_of_nodes: Indexes<NodePods>,
+    pub(crate) subnets: Indexes<Subnets>,
     pub(crate) by_uid: ByUid,
     pub(crate) turns: Turns,
     /// Open connections to Pods, by tenant.
@@ -185,6 +187,7 @@ impl Api {
             documents: Documents::default(),
             roles: Indexes::default(),
             pods_of_nodes: Indexes::default(),
+            subnets: Indexes::default(),
             by_uid: ByUid::default(),
             turns: Turns::default(),
             streams: Arc::default(),

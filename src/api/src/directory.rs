@@ -2,11 +2,14 @@
 //!
 //! Another tenant's cluster is looked up as one that does not exist, so no caller can distinguish the two by mistake.
 
-use quilt_proto::{Compare, Key, Revision};
+use std::ops::ControlFlow;
+
+use quilt_proto::{Compare, Key, KeyPrefix, Revision};
 use quilt_raft::{ReadError, View};
 use serde::{Deserialize, Serialize};
 
-use crate::authn::credential::tenant_range;
+use crate::authn::credential::{TENANT_RANGE_GROUP, tenant_range};
+use crate::store::visit;
 
 /// A cluster, as stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,9 +60,27 @@ impl Entry {
 pub fn find(view: &View, id: &str) -> Result<Option<Entry>, ReadError> {
     let Some(key) = tenant_range("clusters", "", id) else { return Ok(None) };
     let Some(record) = view.get_cached(&key)? else { return Ok(None) };
-    let cluster = serde_json::from_slice(&record.value)
-        .map_err(|error| ReadError::Storage(format!("{key:?} is not a cluster: {error}")))?;
+    let cluster = parse(&key, &record.value)?;
     Ok(Some(Entry { cluster, revision: Revision::new(record.mod_revision), key }))
+}
+
+/// The prefix of the records of all clusters.
+pub(crate) fn prefix() -> Option<KeyPrefix> {
+    KeyPrefix::resource("", TENANT_RANGE_GROUP, "clusters").ok()
+}
+
+pub(crate) fn all(view: &View) -> Result<Vec<Cluster>, ReadError> {
+    let mut found = Vec::new();
+    let Some(prefix) = prefix() else { return Ok(found) };
+    visit(view, &prefix, |key, record| {
+        found.push(parse(key, &record.value)?);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(found)
+}
+
+fn parse(key: &Key, stored: &[u8]) -> Result<Cluster, ReadError> {
+    serde_json::from_slice(stored).map_err(|error| ReadError::Storage(format!("{key:?} is not a cluster: {error}")))
 }
 
 /// The cluster `id` if it belongs to `tenant`.

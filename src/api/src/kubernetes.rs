@@ -23,7 +23,7 @@ use crate::request::KubeRequest;
 use crate::route::{self, ResourcePath, RouteError, Target};
 use crate::subresources::{binding, eviction, finalize, log, review, scale, token, token_review};
 use crate::verbs::{create, delete, get, list, patch, update, watch};
-use crate::{cluster_kinds, documents, health, metrics_api, streaming};
+use crate::{anonymous, cluster_kinds, documents, health, metrics_api, streaming};
 
 /// Subresources that are served. The table of kinds has more.
 pub const SUBRESOURCES: [&str; 12] = [
@@ -84,8 +84,8 @@ async fn route_request(
     let path = parts.uri.path();
     let query = Query::parse(parts.uri.query())?;
     let parsed = route::parse(path);
-    // Probes and the version need no credential at the root. Below `/clusters/{id}` everything does, so that nobody can
-    // find out which clusters exist.
+    // Probes and the version need no credential at the root. Below `/clusters/{id}` they do, so that nobody can find
+    // out which clusters exist.
     if let Ok(route::Route { cluster: None, target }) = &parsed {
         match target {
             Target::Health { endpoint, check } => {
@@ -105,10 +105,16 @@ async fn route_request(
         .or_certificate(parts.extensions.get(), api.replica.wall_ms() / 1000)
         .with_trail(Trail::of(&parts.extensions));
     *login = Some(credentials.method());
-    if credentials.is_empty() {
+    let is_anonymous = credentials.is_empty();
+    if is_anonymous && !parsed.as_ref().is_ok_and(|route| anonymous::may_ask(api, &parts.method, &route.target)) {
         return Err(Problem::unauthorized());
     }
-    let credentials = credentials.acting_as(Impersonation::parse(&parts.headers)?);
+    let address = is_anonymous.then(|| anonymous::address(&parts)).flatten();
+    let credentials = if is_anonymous {
+        credentials.anonymous_in(&ClusterPath::of(named, None).id)
+    } else {
+        credentials.acting_as(Impersonation::parse(&parts.headers)?)
+    };
     // Even an invalid path gets its 404 only after authentication.
     let (cluster, target) = match parsed {
         Ok(route) => (ClusterPath::of(route.cluster.as_deref(), credentials.home()), Ok(route.target)),
@@ -132,6 +138,7 @@ async fn route_request(
     };
     let resource = match target {
         Ok(Target::Resource(resource)) => resource,
+        Ok(target) if is_anonymous => return Box::pin(document(&request, target)).await.map_err(anonymous::hide),
         Ok(target) => {
             if !matches!(parts.method, Method::GET | Method::HEAD) {
                 return request.refuse(Problem::method_not_allowed(None, parts.method.as_str())).await;
@@ -147,6 +154,10 @@ async fn route_request(
     // Whoever has no access to a resource does not find out whether it exists.
     request.attributes = Arc::new(Attributes::of(&parts.method, &resource, &request.query));
     request.find_kind(&resource).await?;
+    if is_anonymous {
+        request.namespace = resource.namespace.unwrap_or_default();
+        return Box::pin(anonymous::cluster_info(&request, address)).await.map_err(anonymous::hide);
+    }
     Box::pin(dispatch(request, resource, &parts.method, body)).await
 }
 

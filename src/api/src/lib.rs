@@ -7,6 +7,7 @@
 
 mod access;
 mod admission;
+mod anonymous;
 pub mod audit;
 pub mod authn;
 mod authz;
@@ -29,6 +30,7 @@ mod health;
 pub mod identity;
 mod in_use;
 mod index;
+pub mod joining;
 mod kubelet;
 mod kubernetes;
 mod leaf;
@@ -59,6 +61,7 @@ pub mod server;
 pub mod settings;
 mod store;
 mod streaming;
+mod subnets;
 mod subresources;
 mod uids;
 mod verbs;

@@ -1,5 +1,5 @@
 //! Fields that only the control plane may write: `quilt.sh/*` labels and annotations of Nodes, Pods and Pod templates,
-//! `Node.spec.podCIDR(s)`, `Workload.status`. Even cluster admins may not change them.
+//! and `Workload.status`. Even cluster admins may not change them.
 
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
@@ -21,12 +21,7 @@ struct Reserved {
 const TEMPLATE: &[&[&str]] = &[&["spec", "template", "metadata"]];
 
 const RESERVED: [Reserved; 10] = [
-    Reserved {
-        group: "",
-        resource: "nodes",
-        metadata: &[&["metadata"]],
-        fields: &[&["spec", "podCIDR"], &["spec", "podCIDRs"]],
-    },
+    Reserved { group: "", resource: "nodes", metadata: &[&["metadata"]], fields: &[] },
     Reserved { group: "", resource: "pods", metadata: &[&["metadata"]], fields: &[] },
     Reserved { group: "quilt.sh", resource: "workloads", metadata: &[], fields: &[&["status"]] },
     Reserved { group: "apps", resource: "deployments", metadata: TEMPLATE, fields: &[] },

@@ -24,6 +24,15 @@ pub const API_ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 /// Namespace and name of the Service of the API.
 pub const API_SERVICE: (&str, &str) = ("default", "kubernetes");
 
+/// Namespace and name of the ConfigMap from which a new node learns the address and the CA of the API.
+pub const CLUSTER_INFO: (&str, &str) = ("kube-public", "cluster-info");
+pub const KUBEADM_CONFIG: (&str, &str) = ("kube-system", "kubeadm-config");
+pub const KUBELET_CONFIG: (&str, &str) = ("kube-system", "kubelet-config");
+/// The ConfigMaps that `kubeadm join` reads.
+pub const JOIN_CONFIG_MAPS: [(&str, &str); 3] = [CLUSTER_INFO, KUBEADM_CONFIG, KUBELET_CONFIG];
+/// The group of bootstrap tokens with which kubelets join. `kubeadm token create` gives it by default.
+pub const JOINING_NODES: &str = "system:bootstrappers:kubeadm:default-node-token";
+
 /// The address of the API's Service: the first of the cluster's range. `None` if `service_cidr` is not valid.
 #[must_use]
 pub fn api_address(service_cidr: &str) -> Option<Ipv4Addr> {

@@ -18,7 +18,9 @@ use crate::identity::{AUTHENTICATED, Identity, IdentityKind, Scope};
 use crate::records;
 use crate::store::SECRETS;
 
-const NAMESPACE: &str = "kube-system";
+pub(crate) const NAMESPACE: &str = "kube-system";
+/// The name of a token's Secret, before the id of the token.
+pub(crate) const NAME_PREFIX: &str = "bootstrap-token-";
 const TYPE: &str = "bootstrap.kubernetes.io/token";
 const GROUP: &str = "system:bootstrappers";
 const GROUP_SUFFIX_MAX: usize = 256;
@@ -36,6 +38,44 @@ pub(crate) struct BootstrapToken {
     root_key: RootKey,
     /// Wall time of the request.
     pub(super) now: Timestamp,
+}
+
+/// A token as its Secret describes it.
+pub(crate) struct StoredToken {
+    pub(crate) id: String,
+    pub(crate) secret: String,
+    pub(crate) expiration: Option<Timestamp>,
+    /// Whether `cluster-info` is to be signed with it.
+    pub(crate) signs: bool,
+    authenticates: bool,
+    extra_groups: String,
+}
+
+impl StoredToken {
+    /// `None` if `secret` is not the token with this id, is being deleted, or has an expiration that cannot be read.
+    pub(crate) fn read(id: &str, secret: &Value) -> Option<Self> {
+        let data = |name: &str| {
+            let bytes = STANDARD.decode(place::text(secret, &["data", name])?).ok()?;
+            String::from_utf8(bytes).ok()
+        };
+        let is_token = place::text(secret, &["type"]) == Some(TYPE)
+            && place::get(secret, &["metadata", "deletionTimestamp"]).is_none();
+        Some(Self {
+            id: data("token-id").filter(|own| is_token && own == id)?,
+            secret: data("token-secret").filter(|own| is_one(&format!("{id}.{own}")))?,
+            expiration: match data("expiration") {
+                Some(end) => Some(Timestamp::parse(&end)?),
+                None => None,
+            },
+            signs: data("usage-bootstrap-signing").as_deref() == Some("true"),
+            authenticates: data("usage-bootstrap-authentication").as_deref() == Some("true"),
+            extra_groups: data("auth-extra-groups").unwrap_or_default(),
+        })
+    }
+
+    pub(crate) fn has_expired(&self, now: Timestamp) -> bool {
+        self.expiration.is_some_and(|end| end <= now)
+    }
 }
 
 /// Id and secret of a text in the form of a token.
@@ -69,7 +109,7 @@ impl BootstrapToken {
     }
 
     pub(super) fn authenticate(&self, view: &View) -> Result<Option<Authenticated>, ReadError> {
-        let name = format!("bootstrap-token-{}", self.id);
+        let name = format!("{NAME_PREFIX}{}", self.id);
         let Some(key) = SECRETS.key(&self.cluster, NAMESPACE, &name) else { return Ok(None) };
         let record = match view.get(&key) {
             // The cluster was deleted.
@@ -95,22 +135,12 @@ impl BootstrapToken {
 
     /// The groups of the token, if `secret` permits to log in with it.
     fn groups(&self, secret: &Value) -> Option<Vec<String>> {
-        let data = |name: &str| {
-            let bytes = STANDARD.decode(place::text(secret, &["data", name])?).ok()?;
-            String::from_utf8(bytes).ok()
-        };
-        let is_valid = place::text(secret, &["type"]) == Some(TYPE)
-            && place::get(secret, &["metadata", "deletionTimestamp"]).is_none()
-            && data("token-id").as_deref() == Some(self.id.as_str())
-            && data("token-secret").is_some_and(|own| Digest::of(&own) == self.secret)
-            && data("usage-bootstrap-authentication").as_deref() == Some("true")
-            // An expiration that cannot be read is one that has passed.
-            && data("expiration").is_none_or(|end| Timestamp::parse(&end).is_some_and(|end| end.0 > self.now.0));
-        if !is_valid {
+        let token = StoredToken::read(&self.id, secret)?;
+        if Digest::of(&token.secret) != self.secret || !token.authenticates || token.has_expired(self.now) {
             return None;
         }
         let mut groups = vec![GROUP.to_owned()];
-        for group in data("auth-extra-groups").unwrap_or_default().split(',').filter(|group| !group.is_empty()) {
+        for group in token.extra_groups.split(',').filter(|group| !group.is_empty()) {
             if !is_group(group) {
                 return None;
             }

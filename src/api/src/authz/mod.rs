@@ -52,7 +52,7 @@ pub(crate) struct Attributes {
     pub(crate) namespace: String,
     /// Empty for a collection.
     pub(crate) name: String,
-    /// The node whose Pods are listed or watched, if the request selects them.
+    /// The node whose objects are listed, watched or deleted, if the request selects them.
     pub(crate) node: String,
     /// Empty for a resource.
     pub(crate) path: String,
@@ -85,10 +85,12 @@ impl Attributes {
         let verb = verb(method, !name.is_empty(), watches).unwrap_or_default();
         // A list of one object needs access to no other.
         if name.is_empty()
-            && matches!(verb, "list" | "watch")
+            && matches!(verb, "list" | "watch" | "deletecollection")
             && let Some(Ok(selector)) = query.get("fieldSelector").map(FieldSelector::parse_any)
         {
-            selector.required("metadata.name").unwrap_or_default().clone_into(&mut name);
+            if verb != "deletecollection" {
+                selector.required("metadata.name").unwrap_or_default().clone_into(&mut name);
+            }
             selector.required("spec.nodeName").unwrap_or_default().clone_into(&mut node);
         }
         let in_path = path.namespace.as_deref().unwrap_or_default();

@@ -37,6 +37,8 @@ enum Reach {
     Volume,
     /// What is attached to the node.
     Attached,
+    /// `ResourceSlices` that describe the node.
+    Slice,
 }
 
 struct Permission {
@@ -57,7 +59,7 @@ const CREATE: &[&str] = &["create"];
 const GET: &[&str] = &["get"];
 const KEEP: &[&str] = &["create", "delete", "get", "patch", "update"];
 
-const PERMISSIONS: [Permission; 28] = [
+const PERMISSIONS: [Permission; 29] = [
     on("", "nodes", &["create", "get", "list", "patch", "update", "watch"], Reach::Own),
     on("", "nodes/status", CHANGE, Reach::Own),
     on("", "pods", &["delete", "get", "list", "watch"], Reach::Bound),
@@ -88,6 +90,8 @@ const PERMISSIONS: [Permission; 28] = [
     on("coordination.k8s.io", "leases", KEEP, Reach::OwnLease),
     on("node.k8s.io", "runtimeclasses", READ, Reach::All),
     on("resource.k8s.io", "resourceclaims", GET, Reach::Referred(Referred::ResourceClaim)),
+    // A kubelet deletes those of drivers that are gone.
+    on(SLICES.0, SLICES.1, &["delete", "deletecollection", "get", "list", "watch"], Reach::Slice),
     on(STORAGE, "csidrivers", READ, Reach::All),
     on(STORAGE, "csinodes", KEEP, Reach::Own),
     on(STORAGE, "volumeattachments", GET, Reach::Attached),
@@ -133,10 +137,13 @@ pub(super) fn allows(
             Ok(false)
         }
         Reach::Attached => Ok(text(view, cluster, ATTACHMENTS, "", name, "nodeName")? == node),
+        Reach::Slice if name.is_empty() => Ok(attributes.node == node),
+        Reach::Slice => Ok(text(view, cluster, SLICES, "", name, "nodeName")? == node),
     }
 }
 
 const CLAIMS: (&str, &str) = ("", "persistentvolumeclaims");
+const SLICES: (&str, &str) = ("resource.k8s.io", "resourceslices");
 const ATTACHMENTS: (&str, &str) = (STORAGE, "volumeattachments");
 
 /// A field of the spec of an object; empty if there is none.

@@ -13,18 +13,20 @@ use quilt_objects::validate::{FieldError, Path};
 use quilt_objects::{condition, place};
 use quilt_proto::Compare;
 use quilt_raft::{Feature, View};
-use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose};
+use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose, SanType};
 use serde_json::{Value, json};
 
 use self::signer::{CLIENT_AUTH, DIGITAL_SIGNATURE, KEY_ENCIPHERMENT, SERVER_AUTH, Signer};
 use self::signing_request::SigningRequest;
 use crate::admission::Part;
 use crate::authn::certificate_authority::{AuthorityError, CERTIFICATE_SECS_MAX, ClientAuthority, valid};
+use crate::authz::node::node_of;
 use crate::authz::{self, Attributes};
 use crate::lifecycle::Claims;
 use crate::object_write::ObjectWrite;
 use crate::problem::Problem;
 use crate::query::DryRun;
+use crate::store::NODES;
 
 pub(crate) use der::with_subject;
 pub use der::{client_signing_request, pem};
@@ -186,8 +188,12 @@ fn automatic_approval(
     request: &Value,
 ) -> Result<Option<(&'static str, Vec<Compare>)>, Problem> {
     let usages: Vec<&str> = place::items(request, &["spec", "usages"]).iter().filter_map(Value::as_str).collect();
-    if signer != Signer::KubeletClient || signer.check(parsed, &usages).is_err() {
+    if signer == Signer::Client || signer.check(parsed, &usages).is_err() {
         return Ok(None);
+    }
+    if signer == Signer::KubeletServing {
+        let message = "Auto approving kubelet serving certificate for the addresses of its own node.";
+        return Ok(is_for_own_node(write, view, parsed)?.map(|exists| (message, vec![exists])));
     }
     let may_create = |subresource: &str| {
         let attributes =
@@ -201,6 +207,22 @@ fn automatic_approval(
     }
     let permission = may_create("nodeclient")?;
     Ok(permission.map(|found| ("Auto approving kubelet client certificate after SubjectAccessReview.", found)))
+}
+
+/// Whether a kubelet asks for a certificate in its own name, and only for addresses that its Node has. If so, the
+/// precondition that the Node exists. The control plane takes such a certificate as proof of the name, not of the addresses.
+fn is_for_own_node(write: &ObjectWrite<'_>, view: &View, parsed: &SigningRequest) -> Result<Option<Compare>, Problem> {
+    let Some(name) = node_of(write.identity).filter(|_| parsed.user == write.identity.user) else { return Ok(None) };
+    let Some(node) = NODES.get(view, &write.cluster.id, "", name)? else { return Ok(None) };
+    let addresses = place::items(&node.value, &["status", "addresses"]);
+    let is_own = |wanted: &SanType| {
+        addresses.iter().map(|own| place::text_or_empty(own, &["address"])).any(|own| match wanted {
+            SanType::IpAddress(address) => own.parse() == Ok(*address),
+            SanType::DnsName(host) => own.eq_ignore_ascii_case(host.as_str()),
+            _ => false,
+        })
+    };
+    Ok(parsed.names.iter().all(is_own).then(|| Compare::exists(&node.key)))
 }
 
 /// What allows the client to `approve` or `sign` requests for this signer, or for all signers of its domain.

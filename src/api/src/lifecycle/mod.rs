@@ -4,6 +4,7 @@
 mod definitions;
 pub(crate) mod namespaces;
 pub(crate) mod nodes;
+pub(crate) mod pod_cidr;
 pub(crate) mod pods;
 mod priorities;
 mod quotas;
@@ -120,7 +121,13 @@ static ENTRIES: [Lifecycle; 18] = [
         admit: certificates::admit,
         ..PLAIN
     },
-    Lifecycle { resource: "nodes", allocate: nodes::allocate, release_when_marked: nodes::release, ..PLAIN },
+    Lifecycle {
+        resource: "nodes",
+        admit: pod_cidr::admit,
+        allocate: nodes::allocate,
+        release_when_marked: nodes::release,
+        ..PLAIN
+    },
     Lifecycle { group: "quilt.sh", resource: "workloads", allocate: workloads::allocate, ..PLAIN },
     Lifecycle {
         resource: "namespaces",

@@ -7,7 +7,7 @@ use quilt_objects::well_known::{NAME, TAINT_DRAINING};
 use quilt_proto::{Compare, Op};
 use serde_json::{Value, json};
 
-use super::{AllocationContext, Claims};
+use super::{AllocationContext, Claims, pod_cidr};
 use crate::authn::token::internal;
 use crate::problem::Problem;
 use crate::store::record;
@@ -17,23 +17,18 @@ pub(crate) fn name_record(token: &str, node: &str, node_id: &str, subnet: &str) 
     json!({"node": node, "node_id": node_id, "token": token, "subnet": subnet})
 }
 
-/// The name of the record of the subnet at `index`. It is padded, so that the records are in the order of the subnets
-/// and the first gap is the lowest free one.
-pub(crate) fn subnet_name(index: u64) -> String {
-    format!("{index:08}")
-}
-
-/// Only releases: the registration of the node has allocated everything.
+/// Allocates only for other nodes: the registration of an agent has allocated everything.
 pub(super) fn allocate(
     context: &AllocationContext<'_>,
     old: Option<&Value>,
     new: Option<&mut Value>,
 ) -> Result<Claims, Problem> {
     match (old, new) {
-        (Some(old), None) => release(context, old),
+        (Some(old), None) if pod_cidr::is_of_agent(old) => release(context, old),
+        (Some(old), None) => pod_cidr::release(context, old),
         (_, Some(new)) => {
             end_draining(new);
-            Ok(Claims::default())
+            pod_cidr::allocate(context, old, new)
         }
         (None, None) => Ok(Claims::default()),
     }

@@ -77,8 +77,9 @@ impl Limits {
             admission.standing = Some(spent.map_err(|standing| over_budget(&identity.user, budget.name, standing))?);
         }
         if is_watch {
-            let Some(watch) = self.watches.open(&user, settings.watches) else {
-                let message = format!("{} has {} open watches, which is the limit", identity.user, settings.watches);
+            let limit = settings.watches_of(identity);
+            let Some(watch) = self.watches.open(&user, limit) else {
+                let message = format!("{} has {limit} open watches, which is the limit", identity.user);
                 return Err(Refused {
                     problem: Status::too_many_requests(message, 1).into(),
                     standing: admission.standing,

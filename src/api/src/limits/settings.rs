@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use quilt_objects::system_objects::JOINING_NODES;
 use quilt_proto::Key;
 use quilt_raft::{ReadError, View};
 use serde::{Deserialize, Serialize};
@@ -11,7 +12,13 @@ use super::share::Limit;
 use crate::authn::credential::tenant_range;
 use crate::identity::{Identity, MASTERS, NODES, SERVICE_ACCOUNTS_GROUP};
 
-const CONTROLLERS: [&str; 2] = ["system:kube-controller-manager", "system:kube-scheduler"];
+const CONTROLLERS: [&str; 3] =
+    ["system:cloud-controller-manager", "system:kube-controller-manager", "system:kube-scheduler"];
+/// Components that run on every node, all as the same user.
+const ON_EVERY_NODE: [&str; 3] =
+    ["system:kube-proxy", "system:node-problem-detector", "system:serviceaccount:kube-system:kube-proxy"];
+/// How many times the open watches of others they may have. A kube-proxy has four.
+const ON_EVERY_NODE_WATCHES: u32 = 20;
 /// Names of the budgets without a rule.
 const BUDGETS: [&str; 6] = ["list", "get", "write", "delete", "nodes", "controllers"];
 const RULES_MAX: usize = 100;
@@ -174,7 +181,17 @@ impl Settings {
 
     /// Whether requests never wait for those of ordinary users: the cluster would stop working.
     pub(super) fn is_system(identity: &Identity) -> bool {
-        identity.is_in(NODES) || CONTROLLERS.contains(&identity.user.as_str())
+        let user = identity.user.as_str();
+        identity.is_in(NODES)
+            || identity.is_in(JOINING_NODES)
+            || CONTROLLERS.contains(&user)
+            || ON_EVERY_NODE.contains(&user)
+    }
+
+    /// How many watches this identity may have open.
+    pub(super) fn watches_of(&self, identity: &Identity) -> u32 {
+        let is_shared = ON_EVERY_NODE.contains(&identity.user.as_str());
+        self.watches.saturating_mul(if is_shared { ON_EVERY_NODE_WATCHES } else { 1 })
     }
 
     /// The budget of a request; `None` if it has no limit.
@@ -238,6 +255,10 @@ mod tests {
         let account = user("system:serviceaccount:a:b", SERVICE_ACCOUNTS_GROUP);
         assert_eq!(limit(&account, "", Class::Get), Some(("controllers", 5_000)));
         assert_eq!(limit(&user("system:kube-scheduler", "x"), "", Class::Get), Some(("controllers", 5_000)));
+        let (proxy, joining) = (user("system:kube-proxy", "x"), user("system:bootstrap:abcdef", JOINING_NODES));
+        assert_eq!(limit(&proxy, "", Class::List), Some(("controllers", 5_000)));
+        assert_eq!(limit(&joining, "", Class::Write), Some(("controllers", 5_000)));
+        assert_eq!((settings.watches_of(&proxy), settings.watches_of(&ann)), (20_000, 1_000));
         let robot = user("r2", "robots");
         assert_eq!(limit(&robot, "ci", Class::Delete), Some(("robots-in-ci", 7)));
         assert_eq!(limit(&robot, "other", Class::Delete), Some(("delete", 50)));

@@ -171,7 +171,7 @@ impl Call<'_> {
     pub(crate) fn tenant(&self, view: &View) -> Result<Tenant, Problem> {
         let accepts = |principal: &Principal| matches!(principal, Principal::Tenant { .. } | Principal::Limited(_));
         let authenticated = self.tenant_keys.authenticate(view, accepts)?;
-        let tenant = authenticated.and_then(Tenant::of).ok_or_else(refuse::unauthorized)?;
+        let tenant = authenticated.and_then(Tenant::of).ok_or_else(|| unknown_key(view))?;
         if self.trail.is_on() {
             self.trail.sent_by(&tenant.identity());
         }
@@ -192,7 +192,7 @@ impl Call<'_> {
     pub(crate) fn operator(&self, view: &View) -> Result<Vec<Compare>, Problem> {
         let presented = PresentedKeys::for_admin(self.headers);
         let authenticated = presented.authenticate(view, |principal| *principal == Principal::Admin)?;
-        authenticated.map(|authenticated| authenticated.compares).ok_or_else(refuse::unauthorized)
+        authenticated.map(|authenticated| authenticated.compares).ok_or_else(|| unknown_key(view))
     }
 
     /// The cluster, and the join token of this request for it.
@@ -218,6 +218,10 @@ impl Call<'_> {
         self.trail.sent_by_node(node);
         Ok(Agent { entry, token, node: stored })
     }
+}
+
+fn unknown_key(view: &View) -> Problem {
+    access::unless_starting(view, refuse::unauthorized())
 }
 
 fn dropped_is_unauthorized(error: quilt_raft::ReadError) -> Problem {

@@ -18,7 +18,7 @@ use crate::directory::{
     self, Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, SERVICE_CIDR,
 };
 use crate::problem::{Code, Problem};
-use crate::store::{put_record, record, visit};
+use crate::store::{put_record, record};
 
 pub(crate) fn render(cluster: &Cluster) -> Value {
     json!({
@@ -30,17 +30,7 @@ pub(crate) fn render(cluster: &Cluster) -> Value {
 
 /// All clusters for which `wanted` returns true.
 pub(crate) fn all(view: &View, wanted: impl Fn(&Cluster) -> bool) -> Result<Vec<Cluster>, Problem> {
-    let mut found = Vec::new();
-    let Ok(prefix) = quilt_proto::KeyPrefix::resource("", "quilt.sh", "clusters") else { return Ok(found) };
-    visit(view, &prefix, |key, record| {
-        let cluster: Cluster = serde_json::from_slice(&record.value)
-            .map_err(|error| quilt_raft::ReadError::Storage(format!("{key:?} is not a cluster: {error}")))?;
-        if wanted(&cluster) {
-            found.push(cluster);
-        }
-        Ok(std::ops::ControlFlow::Continue(()))
-    })?;
-    Ok(found)
+    Ok(directory::all(view)?.into_iter().filter(wanted).collect())
 }
 
 pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {

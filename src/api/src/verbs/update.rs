@@ -12,6 +12,7 @@ use quilt_raft::View;
 use serde_json::Value;
 
 use crate::admission::{self, Part, limits, quota};
+use crate::anonymous;
 use crate::authz;
 use crate::body;
 use crate::commit::{WriteOutcome, WritePlan};
@@ -46,6 +47,7 @@ pub(crate) fn with_object_warnings(
     if part == Part::Main {
         warnings.extend(unsupported::warnings(&request.kind, object));
         warnings.extend(apply::warnings(&request.kind, object));
+        warnings.extend(anonymous::warning(&request.kind, object));
     }
     warnings
 }

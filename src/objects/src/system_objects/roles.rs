@@ -1,8 +1,10 @@
 //! The table of default roles and their bindings, with the names and rules of upstream.
 
+use std::iter::once;
+
 use serde_json::{Map, Value, json};
 
-use super::SystemObject;
+use super::{CLUSTER_INFO, JOINING_NODES, KUBEADM_CONFIG, KUBELET_CONFIG, SystemObject};
 use crate::place;
 
 pub(super) const GROUP: &str = "rbac.authorization.k8s.io";
@@ -73,6 +75,7 @@ const AGGREGATED: [Aggregated; 3] = [
 
 const ROLES: &[(&str, &[Rule])] = &[
     ("cluster-admin", &[on("*", "*", "*"), Rule { verbs: "*", ..paths("*") }]),
+    ("kubeadm:get-nodes", &[on("get", "core", "nodes")]),
     (
         "system:aggregate-to-admin",
         &[
@@ -301,6 +304,20 @@ const BINDINGS: [(&str, &str); 12] = [
 const OF_KEYS: [(&str, &str); 3] =
     [("quilt:keys:view", "view"), ("quilt:keys:edit", "edit"), ("quilt:keys:admin", "admin")];
 
+/// Bindings of [`JOINING_NODES`] and their roles, with the names that `kubeadm init` gives them.
+const OF_JOINING_NODES: [(&str, &str); 3] = [
+    ("kubeadm:get-nodes", "kubeadm:get-nodes"),
+    ("kubeadm:kubelet-bootstrap", "system:node-bootstrapper"),
+    ("kubeadm:node-autoapprove-bootstrap", "system:certificates.k8s.io:certificatesigningrequests:nodeclient"),
+];
+
+/// Roles for reading a ConfigMap of `kubeadm join`. Each has a binding of the same name, to these groups.
+const CONFIG_READERS: [(&str, (&str, &str), &[&str]); 3] = [
+    ("kubeadm:bootstrap-signer-clusterinfo", CLUSTER_INFO, &["system:unauthenticated", JOINING_NODES]),
+    ("kubeadm:kubelet-config", KUBELET_CONFIG, &["system:nodes", JOINING_NODES]),
+    ("kubeadm:nodes-kubeadm-config", KUBEADM_CONFIG, &["system:nodes", JOINING_NODES]),
+];
+
 /// The one Role that extension API servers look for: it reads how they can verify the API's own requests.
 const READER: &str = "extension-apiserver-authentication-reader";
 
@@ -335,9 +352,13 @@ fn metadata(label: &str) -> Value {
     json!({"annotations": {(super::AUTO_UPDATE): "true"}, "labels": labels})
 }
 
+fn group(name: &str) -> Value {
+    json!({"apiGroup": GROUP, "kind": "Group", "name": name})
+}
+
 fn subject(text: &str) -> Value {
-    if let Some(group) = text.strip_prefix('@') {
-        return json!({"apiGroup": GROUP, "kind": "Group", "name": group});
+    if let Some(name) = text.strip_prefix('@') {
+        return group(name);
     }
     match text.split_once('/') {
         Some((namespace, name)) => json!({"kind": "ServiceAccount", "name": name, "namespace": namespace}),
@@ -354,6 +375,22 @@ fn binding(name: &'static str, role: &str, subjects: impl Iterator<Item = Value>
         place::set(&mut content, &["subjects"], subjects);
     }
     SystemObject::new(GROUP, "clusterrolebindings", name, content)
+}
+
+/// What kubelets and kube-proxy need in order to join.
+fn for_nodes() -> impl Iterator<Item = SystemObject> {
+    let joining = OF_JOINING_NODES.iter().map(|(name, role)| binding(name, role, once(group(JOINING_NODES))));
+    let proxy = binding("kubeadm:node-proxier", "system:node-proxier", once(subject("kube-system/kube-proxy")));
+    let readers = CONFIG_READERS.into_iter().flat_map(|(name, (namespace, map), groups)| {
+        let role = json!({"metadata": metadata(""), "rules": rules(&[named("get", "core", "configmaps", map)])});
+        let binding = json!({
+            "metadata": metadata(""), "roleRef": {"apiGroup": GROUP, "kind": "Role", "name": name},
+            "subjects": groups.iter().copied().map(group).collect::<Value>(),
+        });
+        [("roles", role), ("rolebindings", binding)]
+            .map(|(resource, content)| SystemObject { namespace, ..SystemObject::new(GROUP, resource, name, content) })
+    });
+    joining.chain([proxy]).chain(readers)
 }
 
 pub(super) fn all() -> Vec<SystemObject> {
@@ -375,12 +412,9 @@ pub(super) fn all() -> Vec<SystemObject> {
     });
     let bindings =
         BINDINGS.iter().map(|(name, subjects)| binding(name, name, subjects.split_whitespace().map(subject)));
-    let keys = OF_KEYS.iter().map(|(group, role)| {
-        let group_of_keys = json!({"apiGroup": GROUP, "kind": "Group", "name": group});
-        binding(group, role, std::iter::once(group_of_keys))
-    });
+    let keys = OF_KEYS.iter().map(|(name, role)| binding(name, role, once(group(name))));
     let names = "extension-apiserver-authentication";
     let reader = json!({"metadata": metadata(""), "rules": rules(&[named(READ, "core", "configmaps", names)])});
     let reader = SystemObject { namespace: "kube-system", ..SystemObject::new(GROUP, "roles", READER, reader) };
-    aggregated.chain(roles).chain(bindings).chain(keys).chain([reader]).collect()
+    aggregated.chain(roles).chain(bindings).chain(keys).chain([reader]).chain(for_nodes()).collect()
 }

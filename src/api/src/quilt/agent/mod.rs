@@ -12,7 +12,6 @@ pub(crate) mod peers;
 pub(crate) mod placements;
 pub(crate) mod register;
 pub(crate) mod report;
-pub(crate) mod subnets;
 pub(crate) mod together;
 pub(crate) mod tokens;
 pub(crate) mod unchanged;

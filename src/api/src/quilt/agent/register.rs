@@ -21,7 +21,7 @@ use crate::cidr::Ipv4Block;
 use crate::commit::WritePlan;
 use crate::directory::{Cluster, Entry};
 use crate::identity::Identity;
-use crate::lifecycle::nodes::{name_record, subnet_name};
+use crate::lifecycle::nodes::name_record;
 use crate::problem::{Code, Problem};
 use crate::quilt::Quilt;
 use crate::quilt::call::{Call, OwnedCall};
@@ -33,6 +33,7 @@ use crate::quilt::refuse;
 use crate::quilt::reply::Reply;
 use crate::quilt::view::node as view_of;
 use crate::store::{NODES, StoredObject, put_expiring_record, put_record, record};
+use crate::subnets::{subnet_name, subnet_record};
 
 /// A valid request body.
 struct Body {
@@ -206,7 +207,7 @@ fn plan(
     let ops = vec![
         use_token(call, token),
         put_record(&name_key, &name_record(digest.as_str(), &name, id, &subnet)),
-        put_record(&subnet_key, &json!({"node_id": id, "node": name})),
+        put_record(&subnet_key, &subnet_record(&name, id)),
         put_record(&node_token_key, &json!({"node_id": id, "node_name": name})),
     ];
     let authorized = Authorized { identity: Identity::control_plane(), cluster: entry.cluster.clone() };

@@ -16,12 +16,12 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::register::Registration;
-use super::subnets::Subnets;
 use crate::commit::{Compares, WritePlan, op_bytes, plan_and_commit};
 use crate::index::Indexes;
 use crate::problem::Problem;
 use crate::query::DryRun;
 use crate::quilt::refuse;
+use crate::subnets::Subnets;
 
 /// After a transaction, the next one waits this many times as long as that took, and collects registrations meanwhile.
 /// Otherwise the transactions of the leader, which are the fastest, would always come before those of other replicas.

@@ -4,7 +4,9 @@ use quilt_objects::custom::establish::FINALIZER;
 use quilt_objects::hooks::JOB_LABELS;
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
-use quilt_objects::system_objects::{API_SERVICE, ROOT_CA, SERVICE_ACCOUNT, SYSTEM_NAMESPACES, is_cluster_object};
+use quilt_objects::system_objects::{
+    API_SERVICE, JOIN_CONFIG_MAPS, ROOT_CA, SERVICE_ACCOUNT, SYSTEM_NAMESPACES, is_cluster_object,
+};
 use quilt_objects::well_known::{APPLICATION, LAST_APPLIED, PREFIX};
 use serde_json::{Value, json};
 
@@ -32,7 +34,7 @@ pub(super) fn is_system_object(object: &StoredObject) -> bool {
     let parts = object.key.parts();
     match (parts.group, parts.resource) {
         ("", "namespaces") => SYSTEM_NAMESPACES.contains(&parts.name),
-        ("", "configmaps") => parts.name == ROOT_CA,
+        ("", "configmaps") => parts.name == ROOT_CA || JOIN_CONFIG_MAPS.contains(&(parts.namespace, parts.name)),
         ("", "serviceaccounts") => parts.name == SERVICE_ACCOUNT,
         ("", "services") => (parts.namespace, parts.name) == API_SERVICE,
         (group, resource) => is_cluster_object(group, resource, parts.name),

@@ -366,7 +366,10 @@ async fn nothing_is_stored_if_one_object_is_invalid() {
         find("NAMESPACE_NOT_FOUND")["message"].as_str().expect("text").starts_with("ConfigMap nowhere/six on line ")
     );
     let maps = CONFIG_MAPS.list(&world.next().view().await, &world.cluster, |_| true).expect("read");
-    assert!(maps.iter().all(|map| map.name() == "kube-root-ca.crt"), "{maps:?}");
+    assert!(
+        maps.iter().all(|map| map.name() == "kube-root-ca.crt" || map.namespace().starts_with("kube-")),
+        "{maps:?}"
+    );
 }
 
 /// Objects of others are taken over with a warning, and those of another application are not touched. Strict requests

@@ -1,7 +1,7 @@
 //! Renders Node objects.
 
 use quilt_objects::{condition, place, well_known};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::store::StoredObject;
 
@@ -86,13 +86,10 @@ pub(crate) fn render(cluster: &str, node: &StoredObject) -> Value {
     })
 }
 
-/// The allocation of a node; `null` if it has no subnet, as nodes of kubelets.
+/// The allocation of a node; `null` if no agent has registered it.
 pub(crate) fn allocation(cluster: &str, node: &StoredObject) -> Value {
     let pod_cidr = node.text(&["spec", "podCIDR"]);
-    if pod_cidr.is_empty() {
-        return Value::Null;
-    }
-    let facts = json_annotation(node, well_known::ALLOCATION).unwrap_or_else(|| Value::Object(Map::new()));
+    let Some(facts) = json_annotation(node, well_known::ALLOCATION) else { return Value::Null };
     json!({
         "node_id": node.uid(),
         "cluster_id": cluster,

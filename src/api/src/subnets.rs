@@ -1,13 +1,31 @@
 //! [`Subnets`]: which subnets of a cluster are taken, so that finding the lowest free one costs the same however many
-//! nodes there are.
+//! nodes there are. Each taken subnet has a record, whether an agent or a kubelet has it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::ReadError;
+use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::authn::token::INTERNAL_GROUP;
 use crate::index::Index;
+
+/// For how long a subnet that was offered to one node is offered to no other, unless it is taken earlier.
+const OFFERED_FOR: Duration = Duration::from_secs(5);
+
+/// The name of the record of the subnet at `index`. It is padded, so that the records are in the order of the subnets
+/// and the first gap is the lowest free one.
+pub(crate) fn subnet_name(index: u64) -> String {
+    format!("{index:08}")
+}
+
+/// The record of a subnet that a node has.
+pub(crate) fn subnet_record(node: &str, node_id: &str) -> Value {
+    json!({"node_id": node_id, "node": node})
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Subnets {
@@ -15,6 +33,8 @@ pub(crate) struct Subnets {
     end: u64,
     /// Free subnets before `end`.
     gaps: BTreeSet<u64>,
+    /// Free subnets that writes in progress want: for which node, and since when.
+    offers: Mutex<BTreeMap<u64, (String, Instant)>>,
 }
 
 impl Subnets {
@@ -26,6 +46,17 @@ impl Subnets {
     pub(crate) fn lowest_free(&self) -> u64 {
         self.gaps.first().copied().unwrap_or(self.end)
     }
+
+    /// The lowest free one of the first `count` subnets that `is_usable` accepts. Nodes that ask at the same time get
+    /// different ones as long as there are enough, so that their transactions do not compete.
+    pub(crate) fn offer(&self, node: &str, count: u64, is_usable: impl Fn(u64) -> bool) -> Option<u64> {
+        let mut offers = self.offers.lock();
+        offers.retain(|_, (to, since)| to != node && since.elapsed() < OFFERED_FOR);
+        let free = || self.free().take_while(|subnet| *subnet < count).filter(|subnet| is_usable(*subnet));
+        let subnet = free().find(|subnet| !offers.contains_key(subnet)).or_else(|| free().next())?;
+        offers.insert(subnet, (node.to_owned(), Instant::now()));
+        Some(subnet)
+    }
 }
 
 impl Index for Subnets {
@@ -36,6 +67,7 @@ impl Index for Subnets {
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
         // The control plane gives its own records no other names.
         let Ok(subnet) = key.parts().name.parse::<u64>() else { return Ok(()) };
+        self.offers.get_mut().remove(&subnet);
         if record.is_some() {
             self.gaps.remove(&subnet);
             self.gaps.extend(self.end..subnet);
@@ -66,5 +98,13 @@ mod tests {
         for (number, taken, lowest) in steps {
             assert_eq!(put(number, taken), lowest, "{number} {taken}");
         }
+    }
+
+    #[test]
+    fn nodes_that_ask_together_get_different_subnets() {
+        let subnets = Subnets::default();
+        let offer = |node| subnets.offer(node, 3, |subnet| subnet != 1);
+        assert_eq!(["a", "b", "a", "c"].map(offer), [Some(0), Some(2), Some(0), Some(0)]);
+        assert_eq!(subnets.offer("d", 0, |_| true), None);
     }
 }
