@@ -344,13 +344,13 @@ impl Replica {
         self.inner.hub.watch_tag(resource, tag, from)
     }
 
-    fn alarms(&self, members: &[Member]) -> Vec<String> {
+    fn alarms(&self, members: &[Member], leadership: Leadership) -> Vec<String> {
         let mut alarms = self.inner.alarms.lock().clone();
         if self.inner.removal.is_confirmed() {
             alarms.push(removal::ALARM.to_owned());
         }
         alarms.extend(self.inner.peers.other_epochs.alarms(self.inner.options.id.0, self.inner.options.epoch));
-        if self.inner.leadership.borrow().held().is_some() {
+        if leadership.held().is_some() {
             let unreached = members.iter().filter(|member| !member.voter && member.last_heard_ms.is_none());
             alarms.extend(unreached.map(|Member { id, address, .. }| {
                 format!(
@@ -394,6 +394,8 @@ impl Replica {
         let feature_level = FeatureLevels::of(mark.feature_level, &members);
         let error = inner.stopper.reason();
         let removed = inner.removal.is_confirmed();
+        // Copied out here: a borrow inside the struct would last to its end, and a second one would wait behind a writer.
+        let (leadership, ready) = (*inner.leadership.borrow(), *inner.reads.ready().borrow());
         let contact = self.contact();
         let leader = status::leader(&metrics).filter(|_| !removed && contact.has_leader()).map(ReplicaId);
         Status {
@@ -401,11 +403,11 @@ impl Replica {
             cluster: inner.options.cluster.clone(),
             epoch: inner.options.epoch,
             role: status::role(&metrics),
-            leadership: *inner.leadership.borrow(),
+            leadership,
             term: metrics.current_term,
             leader,
             contact,
-            ready: *inner.reads.ready().borrow(),
+            ready,
             last_log_index: metrics.last_log_index.unwrap_or(0),
             committed_index: metrics.cluster_committed.as_ref().map_or(0, |id| id.index),
             applied_index: mark.index,
@@ -418,7 +420,7 @@ impl Replica {
             cluster_time_ms: self.cluster_time_ms(),
             quorum_acknowledged_ms: status::quorum_acknowledged_ms(&metrics),
             removed,
-            alarms: self.alarms(&members),
+            alarms: self.alarms(&members, leadership),
             feature_level,
             members,
             membership_changing: metrics.membership_config.get_joint_config().len() > 1,
