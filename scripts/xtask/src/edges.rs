@@ -13,10 +13,11 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("quilt-storage", &["quilt-proto", "quilt-state"]),
     ("quilt-raft", &["quilt-proto", "quilt-state", "quilt-storage"]),
     ("quilt-objects", &["quilt-proto"]),
-    ("quilt-api", &["quilt-proto", "quilt-objects", "quilt-raft"]),
+    ("quilt-streams", &[]),
+    ("quilt-api", &["quilt-proto", "quilt-objects", "quilt-streams", "quilt-raft"]),
     ("quilt-controllers", &["quilt-proto", "quilt-objects", "quilt-raft"]),
     ("quilt-scheduler", &["quilt-proto", "quilt-objects", "quilt-raft"]),
-    ("quilt-agent", &["quilt-objects"]),
+    ("quilt-agent", &["quilt-objects", "quilt-streams"]),
     (
         "quiltd",
         &[

@@ -4,86 +4,37 @@
 //! request ─► Call ─► wire protocol, by the header `Upgrade` ─► Streams ─► Call::run ─► Outcome
 //! ```
 //!
-//! A wire protocol answers the request and switches the connection. Then it passes the client's [`Streams`] to
+//! A wire protocol, from `quilt-streams`, answers the request and switches the connection. Then it passes the client's [`Streams`] to
 //! [`Call::run`], and sends the [`Outcome`] to the client. When the client is gone, it drops the future, which ends the
 //! command. It knows nothing of containers, and they know nothing of it.
 
-mod outcome;
 mod port_forward;
 mod request;
-mod spdy;
-mod websocket;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http::header::{CONTENT_TYPE, UPGRADE};
-use http::{HeaderValue, Request, Response, StatusCode};
-use http_body_util::Full;
+use http::{Request, StatusCode};
 use hyper::body::Incoming;
-use serde::Deserialize;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use quilt_streams::{Answer, Wanted, refusal, spdy, websocket};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tracing::debug;
 
 use crate::runtime::process::PodCommands;
 use crate::status::ContainerState;
 use crate::sync::{PodEntry, PodTable};
 
-pub(crate) use outcome::Outcome;
+pub(crate) use quilt_streams::{Outcome, Output, Streams, TerminalSize};
 use request::StreamRequest;
 
 /// Connections to containers at a time. Each has a few buffers, and mostly a process.
 const CONNECTIONS_MAX: usize = 256;
-/// Bytes that wait in each stream.
-pub(crate) const BUFFER_BYTES: usize = 64 << 10;
-
-pub(crate) type Input = Box<dyn AsyncRead + Send + Unpin>;
-pub(crate) type Output = Box<dyn AsyncWrite + Send + Unpin>;
-pub(crate) type Answer = Response<Full<Bytes>>;
-
-/// The client's side of a command. A stream that it did not ask for is `None`.
-pub(crate) struct Streams {
-    /// Its end is the end of the command's standard input.
-    pub(crate) stdin: Option<Input>,
-    pub(crate) stdout: Option<Output>,
-    /// Always `None` with a terminal.
-    pub(crate) stderr: Option<Output>,
-    /// The size of the client's terminal, whenever it changes.
-    pub(crate) size: watch::Receiver<TerminalSize>,
-}
-
-/// In characters; 0 if it is not known.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
-pub(crate) struct TerminalSize {
-    #[serde(rename = "Width")]
-    pub(crate) columns: u16,
-    #[serde(rename = "Height")]
-    pub(crate) rows: u16,
-}
-
-impl TerminalSize {
-    /// Longest message with a size.
-    const MESSAGE_MAX: usize = 1 << 10;
-
-    /// The size in a message of a client.
-    fn parse(message: &[u8]) -> Option<Self> {
-        serde_json::from_slice(message).ok()
-    }
-}
-
-/// Which streams a client asks for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Wanted {
-    pub(crate) stdin: bool,
-    pub(crate) stdout: bool,
-    pub(crate) stderr: bool,
-    pub(crate) terminal: bool,
-}
 
 /// A command that a client may run in a container, or the container itself.
 #[derive(Debug)]
-pub(crate) struct Call {
-    pub(crate) wanted: Wanted,
+struct Call {
+    wanted: Wanted,
     container: String,
     /// `None` to attach the client to the container.
     arguments: Option<Vec<String>>,
@@ -93,7 +44,7 @@ pub(crate) struct Call {
 
 impl Call {
     /// Returns when the command or the container has ended. Dropping the future kills the command, or detaches the client.
-    pub(crate) async fn run(&self, streams: Streams) -> Outcome {
+    async fn run(&self, streams: Streams) -> Outcome {
         match &self.arguments {
             Some(arguments) => self.commands.exec(&self.container, arguments, self.wanted.terminal, streams).await,
             None => self.commands.attach(&self.container, streams).await,
@@ -115,22 +66,25 @@ impl Streaming {
 
     /// Answers an authenticated request. After a 101, a task serves the connection.
     pub(crate) fn respond(&self, request: Request<Incoming>) -> Answer {
+        self.accept(request).unwrap_or_else(|refusal| refusal)
+    }
+
+    fn accept(&self, request: Request<Incoming>) -> Result<Answer, Answer> {
         if let Some((namespace, name, uid)) = port_forward::parse(request.uri().path()) {
-            let accepted = self.pod(namespace, name, uid).and_then(|(pod, _)| Ok((pod, self.permit()?)));
-            return match accepted {
-                Ok((pod, permit)) => port_forward::accept(pod, permit, request),
-                Err(refusal) => refusal,
-            };
+            let (pod, _) = self.pod(namespace, name, uid)?;
+            return port_forward::accept(pod, self.permit()?, request);
         }
-        let call = match self.call(&request) {
-            Ok(call) => call,
-            Err(refusal) => return refusal,
-        };
-        let protocol = request.headers().get(UPGRADE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        if protocol.eq_ignore_ascii_case("websocket") {
-            return websocket::accept(call, request);
+        let call = self.call(&request)?;
+        if websocket::is_asked(request.headers()) {
+            let answer = websocket::handshake(request.method(), request.headers(), &websocket::COMMANDS)?;
+            switch(request, |io| async move { websocket::serve(io, call.wanted, |streams| call.run(streams)).await });
+            return Ok(answer);
         }
-        spdy::accept(call, request)
+        let (answer, protocol) = spdy::handshake(request.headers(), &spdy::COMMANDS)?;
+        switch(request, move |io| async move {
+            spdy::serve(io, protocol, call.wanted, |streams| call.run(streams)).await;
+        });
+        Ok(answer)
     }
 
     fn call(&self, request: &Request<Incoming>) -> Result<Call, Answer> {
@@ -171,10 +125,15 @@ impl Streaming {
     }
 }
 
-/// Clients show the text to their user.
-pub(crate) fn refusal(status: StatusCode, text: &str) -> Answer {
-    let mut answer = Response::new(Full::new(Bytes::copy_from_slice(text.as_bytes())));
-    *answer.status_mut() = status;
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    answer
+/// Serves the connection in a task, once the answer has switched its protocol.
+fn switch<F: Future<Output = ()> + Send>(
+    request: Request<Incoming>,
+    serve: impl FnOnce(TokioIo<Upgraded>) -> F + Send + 'static,
+) {
+    tokio::spawn(async move {
+        match hyper::upgrade::on(request).await {
+            Ok(io) => serve(TokioIo::new(io)).await,
+            Err(error) => debug!(%error, "a client did not switch its protocol"),
+        }
+    });
 }

@@ -10,25 +10,20 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use http::Request;
-use http::header::UPGRADE;
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
+use quilt_streams::spdy::{self, Connection, Stream, StreamReader, StreamWriter};
+use quilt_streams::{Answer, websocket};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::debug;
 
 use crate::runtime::process::ports;
-use crate::streaming::spdy::{self, Connection, Stream, StreamReader, StreamWriter};
-use crate::streaming::{Answer, websocket};
+use crate::streaming::switch;
 use crate::sync::PodEntry;
 
-const PROTOCOLS: [&str; 1] = ["portforward.k8s.io"];
-/// SPDY inside a WebSocket, as `kubectl` has it from 1.31 on.
-const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
 /// How long a client may take to open the second stream of a pair.
 const PAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// After the client has ended its direction, the pod may still answer. If it is silent for so long, the client is probably
@@ -36,28 +31,28 @@ const PAIR_TIMEOUT: Duration = Duration::from_secs(30);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const READ_BYTES: usize = 32 << 10;
 
-/// Answers the request, and serves the connection in a task.
-pub(super) fn accept(pod: PodEntry, permit: OwnedSemaphorePermit, request: Request<Incoming>) -> Answer {
-    let is_websocket =
-        request.headers().get(UPGRADE).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"));
+/// Answers the request, and serves the connection in a task. The error is a refusal.
+pub(super) fn accept(
+    pod: PodEntry,
+    permit: OwnedSemaphorePermit,
+    request: Request<Incoming>,
+) -> Result<Answer, Answer> {
+    let is_websocket = websocket::is_asked(request.headers());
     let answer = if is_websocket {
-        websocket::handshake(&request, &[TUNNEL]).map(|(answer, _protocol)| answer)
+        websocket::handshake(request.method(), request.headers(), &[websocket::PORT_FORWARD])?
     } else {
-        spdy::handshake(&request, &PROTOCOLS).map(|(answer, _protocol)| answer)
+        spdy::handshake(request.headers(), &[spdy::PORT_FORWARD])?.0
     };
-    let answer = match answer {
-        Ok(answer) => answer,
-        Err(refusal) => return refusal,
-    };
-    tokio::spawn(async move {
-        match hyper::upgrade::on(request).await {
-            Ok(stream) if is_websocket => serve(websocket::tunnel(TokioIo::new(stream)), &pod).await,
-            Ok(stream) => serve(TokioIo::new(stream), &pod).await,
-            Err(error) => debug!(%error, "a client did not switch to SPDY"),
+    switch(request, move |io| async move {
+        if is_websocket {
+            let (inner, carry) = websocket::tunnel(io);
+            tokio::join!(carry, serve(inner, &pod));
+        } else {
+            serve(io, &pod).await;
         }
         drop(permit);
     });
-    answer
+    Ok(answer)
 }
 
 /// The path of a request: `/portForward/{namespace}/{pod}/{uid}`.

@@ -1,9 +1,8 @@
 //! Parses requests for connections to containers: path and query as the control plane sends them, and as kubelets have
 //! them.
 
+use quilt_streams::Wanted;
 use reqwest::Url;
-
-use crate::streaming::Wanted;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct StreamRequest {

@@ -6,12 +6,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures::FutureExt;
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 use zlib_rs::{Deflate, DeflateFlush};
 
 use super::connection::Connection;
 use super::frame::{Decoder, FrameError, Received, ResetStatus, Sent, encode};
 use super::headers::{DICTIONARY, Headers};
+use crate::{Streams, TerminalSize, Wanted};
 
 /// Writes the frames of a client.
 struct ClientFrames {
@@ -154,6 +156,26 @@ fn frames_to_a_client_are_written() {
     assert_eq!(hex::encode(&written), expected.concat());
 }
 
+/// As a client, this side writes headers without compression, and reads the replies of a server.
+#[test]
+fn own_frames_are_read() {
+    let headers = |name: &str| Headers(vec![("streamtype".to_owned(), name.to_owned())]);
+    let (mut has_begun, mut written) = (false, BytesMut::new());
+    for frame in [
+        Sent::Open { stream: 1, headers: headers("error") },
+        Sent::Open { stream: 3, headers: headers("stdin") },
+        Sent::Reply { stream: 3 },
+    ] {
+        encode(&frame, &mut has_begun, &mut written);
+    }
+    let expected = vec![
+        Received::Open { stream: 1, headers: headers("error"), fin: false },
+        Received::Open { stream: 3, headers: headers("stdin"), fin: false },
+        Received::Reply { stream: 3, fin: false },
+    ];
+    assert_eq!(decode(&written, &[5]), Ok(expected));
+}
+
 #[test]
 fn invalid_frames_are_refused() {
     let refused = |bytes: &[u8]| decode(bytes, &[1000]).expect_err("invalid");
@@ -202,6 +224,7 @@ proptest! {
                     let headers: Vec<(&str, &str)> = headers.0.iter().map(|(name, value)| (&name[..], &value[..])).collect();
                     client.open(*stream, &headers, *fin)
                 }
+                Received::Reply { .. } => unreachable!("clients send none"),
                 Received::Data { stream, data: content, fin } => data(*stream, content, *fin),
                 Received::Reset { stream } => control(3, 0, &[stream.to_be_bytes(), [0, 0, 0, 5]].concat()),
                 Received::Ping(id) => control(6, 0, &id.to_be_bytes()),
@@ -319,4 +342,34 @@ async fn unread_data_is_bounded() {
     assert!(sent > 512 * 1024, "{sent}");
     while stream.reader.read().now_or_never().flatten().is_some() {}
     assert!(stream.reader.read().await.is_some(), "the rest follows");
+}
+
+/// A container runtime sends the rest of the output and the status, resets all streams and closes its connection. The
+/// user's client reads that slowly, and still sends input that cannot be delivered.
+#[tokio::test]
+async fn output_outlasts_the_connection_of_a_node() {
+    let output: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_be_bytes).collect();
+    let (mut has_begun, mut sent) = (false, BytesMut::new());
+    let replies = [1, 3, 5].map(|stream| Sent::Reply { stream });
+    let data = [(5, output.clone()), (1, br#"{"status":"Success"}"#.to_vec())];
+    let data = data.map(|(stream, data)| Sent::Data { stream, data: data.into(), fin: false });
+    let resets = [1, 3, 5].map(|stream| Sent::Reset { stream, status: ResetStatus::Cancel });
+    for frame in replies.iter().chain(&data).chain(&resets) {
+        encode(frame, &mut has_begun, &mut sent);
+    }
+    let (mut node, connection) = duplex(sent.len());
+    node.write_all(&sent).await.expect("fits");
+    drop(node);
+
+    let (stdout, mut from_stdout) = duplex(4096);
+    let (_size, size) = watch::channel(TerminalSize::default());
+    let streams =
+        Streams { stdin: Some(Box::new(tokio::io::repeat(7))), stdout: Some(Box::new(stdout)), stderr: None, size };
+    let (finish, status) = oneshot::channel();
+    let wanted = Wanted { stdin: true, stdout: true, ..Wanted::default() };
+    let mut received = Vec::new();
+    let ((), read) =
+        tokio::join!(super::run(connection, wanted, streams, finish), from_stdout.read_to_end(&mut received));
+    assert!(read.is_ok() && received == output, "{} of {} bytes", received.len(), output.len());
+    assert_eq!(status.await.expect("a status")["status"], "Success");
 }

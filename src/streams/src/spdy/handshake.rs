@@ -1,20 +1,22 @@
 //! The switch from HTTP to SPDY, with the protocol that the streams carry.
 
 use http::header::{CONNECTION, UPGRADE};
-use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
-use hyper::body::Incoming;
 
-use crate::streaming::{Answer, refusal};
+use crate::{Answer, refusal};
 
-const SPDY: &str = "SPDY/3.1";
+/// The value of the header `Upgrade`.
+pub const SPDY: &str = "SPDY/3.1";
 /// Clients list the protocols that they know, the best one first. The answer names one of them.
-const PROTOCOL_HEADER: HeaderName = HeaderName::from_static("x-stream-protocol-version");
+pub const PROTOCOL_HEADER: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 
 /// The answer to a request for SPDY, and the first of the client's protocols that is among `known`. A client without the
-/// header gets the last of `known`. The error is a refusal.
-pub(crate) fn handshake<'a>(request: &Request<Incoming>, known: &[&'a str]) -> Result<(Answer, &'a str), Answer> {
-    let headers = request.headers();
+/// header gets the last of `known`.
+///
+/// # Errors
+/// The refusal.
+pub fn handshake<'a>(headers: &HeaderMap, known: &[&'a str]) -> Result<(Answer, &'a str), Answer> {
     let is_spdy = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(SPDY.as_bytes());
     if !headers.get(UPGRADE).is_some_and(is_spdy) {
         let text = format!("unable to upgrade: only {SPDY} and websocket are supported");

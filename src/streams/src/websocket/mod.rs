@@ -6,6 +6,7 @@ mod frame;
 mod tunnel;
 
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use base64::Engine;
@@ -13,21 +14,24 @@ use base64::engine::general_purpose::STANDARD;
 use http::header::{
     CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
-use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream, duplex, split};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, interval_at, timeout};
+use tokio::time::{Instant, interval_at};
 use tracing::debug;
 
-use crate::streaming::{Answer, BUFFER_BYTES, Call, Input, Outcome, Output, Streams, TerminalSize, Wanted, refusal};
+use crate::progress::{LINGER, Progress};
+use crate::{Answer, Input, Outcome, Output, Streams, TerminalSize, Wanted, refusal};
 use frame::{Event, FrameReader, Kind, write_end, write_frame};
-pub(super) use tunnel::tunnel;
+pub use tunnel::tunnel;
 
-const PROTOCOLS: [&str; 2] = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
+pub const COMMANDS_V5: &str = "v5.channel.k8s.io";
+pub const COMMANDS: [&str; 2] = [COMMANDS_V5, "v4.channel.k8s.io"];
+/// SPDY inside a WebSocket, as `kubectl` has it from 1.31 on.
+pub const PORT_FORWARD: &str = "SPDY/3.1+portforward.k8s.io";
 /// RFC 6455 adds it to the key of the client.
 const ACCEPT_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
@@ -41,32 +45,30 @@ const CLOSE: u8 = 255;
 
 /// Finds clients that have vanished without closing their connection.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a client may take to close the connection after the end.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const READ_BYTES: usize = 16 << 10;
+/// Bytes that wait in each stream.
+const BUFFER_BYTES: usize = 64 << 10;
 
-/// Answers the request, and serves the connection in a task.
-pub(super) fn accept(call: Call, request: Request<Incoming>) -> Answer {
-    let answer = match handshake(&request, &PROTOCOLS) {
-        Ok((answer, _protocol)) => answer,
-        Err(refusal) => return refusal,
-    };
-    tokio::spawn(async move {
-        match hyper::upgrade::on(request).await {
-            Ok(stream) => serve(TokioIo::new(stream), &call).await,
-            Err(error) => debug!(%error, "a client did not switch to WebSocket"),
-        }
-    });
-    answer
+/// Whether a request asks for a WebSocket.
+#[must_use]
+pub fn is_asked(headers: &HeaderMap) -> bool {
+    headers.get(UPGRADE).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// The answer to a request for a WebSocket, and the first of the client's subprotocols that is among `known`. The error is
-/// a refusal.
-pub(crate) fn handshake<'a>(request: &Request<Incoming>, known: &[&'a str]) -> Result<(Answer, &'a str), Answer> {
-    let headers = request.headers();
+/// The subprotocols that a client offers, the best one first.
+pub fn offered(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let lists = headers.get_all(SEC_WEBSOCKET_PROTOCOL).into_iter().filter_map(|list| list.to_str().ok());
+    lists.flat_map(|list| list.split(',')).map(str::trim)
+}
+
+/// The answer to a request for a WebSocket, with the first of the client's subprotocols that is among `known`.
+///
+/// # Errors
+/// The refusal.
+pub fn handshake(method: &Method, headers: &HeaderMap, known: &[&str]) -> Result<Answer, Answer> {
     let text = |value: &HeaderValue| value.to_str().map(str::to_owned).unwrap_or_default();
     let key = headers.get(SEC_WEBSOCKET_KEY).map(text).unwrap_or_default();
-    if request.method() != Method::GET || key.is_empty() {
+    if *method != Method::GET || key.is_empty() {
         return Err(refusal(StatusCode::BAD_REQUEST, "a WebSocket begins with GET and the header Sec-WebSocket-Key"));
     }
     if headers.get(SEC_WEBSOCKET_VERSION).is_none_or(|version| version != "13") {
@@ -74,10 +76,7 @@ pub(crate) fn handshake<'a>(request: &Request<Incoming>, known: &[&'a str]) -> R
         answer.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
         return Err(answer);
     }
-    let asked: Vec<String> = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().map(text).collect();
-    let mut asked = asked.iter().flat_map(|list| list.split(',')).map(str::trim);
-    let protocol = asked.find_map(|asked| known.iter().find(|known| **known == asked));
-    let Some(protocol) = protocol.copied() else {
+    let Some(protocol) = offered(headers).find(|offered| known.contains(offered)) else {
         let text = format!("none of the WebSocket subprotocols is supported, only {}", known.join(" and "));
         return Err(refusal(StatusCode::BAD_REQUEST, &text));
     };
@@ -95,38 +94,52 @@ pub(crate) fn handshake<'a>(request: &Request<Incoming>, known: &[&'a str]) -> R
             .headers_mut()
             .insert(name, value.map_err(|_invalid| refusal(StatusCode::BAD_REQUEST, "invalid header"))?);
     }
-    Ok((answer, protocol))
+    Ok(answer)
 }
 
-/// Runs the command of the call until it has ended or the client is gone.
-async fn serve(stream: impl AsyncRead + AsyncWrite + Send + 'static, call: &Call) {
-    let (from, to) = split(stream);
-    let Client { streams, stdin, size, outputs } = Client::new(call.wanted);
-    let (pongs, wanted_pongs) = mpsc::channel(4);
-    let (finish, outcome) = oneshot::channel();
+/// Runs a command until it has ended. If the client is gone before, the future of `run` is dropped.
+pub async fn serve<F: Future<Output = Outcome>>(
+    io: impl AsyncRead + AsyncWrite,
+    wanted: Wanted,
+    run: impl FnOnce(Streams) -> F,
+) {
+    let (channels, streams) = Channels::new(wanted);
+    let (finish, status) = oneshot::channel();
     let run = async {
-        let _client_gone = finish.send(call.run(streams).await);
+        let _client_gone = finish.send(run(streams).await.status());
         std::future::pending::<()>().await;
     };
-    let mut receive = std::pin::pin!(receive(BufReader::new(from), stdin, size, pongs));
-    let sent = tokio::select! {
-        sent = send(to, outputs, wanted_pongs, outcome) => sent,
-        received = &mut receive => {
-            debug!(?received, "a client has left its command");
-            return;
+    tokio::select! {
+        () = channels.carry(io, status) => {}
+        () = run => {}
+    }
+}
+
+/// Drives both directions of a connection. When the server has nothing more to send, or cannot, it still reads until the
+/// client closes the connection: see [`LINGER`].
+async fn exchange(
+    send: impl Future<Output = io::Result<()>>,
+    receive: impl Future<Output = io::Result<()>>,
+    received: &Progress,
+) {
+    let mut receive = pin!(receive);
+    let ended = tokio::select! {
+        ended = &mut receive => ended,
+        sent = send => {
+            tokio::select! {
+                _ = receive => {}
+                () = received.stalled(LINGER) => {}
+            }
+            sent
         }
-        () = run => return,
     };
-    match sent {
-        // If the connection were closed with unread input, the client might lose the end of the output.
-        Ok(()) => drop(timeout(CLOSE_TIMEOUT, receive).await),
-        Err(error) => debug!(%error, "a client of a command is gone"),
+    if let Err(error) = ended {
+        debug!(%error, "the client of a WebSocket is gone");
     }
 }
 
 /// The ends of the streams that the connection has.
-struct Client {
-    streams: Streams,
+pub(crate) struct Channels {
     stdin: Option<DuplexStream>,
     size: watch::Sender<TerminalSize>,
     outputs: Outputs,
@@ -137,8 +150,9 @@ struct Outputs {
     stderr: Option<DuplexStream>,
 }
 
-impl Client {
-    fn new(wanted: Wanted) -> Self {
+impl Channels {
+    /// With their other ends, for the command.
+    pub(crate) fn new(wanted: Wanted) -> (Self, Streams) {
         let pipe = |is_wanted: bool| if is_wanted { Some(duplex(BUFFER_BYTES)) } else { None };
         let (stdin, to_stdin) = pipe(wanted.stdin).unzip();
         let (stdout, from_stdout) = pipe(wanted.stdout).unzip();
@@ -150,7 +164,16 @@ impl Client {
             stderr: stderr.map(|stream| -> Output { Box::new(stream) }),
             size: sizes,
         };
-        Self { streams, stdin: to_stdin, size, outputs: Outputs { stdout: from_stdout, stderr: from_stderr } }
+        (Self { stdin: to_stdin, size, outputs: Outputs { stdout: from_stdout, stderr: from_stderr } }, streams)
+    }
+
+    /// Serves the client until it is gone, or has got all output and then `status`.
+    pub(crate) async fn carry(self, io: impl AsyncRead + AsyncWrite, status: oneshot::Receiver<Value>) {
+        let (from, to) = split(io);
+        let (pongs, wanted_pongs) = mpsc::channel(4);
+        let received = Progress::default();
+        let receive = receive(BufReader::new(from), self.stdin, self.size, pongs, &received);
+        exchange(send(to, self.outputs, wanted_pongs, status), receive, &received).await;
     }
 }
 
@@ -160,10 +183,12 @@ async fn receive(
     mut stdin: Option<DuplexStream>,
     size: watch::Sender<TerminalSize>,
     pongs: mpsc::Sender<Vec<u8>>,
+    received: &Progress,
 ) -> io::Result<()> {
     let mut frames = FrameReader::new(from);
     let (mut channel, mut size_message) = (CLOSE, Vec::new());
     loop {
+        received.note();
         let (begins, bytes) = match frames.next().await? {
             Event::Part { begins, bytes } => (begins, bytes),
             Event::Ping(payload) => {
@@ -199,12 +224,12 @@ async fn receive(
     }
 }
 
-/// Sends the output of the command, and then its outcome.
+/// Sends the output of the command, and then its status.
 async fn send(
     mut to: impl AsyncWrite + Unpin,
     Outputs { mut stdout, mut stderr }: Outputs,
     mut pongs: mpsc::Receiver<Vec<u8>>,
-    mut outcome: oneshot::Receiver<Outcome>,
+    mut status: oneshot::Receiver<Value>,
 ) -> io::Result<()> {
     // Some clients wait for a first message.
     let first = if stdout.is_some() { STDOUT } else { ERROR };
@@ -224,8 +249,8 @@ async fn send(
                     stderr = None;
                 }
             }
-            result = &mut outcome, if ended.is_none() => {
-                ended = Some(result.unwrap_or_else(|_lost| Outcome::Failed("the command was lost".to_owned())));
+            result = &mut status, if ended.is_none() => {
+                ended = Some(result.unwrap_or_else(|_lost| Outcome::Failed("the command was lost".to_owned()).status()));
             }
             Some(payload) = pongs.recv() => write_frame(&mut to, Kind::Pong, (&payload, &[])).await?,
             _ = pings.tick() => write_frame(&mut to, Kind::Ping, (&[], &[])).await?,
@@ -237,8 +262,8 @@ async fn send(
             }
         }
     }
-    if let Some(outcome) = ended {
-        write_frame(&mut to, Kind::Binary, (&[ERROR], outcome.status().to_string().as_bytes())).await?;
+    if let Some(status) = ended {
+        write_frame(&mut to, Kind::Binary, (&[ERROR], status.to_string().as_bytes())).await?;
     }
     write_end(to).await
 }

@@ -3,10 +3,10 @@
 
 use std::sync::LazyLock;
 
-use bytes::Buf;
+use bytes::{Buf, BufMut};
 use zlib_rs::{Inflate, InflateError, InflateFlush};
 
-use crate::streaming::spdy::frame::FrameError;
+use crate::spdy::frame::FrameError;
 
 /// The size of a decompressed block. Those of clients have about a hundred bytes. Each open stream keeps its headers.
 const BLOCK_MAX: usize = 4 * 1024;
@@ -41,13 +41,25 @@ pub(super) static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
 
 /// The headers of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Headers(pub(super) Vec<(String, String)>);
+pub struct Headers(pub(super) Vec<(String, String)>);
 
 impl Headers {
     /// The first value of a header. Its name is in lower case.
-    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&str> {
         let (_, values) = self.0.iter().find(|(found, _)| found == name)?;
         values.split('\0').next()
+    }
+
+    /// The block before it is compressed.
+    pub(super) fn block(&self) -> Vec<u8> {
+        let mut block = Vec::new();
+        block.put_u32(u32::try_from(self.0.len()).unwrap_or_default());
+        for text in self.0.iter().flat_map(|(name, value)| [name, value]) {
+            block.put_u32(u32::try_from(text.len()).unwrap_or_default());
+            block.put_slice(text.as_bytes());
+        }
+        block
     }
 
     fn parse(mut block: &[u8]) -> Result<Self, FrameError> {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     /// The exit code, with the arguments of the command for the message.
     Exited { code: i32, command: String },
     /// The command was not run to its end.

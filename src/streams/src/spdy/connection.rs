@@ -1,8 +1,9 @@
-//! [`Connection`]: the streams that a client opens in a connection.
+//! [`Connection`]: the streams that a client opens in a connection, on its side or on that of the server.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -15,12 +16,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval_at, timeout};
 use tracing::debug;
 
-use crate::streaming::spdy::frame::{Decoder, FrameError, Received, ResetStatus, Sent, encode};
-use crate::streaming::spdy::headers::Headers;
+use crate::progress::LINGER;
+use crate::spdy::frame::{Decoder, FrameError, Received, ResetStatus, Sent, encode};
+use crate::spdy::headers::Headers;
 
 /// A forwarded connection has two streams. Browsers and load generators open hundreds.
 const STREAMS_MAX: usize = 2_048;
-/// Data of a connection that waits for the readers of its streams. With more, the client waits.
+/// Data of a connection that waits for the readers of its streams. With more, the other side waits.
 const UNREAD_BYTES_MAX: usize = 1024 * 1024;
 /// What a piece of data takes beside its bytes.
 const PIECE_OVERHEAD: usize = 128;
@@ -28,7 +30,7 @@ const PIECE_OVERHEAD: usize = 128;
 const UNSENT_FRAMES_MAX: usize = 8;
 /// Bytes that are sent at once.
 const WRITE_BYTES: usize = 64 * 1024;
-/// A client that is gone is noticed when something is sent to it.
+/// That the other side is gone is noticed when something is sent to it.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a client has to close the connection after the last stream. Closing it earlier could discard what the client
 /// has not read yet.
@@ -42,46 +44,52 @@ enum ConnectionError {
     Frame(#[from] FrameError),
 }
 
-/// The connection has ended, or the client has reset the stream.
+/// The connection has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("the client has closed the stream")]
-pub(crate) struct Closed;
+#[error("the SPDY connection is closed")]
+pub struct Closed;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Side {
+    Client,
+    Server,
+}
 
 /// The connection ends when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub struct Connection {
     opened: mpsc::Receiver<Stream>,
     last_stream: u32,
     frames: mpsc::Sender<Sent>,
     task: JoinHandle<()>,
 }
 
-/// A stream that the client has opened. It waits for [`StreamWriter::accept`] or [`StreamWriter::reset`].
+/// A stream that the client has opened. On a server it waits for [`StreamWriter::accept`] or [`StreamWriter::reset`].
 #[derive(Debug)]
-pub(crate) struct Stream {
-    pub(crate) headers: Headers,
-    pub(crate) reader: StreamReader,
-    pub(crate) writer: StreamWriter,
-    pub(crate) gone: Gone,
+pub struct Stream {
+    pub headers: Headers,
+    pub reader: StreamReader,
+    pub writer: StreamWriter,
+    pub gone: Gone,
 }
 
 #[derive(Debug)]
-pub(crate) struct StreamReader {
+pub struct StreamReader {
     /// Limited by the permits of the pieces.
     pieces: mpsc::UnboundedReceiver<Piece>,
     _gone: Gone,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct StreamWriter {
+pub struct StreamWriter {
     id: u32,
     frames: mpsc::Sender<Sent>,
 }
 
-/// Notices that the client has reset the stream, or that the connection has ended. While it exists, the stream counts as
+/// Notices that the other side has reset the stream, or that the connection has ended. While it exists, the stream counts as
 /// open.
 #[derive(Debug, Clone)]
-pub(crate) struct Gone(watch::Receiver<()>);
+pub struct Gone(watch::Receiver<()>);
 
 #[derive(Debug)]
 struct Piece {
@@ -91,22 +99,46 @@ struct Piece {
 
 /// The connection's side of an open stream.
 struct Open {
-    /// `None` once the client has sent the end.
+    /// `None` once the other side has sent the end.
     pieces: Option<mpsc::UnboundedSender<Piece>>,
-    /// Dropped when the client resets the stream.
+    /// Dropped when the other side resets the stream.
     present: watch::Sender<()>,
 }
 
 impl Connection {
-    pub(crate) fn start(io: impl AsyncRead + AsyncWrite + Send + 'static) -> Self {
+    /// The side of the server.
+    pub fn start(io: impl AsyncRead + AsyncWrite + Send + 'static) -> Self {
+        Self::new(io, Side::Server, Vec::new())
+    }
+
+    /// The side of a client that opens a few streams with these headers.
+    pub(super) fn connect(io: impl AsyncRead + AsyncWrite + Send + 'static, streams: Vec<Headers>) -> Self {
+        Self::new(io, Side::Client, streams)
+    }
+
+    fn new(io: impl AsyncRead + AsyncWrite + Send + 'static, side: Side, own: Vec<Headers>) -> Self {
         let (frames, unsent) = mpsc::channel(UNSENT_FRAMES_MAX);
         let (sender, opened) = mpsc::channel(1);
-        let replies = frames.clone();
+        let streams = Streams {
+            side,
+            open: HashMap::new(),
+            unanswered: HashMap::new(),
+            last: 0,
+            refuses: side == Side::Client,
+            memory: Arc::new(Semaphore::new(UNREAD_BYTES_MAX)),
+            replies: frames.clone(),
+            opened: sender,
+        };
         let task = tokio::spawn(async move {
             let (reader, writer) = tokio::io::split(io);
+            let mut read = pin!(read(reader, streams, own));
             let ended = tokio::select! {
-                ended = read(reader, replies, sender) => ended,
-                ended = write(writer, unsent) => ended.map_err(ConnectionError::from),
+                ended = &mut read => ended,
+                ended = write(writer, unsent, side) => match side {
+                    Side::Server => ended.map_err(ConnectionError::from),
+                    // A server closes as soon as it has sent everything, which may not have been read yet.
+                    Side::Client => read.await,
+                },
             };
             if let Err(error) = ended {
                 debug!(%error, "a SPDY connection has failed");
@@ -115,15 +147,15 @@ impl Connection {
         Self { opened, last_stream: 0, frames, task }
     }
 
-    /// The next stream that the client opens. `None` after the end of the connection.
-    pub(crate) async fn next(&mut self) -> Option<Stream> {
+    /// The next stream that the client opens, or that the server has answered. `None` after the end of the connection.
+    pub async fn next(&mut self) -> Option<Stream> {
         let stream = self.opened.recv().await?;
         self.last_stream = stream.writer.id;
         Some(stream)
     }
 
     /// Ends the connection after all of its streams. Usually the client closes it first.
-    pub(crate) async fn close(mut self) {
+    pub async fn close(mut self) {
         self.opened.close();
         if timeout(CLOSE_TIMEOUT, self.frames.closed()).await.is_ok() {
             return;
@@ -134,6 +166,16 @@ impl Connection {
         };
         let _stuck = timeout(CLOSE_TIMEOUT, end).await;
     }
+
+    /// Ends the connection of a client after what it has sent, and waits for the server to close it.
+    pub(super) async fn leave(mut self) {
+        self.opened.close();
+        let end = async {
+            let _closed = self.frames.send(Sent::GoAway { last_stream: 0 }).await;
+            let _aborted = (&mut self.task).await;
+        };
+        let _stuck = timeout(LINGER, end).await;
+    }
 }
 
 impl Drop for Connection {
@@ -143,8 +185,8 @@ impl Drop for Connection {
 }
 
 impl StreamReader {
-    /// The next data from the client. `None` after its end, and if the client is gone.
-    pub(crate) async fn read(&mut self) -> Option<Bytes> {
+    /// The next data. `None` after its end, and if the other side is gone.
+    pub async fn read(&mut self) -> Option<Bytes> {
         poll_fn(|context| self.poll_read(context)).await
     }
 
@@ -154,16 +196,17 @@ impl StreamReader {
 }
 
 impl StreamWriter {
-    pub(crate) fn id(&self) -> u32 {
+    #[must_use]
+    pub fn id(&self) -> u32 {
         self.id
     }
 
     /// Accepts the stream. The client waits for it.
-    pub(crate) async fn accept(&self) -> Result<(), Closed> {
+    pub async fn accept(&self) -> Result<(), Closed> {
         self.send(Sent::Reply { stream: self.id }).await
     }
 
-    pub(crate) async fn write(&self, data: Bytes) -> Result<(), Closed> {
+    pub async fn write(&self, data: Bytes) -> Result<(), Closed> {
         if data.is_empty() {
             return Ok(());
         }
@@ -179,13 +222,13 @@ impl StreamWriter {
         self.frames.reserve_owned().await.map_err(|_closed| Closed)
     }
 
-    /// Ends what is sent to the client. The client may still send.
-    pub(crate) async fn finish(&self) -> Result<(), Closed> {
+    /// Ends what is sent. The other side may still send.
+    pub async fn finish(&self) -> Result<(), Closed> {
         self.send(Sent::Data { stream: self.id, data: Bytes::new(), fin: true }).await
     }
 
     /// Ends the stream in both directions, or refuses a new one.
-    pub(crate) async fn reset(&self) -> Result<(), Closed> {
+    pub async fn reset(&self) -> Result<(), Closed> {
         self.send(Sent::Reset { stream: self.id, status: ResetStatus::Cancel }).await
     }
 
@@ -195,41 +238,47 @@ impl StreamWriter {
 }
 
 impl Gone {
-    pub(crate) async fn wait(&mut self) {
+    pub async fn wait(&mut self) {
         while self.0.changed().await.is_ok() {}
     }
 }
 
-/// Reads frames until the client closes the connection.
+/// Opens the streams of `own`, and reads frames until the other side closes the connection.
 async fn read(
     mut reader: impl AsyncRead + Unpin,
-    replies: mpsc::Sender<Sent>,
-    opened: mpsc::Sender<Stream>,
+    mut streams: Streams,
+    own: Vec<Headers>,
 ) -> Result<(), ConnectionError> {
+    for (id, headers) in (1..).step_by(2).zip(own) {
+        let stream = streams.insert(id, headers.clone(), false);
+        streams.unanswered.insert(id, stream);
+        streams.reply(Sent::Open { stream: id, headers }).await;
+    }
     let mut decoder = Decoder::new();
-    let mut streams = Streams {
-        open: HashMap::new(),
-        last: 0,
-        refuses: false,
-        memory: Arc::new(Semaphore::new(UNREAD_BYTES_MAX)),
-        replies,
-        opened,
-    };
     loop {
         while let Some(frame) = decoder.next()? {
             streams.receive(frame).await;
         }
-        if reader.read_buf(decoder.space()).await? == 0 {
-            return Ok(());
+        match timeout(PING_INTERVAL, reader.read_buf(decoder.space())).await {
+            Ok(Ok(0)) => return Ok(()),
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => return Err(error.into()),
+            // A client pings only when nothing is on its way. A server that has closed its socket would answer with a
+            // reset, and discard the output that waits for a slow reader.
+            Err(_silence) if streams.side == Side::Client => drop(streams.replies.try_send(Sent::Ping(1))),
+            Err(_silence) => {}
         }
     }
 }
 
 struct Streams {
+    side: Side,
     open: HashMap<u32, Open>,
+    /// Streams of this side that wait for the reply of the server.
+    unanswered: HashMap<u32, Stream>,
     /// The newest stream. The ids of a client are odd and increase.
     last: u32,
-    /// The client has announced the end of the connection.
+    /// The other side may open no stream: it is the server, or has announced the end of the connection.
     refuses: bool,
     memory: Arc<Semaphore>,
     replies: mpsc::Sender<Sent>,
@@ -240,11 +289,18 @@ impl Streams {
     async fn receive(&mut self, frame: Received) {
         match frame {
             Received::Open { stream, headers, fin } => self.open(stream, headers, fin).await,
+            Received::Reply { stream, fin } => {
+                self.data(stream, Bytes::new(), fin).await;
+                self.answered(stream).await;
+            }
             Received::Data { stream, data, fin } => self.data(stream, data, fin).await,
             Received::Reset { stream } => {
                 self.open.remove(&stream);
+                self.answered(stream).await;
             }
-            Received::Ping(id) if id % 2 == 1 => self.reply(Sent::Ping(id)).await,
+            Received::Ping(id) if id.is_multiple_of(2) == (self.side == Side::Client) => {
+                self.reply(Sent::Ping(id)).await;
+            }
             Received::Ping(_answer) => {}
             Received::GoAway => self.refuses = true,
         }
@@ -262,20 +318,29 @@ impl Streams {
         if self.open.len() >= STREAMS_MAX {
             return self.reply(Sent::Reset { stream: id, status: ResetStatus::RefusedStream }).await;
         }
+        let stream = self.insert(id, headers, fin);
+        if self.opened.send(stream).await.is_err() {
+            self.reply(Sent::Reset { stream: id, status: ResetStatus::RefusedStream }).await;
+        }
+    }
+
+    fn insert(&mut self, id: u32, headers: Headers, fin: bool) -> Stream {
         let (sender, pieces) = mpsc::unbounded_channel();
         let (present, gone) = watch::channel(());
+        self.open.insert(id, Open { pieces: (!fin).then_some(sender), present });
         let writer = StreamWriter { id, frames: self.replies.clone() };
         let gone = Gone(gone);
-        let reader = StreamReader { pieces, _gone: gone.clone() };
-        let stream = Stream { headers, reader, writer, gone };
-        if self.opened.send(stream).await.is_err() {
-            return self.reply(Sent::Reset { stream: id, status: ResetStatus::RefusedStream }).await;
+        Stream { headers, reader: StreamReader { pieces, _gone: gone.clone() }, writer, gone }
+    }
+
+    async fn answered(&mut self, id: u32) {
+        if let Some(stream) = self.unanswered.remove(&id) {
+            let _leaving = self.opened.send(stream).await;
         }
-        self.open.insert(id, Open { pieces: (!fin).then_some(sender), present });
     }
 
     async fn data(&mut self, id: u32, data: Bytes, fin: bool) {
-        // The stream may have ended here before the client knew.
+        // The stream may have ended here before the other side knew.
         let Some(open) = self.open.get_mut(&id) else { return };
         if !data.is_empty()
             && let Some(pieces) = &open.pieces
@@ -296,23 +361,23 @@ impl Streams {
 }
 
 /// Sends frames until the last one is sent.
-async fn write(mut writer: impl AsyncWrite + Unpin, mut unsent: mpsc::Receiver<Sent>) -> io::Result<()> {
+async fn write(mut writer: impl AsyncWrite + Unpin, mut unsent: mpsc::Receiver<Sent>, side: Side) -> io::Result<()> {
     let mut buffer = BytesMut::new();
-    let mut replied = false;
+    let mut has_begun = false;
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     // The ids of a server are even.
     let mut ping = 0;
     loop {
         let mut next = tokio::select! {
             frame = unsent.recv() => frame,
-            _due = pings.tick() => {
+            _due = pings.tick(), if side == Side::Server => {
                 ping = if ping < 1 << 30 { ping + 2 } else { 2 };
                 Some(Sent::Ping(ping))
             }
         };
         let mut is_last = next.is_none();
         while let Some(frame) = next {
-            encode(&frame, &mut replied, &mut buffer);
+            encode(&frame, &mut has_begun, &mut buffer);
             is_last = matches!(frame, Sent::GoAway { .. });
             next = if is_last || buffer.len() >= WRITE_BYTES { None } else { unsent.try_recv().ok() };
         }

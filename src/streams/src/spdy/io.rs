@@ -9,8 +9,8 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc::OwnedPermit;
 
-use crate::streaming::spdy::connection::{Closed, StreamReader, StreamWriter};
-use crate::streaming::spdy::frame::{PIECE_BYTES_MAX, Sent};
+use crate::spdy::connection::{Closed, StreamReader, StreamWriter};
+use crate::spdy::frame::{PIECE_BYTES_MAX, Sent};
 
 pub(super) struct StreamInput {
     reader: StreamReader,

@@ -5,7 +5,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
-use crate::streaming::spdy::headers::{HeaderReader, Headers};
+use crate::spdy::headers::{HeaderReader, Headers};
 
 /// Content of a control frame. Only headers are longer than a few bytes.
 const CONTROL_BYTES_MAX: usize = 64 * 1024;
@@ -46,13 +46,18 @@ pub(super) enum FrameError {
     TooLarge,
 }
 
-/// A frame from the client.
+/// A frame from the other side.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Received {
     /// The client opens a stream.
     Open {
         stream: u32,
         headers: Headers,
+        fin: bool,
+    },
+    /// The server accepts a stream.
+    Reply {
+        stream: u32,
         fin: bool,
     },
     Data {
@@ -64,13 +69,17 @@ pub(super) enum Received {
         stream: u32,
     },
     Ping(u32),
-    /// The client opens no further streams.
+    /// The other side opens no further streams.
     GoAway,
 }
 
-/// A frame to the client.
+/// A frame to the other side.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Sent {
+    Open {
+        stream: u32,
+        headers: Headers,
+    },
     /// Accepts a stream.
     Reply {
         stream: u32,
@@ -108,7 +117,7 @@ impl Decoder {
         Self { buffer: BytesMut::new(), rest: None, headers: HeaderReader::new() }
     }
 
-    /// Where to append what the client sends. To be called after [`Self::next`] has returned `None`.
+    /// Where to append what the other side sends. To be called after [`Self::next`] has returned `None`.
     pub(super) fn space(&mut self) -> &mut BytesMut {
         self.buffer.reserve(PIECE_BYTES_MAX);
         &mut self.buffer
@@ -168,7 +177,7 @@ impl Decoder {
         Some(Received::Data { stream, data, fin: false })
     }
 
-    /// Reads a control frame. `None` if it has no meaning for a server.
+    /// Reads a control frame. `None` if it has no meaning here.
     fn control(&mut self, kind: u16, flags: u8, mut content: &[u8]) -> Result<Option<Received>, FrameError> {
         let invalid = || FrameError::Invalid(kind);
         let mut number = || content.try_get_u32().map_err(|_short| invalid());
@@ -184,42 +193,52 @@ impl Decoder {
                 Ok(Some(Received::Open { stream, headers, fin: flags & FIN != 0 }))
             }
             SYN_REPLY | HEADERS => {
-                number()?;
+                let stream = number()? & !(1 << 31);
                 // A part of the connection's compressed headers, so the next ones depend on it.
                 self.headers.read(content)?;
-                Ok(None)
+                Ok((kind == SYN_REPLY).then_some(Received::Reply { stream, fin: flags & FIN != 0 }))
             }
             RST_STREAM => Ok(Some(Received::Reset { stream: number()? })),
             PING => Ok(Some(Received::Ping(number()?))),
             GOAWAY => Ok(Some(Received::GoAway)),
-            // Clients of Kubernetes neither have a window nor send settings.
+            // The library of Kubernetes neither has a window nor sends settings.
             SETTINGS | WINDOW_UPDATE => Ok(None),
             _ => Err(invalid()),
         }
     }
 }
 
-/// Headers of a reply, which are always empty, as a stored block of deflate and an empty one that ends it. The first
-/// reply of a connection begins its compressed stream.
+/// The first headers of a connection begin its compressed stream.
 const ZLIB_START: [u8; 2] = [0x78, 0x01];
-const NO_HEADERS: [u8; 14] = [0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
 
-/// Appends a frame. `replied` says whether the connection had a reply before.
-pub(super) fn encode(frame: &Sent, replied: &mut bool, buffer: &mut BytesMut) {
-    let mut control = |kind: u16, numbers: &[u32], extra: usize| {
+/// Headers are short, so they are sent as a stored block of deflate, and an empty one that makes the reader hand it on.
+fn deflate(headers: &Headers, has_begun: &mut bool) -> Vec<u8> {
+    let mut bytes = if std::mem::replace(has_begun, true) { Vec::new() } else { ZLIB_START.to_vec() };
+    for block in [&headers.block()[..], &[]] {
+        let length = u16::try_from(block.len()).unwrap_or_default();
+        bytes.put_u8(0);
+        bytes.put_u16_le(length);
+        bytes.put_u16_le(!length);
+        bytes.put_slice(block);
+    }
+    bytes
+}
+
+/// Appends a frame. `has_begun` says whether the connection has sent headers before.
+pub(super) fn encode(frame: &Sent, has_begun: &mut bool, buffer: &mut BytesMut) {
+    let mut control = |kind: u16, numbers: &[u32], rest: &[u8]| {
         buffer.put_u16(CONTROL_BIT | VERSION);
         buffer.put_u16(kind);
-        buffer.put_u32(u32::try_from(numbers.len() * 4 + extra).unwrap_or_default());
+        buffer.put_u32(u32::try_from(numbers.len() * 4 + rest.len()).unwrap_or_default());
         numbers.iter().for_each(|number| buffer.put_u32(*number));
+        buffer.put_slice(rest);
     };
     match frame {
-        Sent::Reply { stream } => {
-            let start: &[u8] = if *replied { &[] } else { &ZLIB_START };
-            *replied = true;
-            control(SYN_REPLY, &[*stream], start.len() + NO_HEADERS.len());
-            buffer.put_slice(start);
-            buffer.put_slice(&NO_HEADERS);
+        Sent::Open { stream, headers } => {
+            // No associated stream, priority or slot.
+            control(SYN_STREAM, &[*stream, 0], &[&[0, 0][..], &deflate(headers, has_begun)].concat());
         }
+        Sent::Reply { stream } => control(SYN_REPLY, &[*stream], &deflate(&Headers::default(), has_begun)),
         Sent::Data { stream, data, fin } => {
             // The last frame carries the end of the stream.
             let mut data = data.clone();
@@ -234,8 +253,8 @@ pub(super) fn encode(frame: &Sent, replied: &mut bool, buffer: &mut BytesMut) {
                 }
             }
         }
-        Sent::Reset { stream, status } => control(RST_STREAM, &[*stream, *status as u32], 0),
-        Sent::Ping(id) => control(PING, &[*id], 0),
-        Sent::GoAway { last_stream } => control(GOAWAY, &[*last_stream, 0], 0),
+        Sent::Reset { stream, status } => control(RST_STREAM, &[*stream, *status as u32], &[]),
+        Sent::Ping(id) => control(PING, &[*id], &[]),
+        Sent::GoAway { last_stream } => control(GOAWAY, &[*last_stream, 0], &[]),
     }
 }

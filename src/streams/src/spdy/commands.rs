@@ -1,76 +1,70 @@
-//! Commands over SPDY: the protocols `v4.channel.k8s.io` down to `channel.k8s.io`.
+//! The server's side of commands over SPDY: the protocols `v4.channel.k8s.io` down to `channel.k8s.io`.
 //!
 //! The client opens a stream for each of its standard streams, one for the result, and one for the size of its terminal.
 
 use std::time::Duration;
 
-use http::Request;
-use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tracing::debug;
 
-use crate::streaming::spdy::connection::{Connection, Stream, StreamReader, StreamWriter};
-use crate::streaming::spdy::handshake::handshake;
-use crate::streaming::spdy::io::{StreamInput, StreamOutput};
-use crate::streaming::{Answer, Call, Input, Outcome, Output, Streams, TerminalSize, Wanted};
+use crate::spdy::connection::{Connection, Stream, StreamReader, StreamWriter};
+use crate::spdy::io::{StreamInput, StreamOutput};
+use crate::{Input, Outcome, Output, Streams, TerminalSize, Wanted};
 
 /// The result is a text only in the older ones, which have no exit codes.
-const WITH_STATUS: &str = "v4.channel.k8s.io";
+pub const COMMANDS_V4: &str = "v4.channel.k8s.io";
 const WITH_SIZE: &str = "v3.channel.k8s.io";
-const PROTOCOLS: [&str; 4] = [WITH_STATUS, WITH_SIZE, "v2.channel.k8s.io", "channel.k8s.io"];
-/// How long a client may take to open its streams.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+pub const COMMANDS: [&str; 4] = [COMMANDS_V4, WITH_SIZE, "v2.channel.k8s.io", "channel.k8s.io"];
+/// How long it may take to open the streams.
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Answers the request, and serves the connection in a task.
-pub(crate) fn accept(call: Call, request: Request<Incoming>) -> Answer {
-    let (answer, protocol) = match handshake(&request, &PROTOCOLS) {
-        Ok(accepted) => accepted,
-        Err(refusal) => return refusal,
-    };
-    tokio::spawn(async move {
-        match hyper::upgrade::on(request).await {
-            Ok(stream) => serve(TokioIo::new(stream), &call, protocol).await,
-            Err(error) => debug!(%error, "a client did not switch to SPDY"),
-        }
-    });
-    answer
-}
+/// The header that says what a stream is for, and its values.
+pub(super) const STREAM_TYPE: &str = "streamtype";
+pub(super) const ERROR: &str = "error";
+pub(super) const STDIN: &str = "stdin";
+pub(super) const STDOUT: &str = "stdout";
+pub(super) const STDERR: &str = "stderr";
+pub(super) const RESIZE: &str = "resize";
 
 #[derive(Default)]
-struct Opened {
-    stdin: Option<Stream>,
-    stdout: Option<Stream>,
-    stderr: Option<Stream>,
-    result: Option<Stream>,
-    size: Option<Stream>,
+pub(super) struct Opened {
+    pub(super) stdin: Option<Stream>,
+    pub(super) stdout: Option<Stream>,
+    pub(super) stderr: Option<Stream>,
+    pub(super) result: Option<Stream>,
+    pub(super) size: Option<Stream>,
 }
 
 impl Opened {
+    pub(super) fn lacks(&self, wanted: Wanted, has_size: bool) -> bool {
+        self.result.is_none()
+            || wanted.stdin && self.stdin.is_none()
+            || wanted.stdout && self.stdout.is_none()
+            || wanted.stderr && self.stderr.is_none()
+            || wanted.terminal && has_size && self.size.is_none()
+    }
+
+    /// Where a stream belongs. `None` if it is not wanted.
+    pub(super) fn place(&mut self, stream: &Stream, wanted: Wanted) -> Option<&mut Option<Stream>> {
+        match stream.headers.get(STREAM_TYPE)? {
+            ERROR => Some(&mut self.result),
+            STDIN if wanted.stdin => Some(&mut self.stdin),
+            STDOUT if wanted.stdout => Some(&mut self.stdout),
+            STDERR if wanted.stderr => Some(&mut self.stderr),
+            RESIZE => Some(&mut self.size),
+            _ => None,
+        }
+    }
+
     /// Waits until the client has opened all streams. `None` if it is gone.
     async fn all(connection: &mut Connection, wanted: Wanted, has_size: bool) -> Option<Self> {
         let mut opened = Self::default();
-        let is_missing = |opened: &Self| {
-            opened.result.is_none()
-                || wanted.stdin && opened.stdin.is_none()
-                || wanted.stdout && opened.stdout.is_none()
-                || wanted.stderr && opened.stderr.is_none()
-                || wanted.terminal && has_size && opened.size.is_none()
-        };
-        while is_missing(&opened) {
+        while opened.lacks(wanted, has_size) {
             let stream = connection.next().await?;
-            let place = match stream.headers.get("streamtype") {
-                Some("error") => &mut opened.result,
-                Some("stdin") if wanted.stdin => &mut opened.stdin,
-                Some("stdout") if wanted.stdout => &mut opened.stdout,
-                Some("stderr") if wanted.stderr => &mut opened.stderr,
-                Some("resize") => &mut opened.size,
-                _ => {
-                    stream.writer.reset().await.ok()?;
-                    continue;
-                }
+            let Some(place) = opened.place(&stream, wanted) else {
+                stream.writer.reset().await.ok()?;
+                continue;
             };
             stream.writer.accept().await.ok()?;
             *place = Some(stream);
@@ -79,11 +73,16 @@ impl Opened {
     }
 }
 
-/// Runs the command of the call until it has ended or the client is gone.
-async fn serve(io: impl AsyncRead + AsyncWrite + Send + 'static, call: &Call, protocol: &str) {
+/// Runs a command until it has ended. If the client is gone before, the future of `run` is dropped.
+pub async fn serve<F: Future<Output = Outcome>>(
+    io: impl AsyncRead + AsyncWrite + Send + 'static,
+    protocol: &str,
+    wanted: Wanted,
+    run: impl FnOnce(Streams) -> F,
+) {
     let mut connection = Connection::start(io);
-    let has_status = protocol == WITH_STATUS;
-    let opened = Opened::all(&mut connection, call.wanted, has_status || protocol == WITH_SIZE);
+    let has_status = protocol == COMMANDS_V4;
+    let opened = Opened::all(&mut connection, wanted, has_status || protocol == WITH_SIZE);
     let Ok(Some(opened)) = timeout(OPEN_TIMEOUT, opened).await else { return };
     let Opened { stdin, stdout, stderr, result: Some(mut result), size } = opened else { return };
 
@@ -98,7 +97,7 @@ async fn serve(io: impl AsyncRead + AsyncWrite + Send + 'static, call: &Call, pr
         size: size_of_terminal,
     };
     let outcome = tokio::select! {
-        outcome = call.run(streams) => outcome,
+        outcome = run(streams) => outcome,
         () = result.gone.wait() => return,
         () = refuse_more(&mut connection) => return,
         () = follow_size(size.map(|stream| stream.reader), &sizes) => return,

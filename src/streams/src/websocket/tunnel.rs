@@ -6,34 +6,24 @@ use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream, ReadHalf, WriteHalf, duplex, split,
 };
 use tokio::sync::mpsc;
-use tokio::time::timeout;
-use tracing::debug;
 
-use crate::streaming::BUFFER_BYTES;
-use crate::streaming::websocket::frame::{Event, FrameReader, Kind, write_end, write_frame};
-use crate::streaming::websocket::{CLOSE_TIMEOUT, READ_BYTES};
+use crate::progress::Progress;
+use crate::websocket::frame::{Event, FrameReader, Kind, write_end, write_frame};
+use crate::websocket::{BUFFER_BYTES, READ_BYTES, exchange};
 
-/// The bytes in the messages of a WebSocket, whose boundaries mean nothing. The connection is closed when the result is
-/// dropped.
-pub(crate) fn tunnel(stream: impl AsyncRead + AsyncWrite + Send + 'static) -> DuplexStream {
+/// The bytes in the messages of a WebSocket, whose boundaries mean nothing, and the future that carries them. The
+/// connection is closed when the stream is dropped.
+pub fn tunnel(io: impl AsyncRead + AsyncWrite) -> (DuplexStream, impl Future<Output = ()>) {
     let (inner, outer) = duplex(BUFFER_BYTES);
-    tokio::spawn(async move {
-        let (from_client, to_client) = split(stream);
+    let carry = async move {
+        let (from_client, to_client) = split(io);
         let (from_inner, to_inner) = split(outer);
         let (pongs, wanted_pongs) = mpsc::channel(4);
-        let mut receive = std::pin::pin!(receive(BufReader::new(from_client), to_inner, pongs));
-        let sent = tokio::select! {
-            received = &mut receive => received,
-            sent = send(from_inner, to_client, wanted_pongs) => match sent {
-                Ok(()) => timeout(CLOSE_TIMEOUT, receive).await.unwrap_or(Ok(())),
-                Err(error) => Err(error),
-            },
-        };
-        if let Err(error) = sent {
-            debug!(%error, "a tunnel in a WebSocket has ended");
-        }
-    });
-    inner
+        let received = Progress::default();
+        let receive = receive(BufReader::new(from_client), to_inner, pongs, &received);
+        exchange(send(from_inner, to_client, wanted_pongs), receive, &received).await;
+    };
+    (inner, carry)
 }
 
 /// Passes on what the client sends, until it closes the connection.
@@ -41,11 +31,14 @@ async fn receive(
     from: impl AsyncRead + Unpin,
     mut to: WriteHalf<DuplexStream>,
     pongs: mpsc::Sender<Vec<u8>>,
+    received: &Progress,
 ) -> io::Result<()> {
     let mut frames = FrameReader::new(from);
     loop {
+        received.note();
         match frames.next().await? {
-            Event::Part { bytes, .. } => to.write_all(&bytes).await?,
+            // After the end of the inner stream the client may still have to read what was sent before.
+            Event::Part { bytes, .. } => drop(to.write_all(&bytes).await),
             // A client that sends more pings than it reads answers to gets fewer.
             Event::Ping(payload) => drop(pongs.try_send(payload)),
             Event::Close => return Ok(()),
@@ -82,7 +75,8 @@ mod tests {
     #[tokio::test]
     async fn bytes_pass_through_messages() {
         let (mut client, server) = duplex(1024);
-        let mut inner = tunnel(server);
+        let (mut inner, carry) = tunnel(server);
+        tokio::spawn(carry);
         // Masked with zeros: two messages and a ping.
         for (first, payload) in [(0x82, &b"he"[..]), (0x89, b"?"), (0x82, b"llo")] {
             let length = 0x80 | u8::try_from(payload.len()).expect("short");

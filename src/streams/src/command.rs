@@ -1,0 +1,48 @@
+//! [`Streams`]: what a command has of its client, in any protocol.
+
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+
+pub type Input = Box<dyn AsyncRead + Send + Unpin>;
+pub type Output = Box<dyn AsyncWrite + Send + Unpin>;
+
+/// The client's side of a command. A stream that it did not ask for is `None`.
+pub struct Streams {
+    /// Its end is the end of the command's standard input.
+    pub stdin: Option<Input>,
+    pub stdout: Option<Output>,
+    /// Always `None` with a terminal.
+    pub stderr: Option<Output>,
+    /// The size of the client's terminal, whenever it changes.
+    pub size: watch::Receiver<TerminalSize>,
+}
+
+/// In characters; 0 if it is not known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct TerminalSize {
+    #[serde(rename = "Width")]
+    pub columns: u16,
+    #[serde(rename = "Height")]
+    pub rows: u16,
+}
+
+impl TerminalSize {
+    /// Longest message with a size.
+    pub(crate) const MESSAGE_MAX: usize = 1 << 10;
+
+    /// The size in a message of a client.
+    pub(crate) fn parse(message: &[u8]) -> Option<Self> {
+        serde_json::from_slice(message).ok()
+    }
+}
+
+/// Which streams a client asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Wanted {
+    pub stdin: bool,
+    pub stdout: bool,
+    /// Never with a terminal, which has one output.
+    pub stderr: bool,
+    pub terminal: bool,
+}

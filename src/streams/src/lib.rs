@@ -1,0 +1,52 @@
+//! `quilt-streams`: the wire protocols of `kubectl exec`, `attach` and `port-forward`, for the agent and the API.
+//!
+//! ```text
+//! agent:  client ─► websocket::serve or spdy::serve ─► Streams ─► a command ─► Outcome
+//! API:    client ─► relay ──────────────────────────────────────► node, in the client's protocol
+//!         client ─► translate ──────────────────────────────────► kubelet, in SPDY
+//!         client ─► websocket::tunnel ─► relay ─────────────────► kubelet, in SPDY
+//! ```
+//!
+//! It knows nothing of containers, nodes or credentials, and gets connections that have switched their protocol already.
+#![forbid(unsafe_code)]
+
+mod command;
+mod outcome;
+mod progress;
+mod relay;
+pub mod spdy;
+pub mod websocket;
+
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Response, StatusCode};
+use http_body_util::Full;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::oneshot;
+
+pub use command::{Input, Output, Streams, TerminalSize, Wanted};
+pub use outcome::Outcome;
+pub use relay::relay;
+
+/// The response to a request for another protocol.
+pub type Answer = Response<Full<Bytes>>;
+
+/// Clients show the text to their user.
+#[must_use]
+pub fn refusal(status: StatusCode, text: &str) -> Answer {
+    let mut answer = Response::new(Full::new(Bytes::copy_from_slice(text.as_bytes())));
+    *answer.status_mut() = status;
+    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    answer
+}
+
+/// Connects a client that speaks [`websocket::COMMANDS_V5`] to the command of a node that speaks [`spdy::COMMANDS_V4`].
+pub async fn translate(
+    client: impl AsyncRead + AsyncWrite + Send,
+    node: impl AsyncRead + AsyncWrite + Send + 'static,
+    wanted: Wanted,
+) {
+    let (channels, streams) = websocket::Channels::new(wanted);
+    let (finish, status) = oneshot::channel();
+    tokio::join!(channels.carry(client, status), spdy::run(node, wanted, streams, finish));
+}

@@ -1,0 +1,34 @@
+//! [`Progress`]: tells a connection that is slow from one that has stopped.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+/// How long a connection stays open after its end, unless the other side closes it first.
+///
+/// The last megabytes may still be in the buffers of the operating system. They are discarded if anything arrives at a
+/// closed socket, and clients send a ping every 5 s. So a client gets this time again whenever it sends something.
+pub(crate) const LINGER: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(crate) struct Progress(AtomicU64);
+
+impl Progress {
+    pub(crate) fn note(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns when there was none for at least `limit`.
+    pub(crate) async fn stalled(&self, limit: Duration) {
+        let (mut seen, mut since) = (self.0.load(Ordering::Relaxed), Instant::now());
+        while since.elapsed() < limit {
+            sleep(CHECK_INTERVAL).await;
+            let now = self.0.load(Ordering::Relaxed);
+            if now != seen {
+                (seen, since) = (now, Instant::now());
+            }
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! SPDY/3.1: many byte streams in one connection. `kubectl` up to 1.30, Helm and other users of client-go
+//! run commands and forward ports with it, and later ones still forward ports with it, inside a WebSocket.
+//! The container runtimes behind kubelets have no other protocol that can end a standard input.
+//!
+//! It follows what their library does, not the specification: streams have no windows. A client that sends faster than
+//! a stream is read finds the whole connection waiting.
+
+mod client;
+mod commands;
+mod connection;
+mod frame;
+mod handshake;
+mod headers;
+mod io;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use client::run;
+pub use commands::{COMMANDS, COMMANDS_V4, serve};
+pub use connection::{Closed, Connection, Gone, Stream, StreamReader, StreamWriter};
+pub use handshake::{PROTOCOL_HEADER, SPDY, handshake};
+pub use headers::Headers;
+
+/// The protocol of port forwarding.
+pub const PORT_FORWARD: &str = "portforward.k8s.io";
