@@ -7,23 +7,27 @@
 //! [`restriction_key`]. What it asks for names the uid of a Pod, which agents of other clusters do not have.
 //! Kubelets look only at its name, but are reached only by a certificate of their own cluster.
 
+pub(crate) mod rights;
+
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Response;
 use http::request::Builder;
+use http::{Response, StatusCode};
 use http_body_util::Empty;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use quilt_objects::place;
-use quilt_objects::well_known::KUBELET_CERT_SHA256;
+use quilt_objects::status::{Reason, Status};
+use quilt_objects::well_known::{AGENT, KUBELET_CERT_SHA256};
 use quilt_proto::{ClusterId, Key};
 use quilt_raft::View;
-use rustls::ClientConfig;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::ServerName;
+use rustls::{AlertDescription, ClientConfig};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -41,12 +45,18 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node may take to start its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How a kubelet gets a certificate that the control plane accepts.
+const CERTIFICATE_HINT: &str = "a kubelet needs a serving certificate of its cluster: set `serverTLSBootstrap: true` in its \
+    configuration, and see with `kubectl get csr` whether its request is approved";
+
 #[derive(Debug)]
 pub(crate) struct KubeletEndpoint {
     node: String,
     host: String,
     port: u16,
     certificate: Arc<AcceptedLeaf>,
+    /// Whether it is upstream's kubelet, and no agent.
+    is_kubelet: bool,
     /// Whether a tenant can have written the address. Then errors do not say what is there.
     is_of_tenant: bool,
     /// Whether it is connected to only if `--node-allow` is given.
@@ -59,11 +69,17 @@ pub(crate) fn restriction_key() -> Option<Key> {
     tenant_range("settings", "", "restricted-node-networks")
 }
 
+/// 503 without `Retry-After`. With it `kubectl` would repeat the request ten times before it shows the error, and what
+/// keeps the control plane from a node does not pass in seconds.
+pub(crate) fn unreachable(message: String) -> Problem {
+    Status::new(Reason::ServiceUnavailable, message).into()
+}
+
 impl KubeletEndpoint {
     /// The endpoint that a Node object of `cluster` announces.
     pub(crate) fn of(view: &View, cluster: &ClusterId, node: &Value) -> Result<Self, Problem> {
         let name = place::text_or_empty(node, &["metadata", "name"]);
-        let missing = |what: &str| Problem::unavailable(format!("node {name:?} announces no {what} of its kubelet"));
+        let missing = |what: &str| unreachable(format!("node {name:?} announces no {what} of its kubelet"));
         let address = |kind: &str| {
             place::items(node, &["status", "addresses"])
                 .iter()
@@ -89,19 +105,30 @@ impl KubeletEndpoint {
                 .filter(|port| *port > 0)
                 .ok_or_else(|| missing("port"))?,
             certificate: Arc::new(certificate),
+            is_kubelet: place::text(node, &["metadata", "labels", AGENT]) != Some("true"),
             is_of_tenant,
             needs_networks: restriction.flatten().is_some(),
         })
     }
 
-    /// The name of the node.
-    pub(crate) fn name(&self) -> &str {
-        &self.node
+    pub(crate) const fn is_kubelet(&self) -> bool {
+        self.is_kubelet
+    }
+
+    /// The error for a response that is no fault of the client.
+    pub(crate) fn refusal(&self, status: StatusCode, text: &str) -> Problem {
+        let hint = match status {
+            StatusCode::UNAUTHORIZED if self.is_kubelet => {
+                "; set `authentication.x509.clientCAFile` in the configuration of the kubelet to the CA of the API"
+            }
+            _ => "",
+        };
+        unreachable(format!("node {:?} answered {status}: {}{hint}", self.node, text.trim()))
     }
 
     /// Sends a request without a body. The body of the response streams, and after a 101 the response has the connection.
     pub(crate) async fn send(&self, api: &Arc<Api>, request: Builder) -> Result<Response<Incoming>, Problem> {
-        let failed = |why: String| Problem::unavailable(format!("the request to node {:?} failed: {why}", self.node));
+        let failed = |why: String| unreachable(format!("the request to node {:?} failed: {why}", self.node));
         if self.needs_networks && api.options.node_allow.is_empty() && !is_on_one_host(api) {
             return Err(failed(
                 "the control plane connects to nodes of this cluster only in networks that its operator has allowed: \
@@ -115,7 +142,8 @@ impl KubeletEndpoint {
                 return failed(why);
             }
             tracing::info!(node = %self.node, host = %self.host, port = self.port, %why, "cannot connect to a node");
-            failed("no connection to the address and with the certificate that the Node announces".into())
+            let why = "no connection to the address and with the certificate that the Node announces";
+            failed(if self.is_kubelet { format!("{why}; {CERTIFICATE_HINT}") } else { why.to_owned() })
         })?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
@@ -160,9 +188,24 @@ impl KubeletEndpoint {
             return Err(format!("{} is in no network of --node-allow", self.host));
         }
         let stream = TcpStream::connect(allowed.as_slice()).await.map_err(|error| error.to_string())?;
+        // Keys that are typed into a terminal must not wait for each other.
+        stream.set_nodelay(true).map_err(|error| error.to_string())?;
         let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
-        TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| error.to_string())
+        TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
+            if self.is_kubelet && is_about_certificate(&error) {
+                return format!("{error}; {CERTIFICATE_HINT}");
+            }
+            error.to_string()
+        })
     }
+}
+
+/// Whether a handshake has failed because of the server's certificate. A kubelet that still waits for its own sends the
+/// alert for an internal error.
+fn is_about_certificate(error: &io::Error) -> bool {
+    use rustls::Error::{AlertReceived, General, InvalidCertificate};
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    matches!(cause, Some(InvalidCertificate(_) | General(_) | AlertReceived(AlertDescription::InternalError)))
 }
 
 /// Whether this replica advertises a loopback address, so that all tenants and nodes are on the operator's host.

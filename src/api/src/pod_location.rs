@@ -5,7 +5,7 @@ use quilt_objects::registry::registry;
 use quilt_raft::View;
 use serde_json::Value;
 
-use crate::kubelet::KubeletEndpoint;
+use crate::kubelet::{KubeletEndpoint, unreachable};
 use crate::problem::Problem;
 use crate::records;
 use crate::request::KubeRequest;
@@ -54,6 +54,6 @@ pub(crate) fn node(request: &KubeRequest, view: &View, pod: &Value) -> Result<Ku
     let nodes = registry().resource("", "v1", "nodes").expect("the kinds table has nodes: a test checks it");
     let record = view
         .get(&request.key_of(nodes, "", name)?)?
-        .ok_or_else(|| Problem::unavailable(format!("node {name:?} of pod {:?} was deleted", request.name)))?;
+        .ok_or_else(|| unreachable(format!("node {name:?} of pod {:?} was deleted", request.name)))?;
     KubeletEndpoint::of(view, &request.cluster.id, &records::parse(&request.api.options.root_key, nodes, &record)?)
 }

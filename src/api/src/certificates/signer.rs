@@ -4,6 +4,7 @@ use rcgen::SanType;
 
 use super::signing_request::SigningRequest;
 use crate::identity::{MASTERS, NODE_USER, NODES, TENANT_ADMINS};
+use crate::kubelet::rights::CONTROL_PLANE;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Signer {
@@ -37,12 +38,14 @@ impl Signer {
         Self::ALL.into_iter().find(|signer| signer.name() == name)
     }
 
-    /// Members of some groups may do everything, so whoever approves requests could give himself any permission.
+    /// Members of some groups may do everything, at the API or at kubelets, so whoever approves requests could give
+    /// himself any permission.
     ///
     /// # Errors
     /// Why it does not sign a request with these groups.
     pub(super) fn check_groups(self, request: &SigningRequest) -> Result<(), String> {
-        let unlimited = request.groups.iter().find(|group| [MASTERS, TENANT_ADMINS].contains(&group.as_str()));
+        let unlimited =
+            request.groups.iter().find(|group| [MASTERS, TENANT_ADMINS, CONTROL_PLANE].contains(&group.as_str()));
         match unlimited.filter(|_| self == Self::Client) {
             Some(group) => Err(format!("use of {} signer with {group} group is not allowed", self.name())),
             None => Ok(()),
@@ -154,7 +157,7 @@ mod tests {
             signer.check(request, usages).err().unwrap_or_default()
         };
         assert_eq!(why(Signer::Client, &jane, &client), "");
-        for group in [MASTERS, TENANT_ADMINS] {
+        for group in [MASTERS, TENANT_ADMINS, CONTROL_PLANE] {
             assert!(why(Signer::Client, &request("root", &["dev", group], &[]), &client).contains(group));
         }
         assert_eq!(why(Signer::Client, &jane, &server), "invalid usage for client certificate: server auth");

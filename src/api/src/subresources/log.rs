@@ -39,11 +39,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     Err(match parts.status {
         StatusCode::BAD_REQUEST => Problem::bad_request(text),
         StatusCode::NOT_FOUND => Problem::not_found(&request.kind, &request.name).with_cause("NotFound", &text, ""),
-        other => Problem::unavailable(format!(
-            "node {:?} answered {other} for the log of pod {:?}: {text}",
-            node.name(),
-            request.name
-        )),
+        other => node.refusal(other, &text),
     })
 }
 

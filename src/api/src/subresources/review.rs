@@ -15,6 +15,7 @@ use crate::access::Authorized;
 use crate::authz::{self, Attributes};
 use crate::body;
 use crate::identity::{Identity, IdentityKind, Scope};
+use crate::kubelet::rights;
 use crate::negotiate::Encoding;
 use crate::problem::Problem;
 use crate::query::ReadAt;
@@ -71,7 +72,11 @@ fn subject_access(question: &Question<'_>) -> Result<Value, Problem> {
     let mut errors = question.errors_in_attributes();
     errors.extend(question.missing_subject());
     question.refuse(&errors)?;
-    question.decide(&question.subject())
+    let subject = question.subject();
+    if rights::is_own_request(&subject, &question.attributes()) {
+        return Ok(json!({"allowed": true, "reason": "the control plane may call the kubelets of its clusters"}));
+    }
+    question.decide(&subject)
 }
 
 fn local_subject_access(question: &Question<'_>) -> Result<Value, Problem> {
@@ -171,8 +176,9 @@ impl Question<'_> {
         }
     }
 
-    fn decide(&self, identity: &Identity) -> Result<Value, Problem> {
-        let attributes = if place::get(self.review, &["spec", "nonResourceAttributes"]).is_some() {
+    /// The request that the review asks about.
+    fn attributes(&self) -> Attributes {
+        if place::get(self.review, &["spec", "nonResourceAttributes"]).is_some() {
             let attribute = |field: &str| self.text(&["spec", "nonResourceAttributes", field]);
             Attributes::path(attribute("verb"), attribute("path"))
         } else {
@@ -186,9 +192,12 @@ impl Question<'_> {
                 name: attribute("name"),
                 ..Attributes::default()
             }
-        };
+        }
+    }
+
+    fn decide(&self, identity: &Identity) -> Result<Value, Problem> {
         let cluster = &self.authorized.cluster;
-        let grant = authz::allows(&self.request.api, self.view, cluster, identity, &attributes)?;
+        let grant = authz::allows(&self.request.api, self.view, cluster, identity, &self.attributes())?;
         Ok(match grant.map(|grant| grant.reason(identity)) {
             None => json!({"allowed": false}),
             Some(reason) if reason.is_empty() => json!({"allowed": true}),

@@ -17,6 +17,7 @@ use crate::body;
 use crate::context::Api;
 use crate::directory::Cluster;
 use crate::identity::Identity;
+use crate::kubelet::rights::CONTROL_PLANE;
 use crate::negotiate::Encoding;
 use crate::problem::Problem;
 use crate::query::ReadAt;
@@ -39,7 +40,9 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let token = Presented::new(&request.api, &authorized.cluster, token).await;
     let status = match token.identify(&view, &authorized.cluster, audiences)? {
         Some((identity, audiences)) => {
-            let Identity { user, uid, groups, extra, .. } = identity;
+            let Identity { user, uid, mut groups, extra, .. } = identity;
+            // A webhook may name any group, and a kubelet would take this one for the control plane.
+            groups.retain(|group| group != CONTROL_PLANE);
             let user = json!({"username": user, "uid": uid, "groups": groups, "extra": extra});
             json!({"authenticated": true, "user": user, "audiences": audiences})
         }

@@ -1,5 +1,7 @@
 //! Fetching logs through the control plane, from a node whose certificate is the one that it announced.
 
+use std::convert::Infallible;
+use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -8,7 +10,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures::{StreamExt, stream};
 use http::{Request, Response};
+use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use quilt_api::authn::external::{ExternalFiles, ExternalLogins};
 use quilt_api::{ApiOptions, RootKey};
 use quilt_proto::{Key, Op, Txn};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
@@ -21,8 +25,8 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-use crate::certificates::{REQUESTS, decided, issued};
-use crate::support::{PODS, Plane, pod};
+use crate::certificates::{REQUESTS, decided, issued, request};
+use crate::support::{PODS, Plane, TestResponse, pod};
 
 /// A self-signed certificate and its key.
 pub(crate) struct Pair {
@@ -51,7 +55,7 @@ impl Pair {
     }
 
     /// What the kubelet of a node gets from its cluster.
-    async fn issued(plane: &Plane, node: &str) -> Self {
+    pub(crate) async fn issued(plane: &Plane, node: &str) -> Self {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
         params.distinguished_name = DistinguishedName::new();
@@ -80,6 +84,31 @@ impl Pair {
 /// Starts the endpoint of a node. It only accepts the certificate of `client`, responds with the path of the request,
 /// and has no container `lost`. A log that is followed never ends.
 pub(crate) async fn endpoint(own: &Pair, client: &Pair) -> SocketAddr {
+    serve(own, client, |request| {
+        if request.headers().contains_key("upgrade") {
+            return crate::streaming::echo(request);
+        }
+        let path = request.uri().to_string();
+        let first = format!("asked {path}\n");
+        if path.contains("follow=true") {
+            let parts = stream::iter([Ok::<_, std::io::Error>(first)]).chain(stream::pending());
+            return respond(200, Body::from_stream(parts));
+        }
+        respond(if path.contains("/lost") { 404 } else { 200 }, first)
+    })
+    .await
+}
+
+pub(crate) fn respond(status: u16, body: impl Into<Body>) -> Response<Body> {
+    Response::builder().status(status).body(body.into()).expect("a response")
+}
+
+/// Starts a server that only accepts the certificate of `client`.
+pub(crate) async fn serve(
+    own: &Pair,
+    client: &Pair,
+    answer: impl Fn(Request<Incoming>) -> Response<Body> + Clone + Send + 'static,
+) -> SocketAddr {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(client.certificate.clone()).expect("a root");
@@ -96,23 +125,8 @@ pub(crate) async fn endpoint(own: &Pair, client: &Pair) -> SocketAddr {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(stream) = acceptor.accept(stream).await else { continue };
-            let answer = |request: Request<hyper::body::Incoming>| async move {
-                if request.headers().contains_key("upgrade") {
-                    return Ok(crate::streaming::echo(request));
-                }
-                let path = request.uri().to_string();
-                let status = if path.contains("/lost") { 404 } else { 200 };
-                let first = format!("asked {path}\n");
-                let body = if path.contains("follow=true") {
-                    let parts = stream::iter([Ok::<_, std::io::Error>(first)]).chain(stream::pending());
-                    Body::from_stream(parts)
-                } else {
-                    Body::from(first)
-                };
-                let answer = Response::builder().status(status).body(body);
-                answer.map_err(std::io::Error::other)
-            };
-            let service = hyper::service::service_fn(answer);
+            let answer = answer.clone();
+            let service = hyper::service::service_fn(move |request| ready(Ok::<_, Infallible>(answer(request))));
             let serving = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
             tokio::spawn(async move { serving.with_upgrades().await.is_ok() });
         }
@@ -122,21 +136,22 @@ pub(crate) async fn endpoint(own: &Pair, client: &Pair) -> SocketAddr {
 
 /// Stores the Node `n1` as it is after its agent has joined. That of a kubelet has no hash.
 pub(crate) async fn announce(plane: &Plane, address: SocketAddr, sha256: &str) {
-    announce_in(plane, "default", address, sha256).await;
+    announce_in(plane, ("default", "n1"), address, sha256).await;
 }
 
-async fn announce_in(plane: &Plane, cluster: &str, address: SocketAddr, sha256: &str) {
+pub(crate) async fn announce_in(plane: &Plane, (cluster, name): (&str, &str), address: SocketAddr, sha256: &str) {
     let mut node = json!({
-        "metadata": {"name": "n1", "uid": "u1", "creationTimestamp": "2026-01-01T00:00:00Z",
-            "annotations": {"quilt.sh/kubelet-cert-sha256": sha256}},
+        "metadata": {"name": name, "uid": "u1", "creationTimestamp": "2026-01-01T00:00:00Z",
+            "labels": {"quilt.sh/agent": "true"}, "annotations": {"quilt.sh/kubelet-cert-sha256": sha256}},
         "spec": {},
         "status": {"addresses": [{"type": "InternalIP", "address": address.ip().to_string()}],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": address.port()}}},
     });
     if sha256.is_empty() {
         node["metadata"]["annotations"] = json!({});
+        node["metadata"]["labels"] = json!({});
     }
-    store(plane, &Key::new(cluster, "", "nodes", "", "n1").expect("a key"), &node).await;
+    store(plane, &Key::new(cluster, "", "nodes", "", name).expect("a key"), &node).await;
 }
 
 async fn store(plane: &Plane, key: &Key, value: &Value) {
@@ -249,7 +264,7 @@ async fn nodes_of_tenants_need_allowed_networks() {
         bound["spec"]["nodeName"] = json!("n1");
         plane.post(&pods, &bound).await.expect(201);
         for cluster in ["default", "c1"] {
-            announce_in(&plane, cluster, address, &node.sha256()).await;
+            announce_in(&plane, (cluster, "n1"), address, &node.sha256()).await;
         }
         let answer = plane.get(&format!("{pods}/p/log")).await;
         let text = String::from_utf8_lossy(&answer.bytes);
@@ -283,4 +298,98 @@ async fn kubelets_have_certificates_of_their_cluster() {
         let refused = plane.get(&log).await.refusal(503, "ServiceUnavailable");
         assert!(refused["message"].as_str().expect("a message").contains("\"n1\""), "{what}: {refused}");
     }
+}
+
+/// What will not pass by itself says what to change, and does not make `kubectl` try again for ten seconds.
+#[tokio::test]
+async fn errors_of_kubelets_name_their_remedy() {
+    let control_plane = Pair::new();
+    let plane = plane(Some(control_plane.credential())).await;
+    let (own, self_signed) = (Pair::issued(&plane, "n1").await, Pair::of_own_authority());
+    let check = |answer: TestResponse, expected: &str| {
+        assert_eq!(answer.headers.get("retry-after"), None, "{expected}");
+        let refused = answer.refusal(503, "ServiceUnavailable");
+        assert!(refused["message"].as_str().is_some_and(|text| text.contains(expected)), "{expected}: {refused}");
+    };
+    let log = format!("{PODS}/p/log");
+    check(plane.get(&log).await, "was deleted");
+    for (certificate, status, expected) in [
+        (&self_signed, 200, "`serverTLSBootstrap: true`"),
+        (&own, 401, "`authentication.x509.clientCAFile`"),
+        (&own, 403, "node \"n1\" answered 403 Forbidden: its reason"),
+    ] {
+        let address = serve(certificate, &control_plane, move |_| respond(status, "its reason\n")).await;
+        announce(&plane, address, "").await;
+        check(plane.get(&log).await, expected);
+    }
+    // A tenant does not learn what is at an address, but gets the hint.
+    plane.post("/clusters/c1/api/v1/namespaces", &json!({"metadata": {"name": "default"}})).await.expect(201);
+    let mut bound = pod("p");
+    bound["spec"]["nodeName"] = json!("n1");
+    plane.post(&format!("/clusters/c1{PODS}"), &bound).await.expect(201);
+    announce_in(&plane, ("c1", "n1"), endpoint(&self_signed, &control_plane).await, "").await;
+    check(plane.get(&format!("/clusters/c1{log}")).await, "`serverTLSBootstrap: true`");
+}
+
+const CONTROL_PLANE: &str = "quilt:control-plane";
+
+/// A kubelet asks whether the user in the certificate of a replica may send a request. No cluster needs a role for that,
+/// and the group gets nothing else.
+#[tokio::test]
+async fn kubelets_are_told_to_accept_the_control_plane() {
+    let plane = Plane::start().await;
+    let as_user = async |user: &str, group: &str, path: &str, body: &Value| {
+        let request = Plane::request(http::Method::POST, path).header("content-type", "application/json");
+        let request = request.header("impersonate-user", user).header("impersonate-group", group);
+        let answer = plane.call(request.body(Body::from(body.to_string())).expect("a request")).await;
+        answer.expect(201)["status"]["allowed"] == true
+    };
+    for cluster in ["", "/clusters/c1"] {
+        let reviews = format!("{cluster}/apis/authorization.k8s.io/v1");
+        for (group, verb, resource, subresource, expected) in [
+            (CONTROL_PLANE, "get", "nodes", "proxy", true),
+            (CONTROL_PLANE, "create", "nodes", "proxy", true),
+            (CONTROL_PLANE, "get", "nodes", "metrics", true),
+            (CONTROL_PLANE, "get", "nodes", "", false),
+            (CONTROL_PLANE, "get", "pods", "proxy", false),
+            ("dev", "get", "nodes", "proxy", false),
+        ] {
+            let attributes = json!({"verb": verb, "resource": resource, "subresource": subresource, "name": "n1"});
+            let groups = [group, "system:authenticated"];
+            let review = json!({"spec": {"user": "replica-1", "groups": groups, "resourceAttributes": attributes}});
+            let path = format!("{reviews}/subjectaccessreviews");
+            assert_eq!(as_user("system:node:n1", "system:nodes", &path, &review).await, expected, "{path} {review}");
+            let own = json!({"spec": {"resourceAttributes": attributes}});
+            let at_the_api = as_user("replica-1", group, &format!("{reviews}/selfsubjectaccessreviews"), &own).await;
+            assert!(!at_the_api, "{own}");
+        }
+    }
+}
+
+/// Kubelets accept certificates and tokens. A client gets the group of the control plane with neither.
+#[tokio::test]
+async fn no_client_has_the_group_of_the_control_plane() {
+    let user = json!({"username": "replica-1", "groups": [CONTROL_PLANE, "dev"]});
+    let reviewed = json!({"status": {"authenticated": true, "user": user}});
+    let webhook = axum::Router::new().route("/", axum::routing::post(move || ready(axum::Json(reviewed.clone()))));
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let server = format!("http://{}/", listener.local_addr().expect("an address"));
+    tokio::spawn(async move { axum::serve(listener, webhook).await.is_ok() });
+    let kubeconfig = json!({"apiVersion": "v1", "kind": "Config", "current-context": "c",
+        "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
+        "clusters": [{"name": "c", "cluster": {"server": server}}], "users": [{"name": "u", "user": {"token": "t"}}]});
+    let file = std::env::temp_dir().join(format!("quiltd-webhook-{}.json", uuid::Uuid::new_v4()));
+    std::fs::write(&file, kubeconfig.to_string()).expect("written");
+    let external = ExternalLogins::open(ExternalFiles { webhook: Some(file.clone()), ..ExternalFiles::default() });
+    std::fs::remove_file(&file).expect("removed");
+    let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
+    options.external = Some(external.expect("a valid file"));
+    let plane = plane_with(options).await;
+
+    let review = json!({"spec": {"token": "any"}});
+    let review = plane.post("/apis/authentication.k8s.io/v1/tokenreviews", &review).await.expect(201);
+    assert_eq!(review["status"]["user"]["groups"], json!(["dev", "system:authenticated"]), "{review}");
+    let request = json!({"metadata": {"name": "r"}, "spec": {"request": request("replica-1", &[CONTROL_PLANE]),
+        "signerName": "kubernetes.io/kube-apiserver-client", "usages": ["client auth"]}});
+    plane.post(REQUESTS, &request).await.refusal(403, "Forbidden");
 }

@@ -1,5 +1,7 @@
 //! Connections to containers through the control plane: a node that switches to another protocol and sends everything
-//! back.
+//! back. [`kubelet`] has the protocols that are translated.
+
+mod kubelet;
 
 use std::time::Duration;
 
@@ -36,12 +38,14 @@ pub(crate) fn echo(request: Request<hyper::body::Incoming>) -> Response<Body> {
 /// Opens a connection to the control plane and sends a request for the protocol `echo`. Returns the header of the
 /// response.
 async fn ask(plane: &Plane, method: Method, path: &str, key: &str) -> (String, DuplexStream) {
+    ask_with(plane, method, path, &format!("x-api-key: {key}\r\nupgrade: echo")).await
+}
+
+async fn ask_with(plane: &Plane, method: Method, path: &str, headers: &str) -> (String, DuplexStream) {
     let (mut client, connection) = tokio::io::duplex(64 << 10);
     let server = plane.server.clone();
     tokio::spawn(async move { server.serve_connection(connection, PeerCertificate(None)).await.is_ok() });
-    let request = format!(
-        "{method} {path} HTTP/1.1\r\nhost: x\r\nx-api-key: {key}\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n"
-    );
+    let request = format!("{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\n{headers}\r\n\r\n");
     client.write_all(request.as_bytes()).await.expect("sent");
     let mut header = Vec::new();
     while !header.ends_with(b"\r\n\r\n") {
