@@ -7,7 +7,10 @@
 //! [`restriction_key`]. What it asks for names the uid of a Pod, which agents of other clusters do not have.
 //! Kubelets look only at its name, but are reached only by a certificate of their own cluster.
 
+mod metrics;
 pub(crate) mod rights;
+mod scrape;
+mod usage;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

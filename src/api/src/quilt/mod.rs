@@ -8,7 +8,7 @@ mod agent;
 pub(crate) mod bound;
 mod call;
 mod capabilities;
-mod clusters;
+pub(crate) mod clusters;
 mod drops;
 mod fields;
 pub(crate) mod heartbeats;

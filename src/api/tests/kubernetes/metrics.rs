@@ -1,10 +1,20 @@
-//! `metrics.k8s.io`, with a leader that knows the usage of one node and one Pod.
+//! `metrics.k8s.io`, with a leader that knows the usage of one node and one Pod, and how it gets that of kubelets.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use axum::body::Body;
 use http::Method;
+use quilt_api::{Api, ApiOptions, RootKey};
 use quilt_objects::system_objects::cluster_objects;
-use quilt_proto::usage::{ContainerUsage, Measured, NodeUsage, PodUsage, UsageReply, UsageRequest};
+use quilt_proto::leader_service::{HeartbeatsReply, HeartbeatsRequest};
+use quilt_proto::usage::{ContainerUsage, Measured, NodeUsage, PodUsage, ReportedUsage, UsageReply, UsageRequest};
 use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
+use crate::logs::{Pair, announce, announce_in, plane, respond, serve};
 use crate::support::{PODS, Plane, TestResponse, pod};
 
 const NODES: &str = "/apis/metrics.k8s.io/v1beta1/nodes";
@@ -124,10 +134,104 @@ async fn roles_permit_metrics() {
     plane.post(&format!("/apis/{group}/v1/clusterrolebindings"), &binding).await.expect(201);
     let get = async |user: &str, path: &str| -> TestResponse {
         let request = Plane::request(Method::GET, path).header("impersonate-user", user);
-        plane.call(request.body(axum::body::Body::empty()).expect("a request")).await
+        plane.call(request.body(Body::empty()).expect("a request")).await
     };
     for path in [NODES, ALL_PODS] {
         get("jane", path).await.expect(200);
         get("joe", path).await.refusal(403, "Forbidden");
     }
+}
+
+const LONG: Duration = Duration::from_secs(60);
+
+/// Starts the kubelet of `n1`, and returns the count of its requests. For it 15 s pass between two of them, in which the
+/// node uses 2 CPUs, and each container a tenth of one.
+async fn kubelet(plane: &Plane, control_plane: &Pair) -> Arc<AtomicU64> {
+    let requests = Arc::new(AtomicU64::new(0));
+    let counted = Arc::clone(&requests);
+    let own = Pair::issued(plane, "n1").await;
+    let address = serve(&own, control_plane, move |request| {
+        assert_eq!(request.uri(), "/metrics/resource");
+        let round = counted.fetch_add(1, Ordering::Relaxed);
+        let at = 1_767_866_400_000 + round * 15_000;
+        let mut lines = vec![
+            format!("node_cpu_usage_seconds_total {} {at}", round * 30),
+            format!("node_memory_working_set_bytes 1.073741824e+09 {at}"),
+        ];
+        for (pod, container) in [("p", "main"), ("p", "unknown"), ("elsewhere", "main"), ("unknown", "main")] {
+            let labels = format!("{{container=\"{container}\",namespace=\"default\",pod=\"{pod}\"}}");
+            lines.push(format!("container_cpu_usage_seconds_total{labels} {}e-1 {at}", round * 15));
+            lines.push(format!("container_memory_working_set_bytes{labels} 2097152 {at}"));
+        }
+        respond(200, lines.join("\n"))
+    });
+    announce(plane, address.await, "").await;
+    requests
+}
+
+/// Scrapes in the networks of `allowed` until the receiver of the reports is dropped.
+fn scrape(plane: &Plane, control_plane: &Pair, allowed: &str) -> mpsc::UnboundedReceiver<ReportedUsage> {
+    let (sender, reports) = mpsc::unbounded_channel();
+    let stop = sender.clone();
+    plane.replica.serve_requests(move |request: HeartbeatsRequest| {
+        assert_eq!(request.beat, [], "a scrape is no heartbeat");
+        request.usage.into_iter().for_each(|usage| drop(sender.send(usage)));
+        std::future::ready(Ok(HeartbeatsReply::default()))
+    });
+    let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
+    options.agent_credential = Some(control_plane.credential());
+    options.node_allow = vec![allowed.parse().expect("a network")];
+    let api = Api::new(options, plane.replica.clone());
+    tokio::spawn(api.scrape_kubelets(Duration::from_millis(20), async move { stop.closed().await }));
+    reports
+}
+
+/// The leader gets rates, under the uids of the Pods that are on the node. A kubelet that never finishes its response
+/// does not hold them up, and agents are not asked.
+#[tokio::test]
+async fn kubelets_are_scraped() {
+    let control_plane = Pair::new();
+    let plane = plane(None).await;
+    let mut elsewhere = pod("elsewhere");
+    elsewhere["spec"]["nodeName"] = json!("n0");
+    plane.post(PODS, &elsewhere).await.expect(201);
+    let (asked, mut was_asked) = mpsc::unbounded_channel();
+    for (name, own) in [("agent", Pair::new()), ("n0", Pair::issued(&plane, "n0").await)] {
+        let asked = asked.clone();
+        let hung = serve(&own, &control_plane, move |_| {
+            let _test_ended = asked.send(name);
+            respond(200, Body::from_stream(futures::stream::pending::<std::io::Result<String>>()))
+        });
+        let sha256 = if name == "agent" { own.sha256() } else { String::new() };
+        announce_in(&plane, ("default", name), hung.await, &sha256).await;
+    }
+    let mut reports = scrape(&plane, &control_plane, "127.0.0.0/8");
+    assert_eq!(timeout(LONG, was_asked.recv()).await, Ok(Some("n0")));
+
+    kubelet(&plane, &control_plane).await;
+    let uid = plane.get(&format!("{PODS}/p")).await.expect(200)["metadata"]["uid"].as_str().expect("a uid").to_owned();
+    let containers = vec![ContainerUsage { name: "main".into(), cpu_nano: 100_000_000, memory_kib: 2048 }];
+    let pods = vec![PodUsage { uid, containers }];
+    let usage = NodeUsage { window_ms: 15_000, cpu_nano: 2_000_000_000, memory_kib: 1 << 20, pods };
+    let expected = ReportedUsage { cluster: "default".into(), node: "n1".into(), usage };
+    for _ in 0..5 {
+        assert_eq!(timeout(LONG, reports.recv()).await.expect("in time").as_ref(), Some(&expected));
+    }
+    let meanwhile: Vec<&str> = std::iter::from_fn(|| was_asked.try_recv().ok()).collect();
+    assert!(meanwhile.len() < 4 && !meanwhile.contains(&"agent"), "n1 has not waited for {meanwhile:?}");
+}
+
+/// Of two control planes that run side by side, only the one whose `--node-allow` has the kubelet asks it.
+#[tokio::test]
+async fn kubelets_are_scraped_only_in_allowed_networks() {
+    let control_plane = Pair::new();
+    let (allowed, other) = (plane(None).await, plane(None).await);
+    let requests_of_other = kubelet(&other, &control_plane).await;
+    kubelet(&allowed, &control_plane).await;
+    let reports_of_other = scrape(&other, &control_plane, "192.0.2.0/24");
+    let mut reports = scrape(&allowed, &control_plane, "127.0.0.0/8");
+    for _ in 0..5 {
+        timeout(LONG, reports.recv()).await.expect("in time").expect("a report");
+    }
+    assert_eq!((requests_of_other.load(Ordering::Relaxed), reports_of_other.len()), (0, 0));
 }
