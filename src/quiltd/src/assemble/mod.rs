@@ -238,6 +238,7 @@ async fn serve(
         options.data_dir.clone(),
     ));
     tasks.spawn(quilt_api::endpoints::run(Arc::clone(&api), stopped(stopping.clone())));
+    tasks.spawn(quilt_api::joining::run(Arc::clone(&api), stopped(stopping.clone())));
     if let Some(external) = &options.external {
         tasks.spawn(Arc::clone(external).follow(stopped(stopping.clone())));
     }
