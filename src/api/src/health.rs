@@ -70,6 +70,9 @@ pub(crate) async fn serve(
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
     }
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    if endpoint == Endpoint::Readyz {
+        crate::endpoints::add_replicas_header(api, response.headers_mut());
+    }
     Ok(response)
 }
 

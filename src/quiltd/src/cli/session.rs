@@ -2,7 +2,7 @@
 //! does not respond.
 
 use std::cell::Cell;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -213,12 +213,15 @@ impl Session {
     }
 
     async fn choose(&self, path: &str, tried: &[Arc<Replica>]) -> Result<Arc<Replica>, Unreachable> {
+        // Some commands ask again and again.
+        static WARNED: Once = Once::new();
         if !path.starts_with(STATUS) {
             return self.replicas.choose(tried, FRESH).await;
         }
         let replica = self.replicas.choose_given_first(tried).await?;
-        if !replica.is_given && !self.persists.get() {
-            output::note(&format!("warning: no replica of --address responds; asking '{}'", replica.url));
+        if !replica.is_given {
+            let warning = format!("warning: no replica of --address responds; asking '{}'", replica.url);
+            WARNED.call_once(|| output::note(&warning));
         }
         Ok(replica)
     }
