@@ -199,7 +199,7 @@ impl Reader {
             self.block(&Block { line: 1, text: README_CLUSTER.into(), output: None }).await?;
         }
         let makes_hosts = |block: &Block| block.text.contains("quiltd init ");
-        if mentions(page, "root@10.0.0.") && !page.blocks.iter().any(makes_hosts) {
+        if mentions(page, "root@") && !page.blocks.iter().any(makes_hosts) {
             let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(HOSTS_PAGE))?;
             self.each(&pages::read(HOSTS_PAGE, &text).0).await?;
         }

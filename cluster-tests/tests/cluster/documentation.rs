@@ -18,7 +18,7 @@ const WALK: &str = "docs/start/one-machine.md";
 /// The first tutorial works from its first command to its last, and uses the commands that `quiltd dev` prints.
 #[tokio::test]
 async fn the_first_walk_is_what_dev_prints() -> Result<()> {
-    let page = pages()?.into_iter().find(|page| page.name == WALK).context("the page exists")?;
+    let page = page(WALK)?;
     let read = reader::follow(&page).await?;
     let typed: Vec<String> = page.blocks.iter().map(|block| read.substitute(&block.text)).collect();
     let typed: Vec<&str> = typed.iter().flat_map(|text| text.lines()).map(str::trim).collect();
@@ -35,9 +35,12 @@ async fn the_first_walk_is_what_dev_prints() -> Result<()> {
 /// The page that `kubelets.rs` follows, on hosts with containers.
 const KUBELETS: &str = "docs/start/kubelets.md";
 
+fn page(name: &str) -> Result<Page> {
+    pages()?.into_iter().find(|page| page.name == name).with_context(|| format!("{name} does not exist"))
+}
+
 async fn follow(name: &str) -> Result<()> {
-    let page = pages()?.into_iter().find(|page| page.name == name).with_context(|| format!("{name} does not exist"))?;
-    reader::follow(&page).await.map(drop)
+    reader::follow(&page(name)?).await.map(drop)
 }
 
 /// Makes a test for each page, which works on its own.
@@ -83,6 +86,14 @@ page_tests! {
     start_daily_work: "docs/start/daily-work.md",
     start_install: "docs/start/install.md",
     start_three_hosts: "docs/start/three-hosts.md",
+}
+
+/// After a replacement, the ID of a replica is not the number of its host.
+#[tokio::test]
+async fn upgrading_works_after_a_replacement() -> Result<()> {
+    let (mut replacing, upgrading) = (page("docs/operate/replicas.md")?, page("docs/operate/upgrading.md")?);
+    replacing.blocks.extend(upgrading.blocks);
+    reader::follow(&replacing).await.map(drop)
 }
 
 #[test]
