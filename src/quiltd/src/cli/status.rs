@@ -66,7 +66,9 @@ impl Status {
         loop {
             let timeout =
                 limit.saturating_sub(started.elapsed()).max(Duration::from_secs(2)).min(self.connection.timeout);
-            let connection = Connection { timeout, ..self.connection.clone() };
+            let mut connection = Connection { timeout, ..self.connection.clone() };
+            // A replica that is still starting must not be passed over for another one.
+            connection.discovery.no_discovery = true;
             let obstacle = match self.fetch(&connection) {
                 Ok(status) => match obstacle(&status, &mut committed) {
                     Some(obstacle) => obstacle,
