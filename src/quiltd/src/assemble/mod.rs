@@ -243,6 +243,7 @@ async fn serve(
         tasks.spawn(Arc::clone(external).follow(stopped(stopping.clone())));
     }
     tasks.spawn(quilt_api::limits::run(Arc::clone(&api), stopped(stopping.clone())));
+    tasks.spawn(Arc::clone(&api).scrape_kubelets(Api::SCRAPE_INTERVAL, stopped(stopping.clone())));
     tasks.spawn(finish_drops(replica.clone(), stopping.clone()));
     tasks.spawn(operator::queue::run(replica.clone(), stopped(stopping.clone())));
     tasks.spawn(about::run(Arc::clone(&api), options.data_dir.clone(), stopped(stopping.clone())));
