@@ -20,7 +20,8 @@ use crate::authn::token::internal;
 use crate::cidr::Ipv4Block;
 use crate::commit::{WritePlan, plan_and_commit};
 use crate::directory::{
-    Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, SERVICE_CIDR,
+    Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS,
+    SERVICE_CIDR,
 };
 use crate::joining::config_maps;
 use crate::kubelet::restriction_key;
@@ -102,6 +103,7 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
         node_cidr_prefix: NODE_CIDR_PREFIX,
         node_timeout_secs: NODE_TIMEOUT_SECS,
         placement_grace_secs: PLACEMENT_GRACE_SECS,
+        pod_toleration_secs: Some(POD_TOLERATION_SECS),
         service_cidr: SERVICE_CIDR.into(),
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
         created_at,

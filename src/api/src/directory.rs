@@ -27,10 +27,20 @@ pub struct Cluster {
     pub node_timeout_secs: u32,
     /// After this much longer its placements move to other nodes.
     pub placement_grace_secs: u32,
+    /// The same for Kubernetes Pods without tolerations of their own. Clusters of earlier releases have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_toleration_secs: Option<u32>,
     pub service_cidr: String,
     pub load_balancer_cidr: String,
     /// Unix seconds.
     pub created_at: u64,
+}
+
+impl Cluster {
+    /// For how long new Kubernetes Pods tolerate a node that is not ready.
+    pub(crate) fn toleration_secs(&self) -> u32 {
+        self.pod_toleration_secs.unwrap_or(self.placement_grace_secs)
+    }
 }
 
 // Defaults of a new cluster.
@@ -39,6 +49,7 @@ pub const LOAD_BALANCER_CIDR: &str = "203.0.113.0/24";
 pub const NODE_CIDR_PREFIX: u8 = 24;
 pub const NODE_TIMEOUT_SECS: u32 = 40;
 pub const PLACEMENT_GRACE_SECS: u32 = 30;
+pub const POD_TOLERATION_SECS: u32 = 300;
 
 #[derive(Clone, Debug)]
 pub struct Entry {

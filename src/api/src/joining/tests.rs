@@ -97,6 +97,14 @@ impl World {
         self.send(client, "POST", "/api/v1/nodes", json!({"metadata": {"name": name}, "spec": spec})).await
     }
 
+    /// For how long a new Pod tolerates a lost node.
+    async fn toleration(&self, cluster: &str) -> Value {
+        let pod = json!({"metadata": {"generateName": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+        let mut pod =
+            self.send_to(cluster, Client::Admin, "POST", "/api/v1/namespaces/default/pods", pod).await.expect(201);
+        pod["spec"]["tolerations"][0]["tolerationSeconds"].take()
+    }
+
     async fn subnet_of(&self, node: &str) -> Value {
         self.get(Client::Admin, &format!("/api/v1/nodes/{node}")).await.expect(200)["spec"]["podCIDR"].take()
     }
@@ -302,6 +310,15 @@ async fn the_leader_corrects_subnets() {
 }
 
 #[tokio::test]
+async fn pods_in_new_clusters_tolerate_a_lost_node_for_five_minutes() {
+    let world = World::start().await;
+    assert_eq!([world.toleration("default").await, world.toleration(&world.cluster).await], [300, 300]);
+    let path = format!("/api/admin/clusters/{}", world.cluster);
+    let set = world.plane.operator("PATCH", &path, json!({"pod_toleration_secs": 7})).await.expect(200);
+    assert_eq!((&set["placement_grace_secs"], world.toleration(&world.cluster).await), (&json!(30), json!(7)));
+}
+
+#[tokio::test]
 async fn joining_waits_for_the_feature_level() {
     let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
     let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
@@ -314,6 +331,8 @@ async fn joining_waits_for_the_feature_level() {
     assert_eq!(world.subnet_of("n1").await, Value::Null);
     assert_eq!(keys(&world.get(Client::Admin, INFO).await.expect(200)), ["kubeconfig"]);
     world.get(Client::Anonymous, INFO).await.expect(401);
+    assert_eq!(world.toleration(&world.cluster).await, 30);
+    world.plane.operator("PATCH", "/api/admin/clusters/default", json!({"pod_toleration_secs": 7})).await.expect(503);
 }
 
 /// Until the first keys are stored, both APIs ask for another attempt instead of refusing a key.

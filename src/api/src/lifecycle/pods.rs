@@ -42,7 +42,7 @@ pub(super) fn allocate(
         priorities::set(context, pod)?.map_err(|why| forbidden(pod, &why))?;
         let suffix = metadata::generated_name("")?;
         if let Some(spec) = place::get_mut(pod, &["spec"]) {
-            default_tolerations(spec, context.cluster.placement_grace_secs.into());
+            default_tolerations(spec, context.cluster.toleration_secs().into());
             if context.service_account_tokens {
                 join_service_account(spec, account.as_ref(), &suffix);
             }

@@ -1,7 +1,7 @@
 //! `/api/clusters` and `/api/clusters/{c}`: the tenant's clusters.
 
 use quilt_proto::{ClusterId, Compare, Op};
-use quilt_raft::View;
+use quilt_raft::{Feature, View};
 use serde_json::{Map, Value, json};
 
 use super::Quilt;
@@ -15,7 +15,8 @@ use crate::bootstrap;
 use crate::cidr::Ipv4Block;
 use crate::commit::WritePlan;
 use crate::directory::{
-    self, Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, SERVICE_CIDR,
+    self, Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS,
+    SERVICE_CIDR,
 };
 use crate::problem::{Code, Problem};
 use crate::store::{put_record, record};
@@ -24,7 +25,8 @@ pub(crate) fn render(cluster: &Cluster) -> Value {
     json!({
         "id": cluster.id, "tenant_id": cluster.tenant_id, "name": cluster.name, "pod_cidr": cluster.pod_cidr,
         "node_cidr_prefix": cluster.node_cidr_prefix, "node_timeout_secs": cluster.node_timeout_secs,
-        "placement_grace_secs": cluster.placement_grace_secs, "created_at": cluster.created_at,
+        "placement_grace_secs": cluster.placement_grace_secs, "pod_toleration_secs": cluster.toleration_secs(),
+        "created_at": cluster.created_at,
     })
 }
 
@@ -47,15 +49,33 @@ pub(crate) async fn get(call: &Call<'_>, id: &str) -> Result<Reply, Problem> {
     call.read(|view| Ok(Reply::ok(render(&call.tenant_cluster(view, id)?.1.cluster)))).await
 }
 
-/// The fields `node_timeout_secs` and `placement_grace_secs` of a request.
+/// The fields `node_timeout_secs`, `placement_grace_secs` and `pod_toleration_secs` of a request.
 pub(crate) struct Timeouts {
     timeout: Option<i64>,
     grace: Option<i64>,
+    toleration: Option<i64>,
 }
 
 impl Timeouts {
     pub(crate) fn read(fields: &mut Fields<'_>) -> Self {
-        Self { timeout: fields.integer("node_timeout_secs"), grace: fields.integer("placement_grace_secs") }
+        Self {
+            timeout: fields.integer("node_timeout_secs"),
+            grace: fields.integer("placement_grace_secs"),
+            toleration: fields.integer("pod_toleration_secs"),
+        }
+    }
+
+    /// Whether clusters can have a toleration. Refuses one that is asked for if not.
+    async fn check_level(&self, call: &Call<'_>) -> Result<bool, Problem> {
+        // A new control plane rises from no level to its own in one step. During an upgrade waiting would not help.
+        let is_active =
+            call.has_feature(Feature::PodAdmission).await && call.replica().is_active(Feature::ClusterTolerations);
+        if !is_active && self.toleration.is_some() {
+            return Err(Problem::unavailable(
+                "pod_toleration_secs cannot be set while a replica of an earlier release is a member",
+            ));
+        }
+        Ok(is_active)
     }
 
     /// Validates the values and sets them in `cluster`.
@@ -67,6 +87,9 @@ impl Timeouts {
         if let Some(grace) = self.grace {
             let grace = in_range("placement_grace_secs", grace, 0, 3600)?;
             cluster.placement_grace_secs = u32::try_from(grace).unwrap_or(PLACEMENT_GRACE_SECS);
+        }
+        if let Some(toleration) = self.toleration {
+            cluster.pod_toleration_secs = u32::try_from(in_range("pod_toleration_secs", toleration, 0, 3600)?).ok();
         }
         Ok(())
     }
@@ -110,6 +133,7 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
         node_cidr_prefix,
         node_timeout_secs: NODE_TIMEOUT_SECS,
         placement_grace_secs: PLACEMENT_GRACE_SECS,
+        pod_toleration_secs: timeouts.check_level(call).await?.then_some(POD_TOLERATION_SECS),
         service_cidr: SERVICE_CIDR.into(),
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
         created_at: call.replica().wall_ms() / 1000,
@@ -190,6 +214,7 @@ pub(crate) async fn set(call: &Call<'_>, id: &str, body: &Map<String, Value>) ->
     let mut fields = Fields::of(body);
     let timeouts = Timeouts::read(&mut fields);
     fields.finish()?;
+    timeouts.check_level(call).await?;
     let written = call
         .write(|view| {
             let mut compares = call.operator(view)?;

@@ -64,6 +64,8 @@ fn cluster(id: &str, tenant: &str) -> Cluster {
         node_cidr_prefix: 24,
         node_timeout_secs: 40,
         placement_grace_secs: 30,
+        // As an earlier release has stored it.
+        pod_toleration_secs: None,
         service_cidr: "10.96.0.0/12".into(),
         load_balancer_cidr: "203.0.113.0/24".into(),
         created_at: 0,

@@ -71,9 +71,12 @@ enum Verb {
         /// Time without a heartbeat after which a node is marked not ready.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         node_timeout: Option<Duration>,
-        /// Time after that until the node's pods are replaced on other nodes.
+        /// Time after that until the placements of workloads move to other nodes.
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         placement_grace: Option<Duration>,
+        /// The same for new Kubernetes Pods without tolerations of their own.
+        #[arg(long, value_parser = duration, value_name = "DURATION")]
+        pod_toleration: Option<Duration>,
     },
     /// Delete a cluster with its nodes and everything in it. Asks for confirmation.
     #[command(after_help = "Examples:\n  quiltd cluster delete prod --token-file acme.key")]
@@ -86,6 +89,7 @@ enum Verb {
 }
 
 const CLUSTERS: &str = "/api/clusters";
+const TIMEOUTS: [&str; 3] = ["node_timeout_secs", "placement_grace_secs", "pod_toleration_secs"];
 
 impl Cluster {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
@@ -108,19 +112,29 @@ impl Cluster {
                     output::table(&["CLUSTER", "USES", "JOIN TOKEN (shown once)"], &[row]);
                 })
             }
-            Verb::Set { cluster, node_timeout, placement_grace } => {
+            Verb::Set { cluster, node_timeout, placement_grace, pod_toleration } => {
                 let mut change = Map::new();
-                for (name, time) in [("node_timeout_secs", node_timeout), ("placement_grace_secs", placement_grace)] {
+                for (name, time) in TIMEOUTS.into_iter().zip([node_timeout, placement_grace, pod_toleration]) {
                     change.extend(time.map(|time| (name.to_owned(), json!(time.as_secs()))));
                 }
                 if change.is_empty() {
-                    return Err(Failure::Usage("--node-timeout or --placement-grace is required".into()).into());
+                    return Err(Failure::Usage(
+                        "--node-timeout, --placement-grace or --pod-toleration is required".into(),
+                    )
+                    .into());
                 }
                 let path = format!("/api/admin/clusters/{cluster}");
                 let set = self.connection.request(&Method::PATCH, &path, Some(&Value::Object(change)))?;
+                anyhow::ensure!(
+                    pod_toleration.is_none() || !set["pod_toleration_secs"].is_null(),
+                    "--pod-toleration had no effect: the replica is of an earlier release; upgrade it first"
+                );
                 self.output.show(&set, |set| {
-                    let row = [&set["id"], &set["node_timeout_secs"], &set["placement_grace_secs"]].map(text).to_vec();
-                    output::table(&["CLUSTER", "NODE TIMEOUT (s)", "PLACEMENT GRACE (s)"], &[row]);
+                    let row = std::iter::once("id").chain(TIMEOUTS).map(|field| text(&set[field])).collect();
+                    output::table(
+                        &["CLUSTER", "NODE TIMEOUT (s)", "PLACEMENT GRACE (s)", "POD TOLERATION (s)"],
+                        &[row],
+                    );
                 })
             }
             Verb::Delete { cluster, confirm } => {

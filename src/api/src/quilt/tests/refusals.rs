@@ -61,6 +61,7 @@ const CLUSTER: &[Field] = &[
     ("node_cidr_prefix", "integer", false),
     ("node_timeout_secs", "integer", false),
     ("placement_grace_secs", "integer", false),
+    ("pod_toleration_secs", "integer", false),
 ];
 const TOKEN: &[Field] = &[("ttl_secs", "integer", false), ("max_uses", "integer", false)];
 const REPORT: &[Field] = &[
@@ -363,6 +364,7 @@ async fn values_out_of_range_are_refused() {
         ("/api/clusters", "node_cidr_prefix", vec![json!(15), json!(31), json!(-1), json!(u64::MAX)]),
         ("/api/clusters", "node_timeout_secs", vec![json!(4), json!(3601)]),
         ("/api/clusters", "placement_grace_secs", vec![json!(-1), json!(3601)]),
+        ("/api/clusters", "pod_toleration_secs", vec![json!(-1), json!(3601)]),
         ("/join-tokens", "ttl_secs", vec![json!(59), json!(86_401)]),
         ("/join-tokens", "max_uses", vec![json!(0), json!(1001)]),
         ("/tokens", "ttl_secs", vec![json!(59), json!(86_401)]),

@@ -31,7 +31,7 @@ fn with(mut base: Value, field: &str, value: Value) -> Value {
 
 fn cluster() -> Value {
     json!({"id": "string", "tenant_id": "string", "name": "string", "pod_cidr": "string", "node_cidr_prefix": "int",
-        "node_timeout_secs": "int", "placement_grace_secs": "int", "created_at": "int"})
+        "node_timeout_secs": "int", "placement_grace_secs": "int", "pod_toleration_secs": "int", "created_at": "int"})
 }
 
 fn node() -> Value {
@@ -104,7 +104,7 @@ async fn tenants_and_clusters() {
     let clusters = list["clusters"].as_array().expect("a list");
     let place = |cluster: &Value| (Reverse(cluster["created_at"].as_u64()), cluster["id"].to_string());
     assert!(clusters.contains(&made) && clusters.is_sorted_by_key(place), "newest first, ties by id: {clusters:?}");
-    let timeouts = and_unknown(json!({"node_timeout_secs": 5, "placement_grace_secs": 0}));
+    let timeouts = and_unknown(json!({"node_timeout_secs": 5, "placement_grace_secs": 0, "pod_toleration_secs": 0}));
     let set = plane.operator("PATCH", &format!("/api/admin/clusters/{id}"), timeouts).await.expect(200);
     assert_eq!(shape(&set), cluster());
     let capabilities = plane.tenant("GET", &format!("{path}/capabilities"), Value::Null).await.expect(200);

@@ -2,7 +2,7 @@
 
 use super::Group;
 use crate::authn::Role;
-use crate::directory::{NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS};
+use crate::directory::{NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS};
 use crate::problem::Code;
 use crate::quilt::join_tokens::{MAX_USES, TTL_SECS};
 use crate::quilt::openapi::operation::{Path, action, delete, get, post};
@@ -61,6 +61,9 @@ const NODE_TIMEOUT: Field =
     integer("node_timeout_secs", "Seconds of silence after which a node is `not_ready`.").range(5, 3600);
 const PLACEMENT_GRACE: Field =
     integer("placement_grace_secs", "Further seconds until the placements of such a node move.").range(0, 3600);
+const POD_TOLERATION: Field =
+    integer("pod_toleration_secs", "The same for new Kubernetes Pods, unless they have tolerations of their own.")
+        .range(0, 3600);
 
 static CLUSTERS: Object = Object::wrapper("Clusters", &[&[list("clusters", &Type::Object(&CLUSTER), "")]]);
 
@@ -75,12 +78,13 @@ pub(super) static CLUSTER: Object = Object {
         integer("node_cidr_prefix", "Prefix length of the subnet of each node."),
         NODE_TIMEOUT,
         PLACEMENT_GRACE,
+        POD_TOLERATION,
         integer("created_at", "Unix seconds."),
     ]],
     open: false,
     example: r#"{"id": "5f5c6f0e-2f5b-4b61-8d39-a7d2d0f3a111", "tenant_id": "default", "name": "prod",
         "pod_cidr": "10.42.0.0/16", "node_cidr_prefix": 24, "node_timeout_secs": 40, "placement_grace_secs": 30,
-        "created_at": 1767866400}"#,
+        "pod_toleration_secs": 300, "created_at": 1767866400}"#,
 };
 
 static NEW_CLUSTER: Object = Object {
@@ -94,6 +98,7 @@ static NEW_CLUSTER: Object = Object {
             .default(Constant::Integer(NODE_CIDR_PREFIX as i64)),
         NODE_TIMEOUT.default(Constant::Integer(NODE_TIMEOUT_SECS as i64)),
         PLACEMENT_GRACE.default(Constant::Integer(PLACEMENT_GRACE_SECS as i64)),
+        POD_TOLERATION.default(Constant::Integer(POD_TOLERATION_SECS as i64)),
     ]],
     open: false,
     example: r#"{"name": "prod", "pod_cidr": "10.42.0.0/16"}"#,
@@ -102,7 +107,7 @@ static NEW_CLUSTER: Object = Object {
 pub(super) static TIMEOUTS: Object = Object {
     name: "ClusterTimeouts",
     about: "When the placements of a silent node move. An absent field keeps its value.",
-    fields: &[&[NODE_TIMEOUT.optional(), PLACEMENT_GRACE.optional()]],
+    fields: &[&[NODE_TIMEOUT.optional(), PLACEMENT_GRACE.optional(), POD_TOLERATION.optional()]],
     open: false,
     example: r#"{"node_timeout_secs": 20}"#,
 };
