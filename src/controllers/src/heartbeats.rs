@@ -1,9 +1,9 @@
 //! [`Heartbeats`]: the last heartbeats of nodes, in the leader's memory, so that a heartbeat is not a write.
 //!
 //! The table exists only while this replica leads. A new leader starts with an empty one and counts the time without
-//! heartbeats from its own election, so that a leader change makes no node unreachable. A Node object that is new, or
-//! whose condition Ready has changed, counts as a heartbeat too: the first report of a node is in its object before it
-//! is in the table.
+//! heartbeats from its own election, so that a leader change makes no node unreachable. Nor does time count in which it
+//! was suspended or had no majority. A Node object that is new, or whose condition Ready has changed, counts as a
+//! heartbeat too: the first report of a node is in its object before it is in the table.
 
 use std::collections::HashMap;
 
@@ -13,6 +13,7 @@ use quilt_proto::leader_service::{HeartbeatsReply, HeartbeatsRequest, NodeName};
 use quilt_proto::usage::{Measured, PodUsage, UsageReply, UsageRequest};
 
 use crate::object::{Object, Ready};
+use crate::outages::{Silences, Uptime};
 use crate::usage::UsageTable;
 
 /// Most nodes of all clusters in the table. More are refused until others are removed.
@@ -28,6 +29,9 @@ pub struct Heartbeats {
 #[derive(Debug)]
 struct Table {
     since_cluster_ms: u64,
+    uptime: Uptime,
+    /// By cluster.
+    silences: HashMap<String, Silences>,
     /// By cluster and name.
     nodes: HashMap<(String, String), Entry>,
     usage: UsageTable,
@@ -66,13 +70,32 @@ impl Table {
         }
         Ok(self.nodes.entry(key).or_default())
     }
+
+    fn alive_ms(&self, cluster: &str, node: &str) -> u64 {
+        self.nodes
+            .get(&(cluster.to_owned(), node.to_owned()))
+            .map_or(0, |entry| entry.alive_ms)
+            .max(self.since_cluster_ms)
+    }
 }
 
 impl Heartbeats {
     /// To be called when this replica becomes leader: every node has its full timeout from `cluster_ms` on.
     pub fn gained(&self, cluster_ms: u64) {
-        *self.table.lock() =
-            Some(Table { since_cluster_ms: cluster_ms, nodes: HashMap::new(), usage: UsageTable::default() });
+        *self.table.lock() = Some(Table {
+            since_cluster_ms: cluster_ms,
+            uptime: Uptime::new(cluster_ms),
+            silences: HashMap::new(),
+            nodes: HashMap::new(),
+            usage: UsageTable::default(),
+        });
+    }
+
+    /// To be called whenever a majority has confirmed this leader. The next `valid_ms` count against silent nodes.
+    pub fn confirm(&self, cluster_ms: u64, valid_ms: u64) {
+        if let Some(table) = self.table.lock().as_mut() {
+            table.uptime.confirm(cluster_ms, valid_ms);
+        }
     }
 
     /// To be called when this replica no longer leads.
@@ -86,9 +109,12 @@ impl Heartbeats {
     /// This replica does not lead, or the table is full.
     pub fn beat(&self, cluster: &str, node: &str, cluster_ms: u64, wall_ms: u64) -> Result<(), HeartbeatError> {
         let mut table = self.table.lock();
-        let entry = table.as_mut().ok_or(HeartbeatError::NotLeading)?.entry(cluster, node)?;
+        let table = table.as_mut().ok_or(HeartbeatError::NotLeading)?;
+        let entry = table.entry(cluster, node)?;
         entry.alive_ms = cluster_ms;
         entry.beat_wall_ms = Some(wall_ms);
+        let since_ms = table.since_cluster_ms;
+        table.silences.entry(cluster.to_owned()).or_insert_with(|| Silences::new(since_ms)).hear(cluster_ms);
         Ok(())
     }
 
@@ -106,14 +132,26 @@ impl Heartbeats {
         }
     }
 
-    /// Cluster time of the last heartbeat of `node`, or of the start of this leadership if there was none since. `None`
-    /// while this replica does not lead.
+    /// For how long this leader has served without a heartbeat of `node`. `None` while this replica does not lead.
     #[must_use]
-    pub fn last_alive_ms(&self, cluster: &str, node: &str) -> Option<u64> {
+    pub fn silence_ms(&self, cluster: &str, node: &str, cluster_ms: u64) -> Option<u64> {
         let table = self.table.lock();
         let table = table.as_ref()?;
-        let entry = table.nodes.get(&(cluster.to_owned(), node.to_owned()));
-        Some(entry.map_or(table.since_cluster_ms, |entry| entry.alive_ms.max(table.since_cluster_ms)))
+        Some(table.uptime.served_ms(table.alive_ms(cluster, node), cluster_ms))
+    }
+
+    /// As [`Heartbeats::silence_ms`], but only since all nodes of the cluster were last silent together.
+    pub(crate) fn own_silence_ms(&self, cluster: &str, node: &str, timeout_ms: u64, cluster_ms: u64) -> u64 {
+        let table = self.table.lock();
+        let Some(table) = table.as_ref() else { return 0 };
+        let alive_ms = table.alive_ms(cluster, node);
+        let since_ms = table.silences.get(cluster).map_or(alive_ms, |all| all.own_since_ms(alive_ms, timeout_ms));
+        table.uptime.served_ms(since_ms, cluster_ms)
+    }
+
+    /// For how long this leader has served between two times.
+    pub(crate) fn served_ms(&self, from_ms: u64, to_ms: u64) -> u64 {
+        self.table.lock().as_ref().map_or(0, |table| table.uptime.served_ms(from_ms, to_ms))
     }
 
     /// Wall time of the last heartbeat in this leadership, in seconds since the Unix epoch.
@@ -136,6 +174,7 @@ impl Heartbeats {
     pub fn forget_cluster(&self, cluster: &str) {
         if let Some(table) = self.table.lock().as_mut() {
             table.nodes.retain(|(of, _), _| of != cluster);
+            table.silences.remove(cluster);
             table.usage.forget_cluster(cluster);
         }
     }
@@ -196,15 +235,17 @@ mod tests {
         let beat = HeartbeatsRequest { beat: vec![node("n")], ..HeartbeatsRequest::default() };
         assert!(matches!(table.answer(&beat, 5, 5), Err(HeartbeatError::NotLeading)));
         table.gained(1_000);
-        assert_eq!(table.last_alive_ms("c", "n"), Some(1_000));
+        table.confirm(1_000, 10_000);
+        assert_eq!(table.silence_ms("c", "n", 3_000), Some(2_000));
         let reply = table.answer(&beat, 9_000, 1_767_866_400_000).expect("leads");
         assert_eq!(reply, HeartbeatsReply::default());
-        assert_eq!(table.last_alive_ms("c", "n"), Some(9_000));
+        assert_eq!(table.silence_ms("c", "n", 9_500), Some(500));
         let last = HeartbeatsRequest { last: vec![node("n"), node("x")], ..HeartbeatsRequest::default() };
         assert_eq!(table.answer(&last, 0, 0).expect("leads").last, [Some(1_767_866_400), None]);
         table.lost();
-        assert_eq!(table.last_alive_ms("c", "n"), None);
+        assert_eq!(table.silence_ms("c", "n", 9_500), None);
         table.gained(20_000);
-        assert_eq!(table.last_alive_ms("c", "n"), Some(20_000));
+        table.confirm(20_000, 10_000);
+        assert_eq!(table.silence_ms("c", "n", 21_000), Some(1_000));
     }
 }

@@ -6,11 +6,13 @@
 #![forbid(unsafe_code)]
 
 pub mod admission;
+pub mod brake;
 pub mod definition;
 pub mod deletion;
 pub mod entropy;
 pub mod heartbeats;
 pub mod object;
+mod outages;
 pub mod plan;
 pub mod pods;
 pub mod reconcile;

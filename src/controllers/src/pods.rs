@@ -39,7 +39,7 @@ pub fn from_template(
         }
     }
     let mut spec = template.get("spec").cloned().unwrap_or_else(|| json!({}));
-    default_tolerations(&mut spec, settings.placement_grace_secs);
+    default_tolerations(&mut spec, settings.pod_toleration_secs);
     default_service_account(&mut spec);
     let mut pod = json!({ "metadata": metadata, "spec": spec });
     let status = initial_pod_status(&pod);

@@ -15,6 +15,7 @@ use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Key, KeyPrefix, Record, Revision};
 use serde_json::{Value, json};
 
+use crate::brake::Brake;
 use crate::definition::{self, Definition};
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
@@ -341,6 +342,7 @@ pub struct View<'a> {
     pub source: &'a dyn Source,
     pub settings: Settings,
     pub heartbeats: &'a Heartbeats,
+    pub brake: &'a Brake,
     pub scaling: &'a ScalingHistory,
     pub urgency: Urgency,
 }
@@ -350,8 +352,10 @@ pub struct View<'a> {
 pub struct Settings {
     /// Time without a heartbeat after which a node is not ready.
     pub node_timeout_secs: u64,
-    /// Further time until Pods are moved away from it.
+    /// Further time until the Pods of Workloads are moved away from it.
     pub placement_grace_secs: u64,
+    /// The same for other Pods, unless they have tolerations of their own.
+    pub pod_toleration_secs: u64,
     /// Address of Service `default/kubernetes`, once the record is known.
     pub api_address: Option<Ipv4Addr>,
     /// Whether every replica serves custom resources.
@@ -385,6 +389,7 @@ impl Default for Settings {
         Self {
             node_timeout_secs: 40,
             placement_grace_secs: 30,
+            pod_toleration_secs: 30,
             api_address: None,
             custom_resources: true,
             pressure_taints: true,
@@ -423,6 +428,13 @@ pub struct ReconcileContext {
 }
 
 impl ReconcileContext {
+    /// When to look again at a time that has `left_ms` to run. It stands still while the leader has no majority, so the
+    /// last moments are not awaited exactly.
+    pub(crate) fn after_ms(&self, left_ms: u64) -> Timestamp {
+        const PAUSE_MIN_MS: u64 = 100;
+        Timestamp(self.now.0.saturating_add(if left_ms == 0 { 0 } else { left_ms.max(PAUSE_MIN_MS) }))
+    }
+
     pub(crate) fn new_metadata(&mut self, namespace: &str, name: &str) -> Value {
         json!({
             "name": name, "namespace": namespace, "uid": self.entropy.uid(), "creationTimestamp": self.now.rfc3339(),

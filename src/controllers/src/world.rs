@@ -8,6 +8,7 @@ use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Key, KeyPrefix, Record, Revision, Txn, compare, op};
 use serde_json::{Value, json};
 
+use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
 use crate::object::Object;
@@ -21,6 +22,7 @@ pub(crate) struct World {
     pub(crate) cluster: Cluster,
     pub(crate) records: Records,
     pub(crate) heartbeats: Heartbeats,
+    brake: Brake,
     scaling: ScalingHistory,
     pub(crate) now: Timestamp,
     pub(crate) cluster_ms: u64,
@@ -50,6 +52,7 @@ impl Source for Records {
     }
 }
 
+const HEARTBEAT_SECS: u64 = 10;
 pub(crate) const START: Timestamp = Timestamp(1_767_866_400_000);
 
 impl World {
@@ -60,6 +63,7 @@ impl World {
             cluster: Cluster::new("c"),
             records: Records::default(),
             heartbeats,
+            brake: Brake::default(),
             scaling: ScalingHistory::default(),
             now: START,
             cluster_ms: 0,
@@ -157,6 +161,7 @@ impl World {
             source: &self.records,
             settings: self.settings,
             heartbeats: &self.heartbeats,
+            brake: &self.brake,
             scaling: &self.scaling,
             urgency: self.urgency,
         };
@@ -285,11 +290,20 @@ impl World {
     }
 
     pub(crate) fn pass_time(&mut self, seconds: u64, alive: &[&str]) {
+        self.heartbeats.confirm(self.cluster_ms, seconds * 1000);
+        let pauses = std::iter::repeat_n(HEARTBEAT_SECS, usize::try_from(seconds / HEARTBEAT_SECS).expect("small"));
+        for pause in pauses.chain([seconds % HEARTBEAT_SECS]) {
+            self.suspend(pause);
+            for node in alive {
+                self.heartbeats.beat("c", node, self.cluster_ms, self.now.0).expect("leads");
+            }
+        }
+    }
+
+    /// Lets time pass in which the leader does not run.
+    pub(crate) const fn suspend(&mut self, seconds: u64) {
         self.now = self.now.plus_secs(seconds);
         self.cluster_ms += seconds * 1000;
-        for node in alive {
-            self.heartbeats.beat("c", node, self.cluster_ms, self.now.0).expect("leads");
-        }
     }
 
     /// A ready node of a Quilt agent.

@@ -1,11 +1,10 @@
 //! Node lifecycle: a node without heartbeats becomes unreachable, taints follow its state and evict Pods, and draining
-//! nodes are emptied.
+//! nodes are emptied. The [brake](crate::brake) decides when a node that is not ready gets the taint that evicts.
 //!
 //! Pods of Workloads are left to the Workload's controller.
 
 use quilt_objects::disruption::Disruption;
 use quilt_objects::stored::StoredObject;
-use quilt_objects::timestamp::Timestamp;
 use quilt_objects::well_known::{TAINT_DRAINING, TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
 use quilt_objects::{condition, place};
 use quilt_proto::Key;
@@ -37,7 +36,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let before = node.value.clone();
     check_heartbeat(&mut plan, view, &mut node, context);
     let ready = readiness(&node.value);
-    sync_taints(&mut node.value, ready, view.settings, context);
+    let evicts = view.brake.allows_taint(&mut plan, view, object, ready, context);
+    sync_taints(&mut node.value, ready, evicts, view.settings, context);
     if node.value != before {
         // Pods are evicted once the taint is written, since their grace period starts with it.
         plan.update(node);
@@ -55,11 +55,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 /// Sets the conditions to Unknown if the last heartbeat is too old or if there was none.
 fn check_heartbeat(plan: &mut Plan, view: &View<'_>, node: &mut StoredObject, context: &ReconcileContext) {
     let name = place::text_or_empty(&node.value, &["metadata", "name"]).to_owned();
-    let Some(since_ms) = view.heartbeats.last_alive_ms(view.cluster.id(), &name) else { return };
+    let Some(silence_ms) = view.heartbeats.silence_ms(view.cluster.id(), &name, context.cluster_ms) else { return };
     let timeout_ms = view.settings.node_timeout_secs * 1000;
-    let silence_ms = context.cluster_ms.saturating_sub(since_ms);
     if silence_ms < timeout_ms {
-        plan.requeue(Timestamp(context.now.0 + timeout_ms - silence_ms));
+        plan.requeue(context.after_ms(timeout_ms - silence_ms));
         return;
     }
     let reported = condition::get(&node.value, "Ready").is_some();
@@ -107,15 +106,16 @@ fn readiness(node: &Value) -> Ready {
 
 /// Sets the taints that follow from the node's state, and leaves all others as they are. Those that evict Pods get the time
 /// from which on they do.
-fn sync_taints(node: &mut Value, ready: Ready, settings: Settings, context: &ReconcileContext) {
+fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, settings: Settings, context: &ReconcileContext) {
     let pressure: &[_] = if settings.pressure_taints { &CONDITION_TAINTS } else { &[] };
     let mut wanted: Vec<(&str, &str)> = Vec::new();
-    match ready {
-        Ready::Yes => {}
-        Ready::Registered => wanted.push((TAINT_NOT_READY, "NoSchedule")),
-        Ready::No => wanted.extend([(TAINT_NOT_READY, "NoSchedule"), (TAINT_NOT_READY, "NoExecute")]),
-        Ready::Unknown => wanted.extend([(TAINT_UNREACHABLE, "NoSchedule"), (TAINT_UNREACHABLE, "NoExecute")]),
-    }
+    let unavailable = match ready {
+        Ready::Yes => None,
+        Ready::Registered | Ready::No => Some(TAINT_NOT_READY),
+        Ready::Unknown => Some(TAINT_UNREACHABLE),
+    };
+    wanted.extend(unavailable.map(|key| (key, "NoSchedule")));
+    wanted.extend(unavailable.filter(|_| evicts).map(|key| (key, taint::EFFECT)));
     let cordoned = place::flag(node, &["spec", "unschedulable"]);
     if cordoned {
         wanted.push((TAINT_UNSCHEDULABLE, "NoSchedule"));

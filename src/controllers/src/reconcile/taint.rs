@@ -1,7 +1,8 @@
 //! Evicts Pods from nodes with taints of effect `NoExecute`, each after the time for which it tolerates them.
 //!
 //! The time runs from when the taint was added, or from when the Pod was bound if that was later. Both are in the objects,
-//! so a new leader waits no longer than the old one.
+//! so a new leader waits no longer than the old one. Only for the taints of a node that is not ready it starts again:
+//! the node may have tried to report while there was no leader.
 
 use quilt_objects::disruption::Disruption;
 use quilt_objects::timestamp::Timestamp;
@@ -11,14 +12,14 @@ use crate::deletion::disrupt_pod;
 use crate::object::{NodeFacts, Object, PodFacts, Ready, Taint};
 use crate::plan::{EventType, Plan};
 use crate::reconcile::termination::{has_identity, is_kept_by_workload};
-use crate::view::{LoadError, ReconcileContext, Urgency, View};
+use crate::view::{LoadError, ReconcileContext, View};
 
 pub(super) const EFFECT: &str = "NoExecute";
 /// The reason in the Event about an evicted Pod.
 pub(super) const EVICTED: &str = "TaintManagerEviction";
 
 /// Whether the taint says that the node is unavailable. The control plane sets it.
-fn is_of_unavailable_node(taint: &Taint) -> bool {
+pub(super) fn is_of_unavailable_node(taint: &Taint) -> bool {
     [TAINT_NOT_READY, TAINT_UNREACHABLE].contains(&taint.key.as_str())
 }
 
@@ -45,7 +46,7 @@ pub(super) fn evict(
     let Some(facts) = node.node().filter(|facts| evicts(facts)) else { return Ok(()) };
     let is_silent_agent = facts.ready == Ready::Unknown && node.labels.contains_key(AGENT);
     for pod in view.cluster.on_node(node.name()).filter(|pod| is_evictable(view, pod)) {
-        let Some((due, _)) = pod.pod().and_then(|pod| due(view, pod, facts)) else { continue };
+        let Some((due, _)) = pod.pod().and_then(|pod| due(view, pod, node, context)) else { continue };
         if due > context.now {
             plan.requeue(due);
             continue;
@@ -66,8 +67,13 @@ pub(super) fn evict(
 }
 
 /// When the Pod has to leave the node, and because of which taint. `None` if it may stay.
-pub(super) fn due<'a>(view: &View<'_>, pod: &PodFacts, node: &'a NodeFacts) -> Option<(Timestamp, &'a Taint)> {
-    let taints = node.taints.iter().filter(|taint| taint.effect == EFFECT);
+fn due<'a>(
+    view: &View<'_>,
+    pod: &PodFacts,
+    node: &'a Object,
+    context: &ReconcileContext,
+) -> Option<(Timestamp, &'a Taint)> {
+    let taints = node.node()?.taints.iter().filter(|taint| taint.effect == EFFECT);
     let due = taints.filter_map(|taint| {
         let is_unavailable = is_of_unavailable_node(taint);
         if !is_unavailable && !view.settings.taint_eviction {
@@ -77,13 +83,13 @@ pub(super) fn due<'a>(view: &View<'_>, pod: &PodFacts, node: &'a NodeFacts) -> O
         let seconds = match tolerates {
             Some(toleration) => toleration.seconds()?,
             // It is older than the default tolerations.
-            None if is_unavailable => view.settings.placement_grace_secs,
+            None if is_unavailable => view.settings.pod_toleration_secs,
             None => 0,
         };
-        if is_unavailable && view.urgency == Urgency::Now {
-            return Some((Timestamp::default(), taint));
-        }
         let since = taint.since.max(pod.bound).unwrap_or_default();
+        if is_unavailable {
+            return Some((view.brake.due(view, node, since, seconds, context), taint));
+        }
         Some((if seconds == 0 { Timestamp::default() } else { since.plus_secs(seconds) }, taint))
     });
     due.min_by_key(|(due, _)| *due)
@@ -94,11 +100,11 @@ pub(super) fn reason_to_leave(
     plan: &mut Plan,
     view: &View<'_>,
     pod: &PodFacts,
-    node: &NodeFacts,
-    now: Timestamp,
+    node: &Object,
+    context: &ReconcileContext,
 ) -> Option<String> {
-    let (due, taint) = due(view, pod, node).filter(|(_, taint)| !is_of_unavailable_node(taint))?;
-    if due > now {
+    let (due, taint) = due(view, pod, node, context).filter(|(_, taint)| !is_of_unavailable_node(taint))?;
+    if due > context.now {
         plan.requeue(due);
         return None;
     }

@@ -1,5 +1,5 @@
-//! Removes Pods whose end no node will report: their node was removed or is unreachable, or its agent leaves the
-//! removal of deleted Pods to the control plane.
+//! Removes Pods whose end no node will report: their node was removed, or its agent is unreachable or leaves the
+//! removal of deleted Pods to the control plane. Those of a kubelet stay until it is back, as in Kubernetes.
 //!
 //! A Pod of a StatefulSet is not removed from a node that exists but is silent: it may still run there, and its
 //! successor would have the same name and claims. The taint `node.kubernetes.io/out-of-service` says that it does not.
@@ -44,9 +44,13 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     };
     let Some(deletion) = pod.deletion else { return Ok(plan) };
-    let has_ended = facts.phase >= Phase::Succeeded && node.labels.contains_key(AGENT);
+    let is_agent = node.labels.contains_key(AGENT);
+    let has_ended = facts.phase >= Phase::Succeeded && is_agent;
     if has_ended || taint::is_out_of_service(view, node) {
         end(&mut plan, view, pod, None, context.now)?;
+        return Ok(plan);
+    }
+    if !is_agent {
         return Ok(plan);
     }
     let is_silent = node.node().is_some_and(|node| node.ready == Ready::Unknown);
@@ -54,7 +58,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         if is_silent {
             return Ok(plan);
         }
-    } else if let Some(since) = node.node().and_then(|node| node.unavailable_since) {
+    } else if let Some(since) = unavailable_since(view, node) {
         // The node cannot report the Pod's end.
         let due = since.plus_secs(view.settings.placement_grace_secs).max(deletion);
         if due <= context.now || view.urgency == Urgency::Now {
@@ -63,8 +67,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
         plan.requeue(due);
     }
-    let ends_pods = node.annotation(POD_AGENT) == Some("true");
-    if node.labels.contains_key(AGENT) && !ends_pods {
+    if node.annotation(POD_AGENT) != Some("true") {
         if deletion <= context.now {
             end(&mut plan, view, pod, None, context.now)?;
         } else {
@@ -72,6 +75,13 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
     }
     Ok(plan)
+}
+
+/// Since when a node is not ready, whether or not its Pods are evicted.
+fn unavailable_since(view: &View<'_>, node: &Object) -> Option<Timestamp> {
+    let facts = node.node().filter(|_| view.is_unavailable(node.name()))?;
+    let taints = facts.taints.iter().filter(|taint| taint::is_of_unavailable_node(taint));
+    taints.map(|taint| taint.since.unwrap_or_default()).min()
 }
 
 /// Whether no two Pods of its name may run: its owner chooses the name, and may give it to a successor. StatefulSets do

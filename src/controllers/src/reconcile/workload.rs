@@ -23,7 +23,7 @@ use crate::object::{Object, Phase, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods;
 use crate::reconcile::taint;
-use crate::view::{LoadError, ReconcileContext, Urgency, View};
+use crate::view::{LoadError, ReconcileContext, Settings, View};
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -245,20 +245,21 @@ impl SlotReconciler<'_, '_> {
 
     /// Why `pod` must be replaced, if it must.
     fn reason_to_move(&mut self, pod: &Object, node: &str, context: &ReconcileContext) -> Option<String> {
-        let facts = self.view.cluster.node(node).and_then(|node| node.node());
-        if let Some(facts) = facts {
+        if let Some(object) = self.view.cluster.node(node)
+            && let Some(facts) = object.node()
+        {
             if facts.draining {
                 return Some(format!("node {node} is draining"));
             }
             if let Some(since) = facts.unavailable_since {
-                let due = since.plus_secs(self.view.settings.placement_grace_secs);
-                if due <= context.now || self.view.urgency == Urgency::Now {
+                let due =
+                    self.view.brake.due(self.view, object, since, self.view.settings.placement_grace_secs, context);
+                if due <= context.now {
                     return Some(format!("node {node} is not ready"));
                 }
                 self.plan.requeue(due);
             }
-            let reason =
-                pod.pod().and_then(|pod| taint::reason_to_leave(self.plan, self.view, pod, facts, context.now));
+            let reason = pod.pod().and_then(|pod| taint::reason_to_leave(self.plan, self.view, pod, object, context));
             if reason.is_some() {
                 return reason;
             }
@@ -323,7 +324,8 @@ impl SlotReconciler<'_, '_> {
         for (annotation, value) in own.iter().chain(annotations) {
             place::set(&mut template, &["metadata", "annotations", *annotation], *value);
         }
-        let pod = pods::from_template(&template, namespace, &name, &owner, self.view.settings, context);
+        let settings = Settings { pod_toleration_secs: self.view.settings.placement_grace_secs, ..self.view.settings };
+        let pod = pods::from_template(&template, namespace, &name, &owner, settings, context);
         let report = Report::pod(&self.reference, &name);
         Ok(self.plan.admit(self.view, key, pod, context.now, report)?.then_some(name))
     }

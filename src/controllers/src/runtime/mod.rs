@@ -21,7 +21,7 @@ use quilt_objects::event::{PendingEvent, WAITING_MAX};
 use quilt_proto::KeyPrefix;
 use quilt_proto::leader_service::{Done, EventsRequest, HeartbeatsRequest, ReconcileRequest};
 use quilt_proto::usage::UsageRequest;
-use quilt_raft::{ClusterRunners, LeaderId, NotRunning, Replica};
+use quilt_raft::{ClusterRunners, Consistency, LeaderId, NotRunning, Replica};
 
 pub use metrics::{Counter, Metrics};
 use runner::{Runner, Shared};
@@ -30,6 +30,9 @@ use crate::heartbeats::Heartbeats;
 
 /// How long a caller waits for the run it requested. The run is finished in any case.
 const RUN_DEADLINE: Duration = Duration::from_secs(3);
+/// How often the leader asks whether it still has a majority, and for how long an answer holds.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
+const CONFIRMED_FOR_MS: u64 = 2_000;
 
 /// The controllers of one replica. Cheap to clone; [`Controllers::run`] does the work.
 #[derive(Clone)]
@@ -121,7 +124,20 @@ impl Controllers {
         let clusters = KeyPrefix::resource("", "quilt.sh", "clusters").expect("a valid prefix");
         let new = |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);
         let removed = |cluster: &str| self.heartbeats.forget_cluster(cluster);
-        self.runners.keep_running(&self.replica, &clusters, new, removed).await;
+        tokio::select! {
+            () = self.runners.keep_running(&self.replica, &clusters, new, removed) => {}
+            () = self.keep_confirmed() => {}
+        }
+    }
+
+    /// Lets time count against silent nodes as long as this process runs and a majority answers it.
+    async fn keep_confirmed(&self) {
+        loop {
+            if self.replica.read(Consistency::Linearizable, CONFIRM_INTERVAL).await.is_ok() {
+                self.heartbeats.confirm(self.replica.cluster_time_ms(), CONFIRMED_FOR_MS);
+            }
+            tokio::time::sleep(CONFIRM_INTERVAL).await;
+        }
     }
 }
 

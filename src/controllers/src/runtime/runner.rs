@@ -18,6 +18,7 @@ use quilt_raft::{
 use serde::Deserialize;
 use tokio::time::Instant;
 
+use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
 use crate::object::Object;
@@ -58,6 +59,7 @@ pub(super) struct Runner {
     settings: Settings,
     cluster: Cluster,
     queue: Queue,
+    brake: Brake,
     scaling: ScalingHistory,
     recorder: Recorder,
     /// Events that nodes report.
@@ -121,6 +123,7 @@ impl Runner {
             settings,
             cluster: Cluster::new(cluster),
             queue: Queue::default(),
+            brake: Brake::default(),
             scaling: ScalingHistory::default(),
             recorder: Recorder::new(cluster),
             node_recorder: Recorder::new(cluster),
@@ -215,6 +218,7 @@ impl Runner {
             work_of(&self.cluster, &change, uid.as_deref(), &mut work);
             if parts.group.is_empty() && parts.resource == "nodes" {
                 self.shared.heartbeats.forget(self.cluster.id(), parts.name);
+                self.brake.forget(parts.name);
             }
         }
         for work in work {
@@ -268,6 +272,7 @@ impl Runner {
             source,
             settings: self.settings,
             heartbeats,
+            brake: &self.brake,
             scaling: &self.scaling,
             urgency: if self.inbox.run_requests.is_waiting() { Urgency::Now } else { Urgency::Normal },
         };
@@ -393,6 +398,7 @@ fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
     struct ClusterRecord {
         node_timeout_secs: Option<u64>,
         placement_grace_secs: Option<u64>,
+        pod_toleration_secs: Option<u64>,
         service_cidr: Option<String>,
     }
     let record: ClusterRecord = serde_json::from_slice(record).unwrap_or_default();
@@ -400,6 +406,10 @@ fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
     Settings {
         node_timeout_secs: record.node_timeout_secs.unwrap_or(defaults.node_timeout_secs),
         placement_grace_secs: record.placement_grace_secs.unwrap_or(defaults.placement_grace_secs),
+        pod_toleration_secs: record
+            .pod_toleration_secs
+            .or(record.placement_grace_secs)
+            .unwrap_or(defaults.pod_toleration_secs),
         api_address: record.service_cidr.as_deref().and_then(system_objects::api_address),
         custom_resources: replica.is_active(Feature::CustomResources),
         pressure_taints: replica.is_active(Feature::PressureTaints),

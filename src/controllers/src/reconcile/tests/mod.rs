@@ -14,6 +14,7 @@ mod job_history;
 mod lifecycle;
 mod mutants;
 mod node;
+mod outage;
 mod quota;
 mod service;
 mod statefulset;

@@ -35,8 +35,8 @@ fn is(status: &str, reason: &str, taints: &[&str]) -> (String, String, Vec<Strin
     (status.into(), reason.into(), taints.iter().map(|taint| (*taint).to_owned()).collect())
 }
 
-const UNREACHABLE: [&str; 2] =
-    ["node.kubernetes.io/unreachable:NoSchedule", "node.kubernetes.io/unreachable:NoExecute"];
+/// No node is ready in these tests, so none gets the taint that evicts.
+const UNREACHABLE: [&str; 1] = ["node.kubernetes.io/unreachable:NoSchedule"];
 
 /// A node that joins a leader older than the timeout is not ready when it registers, and ready with its first
 /// heartbeat. When it was unreachable, one heartbeat makes it ready again.

@@ -93,11 +93,12 @@ fn evictions_wait_for_the_feature_level() {
     let node = world.node("n1");
     pod(&mut world, "q", &json!([]));
     world.settle();
-    world.pass(40, &[]);
+    world.node("n2");
+    world.pass(40, &["n2"]);
     assert!(world.get(&node).expect("present")["spec"]["taints"].is_array());
-    world.pass(29, &[]);
+    world.pass(29, &["n2"]);
     assert_eq!(staying(&world), ["q"]);
-    world.pass(1, &[]);
+    world.pass(1, &["n2"]);
     assert!(staying(&world).is_empty());
 }
 

@@ -151,7 +151,8 @@ fn draining_and_requested_runs_do_not_wait() {
     world.settle();
     world.run_pods("n1");
     world.settle();
-    world.pass(41, &[]);
+    world.node("n2");
+    world.pass(41, &["n2"]);
     assert_eq!(world.all("", "pods").len(), 1);
     world.urgency = Urgency::Now;
     let key = World::key("quilt.sh", "workloads", "default", "job");

@@ -74,7 +74,10 @@ pub(super) struct Environment {
     pub(super) web_replicas: usize,
     pub(super) db_replicas: usize,
     pub(super) nodes: BTreeSet<String>,
-    silent: BTreeSet<String>,
+    /// Nodes that have failed.
+    pub(super) silent: BTreeSet<String>,
+    /// Nodes that an outage of the control plane keeps from reaching it.
+    pub(super) cut_off: BTreeSet<String>,
     /// Makes names of nodes and images unique.
     serial: usize,
 }
@@ -89,6 +92,7 @@ impl Environment {
             db_replicas: 3,
             nodes: BTreeSet::new(),
             silent: BTreeSet::new(),
+            cut_off: BTreeSet::new(),
             serial: FAILING_NODES,
         };
         let failing = (0..FAILING_NODES).map(|number| format!("n{number}"));
@@ -128,7 +132,7 @@ impl Environment {
     }
 
     pub(super) fn living_nodes(&self) -> Vec<&str> {
-        self.nodes.difference(&self.silent).map(String::as_str).collect()
+        self.nodes.difference(&self.silent).filter(|node| !self.cut_off.contains(*node)).map(String::as_str).collect()
     }
 
     /// One action of a user, or one fault.
@@ -207,7 +211,8 @@ impl Environment {
         let candidates: Vec<Arc<Object>> = pods(state).filter(needs_work).cloned().collect();
         // Agents that are connected stop the containers of Pods that are gone.
         let exists = |uid: &str, pod: &Key| state.cluster.get(pod).is_some_and(|pod| pod.uid == uid);
-        self.processes.retain(|uid, process| self.silent.contains(&process.node) || exists(uid, &process.pod));
+        let is_away = |node: &String| self.silent.contains(node) || self.cut_off.contains(node);
+        self.processes.retain(|uid, process| is_away(&process.node) || exists(uid, &process.pod));
         let Some(pod) = random.one(&candidates) else { return };
         let facts = pod.pod().expect("a Pod");
         if facts.node.is_empty() {

@@ -8,13 +8,15 @@ use quilt_proto::Revision;
 use tokio::time::Instant;
 
 use super::Random;
+use super::invariants::Violation;
+use super::outage::Outages;
 use crate::plan::Plan;
 use crate::route::Work;
 use crate::runtime::queue::Queue;
 use crate::world::{START, World};
 
 pub(super) struct Leader {
-    cache: World,
+    pub(super) cache: World,
     /// Transactions that the cache has.
     seen: usize,
     queue: Queue,
@@ -46,13 +48,16 @@ impl Leader {
         }
     }
 
-    /// Reconciles the next key, and proposes what that writes.
-    pub(super) fn reconcile(&mut self, random: &mut Random) {
+    /// Reconciles the next key, and proposes what that writes. Returns how many Pods it is to evict.
+    pub(super) fn reconcile(&mut self, random: &mut Random, outages: &Outages) -> Result<u32, Violation> {
         for work in std::mem::take(&mut self.cache.work) {
             self.queue.push(work);
         }
-        let Some(work) = self.queue.pop(self.instant(self.cache.now), self.cache.cluster.revision()) else { return };
+        let Some(work) = self.queue.pop(self.instant(self.cache.now), self.cache.cluster.revision()) else {
+            return Ok(0);
+        };
         let plan = self.cache.plan_with(work.0, &work.1, random.entropy());
+        let evicted = outages.check(&self.cache, &plan)?;
         if let Some(at) = plan.requeue_at {
             self.queue.push_at(work.clone(), self.instant(at));
         }
@@ -61,6 +66,7 @@ impl Leader {
         } else {
             self.proposals.push((work, plan));
         }
+        Ok(evicted)
     }
 
     /// Any of the proposals. To be followed by [`Leader::settle`].

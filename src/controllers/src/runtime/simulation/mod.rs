@@ -2,12 +2,14 @@
 //!
 //! The leader's watch lags, its transactions are committed late and in any order, it is paused, and it is replaced at any
 //! moment. What a former leader has proposed is still committed if its compares hold, although the product would refuse
-//! it. Meanwhile users scale, update, drain and delete, and nodes fall silent. [`Invariants`] are checked after every
-//! transaction. In the end all faults are healed, and everything has to run.
+//! it. Meanwhile users scale, update, drain and delete, nodes fall silent, and the control plane has [`Outages`].
+//! [`Invariants`] are checked after every transaction. In the end all faults are healed, and everything has to run.
 
 mod environment;
 mod invariants;
 mod leader;
+mod mutants;
+mod outage;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,6 +17,7 @@ use std::ops::Range;
 use self::environment::Environment;
 use self::invariants::{Invariants, Violation};
 use self::leader::Leader;
+use self::outage::Outages;
 use crate::entropy::Entropy;
 use crate::plan::Plan;
 use crate::world::World;
@@ -58,6 +61,9 @@ struct Counts {
     late: u32,
     /// Plans that a quota has cut short.
     refused: u32,
+    outages: u32,
+    /// Pods that were to leave a lost node.
+    evicted: u32,
 }
 
 struct Simulation<'a> {
@@ -71,7 +77,10 @@ struct Simulation<'a> {
     late: Vec<Plan>,
     environment: Environment,
     invariants: Invariants,
+    outages: Outages,
     commit: Commit,
+    /// A node that does not exist and always sends heartbeats, for a planted bug.
+    phantom: Option<&'static str>,
     counts: &'a mut Counts,
 }
 
@@ -83,12 +92,16 @@ impl<'a> Simulation<'a> {
         let log = Vec::from([Range { start: 0, end: state.history.len() }]);
         let leader = Leader::new(&state, log.len());
         let invariants = Invariants::default();
-        Self { random, state, log, leader, late: Vec::new(), environment, invariants, commit, counts }
+        let (late, outages) = (Vec::new(), Outages::default());
+        Self { random, state, log, leader, late, environment, invariants, outages, commit, phantom: None, counts }
     }
 
     fn run(mut self) -> Result<(), Violation> {
         for _ in 0..PHASES {
             let (is_paused, is_lagging) = (self.random.below(8) == 0, self.random.below(4) == 0);
+            if self.outages.is_over() && self.random.below(10) == 0 {
+                self.begin_outage();
+            }
             for _ in 0..STEPS {
                 match self.random.below(200) {
                     0 => self.replace_leader(),
@@ -99,7 +112,7 @@ impl<'a> Simulation<'a> {
                     _ if is_paused => {}
                     70..=109 if !is_lagging => self.leader.watch(&self.state, &self.log, 1 + self.random.below(4)),
                     110..=139 => self.commit_proposal(),
-                    _ => (0..3).for_each(|_| self.leader.reconcile(&mut self.random)),
+                    _ => (0..3).try_for_each(|_| self.reconcile())?,
                 }
                 self.check()?;
             }
@@ -115,6 +128,26 @@ impl<'a> Simulation<'a> {
             self.log.push(revisions);
         }
         Ok(())
+    }
+
+    fn reconcile(&mut self) -> Result<(), Violation> {
+        self.counts.evicted += self.leader.reconcile(&mut self.random, &self.outages)?;
+        Ok(())
+    }
+
+    /// The control plane runs but no node reaches it, or it is suspended, or it is down and has another leader afterwards.
+    fn begin_outage(&mut self) {
+        let seconds = 1 + self.random.below(300) as u64;
+        let (runs, is_replaced) = (self.random.below(2) == 0, self.random.below(2) == 0);
+        if !runs {
+            self.state.suspend(seconds);
+            self.leader.cache.suspend(seconds);
+            if is_replaced {
+                self.replace_leader();
+            }
+        }
+        self.outages.begin(if runs { seconds } else { 0 }, &mut self.environment, &mut self.random);
+        self.counts.outages += 1;
     }
 
     fn replace_leader(&mut self) {
@@ -140,7 +173,12 @@ impl<'a> Simulation<'a> {
 
     fn pass(&mut self, seconds: u64) {
         self.state.pass_time(seconds, &[]);
-        self.leader.pass(seconds, &self.environment.living_nodes());
+        for _ in 0..seconds {
+            self.outages.pass(1, &mut self.environment);
+            let mut heard = self.environment.living_nodes();
+            heard.extend(self.phantom);
+            self.leader.pass(1, &heard);
+        }
     }
 
     fn heal(&mut self) -> Result<(), Violation> {
@@ -152,7 +190,7 @@ impl<'a> Simulation<'a> {
                 self.environment.work(&mut self.state, &mut self.random);
                 self.check()?;
                 self.leader.watch(&self.state, &self.log, usize::MAX);
-                self.leader.reconcile(&mut self.random);
+                self.reconcile()?;
                 self.commit_proposal();
                 self.check()?;
             }
@@ -172,8 +210,8 @@ fn run_worlds(seeds: Range<u64>) {
         }
     }
     println!("{counts:?}");
-    let Counts { leaders, applied, rejected, late, refused } = counts;
-    assert!([leaders, applied, rejected, late, refused].iter().all(|count| *count > 0), "{counts:?}");
+    let Counts { leaders, applied, rejected, late, refused, outages, evicted } = counts;
+    assert!([leaders, applied, rejected, late, refused, outages, evicted].iter().all(|count| *count > 0), "{counts:?}");
 }
 
 /// No invariant is broken at any revision, and every world comes to rest.

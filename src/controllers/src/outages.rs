@@ -1,0 +1,114 @@
+//! Times that say nothing about a single node: those in which the control plane did not serve ([`Uptime`]), and those in
+//! which it heard no node of a cluster at all ([`Silences`]). All times are cluster time.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+/// Most periods that either type remembers.
+const PERIODS_MAX: usize = 64;
+
+/// When this leader could have received heartbeats. That is only while it runs and a majority confirms it.
+#[derive(Debug)]
+pub(crate) struct Uptime {
+    /// Nothing before this counts.
+    since_ms: u64,
+    /// Nor anything after this, until the next confirmation.
+    until_ms: u64,
+    gaps: VecDeque<Range<u64>>,
+}
+
+impl Uptime {
+    pub(crate) const fn new(now_ms: u64) -> Self {
+        Self { since_ms: now_ms, until_ms: now_ms, gaps: VecDeque::new() }
+    }
+
+    /// The leader serves now, and is taken to do so for `valid_ms`.
+    pub(crate) fn confirm(&mut self, now_ms: u64, valid_ms: u64) {
+        if now_ms > self.until_ms {
+            self.gaps.push_back(self.until_ms..now_ms);
+        }
+        if self.gaps.len() > PERIODS_MAX
+            && let Some(oldest) = self.gaps.pop_front()
+        {
+            self.since_ms = oldest.end;
+        }
+        self.until_ms = self.until_ms.max(now_ms.saturating_add(valid_ms));
+    }
+
+    /// For how long it has served between two times.
+    pub(crate) fn served_ms(&self, from_ms: u64, to_ms: u64) -> u64 {
+        let (from_ms, to_ms) = (from_ms.max(self.since_ms), to_ms.min(self.until_ms));
+        let missed = self.gaps.iter().map(|gap| gap.end.min(to_ms).saturating_sub(gap.start.max(from_ms)));
+        to_ms.saturating_sub(from_ms).saturating_sub(missed.sum())
+    }
+}
+
+/// The periods between two heartbeats of any nodes of one cluster.
+#[derive(Debug)]
+pub(crate) struct Silences {
+    heard_ms: u64,
+    /// Each is longer than all later ones, so the last one of any length is here.
+    periods: VecDeque<Range<u64>>,
+}
+
+impl Silences {
+    pub(crate) const fn new(since_ms: u64) -> Self {
+        Self { heard_ms: since_ms, periods: VecDeque::new() }
+    }
+
+    pub(crate) fn hear(&mut self, now_ms: u64) {
+        let Some(length) = now_ms.checked_sub(self.heard_ms) else { return };
+        while self.periods.back().is_some_and(|period| period.end - period.start <= length) {
+            self.periods.pop_back();
+        }
+        // If there is no room, the shortest is the least important.
+        if self.periods.len() < PERIODS_MAX {
+            self.periods.push_back(self.heard_ms..now_ms);
+        }
+        self.heard_ms = now_ms;
+    }
+
+    /// From when on the silence of a node is its own: its last heartbeat, or the end of a later silence of all nodes.
+    ///
+    /// Such a silence may be shorter than the timeout if it began together with that of the node. Otherwise it may not:
+    /// it could be the usual time between the heartbeats of the only other node.
+    pub(crate) fn own_since_ms(&self, alive_ms: u64, timeout_ms: u64) -> u64 {
+        let counts = |period: &&Range<u64>| {
+            let began_together = period.start <= alive_ms + timeout_ms / 2;
+            period.end - period.start >= if began_together { timeout_ms / 2 } else { timeout_ms }
+        };
+        self.periods.iter().rev().find(counts).map_or(alive_ms, |period| period.end.max(alive_ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_confirmed_time_counts() {
+        let mut uptime = Uptime::new(100);
+        uptime.confirm(100, 20);
+        uptime.confirm(110, 20);
+        assert_eq!([115, 130, 500].map(|now| uptime.served_ms(0, now)), [15, 30, 30]);
+        uptime.confirm(500, 20);
+        assert_eq!([0, 120, 300, 505].map(|from| uptime.served_ms(from, 510)), [40, 20, 10, 5]);
+        for now in (600..).step_by(100).take(2 * PERIODS_MAX) {
+            uptime.confirm(now, 20);
+        }
+        assert_eq!(uptime.served_ms(0, u64::MAX), 20 * (PERIODS_MAX as u64 + 1), "what is forgotten does not count");
+    }
+
+    #[test]
+    fn a_silence_of_all_nodes_is_that_of_none() {
+        let own_since = |heartbeats: &[u64]| {
+            let mut silences = Silences::new(0);
+            heartbeats.iter().for_each(|at| silences.hear(*at));
+            silences.own_since_ms(0, 40)
+        };
+        assert_eq!(own_since(&[10, 20, 30, 40, 50]), 0);
+        assert_eq!(own_since(&[5, 38, 48]), 38, "an outage that ended just before the timeout");
+        assert_eq!(own_since(&[10, 20, 30, 60, 70]), 0, "the node was lost before a short one");
+        assert_eq!(own_since(&[10, 20, 30, 300, 310, 350, 360]), 350);
+    }
+}

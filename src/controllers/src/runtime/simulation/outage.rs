@@ -1,0 +1,67 @@
+//! [`Outages`]: faults of the control plane itself, and the rule that no Pod is evicted because of them.
+
+use std::collections::BTreeMap;
+
+use super::Random;
+use super::environment::Environment;
+use super::invariants::Violation;
+use crate::plan::Plan;
+use crate::view::Settings;
+use crate::world::World;
+
+pub(super) const RULE: &str = "no Pod is evicted because of the control plane's own fault";
+/// After an outage the nodes return one after another, within this many seconds.
+const RETURN_SECS: usize = 30;
+
+#[derive(Default)]
+pub(super) struct Outages {
+    /// Seconds until each node reaches the control plane again.
+    cut_off: BTreeMap<String, u64>,
+    /// For how many seconds each node has been silent by its own fault, since the control plane last heard it.
+    own_fault: BTreeMap<String, u64>,
+}
+
+impl Outages {
+    pub(super) fn is_over(&self) -> bool {
+        self.cut_off.is_empty()
+    }
+
+    /// No node reaches the control plane for `seconds`, and each for a few more.
+    pub(super) fn begin(&mut self, seconds: u64, environment: &mut Environment, random: &mut Random) {
+        let until = |node: &String| (node.clone(), seconds + random.below(RETURN_SECS) as u64);
+        self.cut_off = environment.nodes.iter().map(until).collect();
+        environment.cut_off = self.cut_off.keys().cloned().collect();
+    }
+
+    /// Lets time pass while the control plane runs. To be followed by the heartbeats of the living nodes.
+    pub(super) fn pass(&mut self, seconds: u64, environment: &mut Environment) {
+        self.cut_off.retain(|_, left| {
+            *left = left.saturating_sub(seconds);
+            *left > 0
+        });
+        environment.cut_off = self.cut_off.keys().cloned().collect();
+        for node in &environment.silent {
+            *self.own_fault.entry(node.clone()).or_default() += seconds;
+        }
+        for node in environment.living_nodes() {
+            self.own_fault.remove(node);
+        }
+    }
+
+    /// Checks a plan when it is made on `state`. Returns how many Pods it evicts.
+    pub(super) fn check(&self, state: &World, plan: &Plan) -> Result<u32, Violation> {
+        let mut evicted = 0;
+        for event in plan.events.iter().filter(|event| event.reason == "TaintManagerEviction") {
+            let pod = state.cluster.get(&World::key("", "pods", "default", &event.regarding.name));
+            let node = &pod.and_then(|pod| pod.pod()).expect("a Pod").node;
+            let seconds = self.own_fault.get(node).copied().unwrap_or_default();
+            // An outage that follows shows only after half a timeout, and counts against the node until then.
+            if seconds < Settings::default().node_timeout_secs / 2 {
+                let detail = format!("{} leaves {node}, which has failed for {seconds} s", event.regarding.name);
+                return Err(Violation { rule: RULE, detail });
+            }
+            evicted += 1;
+        }
+        Ok(evicted)
+    }
+}
