@@ -96,7 +96,7 @@ struct State {
     reported: HashMap<String, Pace>,
 }
 
-/// What the leader remembers of the nodes of one cluster. A new one waits for a node timeout before it taints any.
+/// What the leader remembers of the nodes of one cluster. A new one waits for a node timeout before it taints a silent one.
 #[derive(Debug, Default)]
 pub struct Brake(Mutex<State>);
 
@@ -200,7 +200,7 @@ impl Brake {
             }
             return true;
         }
-        let wait_ms = zone.wait_ms(view, node.name(), now_ms).max(doubt_ms(view, node, ready, now_ms));
+        let wait_ms = zone.wait_ms(view, node.name(), ready, now_ms).max(doubt_ms(view, node, ready, now_ms));
         if wait_ms == 0 {
             zone.last = Some((node.name().to_owned(), now_ms));
             return true;
@@ -249,7 +249,12 @@ impl Brake {
 
 impl Zone {
     /// How long `node` has to wait for its taint, at least.
-    fn wait_ms(&self, view: &View<'_>, node: &str, now_ms: u64) -> u64 {
+    fn wait_ms(&self, view: &View<'_>, node: &str, ready: Ready, now_ms: u64) -> u64 {
+        // A node that says itself that it is not ready leaves no doubt.
+        let has_reported = ready == Ready::No;
+        if has_reported && view.urgency == Urgency::Now && self.pace != Pace::Outage {
+            return 0;
+        }
         if self.pace.interval_ms().is_none() {
             return POLL_MS;
         }
@@ -257,7 +262,10 @@ impl Zone {
         // The write of its own taint may have failed.
         let other = self.last.as_ref().filter(|(last, _)| last != node);
         let turn_ms = other.map_or(0, |(_, at_ms)| (at_ms + interval_ms).saturating_sub(now_ms));
-        // The others may be about to return too.
+        if has_reported {
+            return turn_ms;
+        }
+        // When some nodes have returned, the others may be about to.
         let resumed_for_ms = view.heartbeats.served_ms(self.resumed_ms, now_ms);
         turn_ms.max((view.settings.node_timeout_secs * 1000).saturating_sub(resumed_for_ms))
     }

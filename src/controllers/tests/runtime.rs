@@ -238,6 +238,8 @@ async fn a_requested_run_does_not_wait() {
     let answer: Value = serde_json::from_slice(&answer).expect("json");
     assert!(answer["last"][0].as_u64().is_some_and(|last| last > 1_700_000_000), "{answer}");
 
+    // Nothing moves while no node is ready.
+    bench.put(&key("", "nodes", "n2"), node()).await;
     bench
         .change(&key("", "nodes", "n1"), |node| {
             node["status"]["conditions"] = json!([{"type": "Ready", "status": "False", "reason": "Reported"}]);

@@ -113,6 +113,21 @@ fn many_lost_nodes_slow_evictions_down() {
     }
 }
 
+/// A requested run empties all nodes that have reported themselves not ready, also right after an election.
+#[test]
+fn a_requested_run_trusts_reports() {
+    let (mut world, names) = cluster(4, 30);
+    elect(&mut world);
+    world.urgency = Urgency::Now;
+    for name in &names[1..] {
+        world.change(&World::key("", "nodes", "", name), |node| {
+            node["status"]["conditions"][0]["status"] = json!("False")
+        });
+    }
+    world.settle();
+    assert_eq!(evicted(&world, &names), 3);
+}
+
 /// A zone that is lost as a whole is emptied, however large a part of the cluster it is.
 #[test]
 fn a_lost_zone_is_emptied() {
