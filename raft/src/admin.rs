@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use openraft::ChangeMembers;
 use openraft::errors::{InitializeError, RaftError};
 use openraft::type_config::TypeConfigExt;
 use prost::Message;
@@ -104,6 +105,17 @@ impl Admin {
     /// See [`AdminError`]; [`AdminError::Refused`] when it already is a member with another address.
     pub async fn add_learner(&self, id: ReplicaId, address: String) -> Result<(), AdminError> {
         self.ask(Change::AddLearner(Member { id: id.0, address }), CHANGE_TIMEOUT).await.map(drop)
+    }
+
+    /// Changes the address at which peers reach this replica. Works on the leader only, and is meant for the only member.
+    ///
+    /// # Errors
+    /// See [`AdminError`].
+    pub async fn set_own_address(&self, address: String) -> Result<(), AdminError> {
+        let raft = self.replica.raft().clone();
+        let change = ChangeMembers::SetNodes(BTreeMap::from([(self.replica.id().0, Node::new(address))]));
+        let changed = self.run(async move { raft.change_membership(change, true).await.map(drop) }).await?;
+        changed.map_err(|error| AdminError::Refused(error.to_string()))
     }
 
     /// Promotes a learner to voter once it has caught up with the current end of the log.

@@ -16,8 +16,10 @@ use quilt_state::{EpochOptions, EpochSummary, Input, Machine, Payload, Position,
 use quilt_storage::{Home, HomeError, Identity, LogEngine, Manifest, RestoreOptions, RocksStore};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::applied::Applied;
 use crate::codec;
 use crate::types::{Entry, Membership, Node, Vote, log_id};
+use crate::view::View;
 
 /// Entries applied in one batch.
 const BATCH_ENTRIES: u64 = 256;
@@ -117,6 +119,19 @@ pub fn examine(home: &Home) -> Result<Findings, RecoveryError> {
         members: membership.nodes().map(|(id, node)| (*id, node.addr.clone())).collect(),
         voters: membership.voter_ids().collect(),
     })
+}
+
+impl View {
+    /// The newest state in a store that no replica is using.
+    ///
+    /// # Errors
+    /// The data is damaged.
+    pub fn offline(store: RocksStore) -> Result<Self, RecoveryError> {
+        let store = Arc::new(store);
+        let machine = Machine::open(Arc::clone(&store)).map_err(damaged)?;
+        let term = machine.position().unwrap_or_default().term;
+        Ok(Self::newest(&Arc::new(Applied::new(store, machine.horizon(), term, machine.hash().halves()))))
+    }
 }
 
 /// Applies every entry of the log to the state, whether known to be committed or not, and takes a snapshot. Returns the
@@ -256,6 +271,36 @@ pub struct NewEpoch<'a> {
     pub forget: &'a dyn Fn(&Key) -> bool,
 }
 
+impl NewEpoch<'_> {
+    /// The members of the control plane when a backup was taken.
+    ///
+    /// # Errors
+    /// The backup is damaged.
+    pub fn former_members(backup: &Manifest) -> Result<Vec<ReplicaId>, RecoveryError> {
+        let (_, membership) = codec::decode_membership_at(&backup.membership)?;
+        Ok(membership.nodes().map(|(id, _)| ReplicaId(*id)).collect())
+    }
+
+    /// Checks that [`restore`] would accept this epoch for a backup and a directory. Changes nothing.
+    ///
+    /// # Errors
+    /// See [`RecoveryError`].
+    pub fn check(&self, backup: &Manifest, dir: &Path) -> Result<(), RecoveryError> {
+        if self.epoch.backup != fingerprint(backup) {
+            return Err(RecoveryError::OtherBackup { epoch: self.epoch });
+        }
+        let epoch = self.epoch.number;
+        if epoch <= backup.epoch || epoch <= backup.revision {
+            return Err(RecoveryError::Clock { epoch, of_backup: backup.epoch, revision: backup.revision });
+        }
+        let replica = self.identity.replica;
+        if !self.voters.contains_key(&ReplicaId(replica)) {
+            return Err(RecoveryError::Members(format!("the voters do not include replica {replica} itself")));
+        }
+        Ok(quilt_storage::check_restore(dir, &self.identity, epoch)?)
+    }
+}
+
 /// Creates a data directory that starts a new epoch with the state of a backup. Every voter creates its own, from the
 /// same backup and with the same epoch and voters; then all are started as usual. See [`quilt_storage::restore`].
 ///
@@ -263,20 +308,8 @@ pub struct NewEpoch<'a> {
 /// See [`RecoveryError`]. The directory is unchanged then.
 pub fn restore(backup: &Path, dir: &Path, new: &NewEpoch<'_>) -> Result<EpochSummary, RecoveryError> {
     let manifest = quilt_storage::inspect_backup(backup).map_err(HomeError::from)?;
-    if new.epoch.backup != fingerprint(&manifest) {
-        return Err(RecoveryError::OtherBackup { epoch: new.epoch });
-    }
+    new.check(&manifest, dir)?;
     let epoch = new.epoch.number;
-    if epoch <= manifest.epoch || epoch <= manifest.revision {
-        let (of_backup, revision) = (manifest.epoch, manifest.revision);
-        return Err(RecoveryError::Clock { epoch, of_backup, revision });
-    }
-    if !new.voters.contains_key(&ReplicaId(new.identity.replica)) {
-        return Err(RecoveryError::Members(format!(
-            "the voters do not include replica {} itself",
-            new.identity.replica
-        )));
-    }
     let voters: BTreeSet<u64> = new.voters.keys().map(|id| id.0).collect();
     let nodes: BTreeMap<u64, Node> = new.voters.iter().map(|(id, at)| (id.0, Node::new(at.clone()))).collect();
     let membership = Membership::new(vec![voters], nodes).map_err(|error| RecoveryError::Members(error.to_string()))?;

@@ -34,7 +34,7 @@ fn write(home: &Home, objects: u64) {
 }
 
 fn save(home: &Home, file: &Path) -> Manifest {
-    let (_, pieces) = backup(home.snapshots.build().expect("builds"));
+    let (_, pieces) = backup(home.snapshots.build().expect("builds"), None);
     let bytes: Vec<u8> = pieces.flat_map(|piece| piece.expect("reads").to_vec()).collect();
     std::fs::write(file, bytes).expect("writes");
     inspect_backup(file).expect("a backup")

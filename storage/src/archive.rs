@@ -26,8 +26,12 @@ const MANIFEST_BYTES_MAX: u32 = 16 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The total length of a backup of `snapshot`, and its content in chunks. The iterator blocks while it reads a chunk.
-pub fn chunks(snapshot: Arc<Snapshot>) -> (u64, impl Iterator<Item = Result<Bytes, SnapshotError>> + Send) {
-    let manifest = snapshot.manifest().encode();
+/// `root_key` is the fingerprint for its manifest.
+pub fn chunks(
+    snapshot: Arc<Snapshot>,
+    root_key: Option<String>,
+) -> (u64, impl Iterator<Item = Result<Bytes, SnapshotError>> + Send) {
+    let manifest = Manifest { root_key, ..snapshot.manifest().clone() }.encode();
     let length = u32::try_from(manifest.len()).unwrap_or(u32::MAX).to_be_bytes();
     let head = Bytes::from([&MAGIC[..], &length, &manifest].concat());
     let total = head.len() as u64 + snapshot.manifest().size();

@@ -1,10 +1,11 @@
-//! The identity file of a data directory: version of the on-disk format, control plane, replica, epoch and feature
-//! level.
+//! The identity file of a data directory: version of the on-disk format, control plane, replica, epoch, feature
+//! level, and the fingerprint of the root key.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
 use quilt_proto::FeatureLevel;
 use quilt_state::{Feature, Unsupported, feature};
 
@@ -23,6 +24,9 @@ pub(crate) const fn format_at(level: u32) -> u64 {
 }
 
 const FILE: &str = "identity";
+
+/// Held while the file of a directory in use is read and written again.
+static UPDATING: Mutex<()> = Mutex::new(());
 
 /// The owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,6 +83,14 @@ pub(crate) struct Stored {
     pub(crate) identity: Identity,
     /// Every restore begins a new epoch. Replicas of different epochs reject each other.
     pub(crate) epoch: u64,
+    /// Fingerprint of the key that encrypts the secrets in the state. Earlier releases ignore it, and may drop it.
+    pub(crate) root_key: Option<String>,
+}
+
+impl Stored {
+    pub(crate) const fn new(identity: Identity, epoch: u64) -> Self {
+        Self { identity, epoch, root_key: None }
+    }
 }
 
 /// Reads the identity file of a data directory; `None` if there is none.
@@ -117,14 +129,27 @@ fn read_with_level(dir: &Path) -> Result<Option<(Stored, FeatureLevel)>, FormatE
         let level = u32::try_from(number("feature_level")?).map_err(|_| damaged("\"feature_level\" is too large"))?;
         FeatureLevel { level, release: fields.get("release").copied().unwrap_or_default().to_owned() }
     };
-    Ok(Some((Stored { identity, epoch: number("epoch")? }, level)))
+    let root_key = fields.get("root_key").map(|fingerprint| (*fingerprint).to_owned());
+    Ok(Some((Stored { identity, epoch: number("epoch")?, root_key }, level)))
 }
 
 /// Raises the feature level in the identity file, so that releases that do not support it refuse the directory. Has to
 /// be called before data of that level is written. Never lowers the level.
 pub(crate) fn raise_level(dir: &Path, to: &FeatureLevel) -> Result<(), FormatError> {
+    let _updating = UPDATING.lock();
     match read_with_level(dir)? {
         Some((stored, level)) if level.level < to.level => write(dir, &stored, to),
+        _ => Ok(()),
+    }
+}
+
+/// Adds the fingerprint of the root key to the identity file, unless it has one.
+pub(crate) fn name_root_key(dir: &Path, fingerprint: &str) -> Result<(), FormatError> {
+    let _updating = UPDATING.lock();
+    match read_with_level(dir)? {
+        Some((stored, level)) if stored.root_key.is_none() => {
+            write(dir, &Stored { root_key: Some(fingerprint.to_owned()), ..stored }, &level)
+        }
         _ => Ok(()),
     }
 }
@@ -145,6 +170,9 @@ pub(crate) fn write(dir: &Path, stored: &Stored, level: &FeatureLevel) -> Result
         // The name comes from another replica. A line break in it would add fields to the file.
         let release: String = release.chars().filter(|c| !c.is_control()).collect();
         text.push_str(&format!("feature_level = {level}\nrelease = {release}\n"));
+    }
+    if let Some(fingerprint) = &stored.root_key {
+        text.push_str(&format!("root_key = {fingerprint}\n"));
     }
     files::replace(&path, text.as_bytes()).map_err(|source| FormatError::Io { path, source })
 }
@@ -167,7 +195,7 @@ mod tests {
     fn unusable_directories_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let identity = Identity { cluster: "plane-1".into(), replica: 2 };
-        let stored = Stored { identity: identity.clone(), epoch: 7 };
+        let stored = Stored::new(identity.clone(), 7);
         assert_eq!(read(dir.path()).unwrap(), None);
         let none = FeatureLevel::default();
         write(dir.path(), &stored, &none).unwrap();
@@ -188,8 +216,19 @@ mod tests {
         let text = read(dir.path()).unwrap_err().to_string();
         assert!(text.contains("format 1") && text.contains("empty directory"), "{text}");
 
-        let bad = Stored { identity: Identity { cluster: "a\nreplica = 5".into(), replica: 1 }, epoch: 0 };
+        let bad = Stored::new(Identity { cluster: "a\nreplica = 5".into(), replica: 1 }, 0);
         assert!(matches!(write(dir.path(), &bad, &none), Err(FormatError::Name(_))));
+    }
+
+    #[test]
+    fn the_fingerprint_of_the_root_key_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let stored = Stored::new(Identity { cluster: "plane-1".into(), replica: 2 }, 7);
+        write(dir.path(), &stored, &FeatureLevel::default()).unwrap();
+        name_root_key(dir.path(), "first").unwrap();
+        raise_level(dir.path(), &FeatureLevel { level: 1, release: "0.2.0".into() }).unwrap();
+        name_root_key(dir.path(), "second").unwrap();
+        assert_eq!(read(dir.path()).unwrap(), Some(Stored { root_key: Some("first".into()), ..stored }));
     }
 
     /// At level 0 the file is the same as in the first release. From level 1 on it has a format that the first release
@@ -197,7 +236,7 @@ mod tests {
     #[test]
     fn the_format_depends_on_the_feature_level() {
         let dir = tempfile::tempdir().unwrap();
-        let stored = Stored { identity: Identity { cluster: "plane-1".into(), replica: 2 }, epoch: 7 };
+        let stored = Stored::new(Identity { cluster: "plane-1".into(), replica: 2 }, 7);
         let text = || std::fs::read_to_string(dir.path().join(FILE)).unwrap();
         let of = |level| FeatureLevel { level, release: "0.9.0\nreplica = 5".into() };
         write(dir.path(), &stored, &of(0)).unwrap();
@@ -209,6 +248,10 @@ mod tests {
         }
         raise_level(dir.path(), &of(feature::SUPPORTED + 1)).unwrap();
         let refused = read(dir.path()).unwrap_err().to_string();
-        assert!(refused.contains("feature level 2") && refused.contains("start quiltd 0.9.0"), "{refused}");
+        assert!(
+            refused.contains(&format!("feature level {}", feature::SUPPORTED + 1))
+                && refused.contains("start quiltd 0.9.0"),
+            "{refused}"
+        );
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! LOCK            locked while a process uses the directory
-//! identity        format, control plane, replica, epoch, feature level
+//! identity        format, control plane, replica, epoch, feature level, fingerprint of the root key
 //! log/            the Raft log
 //! state/CURRENT   the name of the current state
 //! state/<n>/      the current state; others are left over from an interrupted install, and removed
@@ -115,7 +115,7 @@ impl Home {
                 return Err(HomeError::Damaged { dir: dir.into(), reason: "its identity file is missing".into() });
             }
             None => {
-                let stored = Stored { identity, epoch: 0 };
+                let stored = Stored::new(identity, 0);
                 format::write(dir, &stored, &FeatureLevel::default())?;
                 stored
             }
@@ -175,7 +175,7 @@ impl Home {
         let _lock = lock(dir)?;
         match format::read(dir)? {
             Some(stored) => format::expect(dir, &stored, &identity)?,
-            None => format::write(dir, &Stored { identity, epoch }, &FeatureLevel::default())?,
+            None => format::write(dir, &Stored::new(identity, epoch), &FeatureLevel::default())?,
         }
         Ok(())
     }
@@ -186,6 +186,22 @@ impl Home {
     /// The identity file cannot be read, or has a newer format.
     pub fn identity_of(dir: &Path) -> Result<Option<Identity>, HomeError> {
         Ok(format::read(dir)?.map(|stored| stored.identity))
+    }
+
+    /// The fingerprint of the root key that the data in a directory needs, if it is known.
+    ///
+    /// # Errors
+    /// As [`Home::identity_of`].
+    pub fn root_key_of(dir: &Path) -> Result<Option<String>, HomeError> {
+        Ok(format::read(dir)?.and_then(|stored| stored.root_key))
+    }
+
+    /// Records the fingerprint of the root key in a directory with data, unless it has one.
+    ///
+    /// # Errors
+    /// The identity file cannot be read or written.
+    pub fn name_root_key(dir: &Path, fingerprint: &str) -> Result<(), HomeError> {
+        Ok(format::name_root_key(dir, fingerprint)?)
     }
 
     /// Locks a directory for reading: no replica can start in it until the returned file is closed. Writes nothing.

@@ -27,6 +27,9 @@ pub use db::Memory;
 pub use format::{FORMAT, FormatError, Identity};
 pub use home::{Home, HomeError};
 pub use log::{Bounds, Completion, LogEngine, LogError, LogPosition, LogRecord, Loss, MemoryLog, RocksLog};
-pub use restore::{RestoreOptions, Verified, previous_data_dir, restore, verify as verify_backup};
+pub use restore::{
+    RestoreOptions, Verified, check_target as check_restore, previous_data_dir, read as read_backup, restore,
+    verify as verify_backup,
+};
 pub use snapshot::{Manifest, Snapshot, SnapshotError, SnapshotReceiver, Snapshots};
 pub use state::RocksStore;

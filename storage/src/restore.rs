@@ -34,10 +34,18 @@ pub struct Verified {
 /// The backup is incomplete or damaged, or a file cannot be read or written. Inconsistent rows are reported as
 /// problems.
 pub fn verify(backup: &Path, scratch: &Path) -> Result<Verified, HomeError> {
-    let result = unpacked(backup, scratch).and_then(|(manifest, store)| {
+    read(backup, scratch, |manifest, store| {
         let problems = invariant::violations(&store).map_err(|error| quilt_state::StoreError(error.to_string()))?;
         Ok(Verified { manifest, problems })
-    });
+    })?
+}
+
+/// Calls `read` with the manifest and the state of a backup. `scratch` is as for [`verify`].
+///
+/// # Errors
+/// The backup is incomplete or damaged, or a file cannot be read or written.
+pub fn read<T>(backup: &Path, scratch: &Path, read: impl FnOnce(Manifest, RocksStore) -> T) -> Result<T, HomeError> {
+    let result = unpacked(backup, scratch).map(|(manifest, store)| read(manifest, store));
     files::remove_dir(scratch).map_err(io_error(scratch))?;
     result
 }
@@ -47,7 +55,7 @@ fn unpacked(backup: &Path, dir: &Path) -> Result<(Manifest, RocksStore), HomeErr
     let memory = Memory::default();
     let manifest = archive::unpack(backup, dir)?;
     let machine = machine_state(dir, &memory)?;
-    let of = Stored { identity: Identity { cluster: manifest.cluster.clone(), replica: 0 }, epoch: manifest.epoch };
+    let of = Stored::new(Identity { cluster: manifest.cluster.clone(), replica: 0 }, manifest.epoch);
     let found = machine.map(|machine| Manifest::of(&machine, &of));
     if !found.as_ref().is_some_and(|found| found.same_state(&manifest)) {
         let describe = |manifest: &Manifest| format!("revision {} at {}", manifest.revision, manifest.id());
@@ -80,17 +88,7 @@ pub struct RestoreOptions<'a> {
 /// written.
 pub fn restore(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Result<EpochSummary, HomeError> {
     let _lock = home::lock(dir)?;
-    if let Some(stored) = format::read(dir)? {
-        format::expect(dir, &stored, &options.identity)?;
-        if stored.epoch == options.epoch {
-            return Err(HomeError::AlreadyRestored { dir: dir.to_owned(), epoch: stored.epoch });
-        }
-        // The later epoch may have assigned revisions that this one would assign again.
-        if stored.epoch > options.epoch {
-            let (found, epoch) = (stored.epoch, options.epoch);
-            return Err(HomeError::OlderEpoch { dir: dir.to_owned(), found, epoch });
-        }
-    }
+    check_target(dir, &options.identity, options.epoch)?;
     let new = dir.join("restoring");
     files::remove_dir(&new).map_err(io_error(&new))?;
     files::create_dir(&new).map_err(io_error(&new))?;
@@ -107,6 +105,23 @@ pub fn restore(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Resul
     Ok(summary)
 }
 
+/// Checks that a restore into `epoch` may replace the data in `dir`, if there is any. Changes nothing.
+///
+/// # Errors
+/// The directory belongs to another replica, or has the data of this or a later epoch.
+pub fn check_target(dir: &Path, identity: &Identity, epoch: u64) -> Result<(), HomeError> {
+    let Some(stored) = format::read(dir)? else { return Ok(()) };
+    format::expect(dir, &stored, identity)?;
+    if stored.epoch == epoch {
+        return Err(HomeError::AlreadyRestored { dir: dir.to_owned(), epoch });
+    }
+    // The later epoch may have assigned revisions that this one would assign again.
+    if stored.epoch > epoch {
+        return Err(HomeError::OlderEpoch { dir: dir.to_owned(), found: stored.epoch, epoch });
+    }
+    Ok(())
+}
+
 /// Builds a complete data directory of the new epoch.
 fn build(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Result<EpochSummary, HomeError> {
     let state = home::first_state(dir)?;
@@ -120,7 +135,7 @@ fn build(backup: &Path, dir: &Path, options: &RestoreOptions<'_>) -> Result<Epoc
     store.flush()?;
     drop(store);
     create_log(&dir.join("log"), options)?;
-    let stored = Stored { identity: options.identity.clone(), epoch: options.epoch };
+    let stored = Stored::new(options.identity.clone(), options.epoch);
     format::write(dir, &stored, &manifest.level())?;
     // Checks that the directory opens. New replicas need the snapshot, since nobody has the entries before this log.
     Home::open(dir, options.identity.clone())?.snapshots.build()?;

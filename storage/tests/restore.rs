@@ -26,7 +26,7 @@ fn saved(dir: &TempDir) -> Vec<u8> {
         machine.apply(&[input]).expect("applies");
     }
     let snapshot = home.snapshots.build().expect("builds");
-    let (length, chunks) = backup(snapshot);
+    let (length, chunks) = backup(snapshot, Some("fingerprint".into()));
     let bytes: Vec<u8> = chunks.flat_map(|chunk| chunk.expect("reads").to_vec()).collect();
     assert_eq!(bytes.len() as u64, length, "the length is known in advance");
     bytes
@@ -42,6 +42,7 @@ fn a_backup_is_restored() {
     std::fs::write(&file, saved(&dir)).expect("writes");
     let manifest = inspect_backup(&file).expect("a backup");
     assert_eq!((manifest.revision, manifest.live_keys, manifest.index), (49, 49, 49));
+    assert_eq!(manifest.root_key.as_deref(), Some("fingerprint"));
     let verified = verify_backup(&file, &dir.path().join("scratch")).expect("whole");
     assert_eq!(verified.problems, Vec::<String>::new());
     assert!(!dir.path().join("scratch").exists(), "the scratch directory is removed");

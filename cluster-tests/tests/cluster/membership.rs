@@ -15,21 +15,21 @@ use serde_json::{Value, json};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-async fn peers(cli: &Cli) -> Result<Value> {
+pub(crate) async fn peers(cli: &Cli) -> Result<Value> {
     Ok(serde_json::from_str(&cli.run("operator raft list-peers -o json").await?)?)
 }
 
-fn voters(status: &Value) -> Vec<u64> {
+pub(crate) fn voters(status: &Value) -> Vec<u64> {
     let members = status["members"].as_array().into_iter().flatten();
     members.filter(|member| member["voter"] == true).filter_map(|member| member["id"].as_u64()).collect()
 }
 
 /// A replica that was not started by `quiltd dev`. It is killed when dropped.
-struct Joined {
+pub(crate) struct Joined {
     child: Child,
-    data_dir: PathBuf,
-    listen: String,
-    peer: String,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) listen: String,
+    pub(crate) peer: String,
     log: PathBuf,
 }
 
@@ -42,16 +42,26 @@ impl Drop for Joined {
 
 /// A port on which only this test listens: a socket that is bound, but does not listen, keeps it until the process ends.
 fn free_port() -> Result<u16> {
+    free_port_at(Ipv4Addr::LOCALHOST)
+}
+
+/// The same as `IP:PORT`, on the loopback address that ends in `host`.
+pub(crate) fn free_address(host: u8) -> Result<String> {
+    let ip = Ipv4Addr::new(127, 0, 0, host);
+    Ok(format!("{ip}:{}", free_port_at(ip)?))
+}
+
+fn free_port_at(ip: Ipv4Addr) -> Result<u16> {
     let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
-    bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0))?;
+    bind(&socket, &SocketAddrV4::new(ip, 0))?;
     let port = SocketAddrV4::try_from(getsockname(&socket)?)?.port();
     std::mem::forget(socket);
     Ok(port)
 }
 
 impl Joined {
-    fn start(data_dir: PathBuf, listen: String, peer: String, more: &[&str]) -> Result<Self> {
+    pub(crate) fn start(data_dir: PathBuf, listen: String, peer: String, more: &[&str]) -> Result<Self> {
         let log = data_dir.with_extension("log");
         let file = std::fs::OpenOptions::new().create(true).append(true).open(&log)?;
         let mut command = Command::new(binary::quiltd()?);
@@ -63,19 +73,36 @@ impl Joined {
     }
 
     /// A new replica that joins through a replica of the cluster.
-    fn join(cluster: &Cluster, name: &str, through: u16, token: &str) -> Result<Self> {
+    pub(crate) fn join(cluster: &Cluster, name: &str, through: u16, token: &str) -> Result<Self> {
         let (listen, peer) = (format!("127.0.0.1:{}", free_port()?), format!("127.0.0.1:{}", free_port()?));
         let url = cluster.replica(through)?.api.clone();
         Self::start(cluster.directory().join(name), listen, peer, &["--join", &url, "--token-file", token])
     }
 
-    fn client(&self, cluster: &Cluster) -> Result<Client> {
+    pub(crate) fn client(&self, cluster: &Cluster) -> Result<Client> {
         let key = cluster.manifest().admin_token.clone();
         Client::new(&format!("https://{}", self.listen), cluster.ca_pem(), Credential::Bearer(key))
     }
 
-    fn output(&self) -> String {
+    pub(crate) fn output(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    pub(crate) async fn wait_for_output(&self, text: &str) -> Result<()> {
+        until(text, || async {
+            ensure!(self.output().contains(text), "{}", self.output());
+            Ok(())
+        })
+        .await
+    }
+
+    /// Waits until it has ended by itself, and returns its exit code.
+    pub(crate) async fn exit_code(&mut self) -> Result<Option<i32>> {
+        until("the replica ends", || {
+            let status = self.child.try_wait();
+            async { Ok(status?.context("it runs")?.code()) }
+        })
+        .await
     }
 }
 
@@ -285,4 +312,35 @@ async fn a_replica_runs_without_its_log_file() -> Result<()> {
     ensure!(lone.child.try_wait()?.is_none(), "it has ended");
     // The admin key could not be printed, so it stays in its file.
     until("the key is kept", || async { Ok(std::fs::metadata(lone.data_dir.join("admin.key")).map(drop)?) }).await
+}
+
+/// A replica joins with an address at which nobody reaches it. The status and its own log say what to do, also after a
+/// restart with the right one, and the next replica joins meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_peer_address_is_reported() -> Result<()> {
+    let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
+    let cli = Cli::of(&cluster, 1)?;
+    let token = cluster.directory().join("replica.token").display().to_string();
+    std::fs::write(&token, cli.run("token create --uses 2").await?)?;
+    let (dir, listen, peer) = (cluster.directory().join("wrong"), free_address(1)?, free_address(1)?);
+    let wrong = free_address(1)?;
+    let flags = ["--join", &cluster.replica(1)?.api, "--token-file", &token, "--peer-advertise", &wrong];
+    let unreached = Joined::start(dir.clone(), listen.clone(), peer.clone(), &flags)?;
+    unreached.wait_for_output("as replica 2").await?;
+    let _next = Joined::join(&cluster, "next", 1, &token)?;
+    until("the next one votes, and the status names the other", || async {
+        let status = peers(&cli).await?;
+        let alarm = format!("replica 2 has not answered at {wrong}");
+        ensure!(voters(&status) == [1, 3] && status["alarms"].to_string().contains(&alarm), "{status}");
+        Ok(())
+    })
+    .await?;
+    unreached.wait_for_output(&format!("waiting for the leader to connect to {wrong}")).await?;
+    drop(unreached);
+    let again = Joined::start(dir, listen, peer.clone(), &[])?;
+    again.wait_for_output(&format!("other replicas dial {wrong}, not {peer}")).await?;
+    cli.run("operator raft remove 2 --yes").await?;
+    ensure!(!peers(&cli).await?["alarms"].to_string().contains("replica 2"), "the alarm stays");
+    cluster.passed();
+    Ok(())
 }

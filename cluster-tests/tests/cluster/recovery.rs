@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 /// The value of a flag in a replica's command line.
-fn flag(cluster: &Cluster, id: u16, name: &str) -> Result<String> {
+pub(crate) fn flag(cluster: &Cluster, id: u16, name: &str) -> Result<String> {
     let argv = &cluster.replica(id)?.argv;
     let value = argv.iter().find_map(|argument| argument.strip_prefix(&format!("--{name}=")));
     Ok(value.with_context(|| format!("replica {id} was started without --{name}"))?.to_owned())
@@ -59,6 +59,14 @@ async fn is_refused(cluster: &mut Cluster, old: u16, by: &[u16], unseen: &str) -
     .await?;
     let client = cluster.admin(old)?;
     until(&format!("replica {old} answers"), || async { client.get("/livez").await?.expect(200).map(drop) }).await?;
+    let restored = cluster.admin(*by.first().context("one was restored")?)?;
+    until("the status says why", || async {
+        let status = restored.get("/api/admin/status").await?.expect(200)?;
+        let alarm = format!("was restored from a backup and replica {old} was not");
+        ensure!(status["alarms"].to_string().contains(&alarm), "{status}");
+        Ok(())
+    })
+    .await?;
     let ready = client.get("/readyz").await?;
     ensure!(ready.status == 500, "replica {old} of an older epoch answers {} to /readyz", ready.status);
     let stale = client.get(&format!("{MAPS}?resourceVersion=0")).await?;

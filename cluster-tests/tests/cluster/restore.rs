@@ -1,1 +1,222 @@
-//! A backup and the root key restore a control plane on any address.
+//! A backup and the root key are enough for a restore, and another key is refused before anything is written.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::binary;
+use cluster_tests::cli::Cli;
+use cluster_tests::client::{Client, Credential};
+use cluster_tests::cluster::{Cluster, Shape};
+use cluster_tests::wait::until;
+use serde_json::json;
+
+use crate::membership::{Joined, free_address, voters};
+use crate::recovery::flag;
+use crate::shared_names::wait_for_name;
+
+const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+
+/// Runs a command in a directory, and returns all that it prints. It must end with this exit code.
+pub(crate) async fn quiltd(dir: &Path, line: &str, code: i32) -> Result<String> {
+    let mut command = tokio::process::Command::new(binary::quiltd()?);
+    command.args(line.split_whitespace()).current_dir(dir).stdin(std::process::Stdio::null());
+    let output = command.output().await?;
+    let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+    ensure!(output.status.code() == Some(code), "quiltd {line}: {} instead of {code}\n{text}", output.status);
+    Ok(text)
+}
+
+async fn says(dir: &Path, line: &str, code: i32, part: &str) -> Result<()> {
+    let text = quiltd(dir, line, code).await?;
+    ensure!(text.contains(part), "quiltd {line} does not say {part:?}:\n{text}");
+    Ok(())
+}
+
+/// All files below a directory, with their content.
+fn contents(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let mut all = BTreeMap::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            all.extend(contents(&path)?);
+        }
+        all.insert(path.clone(), if path.is_dir() { Vec::new() } else { fs::read(&path)? });
+    }
+    Ok(all)
+}
+
+async fn create_secret(client: &Client, name: &str) -> Result<()> {
+    client.post(SECRETS, &json!({"metadata": {"name": name}, "stringData": {"k": "v"}})).await?.expect(201).map(drop)
+}
+
+async fn wait_for_secret(client: &Client, name: &str) -> Result<()> {
+    let secret = until("the Secret is read", || async { client.get(&format!("{SECRETS}/{name}")).await?.expect(200) });
+    let secret = secret.await?;
+    ensure!(secret["data"]["k"] == "dg==", "{secret}");
+    Ok(())
+}
+
+async fn wait_for_voters(client: &Client, expected: &[u64]) -> Result<()> {
+    until("all replicas vote", || async {
+        let status = client.get("/api/admin/status").await?.expect(200)?;
+        ensure!(voters(&status) == expected, "{status}");
+        Ok(())
+    })
+    .await
+}
+
+/// All replicas are lost. One is restored on another address, and two join at the addresses of the lost ones. The CA, the
+/// admin key, the Secrets, a service account's token, the shared name and the agent work as before.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_and_the_root_key_are_enough() -> Result<()> {
+    let mut cluster = Cluster::start(Shape { replicas: 1, agents: 1 }).await?;
+    cluster.wait_for_features().await?;
+    let (cli, admin, dir) = (Cli::of(&cluster, 1)?, cluster.admin(1)?, cluster.directory().to_owned());
+    let token = dir.join("replica.token").display().to_string();
+    fs::write(&token, cli.run("token create").await?)?;
+    let second = Joined::join(&cluster, "second", 1, &token)?;
+    wait_for_voters(&admin, &[1, 2]).await?;
+    create_secret(&admin, "before").await?;
+    let issued = admin.post("/api/v1/namespaces/default/serviceaccounts/default/token", &json!({"spec": {}})).await?;
+    let account = issued.expect(201)?["status"]["token"].as_str().context("a token")?.to_owned();
+    cli.run("operator endpoint set api.example").await?;
+    cli.run(&format!("operator snapshot save {}/cp.quilt", dir.display())).await?;
+    // As an editor on Windows saves it.
+    fs::write(dir.join("root.key"), format!("\u{feff}{}\r\n", fs::read_to_string(second.data_dir.join("root.key"))?))?;
+    let lost = [
+        (flag(&cluster, 1, "listen")?, flag(&cluster, 1, "peer-listen")?),
+        (second.listen.clone(), second.peer.clone()),
+    ];
+    drop(second);
+    cluster.kill(1).await?;
+
+    let restore = "operator snapshot restore cp.quilt --root-key root.key --name own.example --data-dir";
+    says(&dir, &format!("{restore} second"), 5, "directory 'second' is not empty").await?;
+    let planned = quiltd(&dir, &format!("{restore} new --dry-run"), 0).await?;
+    ensure!(planned.starts_with("would restore 'new' as replica 3") && !planned.contains("restored"), "{planned}");
+    ensure!(!dir.join("new").exists(), "a dry run has written something");
+    says(&dir, &format!("{restore} new"), 0, "restored 'new'").await?;
+    ensure!(fs::read_to_string(dir.join("new/server.env"))?.contains("QUILTD_ID=3\n"));
+
+    let restored = Joined::start(dir.join("new"), free_address(7)?, free_address(7)?, &[])?;
+    let client = restored.client(&cluster)?;
+    wait_for_secret(&client, "before").await?;
+    client.with(Credential::Bearer(account)).get("/api").await?.expect(200)?;
+    for name in ["api.example", "own.example"] {
+        wait_for_name(Path::new(&cluster.manifest().ca), &restored.listen, name, true).await?;
+    }
+    let url = format!("https://{}", restored.listen);
+    fs::write(&token, cli.run(&format!("token create --uses 2 --address {url}")).await?)?;
+    let mut joined = Vec::new();
+    for (n, (listen, peer)) in lost.into_iter().enumerate() {
+        let flags = ["--join", &url, "--token-file", &token];
+        joined.push(Joined::start(dir.join(format!("joined-{n}")), listen, peer, &flags)?);
+    }
+    wait_for_voters(&client, &[3, 4, 5]).await?;
+    // Through a follower, which has to reach the restored replica at its new peer address.
+    wait_for_secret(&admin, "before").await?;
+    let container = json!({"name": "c", "image": "none", "command": ["/bin/true"]});
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"restartPolicy": "Never", "containers": [container]}});
+    admin.post("/api/v1/namespaces/default/pods", &pod).await?.expect(201)?;
+    until("the agent runs a new Pod", || async {
+        let pod = admin.get("/api/v1/namespaces/default/pods/p").await?.expect(200)?;
+        ensure!(pod["status"]["phase"] == "Succeeded", "{}", pod["status"]);
+        Ok(())
+    })
+    .await?;
+    cluster.passed();
+    Ok(())
+}
+
+/// A restore in place, a start and `verify` refuse another key, and leave every file as it is. With the right key, the
+/// restore takes the ID from the directory and puts a new address and `--name` into the certificate.
+#[tokio::test(flavor = "multi_thread")]
+async fn another_root_key_is_refused() -> Result<()> {
+    let mut cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
+    let (cli, dir) = (Cli::of(&cluster, 1)?, cluster.directory().to_owned());
+    let data = PathBuf::from(flag(&cluster, 1, "data-dir")?);
+    until("identity names the root key", || async {
+        ensure!(fs::read_to_string(data.join("identity"))?.contains("root_key = "), "not yet");
+        Ok(())
+    })
+    .await?;
+    let save = format!("operator snapshot save {}/cp.quilt", dir.display());
+    cli.run(&save).await?;
+    let earlier = fs::read(dir.join("cp.quilt"))?;
+    create_secret(&cluster.admin(1)?, "before").await?;
+    let (_, note) = cli.exits(&save, 0).await?;
+    ensure!(note.contains("cp.quilt.previous") && fs::read(dir.join("cp.quilt.previous"))? == earlier, "{note}");
+    let fingerprint = quiltd(&dir, "operator snapshot inspect cp.quilt -o jsonpath={.root_key}", 0).await?;
+    ensure!(fs::read_to_string(data.join("identity"))?.contains(&format!("root_key = {}\n", fingerprint.trim())));
+
+    let (listen, peer) = (free_address(8)?, free_address(8)?);
+    let restore = format!("operator snapshot restore cp.quilt --data-dir {}", data.display());
+    let in_place = format!("{restore} --initial-cluster 1={peer} --name own.example");
+    says(&dir, &format!("{in_place} --dry-run"), 5, "stop the replica first").await?;
+    cluster.kill(1).await?;
+    says(&dir, &format!("{restore} --yes --id 3 --initial-cluster 3={peer}"), 5, "hint: use --id 1").await?;
+
+    let right = fs::read(data.join("root.key"))?;
+    fs::write(data.join("root.key"), "ab".repeat(32))?;
+    fs::write(dir.join("other.key"), "ab".repeat(32))?;
+    let before = contents(&data)?;
+    for line in [
+        &format!("{in_place} --yes"),
+        "operator snapshot verify cp.quilt --root-key other.key",
+        "operator snapshot restore cp.quilt --root-key other.key --data-dir new",
+    ] {
+        says(&dir, line, 5, &format!("not {}", fingerprint.trim())).await?;
+    }
+    let mut refused = Joined::start(data.clone(), listen.clone(), peer.clone(), &[])?;
+    ensure!(refused.exit_code().await? == Some(5) && refused.output().contains("is not the root key"));
+    ensure!(contents(&data)? == before && !dir.join("new").exists(), "something was written");
+
+    fs::write(data.join("root.key"), right)?;
+    says(&dir, &format!("{in_place} --yes"), 0, "added 127.0.0.8, own.example to the certificate").await?;
+    let restored = Joined::start(data, listen, peer, &[])?;
+    wait_for_secret(&restored.client(&cluster)?, "before").await?;
+    cluster.passed();
+    Ok(())
+}
+
+/// A backup of 0.2.0 names no key, and neither does its data: the key is tried on what is encrypted there.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_the_last_release_is_restored() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let dir = directory.path();
+    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("backups/5807e09"))? {
+        let entry = entry?;
+        fs::copy(entry.path(), dir.join(entry.file_name()))?;
+    }
+    fs::write(dir.join("other.key"), "ab".repeat(32))?;
+    let (listen, peer) = (free_address(9)?, free_address(9)?);
+    let addresses = format!("--data-dir new --listen {listen} --peer-listen {peer}");
+    let before = contents(dir)?;
+    for line in ["verify cp.quilt", &format!("restore cp.quilt {addresses}")] {
+        says(dir, &format!("operator snapshot {line} --root-key other.key"), 5, "it does not decrypt").await?;
+        says(dir, &format!("operator snapshot {line} --root-key admin.key"), 1, "is not a root key").await?;
+    }
+    says(dir, "operator snapshot verify cp.quilt --root-key root.key", 0, "'root.key' is its root key").await?;
+    let without_cas = "operator snapshot restore without-cas.quilt --root-key root.key --data-dir new";
+    says(dir, without_cas, 5, "lacks the keys of the CAs").await?;
+    ensure!(contents(dir)? == before, "something was written");
+    let restore = format!("operator snapshot restore cp.quilt --root-key root.key {addresses}");
+    says(dir, &restore, 0, "lacks the names of quiltd init --name").await?;
+    let data = dir.join("new");
+    ensure!(fs::read_to_string(data.join("server.env"))?.contains(&format!("QUILTD_PEER_LISTEN={peer}\n")));
+
+    let identity = fs::read_to_string(data.join("identity"))?;
+    fs::write(data.join("identity"), identity.split_once("root_key").context("it names the key")?.0)?;
+    let right = fs::read(data.join("root.key"))?;
+    fs::write(data.join("root.key"), "ab".repeat(32))?;
+    let mut refused = Joined::start(data.clone(), listen.clone(), peer.clone(), &[])?;
+    ensure!(refused.exit_code().await? == Some(5) && refused.output().contains("it does not decrypt"));
+
+    fs::write(data.join("root.key"), right)?;
+    let _restored = Joined::start(data, listen.clone(), peer, &[])?;
+    let key = Credential::Bearer(fs::read_to_string(dir.join("admin.key"))?);
+    let client = Client::new(&format!("https://{listen}"), &fs::read_to_string(dir.join("ca.crt"))?, key)?;
+    wait_for_secret(&client, "before").await
+}

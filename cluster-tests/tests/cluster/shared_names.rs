@@ -1,1 +1,110 @@
-//! Names that all replicas share are in every serving certificate.
+//! Names that all replicas share are in every serving certificate, as a real client checks it.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use cluster_tests::binary;
+use cluster_tests::cli::Cli;
+use cluster_tests::client::{Client, Credential};
+use cluster_tests::cluster::{Cluster, Shape};
+use cluster_tests::wait::until;
+use serde_json::json;
+
+use crate::membership::{Joined, free_address};
+use crate::restore::quiltd;
+
+/// Whether kubectl accepts the replica at `address` under `name`. Any other failure is an error.
+async fn is_accepted(ca: &Path, address: &str, name: &str) -> Result<bool> {
+    let mut kubectl = tokio::process::Command::new(binary::kubectl()?);
+    kubectl.args(["--kubeconfig=/dev/null", "--token=none", "--tls-server-name", name, "--certificate-authority"]);
+    let output = kubectl.arg(ca).args(["--server", &format!("https://{address}"), "get", "--raw=/livez"]).output();
+    let output = output.await?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    let is_refused = error.contains("x509: certificate is valid for");
+    ensure!(output.status.success() || is_refused || error.contains("logged in"), "{error}");
+    Ok(!is_refused)
+}
+
+pub(crate) async fn wait_for_name(ca: &Path, address: &str, name: &str, accepted: bool) -> Result<()> {
+    until(&format!("{address} is accepted as {name}: {accepted}"), || async {
+        ensure!(is_accepted(ca, address, name).await? == accepted, "not yet");
+        Ok(())
+    })
+    .await
+}
+
+/// A running replica gets a name and loses it again; one that joins has it from its first answer on.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_is_set_and_removed() -> Result<()> {
+    let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
+    cluster.wait_for_features().await?;
+    let (cli, ca) = (Cli::of(&cluster, 1)?, Path::new(&cluster.manifest().ca));
+    let first = cluster.replica(1)?.api.replace("https://", "");
+    ensure!(is_accepted(ca, &first, "10.96.0.1").await?, "Pods cannot use the Service kubernetes");
+    ensure!(!is_accepted(ca, &first, "api.example").await?);
+
+    let set = cli.run("operator endpoint set API.example:443").await?;
+    ensure!(set.ends_with("new kubeconfigs use https://api.example:443"), "{set}");
+    cli.run("operator endpoint add *.apps.example").await?;
+    wait_for_name(ca, &first, "api.example", true).await?;
+    wait_for_name(ca, &first, "a.apps.example", true).await?;
+    let anonymous = cluster.admin(1)?.with(Credential::None);
+    ensure!(anonymous.get("/api/admin/endpoint").await?.expect(200)?["url"] == "https://api.example:443");
+    anonymous.post("/api/admin/endpoint/names", &json!({"name": "other"})).await?.expect(401)?;
+    anonymous.delete("/api/admin/endpoint/names/api.example").await?.expect(401)?;
+    cluster.admin(1)?.post("/api/admin/endpoint/names", &json!({"name": "a b"})).await?.expect(400)?;
+
+    let token = cluster.directory().join("replica.token").display().to_string();
+    std::fs::write(&token, cli.run("token create").await?)?;
+    let joined = Joined::join(&cluster, "joined", 1, &token)?;
+    let accepted = until("it answers", || is_accepted(ca, &joined.listen, "api.example")).await?;
+    ensure!(accepted, "the first certificate of a new replica lacks the name");
+
+    cli.is_refused("operator endpoint set *.example", 1, "clients cannot connect to the wildcard", "put it").await?;
+    cli.is_refused("operator endpoint add https://a", 2, "invalid value", "").await?;
+    cli.is_refused("operator endpoint remove other --yes", 3, "other is not a shared name", "quiltd").await?;
+    cli.is_refused("operator endpoint remove api.example", 5, "no terminal", "add --yes").await?;
+    cli.run("operator endpoint remove api.example --dry-run").await?;
+    cli.run("operator endpoint remove api.example --yes").await?;
+    for address in [&first, &joined.listen] {
+        wait_for_name(ca, address, "api.example", false).await?;
+        ensure!(is_accepted(ca, address, "a.apps.example").await?, "another name was taken out");
+    }
+    let left = anonymous.get("/api/admin/endpoint").await?.expect(200)?;
+    ensure!(left["url"].is_null() && left["names"] == json!(["*.apps.example"]), "{left}");
+    cluster.passed();
+    Ok(())
+}
+
+/// `init --name` reaches the state, and so a replica that is restored from a backup. `server --name` counts at every
+/// start, and only for that replica.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_names_of_init_are_shared() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (dir, listen, peer) = (directory.path(), free_address(1)?, free_address(1)?);
+    quiltd(dir, &format!("init --initial-cluster 1={peer} --name api.example --out cp"), 0).await?;
+    let ca = dir.join("cp/ca.crt");
+    let first = Joined::start(dir.join("cp/replica-1"), listen.clone(), peer, &["--name", "own.example"])?;
+    wait_for_name(&ca, &listen, "own.example", true).await?;
+    let key = Credential::Bearer(std::fs::read_to_string(dir.join("cp/admin.key"))?);
+    let admin = Client::new(&format!("https://{listen}"), &std::fs::read_to_string(&ca)?, key)?;
+    until("a name is added", || async {
+        let shared = admin.post("/api/admin/endpoint/names", &json!({"name": "b.example"})).await?.expect(200)?;
+        ensure!(shared["names"] == json!(["api.example", "b.example"]) && shared["url"].is_null(), "{shared}");
+        Ok(())
+    })
+    .await?;
+    let save = format!("operator snapshot save cp.quilt --address {listen} --ca cp/ca.crt --token-file cp/admin.key");
+    let restore = "operator snapshot restore cp.quilt --root-key cp/root.key";
+    until("a backup has the CAs", || async {
+        quiltd(dir, &save, 0).await?;
+        quiltd(dir, &format!("{restore} --data-dir new --peer-advertise cp-9.example:7443"), 0).await
+    })
+    .await?;
+    drop(first);
+    let restored = Joined::start(dir.join("new"), free_address(1)?, free_address(1)?, &[])?;
+    wait_for_name(&ca, &restored.listen, "api.example", true).await?;
+    ensure!(is_accepted(&ca, &restored.listen, "cp-9.example").await?);
+    ensure!(!is_accepted(&ca, &restored.listen, "own.example").await?);
+    Ok(())
+}

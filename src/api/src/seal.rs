@@ -5,6 +5,7 @@
 //! the associated data, so that the secrets of one object cannot be moved into another.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::context::RootKey;
@@ -12,6 +13,7 @@ use crate::context::RootKey;
 const VERSION: u8 = 1;
 const KEY_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
+const FINGERPRINT_BYTES: usize = 16;
 const WRAPPED_BYTES: usize = KEY_BYTES + TAG_BYTES;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,6 +59,13 @@ pub fn open(root: &RootKey, bound_to: &[u8], sealed: &[u8]) -> Result<Vec<u8>, S
     open_one(&data_key, bound_to, text)
 }
 
+/// A name for a root key that reveals nothing about it. It is stored, so it must never change.
+#[must_use]
+pub fn fingerprint(root: &RootKey) -> String {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, root.bytes()), b"quiltd root key fingerprint");
+    tag.as_ref().iter().take(FINGERPRINT_BYTES).map(|byte| format!("{byte:02x}")).collect()
+}
+
 fn key(bytes: &[u8; KEY_BYTES]) -> Result<LessSafeKey, SealError> {
     UnboundKey::new(&AES_256_GCM, bytes).map(LessSafeKey::new).map_err(|_| SealError::Seal)
 }
@@ -90,6 +99,11 @@ fn open_one(under: &[u8; KEY_BYTES], bound_to: &[u8], part: &[u8]) -> Result<Vec
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_fingerprint_never_changes() {
+        assert_eq!(fingerprint(&RootKey::new([7; 32])), "3993335bde58ca42f3dc9234ecf763f1");
+    }
 
     /// A sealed text can only be opened with the same key, for the same object, and unmodified.
     #[test]

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
+use crate::assemble::names::{host_of, parse};
+
 /// A documentation address (RFC 5737), which the default route leads to. Nothing is ever sent there.
 const OUTSIDE: &str = "192.0.2.1:9";
 
@@ -27,6 +29,23 @@ pub(crate) fn reachable_address(listen: SocketAddr) -> Option<SocketAddr> {
 pub(crate) fn hostname() -> Option<String> {
     let name = rustix::system::uname().nodename().to_str().ok().map(str::to_owned);
     name.filter(|name| !name.is_empty())
+}
+
+/// The same as `HOST:PORT`. The hostname will do if no address is found.
+pub(crate) fn peer_address(listen: SocketAddr) -> String {
+    let named = || format!("{}:{}", hostname().as_deref().unwrap_or("localhost"), listen.port());
+    reachable_address(listen).map_or_else(named, |address| address.to_string())
+}
+
+/// The names and addresses of this host that the flags of a replica mention. `peer` is its peer address.
+pub(crate) fn configured_names(
+    listen: SocketAddr,
+    advertise: Option<SocketAddr>,
+    peer: &str,
+    names: &[String],
+) -> Vec<String> {
+    let addresses = specified(listen.ip()).into_iter().chain(advertise.map(|address| address.ip()));
+    addresses.map(|ip| ip.to_string()).chain(parse(host_of(peer)).ok()).chain(names.iter().cloned()).collect()
 }
 
 /// The names and addresses by which clients may reach this host: those found here, and the `configured` ones.

@@ -58,6 +58,10 @@ pub struct Manifest {
     /// Absent at level 0.
     #[prost(message, optional, tag = "14")]
     pub feature_level: Option<FeatureLevel>,
+    /// Fingerprint of the key that encrypts the secrets in the state. Only in backups, and not in those of earlier
+    /// releases.
+    #[prost(string, optional, tag = "15")]
+    pub root_key: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -114,6 +118,7 @@ impl Manifest {
             live_keys: machine.live_keys,
             wall_ms: machine.wall_ms,
             feature_level: machine.feature_level.clone(),
+            root_key: None,
         }
     }
 
@@ -233,7 +238,7 @@ mod tests {
     /// A manifest with any changed byte, or without its end, is refused.
     #[test]
     fn damaged_manifests_are_refused() {
-        let stored = Stored { identity: Identity { cluster: "plane-1".into(), replica: 1 }, epoch: 0 };
+        let stored = Stored::new(Identity { cluster: "plane-1".into(), replica: 1 }, 0);
         let whole = Manifest::of(&MachineState::default(), &stored).encode();
         assert!(Manifest::decode(&whole).is_ok());
         for at in 0..whole.len() {
@@ -248,7 +253,7 @@ mod tests {
     /// refused with an error that names the release to start.
     #[test]
     fn the_format_depends_on_the_feature_level() {
-        let stored = Stored { identity: Identity { cluster: "plane-1".into(), replica: 1 }, epoch: 0 };
+        let stored = Stored::new(Identity { cluster: "plane-1".into(), replica: 1 }, 0);
         let at = |level| {
             let level = FeatureLevel { level, release: "0.9.0".into() };
             let machine =

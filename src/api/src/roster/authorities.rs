@@ -1,5 +1,6 @@
 //! The CAs that sign the certificates of replicas. The control plane stores them, so that every replica can admit a new
-//! one. Their private keys are encrypted with the root key, as the data of a Secret is.
+//! one. Their private keys are encrypted with the root key, as the data of a Secret is. The fingerprint of that key is
+//! stored beside them.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,13 +15,14 @@ use crate::authn::credential::tenant_range;
 use crate::commit::WritePlan;
 use crate::context::RootKey;
 use crate::directory;
-use crate::seal;
+use crate::seal::{self, SealError};
 use crate::store::put_record;
 
 const RESOURCE: &str = "authorities";
 const SERVING: &str = "serving";
 const PEER: &str = "peer";
 const RENEWAL: &str = "renewal";
+const ROOT_KEY: &str = "root-key";
 
 /// A certificate and its private key, as PEM.
 #[derive(Clone)]
@@ -44,7 +46,52 @@ pub struct Authorities {
     pub peer: PemPair,
 }
 
+/// Whether a root key is the one of a state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyMatch {
+    Same,
+    /// With the fingerprint of the right key, unless an earlier release wrote the state.
+    Other(Option<String>),
+    /// The state has neither a fingerprint nor the CAs.
+    Unknown,
+}
+
 impl Roster {
+    /// Compares a root key with the stored fingerprint. Without one, tries the key on a CA.
+    ///
+    /// # Errors
+    /// See [`RosterError`].
+    pub fn match_root_key(view: &View, root: &RootKey) -> Result<KeyMatch, RosterError> {
+        if let Some(record) = stored(view, ROOT_KEY)? {
+            let expected = place::text_or_empty(&record, &["fingerprint"]);
+            let is_same = expected == seal::fingerprint(root);
+            return Ok(if is_same { KeyMatch::Same } else { KeyMatch::Other(Some(expected.to_owned())) });
+        }
+        let Some(record) = stored(view, SERVING)? else { return Ok(KeyMatch::Unknown) };
+        match seal::open(root, SERVING.as_bytes(), &sealed_key(&record)?) {
+            Ok(_) => Ok(KeyMatch::Same),
+            Err(SealError::Open) => Ok(KeyMatch::Other(None)),
+            Err(error) => Err(unusable(error)),
+        }
+    }
+
+    /// Stores the fingerprint of the root key, if there is none and the key decrypts the CAs. The caller makes sure that
+    /// `Feature::RootKeyFingerprint` is active.
+    ///
+    /// # Errors
+    /// See [`RosterError`].
+    pub async fn store_fingerprint(&self, root: &RootKey) -> Result<(), RosterError> {
+        self.write(|view| {
+            let key = key(ROOT_KEY)?;
+            if view.get(&key)?.is_some() || Self::match_root_key(view, root)? != KeyMatch::Same {
+                return Ok(WritePlan::Unchanged(()));
+            }
+            let put = put_record(&key, &json!({ "fingerprint": seal::fingerprint(root) }));
+            Ok(WritePlan::commit(vec![Compare::absent(&key)], vec![put], ()))
+        })
+        .await
+    }
+
     /// Stores the CAs, unless the control plane has them already.
     ///
     /// # Errors
@@ -116,9 +163,7 @@ impl Roster {
     /// # Errors
     /// See [`RosterError`].
     pub fn renewal_requested_at(view: &View) -> Result<u64, RosterError> {
-        let Some(record) = view.get(&key(RENEWAL)?)? else { return Ok(0) };
-        let record: Value = serde_json::from_slice(&record.value).map_err(unusable)?;
-        Ok(record["requested_at"].as_u64().unwrap_or(0))
+        Ok(stored(view, RENEWAL)?.and_then(|record| record["requested_at"].as_u64()).unwrap_or(0))
     }
 
     /// The stored CAs, if there are any.
@@ -127,15 +172,21 @@ impl Roster {
     /// See [`RosterError`]; [`RosterError::Stored`] when this root key cannot decrypt them.
     pub fn authorities(view: &View, root: &RootKey) -> Result<Option<Authorities>, RosterError> {
         let pair = |name: &str| -> Result<Option<PemPair>, RosterError> {
-            let Some(record) = view.get(&key(name)?)? else { return Ok(None) };
-            let record: Value = serde_json::from_slice(&record.value).map_err(unusable)?;
-            let sealed = STANDARD.decode(place::text_or_empty(&record, &["sealed_key"])).map_err(unusable)?;
-            let plain = seal::open(root, name.as_bytes(), &sealed).map_err(unusable)?;
+            let Some(record) = stored(view, name)? else { return Ok(None) };
+            let plain = seal::open(root, name.as_bytes(), &sealed_key(&record)?).map_err(unusable)?;
             let certificate = place::text_or_empty(&record, &["certificate"]).to_owned();
             Ok(Some(PemPair { certificate, key: String::from_utf8(plain).map_err(unusable)? }))
         };
         Ok(pair(SERVING)?.zip(pair(PEER)?).map(|(serving, peer)| Authorities { serving, peer }))
     }
+}
+
+fn stored(view: &View, name: &str) -> Result<Option<Value>, RosterError> {
+    view.get(&key(name)?)?.map(|record| serde_json::from_slice(&record.value).map_err(unusable)).transpose()
+}
+
+fn sealed_key(record: &Value) -> Result<Vec<u8>, RosterError> {
+    STANDARD.decode(place::text_or_empty(record, &["sealed_key"])).map_err(unusable)
 }
 
 /// The record of a CA, with its private key encrypted.

@@ -6,23 +6,27 @@
 
 mod agents;
 mod authorities;
+mod names;
 mod tokens;
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quilt_proto::{Compare, Key, KeyPrefix, Op, ReplicaId, Revision};
 use quilt_raft::{Limit, ProposeError, ReadError, Replica, View};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::authn::credential::{TENANT_RANGE_GROUP, tenant_range};
 use crate::commit::{WritePlan, plan_and_commit};
 use crate::problem::Refusal;
 use crate::query::DryRun;
-use crate::store::put_record;
+use crate::store::{put_record, visit};
 
 pub use agents::{AgentsWithout, agents_without};
-pub use authorities::{Authorities, PemPair};
+pub use authorities::{Authorities, KeyMatch, PemPair};
+pub use names::SharedNames;
 pub use tokens::{NewToken, TokenInfo};
 
 const RESOURCE: &str = "replicas";
@@ -117,6 +121,31 @@ impl Roster {
     #[must_use]
     pub fn prefix() -> Option<KeyPrefix> {
         KeyPrefix::resource("", TENANT_RANGE_GROUP, RESOURCE).ok()
+    }
+
+    /// The id of the replica whose entry has this key.
+    #[must_use]
+    pub fn id_of(key: &Key) -> Option<u64> {
+        let parts = key.parts();
+        let is_entry = (key.cluster(), parts.group, parts.resource) == ("", TENANT_RANGE_GROUP, RESOURCE);
+        parts.name.parse().ok().filter(|_| is_entry)
+    }
+
+    /// The digest of an admin key in hexadecimal, which a restored replica needs as one that joins does.
+    ///
+    /// # Errors
+    /// See [`RosterError`].
+    pub fn admin_key(view: &View) -> Result<Option<String>, RosterError> {
+        let Ok(prefix) = KeyPrefix::resource("", TENANT_RANGE_GROUP, "credentials") else { return Ok(None) };
+        let mut found = None;
+        visit(view, &prefix, |key, record| {
+            if serde_json::from_slice::<Value>(&record.value).is_ok_and(|record| record["kind"] == "admin") {
+                found = Some(key.parts().name.to_owned());
+                return Ok(ControlFlow::Break(()));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
     }
 
     /// Adds a replica that joined without a token.

@@ -102,3 +102,31 @@ async fn authorities_are_stored_encrypted() {
     assert_eq!((kept.serving.key.as_str(), kept.peer.certificate.as_str()), ("serving key", "peer certificate"));
     assert!(Roster::authorities(&view, &RootKey::new([8; 32])).is_err());
 }
+
+/// Another root key is recognised by the CAs, and by the fingerprint once there is one. It cannot store its own.
+#[tokio::test]
+async fn the_state_names_its_root_key() {
+    let roster = roster().await;
+    let (own, other) = (RootKey::new([1; 32]), RootKey::new([2; 32]));
+    let matches = || [&own, &other].map(|key| Roster::match_root_key(&roster.replica.own_view(), key).expect("read"));
+    roster.store_fingerprint(&other).await.expect("nothing to do");
+    assert_eq!(matches(), [KeyMatch::Unknown, KeyMatch::Unknown]);
+    let pair = PemPair { certificate: "certificate".into(), key: "key".into() };
+    roster.store_authorities(&own, &Authorities { serving: pair.clone(), peer: pair }).await.expect("stored");
+    roster.store_fingerprint(&other).await.expect("nothing to do");
+    assert_eq!(matches(), [KeyMatch::Same, KeyMatch::Other(None)]);
+    roster.store_fingerprint(&own).await.expect("stored");
+    assert_eq!(matches(), [KeyMatch::Same, KeyMatch::Other(Some(crate::seal::fingerprint(&own)))]);
+}
+
+/// The first names count only once: one that was removed does not come back.
+#[tokio::test]
+async fn shared_names_are_stored() {
+    let roster = roster().await;
+    let first = ["api.example".to_owned()].into();
+    let set = |shared: &mut SharedNames| shared.endpoint = Some(("fd00::1".into(), 443));
+    let shared = roster.change_shared_names(&first, set).await.expect("stored");
+    assert_eq!((&shared.names, shared.url().as_deref()), (&first, Some("https://[fd00::1]:443")));
+    roster.change_shared_names(&first, |shared| shared.names.clear()).await.expect("stored");
+    assert!(roster.change_shared_names(&first, |_| ()).await.expect("unchanged").names.is_empty());
+}

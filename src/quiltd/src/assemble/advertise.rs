@@ -8,9 +8,8 @@ use crate::host::{outgoing, specified};
 /// `--advertise`, or else the address of the API listener. If that is a wildcard: the peer address, if it is an IP
 /// address, or the address of the default route's interface.
 pub(super) fn address(options: &Options) -> Option<SocketAddr> {
-    let peer_address = options.members.iter().find(|(id, _)| *id == options.id).map(|(_, address)| address.as_str());
     let found = options.advertise.or_else(|| {
-        let ip = specified(options.listen.ip()).or_else(|| peer_address.and_then(host_ip)).or_else(outgoing);
+        let ip = specified(options.listen.ip()).or_else(|| host_ip(options.peer_address())).or_else(outgoing);
         ip.map(|ip| SocketAddr::new(ip, options.listen.port()))
     });
     if found.is_none() {
@@ -32,6 +31,7 @@ mod tests {
     use quilt_proto::ReplicaId;
 
     use super::*;
+    use crate::assemble::peer_address::PeerAddress;
     use crate::kv::KvApi;
 
     fn options(listen: &str, advertise: Option<&str>, own: &str) -> Options {
@@ -41,7 +41,11 @@ mod tests {
             listen: listen.parse().expect("an address"),
             advertise: advertise.map(|address| address.parse().expect("an address")),
             http_listen: None,
-            peer_listen: "0.0.0.0:7443".parse().expect("an address"),
+            peer: PeerAddress {
+                listen: "0.0.0.0:7443".parse().expect("an address"),
+                advertise: None,
+                is_provisional: false,
+            },
             members: vec![(ReplicaId(1), "10.0.0.1:7443".into()), (ReplicaId(2), own.into())],
             start: super::super::Start::Bootstrap,
             names: Vec::new(),

@@ -1,24 +1,22 @@
 //! [`ReplicaIdentity`]: the certificates and keys in a replica's data directory. A single replica creates them at its
 //! first start.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
-use quilt_api::RootKey;
-use quilt_api::directory::SERVICE_CIDR;
 use quilt_api::roster::{Authorities, PemPair};
-use quilt_objects::system_objects::api_address;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::TlsAcceptor;
 
 use crate::assemble::Options;
 use crate::assemble::first_start::FirstObjects;
+use crate::assemble::names::{self, Wanted};
 use crate::assemble::renewal::{self, Source};
+use crate::assemble::root_key::{self, KeyFile};
 use crate::exit::{Failure, Hinted};
 use crate::http::{certificates, private_key};
-use crate::join::Joined;
 use crate::tls::any_client::AnyClient;
 use crate::tls::authority::{Authority, Subject};
 use crate::tls::files::{self, ReplicaFiles};
@@ -29,7 +27,7 @@ use crate::{host, output, secret};
 pub(crate) struct ReplicaIdentity {
     /// ID of the control plane.
     pub(crate) control_plane: String,
-    pub(crate) root_key: RootKey,
+    pub(crate) root_key: KeyFile,
     pub(crate) first_objects: FirstObjects,
     serving: PemPair,
     peer: PemPair,
@@ -42,7 +40,7 @@ pub(super) struct Bootstrap {
     pub(super) control_plane: String,
     admin_key_sha256: String,
     api_key_sha256: Option<String>,
-    /// Set for a replica that has joined: it never bootstraps a control plane.
+    /// Set for a replica that has joined, or was restored into an empty directory: it never bootstraps a control plane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) joined: Option<Membership>,
     /// The first replicas and their peer addresses, if the file was written by `quiltd init`.
@@ -55,6 +53,9 @@ pub(super) struct Bootstrap {
 pub(crate) struct Membership {
     pub(crate) replica: u64,
     pub(crate) address: String,
+    /// A restore has detected the address. While the replica is alone, it follows `--peer-listen`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_provisional: bool,
 }
 
 pub(super) fn bootstrap(file: &Path) -> anyhow::Result<Bootstrap> {
@@ -78,9 +79,12 @@ pub(crate) fn load(options: &Options) -> anyhow::Result<ReplicaIdentity> {
         }
         create(options, &paths)?;
     }
+    root_key::check_identity(&options.data_dir)?;
+    let wanted = Wanted { own: options.own_names(), shared: None };
     // The present certificates may be valid for long: a directory that cannot be written must not prevent the start.
     if let Some(authorities) = authorities(&paths)?
-        && let Err(error) = renewal::renew(&paths, options.id, 0, validity::now(), Some((&authorities, Source::Local)))
+        && let Err(error) =
+            renewal::renew(&paths, options.id, (0, &wanted), validity::now(), Some((&authorities, Source::Local)))
     {
         tracing::error!("cannot renew the certificates of this replica: {error:#}");
     }
@@ -90,12 +94,9 @@ pub(crate) fn load(options: &Options) -> anyhow::Result<ReplicaIdentity> {
 pub(crate) fn read(data_dir: &Path) -> anyhow::Result<ReplicaIdentity> {
     let paths = ReplicaFiles::new(data_dir);
     let bootstrap = bootstrap(&paths.bootstrap())?;
-    let mut root_key = [0; 32];
-    hex::decode_to_slice(files::read_private(&paths.root_key())?.trim(), &mut root_key)
-        .with_context(|| format!("'{}' does not contain 32 bytes in hexadecimal", paths.root_key().display()))?;
     Ok(ReplicaIdentity {
         control_plane: bootstrap.control_plane,
-        root_key: RootKey::new(root_key),
+        root_key: KeyFile::of(data_dir)?,
         first_objects: FirstObjects {
             admin_key_sha256: bootstrap.admin_key_sha256,
             api_key_sha256: bootstrap.api_key_sha256,
@@ -109,7 +110,7 @@ pub(crate) fn read(data_dir: &Path) -> anyhow::Result<ReplicaIdentity> {
 }
 
 /// The certificate authorities, if their keys are in this directory.
-pub(super) fn authorities(paths: &ReplicaFiles) -> anyhow::Result<Option<Authorities>> {
+pub(crate) fn authorities(paths: &ReplicaFiles) -> anyhow::Result<Option<Authorities>> {
     let pair = |files: (PathBuf, PathBuf)| files.1.exists().then(|| files::read_pair(&files)).transpose();
     let serving = pair((paths.serving_ca(), paths.serving_ca_key()))?;
     let peer = pair((paths.peer_ca(), paths.peer_ca_key()))?;
@@ -122,7 +123,7 @@ fn create(options: &Options, paths: &ReplicaFiles) -> anyhow::Result<()> {
     let peer_ca = Authority::create("quiltd peer CA")?;
     write_authorities(paths, &serving_ca, &peer_ca)?;
     let admin_key = secret::credential("qa_")?;
-    let names = host::names(options.listen, options.advertise, &options.names);
+    let names = host::names(options.listen, None, &options.own_names());
     issue(paths, options.id, &serving_ca, &peer_ca, &names)?;
     files::write_private(&paths.root_key(), hex::encode(secret::random()?).as_bytes())?;
     files::write_private(&paths.new_admin_key(), admin_key.as_bytes())?;
@@ -169,7 +170,7 @@ pub(crate) fn issue(
     addresses: &[String],
 ) -> anyhow::Result<()> {
     let common_name = common_name(id);
-    let serving = serving_ca.issue(serving_subject(&common_name, serving_names(addresses)))?;
+    let serving = serving_ca.issue(serving_subject(&common_name, names::complete(addresses)))?;
     files::write_pair(&paths.serving(), &serving)?;
     let peer = peer_ca.issue(peer_subject(&common_name, id))?;
     files::write_pair(&paths.peer(), &peer)
@@ -179,42 +180,26 @@ pub(crate) fn common_name(id: quilt_proto::ReplicaId) -> String {
     format!("replica-{id}")
 }
 
-pub(crate) fn serving_subject(common_name: &str, names: Vec<String>) -> Subject<'_> {
-    Subject { common_name, organizations: &["quilt:control-plane"], names }
+pub(crate) fn serving_subject(common_name: &str, names: BTreeSet<String>) -> Subject<'_> {
+    Subject { common_name, organizations: &["quilt:control-plane"], names: names.into_iter().collect() }
 }
 
 pub(crate) fn peer_subject(common_name: &str, id: quilt_proto::ReplicaId) -> Subject<'_> {
     Subject { common_name, organizations: &[], names: vec![quilt_raft::peer_name(id)] }
 }
 
-/// The names in a serving certificate: those of this replica, and those that all replicas share.
-pub(crate) fn serving_names(own: &[String]) -> Vec<String> {
-    /// The last four are those of the Service `kubernetes`, as in certificates of kube-apiserver.
-    const NAMES: [&str; 7] = [
-        "localhost",
-        "127.0.0.1",
-        "::1",
-        "kubernetes",
-        "kubernetes.default",
-        "kubernetes.default.svc",
-        "kubernetes.default.svc.cluster.local",
-    ];
-    let mut names: Vec<String> = NAMES.iter().map(|name| (*name).to_owned()).chain(own.iter().cloned()).collect();
-    // Programs in Pods connect to the address of that Service, which is the same in every cluster.
-    names.extend(api_address(SERVICE_CIDR).map(|address| address.to_string()));
-    names.retain(|name| name != "0.0.0.0" && name != "::");
-    names.sort();
-    names.dedup();
-    names
-}
-
 /// Writes `bootstrap.json` for a replica that has joined. It must be written last: it marks the directory as complete.
-pub(crate) fn write_joined(paths: &ReplicaFiles, joined: &Joined, address: &str) -> anyhow::Result<()> {
+pub(crate) fn write_joined(
+    paths: &ReplicaFiles,
+    control_plane: &str,
+    admin_key_sha256: &str,
+    membership: Membership,
+) -> anyhow::Result<()> {
     let bootstrap = Bootstrap {
-        control_plane: joined.control_plane.clone(),
-        admin_key_sha256: joined.admin_key_sha256.clone(),
+        control_plane: control_plane.to_owned(),
+        admin_key_sha256: admin_key_sha256.to_owned(),
         api_key_sha256: None,
-        joined: Some(Membership { replica: joined.id, address: address.to_owned() }),
+        joined: Some(membership),
         initial_cluster: BTreeMap::new(),
     };
     files::write_private(&paths.bootstrap(), &serde_json::to_vec_pretty(&bootstrap)?)

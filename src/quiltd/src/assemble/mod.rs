@@ -7,8 +7,11 @@ mod advertise;
 mod at_rest;
 mod first_start;
 pub(crate) mod identity;
+pub(crate) mod names;
 pub(crate) mod owner;
-mod renewal;
+pub(crate) mod peer_address;
+pub(crate) mod renewal;
+pub(crate) mod root_key;
 pub(crate) mod rotation;
 
 use std::collections::BTreeMap;
@@ -32,6 +35,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::peer_address::PeerAddress;
 use self::renewal::Renewal;
 use crate::audit::{self, AuditLog};
 use crate::connections::{ConnectionLimits, Connections};
@@ -49,7 +53,7 @@ pub(crate) struct Options {
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: Option<SocketAddr>,
     pub(crate) http_listen: Option<SocketAddr>,
-    pub(crate) peer_listen: SocketAddr,
+    pub(crate) peer: PeerAddress,
     pub(crate) members: Vec<(ReplicaId, String)>,
     pub(crate) start: Start,
     /// Additional names for the serving certificate.
@@ -65,6 +69,18 @@ pub(crate) struct Options {
     pub(crate) external: Option<Arc<ExternalLogins>>,
     /// `None` records no requests.
     pub(crate) audit: Option<audit::Options>,
+}
+
+impl Options {
+    /// The peer address with which this replica has joined, or starts a control plane.
+    fn peer_address(&self) -> &str {
+        self.members.iter().find(|(id, _)| *id == self.id).map_or("", |(_, address)| address)
+    }
+
+    /// The names that the flags ask for in the serving certificate.
+    fn own_names(&self) -> Vec<String> {
+        host::configured_names(self.listen, self.advertise, self.peer_address(), &self.names)
+    }
 }
 
 /// What a replica with an empty log does.
@@ -157,7 +173,7 @@ async fn serve(
     let audit = audit_log.as_ref().map(|log| Arc::clone(&log.audit));
     // Ports come first: a replica that cannot be reached is not started.
     let api_listener = bind(options.listen, "--listen").await?;
-    let peer_listener = bind(options.peer_listen, "--peer-listen").await?;
+    let peer_listener = bind(options.peer.listen, "--peer-listen").await?;
     let http_listener = match options.http_listen {
         Some(address) => Some(bind(address, "--http-listen").await?),
         None => None,
@@ -165,6 +181,7 @@ async fn serve(
     let home =
         Home::open(&options.data_dir, Identity { cluster: identity.control_plane.clone(), replica: options.id.0 })
             .context("cannot open the data directory")?;
+    root_key::check_state(&identity.root_key, &home)?;
     let transport = TransportOptions { listener: peer_listener.into_std()?, identity: identity.peer_identity()? };
     let settings = quilt_raft::Options {
         epoch: home.epoch(),
@@ -180,15 +197,23 @@ async fn serve(
         }
         () = termination() => return Ok(()),
     };
+    // The log may have had more than the state.
+    let checked = identity.root_key.check(&replica.own_view(), &options.data_dir);
+    if let Err(error) = checked {
+        replica.shutdown().await;
+        return Err(error);
+    }
     let serving = identity.serving()?;
     let serving_ca = ServingCa::from(identity.first_objects.serving_ca_pem.as_str());
     let mut renewal = Renewal {
         replica: replica.clone(),
         data_dir: options.data_dir.clone(),
-        root_key: identity.root_key.clone(),
+        root_key: identity.root_key.key.clone(),
         serving: Arc::clone(&serving),
         serving_ca: serving_ca.clone(),
         handled: 0,
+        own_names: options.own_names(),
+        missing: Vec::new(),
     };
     // The certificates may have expired while the replica was stopped. It needs them to reach the others.
     if let Err(error) = renewal.check() {
@@ -221,7 +246,7 @@ async fn serve(
         Arc::clone(&api),
         quilt_api::quilt::router(Arc::clone(&api)).merge(operator::router(
             &api,
-            &home.snapshots,
+            &home,
             &identity.first_objects.admin_key_sha256,
         )),
     );
@@ -232,7 +257,7 @@ async fn serve(
     tasks.spawn(first_start::bootstrap(
         replica.clone(),
         identity.first_objects.clone(),
-        identity.root_key.clone(),
+        identity.root_key.key.clone(),
         stopping.clone(),
         BOOTSTRAP_DEADLINE,
         options.data_dir.clone(),
@@ -273,9 +298,20 @@ async fn serve(
     }
     tracing::info!(replica = options.id.0, listen = %options.listen, version = crate::VERSION, "replica is starting");
 
+    let checks = async {
+        let address = async {
+            options.peer.check(&replica, options.peer_address()).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            error = root_key::guard(&identity.root_key, &replica, &options.data_dir) => error,
+            never = address => never,
+        }
+    };
     let failure = tokio::select! {
         () = termination() => None,
-        reason = replica.stopped() => Some(reason),
+        reason = replica.stopped() => Some(anyhow::anyhow!("replica {} has failed: {reason}", options.id)),
+        error = checks => Some(error),
     };
     let watchdog = failure.is_some().then(ShutdownWatchdog::start);
     if failure.is_none() {
@@ -298,7 +334,7 @@ async fn serve(
             Ok(())
         }
         // Data is at risk or an invariant is broken: the process must exit with an error.
-        Some(reason) => Err(anyhow::anyhow!("replica {} has failed: {reason}", options.id)),
+        Some(error) => Err(error),
     }
 }
 
@@ -338,7 +374,7 @@ impl ShutdownWatchdog {
 }
 
 fn api_options(options: &Options, identity: &identity::ReplicaIdentity) -> ApiOptions {
-    let mut api = ApiOptions::new(env!("CARGO_PKG_VERSION"), identity.root_key.clone());
+    let mut api = ApiOptions::new(env!("CARGO_PKG_VERSION"), identity.root_key.key.clone());
     api.advertise = advertise::address(options);
     api.webhook_allow.clone_from(&options.webhook_allow);
     api.node_allow.clone_from(&options.node_allow);

@@ -16,7 +16,7 @@ use crate::tls::files::{self, ReplicaFiles};
 #[derive(Debug)]
 pub(crate) struct Owner {
     data_dir: PathBuf,
-    control_plane: String,
+    pub(crate) control_plane: String,
     pub(crate) replica: ReplicaId,
     /// `None` for a first replica.
     pub(crate) joined: Option<Membership>,
@@ -69,7 +69,7 @@ impl Owner {
         }))
     }
 
-    fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let Self { data_dir, control_plane, replica, .. } = self;
         format!("directory '{}' belongs to control plane {control_plane} (replica {replica})", data_dir.display())
     }
@@ -78,7 +78,7 @@ impl Owner {
         match id {
             Some(id) if id != self.replica.0 => {
                 Err(Failure::Refused(format!("{}, not to replica {id}", self.describe())))
-                    .hint("leave out --id, or use the directory of that replica with --data-dir")
+                    .hint(format!("use --id {}, or the directory of that replica with --data-dir", self.replica))
             }
             _ => Ok(()),
         }
@@ -102,20 +102,6 @@ impl Owner {
         }
         Err(Failure::Refused(self.describe()))
             .hint("to join another control plane, use an empty directory with --data-dir")
-    }
-
-    /// Warns if `--peer-advertise` is not the address that the other replicas know.
-    pub(crate) fn check_address(&self, peer_advertise: Option<&str>) {
-        if let (Some(joined), Some(given)) = (&self.joined, peer_advertise)
-            && joined.address != given
-        {
-            tracing::warn!(
-                known = joined.address,
-                given,
-                "ignoring --peer-advertise: it is used only when a replica joins, and other replicas still dial the \
-                 known address; to change it, remove this replica and join again with an empty directory"
-            );
-        }
     }
 }
 
@@ -157,7 +143,6 @@ mod tests {
     use quilt_storage::Identity;
 
     use super::*;
-    use crate::join::Joined;
     use crate::tls::authority::Authority;
 
     struct Fixture {
@@ -187,18 +172,8 @@ mod tests {
             identity::issue(&paths, ReplicaId(id), &self.serving, &self.peer, &[]).expect("signs");
             identity::write_authorities(&paths, &self.serving, &self.peer).expect("writes");
             if joined {
-                let joined = Joined {
-                    id,
-                    control_plane: "plane".into(),
-                    epoch: 0,
-                    serving_certificate: String::new(),
-                    peer_certificate: String::new(),
-                    serving_ca: String::new(),
-                    peer_ca: String::new(),
-                    root_key: String::new(),
-                    admin_key_sha256: String::new(),
-                };
-                identity::write_joined(&paths, &joined, "10.0.0.4:7443").expect("writes");
+                let membership = Membership { replica: id, address: "10.0.0.4:7443".into(), is_provisional: false };
+                identity::write_joined(&paths, "plane", "", membership).expect("writes");
             } else {
                 let members = BTreeMap::from([(id, "10.0.0.1:7443".to_owned()), (9, "10.0.0.9:7443".to_owned())]);
                 identity::write_bootstrap(&paths, "plane", "key", None, &members).expect("writes");

@@ -3,8 +3,9 @@
 //!
 //! Each replica renews its own: the keys of both CAs are in the replicated state, encrypted with the root key. So a
 //! replica whose certificates expired while it was stopped needs no help from the others. When the CAs are replaced, each
-//! replica changes over in the same way.
+//! replica changes over in the same way, and so it does when the names change that its certificate should have.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +13,11 @@ use std::time::Duration;
 use anyhow::Context;
 use quilt_api::roster::{Authorities, PemPair, Roster};
 use quilt_api::{RootKey, ServingCa};
-use quilt_proto::ReplicaId;
-use quilt_raft::{Consistency, Replica, View};
+use quilt_proto::{ReplicaId, Revision};
+use quilt_raft::{Consistency, Feature, Replica, View};
 
 use super::identity;
+use super::names::{self, Wanted};
 use super::rotation::Rotation;
 use crate::join::token::ca_hash;
 use crate::tls::authority::{Authority, Subject};
@@ -24,6 +26,7 @@ use crate::tls::live::LiveCertificate;
 use crate::tls::validity::{self, Validity};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Renewal {
@@ -35,12 +38,22 @@ pub(super) struct Renewal {
     /// When the last request that was handled was made. If this host's clock is late, the new certificates look older
     /// than the request.
     pub(super) handled: u64,
+    /// From the flags of this replica.
+    pub(super) own_names: Vec<String>,
+    /// The names that could not be put into the certificate, as last logged.
+    pub(super) missing: Vec<String>,
 }
 
 impl Renewal {
     /// Renews the certificates whenever they are due, until `stop` completes. On the leader also the CAs.
     pub(super) async fn run(mut self, stop: impl Future<Output = ()>) {
-        tokio::pin!(stop);
+        tokio::select! {
+            () = self.keep_current() => {}
+            () = stop => {}
+        }
+    }
+
+    async fn keep_current(&mut self) {
         let mut rotation = Rotation {
             replica: self.replica.clone(),
             root_key: self.root_key.clone(),
@@ -48,12 +61,20 @@ impl Renewal {
             published: String::new(),
         };
         let mut last_error = String::new();
-        while tokio::time::timeout(CHECK_INTERVAL, &mut stop).await.is_err() {
+        let mut names_read_at = None;
+        loop {
+            // The timeout is the regular check.
+            let _ = tokio::time::timeout(CHECK_INTERVAL, self.names_change(names_read_at)).await;
+            let has_shared_names = self.replica.is_active(Feature::SharedNames);
             let latest = self.replica.read(Consistency::Linearizable, READ_TIMEOUT).await;
-            let mut result = match latest {
-                Ok(view) => self.renew(&view, Source::Latest),
+            names_read_at = latest.as_ref().ok().filter(|_| has_shared_names).map(View::revision);
+            let mut result = match &latest {
+                Ok(view) => self.renew(view, Source::Latest),
                 Err(_) => self.check(),
             };
+            if let (Ok(()), Ok(view), true) = (&result, &latest, has_shared_names) {
+                result = self.store_first_names(view).await;
+            }
             if result.is_ok() {
                 result = rotation.check().await;
             }
@@ -62,7 +83,31 @@ impl Renewal {
                 tracing::error!(error, "cannot renew the certificates of this replica: retrying");
             }
             last_error = error;
+            if latest.is_err() {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
         }
+    }
+
+    /// Completes when the shared names may differ from those at a revision; without one, as soon as they can be read.
+    async fn names_change(&self, since: Option<Revision>) {
+        self.replica.activation(Feature::SharedNames).await;
+        let has_changed = match since.zip(Roster::shared_names_prefix()) {
+            Some((revision, prefix)) => self.replica.watch(prefix, revision).next().await.is_ok(),
+            None => self.replica.ready().wait_for(|ready| *ready).await.is_ok(),
+        };
+        if !has_changed {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Stores the names that `quiltd init` gave this replica, unless the state has had shared names before.
+    async fn store_first_names(&self, view: &View) -> anyhow::Result<()> {
+        let first = names::shared_in(&ReplicaFiles::new(&self.data_dir))?;
+        if !first.is_empty() && Roster::shared_names(view)?.is_none() {
+            Roster::new(self.replica.clone(), READ_TIMEOUT).change_shared_names(&first, |_| ()).await?;
+        }
+        Ok(())
     }
 
     /// Renews the certificates if they are due, as far as this replica knows without the others.
@@ -79,34 +124,49 @@ impl Renewal {
             None => identity::authorities(&paths)?,
         };
         let authorities = authorities.as_ref().map(|authorities| (authorities, source));
-        if renew(&paths, self.replica.id(), new_request, validity::now(), authorities)? {
+        // An old state could take out names that the certificate has got since.
+        let shared = Roster::shared_names(view)?.filter(|_| source == Source::Latest).map(|shared| shared.names);
+        let wanted = Wanted { own: self.own_names.clone(), shared };
+        if renew(&paths, self.replica.id(), (new_request, &wanted), validity::now(), authorities)? {
             self.serving.replace(&files::read_pair(&paths.serving())?)?;
             self.serving_ca.replace(&files::read(&paths.serving_ca())?);
             let peer = identity::peer_identity(&files::read_pair(&paths.peer())?, &files::read(&paths.peer_ca())?)?;
             self.replica.renew_identity(peer)?;
         }
         self.handled = requested_at;
+        if source == Source::Latest {
+            let missing = wanted.missing(&paths)?;
+            if !missing.is_empty() && missing != self.missing {
+                let (names, file) = (missing.join(", "), paths.serving().0);
+                tracing::warn!(
+                    "'{}' lacks {names}, and the control plane has no key of its CA: if clients use these names, \
+                     install a certificate that has them",
+                    file.display()
+                );
+            }
+            self.missing = missing;
+        }
         Ok(())
     }
 }
 
 /// Where the CAs were read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(crate) enum Source {
     /// In the latest state of the control plane.
     Latest,
     /// On this replica, which may have been stopped for long. It may know newer CAs from joining.
     Local,
 }
 
-/// Renews the certificates in a data directory that are old, lack a name, were issued before `requested_at`, or by a CA
-/// that has been replaced. Returns whether there were any. `now` is in seconds since the Unix epoch.
+/// Renews the certificates in a data directory that are old, have other names than `wanted`, were issued before
+/// `requested_at`, or by a CA that has been replaced. Returns whether there were any. `now` is in seconds since the Unix epoch.
 ///
 /// Certificates of another CA are left alone: an operator has installed them.
-pub(super) fn renew(
+pub(crate) fn renew(
     paths: &ReplicaFiles,
     id: ReplicaId,
-    requested_at: u64,
+    (requested_at, wanted): (u64, &Wanted),
     now: u64,
     authorities: Option<(&Authorities, Source)>,
 ) -> anyhow::Result<bool> {
@@ -124,11 +184,16 @@ pub(super) fn renew(
     let peer = renewed(paths.peer(), (paths.peer_ca(), paths.peer_ca_key()), |both| &both.peer)?;
     let follows = serving.follow(Some(&paths.former_authorities()))? | peer.follow(None)?;
     let mut is_renewed = false;
-    let present = validity::names(&files::read(&serving.leaf.0)?)?;
-    let names = identity::serving_names(&present);
-    let lacks_names = serving.signer.is_some() && names.iter().any(|name| !present.contains(name));
-    if let Some(old) = serving.due(if lacks_names { u64::MAX } else { requested_at }, now)? {
-        serving.replace(&old, identity::serving_subject(&common_name, names), now)?;
+    let (present, noted) = (validity::names(&files::read(&serving.leaf.0)?)?, names::shared_in(paths)?);
+    let (all, shared) = wanted.after(&present, &noted);
+    let has_other_names = serving.signer.is_some() && all != BTreeSet::from_iter(present);
+    if let Some(old) = serving.due(if has_other_names { u64::MAX } else { requested_at }, now)? {
+        // After a crash between these steps, no shared name counts as one of the replica's own.
+        names::note_shared(paths, &(&noted | &shared))?;
+        serving.replace(&old, identity::serving_subject(&common_name, all), now)?;
+        if !noted.is_subset(&shared) {
+            names::note_shared(paths, &shared)?;
+        }
         is_renewed = true;
     }
     if let Some(old) = peer.due(requested_at, now)? {
@@ -226,10 +291,11 @@ mod tests {
         let names = || validity::names(&files::read(&paths.serving().0).expect("reads")).expect("names");
         assert!(names().contains(&"10.96.0.1".to_owned()), "{:?}", names());
 
-        let old = serving_ca.issue(identity::serving_subject("replica-1", vec!["cp-1".into()])).expect("issues");
+        let old = serving_ca.issue(identity::serving_subject("replica-1", ["cp-1".into()].into())).expect("issues");
         files::write_pair(&paths.serving(), &old).expect("writes");
         let both = identity::authorities(&paths).expect("readable").expect("present");
-        let renewed = |authorities| renew(&paths, id, 0, validity::now(), authorities).expect("renews");
+        let renewed =
+            |authorities| renew(&paths, id, (0, &Wanted::default()), validity::now(), authorities).expect("renews");
         assert!(!renewed(None), "a replica that has just joined waits for the keys of the CAs");
         assert!(renewed(Some((&both, Source::Local))) && !renewed(Some((&both, Source::Local))));
         assert!(["10.96.0.1", "cp-1"].iter().all(|name| names().contains(&(*name).to_owned())), "{:?}", names());
@@ -251,8 +317,14 @@ mod tests {
         let now = validity::now();
         let renewed = |requested_at| {
             let authorities = identity::authorities(&paths).expect("readable");
-            renew(&paths, id, requested_at, validity::now(), authorities.as_ref().map(|both| (both, Source::Local)))
-                .expect("renews")
+            renew(
+                &paths,
+                id,
+                (requested_at, &Wanted::default()),
+                validity::now(),
+                authorities.as_ref().map(|both| (both, Source::Local)),
+            )
+            .expect("renews")
         };
         let read = || {
             let pair = files::read_pair(&paths.serving()).expect("reads");

@@ -7,6 +7,7 @@ use anyhow::Context;
 use quilt_proto::ReplicaId;
 
 use crate::assemble::identity;
+use crate::assemble::names::{self, host_of as host};
 use crate::cli::client::API_PORT;
 use crate::cli::server::member;
 use crate::cli::{KubeconfigCredential, render_kubeconfig};
@@ -16,13 +17,13 @@ use crate::tls::files::{self, ReplicaFiles};
 use crate::{output, secret};
 
 /// Runs a replica under systemd, configured by the `server.env` in its data directory.
-const UNIT: &str = include_str!("../../systemd/quiltd.service");
+pub(super) const UNIT: &str = include_str!("../../systemd/quiltd.service");
 
 /// Create keys and certificates for the first replicas of a control plane.
 ///
 /// Writes a data directory for each replica, to be copied to its host as it is, and for the administrator `ca.crt`,
-/// `admin.key`, `admin.kubeconfig` and the systemd unit `quiltd.service`. Starts nothing and contacts no other host. A
-/// single replica and `quiltd dev` do not need this command.
+/// `admin.key`, `admin.kubeconfig`, `root.key` and the systemd unit `quiltd.service`. Starts nothing and contacts no other
+/// host. A single replica and `quiltd dev` do not need this command.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Examples:\n  quiltd init --initial-cluster 1=10.0.0.1:7443,2=10.0.0.2:7443,3=10.0.0.3:7443 --out cp\n  quiltd init --initial-cluster 1=cp-1:7443,2=cp-2:7443,3=cp-3:7443 --name api.example.org --out cp"
@@ -31,9 +32,9 @@ pub(crate) struct Init {
     /// The first replicas and their peer addresses, as for `quiltd server`.
     #[arg(long, required = true, value_delimiter = ',', value_parser = member, value_name = "N=HOST:PORT")]
     initial_cluster: Vec<(ReplicaId, String)>,
-    /// Additional name or IP address for the replicas' certificates; repeatable. Those in --initial-cluster are
-    /// included.
-    #[arg(long, value_name = "HOST")]
+    /// Additional name or IP address for the certificates of all replicas, also of later ones; repeatable. Each
+    /// replica has its own from --initial-cluster.
+    #[arg(long, value_delimiter = ',', value_parser = names::parse, value_name = "HOST")]
     name: Vec<String>,
     /// New directory to write to.
     #[arg(long, value_name = "DIR")]
@@ -55,16 +56,18 @@ impl Init {
         let members = self.initial_cluster.iter().map(|(id, address)| (id.0, address.clone())).collect();
         for (id, address) in &self.initial_cluster {
             let paths = ReplicaFiles::new(&path(&format!("replica-{id}")));
-            let mut names = self.name.clone();
-            names.push(host(address).to_owned());
-            identity::issue(&paths, *id, &serving, &peer, &names)?;
+            let mut all = self.name.clone();
+            all.push(host(address).to_owned());
+            identity::issue(&paths, *id, &serving, &peer, &all)?;
+            names::note_shared(&paths, &self.name.iter().cloned().collect())?;
             identity::write_authorities(&paths, &serving, &peer)?;
             files::write_private(&paths.root_key(), root_key.as_bytes())?;
-            files::write_public(&path(&format!("replica-{id}/server.env")), self.environment(*id, address).as_bytes())?;
+            files::write_public(&paths.environment(), self.environment(*id, address).as_bytes())?;
             identity::write_bootstrap(&paths, &control_plane, &admin_key, None, &members)?;
         }
         files::write_public(&path("quiltd.service"), UNIT.as_bytes())?;
         files::write_public(&path("ca.crt"), serving.pair().certificate.as_bytes())?;
+        files::write_private(&path("root.key"), root_key.as_bytes())?;
         files::write_private(&path("admin.key"), admin_key.as_bytes())?;
         let contexts: Vec<(String, String)> = self.initial_cluster.iter().map(context).collect();
         let kubeconfig =
@@ -96,8 +99,8 @@ impl Init {
         let host = host(address).parse::<IpAddr>().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let listen = |port: &str| if host.is_ipv6() { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         format!(
-            "# Flags of quiltd server on this host, read by quiltd.service.\n\
-             QUILTD_ID={id}\nQUILTD_LISTEN={}\nQUILTD_PEER_LISTEN={}\nQUILTD_INITIAL_CLUSTER={}\n",
+            "{}QUILTD_ID={id}\nQUILTD_LISTEN={}\nQUILTD_PEER_LISTEN={}\nQUILTD_INITIAL_CLUSTER={}\n",
+            files::ENVIRONMENT_HEADING,
             listen(&API_PORT.to_string()),
             listen(port),
             self.members()
@@ -111,21 +114,15 @@ impl Init {
 
     fn print_next_steps(&self) {
         output::line(&format!(
-            "Wrote to {}: the data directories of {} replicas, ca.crt, admin.key, admin.kubeconfig and quiltd.service.\n\
-             Keep pki/ and root.key in a safe place: you need them to restore replicas.\n\n\
-             On the host of replica N, copy replica-N to /var/lib/quiltd, then start quiltd.service or run\n  \
+            "Wrote to {}: the data directories of {} replicas, ca.crt, admin.key, admin.kubeconfig, root.key and quiltd.service.\n\
+             Keep root.key and admin.key in a safe place: a backup is useless without them.\n\n\
+             On the host of replica N, copy the contents of replica-N to /var/lib/quiltd (mode 700), then start quiltd.service or run\n  \
              quiltd server --id N --initial-cluster {}",
             self.out.display(),
             self.initial_cluster.len(),
             self.members()
         ));
     }
-}
-
-/// The host of `HOST:PORT`, an IPv6 address without its brackets.
-fn host(address: &str) -> &str {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
 fn context((id, address): &(ReplicaId, String)) -> (String, String) {
@@ -174,6 +171,12 @@ mod tests {
             };
             assert!(named(own) && named("api.example.org") && named("127.0.0.1"), "{own}: {names:?}");
         }
+        // Earlier releases wrote no file with the shared names.
+        let paths = ReplicaFiles::new(&dir.join("replica-2"));
+        let shared = || Vec::from_iter(names::shared_in(&paths).expect("readable"));
+        assert_eq!(shared(), ["api.example.org"]);
+        std::fs::remove_file(paths.shared_names()).expect("removes");
+        assert_eq!(shared(), ["api.example.org"]);
         let flags = |id: u64| std::fs::read_to_string(dir.join(format!("replica-{id}/server.env"))).expect("flags");
         assert!(flags(1).contains("QUILTD_ID=1\nQUILTD_LISTEN=10.0.0.1:6443\nQUILTD_PEER_LISTEN=10.0.0.1:7443\n"));
         assert!(flags(2).contains("QUILTD_LISTEN=[fd00::2]:6443\n"), "{}", flags(2));

@@ -1,22 +1,26 @@
 //! `quiltd server`: one replica.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use ipnet::IpNet;
 use quilt_api::WebhookAllow;
 use quilt_proto::ReplicaId;
 
-use crate::assemble;
 use crate::assemble::owner::Owner;
+use crate::assemble::peer_address::PeerAddress;
+use crate::assemble::{self, names};
 use crate::cli::audit::AuditFlags;
-use crate::cli::client::tls_address;
+use crate::cli::client::{API_PORT, tls_address};
 use crate::cli::logins::LoginFlags;
 use crate::exit::Failure;
 use crate::host;
 use crate::join::Joining;
 use crate::log;
 use crate::signals;
+
+pub(super) const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), API_PORT);
+pub(super) const PEER_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7443);
 
 /// Run a replica of the control plane.
 ///
@@ -36,7 +40,7 @@ pub(crate) struct Server {
     #[arg(long, env = "QUILTD_DATA_DIR", default_value = "/var/lib/quiltd", value_name = "DIR")]
     data_dir: PathBuf,
     /// Address to serve the API on, over TLS.
-    #[arg(long, env = "QUILTD_LISTEN", default_value = "0.0.0.0:6443", value_name = "IP:PORT")]
+    #[arg(long, env = "QUILTD_LISTEN", default_value_t = LISTEN, value_name = "IP:PORT")]
     listen: SocketAddr,
     /// Address at which pods reach this replica's API, through the Service `kubernetes`; detected by default.
     #[arg(long, env = "QUILTD_ADVERTISE", value_name = "IP:PORT", value_parser = reachable)]
@@ -45,7 +49,7 @@ pub(crate) struct Server {
     #[arg(long, env = "QUILTD_HTTP_LISTEN", value_name = "IP:PORT", value_parser = loopback)]
     http_listen: Option<SocketAddr>,
     /// Address to listen on for other replicas.
-    #[arg(long, env = "QUILTD_PEER_LISTEN", default_value = "0.0.0.0:7443", value_name = "IP:PORT")]
+    #[arg(long, env = "QUILTD_PEER_LISTEN", default_value_t = PEER_LISTEN, value_name = "IP:PORT")]
     peer_listen: SocketAddr,
     /// The first replicas and their peer addresses, this one included; by default this replica only.
     #[arg(long, env = "QUILTD_INITIAL_CLUSTER", value_delimiter = ',', value_parser = member, value_name = "N=HOST:PORT")]
@@ -54,8 +58,9 @@ pub(crate) struct Server {
     /// 0.0.0.0.
     #[arg(long, env = "QUILTD_PEER_ADVERTISE", value_parser = peer_address, value_name = "HOST:PORT")]
     peer_advertise: Option<String>,
-    /// Additional name or IP address for this replica's certificate; repeatable. Used at first start only.
-    #[arg(long, value_name = "HOST")]
+    /// Additional name or IP address for this replica's certificate; repeatable. For all replicas, use quiltd operator
+    /// endpoint.
+    #[arg(long, env = "QUILTD_NAME", value_delimiter = ',', value_parser = names::parse, value_name = "HOST")]
     name: Vec<String>,
     /// URL of any replica of the control plane to join; ignored once this replica has joined.
     #[arg(long, env = "QUILTD_JOIN", requires = "token_file", conflicts_with_all = ["id", "initial_cluster"], value_parser = tls_address, value_name = "URL")]
@@ -102,7 +107,7 @@ fn loopback(text: &str) -> Result<SocketAddr, String> {
     }
 }
 
-fn reachable(text: &str) -> Result<SocketAddr, String> {
+pub(super) fn reachable(text: &str) -> Result<SocketAddr, String> {
     let address: SocketAddr = text.parse().map_err(|_| "expected IP:PORT".to_owned())?;
     if address.ip().is_unspecified() || address.port() == 0 {
         return Err("expected a specific address of this host, such as 10.0.0.1:6443".into());
@@ -147,8 +152,7 @@ impl Server {
     /// The same for a single replica. The hostname will do if no address is found: no other replica dials it yet.
     fn single_replica_address(&self, first_start: bool) -> String {
         self.peer_address().unwrap_or_else(|_| {
-            let host = host::hostname().unwrap_or_else(|| "localhost".to_owned());
-            let address = format!("{host}:{}", self.peer_listen.port());
+            let address = host::peer_address(self.peer_listen);
             if first_start {
                 tracing::warn!(
                     address,
@@ -182,7 +186,6 @@ impl Server {
                 if let Some((_, token_file)) = joining {
                     owner.check_token(token_file)?;
                 }
-                owner.check_address(self.peer_advertise.as_deref());
                 Ok(Some(owner))
             }
         }
@@ -196,7 +199,7 @@ impl Server {
         let joined = owner.as_ref().and_then(|owner| owner.joined.as_ref());
         let members = match (&owner, joined) {
             _ if !self.initial_cluster.is_empty() => self.initial_cluster.clone(),
-            (_, Some(joined)) => vec![(id, joined.address.clone())],
+            (_, Some(joined)) if !joined.is_provisional => vec![(id, joined.address.clone())],
             (Some(owner), None) if !owner.initial_cluster.is_empty() => owner.initial_cluster.clone(),
             _ => vec![(id, self.single_replica_address(owner.is_none()))],
         };
@@ -211,7 +214,11 @@ impl Server {
             listen: self.listen,
             advertise: self.advertise,
             http_listen: self.http_listen,
-            peer_listen: self.peer_listen,
+            peer: PeerAddress {
+                listen: self.peer_listen,
+                advertise: self.peer_advertise,
+                is_provisional: joined.is_some_and(|joined| joined.is_provisional),
+            },
             members,
             start: if joined.is_some() { assemble::Start::Join } else { assemble::Start::Bootstrap },
             names: self.name,

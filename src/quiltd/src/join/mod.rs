@@ -3,6 +3,7 @@
 
 pub(crate) mod token;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,8 @@ use rcgen::{CertificateParams, KeyPair};
 use reqwest::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use crate::assemble::identity;
+use crate::assemble::identity::{self, Membership};
+use crate::assemble::names;
 use crate::exit::{Failure, Hinted, hinted};
 use crate::tls::files::{self, ReplicaFiles};
 use crate::{http, output};
@@ -50,6 +52,9 @@ pub(crate) struct Joined {
     pub(crate) root_key: String,
     /// For `bootstrap.json`, although a replica that has joined never bootstraps a control plane.
     pub(crate) admin_key_sha256: String,
+    /// The names that the serving certificate has only because all replicas share them.
+    #[serde(default)]
+    pub(crate) shared_names: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -177,5 +182,7 @@ fn write_data_dir(paths: &ReplicaFiles, data_dir: &Path, joined: &Joined, addres
     files::write_private(&paths.root_key(), joined.root_key.as_bytes())?;
     let identity = quilt_storage::Identity { cluster: joined.control_plane.clone(), replica: joined.id };
     quilt_storage::Home::prepare(data_dir, identity, joined.epoch)?;
-    identity::write_joined(paths, joined, address)
+    names::note_shared(paths, &joined.shared_names)?;
+    let membership = Membership { replica: joined.id, address: address.to_owned(), is_provisional: false };
+    identity::write_joined(paths, &joined.control_plane, &joined.admin_key_sha256, membership)
 }

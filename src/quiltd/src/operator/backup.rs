@@ -6,6 +6,8 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
+use quilt_api::roster::{KeyMatch, Roster};
+use quilt_api::seal;
 use quilt_storage::Snapshot;
 
 use super::Operator;
@@ -16,18 +18,20 @@ const CHUNKS_BUFFERED: usize = 4;
 
 /// The backup contains every write that was acknowledged before the request.
 pub(super) async fn snapshot(State(operator): State<Operator>, headers: HeaderMap) -> Result<Response, Refusal> {
-    operator.admin(&headers).await?;
+    let view = operator.admin(&headers).await?;
+    let key = &operator.api.options.root_key;
+    let root_key = (Roster::match_root_key(&view, key)? == KeyMatch::Same).then(|| seal::fingerprint(key));
     operator.api.replica.admin().snapshot().await.map_err(|error| Refusal::unavailable(&error))?;
     let newest = operator
         .snapshots
         .newest()
         .ok_or_else(|| Refusal::unavailable(&"the state is empty: there is nothing to back up"))?;
-    Ok(backup(newest))
+    Ok(backup(newest, root_key))
 }
 
-fn backup(snapshot: Arc<Snapshot>) -> Response {
+fn backup(snapshot: Arc<Snapshot>, root_key: Option<String>) -> Response {
     let revision = snapshot.manifest().revision;
-    let (length, chunks) = quilt_storage::backup(snapshot);
+    let (length, chunks) = quilt_storage::backup(snapshot, root_key);
     let (sender, receiver) = tokio::sync::mpsc::channel(CHUNKS_BUFFERED);
     tokio::task::spawn_blocking(move || {
         for chunk in chunks {

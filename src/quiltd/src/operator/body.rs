@@ -78,12 +78,18 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("quiltd-operator-{}", uuid::Uuid::new_v4()));
         let home = Home::open(&dir, Identity { cluster: "test".into(), replica: 1 }).expect("a data directory");
         let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), Replica::memory(ReplicaId(1)).await);
-        let router = crate::operator::router(&api, &home.snapshots, "");
-        for path in ["replicas", "replicas/1/promote", "replicas/join", "replica-tokens", "leader"] {
+        let router = crate::operator::router(&api, &home, &crate::secret::sha256_hex("qa_first"));
+        for path in ["replicas", "replicas/1/promote", "replicas/join", "replica-tokens", "leader", "endpoint/names"] {
             let endless = Body::from_stream(futures::stream::pending::<std::io::Result<bytes::Bytes>>());
             let request = Request::post(format!("/api/admin/{path}")).header("authorization", "Bearer nonsense");
             let answer = router.clone().oneshot(request.body(endless).expect("a request")).await;
             assert_eq!(answer.expect("an answer").status(), StatusCode::UNAUTHORIZED, "{path}");
+        }
+        // The control plane has not stored its first admin key yet.
+        for path in ["status", "replica-tokens"] {
+            let request = Request::get(format!("/api/admin/{path}")).header("authorization", "Bearer qa_first");
+            let answer = router.clone().oneshot(request.body(Body::empty()).expect("a request")).await;
+            assert_eq!(answer.expect("an answer").status(), StatusCode::SERVICE_UNAVAILABLE, "{path}");
         }
         drop(home);
         std::fs::remove_dir_all(&dir).expect("removed");

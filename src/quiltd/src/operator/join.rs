@@ -1,6 +1,6 @@
 //! How replicas join: `/api/admin/ca`, `/api/admin/replicas/join` and `/api/admin/replica-tokens`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -17,6 +17,7 @@ use super::body::{AdminBody, JoinBody};
 use super::refusal::Refusal;
 use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
 use crate::assemble::identity;
+use crate::assemble::names::Wanted;
 use crate::cli::peer_address;
 use crate::join::token::{ReplicaToken, ca_hash};
 use crate::join::{FEATURE_LEVEL, Joined};
@@ -112,8 +113,10 @@ pub(super) async fn join(
     }
     let members: BTreeMap<u64, String> = status.members.into_iter().map(|one| (one.id.0, one.address)).collect();
     let key = Digest::of(&hex::encode(rcgen::PublicKeyData::subject_public_key_info(&peer.public_key)));
+    let wanted = Wanted { own: request.names, shared: Some(operator.shared_names(&view)?.names) };
+    let (names, shared_names) = wanted.after(&[], &BTreeSet::new());
     let id = operator.roster.join(&Digest::of(token), &key, &address, &members).await?;
-    let certificates = sign(&authorities, id, &request.names, &serving, &peer)
+    let certificates = sign(&authorities, id, names, &serving, &peer)
         .map_err(|error| Refusal::invalid(format!("invalid names: {error:#}"), "use DNS names and IP addresses"))?;
     tracing::info!(replica = id.0, address, "admitted a new replica");
     Ok((
@@ -128,6 +131,7 @@ pub(super) async fn join(
             peer_ca: authorities.peer.certificate,
             root_key: hex::encode(root.bytes()),
             admin_key_sha256: operator.admin_key_sha256.clone(),
+            shared_names,
         }),
     ))
 }
@@ -148,15 +152,15 @@ fn csr(field: &str, text: &str) -> Result<CertificateSigningRequestParams, Refus
 fn sign(
     authorities: &Authorities,
     id: quilt_proto::ReplicaId,
-    names: &[String],
+    names: BTreeSet<String>,
     serving: &CertificateSigningRequestParams,
     peer: &CertificateSigningRequestParams,
 ) -> anyhow::Result<(String, String)> {
     let authority = |pair: &PemPair| Authority::from_pair(pair.clone());
-    let (common_name, server) = (identity::common_name(id), identity::serving_names(names));
+    let common_name = identity::common_name(id);
     let now = validity::now();
     let serving = authority(&authorities.serving).sign(
-        identity::serving_subject(&common_name, server),
+        identity::serving_subject(&common_name, names),
         &serving.public_key,
         now,
     )?;

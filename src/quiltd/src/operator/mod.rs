@@ -3,6 +3,7 @@
 mod backup;
 mod body;
 pub(crate) mod certificates;
+mod endpoint;
 pub(crate) mod inactive;
 mod join;
 mod limits;
@@ -12,18 +13,22 @@ pub(crate) mod queue;
 mod refusal;
 pub(crate) mod status;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::http::HeaderMap;
 use axum::routing::{delete, get, post, put};
-use quilt_api::Api;
+use quilt_api::authn::credential::{ADMIN_KEY_HEADER, bearer};
 use quilt_api::authn::{PresentedKeys, Principal};
 use quilt_api::roster::Roster;
+use quilt_api::{Api, directory};
+use quilt_proto::ClusterId;
 use quilt_raft::{Consistency, ReadError, View};
-use quilt_storage::Snapshots;
+use quilt_storage::{Home, Snapshots};
 
+use crate::secret;
 use refusal::Refusal;
 
 /// How long to wait for the leader to check a key that this replica does not know. It is short because the status is
@@ -36,17 +41,19 @@ const LINEARIZABLE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 struct Operator {
     api: Arc<Api>,
     snapshots: Snapshots,
+    data_dir: PathBuf,
     roster: Roster,
     /// Sent to replicas that join.
     admin_key_sha256: String,
 }
 
 /// The routes below `/api/admin`, except those for tenants.
-pub(crate) fn router(api: &Arc<Api>, snapshots: &Snapshots, admin_key_sha256: &str) -> Router {
+pub(crate) fn router(api: &Arc<Api>, home: &Home, admin_key_sha256: &str) -> Router {
     let roster = Roster::new(api.replica.clone(), LINEARIZABLE_READ_TIMEOUT);
     let state = Operator {
         api: Arc::clone(api),
-        snapshots: snapshots.clone(),
+        snapshots: home.snapshots.clone(),
+        data_dir: home.dir().to_owned(),
         roster,
         admin_key_sha256: admin_key_sha256.to_owned(),
     };
@@ -69,6 +76,9 @@ pub(crate) fn router(api: &Arc<Api>, snapshots: &Snapshots, admin_key_sha256: &s
         .route("/api/admin/certificates/retire-ca", post(certificates::retire_ca))
         .route("/api/admin/certificates/agents", get(certificates::agents))
         .route("/api/admin/certificates/clients/{cluster}", delete(certificates::revoke_clients))
+        .route("/api/admin/endpoint", get(endpoint::show))
+        .route("/api/admin/endpoint/names", post(endpoint::add))
+        .route("/api/admin/endpoint/names/{name}", delete(endpoint::remove))
         .route("/api/admin/leader", post(members::transfer_leadership))
         .with_state(state)
 }
@@ -80,7 +90,17 @@ impl Operator {
             return Err(Refusal::unauthorized());
         }
         let view = self.api.replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
-        if is_admin(headers, &view)? { Ok(view) } else { Err(Refusal::unauthorized()) }
+        if is_admin(headers, &view)? { Ok(view) } else { Err(self.refuse_key(headers, &view)) }
+    }
+
+    /// 401, or 503 for the first admin key while a new control plane has not stored it yet: clients repeat that.
+    fn refuse_key(&self, headers: &HeaderMap, view: &View) -> Refusal {
+        let presented = [headers.get(ADMIN_KEY_HEADER).and_then(|key| key.to_str().ok()), bearer(headers)];
+        let is_first = presented.into_iter().flatten().any(|key| secret::sha256_hex(key) == self.admin_key_sha256);
+        if is_first && matches!(directory::find(view, ClusterId::built_in().as_str()), Ok(None)) {
+            return Refusal::unavailable(&"the control plane is starting: its first keys are not stored yet");
+        }
+        Refusal::unauthorized()
     }
 
     /// Checks the admin key against this replica's own state, for the status and the metrics: they are needed most when
@@ -98,7 +118,7 @@ impl Operator {
         // The key may be newer than this state.
         match self.api.replica.read(Consistency::Linearizable, UNKNOWN_KEY_TIMEOUT).await {
             Ok(view) if is_admin(headers, &view)? => Ok(()),
-            Ok(_) => Err(Refusal::unauthorized()),
+            Ok(view) => Err(self.refuse_key(headers, &view)),
             Err(ReadError::NoLeader) => Err(Refusal::unknown_key()),
             Err(error) => Err(error.into()),
         }

@@ -9,6 +9,9 @@ use quilt_raft::{AdminError, Consistency, Replica};
 
 /// How long to wait for one replica to catch up before the next one gets its turn.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a replica that does not answer: it may have joined with a wrong address.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const ANSWER_INTERVAL: Duration = Duration::from_millis(20);
 /// For reading and changing the roster.
 const DEADLINE: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -55,6 +58,23 @@ async fn work(replica: &Replica) {
 async fn admit(replica: &Replica, roster: &Roster, entry: &Entry) -> Result<(), AdminError> {
     let (admin, id) = (replica.admin(), ReplicaId(entry.id));
     admin.add_learner(id, entry.address.clone()).await?;
+    wait_for_answer(replica, id).await?;
     admin.promote(id, CATCH_UP_TIMEOUT).await?;
     roster.set_standing(id, Standing::Member).await.map_err(|error| AdminError::Refused(error.to_string()))
+}
+
+async fn wait_for_answer(replica: &Replica, id: ReplicaId) -> Result<(), AdminError> {
+    let is_recent = |ms: u64| Duration::from_millis(ms) < ANSWER_TIMEOUT;
+    let answers =
+        || replica.status().members.iter().any(|one| one.id == id && one.last_heard_ms.is_some_and(is_recent));
+    let answered = async {
+        while !answers() {
+            tokio::time::sleep(ANSWER_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(ANSWER_TIMEOUT, answered).await.map_err(|_| {
+        AdminError::Timeout(format!(
+            "it does not answer; if its address is wrong, run quiltd operator raft remove {id}, and let it join again"
+        ))
+    })
 }

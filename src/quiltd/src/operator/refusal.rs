@@ -39,6 +39,11 @@ impl Refusal {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE", error.to_string(), RETRY)
     }
 
+    /// Not 503, by which clients know that nothing was applied.
+    fn may_be_applied(error: String) -> Self {
+        Self::new(StatusCode::GATEWAY_TIMEOUT, "TIMEOUT", error, "retrying is safe")
+    }
+
     pub(super) fn invalid(error: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "INVALID_REQUEST", error, hint)
     }
@@ -110,7 +115,10 @@ impl From<AdminError> for Refusal {
                 let hint = "retrying is safe; quiltd operator raft list-peers shows the progress";
                 Self::new(StatusCode::GATEWAY_TIMEOUT, "TIMEOUT", why, hint)
             }
-            AdminError::NotLeader { .. } | AdminError::Propose(_) | AdminError::Stopped => Self::unavailable(&text),
+            AdminError::Propose(ProposeError::Unknown | ProposeError::Stopped) | AdminError::Stopped => {
+                Self::may_be_applied(text)
+            }
+            AdminError::NotLeader { .. } | AdminError::Propose(_) => Self::unavailable(&text),
         }
     }
 }
@@ -135,9 +143,7 @@ impl From<RosterError> for Refusal {
                 let hint = "give its ID, not its name; quiltd cluster list shows both with the key of its tenant";
                 Self::new(StatusCode::NOT_FOUND, "NOT_FOUND", text, hint)
             }
-            RosterError::Propose(ProposeError::Unknown) => {
-                Self::new(StatusCode::GATEWAY_TIMEOUT, "TIMEOUT", text, "retrying is safe")
-            }
+            RosterError::Propose(ProposeError::Unknown | ProposeError::Stopped) => Self::may_be_applied(text),
             RosterError::Read(_) | RosterError::Propose(_) | RosterError::Deadline => Self::unavailable(&text),
             RosterError::Stored(_) => {
                 let hint = "root.key in this replica's data directory must be the one of this control plane";

@@ -9,6 +9,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use quilt_api::roster::PemPair;
 
+/// The first line of a new `server.env`.
+pub(crate) const ENVIRONMENT_HEADING: &str = "# Flags of quiltd server on this host, read by quiltd.service.\n";
+
 /// Paths of the files in a replica's data directory.
 pub(crate) struct ReplicaFiles {
     root: PathBuf,
@@ -43,6 +46,16 @@ impl ReplicaFiles {
     /// with.
     pub(crate) fn former_authorities(&self) -> PathBuf {
         self.root.join("tls/former-ca.sha256")
+    }
+
+    /// The names that the serving certificate has only because all replicas share them, one a line.
+    pub(crate) fn shared_names(&self) -> PathBuf {
+        self.root.join("tls/shared-names")
+    }
+
+    /// The flags of the replica as environment variables, for systemd.
+    pub(crate) fn environment(&self) -> PathBuf {
+        self.root.join("server.env")
     }
 
     /// Certificate and key of the API listener.
@@ -119,15 +132,20 @@ fn replace(
             file.write_all(chunk?.as_ref())?;
         }
         file.sync_all()?;
-        fs::rename(&new, path)?;
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        Ok(fs::File::open(parent.unwrap_or_else(|| Path::new(".")))?.sync_all()?)
+        Ok(rename(&new, path)?)
     };
     let result = write();
     if result.is_err() {
         let _ = fs::remove_file(&new);
     }
     result.with_context(|| format!("cannot write '{}'", path.display()))
+}
+
+/// Renames a file within its directory, durable when it returns.
+pub(crate) fn rename(from: &Path, to: &Path) -> std::io::Result<()> {
+    fs::rename(from, to)?;
+    let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty());
+    fs::File::open(parent.unwrap_or_else(|| Path::new(".")))?.sync_all()
 }
 
 pub(crate) fn write_pair((certificate, key): &(PathBuf, PathBuf), pair: &PemPair) -> anyhow::Result<()> {

@@ -13,6 +13,7 @@ use rustls_pki_types::{ServerName, UnixTime};
 
 use super::*;
 use crate::assemble::identity;
+use crate::assemble::names::Wanted;
 use crate::assemble::renewal::{self, Source};
 use crate::http::certificates;
 use crate::tls::files::{self, ReplicaFiles};
@@ -87,10 +88,12 @@ fn no_connection_is_refused_for_decades() {
             let is_stopped = host.id == ReplicaId(3) && (2_400..2_765).contains(&day);
             let seen = states.iter().rev().find(|(since, _)| since + host.late * DAY <= now);
             if let Some((_, seen)) = seen.filter(|_| !is_stopped) {
-                renewal::renew(&host.paths, host.id, 0, now, Some((seen, Source::Latest))).expect("renews");
+                renewal::renew(&host.paths, host.id, (0, &Wanted::default()), now, Some((seen, Source::Latest)))
+                    .expect("renews");
                 // An old state on this replica changes nothing.
                 let (_, first) = &states[0];
-                renewal::renew(&host.paths, host.id, 0, now, Some((first, Source::Local))).expect("renews");
+                renewal::renew(&host.paths, host.id, (0, &Wanted::default()), now, Some((first, Source::Local)))
+                    .expect("renews");
             }
         }
         known.insert(hosts[0].read(&hosts[0].paths.serving_ca()), now);
@@ -138,8 +141,14 @@ fn a_retired_authority_is_not_trusted() {
         [&first, &second, &retired].map(|known| accepts(&known.serving.certificate, &chain, "localhost", now).is_ok())
     };
     let follow = |state: &Authorities| {
-        assert!(renewal::renew(&paths, ReplicaId(1), 0, now, Some((state, Source::Latest))).expect("renews"));
-        assert!(!renewal::renew(&paths, ReplicaId(1), 0, now, Some((state, Source::Latest))).expect("is current"));
+        assert!(
+            renewal::renew(&paths, ReplicaId(1), (0, &Wanted::default()), now, Some((state, Source::Latest)))
+                .expect("renews")
+        );
+        assert!(
+            !renewal::renew(&paths, ReplicaId(1), (0, &Wanted::default()), now, Some((state, Source::Latest)))
+                .expect("is current")
+        );
     };
     assert_eq!(accepted(), [true, true, false]);
     follow(&second);

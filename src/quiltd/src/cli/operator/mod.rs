@@ -1,11 +1,15 @@
 //! `quiltd operator`: administration of the control plane itself, some of it on stopped replicas.
 
 mod audit;
+mod backup;
 mod certs;
 mod data;
+mod endpoint;
 mod limits;
+mod new_directory;
 mod raft;
 mod recover;
+mod restore;
 mod snapshot;
 mod token_keys;
 
@@ -29,6 +33,7 @@ enum Area {
     Recover(recover::Recover),
     Data(data::Data),
     Certs(certs::Certs),
+    Endpoint(endpoint::Endpoint),
     Audit(audit::Audit),
     Limits(limits::Limits),
     TokenKeys(token_keys::TokenKeys),
@@ -42,6 +47,7 @@ impl Operator {
             Area::Recover(command) => command.run(),
             Area::Data(command) => command.run(),
             Area::Certs(command) => command.run(),
+            Area::Endpoint(command) => command.run(),
             Area::Audit(command) => command.run(),
             Area::Limits(command) => command.run(),
             Area::TokenKeys(command) => command.run(),

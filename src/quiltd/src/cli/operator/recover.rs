@@ -5,17 +5,19 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Subcommand;
 use quilt_proto::ReplicaId;
-use quilt_raft::{EpochName, Findings};
+use quilt_raft::{EpochName, Findings, View};
 use quilt_storage::Home;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::assemble::identity;
+use crate::assemble::root_key::KeyFile;
+use crate::assemble::{identity, root_key};
 use crate::cli::client::Connection;
 use crate::cli::confirm::Confirm;
 use crate::cli::format::Output;
+use crate::cli::operator::backup::Backup;
 use crate::cli::operator::data;
-use crate::cli::operator::snapshot::{self, Replica};
+use crate::cli::operator::restore::{self, Target, text};
 use crate::exit::{Failure, Hinted};
 use crate::output;
 use crate::tls::files;
@@ -23,12 +25,11 @@ use crate::tls::files;
 /// Recover from the permanent loss of a majority of the replicas.
 ///
 /// Stop the surviving replicas and run collect on each; run plan with the files they wrote; run apply on the replica
-/// that the plan names. This also writes a backup, from which `quiltd operator snapshot restore` creates the other
-/// replicas. Start them and run verify. Writes that only lost replicas had are lost: if a majority can still be
-/// started, do that instead.
+/// that the plan names. Start it, run verify, and let new replicas join by token. Writes that only lost replicas had are
+/// lost: if a majority can still be started, do that instead.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  quiltd operator recover collect --data-dir /var/lib/quiltd > cp-1.json\n  quiltd operator recover plan cp-1.json cp-2.json > plan.json\n  quiltd operator recover apply plan.json --data-dir /var/lib/quiltd --id 1 --initial-cluster 1=10.0.0.1:7443\n  quiltd operator recover verify plan.json --ca ca.crt --token-file admin.key"
+    after_help = "Examples:\n  quiltd operator recover collect --data-dir /var/lib/quiltd > cp-1.json\n  quiltd operator recover plan cp-1.json cp-2.json > plan.json\n  quiltd operator recover apply plan.json --data-dir /var/lib/quiltd\n  quiltd operator recover verify plan.json --ca ca.crt --token-file admin.key"
 )]
 pub(crate) struct Recover {
     #[command(subcommand)]
@@ -55,13 +56,13 @@ enum Verb {
     /// Start a new epoch with the chosen survivor as its first replica. Refused if a majority of the old voters
     /// responds. Moves the old data aside, and asks for confirmation. Applying a plan again changes nothing.
     #[command(
-        after_help = "Examples:\n  quiltd operator recover apply plan.json --id 1 --initial-cluster 1=10.0.0.1:7443\n  quiltd operator recover apply plan.json --yes -o jsonpath={.epoch} --id 1 \\\n    --initial-cluster 1=10.0.0.1:7443,2=10.0.0.2:7443,3=10.0.0.3:7443"
+        after_help = "Examples:\n  quiltd operator recover apply plan.json\n  quiltd operator recover apply plan.json --yes -o jsonpath={.epoch} --id 1 \\\n    --initial-cluster 1=10.0.0.1:7443,2=10.0.0.2:7443,3=10.0.0.3:7443"
     )]
     Apply {
         /// File with the plan.
         plan: PathBuf,
         #[command(flatten)]
-        replica: Replica,
+        replica: Target,
         #[command(flatten)]
         confirm: Confirm,
         #[command(flatten)]
@@ -188,20 +189,23 @@ fn explain(plan: &Plan) {
     });
 }
 
-fn apply(plan: &Plan, replica: &Replica, confirm: Confirm) -> anyhow::Result<Value> {
-    if replica.id != plan.replica {
-        return Err(Failure::Refused(format!("the plan is for replica {}, not {}", plan.replica, replica.id)))
+fn apply(plan: &Plan, replica: &Target, confirm: Confirm) -> anyhow::Result<Value> {
+    let dir = &replica.data_dir;
+    let id = replica.id.map_or_else(|| data::identity(dir).map(|identity| identity.replica), Ok)?;
+    if id != plan.replica {
+        return Err(Failure::Refused(format!("the plan is for replica {}, not {id}", plan.replica)))
             .hint("run apply on the host of that replica");
     }
-    let dir = &replica.data_dir;
+    let id = replica.existing_id(&plan.cluster)?;
+    root_key::check_identity(dir)?;
     let home = open(dir)?;
     let found = quilt_raft::examine(&home)?;
     let backup = dir.join(format!("recover-{}-{}.quilt", plan.of_epoch, plan.last_index));
     if found.epoch > plan.of_epoch && backup.exists() {
         let epoch = EpochName::of(found.epoch, &quilt_storage::inspect_backup(&backup)?);
         return Ok(serde_json::json!({
-            "data_dir": dir, "replica": replica.id, "epoch": epoch.to_string(), "revision": found.revision,
-            "backup": backup, "applied_before": true,
+            "data_dir": dir, "replica": id, "epoch": epoch.to_string(), "revision": found.revision,
+            "backup": backup, "applied_before": true, "voters": found.voters.len(),
         }));
     }
     let same = found.cluster == plan.cluster
@@ -210,30 +214,40 @@ fn apply(plan: &Plan, replica: &Replica, confirm: Confirm) -> anyhow::Result<Val
         return Err(Failure::Refused(format!("the data in '{}' has changed since the plan was made", dir.display())))
             .hint("stop the replica, run collect again and make a new plan");
     }
+    let key = KeyFile::of(dir)?;
+    key.check(&View::offline(home.state.clone())?, dir)?;
+    let own = found.members.get(&id.0).cloned().or_else(|| replica.initial_cluster.first().map(|_| String::new()));
+    let own = own.context("the survivor is no member").hint("name it with --initial-cluster N=HOST:PORT")?;
+    let voters = replica.voters(id, own)?;
     refuse_if_quorum_responds(plan, dir)?;
     explain(plan);
     confirm.ask(&format!("start a new epoch with replica {}, losing writes that only others had?", plan.replica))?;
     let applied = quilt_raft::replay(&home)?;
     let snapshot = home.snapshots.newest().context("the state is empty: there is nothing to recover")?;
-    write(&backup, snapshot)?;
+    let is_key_checked = key.check(&View::offline(home.state.clone())?, dir)?;
+    let (_, chunks) = quilt_storage::backup(snapshot, is_key_checked.then(|| key.fingerprint()));
+    files::write_chunks(&backup, chunks.map(|chunk| chunk.map_err(anyhow::Error::from)))?;
     drop(home);
     output::note(&format!("applied the last {applied} entries of the log"));
-    let manifest = quilt_storage::inspect_backup(&backup)?;
-    snapshot::restore(&backup, replica, EpochName::of(snapshot::wall_us(), &manifest))
+    let backup = Backup::open(&backup)?;
+    let (contents, epoch) = (backup.contents(&key, None)?, EpochName::of(restore::wall_us(), &backup.manifest));
+    restore::Plan { backup: &backup, contents: &contents, key: &key, data_dir: dir, id, voters, epoch }.apply()
 }
 
 fn print_result(result: &Value) {
-    let text = |name: &str| result[name].as_str().map_or_else(|| result[name].to_string(), str::to_owned);
+    let [dir, epoch, backup] = ["data_dir", "epoch", "backup"].map(|name| text(result, name));
     if result["applied_before"].as_bool() == Some(true) {
-        output::line(&format!("already applied: '{}' is in epoch {}", text("data_dir"), text("epoch")));
+        output::line(&format!("already applied: '{dir}' is in epoch {epoch}"));
     } else {
-        snapshot::print_result(result);
+        restore::print_result(result);
     }
-    output::line(&format!(
-        "start this replica; create the others with quiltd operator snapshot restore from '{}' and --epoch {}",
-        text("backup"),
-        text("epoch")
-    ));
+    output::line(&if result["voters"] == 1 {
+        "start this replica, and let the others join with empty directories: quiltd token create".to_owned()
+    } else {
+        format!(
+            "start this replica; create the others with quiltd operator snapshot restore from '{backup}' and --epoch {epoch}"
+        )
+    });
 }
 
 /// With a live quorum nothing is lost, and applying the plan would create a second control plane beside it.
@@ -258,11 +272,6 @@ fn refuse_if_quorum_responds(plan: &Plan, dir: &std::path::Path) -> anyhow::Resu
     Ok(())
 }
 
-fn write(backup: &std::path::Path, snapshot: std::sync::Arc<quilt_storage::Snapshot>) -> anyhow::Result<()> {
-    let (_, chunks) = quilt_storage::backup(snapshot);
-    files::write_chunks(backup, chunks.map(|chunk| chunk.map_err(anyhow::Error::from)))
-}
-
 fn verify(plan: &Plan, connection: &Connection) -> anyhow::Result<()> {
     let status = connection.request(&reqwest::Method::GET, "/api/admin/status", None)?;
     let epoch = status["epoch"].as_u64().unwrap_or(0);
@@ -280,7 +289,7 @@ fn verify(plan: &Plan, connection: &Connection) -> anyhow::Result<()> {
         text("revision"),
         text("failures_tolerated")
     ));
-    output::line("replicas of the old epoch cannot connect until you restore them from the backup");
+    output::line("replicas of the old epoch cannot connect: let their hosts join with empty directories");
     Ok(())
 }
 
