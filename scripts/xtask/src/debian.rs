@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::cache;
 
@@ -20,17 +20,22 @@ pub(crate) fn directory(package: &str) -> Result<PathBuf> {
 pub(crate) fn fetch(package: &str) -> Result<PathBuf> {
     let _lock = cache::lock(package)?;
     let root = directory(package)?;
-    download(package, root.parent().context("a directory in the cache")?)?;
+    eprintln!("Downloading {package} from Debian {RELEASE}: about half a minute, only once");
+    unpack(&["download", package], root.parent().context("a directory in the cache")?)?;
     Ok(root)
 }
 
-/// Uses apt with its own package lists.
-fn download(package: &str, dir: &Path) -> Result<()> {
+/// Empties `dir`, and unpacks packages with all that they depend on into `dir/root`. Their scripts are not run.
+pub(crate) fn fetch_system(packages: &[&str], dir: &Path) -> Result<()> {
+    unpack(&[&["install", "--download-only", "--no-install-recommends"], packages].concat(), dir)
+}
+
+/// Unpacks what a command of apt downloads. Uses apt with its own package lists.
+fn unpack(download: &[&str], dir: &Path) -> Result<()> {
     const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
     if !Path::new(KEYRING).exists() {
-        bail!("cannot verify Debian's {package} without its keys, {KEYRING}: install debian-archive-keyring");
+        bail!("cannot verify Debian's packages without its keys, {KEYRING}: install debian-archive-keyring");
     }
-    eprintln!("Downloading {package} from Debian {RELEASE}: about half a minute, only once");
     let _ = std::fs::remove_dir_all(dir);
     for name in ["lists/partial", "archives/partial", "root"] {
         std::fs::create_dir_all(dir.join(name)).with_context(|| format!("cannot create {}", dir.display()))?;
@@ -56,24 +61,26 @@ fn download(package: &str, dir: &Path) -> Result<()> {
     ];
     let apt = |arguments: &[&str]| -> Result<()> {
         let mut command = Command::new("apt-get");
-        command.current_dir(dir).arg("-qq");
+        command.current_dir(dir.join("archives")).arg("-qq");
         for option in &options {
             command.arg("-o").arg(option);
         }
         run(command.args(arguments))
     };
     apt(&["update"])?;
-    apt(&["download", package])?;
-    let archive = std::fs::read_dir(dir)
+    apt(download)?;
+    let archives: Vec<PathBuf> = std::fs::read_dir(dir.join("archives"))
         .with_context(|| format!("cannot read {}", dir.display()))?
         .filter_map(|entry| Some(entry.ok()?.path()))
-        .find(|path| path.extension().is_some_and(|ending| ending == "deb"))
-        .context("apt-get downloaded nothing")?;
-    run(Command::new("dpkg").arg("-x").arg(&archive).arg(dir.join("root")))?;
+        .filter(|path| path.extension().is_some_and(|ending| ending == "deb"))
+        .collect();
+    ensure!(!archives.is_empty(), "apt-get downloaded nothing");
+    for archive in archives {
+        run(Command::new("dpkg").arg("-x").arg(archive).arg(dir.join("root")))?;
+    }
     for name in ["lists", "archives"] {
         let _ = std::fs::remove_dir_all(dir.join(name));
     }
-    let _ = std::fs::remove_file(archive);
     Ok(())
 }
 
@@ -82,7 +89,8 @@ fn user() -> String {
     output.map_or_else(|_| "root".to_owned(), |output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-fn run(command: &mut Command) -> Result<()> {
+/// Runs a command, and shows its messages only if it fails.
+pub(crate) fn run(command: &mut Command) -> Result<()> {
     let name = command.get_program().to_string_lossy().into_owned();
     // Captured, because standard output is only for the path that `cargo xtask kubectl` prints.
     let output = command.output().with_context(|| format!("cannot run {name}"))?;

@@ -1,12 +1,76 @@
-//! Installs the programs of the test hosts.
+//! Makes the file system of the test hosts in the cache: a small Debian with containerd and nginx, and the node programs
+//! of Kubernetes from conda-forge. It needs no root, and nothing is installed on the system.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
-/// The variable with their directory.
+use crate::cache;
+use crate::debian::{self, run};
+
+/// The environment variable with the root of that file system.
 pub(crate) const VARIABLE: &str = "QUILTD_NODE_PROGRAMS";
 
+/// Their versions are those of [`debian::RELEASE`], whose archive keeps only the latest fix of each.
+const DEBIAN: &str = "base-files bash busybox-static containerd containernetworking-plugins coreutils curl dash \
+    findutils grep iproute2 libc-bin libstdc++6 mount nftables nginx openssl procps runc sed tar util-linux";
+
+const CONDA: [&str; 3] = ["kubernetes-node==1.34.3", "kubernetes-client==1.34.3", "coredns==1.8.4"];
+
+/// What the hosts get of the packages in [`CONDA`].
+const CONDA_PROGRAMS: [&str; 5] = ["kubelet", "kube-proxy", "kubeadm", "kubectl", "coredns"];
+
+/// The conda project's library, for machines without micromamba.
+const RATTLER: &str = "py-rattler==0.28.0";
+
+const RATTLER_SCRIPT: &str = r#"
+import asyncio, pathlib, sys, rattler
+
+async def install(work, packages):
+    gateway, machine = rattler.Gateway(cache_dir=work / "lists"), rattler.VirtualPackage.detect()
+    records = await rattler.solve(["conda-forge"], packages, gateway=gateway, virtual_packages=machine)
+    await rattler.install(records, work / "prefix", cache_dir=work / "packages", show_progress=False)
+
+asyncio.run(install(pathlib.Path(sys.argv[1]), sys.argv[2:]))
+"#;
+
+/// Returns the root of the file system.
 pub(crate) fn ensure() -> Result<PathBuf> {
-    Ok(crate::cache::dir()?.join("nodes"))
+    let dir = std::path::absolute(cache::dir()?)?.join("nodes");
+    let (root, installed) = (dir.join("root"), dir.join("installed"));
+    let wanted = format!("{} {DEBIAN} {CONDA:?} {CONDA_PROGRAMS:?}", debian::RELEASE);
+    let _lock = cache::lock("nodes")?;
+    if std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {
+        return Ok(root);
+    }
+    eprintln!("   Installing the programs of test hosts into {}: about a minute, only once", dir.display());
+    debian::fetch_system(&DEBIAN.split_whitespace().collect::<Vec<_>>(), &dir)?;
+    let work = dir.join("conda");
+    install_conda_packages(&work).with_context(|| format!("cannot get {} from conda-forge", CONDA.join(", ")))?;
+    for name in ["mnt", "usr/local/bin"] {
+        std::fs::create_dir_all(root.join(name)).with_context(|| format!("cannot create {name} in the hosts"))?;
+    }
+    for name in CONDA_PROGRAMS {
+        std::fs::copy(work.join("prefix/bin").join(name), root.join("usr/local/bin").join(name))
+            .with_context(|| format!("cannot copy {name} from its package"))?;
+    }
+    std::fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))?;
+    std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
+    Ok(root)
+}
+
+/// Installs the packages into `work/prefix`, and keeps all downloads in `work`.
+fn install_conda_packages(work: &Path) -> Result<()> {
+    if run(Command::new("micromamba").arg("--version")).is_ok() {
+        let mut micromamba = Command::new("micromamba");
+        micromamba.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]);
+        micromamba.arg("--root-prefix").arg(work.join("mamba")).arg("--prefix").arg(work.join("prefix"));
+        return run(micromamba.args(CONDA));
+    }
+    run(Command::new("python3").args(["-m", "venv"]).arg(work.join("python")))
+        .context("install micromamba, or the package python3-venv")?;
+    let python = work.join("python/bin/python");
+    run(Command::new(&python).args(["-m", "pip", "install", "--quiet", "--only-binary", ":all:", RATTLER]))?;
+    run(Command::new(&python).args(["-c", RATTLER_SCRIPT]).arg(work).args(CONDA))
 }
