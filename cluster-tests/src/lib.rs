@@ -14,6 +14,7 @@ pub mod client;
 pub mod cluster;
 pub mod fault;
 pub mod history;
+pub mod hosts;
 pub mod kubectl;
 pub mod loopback;
 pub mod mutants;

@@ -1,0 +1,162 @@
+//! Hosts in namespaces, on which containerd, kubelets and replicas run as on machines of their own. They need root.
+//!
+//! Commands run on the administrator's host, 10.0.0.254, and reach `host-1` at 10.0.0.1, `host-2` at 10.0.0.2 and so on
+//! with `ssh` and `scp`. Every host has the programs that `cargo xtask nodes` installs, the `quiltd` under test, and a
+//! `systemctl`. So the pages of the manual run here as they are written.
+//!
+//! The hosts have their own network, processes and cgroups. Their files are in memory, and the sysctls of the machine are
+//! read-only. All of it ends with the test, also if that is killed. The scripts in `cluster-tests/src/hosts/bin` do the
+//! work, and say how.
+
+use std::env::var_os;
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read, Seek};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use crate::binary;
+use crate::pages::{self, Page};
+
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/hosts/bin");
+
+/// The time after which a script is ended, with exit code 124. Far above what any needs.
+const SCRIPT_SECONDS: &str = "240";
+
+/// Makes a script fail with its first failing command, and gives it the variables of the pages.
+const PRELUDE: &str = r#"set -aEeuo pipefail; trap 'echo "failed: $BASH_COMMAND" >&2' ERR; . /run/variables"#;
+
+/// Prints the end of the log of each service and container.
+const LOGS: &str = r#"for host in /run/hosts/*; do
+    ssh -n "${host##*/}" 'shopt -s nullglob; for log in /var/log/*.log /var/log/pods/*/*/*.log; do
+        echo "── $HOSTNAME:$log"; tail -n '"$lines"' "$log" | cut -c -500; done'
+done"#;
+
+#[derive(Debug)]
+pub struct Hosts {
+    /// Ends the hosts when its standard input is closed.
+    supervisor: Child,
+    /// The first process of the administrator's host, inside which the others run.
+    pid: u32,
+}
+
+impl Hosts {
+    /// Boots the administrator's host and `count` others, and serves the images `nginx:1.21` and `coredns/coredns`.
+    pub async fn start(count: u8) -> Result<Self> {
+        let root = check_machine()?;
+        let errors = tempfile::tempfile()?;
+        let supervisor = Command::new("bash")
+            .arg(Path::new(SCRIPTS).join("boot-host"))
+            .arg("admin")
+            .args([root, binary::quiltd()?.canonicalize()?])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(errors.try_clone()?)
+            // A signal to the test's process group must not keep it from cleaning up.
+            .process_group(0)
+            .spawn()?;
+        let mut hosts = Self { supervisor, pid: 0 };
+        let mut line = String::new();
+        BufReader::new(hosts.supervisor.stdout.take().context("standard output is piped")?).read_line(&mut line)?;
+        hosts.pid = line.trim().parse().ok().with_context(|| {
+            let errors = read(errors).unwrap_or_default();
+            format!("a test host does not boot. It needs namespaces, overlayfs and writable cgroups:\n{errors}")
+        })?;
+        std::fs::write(format!("/proc/{}/root/run/variables", hosts.pid), "")?;
+        hosts.run(&format!("add-hosts {count}; serve-images")).await?;
+        Ok(hosts)
+    }
+
+    /// The ID of the process that all others descend from.
+    #[must_use]
+    pub fn pid(&self) -> u32 {
+        self.pid
+    }
+
+    /// Runs a script on the administrator's host, and returns its standard output.
+    pub async fn run(&self, script: &str) -> Result<String> {
+        // Files, since a process in the background would keep a pipe open.
+        let (output, errors) = (tempfile::tempfile()?, tempfile::tempfile()?);
+        let status = tokio::process::Command::new("bash")
+            .arg(Path::new(SCRIPTS).join("enter-host"))
+            .arg(self.pid.to_string())
+            .args(["timeout", "--foreground", SCRIPT_SECONDS, "bash", "-c", &format!("{PRELUDE}\n{script}")])
+            .stdin(Stdio::null())
+            .stdout(output.try_clone()?)
+            .stderr(errors.try_clone()?)
+            .status()
+            .await?;
+        let output = read(output)?;
+        ensure!(status.success(), "{status}\n{script}\n── output:\n{output}{}", read(errors)?);
+        Ok(output)
+    }
+
+    /// Runs a script on `host-N`.
+    pub async fn run_on(&self, n: u8, script: &str) -> Result<String> {
+        self.run(&format!("ssh -n root@10.0.0.{n} 'set -e; {}'", script.replace('\'', r"'\''"))).await
+    }
+
+    /// Runs a script that prints JSON.
+    pub async fn json(&self, script: &str) -> Result<Value> {
+        serde_json::from_str(&self.run(script).await?).with_context(|| format!("{script} prints no JSON"))
+    }
+
+    /// Runs the commands of a page unchanged. Later scripts have its variables.
+    pub async fn follow(&self, page: &Page) -> Result<()> {
+        for block in &page.blocks {
+            let place = format!("{}:{}", page.name, block.line);
+            let script = format!("exec 2>&1\n{}{{ export -p; umask -p; }} > /run/variables", block.text);
+            let printed = self.run(&script).await.with_context(|| place.clone())?;
+            if let Some(shown) = &block.output {
+                ensure!(pages::matches_output(shown, &printed), "{place} shows:\n{shown}── but printed:\n{printed}");
+            }
+        }
+        Ok(())
+    }
+
+    /// The last lines of each log on the hosts, for the message of a failure.
+    pub async fn logs(&self, lines: u32) -> String {
+        self.run(&format!("lines={lines}; {LOGS}")).await.unwrap_or_else(|error| format!("{error:#}"))
+    }
+}
+
+impl Drop for Hosts {
+    fn drop(&mut self) {
+        // This closes its standard input first.
+        let _ended = self.supervisor.wait();
+    }
+}
+
+/// Returns the file system of the hosts, or says what this machine lacks.
+fn check_machine() -> Result<PathBuf> {
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "this test runs containers in namespaces of its own, which needs root: run it as root, or in a virtual machine"
+    );
+    let root =
+        var_os("QUILTD_NODE_PROGRAMS").map(PathBuf::from).filter(|root| root.join("usr/bin/containerd").exists());
+    let root = root.context(
+        "this test needs containerd and a kubelet: set QUILTD_NODE_PROGRAMS to what `cargo xtask nodes` prints",
+    )?;
+    // With cgroup v2, the root has to hand these down.
+    if let Ok(enabled) = std::fs::read_to_string("/sys/fs/cgroup/cgroup.subtree_control") {
+        let lacks = |name: &&str| !enabled.split_whitespace().any(|enabled| enabled == *name);
+        let missing: Vec<&str> = ["cpu", "cpuset", "memory", "pids"].into_iter().filter(lacks).collect();
+        ensure!(
+            missing.is_empty(),
+            "a kubelet needs more cgroup controllers: run `echo +{} > /sys/fs/cgroup/cgroup.subtree_control`",
+            missing.join(" +")
+        );
+    }
+    Ok(root.canonicalize()?)
+}
+
+fn read(mut file: File) -> Result<String> {
+    let mut bytes = Vec::new();
+    file.rewind()?;
+    file.read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
