@@ -70,6 +70,7 @@ impl Cli {
     fn environment(&self, command: &mut Command) {
         command.stdin(Stdio::null());
         command.env("QUILTD_ADDRESS", &self.address).env("QUILTD_CA", &self.ca).env("QUILTD_TOKEN_FILE", &self.key);
+        command.env("QUILTD_STATE_DIR", Path::new(&self.ca).with_file_name("client-state"));
     }
 
     async fn output(&self, mut command: Command) -> Result<Output> {
