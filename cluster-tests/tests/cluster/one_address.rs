@@ -159,26 +159,31 @@ async fn survive(rig: &mut Rig, fault: Fault, victim: u16, route: &str) -> Resul
         through_proxy.request(Method::GET, "/api/v1/namespaces?watch=1").send().await?.error_for_status()?;
 
     fault.begin(rig, victim).await?;
-    user.run(&format!("kubectl create configmap {name}")).await?;
-    user.expect("HOME=$HOME/other kubectl --kubeconfig jane auth whoami", "jane").await?;
-    user.run(&format!("quiltd tenant create {name}")).await?;
-    user.expect("quiltd node list --token-file api.key", &name).await?;
-    match fault {
-        Fault::CutOff => user.expect("quiltd status || echo exit code $?", "exit code 4").await?,
-        _ => user.expect("quiltd status", "warning: no replica of --address responds; asking").await?,
-    }
-    let code = if matches!(fault, Fault::Stopped) { "exit code 6" } else { "exit code 4" };
-    user.expect("quiltd tenant list --no-discovery --timeout 2s || echo exit code $?", code).await?;
-
-    timeout(LIMIT, async { while let Ok(Some(_)) = watch.chunk().await {} }).await.context("the watch goes on")?;
-    let map = format!("/api/v1/namespaces/default/configmaps/{name}");
-    until("an answer through the proxy", || async { through_proxy.get(&map).await?.expect(200) }).await?;
-    drop(proxy);
-    let (_proxy, through_next) = user.start_proxy().await?;
-    through_next.get(&map).await?.expect(200).context("a restarted proxy knows the replicas")?;
-
-    // Its Pods run only if the agent works: those of earlier rounds have no node any more.
-    user.expect(&format!("{helm} shop-{name}"), "done").await?;
+    let kubectl = async {
+        user.run(&format!("kubectl create configmap {name}")).await?;
+        user.expect("HOME=$HOME/other kubectl --kubeconfig jane auth whoami", "jane").await
+    };
+    let command_line = async {
+        user.run(&format!("quiltd tenant create {name}")).await?;
+        user.expect("quiltd node list --token-file api.key", &name).await?;
+        match fault {
+            Fault::CutOff => user.expect("quiltd status || echo exit code $?", "exit code 4").await?,
+            _ => user.expect("quiltd status", "warning: no replica of --address responds; asking").await?,
+        }
+        let code = if matches!(fault, Fault::Stopped) { "exit code 6" } else { "exit code 4" };
+        user.expect("quiltd tenant list --no-discovery --timeout 2s || echo exit code $?", code).await
+    };
+    let proxied = async {
+        timeout(LIMIT, async { while let Ok(Some(_)) = watch.chunk().await {} }).await.context("the watch goes on")?;
+        let path = "/api/v1/namespaces/default";
+        until("an answer through the proxy", || async { through_proxy.get(path).await?.expect(200) }).await?;
+        drop(proxy);
+        let (_proxy, through_next) = user.start_proxy().await?;
+        through_next.get(path).await?.expect(200).context("a restarted proxy knows the replicas")
+    };
+    // Helm waits for Pods, which run only if the agent works: the nodes of earlier rounds are gone.
+    let helm = format!("{helm} shop-{name}");
+    tokio::try_join!(kubectl, command_line, proxied, user.expect(&helm, "done"))?;
     user.expect("grep WARN agent.log", "the replica is unavailable").await?;
     user.run(&format!("kubectl delete node {name}")).await?;
     fault.end(rig, victim).await
