@@ -1,5 +1,6 @@
 //! The main job with real containers: upstream's kubelet, kube-proxy and CoreDNS serve nginx while replicas fail. The
 //! manual sets it all up: replicas on hosts 1 to 3, kubelets on 4 and 5, and an agent on 6.
+#![expect(clippy::print_stdout, reason = "a run shows its progress, and the logs if it fails")]
 
 use std::collections::BTreeSet;
 use std::path::Path;
