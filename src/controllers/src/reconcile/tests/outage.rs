@@ -121,7 +121,7 @@ fn a_requested_run_trusts_reports() {
     world.urgency = Urgency::Now;
     for name in &names[1..] {
         world.change(&World::key("", "nodes", "", name), |node| {
-            node["status"]["conditions"][0]["status"] = json!("False")
+            node["status"]["conditions"][0]["status"] = json!("False");
         });
     }
     world.settle();
