@@ -70,6 +70,7 @@ page_tests! {
     operate_chaos: "docs/operate/chaos.md",
     operate_failover: "docs/operate/failover.md",
     operate_logins: "docs/operate/logins.md",
+    operate_one_address: "docs/operate/one-address.md",
     operate_recovery: "docs/operate/recovery.md",
     operate_removal: "docs/operate/removal.md",
     operate_replicas: "docs/operate/replicas.md",
