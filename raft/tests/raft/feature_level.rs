@@ -73,7 +73,11 @@ async fn the_level_is_raised_with_the_last_upgrade() {
         until_raised(&cluster, id).await;
         assert!(cluster.get(id).is_active(Feature::LevelInData));
         assert_eq!(cluster.get(id).status().feature_level.held_back_by, []);
-        assert!(identity(&cluster, id).contains("\nfeature_level = 1\n"), "{}", identity(&cluster, id));
+        assert!(
+            identity(&cluster, id).contains(&format!("\nfeature_level = {FEATURE_LEVEL_SUPPORTED}\n")),
+            "{}",
+            identity(&cluster, id)
+        );
     }
     cluster.same_state().await;
     cluster.stop().await;
@@ -113,7 +117,11 @@ async fn a_replica_that_supports_less_is_kept_out() {
     let (older, address) = cluster.add_supporting(FIRST).await;
     let refused = |done: Result<(), AdminError>| {
         let Err(AdminError::Refused(why)) = &done else { panic!("{done:?}") };
-        assert!(why.contains("replica 2 supports feature level 0") && why.contains("at level 1"), "{why}");
+        assert!(
+            why.contains("replica 2 supports feature level 0")
+                && why.contains(&format!("at level {FEATURE_LEVEL_SUPPORTED}")),
+            "{why}"
+        );
     };
     refused(admin.add_learner(ReplicaId(older), address.clone()).await);
     assert_eq!(cluster.get(1).status().members.len(), 1);
@@ -130,13 +138,21 @@ async fn a_replica_that_supports_less_is_kept_out() {
     cluster.until(1, |status| status.members.iter().all(|member| member.feature_level != Some(FIRST))).await;
     admin.promote(ReplicaId(older), DEADLINE).await.expect("it supports the level");
     until_raised(&cluster, older).await;
-    assert!(identity(&cluster, older).contains("\nfeature_level = 1\n"), "{}", identity(&cluster, older));
+    assert!(
+        identity(&cluster, older).contains(&format!("\nfeature_level = {FEATURE_LEVEL_SUPPORTED}\n")),
+        "{}",
+        identity(&cluster, older)
+    );
 
     cluster.shut_down(older).await;
     cluster.install(older, FIRST);
     let refused = cluster.try_restart(older).await;
     let Err(OpenError::Unsupported(why)) = &refused else { panic!("{refused:?}") };
-    assert!(why.to_string().contains("at feature level 1") && why.to_string().contains("start quiltd"), "{why}");
+    assert!(
+        why.to_string().contains(&format!("at feature level {FEATURE_LEVEL_SUPPORTED}"))
+            && why.to_string().contains("start quiltd"),
+        "{why}"
+    );
     drop(admin);
     cluster.stop().await;
 }
