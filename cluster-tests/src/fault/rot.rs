@@ -2,9 +2,12 @@
 //! this before it serves them: it refuses to start, or stops, or serves only correct data. The next start repairs its
 //! state and its log if the others are a majority and know what it had acknowledged. Otherwise an operator continues
 //! with [an intact replica](super::quorum).
+//!
+//! Nothing repairs a state that is damaged on all replicas. So there the bytes change back when the fault ends, and the
+//! replicas that have detected the damage are repaired from one that has not.
 
 use std::fmt::{self, Display, Formatter};
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -77,6 +80,23 @@ pub struct Rot {
     beyond_repair: bool,
     witness: Witness,
     changed: Vec<String>,
+    /// The bytes that change back at the end.
+    temporary: Vec<Byte>,
+}
+
+#[derive(Debug)]
+struct Byte {
+    /// Open, since a replica may move or delete it.
+    file: File,
+    at: u64,
+}
+
+impl Byte {
+    fn flip(&self) -> Result<()> {
+        let mut byte = [0];
+        self.file.read_exact_at(&mut byte, self.at)?;
+        Ok(self.file.write_all_at(&[byte[0] ^ 0x10], self.at)?)
+    }
 }
 
 impl Rot {
@@ -108,12 +128,15 @@ impl Rot {
             start(rig, &ids)?;
             serving(rig, &rig.running()).await?;
         }
-        let (mut changed, mut ends_lost) = (Vec::new(), Vec::new());
+        let (mut changed, mut ends_lost, mut temporary) = (Vec::new(), Vec::new(), Vec::new());
         for (place, id) in ids.iter().enumerate() {
             let files = files.of(place);
             for path in chosen(&rig.instance(*id)?.data().join(files.place()), files)? {
                 match flip(&path, random) {
-                    Ok(what) => changed.push(format!("replica {id}: {what}")),
+                    Ok((byte, what)) => {
+                        changed.push(format!("replica {id}: {what}"));
+                        temporary.extend((target == Target::All && files == Files::State).then_some(byte));
+                    }
                     // A running replica compacts its files and deletes the old ones.
                     Err(error) => ensure!(when == When::Running && !path.exists(), "{error:#}"),
                 }
@@ -127,7 +150,7 @@ impl Rot {
             start(rig, &ids)?;
         }
         let beyond_repair = rig.ids().len() - ends_lost.len() < majority;
-        Ok(Self { ids, ends_lost, beyond_repair, witness, changed })
+        Ok(Self { ids, ends_lost, beyond_repair, witness, changed, temporary })
     }
 
     pub(super) fn is_about(&self, id: u16) -> bool {
@@ -135,6 +158,7 @@ impl Rot {
     }
 
     pub(super) async fn end(self, rig: &mut Rig) -> Result<Proof> {
+        self.temporary.iter().try_for_each(Byte::flip)?;
         let mut proof = changed(&self.changed);
         if self.beyond_repair {
             let damaged: Vec<u16> = self.ends_lost.iter().map(|(id, _)| *id).collect();
@@ -268,15 +292,14 @@ fn collect(directory: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
 }
 
 /// Changes a byte in the middle of a file, where its rows are.
-fn flip(path: &Path, random: &mut Random) -> Result<String> {
+fn flip(path: &Path, random: &mut Random) -> Result<(Byte, String)> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let length = file.metadata()?.len();
     let at = random.within(length / 10..(length / 2).max(length / 10 + 1));
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, at)?;
-    file.write_all_at(&[byte[0] ^ 0x10], at)?;
+    let byte = Byte { file, at };
+    byte.flip()?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    Ok(format!("byte {at} of {length} of {name}"))
+    Ok((byte, format!("byte {at} of {length} of {name}")))
 }
 
 #[cfg(test)]

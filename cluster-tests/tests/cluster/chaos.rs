@@ -66,11 +66,11 @@ async fn only_a_void_run_is_repeated() -> Result<()> {
 }
 
 /// The scenario of a test has the name of the test.
-async fn pass(test: &str, seed: u64) -> Result<()> {
+async fn pass(test: &str) -> Result<()> {
     let name = test.replace('_', "-");
     let scenario = named(&name).with_context(|| format!("no scenario is called {name}"))?;
     let mut summaries = String::new();
-    let outcome = repeat_if_void(seed, async |seed| {
+    let outcome = repeat_if_void(SEED, async |seed| {
         let (report, directory) = run_once(scenario, &setting()?, seed).await?;
         let text = summary(&report, &format!("./scripts/chaos --scenario {name} --seed {seed} --rate 80"));
         if report.outcome != Outcome::Pass {
@@ -255,14 +255,13 @@ async fn processes_without_the_shim_are_void() -> Result<()> {
     Ok(())
 }
 
-/// Makes a test of each scenario, with [`SEED`] or the given one.
+/// Makes a test of each scenario.
 macro_rules! scenario_tests {
-    ($($test:ident $(= $seed:literal)?,)*) => {
+    ($($test:ident,)*) => {
         mod scenario {
             $(#[tokio::test(flavor = "multi_thread")]
             async fn $test() -> anyhow::Result<()> {
-                let seeds = [$($seed,)? super::SEED];
-                super::pass(stringify!($test), seeds[0]).await
+                super::pass(stringify!($test)).await
             })*
         }
     };
@@ -278,9 +277,7 @@ scenario_tests! {
     clients_corrupt,
     sync_fails_on_leader, sync_fails_on_follower, disk_full, disk_slow_leader, disk_stalls_leader, disk_sick_leader,
     clock_jumps, clock_drifts, clock_frozen,
-    rot_in_state, rot_in_log, rot_in_logs, rot_in_logs_of_two, rot_in_states,
+    rot_in_state, rot_in_log, rot_in_logs, rot_in_logs_of_two, rot_in_states, rot_everywhere,
     members_transfer, members_replaced, members_grow, members_demoted, members_abandoned, absence, backups,
     pause_and_kill, cut_and_jump, slow_and_power_cut, rolling_under_loss,
-    // With seed 1 no copy of the state is left intact, which makes the run void.
-    rot_everywhere = 2,
 }
