@@ -89,10 +89,22 @@ pub enum Feature {
     SharedNames,
     /// The state names its root key by a fingerprint. Earlier releases would start with any key.
     RootKeyFingerprint,
+    /// Tenants have budgets. Earlier releases would write beyond them, and drop them from a tenant's record.
+    TenantBudgets,
+    /// Controllers and scheduler leave out the clusters of disabled tenants. Those of earlier releases would go on.
+    PausedClusters,
+    /// The Pod Security labels of namespaces apply. Earlier releases would admit every Pod.
+    PodSecurity,
+    /// What a credential creates expires and is revoked with it. Earlier releases would keep accepting it.
+    BoundCredentials,
+    /// Agents cannot set restricted labels, or change those of an owner. Earlier releases would let them.
+    NodeLabelRestriction,
+    /// A claim with `ReadWriteOncePod` has one Pod. Schedulers of earlier releases would place a second one.
+    SinglePodClaims,
 }
 
 impl Feature {
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 35] = [
         Self::LevelInData,
         Self::CustomResources,
         Self::PressureTaints,
@@ -122,6 +134,12 @@ impl Feature {
         Self::ClusterInfo,
         Self::SharedNames,
         Self::RootKeyFingerprint,
+        Self::TenantBudgets,
+        Self::PausedClusters,
+        Self::PodSecurity,
+        Self::BoundCredentials,
+        Self::NodeLabelRestriction,
+        Self::SinglePodClaims,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -156,7 +174,13 @@ impl Feature {
             | Self::KubeletSubnets
             | Self::ClusterInfo
             | Self::SharedNames
-            | Self::RootKeyFingerprint => 2,
+            | Self::RootKeyFingerprint
+            | Self::TenantBudgets
+            | Self::PausedClusters
+            | Self::PodSecurity
+            | Self::BoundCredentials
+            | Self::NodeLabelRestriction
+            | Self::SinglePodClaims => 2,
         }
     }
 
