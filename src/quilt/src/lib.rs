@@ -199,7 +199,7 @@ impl Quilt {
         }
         let tenant_keys = PresentedKeys::for_tenant(&parts.headers, self.api.replica.cluster_time_ms());
         let trail = Trail::of(&parts.extensions);
-        let attempts = Arc::new(Attempts::new(&self.api.writer));
+        let attempts = Arc::new(Attempts::new(&self.api.writer).with_trail(trail.clone()));
         let mut call = Call {
             api: &self.api,
             headers: &parts.headers,

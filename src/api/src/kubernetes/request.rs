@@ -228,7 +228,7 @@ impl KubeRequest {
     ) -> Result<WriteOutcome<T>, Problem> {
         let until = Instant::now() + self.deadline;
         let mut turn = self.turn(until).await;
-        let attempts = Attempts::new(&self.api.writer);
+        let attempts = Attempts::new(&self.api.writer).with_trail(self.credentials.trail().clone());
         // Whether an apply is a conflict depends on the owners of the fields.
         let converted = self.conversion_hook().map(|hook| attempts.converted_kind(hook, self.is_apply()));
         let mut known = self.authorized.clone();

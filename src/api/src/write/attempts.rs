@@ -20,6 +20,7 @@ use uuid::{Builder, Uuid};
 
 use super::Writer;
 use super::conversion::{Hook, Planning};
+use crate::access::audit::Trail;
 use crate::http::problem::{Problem, Refusal};
 use crate::http::query::DryRun;
 use crate::store::commit::{WriteOutcome, WritePlan, plan_and_commit};
@@ -34,6 +35,7 @@ pub struct Attempts {
     conversions: OnceLock<Arc<Planning>>,
     /// How long the answers have taken.
     waited: Mutex<Duration>,
+    trail: Trail,
 }
 
 impl Attempts {
@@ -46,7 +48,19 @@ impl Attempts {
             reviews: Reviews::new(writer.reviewer.clone()),
             conversions: OnceLock::new(),
             waited: Mutex::default(),
+            trail: Trail::default(),
         }
+    }
+
+    /// The attempts of a request whose audit event is `trail`.
+    #[must_use]
+    pub fn with_trail(self, trail: Trail) -> Self {
+        Self { trail, ..self }
+    }
+
+    /// Takes the annotations of admission. Empty for writes of the control plane itself.
+    pub const fn trail(&self) -> &Trail {
+        &self.trail
     }
 
     pub(super) fn writer(&self) -> &Writer {

@@ -1,5 +1,6 @@
 //! [`Event`]: one line of the audit log, in upstream's form: `audit.k8s.io/v1` `Event`.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -142,6 +143,7 @@ pub struct Event {
     pub(super) kind: Option<Arc<Kind>>,
     pub(super) request: Option<Content>,
     pub(super) response: Option<Content>,
+    pub(super) annotations: BTreeMap<&'static str, String>,
 }
 
 impl Event {
@@ -167,7 +169,8 @@ impl Event {
             "requestURI": plain(uri, URI_BYTES_MAX), "verb": action.verb,
             "user": self.user.as_ref().map_or_else(|| json!({}), User::to_json),
         });
-        let mut annotations = Map::new();
+        let mut annotations: Map<String, Value> =
+            self.annotations.iter().map(|(&key, value)| (key.to_owned(), json!(plain(value, URI_BYTES_MAX)))).collect();
         if let Some(cluster) = &self.cluster {
             annotations.insert(CLUSTER.into(), json!(cluster));
         }

@@ -1,6 +1,7 @@
 //! [`Trail`]: what becomes known about one request while it is served. When the last copy is dropped, the request is over
 //! and its event is recorded, also if the client has gone or the handler has panicked.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -57,6 +58,7 @@ struct Found {
     code: Option<u16>,
     request: Option<Content>,
     response: Option<Content>,
+    annotations: BTreeMap<&'static str, String>,
 }
 
 impl Trail {
@@ -138,6 +140,13 @@ impl Trail {
         }
     }
 
+    /// Adds an annotation to the event. It replaces one with the same key, since a write can be planned several times.
+    pub fn annotate(&self, key: &'static str, value: &str) {
+        if let Some(entry) = &self.0 {
+            entry.found.lock().annotations.insert(key, value.to_owned());
+        }
+    }
+
     fn level(&self) -> Level {
         self.0.as_ref().and_then(|entry| entry.sender.get()).map_or(Level::None, |(_, decision)| decision.level)
     }
@@ -196,7 +205,7 @@ impl Recording {
         if !decision.records(stage) {
             return;
         }
-        let Found { impersonated, cluster, kind, code, request, response } = found;
+        let Found { impersonated, cluster, kind, code, request, response, annotations } = found;
         self.audit.record(Event {
             line: Arc::clone(&self.line),
             stage,
@@ -209,6 +218,7 @@ impl Recording {
             kind,
             request: request.map(Content::copied),
             response,
+            annotations,
         });
     }
 }
