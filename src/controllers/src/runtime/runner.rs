@@ -414,7 +414,7 @@ impl Runner {
             }
             Err(ProposeError::NotLeader | ProposeError::Stopped) => return Err(RunnerError::NotLeader),
             Err(ProposeError::Unknown) => return Err(RunnerError::OutcomeUnknown),
-            Err(error @ (ProposeError::NotApplied | ProposeError::Overloaded { .. } | ProposeError::Invalid(_))) => {
+            Err(error) => {
                 tracing::warn!(controller = work.0.name(), key = ?work.1, %error, "plan not applied");
                 metrics.count(work.0, Counter::Failed);
                 self.queue.failed(&work, Instant::now());

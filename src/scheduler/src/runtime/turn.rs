@@ -217,7 +217,7 @@ impl Runner {
             Ok(quilt_raft::Decision::Rejected { compare, .. }) => Ok(Some(compare)),
             Err(ProposeError::NotLeader | ProposeError::Stopped) => Err(RunnerError::NotLeader),
             Err(ProposeError::Unknown) => Err(RunnerError::OutcomeUnknown),
-            Err(error @ (ProposeError::NotApplied | ProposeError::Overloaded { .. } | ProposeError::Invalid(_))) => {
+            Err(error) => {
                 tracing::warn!(%error, cluster = self.cluster, "decisions not applied");
                 Ok(Some(usize::MAX))
             }
