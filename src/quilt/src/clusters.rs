@@ -14,6 +14,7 @@ use quilt_api::write::bootstrap;
 use quilt_proto::{ClusterId, Compare, Op};
 use quilt_raft::{Feature, View};
 use quilt_types::clusters::{self, ClusterTimeouts, Clusters, NewCluster};
+use quilt_types::tenants::PodSecurityLevel;
 use serde_json::{Map, Value, json};
 
 use super::Quilt;
@@ -126,6 +127,7 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
         node_timeout_secs: NODE_TIMEOUT_SECS,
         placement_grace_secs: PLACEMENT_GRACE_SECS,
         pod_toleration_secs: check_level(&timeouts, call).await?.then_some(POD_TOLERATION_SECS),
+        pod_security_floor: PodSecurityLevel::Privileged,
         service_cidr: SERVICE_CIDR.into(),
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
         created_at: call.replica().wall_ms() / 1000,

@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::words::words;
+
 /// Default of a new token.
 pub const TOKEN_TTL_SECS: i64 = 3600;
 
@@ -70,4 +72,37 @@ pub struct Token {
     pub token: String,
     /// Unix seconds.
     pub expires_at: u64,
+}
+
+/// The value of a limit that does not apply.
+pub const UNLIMITED: i64 = -1;
+/// The largest integer that every JSON parser reads exactly.
+pub const LIMIT_MAX: i64 = (1 << 53) - 1;
+
+/// What a tenant may use, in all its clusters together. -1 is unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("examples" = [{"bytes": 2_147_483_648_i64, "pods": -1}]))]
+pub struct Budget {
+    /// Of its objects and their history.
+    #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
+    pub bytes: Option<i64>,
+    /// Of every kind, including Pods and Events.
+    #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
+    pub objects: Option<i64>,
+    #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
+    pub pods: Option<i64>,
+    #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
+    pub clusters: Option<i64>,
+    /// In a minute, of all its keys and of the users of its clusters.
+    #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
+    pub requests: Option<i64>,
+}
+
+words! {
+    /// A level of the Pod Security Standards. Each allows less than the one before.
+    PodSecurityLevel {
+        Privileged = "privileged",
+        Baseline = "baseline",
+        Restricted = "restricted",
+    }
 }

@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use quilt_proto::{Compare, Key, KeyPrefix, Revision};
 use quilt_raft::{ReadError, View};
 pub use quilt_types::clusters::{NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS};
+use quilt_types::tenants::PodSecurityLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::store::visit;
@@ -31,6 +32,9 @@ pub struct Cluster {
     /// The same for Kubernetes Pods without tolerations of their own. Clusters of earlier releases have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_toleration_secs: Option<u32>,
+    /// Its Pods must meet this level, whatever their namespaces say. A copy from the policy of its tenant.
+    #[serde(default)]
+    pub pod_security_floor: PodSecurityLevel,
     pub service_cidr: String,
     pub load_balancer_cidr: String,
     /// Unix seconds.

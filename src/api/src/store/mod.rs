@@ -12,6 +12,7 @@ pub mod pods_by_node;
 pub mod records;
 pub mod seal;
 pub mod subnets;
+pub mod tenant_policy;
 pub mod uids;
 
 use std::time::Duration;

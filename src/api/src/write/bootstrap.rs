@@ -10,6 +10,7 @@ use quilt_objects::system_objects;
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{ClusterId, Compare, Key, KeyPrefix, Op};
 use quilt_raft::{Consistency, ProposeError, ReadError, Replica, View};
+use quilt_types::tenants::PodSecurityLevel;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -27,14 +28,13 @@ use crate::store::directory::{
     Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS,
     SERVICE_CIDR,
 };
+use crate::store::tenant_policy::{BUILT_IN_TENANT, enforcement_key};
 use crate::store::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS, SERVICES, put, put_record, visit};
 use crate::store::{TENANT_RANGE_GROUP, tenant_range};
 use crate::write::joining::config_maps;
 
 /// Namespaces every cluster has.
 pub const NAMESPACE_NAMES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
-/// Id and name of the built-in tenant.
-const DEFAULT_TENANT: &str = "default";
 
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
@@ -98,13 +98,14 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
     let id = ClusterId::built_in().0;
     let cluster = Cluster {
         id: id.clone(),
-        tenant_id: DEFAULT_TENANT.into(),
+        tenant_id: BUILT_IN_TENANT.into(),
         name: id.clone(),
         pod_cidr: first.pod_cidr.clone(),
         node_cidr_prefix: NODE_CIDR_PREFIX,
         node_timeout_secs: NODE_TIMEOUT_SECS,
         placement_grace_secs: PLACEMENT_GRACE_SECS,
         pod_toleration_secs: Some(POD_TOLERATION_SECS),
+        pod_security_floor: PodSecurityLevel::Privileged,
         service_cidr: SERVICE_CIDR.into(),
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
         created_at,
@@ -112,22 +113,23 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
     let until = Instant::now() + deadline;
     cluster_objects(replica, &cluster, &first.serving_ca_pem, deadline).await?;
     let tenant = json!(TenantRecord {
-        id: DEFAULT_TENANT.into(),
-        name: DEFAULT_TENANT.into(),
+        id: BUILT_IN_TENANT.into(),
+        name: BUILT_IN_TENANT.into(),
         created_at,
         ..TenantRecord::default()
     });
     // Only with the first tenant: a control plane that is older than these settings keeps working without them.
     let limits = Settings::key().map(|key| (key, json!(first.limits)));
-    let settings = limits.into_iter().chain(restriction_key().map(|key| (key, json!({})))).collect();
+    let switches = [restriction_key(), enforcement_key()].into_iter().flatten();
+    let settings = limits.into_iter().chain(switches.map(|key| (key, json!({})))).collect();
     let tenant_key = first.tenant_key.as_ref().map(|digest| {
-        (tenant_range("credentials", "", digest.as_str()), api_key_record(DEFAULT_TENANT, &fresh_id(), created_at))
+        (tenant_range("credentials", "", digest.as_str()), api_key_record(BUILT_IN_TENANT, &fresh_id(), created_at))
     });
     let records = [
-        (tenant_range("tenants", "", DEFAULT_TENANT), tenant),
-        (tenant_range("tenantnames", "", DEFAULT_TENANT), json!({"tenant_id": DEFAULT_TENANT})),
+        (tenant_range("tenants", "", BUILT_IN_TENANT), tenant),
+        (tenant_range("tenantnames", "", BUILT_IN_TENANT), json!({"tenant_id": BUILT_IN_TENANT})),
         (tenant_range("clusters", "", &id), json!(cluster)),
-        (tenant_range("clusternames", DEFAULT_TENANT, &id), json!({"cluster_id": id})),
+        (tenant_range("clusternames", BUILT_IN_TENANT, &id), json!({"cluster_id": id})),
         (tenant_range("credentials", "", first.admin_key.as_str()), admin_key_record(&fresh_id(), created_at)),
     ];
     let mut wanted: Vec<Wanted> = records

@@ -66,6 +66,7 @@ fn cluster(id: &str, tenant: &str) -> Cluster {
         placement_grace_secs: 30,
         // As an earlier release has stored it.
         pod_toleration_secs: None,
+        pod_security_floor: quilt_types::tenants::PodSecurityLevel::Privileged,
         service_cidr: "10.96.0.0/12".into(),
         load_balancer_cidr: "203.0.113.0/24".into(),
         created_at: 0,

@@ -31,6 +31,7 @@ fn cluster(tenant: &str) -> Cluster {
         node_timeout_secs: directory::NODE_TIMEOUT_SECS,
         placement_grace_secs: directory::PLACEMENT_GRACE_SECS,
         pod_toleration_secs: None,
+        pod_security_floor: quilt_types::tenants::PodSecurityLevel::Privileged,
         service_cidr: directory::SERVICE_CIDR.into(),
         load_balancer_cidr: directory::LOAD_BALANCER_CIDR.into(),
         created_at: 0,

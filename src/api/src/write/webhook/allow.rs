@@ -144,6 +144,7 @@ mod tests {
             node_timeout_secs: 40,
             placement_grace_secs: 30,
             pod_toleration_secs: None,
+            pod_security_floor: quilt_types::tenants::PodSecurityLevel::Privileged,
             service_cidr: "10.96.0.0/12".into(),
             load_balancer_cidr: "203.0.113.0/24".into(),
             created_at: 0,
