@@ -118,7 +118,7 @@ impl<'a> Others<'a> {
             anti_affinity: rules.anti_affinity.iter().map(count).collect(),
             keep_away: keep_away.collect(),
             spread: skews.collect(),
-            volumes: snapshot.volumes().usable(pod),
+            volumes: snapshot.volumes().usable(pod, without),
         }
     }
 

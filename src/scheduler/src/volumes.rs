@@ -24,6 +24,8 @@ pub struct Claim {
     /// Its volume; empty until it is bound.
     volume: String,
     terminating: bool,
+    /// Its access mode is `ReadWriteOncePod`.
+    pub(crate) is_for_one_pod: bool,
 }
 
 /// Any of its terms must hold for a node, if there are any.
@@ -38,6 +40,8 @@ pub(crate) struct Usable<'a> {
     terms: Vec<&'a [Term]>,
     /// A claim is bound where the first Pod that uses it runs.
     nodes: Vec<&'a str>,
+    /// Another Pod uses one of its claims that is for one Pod only.
+    pub(crate) is_taken: bool,
 }
 
 impl VolumeIndex {
@@ -85,7 +89,8 @@ impl VolumeIndex {
         }
     }
 
-    pub(crate) fn usable<'a>(&'a self, pod: &Pod) -> Usable<'a> {
+    /// Where `pod` could use its volumes if the Pods in `without` were gone.
+    pub(crate) fn usable<'a>(&'a self, pod: &Pod, without: &[&Pod]) -> Usable<'a> {
         let mut usable = Usable::default();
         for key in &*pod.claims {
             let name = key.parts().name;
@@ -100,6 +105,7 @@ impl VolumeIndex {
                 }
                 Some(claim) => claim,
             };
+            usable.is_taken |= claim.is_for_one_pod && self.is_used(key, without);
             if claim.volume.is_empty() {
                 usable.nodes.extend(self.users.get(key).and_then(|nodes| nodes.first()).map(String::as_str));
                 continue;
@@ -114,6 +120,12 @@ impl VolumeIndex {
         }
         usable
     }
+
+    fn is_used(&self, claim: &Key, without: &[&Pod]) -> bool {
+        let counted = without.iter().filter(|pod| !pod.node.is_empty() && !pod.ended);
+        let gone = counted.flat_map(|pod| &*pod.claims).filter(|used| *used == claim).count();
+        self.users.get(claim).is_some_and(|users| users.len() > gone)
+    }
 }
 
 /// What reasons begin with that are about a claim.
@@ -127,7 +139,7 @@ pub(crate) fn is_about_a_claim(reason: &str) -> bool {
 impl Usable<'_> {
     /// Whether the Pod has no volumes that limit where it can run.
     pub(crate) const fn are_everywhere(&self) -> bool {
-        self.nowhere.is_none() && self.terms.is_empty() && self.nodes.is_empty()
+        self.nowhere.is_none() && self.terms.is_empty() && self.nodes.is_empty() && !self.is_taken
     }
 
     /// Why the Pod could not use its volumes on this node.
@@ -157,14 +169,17 @@ impl Claim {
         struct Metadata {
             deletion_timestamp: Option<String>,
         }
-        #[derive(Deserialize)]
+        #[derive(Default, Deserialize)]
         #[serde(rename_all = "camelCase")]
         struct Spec {
             volume_name: Option<String>,
+            access_modes: Option<Vec<String>>,
         }
         let Raw { metadata, spec } = serde_json::from_slice(&record.value)?;
+        let spec = spec.unwrap_or_default();
         Ok(Self {
-            volume: spec.and_then(|spec| spec.volume_name).unwrap_or_default(),
+            volume: spec.volume_name.unwrap_or_default(),
+            is_for_one_pod: spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteOncePod"),
             terminating: metadata.is_some_and(|metadata| metadata.deletion_timestamp.is_some()),
         })
     }

@@ -9,6 +9,7 @@ mod pod_affinity;
 mod pod_anti_affinity;
 mod ports;
 mod ready;
+mod single_pod_claims;
 mod taints;
 mod topology_spread;
 mod volumes;
@@ -38,7 +39,7 @@ pub struct Filter {
 }
 
 /// All filters in their order; the first refusal is the node's reason.
-pub const FILTERS: [Filter; 12] = [
+pub const FILTERS: [Filter; 13] = [
     Filter { name: "Unschedulable", refuse: cordon::refuse, by_pods: false },
     Filter { name: "NodeName", refuse: name::refuse, by_pods: false },
     Filter { name: "TaintToleration", refuse: taints::refuse, by_pods: false },
@@ -47,6 +48,7 @@ pub const FILTERS: [Filter; 12] = [
     Filter { name: "NodePorts", refuse: ports::refuse, by_pods: true },
     Filter { name: "ResourcesFit", refuse: fit::refuse, by_pods: true },
     Filter { name: "Gpu", refuse: gpu::refuse, by_pods: true },
+    Filter { name: "VolumeRestrictions", refuse: single_pod_claims::refuse, by_pods: true },
     Filter { name: "VolumeBinding", refuse: volumes::refuse, by_pods: false },
     Filter { name: "PodTopologySpread", refuse: topology_spread::refuse, by_pods: true },
     Filter { name: "PodAffinity", refuse: pod_affinity::refuse, by_pods: false },

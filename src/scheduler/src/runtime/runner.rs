@@ -45,6 +45,8 @@ pub(super) struct Runner {
     pub(super) explanations: Explanations,
     /// Whether [`Feature::SchedulingRules`] is active.
     has_rules: bool,
+    /// Whether [`Feature::SinglePodClaims`] is active.
+    has_single_pod_claims: bool,
     /// A Pod waits because of where others are, not only because of what they use.
     pub(super) waits_for_others: bool,
     /// Every change up to here is in the snapshot.
@@ -100,6 +102,9 @@ impl ClusterRunner for Runner {
                 () = self.shared.replica.activation(Feature::SchedulingRules), if !self.has_rules => {
                     events = self.start_over().await?;
                 }
+                () = self.shared.replica.activation(Feature::SinglePodClaims), if !self.has_single_pod_claims => {
+                    events = self.start_over().await?;
+                }
                 () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
             }
         }
@@ -118,6 +123,7 @@ impl Runner {
             preemptor: Preemptor::default(),
             explanations: Explanations::default(),
             has_rules: false,
+            has_single_pod_claims: false,
             waits_for_others: false,
             reached: Revision::ZERO,
             queue: Queue::default(),
@@ -145,6 +151,7 @@ impl Runner {
         (self.preemptor, self.explanations) = (Preemptor::default(), Explanations::default());
         self.queue = Queue::default();
         self.has_rules = self.shared.replica.is_active(Feature::SchedulingRules);
+        self.has_single_pod_claims = self.shared.replica.is_active(Feature::SinglePodClaims);
         let kinds = [
             ("apps", "replicasets"),
             ("policy", "poddisruptionbudgets"),
@@ -198,7 +205,10 @@ impl Runner {
                 Err(error) => tracing::error!(?key, %error, "corrupt object"),
             },
             ("", "persistentvolumeclaims") => match Claim::read(record) {
-                Ok(claim) => self.wake_if(|snapshot| snapshot.put_claim(key, Some(claim))),
+                Ok(mut claim) => {
+                    claim.is_for_one_pod &= self.has_single_pod_claims;
+                    self.wake_if(|snapshot| snapshot.put_claim(key, Some(claim)));
+                }
                 Err(error) => tracing::error!(?key, %error, "corrupt object"),
             },
             ("", "persistentvolumes") => match Volume::read(record) {
