@@ -31,7 +31,7 @@ use crate::status::{Cause, Status};
 use crate::{hooks, place};
 
 pub use applied::decode;
-pub use controllers::own_status;
+pub use controllers::{lacks_owner_of_rules, own_rules, own_status};
 pub use fields::{FieldSet, Malformed};
 use managers::Managers;
 pub use managers::{Manager, Operation};

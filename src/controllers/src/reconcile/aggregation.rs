@@ -1,12 +1,13 @@
 //! Keeps the rules of an aggregated `ClusterRole`: all rules of the `ClusterRoles` that its selectors match.
 
-use quilt_objects::place;
 use quilt_objects::select::LabelSelector;
+use quilt_objects::timestamp::Timestamp;
+use quilt_objects::{apply, place};
 use quilt_proto::{Key, KeyPrefix};
 use serde_json::Value;
 
 use crate::object::{Facts, Labels};
-use crate::plan::Plan;
+use crate::plan::{EventType, ObjectReference, Plan};
 use crate::view::{LoadError, View, parse};
 
 pub(crate) const GROUP: &str = "rbac.authorization.k8s.io";
@@ -36,17 +37,23 @@ pub(crate) fn matches_uncached(selectors: &[LabelSelector]) -> bool {
     selectors.iter().any(|selector| selector.matches_labels(&default) || selector.matches_labels(&Labels::new()))
 }
 
-pub fn reconcile(view: &View<'_>, key: &Key) -> Result<Plan, LoadError> {
+pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(role) = view.cluster.get(key).filter(|role| role.deletion.is_none()) else { return Ok(plan) };
     let Facts::Gathers(selectors) = &role.facts else { return Ok(plan) };
     let Some(mut loaded) = view.load_if_current(role)? else { return Ok(plan) };
     let Some(rules) = gather(view, key, selectors)? else {
         tracing::warn!(?key, "the rules that an aggregated role gathers are too many; it stays as it is");
+        let role = ObjectReference::of("rbac.authorization.k8s.io/v1", "ClusterRole", &loaded.value);
+        let message = format!("the selected roles have more than {} KiB together; select fewer", BYTES_MAX >> 10);
+        plan.record_event(role, EventType::Warning, "FailedAggregation", message);
         return Ok(plan);
     };
-    if place::items(&loaded.value, &["rules"]) != rules {
+    // Earlier releases have left the rules to whoever had applied the role.
+    let is_unowned = !rules.is_empty() && apply::lacks_owner_of_rules(&loaded.value);
+    if is_unowned || place::items(&loaded.value, &["rules"]) != rules {
         place::set(&mut loaded.value, &["rules"], rules);
+        apply::own_rules(&mut loaded.value, &now.rfc3339());
         plan.update(loaded);
     }
     Ok(plan)

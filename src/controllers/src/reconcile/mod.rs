@@ -184,7 +184,7 @@ impl Controller {
             Self::Namespace => namespace::reconcile(view, key, context),
             Self::Definition => definition::reconcile(view, key, context),
             Self::CustomObjects => custom_objects::reconcile(view, key, context),
-            Self::Aggregation => aggregation::reconcile(view, key),
+            Self::Aggregation => aggregation::reconcile(view, key, context.now),
             Self::Quota => quota::reconcile(view, key, context.now),
             Self::Claim => claim::reconcile(view, key, context),
             Self::Volume => volume::reconcile(view, key, context),

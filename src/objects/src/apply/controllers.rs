@@ -16,6 +16,9 @@ use crate::place;
 /// The name that clients know from upstream.
 pub(super) const CONTROLLERS: &str = "kube-controller-manager";
 
+/// The owner of the rules of aggregated `ClusterRoles`.
+const AGGREGATION: &str = "clusterrole-aggregation-controller";
+
 /// Prefix of the annotations that the controller of Deployments writes.
 const DEPLOYMENT: &str = "deployment.kubernetes.io/";
 
@@ -59,4 +62,32 @@ pub fn own_status(kind: &Kind, object: &mut Value) {
     managers.set(Record { manager, fields, time: String::new() });
     managers.merge_oldest();
     managers.write(object);
+}
+
+/// Records the aggregation controller as the only owner of `rules`, as if it had applied them by force. An apply of other
+/// rules is then a conflict, and one without rules keeps them. Roles without records get none.
+pub fn own_rules(role: &mut Value, now: &str) {
+    let Some(mut managers) = Managers::read(role).ok().filter(|managers| !managers.records.is_empty()) else { return };
+    let mut fields = FieldSet::default();
+    fields.insert(&["rules"]);
+    for record in &mut managers.records {
+        record.fields.subtract_trees(&fields);
+    }
+    managers.drop_empty();
+    let manager = Manager {
+        name: AGGREGATION.to_owned(),
+        operation: Operation::Apply,
+        api_version: "rbac.authorization.k8s.io/v1".to_owned(),
+        subresource: String::new(),
+    };
+    managers.set(Record { manager, fields, time: now.to_owned() });
+    managers.write(role);
+}
+
+/// Whether a role has records, but none of [`own_rules`].
+#[must_use]
+pub fn lacks_owner_of_rules(role: &Value) -> bool {
+    let entries = place::items(role, &["metadata", "managedFields"]);
+    let is_own = |entry| place::text(entry, &["manager"]) == Some(AGGREGATION);
+    !entries.is_empty() && !entries.iter().any(is_own) && Managers::read(role).is_ok()
 }
