@@ -11,6 +11,7 @@ use quilt_state::{Horizon, Store};
 use crate::host::watch;
 
 use crate::hash_consensus::{Hash, MILESTONE};
+use crate::meter::Metering;
 use crate::recent::Recent;
 
 /// Milestones kept; on a busy control plane they cover the last seconds.
@@ -45,6 +46,7 @@ pub(crate) struct Applied {
     /// horizon of the other.
     gate: RwLock<()>,
     recent: Recent,
+    metering: Metering,
 }
 
 impl Applied {
@@ -52,7 +54,8 @@ impl Applied {
         let mark = watch::Sender::new(mark(&horizon, term, hash));
         let milestones = Mutex::default();
         let recent = Recent::new(horizon.revision);
-        Self { current: RwLock::new(Current { store, horizon }), mark, milestones, gate: RwLock::new(()), recent }
+        let current = RwLock::new(Current { store, horizon });
+        Self { current, mark, milestones, gate: RwLock::new(()), recent, metering: Metering::new() }
     }
 
     /// Log index and state hash at the last milestones, newest last.
@@ -87,6 +90,10 @@ impl Applied {
     /// What was written recently, and what most requests read.
     pub(crate) const fn recent(&self) -> &Recent {
         &self.recent
+    }
+
+    pub(crate) const fn metering(&self) -> &Metering {
+        &self.metering
     }
 
     pub(crate) fn mark(&self) -> Mark {

@@ -15,6 +15,9 @@ pub enum ProposeError {
     /// A queue is full; the transaction was not sent.
     #[error("overloaded: limit {limit} is reached")]
     Overloaded { limit: &'static str },
+    /// The leader's [`crate::Meter`] has refused the transaction: it was not applied and never will be.
+    #[error("{0}")]
+    OverBudget(Box<OverBudget>),
     /// The transaction itself is invalid.
     #[error("invalid transaction: {0}")]
     Invalid(String),
@@ -24,6 +27,16 @@ pub enum ProposeError {
     /// The replica is shutting down or has failed.
     #[error("the replica has stopped")]
     Stopped,
+}
+
+/// A write that the budget of its tenant has no room for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct OverBudget {
+    /// Names the limit, the usage, and who can raise the limit.
+    pub message: String,
+    /// Set if waiting helps.
+    pub retry_after_secs: Option<u32>,
 }
 
 /// Why a read failed.

@@ -90,6 +90,16 @@ impl Window {
         floors
     }
 
+    /// Raises the floors of `clusters`, so that only the shortest window is left of their history.
+    pub(crate) fn shorten(&mut self, now_ms: u64, clusters: Vec<String>, floors: &mut Floors) {
+        for cluster in clusters {
+            for sample in self.samples.iter_mut().take_while(|sample| now_ms >= sample.at_ms + millis(WINDOW_MIN)) {
+                sample.written.remove(&cluster);
+                floors.of.insert(cluster.clone(), sample.revision);
+            }
+        }
+    }
+
     /// Removes the oldest history of clusters that hold more than their share, until they are down to it or the rest is
     /// too young.
     fn over_budget(&mut self, now_ms: u64) -> BTreeMap<String, Revision> {
@@ -145,6 +155,17 @@ mod tests {
             }
         }
         assert_eq!(first, Some((75_000, Some(Revision::new(0)))));
+    }
+
+    #[test]
+    fn a_cluster_that_is_short_of_room_keeps_the_shortest_window() {
+        let mut window = window(600, u64::MAX);
+        for n in 0..20 {
+            let mut floors = window.look(n * STEP, Revision::new(n), &wrote("full", 1));
+            window.shorten(n * STEP, vec!["full".to_owned()], &mut floors);
+            let floor = n.checked_sub(15).map(|floor| ("full".to_owned(), Revision::new(floor)));
+            assert_eq!(floors, Floors { all: None, of: floor.into_iter().collect() }, "at {n}");
+        }
     }
 
     /// Over the budget, the cluster that holds more than its share loses its oldest history and no other does. History

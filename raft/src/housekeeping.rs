@@ -61,7 +61,8 @@ impl Housekeeping {
         let began = TypeConfig::now();
         while self.leads(leader) {
             let led_ms = millis(TypeConfig::now().saturating_duration_since(began));
-            let floors = window.look(led_ms, self.applied.mark().revision, &self.written);
+            let mut floors = window.look(led_ms, self.applied.mark().revision, &self.written);
+            window.shorten(led_ms, self.applied.metering().clusters_short_of_room(), &mut floors);
             if let Err(error) = self.round(leader, floors, &mut expired).await {
                 // Apply hits the same error and stops the replica; here it is only logged.
                 tracing::error!(%error, "cannot read the state for housekeeping");

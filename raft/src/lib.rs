@@ -14,6 +14,7 @@ mod status;
 // Write: a request on its way to the leader, into the log, and back with its outcome.
 mod clock;
 mod destination;
+mod meter;
 mod outcome_waiters;
 mod proposer;
 mod request_forwarder;
@@ -83,11 +84,14 @@ pub(crate) mod peer {
 pub use admin::Admin;
 pub use cluster_runners::{ClusterRunner, ClusterRunners, NotRunning, RunRequests, RunnerError, RunnerInbox};
 pub use contact::Contact;
-pub use error::{AdminError, AskError, OpenError, ProposeError, ReadError, SilentVoter, UnsafeChange, WatchError};
+pub use error::{
+    AdminError, AskError, OpenError, OverBudget, ProposeError, ReadError, SilentVoter, UnsafeChange, WatchError,
+};
 pub use feature_level::refusal as feature_level_refusal;
 pub use hub::{Batch, EventStream};
 pub use in_memory_snapshot::{InMemorySnapshot, Rows};
 pub use leadership::{LeaderId, Leadership};
+pub use meter::{Meter, Reservation};
 pub use quilt_state::feature::{Feature, SUPPORTED as FEATURE_LEVEL_SUPPORTED};
 pub use quilt_state::limits::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX};
 pub use rebuild::Repaired;

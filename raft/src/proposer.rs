@@ -17,10 +17,13 @@ use quilt_proto::state::Acknowledge;
 use quilt_proto::{Command, Entry, Txn, command};
 use tokio::sync::{Notify, oneshot};
 
+use crate::applied::Applied;
 use crate::clock::Clock;
 use crate::codec;
+use crate::error::{OverBudget, ProposeError};
 use crate::host::watch;
 use crate::leadership::{LeaderId, Leadership};
+use crate::meter::{self, Reservation};
 use crate::requests::Requests;
 use crate::space::{DISK_RESERVE, Space};
 use crate::state_machine::Raft;
@@ -56,10 +59,12 @@ pub(crate) enum Refused {
 }
 
 /// Requests of a batch that this leader did not accept because a limit was reached.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Shed {
     pub(crate) sequences: Vec<u64>,
     pub(crate) limit: &'static str,
+    /// Further ones, which the meter has refused.
+    pub(crate) over_budget: Vec<(u64, OverBudget)>,
 }
 
 const QUEUE_COMMANDS: &str = "QUEUE_COMMANDS_MAX";
@@ -76,6 +81,7 @@ struct Item {
     key: Option<Key>,
     fence: Option<LeaderId>,
     done: Option<oneshot::Sender<bool>>,
+    reservation: Option<Reservation>,
 }
 
 #[derive(Default)]
@@ -101,17 +107,20 @@ pub(crate) struct Proposer {
     wake: Notify,
     leadership: watch::Receiver<Leadership>,
     space: Space,
+    applied: Arc<Applied>,
 }
 
+#[derive(Default)]
 struct Proposal {
     entry: Entry,
     keys: Vec<Key>,
     done: Vec<oneshot::Sender<bool>>,
+    reservations: Vec<Reservation>,
 }
 
 impl Proposer {
-    pub(crate) fn new(leadership: watch::Receiver<Leadership>, space: Space) -> Self {
-        Self { queue: Mutex::default(), wake: Notify::new(), leadership, space }
+    pub(crate) fn new(leadership: watch::Receiver<Leadership>, space: Space, applied: Arc<Applied>) -> Self {
+        Self { queue: Mutex::default(), wake: Notify::new(), leadership, space, applied }
     }
 
     fn leads(&self) -> Result<LeaderId, Refused> {
@@ -144,14 +153,24 @@ impl Proposer {
                 self.space.admits(&txn).err()
             };
             if let Some(limit) = limit {
-                let shed = shed.get_or_insert_with(|| Shed { sequences: Vec::new(), limit });
+                let shed = shed.get_or_insert_default();
+                if shed.sequences.is_empty() {
+                    shed.limit = limit;
+                }
                 shed.sequences.extend(key.map(|(_, sequence)| sequence));
                 continue;
             }
+            let reservation = match meter::admit(&self.applied, &txn) {
+                Ok(reservation) => reservation,
+                Err(refusal) => {
+                    shed.get_or_insert_default().over_budget.extend(key.map(|(_, sequence)| (sequence, refusal)));
+                    continue;
+                }
+            };
             queue.known.extend(key);
             queue.bytes += bytes;
             let command = Command { kind: Some(command::Kind::Txn(txn)) };
-            queue.items.push_back(Item { command, bytes, key, fence, done: None });
+            queue.items.push_back(Item { command, bytes, key, fence, done: None, reservation });
         }
         drop(queue);
         self.wake.notify_one();
@@ -170,7 +189,14 @@ impl Proposer {
             return Err(Refused::Overloaded(QUEUE_COMMANDS));
         }
         queue.bytes += bytes;
-        queue.items.push_back(Item { command, bytes, key: None, fence: Some(leader), done: Some(done) });
+        queue.items.push_back(Item {
+            command,
+            bytes,
+            key: None,
+            fence: Some(leader),
+            done: Some(done),
+            reservation: None,
+        });
         drop(queue);
         self.wake.notify_one();
         Ok(receiver)
@@ -178,20 +204,29 @@ impl Proposer {
 
     /// Accepts a write that no request waits for. It is proposed when there is nothing else to propose, within a rate
     /// limit, and dropped with the leadership. The receiver yields `true` once it is applied.
-    pub(crate) fn background(&self, txn: Txn, leader: LeaderId) -> Result<oneshot::Receiver<bool>, Refused> {
-        if self.leads()? != leader {
-            return Err(Refused::NotLeader);
+    pub(crate) fn background(&self, txn: Txn, leader: LeaderId) -> Result<oneshot::Receiver<bool>, ProposeError> {
+        if self.leads() != Ok(leader) {
+            return Err(ProposeError::NotLeader);
         }
-        self.space.admits(&txn).map_err(Refused::Overloaded)?;
+        self.space.admits(&txn).map_err(|limit| ProposeError::Overloaded { limit })?;
         let bytes = txn.encoded_len() + 16;
         let mut queue = self.queue.lock();
         if queue.background_bytes + bytes > BACKGROUND_BYTES_MAX {
-            return Err(Refused::Overloaded("BACKGROUND_BYTES_MAX"));
+            return Err(ProposeError::Overloaded { limit: "BACKGROUND_BYTES_MAX" });
         }
+        let reservation =
+            meter::admit(&self.applied, &txn).map_err(|refusal| ProposeError::OverBudget(refusal.into()))?;
         let (done, receiver) = oneshot::channel();
         let command = Command { kind: Some(command::Kind::Txn(txn)) };
         queue.background_bytes += bytes;
-        queue.background.push_back(Item { command, bytes, key: None, fence: Some(leader), done: Some(done) });
+        queue.background.push_back(Item {
+            command,
+            bytes,
+            key: None,
+            fence: Some(leader),
+            done: Some(done),
+            reservation,
+        });
         drop(queue);
         self.wake.notify_one();
         Ok(receiver)
@@ -203,7 +238,7 @@ impl Proposer {
         if !queue.items.is_empty() || queue.background_at.is_some_and(|at| now < at) {
             return None;
         }
-        let mut proposal = Proposal { entry: Entry::default(), keys: Vec::new(), done: Vec::new() };
+        let mut proposal = Proposal::default();
         let mut bytes = 0;
         while bytes < BACKGROUND_ENTRY_BYTES_MAX
             && let Some(item) = queue.background.pop_front()
@@ -213,6 +248,7 @@ impl Proposer {
                 bytes += item.bytes;
                 proposal.entry.commands.push(item.command);
                 proposal.done.extend(item.done);
+                proposal.reservations.extend(item.reservation);
             }
         }
         let pause = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_mul(1_000) / BACKGROUND_BYTES_PER_SECOND;
@@ -251,7 +287,7 @@ impl Proposer {
             return None;
         }
         queue.advance_time = false;
-        let mut proposal = Proposal { entry: Entry::default(), keys: Vec::new(), done: Vec::new() };
+        let mut proposal = Proposal::default();
         for (session, (latest, logged)) in &mut queue.acknowledged {
             if *latest > *logged {
                 *logged = *latest;
@@ -279,6 +315,7 @@ impl Proposer {
             proposal.entry.commands.push(item.command);
             proposal.keys.extend(item.key);
             proposal.done.extend(item.done);
+            proposal.reservations.extend(item.reservation);
         }
         Some(proposal)
     }
@@ -319,8 +356,12 @@ impl Proposer {
                         if request.with_leader(committed_leader(leader.term)).await.is_err() {
                             return;
                         }
-                        let Proposal { keys, done, .. } = proposal;
-                        in_flight.push(async move { (matches!(result.await, Ok(Ok(_))), keys, done) });
+                        let Proposal { keys, done, reservations, .. } = proposal;
+                        in_flight.push(async move {
+                            let applied = matches!(result.await, Ok(Ok(_)));
+                            drop(reservations);
+                            (applied, keys, done)
+                        });
                     }
                 }
             }
@@ -368,6 +409,7 @@ impl Proposer {
 #[cfg(test)]
 mod tests {
     use quilt_proto::{Key, Op, ReplicaId};
+    use quilt_state::{Horizon, MemoryStore};
 
     use super::*;
     use crate::applied::Mark;
@@ -376,7 +418,8 @@ mod tests {
 
     fn leading() -> (Proposer, watch::Sender<Leadership>) {
         let (sender, leadership) = watch::channel(Leadership::Leader(LEADER));
-        (Proposer::new(leadership, Space::default()), sender)
+        let applied = Applied::new(Arc::new(MemoryStore::default()), Horizon::default(), 0, (0, 0));
+        (Proposer::new(leadership, Space::default(), Arc::new(applied)), sender)
     }
 
     fn txn(bytes: usize) -> Txn {
@@ -403,7 +446,10 @@ mod tests {
         let due = proposer.background_due().expect("one waits");
         assert!(due > now + Duration::from_millis(100) && due < now + Duration::from_millis(200), "{due:?}");
         let refused = std::iter::repeat_with(|| proposer.background(txn(1 << 20), LEADER)).take(9).last();
-        assert!(matches!(refused, Some(Err(Refused::Overloaded("BACKGROUND_BYTES_MAX")))), "{refused:?}");
+        assert!(
+            matches!(refused, Some(Err(ProposeError::Overloaded { limit: "BACKGROUND_BYTES_MAX" }))),
+            "{refused:?}"
+        );
         let later = LeaderId { term: 4, ..LEADER };
         leadership.send_replace(Leadership::Leader(later));
         assert!(proposer.take_background(later, due).is_none(), "it belonged to an earlier leadership");
@@ -427,7 +473,7 @@ mod tests {
         let most = QUEUE_COMMANDS_MAX as u64;
         assert_eq!(proposer.submit(7, 0, numbered(1, most + 1, 1)), Ok(None));
         let again = proposer.submit(7, 0, numbered(most, most + 3, 1));
-        let left = Shed { sequences: vec![most + 1, most + 2], limit: "QUEUE_COMMANDS_MAX" };
+        let left = Shed { sequences: vec![most + 1, most + 2], limit: "QUEUE_COMMANDS_MAX", ..Shed::default() };
         assert_eq!(again, Ok(Some(left)));
         assert_eq!(proposer.waiting(), QUEUE_COMMANDS_MAX);
         while proposer.take(LEADER, &requests).is_some() {}

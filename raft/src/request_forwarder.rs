@@ -14,9 +14,10 @@ use quilt_proto::{Txn, command};
 
 use crate::clock::Clock;
 use crate::destination::Destination;
+use crate::error::OverBudget;
 use crate::host::watch;
 use crate::leadership::{LeaderId, Leadership};
-use crate::peer::ForwardRequest;
+use crate::peer::{BudgetRefusal, ForwardRequest};
 use crate::proposer::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, Proposer, Shed, limit_named};
 use crate::requests::{Outgoing, Requests};
 use crate::transport::Peers;
@@ -125,6 +126,9 @@ impl RequestForwarder {
                     }
                     let limit = limit_named(&reply.limit);
                     reply.overloaded.into_iter().for_each(|sequence| requests.shed(session, sequence, limit));
+                    for BudgetRefusal { sequence, message, retry_after_secs } in reply.over_budget {
+                        requests.over_budget(session, sequence, OverBudget { message, retry_after_secs });
+                    }
                     requests.wake.notify_one();
                 }
                 Err(error) => tracing::debug!(%error, leader, "forwarding failed; the requests will be resent"),
@@ -150,8 +154,13 @@ fn send_here(
     }
     if let Some(batch) = batch {
         let txns = batch.txns.iter().map(|(txn, fence)| (Txn::clone(txn), *fence));
-        if let Ok(Some(Shed { sequences, limit })) = proposer.submit(batch.session, batch.answered_below, txns) {
+        if let Ok(Some(Shed { sequences, limit, over_budget })) =
+            proposer.submit(batch.session, batch.answered_below, txns)
+        {
             sequences.into_iter().for_each(|sequence| requests.shed(batch.session, sequence, limit));
+            for (sequence, refusal) in over_budget {
+                requests.over_budget(batch.session, sequence, refusal);
+            }
         }
     }
 }

@@ -16,7 +16,7 @@ use quilt_state::{Machine, RequestOutcome, Store};
 use tokio::sync::{Notify, oneshot};
 
 use crate::applied::Mark;
-use crate::error::ProposeError;
+use crate::error::{OverBudget, ProposeError};
 use crate::host::{self, watch};
 use crate::leadership::LeaderId;
 use crate::types::TypeConfig;
@@ -49,6 +49,8 @@ pub(crate) enum RequestResult {
     NotLeader,
     /// The leader rejected it at a limit, and it had not been sent before: it had no effect and never will.
     Overloaded(&'static str),
+    /// The leader's meter refused it: it had no effect and never will.
+    OverBudget(Box<OverBudget>),
     /// Its outcome cannot be determined.
     Unknown,
 }
@@ -63,10 +65,18 @@ struct Open {
     sent: Option<Instant>,
     /// Whether it is in the queue of requests to send.
     due: bool,
-    /// How often it was sent.
+    /// How often it was sent, less the times that a meter refused it.
     sends: u32,
+    /// Set once a meter has refused it. It is not sent again, but an earlier attempt may still be applied.
+    refusal: Option<Box<OverBudget>>,
     /// The outcome that the leader sent, and when it arrived.
     leader_outcome: Option<(Outcome, Instant)>,
+}
+
+impl Open {
+    const fn is_unanswered(&self) -> bool {
+        self.leader_outcome.is_none() && self.refusal.is_none()
+    }
 }
 
 struct Table {
@@ -191,6 +201,7 @@ impl Requests {
             sent: None,
             due: true,
             sends: 0,
+            refusal: None,
             leader_outcome: None,
         };
         table.open.insert(sequence, open);
@@ -217,7 +228,7 @@ impl Requests {
         let mut bytes = 0;
         while let Some(sequence) = table.due.front() {
             // Answered while it was queued.
-            let Some(open) = table.open.get_mut(sequence).filter(|open| open.leader_outcome.is_none()) else {
+            let Some(open) = table.open.get_mut(sequence).filter(|open| open.is_unanswered()) else {
                 table.due.pop_front();
                 continue;
             };
@@ -262,6 +273,21 @@ impl Requests {
         let mut table = self.table.lock();
         if table.session == Some(session) && table.open.get(&sequence).is_some_and(|open| open.sends == 1) {
             table.answer(sequence, RequestResult::Overloaded(limit));
+        }
+    }
+
+    /// The leader's meter refused one attempt of a request. That settles it once every attempt was refused.
+    pub(crate) fn over_budget(&self, session: u64, sequence: u64, refusal: OverBudget) {
+        let mut table = self.table.lock();
+        if table.session == Some(session)
+            && let Some(open) = table.open.get_mut(&sequence)
+        {
+            open.sends = open.sends.saturating_sub(1);
+            if open.sends == 0 {
+                table.answer(sequence, RequestResult::OverBudget(refusal.into()));
+            } else {
+                open.refusal = Some(refusal.into());
+            }
         }
     }
 
@@ -347,7 +373,10 @@ impl Requests {
                 answers.push((*sequence, RequestResult::NotLeader));
             } else if open.sent.is_some() && seen.cluster_time_ms >= open.txn.expires_at_ms {
                 // Every later entry is applied at or after the request's expiry, and it was in no earlier one.
-                answers.push((*sequence, RequestResult::NotApplied));
+                answers.push((
+                    *sequence,
+                    open.refusal.clone().map_or(RequestResult::NotApplied, RequestResult::OverBudget),
+                ));
             } else if now >= open.deadline {
                 if open.sent.is_none() {
                     answers.push((*sequence, RequestResult::NotApplied));
@@ -387,7 +416,7 @@ impl Table {
                 Some(_) if open.fence.is_some() => false,
                 Some(at) => all || now >= at + RESEND_AFTER,
             };
-            if again && !open.due && open.leader_outcome.is_none() {
+            if again && !open.due && open.is_unanswered() {
                 open.due = true;
                 self.due.push_back(*sequence);
             }
@@ -400,5 +429,32 @@ impl Table {
             // The caller may have given up.
             let _ = open.reply.send(answer);
         }
+    }
+}
+
+#[cfg(all(test, not(simulated)))]
+mod tests {
+    use super::*;
+
+    /// While one attempt may still be applied, the refusal of another one is no answer.
+    #[tokio::test]
+    async fn a_request_is_over_budget_once_every_attempt_was_refused() {
+        let requests = Requests::new(Mark::default());
+        requests.table.lock().session = Some(7);
+        let begin = || requests.begin(7, Txn::default(), 1_000, Duration::from_secs(60), None).expect("accepted");
+        let (mut refused_twice, mut lost_once) = (begin(), begin());
+        let send_to = |leadership| requests.take_due(leadership, 9, usize::MAX).map_or(0, |batch| batch.txns.len());
+        assert_eq!([send_to(1), send_to(2)], [2, 2]);
+        requests.over_budget(7, 1, OverBudget::default());
+        requests.over_budget(7, 2, OverBudget::default());
+        assert!(refused_twice.try_recv().is_err() && lost_once.try_recv().is_err());
+        assert_eq!(send_to(3), 0, "neither is sent again");
+
+        let refusal = Ok(RequestResult::OverBudget(Box::default()));
+        requests.over_budget(7, 1, OverBudget::default());
+        assert_eq!(refused_twice.try_recv(), refusal);
+        requests.table.lock().seen.cluster_time_ms = 1_000;
+        requests.settle(1_000);
+        assert_eq!(lost_once.try_recv(), refusal, "it has expired, so the lost attempt can have no effect");
     }
 }

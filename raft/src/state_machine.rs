@@ -1,5 +1,5 @@
 //! openraft's state machine on top of [`quilt_state::Machine`]: applies committed entries in batches, then notifies the
-//! waiting parts, always in the same order: rows, horizon, watchers, this replica's requests, forwarded requests.
+//! waiting parts, always in the same order: rows, meter, horizon, watchers, this replica's requests, forwarded requests.
 
 use std::io;
 use std::sync::Arc;
@@ -170,12 +170,15 @@ impl Applier {
         let Decoded { inputs, responders } = batch;
         let Some(term) = inputs.last().map(|input| input.position.term) else { return Ok(()) };
         let listeners = &self.listeners;
-        listeners.applied.announce_removals(inputs.iter().filter_map(|input| match &input.payload {
+        let entries = inputs.iter().filter_map(|input| match &input.payload {
             Payload::Entry(entry) => Some(entry),
             Payload::Blank | Payload::Membership(_) => None,
-        }));
+        });
+        let changing = listeners.applied.metering().changing();
+        listeners.applied.announce_removals(entries.clone());
         let mut done = self.machine.apply(&inputs).map_err(failed)?;
         let horizon = self.machine.horizon();
+        changing.applied(entries, &done.events, &horizon);
         listeners.clock.applied(horizon.cluster_time_ms);
         let revision = horizon.revision;
         listeners.applied.recent().note(&done.events);
@@ -200,6 +203,7 @@ impl Applier {
     /// Replaces the state with a snapshot.
     fn install(&mut self, sink: Box<dyn SnapshotSink>, last: Option<LogId>) -> Result<(), io::Error> {
         let listeners = &self.listeners;
+        let changing = listeners.applied.metering().changing();
         let revision = {
             let _replacing = listeners.applied.replacing();
             sink.install().map_err(failed)?;
@@ -213,6 +217,7 @@ impl Applier {
             listeners.applied.replace(store, horizon, term, self.machine.hash().halves());
             revision
         };
+        changing.replaced();
         tracing::info!(?last, %revision, "installed a snapshot");
         listeners.hub.reset(revision);
         listeners.requests.installed(self.mark(), &self.machine);

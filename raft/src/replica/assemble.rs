@@ -93,7 +93,7 @@ pub(super) async fn assemble(
     let leadership = watch::Sender::new(Leadership::Follower);
     let destination = watch::Sender::new(Destination::default());
     let contact = watch::Sender::new(if options.checks_contact { Contact::Starting } else { Contact::Held });
-    let proposer = Arc::new(Proposer::new(leadership.subscribe(), disk.space.clone()));
+    let proposer = Arc::new(Proposer::new(leadership.subscribe(), disk.space.clone(), Arc::clone(&applied)));
     let reads = Arc::new(ReadIndex::new(id, Arc::clone(&applied)));
     let services = Services::new(id, leadership.subscribe(), destination.subscribe(), Arc::clone(&peers));
     let levels = Arc::new(Levels {

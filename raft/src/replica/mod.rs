@@ -14,6 +14,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
@@ -39,8 +40,9 @@ use crate::host::{self, Handle, JoinHandle, Threads, watch};
 use crate::hub::{EventStream, Hub};
 use crate::leadership::{LeaderId, Leadership};
 use crate::membership::Membership;
+use crate::meter::{self, Meter};
 use crate::outcome_waiters::OutcomeWaiters;
-use crate::proposer::{Proposer, Refused};
+use crate::proposer::Proposer;
 use crate::read::ReadIndex;
 use crate::rebuild::Repaired;
 use crate::removal::{self, Removal};
@@ -192,10 +194,7 @@ impl Replica {
     pub async fn propose_background(&self, leader: LeaderId, mut txn: Txn) -> Result<(), ProposeError> {
         // A write that is still queued by then has lost its use.
         txn.expires_at_ms = self.inner.clock.now_ms().saturating_add(clock::millis(BACKGROUND_TIMEOUT));
-        let done = self.inner.proposer.background(txn, leader).map_err(|refused| match refused {
-            Refused::NotLeader => ProposeError::NotLeader,
-            Refused::Overloaded(limit) => ProposeError::Overloaded { limit },
-        })?;
+        let done = self.inner.proposer.background(txn, leader)?;
         match self.unless_stopped(done).await {
             Some(Ok(_)) => Ok(()),
             Some(Err(_)) if self.inner.leadership.borrow().held() != Some(leader) => Err(ProposeError::NotLeader),
@@ -225,6 +224,7 @@ impl Replica {
             Ok(RequestResult::NotApplied) => Err(ProposeError::NotApplied),
             Ok(RequestResult::NotLeader) => Err(ProposeError::NotLeader),
             Ok(RequestResult::Overloaded(limit)) => Err(ProposeError::Overloaded { limit }),
+            Ok(RequestResult::OverBudget(refusal)) => Err(ProposeError::OverBudget(refusal)),
             Ok(RequestResult::Unknown) | Err(_) => Err(ProposeError::Unknown),
         }
     }
@@ -497,6 +497,19 @@ impl Replica {
     /// the leader's.
     pub fn serve(&self, service: &'static str, handler: Handler) {
         self.inner.services.register(service, handler);
+    }
+
+    /// The meter of this replica. The first call creates it, and starts to count the state.
+    ///
+    /// # Panics
+    /// When an earlier call has created a meter of another type.
+    pub fn meter<M: Meter + Default>(&self) -> Arc<M> {
+        let meter: Arc<dyn Any + Send + Sync> = self.inner.applied.metering().get_or_create(|| {
+            let meter: Arc<dyn Meter> = Arc::new(M::default());
+            drop(self.on_runtime(meter::scan(Arc::clone(&self.inner.applied), Arc::clone(&meter))));
+            meter
+        });
+        meter.downcast().expect("a replica has one meter")
     }
 
     /// Sends a request to a service of the leader.

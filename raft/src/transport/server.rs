@@ -22,14 +22,15 @@ use crate::applied::Applied;
 use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::election::Lease;
+use crate::error::OverBudget;
 use crate::host::watch;
 use crate::leadership::Leadership;
 use crate::outcome_waiters::OutcomeWaiters;
 use crate::peer::data_server::Data;
 use crate::peer::snapshot_transfer_server::SnapshotTransfer;
 use crate::peer::{
-    Answer, AppendReply, AppendRequest, AskReply, AskRequest, ForwardReply, ForwardRequest, Hello, SnapshotAsk,
-    SnapshotPart, SnapshotProgress, ask_reply,
+    Answer, AppendReply, AppendRequest, AskReply, AskRequest, BudgetRefusal, ForwardReply, ForwardRequest, Hello,
+    SnapshotAsk, SnapshotPart, SnapshotProgress, ask_reply,
 };
 use crate::proposer::{Proposer, Shed};
 use crate::read::ReadIndex;
@@ -117,8 +118,11 @@ impl Service {
         let txns = request.txns.into_iter().map(|txn| (txn, None));
         match self.proposer.submit(request.session, request.answered_below, txns) {
             Ok(None) => {}
-            Ok(Some(Shed { sequences, limit })) => {
-                expected = expected.saturating_sub(sequences.len());
+            Ok(Some(Shed { sequences, limit, over_budget })) => {
+                expected = expected.saturating_sub(sequences.len() + over_budget.len());
+                for (sequence, OverBudget { message, retry_after_secs }) in over_budget {
+                    reply.over_budget.push(BudgetRefusal { sequence, message, retry_after_secs });
+                }
                 reply.overloaded = sequences;
                 limit.clone_into(&mut reply.limit);
             }

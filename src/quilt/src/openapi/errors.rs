@@ -3,13 +3,17 @@
 use quilt_api::http::problem::Code;
 
 /// In the order of their status.
-pub(crate) const ERRORS: [(Code, &str); 18] = [
+pub(crate) const ERRORS: [(Code, &str); 19] = [
     (Code::BadRequest, "the body is not a JSON object, or a header is malformed"),
     (Code::ValidationFailed, "a value is out of range, or not one of the allowed ones"),
     (Code::Unauthorized, "the credential is missing, unknown, expired, revoked or used up"),
     (
         Code::Forbidden,
         "the key has a lower role than the route needs, or the request asks to act as somebody else (`Impersonate-*`)",
+    ),
+    (
+        Code::BudgetExceeded,
+        "the write needs more than is left of the budget of the tenant, which an operator can raise",
     ),
     (Code::NotFound, "it does not exist, was deleted, or belongs to another tenant; or there is no such route"),
     (Code::MethodNotAllowed, "`Allow` lists the methods"),

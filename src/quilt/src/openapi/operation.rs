@@ -117,6 +117,9 @@ impl Path {
         if operation.has_body() {
             codes.extend([Code::BodyTimeout, Code::PayloadTooLarge]);
         }
+        if operation.method != "GET" {
+            codes.push(Code::BudgetExceeded);
+        }
         if operation.request.is_some() {
             codes.push(Code::UnprocessableEntity);
         }

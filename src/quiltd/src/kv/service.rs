@@ -62,6 +62,7 @@ fn write_error(error: ProposeError) -> Status {
     match error {
         ProposeError::Invalid(text) => Status::invalid_argument(text),
         ProposeError::Overloaded { limit } => overloaded(limit),
+        ProposeError::OverBudget(refusal) => Status::resource_exhausted(refusal.message),
         ProposeError::Unknown => Status::unknown("the write may or may not have taken effect"),
         not_applied @ (ProposeError::NotApplied | ProposeError::NotLeader | ProposeError::Stopped) => {
             Status::unavailable(not_applied.to_string())

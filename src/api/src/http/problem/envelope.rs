@@ -20,6 +20,8 @@ pub enum Code {
     Unauthorized,
     /// The key of the request has a lower role, or nobody may do this.
     Forbidden,
+    /// The budget of the tenant has no room for the write.
+    BudgetExceeded,
     /// It does not exist, or belongs to another tenant.
     NotFound,
     MethodNotAllowed,
@@ -84,6 +86,7 @@ impl Code {
             Self::ValidationFailed => (StatusCode::BAD_REQUEST, "VALIDATION_FAILED"),
             Self::Unauthorized => (StatusCode::UNAUTHORIZED, "UNAUTHORIZED"),
             Self::Forbidden => (StatusCode::FORBIDDEN, "FORBIDDEN"),
+            Self::BudgetExceeded => (StatusCode::FORBIDDEN, "BUDGET_EXCEEDED"),
             Self::NotFound => (StatusCode::NOT_FOUND, "NOT_FOUND"),
             Self::MethodNotAllowed => (StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED"),
             Self::BodyTimeout => (StatusCode::REQUEST_TIMEOUT, "BODY_TIMEOUT"),
@@ -195,7 +198,7 @@ impl Envelope {
             Code::BadRequest => Reason::BadRequest,
             Code::ValidationFailed | Code::UnprocessableEntity => Reason::Invalid,
             Code::Unauthorized => Reason::Unauthorized,
-            Code::Forbidden => Reason::Forbidden,
+            Code::Forbidden | Code::BudgetExceeded => Reason::Forbidden,
             Code::NotFound => Reason::NotFound,
             Code::MethodNotAllowed => Reason::MethodNotAllowed,
             Code::NameTaken => Reason::AlreadyExists,

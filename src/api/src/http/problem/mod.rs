@@ -11,7 +11,7 @@ use quilt_objects::convert::Unconverted;
 use quilt_objects::kind::Kind;
 use quilt_objects::status::{Reason, Resource, Status};
 use quilt_objects::validate::{FieldError, Path};
-use quilt_raft::{DISK_RESERVE, DISK_RESERVE_BYTES, ProposeError, ReadError};
+use quilt_raft::{DISK_RESERVE, DISK_RESERVE_BYTES, OverBudget, ProposeError, ReadError};
 use quilt_types::service::ErrorDetails;
 
 use crate::http::request_body::BodyError;
@@ -209,6 +209,15 @@ impl Problem {
         Status::too_many_requests(format!("the control plane is busy: limit {limit} is reached"), 1).into()
     }
 
+    /// 429 if waiting helps, otherwise 403 as for a quota.
+    fn over_budget(OverBudget { message, retry_after_secs }: OverBudget) -> Self {
+        if let Some(seconds) = retry_after_secs {
+            return Status::too_many_requests(message, seconds).into();
+        }
+        let envelope = Envelope::new(Code::BudgetExceeded, message);
+        Self::from(envelope.status()).with_envelope(envelope)
+    }
+
     /// 503.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Status::unavailable(message).into()
@@ -283,6 +292,7 @@ impl From<ProposeError> for Problem {
             )
             .into(),
             ProposeError::Overloaded { limit } => Self::busy(limit),
+            ProposeError::OverBudget(refusal) => Self::over_budget(*refusal),
             ProposeError::Invalid(message) => Status::too_large(&message).into(),
         }
     }
