@@ -86,7 +86,17 @@ impl Servers {
     pub async fn quiltd(program: Option<&Path>, under: &Path) -> Result<Self> {
         let (program, directory) = (program.map(Path::to_owned), Some(tempfile::tempdir_in(under)?.keep()));
         let plan = Plan { arguments: vec!["--kv-api".to_owned()], program, directory, ..Plan::default() };
-        Ok(Self::Quiltd(Box::new(Cluster::launch(plan).await?)))
+        let cluster = Cluster::launch(plan).await?;
+        // Writes are checked against the budget, but never reach it. Earlier releases have no such route.
+        let most = 1_u64 << 50;
+        let budget = json!({"bytes": most, "objects": most, "pods": most, "clusters": most});
+        until("the budget is raised", || async {
+            let reply = cluster.admin(1)?.patch("/api/admin/tenants/default/budget", &budget).await?;
+            ensure!([200, 404].contains(&reply.status.as_u16()), "{}", reply.body);
+            Ok(())
+        })
+        .await?;
+        Ok(Self::Quiltd(Box::new(cluster)))
     }
 
     pub async fn etcd(program: &Path, under: &Path) -> Result<Self> {

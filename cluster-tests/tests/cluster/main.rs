@@ -2,6 +2,7 @@
 
 mod agents;
 mod benchmark;
+mod budgets;
 mod certificates;
 mod chaos;
 mod clients;

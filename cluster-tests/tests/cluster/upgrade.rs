@@ -9,6 +9,7 @@ use cluster_tests::cluster::{Build, Cluster, Plan, ProxyPlan, Shape, condition, 
 use cluster_tests::wait::{LIMIT, until};
 use serde_json::{Value, json};
 
+use crate::budgets;
 use crate::stored_data::wait_for_level;
 
 /// How long an orderly stop may take.
@@ -89,6 +90,9 @@ impl Mixed {
             let format = if self.level == 0 { "format = 3\n" } else { "format = 4\n" };
             ensure!(identity.starts_with(format), "the earlier release cannot read replica {id}: {identity}");
         }
+        if let Some(id) = self.upgraded.first() {
+            self.cluster.admin(*id)?.patch("/api/admin/budgets", &json!({"enforced": true})).await?.expect(503)?;
+        }
         Ok(())
     }
 
@@ -158,6 +162,7 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     }
     let admin = mixed.cluster.admin(1)?;
     new_pods_have_tokens(&admin).await?;
+    budgets::are_enforced_on_request(&admin).await?;
     // The agent is still of the earlier release.
     let now = admin.get(&format!("{PODS}/before")).await?.expect(200)?;
     ensure!(now["status"]["containerStatuses"] == pod["status"]["containerStatuses"], "{pod} became {now}");

@@ -18,6 +18,7 @@ use quilt_types::tenants::PodSecurityLevel;
 use serde_json::{Map, Value, json};
 
 use super::Quilt;
+use super::admin::policies;
 use super::call::Call;
 use super::fields::{self, clip, in_range, of_length};
 use super::refuse;
@@ -146,10 +147,12 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
             let tenant = call.tenant(view)?;
             let name_key = name_is_free(view, &tenant.id, &cluster.name)?;
             let mut cluster = cluster.clone();
+            let (policy, same_policy) = policies::read(view, &tenant.id)?;
+            cluster.pod_security_floor = policy.pod_security_floor;
             cluster.tenant_id = tenant.id;
             let key = tenant_range("clusters", "", &cluster.id).ok_or_else(|| refuse::internal("cluster key"))?;
             let mut compares = tenant.compares;
-            compares.extend([Compare::absent(&name_key), Compare::absent(&key)]);
+            compares.extend([Compare::absent(&name_key), Compare::absent(&key), same_policy]);
             let stored = serde_json::to_value(&cluster).map_err(refuse::internal)?;
             let ops = vec![put_record(&key, &stored), put_record(&name_key, &json!({"cluster_id": cluster.id}))];
             call.record_reply(WritePlan::commit(compares, ops, cluster), |cluster| Reply::created(&render(cluster)))
@@ -158,7 +161,7 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
     match entered {
         Ok(written) => Ok(Reply::created(&render(&written.answer))),
         Err(refusal) => {
-            // The name was taken meanwhile. Delete the new objects, which are not accessible.
+            // The name was taken meanwhile, or the budget has no room. Delete the new objects, which are not accessible.
             if refusal.is_answerable() {
                 quilt.drop_range(&cluster.id, call.remaining()).await;
             }

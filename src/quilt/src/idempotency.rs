@@ -67,6 +67,8 @@ pub(crate) fn key_of<'a>(method: &Method, headers: &'a HeaderMap) -> Result<Opti
 pub(crate) struct Scope<'a> {
     /// A tenant, a token, or the operator.
     pub(crate) principal: &'a str,
+    /// Whose budget a record in the tenant range counts against.
+    pub(crate) tenant: Option<&'a str>,
     pub(crate) path: &'a str,
     pub(crate) key: &'a str,
     /// The cluster in the path or in the body.
@@ -79,6 +81,7 @@ pub(crate) struct IdempotentRequest {
     /// Digest of the request body.
     request: String,
     cluster: Option<String>,
+    tenant: Option<String>,
     seals: RootKey,
     /// The reply that the last proposed transaction records.
     recorded: Mutex<Option<(Reply, Completeness)>>,
@@ -106,6 +109,7 @@ impl IdempotentRequest {
             // The map is sorted, so equal bodies have the same text.
             request: Digest::of(&json!(body).to_string()).as_str().to_owned(),
             cluster: scope.cluster.map(str::to_owned),
+            tenant: scope.tenant.map(str::to_owned),
             seals: RootKey::new(derived),
             recorded: Mutex::default(),
         })
@@ -244,7 +248,7 @@ impl IdempotentRequest {
         }
         let mut record = json!({
             "request": self.request, "status": reply.status(), "body": body,
-            "settled": completeness == Completeness::Final,
+            "settled": completeness == Completeness::Final, "tenant_id": self.tenant,
         });
         if !secrets.is_empty() {
             let plain = Value::Object(secrets).to_string();
@@ -286,7 +290,7 @@ impl IdempotentRequest {
         let plan = |view: &View| {
             self.must_be_first(view)?;
             let key = if admits(view) { self.record_key()? } else { self.foreign_record_key()? };
-            let record = json!({"request": self.request, "refusal": envelope.record(), "settled": true});
+            let record = json!({"request": self.request, "refusal": envelope.record(), "settled": true, "tenant_id": self.tenant});
             Ok(WritePlan::commit(vec![Compare::absent(&key)], vec![put_expiring_record(&key, &record, ttl_ms())], ()))
         };
         call.write_plain(plan).await.map(|_| ())
@@ -328,7 +332,8 @@ mod tests {
     #[test]
     fn records_belong_to_one_request() {
         let once = |principal, path, key| {
-            IdempotentRequest::new(&Scope { principal, path, key, cluster: None }, &Map::new()).expect("made")
+            IdempotentRequest::new(&Scope { principal, tenant: None, path, key, cluster: None }, &Map::new())
+                .expect("made")
         };
         let one = once("tenant:a", "/api/clusters", "k");
         assert_eq!(one.name, once("tenant:a", "/api/clusters/", "k").name);

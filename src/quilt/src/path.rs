@@ -25,6 +25,9 @@ pub(crate) enum Route<'a> {
     TenantKeys { tenant: &'a str },
     TenantKey { tenant: &'a str, key: &'a str },
     TenantTokens { tenant: &'a str },
+    TenantBudget { tenant: &'a str },
+    TenantPodSecurity { tenant: &'a str },
+    Budgets,
     AdminCluster { cluster: &'a str },
     OwnKeys,
     OwnKey { key: &'a str },
@@ -115,6 +118,9 @@ impl<'a> Route<'a> {
             | Self::TenantKeys { .. }
             | Self::TenantKey { .. }
             | Self::TenantTokens { .. }
+            | Self::TenantBudget { .. }
+            | Self::TenantPodSecurity { .. }
+            | Self::Budgets
             | Self::AdminCluster { .. }
             | Self::TokenKeys { .. }
             | Self::TokenKey { .. } => Credential::AdminKey,
@@ -132,6 +138,9 @@ impl<'a> Route<'a> {
             | Self::TenantKeys { .. }
             | Self::TenantKey { .. }
             | Self::TenantTokens { .. }
+            | Self::TenantBudget { .. }
+            | Self::TenantPodSecurity { .. }
+            | Self::Budgets
             | Self::OwnKeys
             | Self::OwnKey { .. }
             | Self::Schema

@@ -44,6 +44,7 @@ pub(super) async fn identify(
         let digest = token::presented(call.headers, header).ok_or_else(refuse::unauthorized)?;
         Ok::<_, Problem>(format!("{kind}:{}", digest.as_str()))
     };
+    let mut tenant = None;
     let principal = match route.credential() {
         Credential::JoinToken => token("join", JOIN_TOKEN_HEADER)?,
         Credential::NodeToken => token("node", NODE_TOKEN_HEADER)?,
@@ -51,9 +52,10 @@ pub(super) async fn identify(
             check_credential(call, route).await?;
             "operator".to_owned()
         }
-        Credential::Tenant | Credential::None => call.check(|view| call.tenant(view)).await?.sender(),
+        Credential::Tenant | Credential::None => tenant.insert(call.check(|view| call.tenant(view)).await?).sender(),
     };
-    IdempotentRequest::new(&Scope { principal: &principal, path, key, cluster: cluster_of(route, body) }, body)
+    let tenant = tenant.as_ref().map(|tenant| tenant.id.as_str());
+    IdempotentRequest::new(&Scope { principal: &principal, tenant, path, key, cluster: cluster_of(route, body) }, body)
 }
 
 /// The cluster that a request writes in: that of its path, or of its body where the path names none.

@@ -1,4 +1,4 @@
-//! Tenants and their tokens.
+//! Tenants, their tokens and their budgets.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -12,12 +12,19 @@ pub const TOKEN_TTL_SECS: i64 = 3600;
 #[serde(default)]
 pub struct Tenants {
     pub tenants: Vec<Tenant>,
+    /// Whether their budgets are enforced.
+    pub budgets_enforced: Option<bool>,
 }
 
 /// An owner of clusters.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-#[schemars(extend("examples" = [{"tenant_id": "default", "name": "default", "disabled": false, "created_at": 1_767_866_400}]))]
+#[schemars(extend("examples" = [{
+    "tenant_id": "default", "name": "default", "disabled": false, "created_at": 1_767_866_400,
+    "budget": {"bytes": 2_147_483_648_i64, "objects": 1_000_000, "pods": 200_000, "clusters": 1_000, "requests": -1},
+    "usage": {"bytes": 412_000, "history_bytes": 96_000, "objects": 140, "pods": 12, "clusters": 1},
+    "pod_security_floor": "privileged"
+}]))]
 pub struct Tenant {
     pub tenant_id: String,
     /// Unique.
@@ -26,6 +33,12 @@ pub struct Tenant {
     pub disabled: bool,
     /// Unix seconds.
     pub created_at: u64,
+    pub budget: Budget,
+    /// Null while the replica counts it, after its start.
+    pub usage: Option<Usage>,
+    /// The Pod Security level that all its new Pods must meet.
+    #[schemars(with = "PodSecurityLevel")]
+    pub pod_security_floor: String,
 }
 
 /// A tenant to create.
@@ -96,6 +109,54 @@ pub struct Budget {
     /// In a minute, of all its keys and of the users of its clusters.
     #[schemars(range(min = UNLIMITED, max = LIMIT_MAX))]
     pub requests: Option<i64>,
+}
+
+impl Budget {
+    /// Each limit with the name of its field.
+    #[must_use]
+    pub const fn limits(&self) -> [(&'static str, Option<i64>); 5] {
+        let Self { bytes, objects, pods, clusters, requests } = *self;
+        [("bytes", bytes), ("objects", objects), ("pods", pods), ("clusters", clusters), ("requests", requests)]
+    }
+}
+
+/// What a tenant uses of its budget.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Usage {
+    /// Of its objects and their history.
+    pub bytes: i64,
+    /// The part of `bytes` that is history.
+    pub history_bytes: i64,
+    pub objects: i64,
+    pub pods: i64,
+    pub clusters: i64,
+}
+
+/// A number of bytes for people, such as `1.5GiB`. It is rounded down.
+#[must_use]
+pub fn size_text(bytes: i64) -> String {
+    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
+    let (unit, shift) = units.into_iter().find(|(_, shift)| bytes >> shift > 0).unwrap_or(("B", 0));
+    match (i128::from(bytes) * 10) >> shift {
+        tenths if tenths % 10 == 0 => format!("{}{unit}", tenths / 10),
+        tenths => format!("{}.{}{unit}", tenths / 10, tenths % 10),
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("examples" = [{"enforced": true}]))]
+pub struct Enforcement {
+    /// Whether to refuse what goes beyond the budget of a tenant.
+    pub enforced: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("examples" = [{"floor": "baseline"}]))]
+pub struct PodSecurityFloor {
+    /// The level that all new Pods of the tenant must meet, whatever their namespaces say.
+    #[schemars(with = "PodSecurityLevel")]
+    pub floor: String,
 }
 
 words! {

@@ -22,6 +22,7 @@ use crate::http::request_body::{BodyError, BodyLimits, BodyReader};
 use crate::kubernetes::documents::Documents;
 use crate::kubernetes::metrics::MetricSource;
 use crate::store::Store;
+use crate::store::budget::Budgets;
 use crate::store::seal::RootKey;
 use crate::write::webhook::WebhookAllow;
 use crate::write::{ServingCa, Writer};
@@ -86,6 +87,7 @@ pub struct Api {
     pub store: Arc<Store>,
     pub writer: Arc<Writer>,
     pub limits: Arc<Limits>,
+    pub budgets: Arc<Budgets>,
     pub(crate) bodies: BodyReader,
     pub(crate) documents: Documents,
     pub(crate) logins: Logins,
@@ -105,6 +107,7 @@ impl Api {
             Writer::new(Arc::clone(&store), serving_ca, options.advertise, webhook_allow, options.reviewer.clone());
         Arc::new(Self {
             limits: Arc::new(Limits::new(replica.clone())),
+            budgets: replica.meter(),
             bodies: BodyReader::new(options.bodies),
             replica,
             options,

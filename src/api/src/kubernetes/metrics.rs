@@ -41,6 +41,7 @@ impl Api {
             source(&mut registry);
         }
         self.limits.register_metrics(&mut registry);
+        self.budgets.register_metrics(&mut registry);
         self.logins.register_metrics(&mut registry);
         if let Some(external) = &self.options.external {
             external.register_metrics(&mut registry);

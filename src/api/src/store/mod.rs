@@ -1,5 +1,6 @@
 //! [`Store`]: the replicated state as objects and records. Reading, sealing, indexes, and the one way to commit a change.
 
+pub mod budget;
 pub mod cache;
 pub mod cidr;
 pub mod cluster_kinds;

@@ -222,6 +222,7 @@ pub async fn publish_ca(replica: &Replica, serving_ca_pem: &str, deadline: Durat
             Ok(ControlFlow::Continue(()))
         })?;
     }
+    let mut result = Ok(());
     for id in ids {
         let view = replica.read(Consistency::Stale, deadline).await?;
         let mut namespaces = Vec::new();
@@ -231,10 +232,15 @@ pub async fn publish_ca(replica: &Replica, serving_ca_pem: &str, deadline: Durat
         for namespace in namespaces {
             let plan = |view: &View| plan_ca(view, &id, &namespace, serving_ca_pem);
             let until = Instant::now() + deadline;
-            plan_and_commit(replica, until, DryRun::Off, plan, || BootstrapError::Deadline).await?;
+            match plan_and_commit(replica, until, DryRun::Off, plan, || BootstrapError::Deadline).await {
+                // One tenant must not keep the CA from the others.
+                Err(error @ BootstrapError::Propose(ProposeError::OverBudget(_))) => result = Err(error),
+                Err(error) => return Err(error),
+                Ok(_) => {}
+            }
         }
     }
-    Ok(())
+    result
 }
 
 fn plan_ca(view: &View, cluster: &str, namespace: &str, pem: &str) -> Result<WritePlan<()>, BootstrapError> {

@@ -7,6 +7,7 @@ use quilt_api::access::authn::secret::{Secret, SecretKind, fresh_id};
 use quilt_api::http::problem::{Code, Problem};
 use quilt_api::store::commit::WritePlan;
 use quilt_api::store::directory::Cluster;
+use quilt_api::store::tenant_policy::{BUILT_IN_TENANT, TenantPolicy, are_budgets_enforced};
 use quilt_api::store::tenant_range;
 use quilt_api::store::{parse_record, put_record, typed_record, visit};
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Revision};
@@ -23,10 +24,12 @@ use crate::fields::{self, clip, of_length};
 use crate::refuse;
 use crate::reply::Reply;
 
-pub(crate) const BUILT_IN: &str = "default";
-
-fn render(TenantRecord { id, name, disabled, created_at, .. }: TenantRecord) -> Tenant {
-    Tenant { tenant_id: id, name, disabled, created_at }
+pub(super) fn render(call: &Call<'_>, view: &View, record: TenantRecord) -> Result<Tenant, Problem> {
+    let TenantRecord { id, name, disabled, created_at, .. } = record;
+    let policy = TenantPolicy::read(view, &id)?;
+    let (budget, usage) = (policy.budget_of(&id), call.api.budgets.usage(&id));
+    let pod_security_floor = policy.pod_security_floor.to_string();
+    Ok(Tenant { tenant_id: id, name, disabled, created_at, budget, usage, pod_security_floor })
 }
 
 /// The record of a tenant, its key, and its revision.
@@ -50,11 +53,13 @@ pub(crate) fn all<T: DeserializeOwned>(view: &View, resource: &str) -> Result<Ve
 }
 
 pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
+    call.api.budgets.wait_for_count().await;
     call.read(|view| {
         call.operator(view)?;
-        let mut tenants: Vec<_> = all(view, "tenants")?.into_iter().map(|(_, tenant, _)| render(tenant)).collect();
+        let tenants = all(view, "tenants")?.into_iter().map(|(_, tenant, _)| render(call, view, tenant));
+        let mut tenants = tenants.collect::<Result<Vec<_>, _>>()?;
         tenants.sort_by_key(|tenant| (tenant.created_at, tenant.tenant_id.clone()));
-        Ok(Reply::ok(&Tenants { tenants }))
+        Ok(Reply::ok(&Tenants { tenants, budgets_enforced: Some(are_budgets_enforced(view)?) }))
     })
     .await
 }
@@ -100,11 +105,11 @@ pub(crate) async fn set(call: &Call<'_>, tenant: &str, body: &Map<String, Value>
             let mut compares = call.operator(view)?;
             let (mut record, key, revision) = find(view, tenant)?;
             if record.disabled == disabled {
-                return Ok(WritePlan::Unchanged(render(record)));
+                return Ok(WritePlan::Unchanged(render(call, view, record)?));
             }
             record.disabled = disabled;
             compares.push(Compare::at(&key, revision));
-            Ok(WritePlan::commit(compares, vec![put_record(&key, &json!(record))], render(record)))
+            Ok(WritePlan::commit(compares, vec![put_record(&key, &json!(record))], render(call, view, record)?))
         })
         .await?;
     Ok(Reply::ok(&written.answer))
@@ -115,12 +120,13 @@ pub(crate) async fn delete(quilt: &Quilt, call: &Call<'_>, tenant: &str) -> Resu
         .write(|view| {
             let mut compares = call.operator(view)?;
             let (record, key, revision) = find(view, tenant)?;
-            if tenant == BUILT_IN {
+            if tenant == BUILT_IN_TENANT {
                 return Err(refuse::with(Code::BuiltIn, "the built-in tenant cannot be deleted"));
             }
             compares.push(Compare::at(&key, revision));
             let mut ops = vec![Op::delete(&key)];
             ops.extend(tenant_range("tenantnames", "", &record.name).iter().map(Op::delete));
+            ops.extend(TenantPolicy::key(tenant).iter().map(Op::delete));
             for (key, _, revision) in keys_of(view, tenant)? {
                 compares.push(Compare::at(&key, revision));
                 ops.push(Op::delete(&key));

@@ -6,6 +6,7 @@
 mod admission;
 mod audit;
 mod bad_input;
+mod budgets;
 pub(crate) mod contract;
 mod flow;
 mod idempotency;

@@ -86,6 +86,15 @@ const KEY: &[Field] = &[
     ("cluster_id", "string", false),
     ("ttl_secs", "integer", false),
 ];
+const BUDGET: &[Field] = &[
+    ("bytes", "integer", false),
+    ("objects", "integer", false),
+    ("pods", "integer", false),
+    ("clusters", "integer", false),
+    ("requests", "integer", false),
+];
+const FLOOR: &[Field] = &[("floor", "string", true)];
+const ENFORCEMENT: &[Field] = &[("enforced", "boolean", true)];
 const EXPORT: &[Field] = &[
     ("cluster_id", "string", true),
     ("application", "string", false),
@@ -171,6 +180,10 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         case("DELETE", format!("{admin}/keys/unknown"), Who::Operator, &[], Value::Null),
         case("POST", format!("{admin}/tokens"), Who::Operator, &TOKEN[..1], json!({})),
         case("DELETE", format!("{admin}/tokens"), Who::Operator, &[], Value::Null),
+        case("PATCH", format!("{admin}/budget"), Who::Operator, BUDGET, json!({})),
+        case("DELETE", format!("{admin}/budget"), Who::Operator, &[], Value::Null),
+        case("PATCH", format!("{admin}/pod-security"), Who::Operator, FLOOR, json!({"floor": "baseline"})),
+        case("PATCH", "/api/admin/budgets".into(), Who::Operator, ENFORCEMENT, json!({"enforced": true})),
         case("PATCH", format!("/api/admin/clusters/{cluster}"), Who::Operator, &CLUSTER[3..], json!({})),
         case("GET", "/api/keys".into(), Who::Tenant, &[], Value::Null),
         case("POST", "/api/keys".into(), Who::Tenant, KEY, json!({})),

@@ -1,13 +1,18 @@
-//! `quiltd tenant`: tenants, their API keys and their tokens.
+//! `quiltd tenant`: tenants, their API keys, their tokens and their budgets.
+
+mod budget;
 
 use std::time::Duration;
 
 use clap::Subcommand;
 use quilt_types::Verbatim;
 use quilt_types::keys::{self, CreatedKey, Key, Keys, Role};
-use quilt_types::tenants::{CreatedTenant, NewTenant, NewToken, TenantChange, Tenants, Token};
+use quilt_types::tenants::{
+    CreatedTenant, NewTenant, NewToken, PodSecurityFloor, PodSecurityLevel, TenantChange, Tenants, Token,
+};
 use reqwest::Method;
 
+use self::budget::BudgetVerb;
 use crate::cli::client::{Connection, duration, whole_seconds};
 use crate::cli::confirm::Confirm;
 use crate::cli::format::Output;
@@ -15,7 +20,7 @@ use crate::cli::listing::{cell, timestamp};
 use crate::exit::{Failure, hinted};
 use crate::output;
 
-/// Create, list, disable and delete tenants, and create API keys and tokens for them.
+/// Create, list, disable and delete tenants, create API keys and tokens for them, and set their budgets.
 ///
 /// A tenant owns Quilt clusters. Its API key gives access to them, on both the Quilt API and the Kubernetes API, and is
 /// shown once. So does a token, for a limited time. A tenant is given by its name or its ID.
@@ -42,7 +47,7 @@ enum TenantVerb {
         /// Name of the tenant, 1 to 128 printable characters; unique in the control plane.
         name: String,
     },
-    /// List tenants.
+    /// List tenants, with what each uses of its budget.
     #[command(after_help = "Examples:\n  quiltd tenant list\n  quiltd tenant list -o json")]
     List,
     /// Create another API key for a tenant, which may do less than the first one.
@@ -94,6 +99,21 @@ enum TenantVerb {
     RevokeTokens {
         /// Name or ID of the tenant.
         tenant: String,
+    },
+    /// Show and change how much a tenant may store and ask for.
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  quiltd tenant budget show acme\n  quiltd tenant budget set acme --bytes 2GiB --pods 5000"
+    )]
+    Budget(BudgetVerb),
+    /// Set the Pod Security level that all new Pods of a tenant must meet, whatever their namespaces say.
+    #[command(after_help = "Examples:\n  quiltd tenant pod-security acme baseline")]
+    PodSecurity {
+        /// Name or ID of the tenant.
+        tenant: String,
+        /// The level; privileged, the default, allows everything.
+        #[arg(value_parser = PodSecurityLevel::NAMES.to_vec())]
+        level: String,
     },
     /// Reject all keys and tokens of a tenant until it is enabled again. Running workloads continue.
     #[command(after_help = "Examples:\n  quiltd tenant disable acme")]
@@ -162,9 +182,12 @@ impl Tenant {
             TenantVerb::List => self.output.show(&connection.get::<Verbatim<Tenants>>(TENANTS)?, |list| {
                 let rows = list.tenants.iter().map(|tenant| {
                     let state = if tenant.disabled { "disabled" } else { "active" };
-                    vec![tenant.tenant_id.clone(), tenant.name.clone(), state.to_owned()]
+                    let row = [tenant.tenant_id.clone(), tenant.name.clone(), state.to_owned()];
+                    row.into_iter().chain(budget::usage_cells(tenant)).collect()
                 });
-                output::table(&["TENANT", "NAME", "STATE"], &rows.collect::<Vec<_>>());
+                let header = [&["TENANT", "NAME", "STATE"][..], &budget::USAGE_COLUMNS].concat();
+                output::table(&header, &rows.collect::<Vec<_>>());
+                budget::warn(&list.tenants, list.budgets_enforced);
             }),
             TenantVerb::Key { tenant, new } => {
                 let created: Verbatim<CreatedKey> =
@@ -198,6 +221,13 @@ impl Tenant {
                 output::note(&format!("all tokens of tenant '{tenant}' revoked"));
                 Ok(())
             }
+            TenantVerb::Budget(verb) => self.run_budget(verb),
+            TenantVerb::PodSecurity { tenant, level } => {
+                let path = format!("{TENANTS}/{}/pod-security", self.id(tenant)?);
+                connection.execute(&Method::PATCH, &path, &PodSecurityFloor { floor: level.clone() })?;
+                output::note(&format!("new Pods of tenant '{tenant}' must meet the level {level}"));
+                Ok(())
+            }
             TenantVerb::Disable { tenant } => {
                 self.change(tenant, &TenantChange { disabled: true }, "disabled: its keys and tokens are rejected")
             }
@@ -227,17 +257,17 @@ impl Tenant {
 
     /// The ID of a tenant given by name or ID.
     fn id(&self, tenant: &str) -> anyhow::Result<String> {
-        find(&self.connection.get(TENANTS)?, tenant)
-            .ok_or_else(|| hinted(Failure::NotFound(format!("tenant '{tenant}' not found")), "see quiltd tenant list"))
+        Ok(find(&self.connection.get(TENANTS)?, tenant)?.tenant_id.clone())
     }
 }
 
 const TENANTS: &str = "/api/admin/tenants";
 
 /// IDs come before names, so that no tenant can pose as another by taking its ID as a name.
-fn find(Tenants { tenants }: &Tenants, word: &str) -> Option<String> {
+fn find<'a>(Tenants { tenants, .. }: &'a Tenants, word: &str) -> anyhow::Result<&'a quilt_types::tenants::Tenant> {
     let by_id = tenants.iter().find(|tenant| tenant.tenant_id == word);
-    Some(by_id.or_else(|| tenants.iter().find(|tenant| tenant.name == word))?.tenant_id.clone())
+    let found = by_id.or_else(|| tenants.iter().find(|tenant| tenant.name == word));
+    found.ok_or_else(|| hinted(Failure::NotFound(format!("tenant '{word}' not found")), "see quiltd tenant list"))
 }
 
 fn key_row(key: &Key) -> Vec<String> {
@@ -256,9 +286,10 @@ mod tests {
     fn a_tenant_named_like_the_id_of_another_is_not_found_by_it() {
         let list = json!({"tenants": [{"tenant_id": "t-1", "name": "t-2"}, {"tenant_id": "t-2", "name": "acme"}]});
         let list = typed(list);
-        assert_eq!(find(&list, "acme").as_deref(), Some("t-2"));
-        assert_eq!(find(&list, "t-2").as_deref(), Some("t-2"));
-        assert_eq!(find(&list, "t-1").as_deref(), Some("t-1"));
-        assert_eq!(find(&list, "other"), None);
+        let id = |word| find(&list, word).ok().map(|tenant| tenant.tenant_id.as_str());
+        assert_eq!(id("acme"), Some("t-2"));
+        assert_eq!(id("t-2"), Some("t-2"));
+        assert_eq!(id("t-1"), Some("t-1"));
+        assert_eq!(id("other"), None);
     }
 }

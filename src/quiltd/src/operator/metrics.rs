@@ -38,8 +38,9 @@ mod tests {
     use std::collections::BTreeMap;
 
     use quilt_api::access::authn::external::{ExternalFiles, ExternalLogins};
+    use quilt_api::store::tenant_range;
     use quilt_api::{Api, ApiOptions, RootKey};
-    use quilt_proto::ReplicaId;
+    use quilt_proto::{Op, ReplicaId, Txn};
     use quilt_raft::{Repaired, Replica, Scanned};
     use serde_json::json;
 
@@ -62,6 +63,11 @@ mod tests {
             Some(Scanned { finished_ms: 0, took_ms: 2_000, applied_index: 4, rows: 5, log_entries: 6, fits: true });
         let external = Some(ExternalLogins::open(ExternalFiles::default()).expect("nothing to read"));
         let api = Api::new(ApiOptions { external, ..ApiOptions::new("test", RootKey::new([7; 32])) }, replica.clone());
+        let tenant = Op::put(&tenant_range("tenants", "", "acme").expect("a key"), r#"{"name": "acme"}"#);
+        replica.propose(Txn::new(Vec::new(), vec![tenant]), api.options.deadline).await.expect("written");
+        while api.budgets.usage("acme").is_none() {
+            api.budgets.wait_for_count().await;
+        }
         let now_ms = replica.wall_ms();
         api.add_metrics(move |registry| {
             register(registry, &status, now_ms);
@@ -79,6 +85,8 @@ mod tests {
             "quiltd_authenticated_requests_total{method=\"API key\",outcome=\"refused\"} 0",
             "quiltd_login_service_calls_total{service=\"webhook\",outcome=\"failure\"} 0",
             "quiltd_repairs_at_start{what=\"log\"} 1",
+            "quiltd_tenant_usage{tenant=\"acme\",limit=\"pods\"} 0",
+            "quiltd_tenant_budget{tenant=\"acme\",limit=\"pods\"} 30000",
             "quiltd_damage_found 0",
             "quiltd_revision 40",
             "quiltd_history_floor_revision 12",

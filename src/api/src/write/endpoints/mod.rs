@@ -208,34 +208,47 @@ async fn remove_other_records(
 async fn publish(writer: &Arc<Writer>, addresses: &ApiAddresses, deadline: Duration) -> Result<(), Problem> {
     let view = writer.store.replica.read(Consistency::Stale, deadline).await?;
     let objects = addresses.objects();
+    let mut result = Ok(());
+    // A cluster that refuses the write, at its budget for example, must not hold up the others.
     for cluster in directory::all(&view)? {
-        for (resource, name, wanted) in &objects {
-            match resource.get(&view, &cluster.id, NAMESPACE, name) {
-                Ok(Some(stored)) if with_wanted(&stored.value, wanted) == stored.value => {}
-                // The cluster was deleted in the meantime.
-                Err(ReadError::Dropped) => {}
-                Err(error) => return Err(error.into()),
-                Ok(_) => put_object(writer, &cluster, *resource, name, wanted, deadline).await?,
-            }
+        result = result.and(publish_in(writer, &view, &cluster, &objects, deadline).await);
+    }
+    result
+}
+
+async fn publish_in(
+    writer: &Arc<Writer>,
+    view: &View,
+    cluster: &Cluster,
+    objects: &[(ResourceKind, String, Value)],
+    deadline: Duration,
+) -> Result<(), Problem> {
+    for (resource, name, wanted) in objects {
+        match resource.get(view, &cluster.id, NAMESPACE, name) {
+            Ok(Some(stored)) if with_wanted(&stored.value, wanted) == stored.value => {}
+            // The cluster was deleted in the meantime.
+            Err(ReadError::Dropped) => {}
+            Err(error) => return Err(error.into()),
+            Ok(_) => put_object(writer, cluster, *resource, name, wanted, deadline).await?,
         }
-        let slices = match ENDPOINT_SLICES.list(&view, &cluster.id, may_be_ours) {
-            Err(ReadError::Dropped) => continue,
-            slices => slices?,
-        };
-        let stale = slices
-            .into_iter()
-            .filter(|slice| slice.namespace() == NAMESPACE)
-            .filter(|slice| place::text(&slice.value, &["metadata", "labels", MANAGED_BY.0]) == Some(MANAGED_BY.1))
-            .filter(|slice| {
-                !objects.iter().any(|(resource, name, _)| *resource == ENDPOINT_SLICES && name == slice.name())
-            });
-        for slice in stale {
-            let attempts = Attempts::new(writer);
-            let object = ObjectWrite::own(&attempts, &cluster, ENDPOINT_SLICES.kind(), NAMESPACE, slice.name());
-            let options = DeleteOptions::background(slice.uid());
-            let plan = |view: &View| Ok(delete::plan(&object, view, &options)?.map(drop));
-            attempts.commit_own(deadline, plan).await?;
-        }
+    }
+    let slices = match ENDPOINT_SLICES.list(view, &cluster.id, may_be_ours) {
+        Err(ReadError::Dropped) => return Ok(()),
+        slices => slices?,
+    };
+    let stale = slices
+        .into_iter()
+        .filter(|slice| slice.namespace() == NAMESPACE)
+        .filter(|slice| place::text(&slice.value, &["metadata", "labels", MANAGED_BY.0]) == Some(MANAGED_BY.1))
+        .filter(|slice| {
+            !objects.iter().any(|(resource, name, _)| *resource == ENDPOINT_SLICES && name == slice.name())
+        });
+    for slice in stale {
+        let attempts = Attempts::new(writer);
+        let object = ObjectWrite::own(&attempts, cluster, ENDPOINT_SLICES.kind(), NAMESPACE, slice.name());
+        let options = DeleteOptions::background(slice.uid());
+        let plan = |view: &View| Ok(delete::plan(&object, view, &options)?.map(drop));
+        attempts.commit_own(deadline, plan).await?;
     }
     Ok(())
 }

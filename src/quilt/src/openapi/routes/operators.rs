@@ -1,9 +1,11 @@
-//! Routes for operators: tenants, their credentials, and settings of clusters.
+//! Routes for operators: tenants, their credentials and budgets, and settings of clusters.
 
 use quilt_api::http::problem::Code;
 use quilt_types::clusters::{Cluster, ClusterTimeouts};
 use quilt_types::keys::{CreatedKey, Keys, NewKey, TokenKey, TokenKeys};
-use quilt_types::tenants::{CreatedTenant, NewTenant, NewToken, Tenant, TenantChange, Tenants, Token};
+use quilt_types::tenants::{
+    Budget, CreatedTenant, Enforcement, NewTenant, NewToken, PodSecurityFloor, Tenant, TenantChange, Tenants, Token,
+};
 
 use super::Group;
 use crate::openapi::operation::{Path, action, delete, get, patch, post};
@@ -11,7 +13,7 @@ use crate::path::Route;
 
 pub(super) static GROUP: Group = Group {
     name: "operators",
-    about: "Tenants, their credentials, and settings of clusters.",
+    about: "Tenants, their credentials and budgets, and settings of clusters.",
     paths: &[
         Path {
             template: "/api/admin/tenants",
@@ -55,6 +57,25 @@ pub(super) static GROUP: Group = Group {
                     .answers::<Token>(201),
                 delete("revokeTokens", "Revoke all tokens of a tenant on every replica"),
             ],
+        },
+        Path {
+            template: "/api/admin/tenants/{tenant}/budget",
+            route: |[tenant, ..]| Route::TenantBudget { tenant },
+            operations: &[
+                patch::<Budget>("setBudget", "Change limits of a tenant's budget").answers::<Tenant>(200),
+                delete("resetBudget", "Give a tenant the default budget again").answers::<Tenant>(200),
+            ],
+        },
+        Path {
+            template: "/api/admin/tenants/{tenant}/pod-security",
+            route: |[tenant, ..]| Route::TenantPodSecurity { tenant },
+            operations: &[patch::<PodSecurityFloor>("setPodSecurityFloor", "Set the Pod Security floor of a tenant")
+                .answers::<Tenant>(200)],
+        },
+        Path {
+            template: "/api/admin/budgets",
+            route: |_| Route::Budgets,
+            operations: &[patch::<Enforcement>("enforceBudgets", "Enforce the budgets of all tenants, or stop")],
         },
         Path {
             template: "/api/admin/clusters/{cluster}",

@@ -1,0 +1,218 @@
+//! What a transaction needs of a budget: an estimate from the transaction alone, and a [`Demand`] for which the records
+//! that it replaces are read.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quilt_objects::well_known::INTERNAL_GROUP;
+use quilt_proto::{Key, Put, Record, Txn, compare, op};
+
+use super::ledger::{Amounts, Ledger, listed_cluster, tenant_of_record};
+use super::rules::Reserve;
+use crate::store::{Head, contains};
+
+/// An update that adds no more than this keeps an object running. A larger one is treated like a creation.
+pub(super) const SMALL_BYTES: i64 = 4 << 10;
+/// A larger Lease is data, not a heartbeat.
+const LEASE_BYTES_MAX: i64 = 2 << 10;
+/// The reason of the Events with which controllers report a refusal.
+const REPORT_REASON: &[u8] = br#""reason":"BudgetExceeded""#;
+/// Internal records that keep the answer to the request whose transaction writes them.
+const RECEIPTS: [&str; 2] = ["idempotency", "applies"];
+/// Internal records without which a cluster cannot issue credentials. A tenant cannot multiply them.
+const SIGNING_KEYS: [&str; 4] = ["issuers", "signingkeys", "clientissuers", "clientauthorities"];
+
+struct KeyedPut<'a> {
+    key: Key,
+    put: &'a Put,
+    /// Whether the key exists, if a compare says so.
+    exists: Option<bool>,
+}
+
+impl KeyedPut<'_> {
+    fn amounts(&self) -> Amounts {
+        Amounts::of(&self.key, self.put.value.len() + self.put.sealed.len())
+    }
+
+    fn is_internal(&self, resources: &[&str]) -> bool {
+        let parts = self.key.parts();
+        (parts.cluster.is_empty() || parts.group == INTERNAL_GROUP) && resources.contains(&parts.resource)
+    }
+
+    fn reports_refusal(&self) -> bool {
+        let parts = self.key.parts();
+        (parts.group, parts.resource) == ("", "events")
+            && self.amounts().live <= SMALL_BYTES
+            && contains(&self.put.value, REPORT_REASON)
+    }
+
+    fn reserve(&self) -> Reserve {
+        let parts = self.key.parts();
+        match (parts.group, parts.resource) {
+            ("", "pods") => Reserve::Pods,
+            ("", "nodes") => Reserve::Heartbeats,
+            ("coordination.k8s.io", "leases") if self.amounts().live <= LEASE_BYTES_MAX => Reserve::Heartbeats,
+            ("apps" | "batch" | "autoscaling" | "policy" | "discovery.k8s.io" | "quilt.sh" | INTERNAL_GROUP, _)
+            | (
+                "",
+                "replicationcontrollers"
+                | "endpoints"
+                | "resourcequotas"
+                | "persistentvolumes"
+                | "persistentvolumeclaims",
+            ) => Reserve::Workloads,
+            _ => Reserve::Other,
+        }
+    }
+}
+
+/// The puts of a transaction that count for a tenant.
+pub(super) struct Puts<'a>(Vec<KeyedPut<'a>>);
+
+impl<'a> Puts<'a> {
+    pub(super) fn of(txn: &'a Txn) -> Self {
+        let compared = txn.compares.iter().filter_map(|compare| match compare.condition? {
+            compare::Condition::ModRevision(revision) => Some((&compare.key, revision != 0)),
+            compare::Condition::Exists(exists) => Some((&compare.key, exists)),
+        });
+        let mut compared: Vec<(&Bytes, bool)> = compared.collect();
+        compared.sort_unstable();
+        let puts = txn.ops.iter().filter_map(|op| {
+            let Some(op::Kind::Put(put)) = &op.kind else { return None };
+            let key = Key::from_bytes(put.key.clone()).ok()?;
+            let exists = compared.binary_search_by(|(key, _)| (*key).cmp(&put.key)).ok().map(|at| compared[at].1);
+            // Only the operator changes the records in the tenant range, and no tenant may get in the way of that.
+            let counts =
+                !key.cluster().is_empty() || (exists != Some(true) && tenant_of_record(&key, &put.value).is_some());
+            Some(KeyedPut { key, put, exists }).filter(|put| counts && !put.is_internal(&SIGNING_KEYS))
+        });
+        Self(puts.collect())
+    }
+
+    pub(super) fn tenant(&self, ledger: &Ledger) -> Option<Arc<str>> {
+        let KeyedPut { key, put, .. } = self.0.first()?;
+        match key.cluster() {
+            "" => tenant_of_record(key, &put.value),
+            cluster => ledger.clusters.get(cluster)?.tenant.clone(),
+        }
+    }
+
+    /// The first objects of the clusters that the transaction enters into the directory.
+    pub(super) fn adopted(&self, ledger: &Ledger) -> Amounts {
+        let mut sum = Amounts::default();
+        let clusters = self.0.iter().filter_map(|put| ledger.clusters.get(listed_cluster(&put.key)?));
+        clusters.for_each(|cluster| sum += cluster.used);
+        sum
+    }
+
+    /// The most that the transaction can add.
+    pub(super) fn estimate(&self) -> Amounts {
+        let mut sum = Amounts::default();
+        for put in &self.0 {
+            let amounts = put.amounts();
+            sum +=
+                if put.exists == Some(true) { Amounts { live: amounts.live, ..Amounts::default() } } else { amounts };
+        }
+        sum
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Demand {
+    /// What it adds to the latest versions, less what it deletes.
+    pub(super) growth: Amounts,
+    /// What it adds to the store, in which replaced versions stay as history.
+    pub(super) written_bytes: i64,
+    /// Whether it creates an object, or makes one much larger.
+    pub(super) adds_data: bool,
+    /// Whether it deletes an object, or begins to.
+    pub(super) deletes: bool,
+    /// What it takes from each [`Reserve`] if the budget has no room.
+    pub(super) draws: [i64; Reserve::ALL.len()],
+}
+
+fn is_terminating(key: &Key, value: &Bytes) -> bool {
+    let record = Record { value: value.clone(), ..Record::default() };
+    Head::read(key, &record).is_ok_and(|head| head.deletion_timestamp.is_some())
+}
+
+impl Demand {
+    pub(super) fn of(txn: &Txn, puts: &Puts<'_>, adopted: Amounts, latest: &dyn Fn(&Key) -> Option<Record>) -> Self {
+        let mut demand = Self { growth: adopted, written_bytes: adopted.bytes(), ..Self::default() };
+        for op in &txn.ops {
+            if let Some(op::Kind::Delete(delete)) = &op.kind
+                && let Ok(key) = Key::from_bytes(delete.key.clone())
+                && let Some(record) = latest(&key)
+            {
+                demand.growth -= Amounts::of_record(&key, &record);
+                demand.deletes = true;
+            }
+        }
+        let has_change = demand.deletes || puts.0.iter().any(|put| !put.is_internal(&RECEIPTS));
+        for put in &puts.0 {
+            if put.reports_refusal() {
+                demand.draws[Reserve::Reports as usize] += put.amounts().live;
+                continue;
+            }
+            demand.written_bytes += put.amounts().live;
+            match (put.exists != Some(false)).then(|| latest(&put.key)).flatten() {
+                Some(previous) => demand.update(put, &previous),
+                None => demand.create(put, has_change && put.is_internal(&RECEIPTS)),
+            }
+        }
+        if demand.deletes && !demand.adds_data {
+            demand.charge_to_deletions();
+        }
+        demand
+    }
+
+    /// A receipt passes if the change that it records does.
+    fn create(&mut self, put: &KeyedPut<'_>, is_receipt: bool) {
+        let amounts = put.amounts();
+        self.draws[put.reserve() as usize] += amounts.live;
+        if is_receipt {
+            self.growth.live += amounts.live;
+        } else {
+            self.growth += amounts;
+            self.adds_data = true;
+        }
+    }
+
+    fn update(&mut self, put: &KeyedPut<'_>, previous: &Record) {
+        let bytes = put.amounts().live;
+        let growth = bytes - Amounts::of_record(&put.key, previous).live;
+        let reserve = if growth > SMALL_BYTES {
+            self.adds_data = true;
+            put.reserve()
+        } else if !is_terminating(&put.key, &put.put.value) {
+            put.reserve()
+        } else if is_terminating(&put.key, &previous.value) {
+            Reserve::Deletions
+        } else {
+            // This happens once in the life of an object, so it needs no limit.
+            self.deletes = true;
+            return;
+        };
+        self.growth.live += growth;
+        self.draws[reserve as usize] += bytes;
+    }
+
+    /// What comes with a deletion, such as the status of an owner or a quota, does not compete with other updates.
+    fn charge_to_deletions(&mut self) {
+        let others = Reserve::ALL.into_iter().filter(|reserve| *reserve != Reserve::Reports);
+        let bytes: i64 = others.map(|reserve| std::mem::take(&mut self.draws[reserve as usize])).sum();
+        if bytes > SMALL_BYTES {
+            self.draws[Reserve::Deletions as usize] = bytes;
+        }
+        if self.growth.live <= SMALL_BYTES {
+            self.growth.live = self.growth.live.min(0);
+        }
+    }
+
+    /// What to count for it while it is in flight. A deletion frees nothing before it is applied.
+    pub(super) fn reservation(&self) -> Amounts {
+        let Amounts { live, objects, pods, clusters, .. } = self.growth;
+        let [live, objects, pods, clusters] = [live, objects, pods, clusters].map(|amount| amount.max(0));
+        Amounts { live, history: self.written_bytes - live, objects, pods, clusters }
+    }
+}

@@ -1,0 +1,278 @@
+//! [`Ledger`]: what the stored versions add up to, by cluster and by tenant.
+//!
+//! The records of the tenant range also tell it whom a cluster belongs to, and what the budgets are.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::{AddAssign, Neg, SubAssign};
+use std::sync::Arc;
+use std::time::Instant;
+
+use quilt_proto::{Key, Record, Revision};
+use serde::Deserialize;
+
+use super::rules::{Limit, Overdraft};
+use crate::store::PODS;
+use crate::store::tenant_policy::{POLICIES, TenantPolicy, enforcement_key};
+
+/// What the store needs for a version and its change, besides the value and twice the key.
+const ROW_OVERHEAD_BYTES: usize = 64;
+/// Small versions in history are summed up to this size, and counted until the last of them is removed.
+pub(super) const HISTORY_CHUNK_BYTES: i64 = 16 << 10;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Amounts {
+    /// Bytes of the latest versions.
+    pub(super) live: i64,
+    /// Bytes of the others.
+    pub(super) history: i64,
+    pub(super) objects: i64,
+    pub(super) pods: i64,
+    pub(super) clusters: i64,
+}
+
+impl Amounts {
+    /// Of one object, whose value and sealed fields have `value_bytes`.
+    pub(super) fn of(key: &Key, value_bytes: usize) -> Self {
+        let parts = key.parts();
+        let is_pod = (parts.group, parts.resource) == (PODS.group, PODS.resource);
+        let live = i64::try_from(value_bytes + 2 * key.bytes().len() + ROW_OVERHEAD_BYTES).unwrap_or(i64::MAX);
+        Self { live, history: 0, objects: 1, pods: is_pod.into(), clusters: listed_cluster(key).is_some().into() }
+    }
+
+    pub(super) fn of_record(key: &Key, record: &Record) -> Self {
+        Self::of(key, record.value.len() + record.sealed.len())
+    }
+
+    pub(super) const fn bytes(self) -> i64 {
+        self.live + self.history
+    }
+}
+
+impl AddAssign for Amounts {
+    fn add_assign(&mut self, other: Self) {
+        self.live += other.live;
+        self.history += other.history;
+        self.objects += other.objects;
+        self.pods += other.pods;
+        self.clusters += other.clusters;
+    }
+}
+
+impl Neg for Amounts {
+    type Output = Self;
+
+    fn neg(self) -> Self {
+        let Self { live, history, objects, pods, clusters } = self;
+        Self { live: -live, history: -history, objects: -objects, pods: -pods, clusters: -clusters }
+    }
+}
+
+impl SubAssign for Amounts {
+    fn sub_assign(&mut self, other: Self) {
+        self.add_assign(-other);
+    }
+}
+
+/// The id of the cluster, if `key` is its entry in the directory.
+pub(super) fn listed_cluster(key: &Key) -> Option<&str> {
+    key.cluster().is_empty().then(|| key.parts()).filter(|parts| parts.resource == "clusters").map(|parts| parts.name)
+}
+
+/// The tenant that a record of the tenant range counts for.
+pub(super) fn tenant_of_record(key: &Key, value: &[u8]) -> Option<Arc<str>> {
+    #[derive(Deserialize)]
+    struct Owned {
+        tenant_id: String,
+    }
+    let Owned { tenant_id } = serde_json::from_slice(value).ok()?;
+    // The name of a tenant is the operator's.
+    (key.parts().resource != "tenantnames").then(|| tenant_id.into())
+}
+
+/// Bytes of history, by the revision at which compaction removes the last of them.
+#[derive(Debug, Default)]
+struct History(BTreeMap<Revision, i64>);
+
+impl History {
+    fn add(&mut self, mut bytes: i64, replaced_at: Revision) {
+        // Apply adds in the order of revisions; the count after a start does not.
+        if let Some((_, later)) = self.0.range_mut(replaced_at..).next() {
+            if *later + bytes <= HISTORY_CHUNK_BYTES {
+                *later += bytes;
+                return;
+            }
+        } else if let Some(last) = self.0.last_entry().filter(|last| last.get() + bytes <= HISTORY_CHUNK_BYTES) {
+            bytes += last.remove();
+        }
+        *self.0.entry(replaced_at).or_default() += bytes;
+    }
+
+    /// Returns what was removed.
+    fn compact(&mut self, floor: Revision) -> Amounts {
+        let kept = self.0.split_off(&floor.next());
+        Amounts { history: std::mem::replace(&mut self.0, kept).values().sum(), ..Amounts::default() }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ClusterAccount {
+    /// `None` before the cluster is in the directory, and after.
+    pub(super) tenant: Option<Arc<str>>,
+    pub(super) used: Amounts,
+    history: History,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct TenantAccount {
+    /// `None` if only records of a deleted tenant are left.
+    pub(super) name: Option<String>,
+    pub(super) policy: TenantPolicy,
+    /// In its clusters and in the tenant range.
+    pub(super) used: Amounts,
+    /// In the tenant range.
+    history: History,
+    pub(super) in_flight: Amounts,
+    pub(super) overdraft: Overdraft,
+    /// Writes, by the limit that they were refused at.
+    pub(super) refused: [u64; Limit::ALL.len()],
+    pub(super) warned_at: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    pub(super) is_enforced: bool,
+    pub(super) clusters: HashMap<Arc<str>, ClusterAccount>,
+    pub(super) tenants: HashMap<Arc<str>, TenantAccount>,
+}
+
+/// As `entry`, without a copy of the id if it is known.
+fn account<'a, T: Default>(accounts: &'a mut HashMap<Arc<str>, T>, id: &str) -> &'a mut T {
+    let id = accounts.get_key_value(id).map_or_else(|| id.into(), |(known, _)| Arc::clone(known));
+    accounts.entry(id).or_default()
+}
+
+impl Ledger {
+    pub(super) fn tenant(&mut self, id: &Arc<str>) -> &mut TenantAccount {
+        self.tenants.entry(Arc::clone(id)).or_default()
+    }
+
+    pub(super) fn add_latest(&mut self, key: &Key, record: &Record) {
+        self.read_setting(key, Some(&record.value));
+        self.charge(key, record, Amounts::of_record(key, record));
+    }
+
+    pub(super) fn remove_latest(&mut self, key: &Key, record: &Record) {
+        self.read_setting(key, None);
+        self.charge(key, record, -Amounts::of_record(key, record));
+    }
+
+    pub(super) fn add_history(&mut self, key: &Key, record: &Record, replaced_at: Revision) {
+        let bytes = Amounts::of_record(key, record).live;
+        if let Some(history) = self.charge(key, record, Amounts { history: bytes, ..Amounts::default() }) {
+            history.add(bytes, replaced_at);
+        }
+    }
+
+    /// Adds `amounts` for those whom a record counts for. Returns the history that its old versions belong in.
+    fn charge(&mut self, key: &Key, record: &Record, amounts: Amounts) -> Option<&mut History> {
+        if key.cluster().is_empty() {
+            let tenant = self.tenant(&tenant_of_record(key, &record.value)?);
+            tenant.used += amounts;
+            return Some(&mut tenant.history);
+        }
+        let cluster = account(&mut self.clusters, key.cluster());
+        cluster.used += amounts;
+        if let Some(tenant) = &cluster.tenant {
+            self.tenants.entry(Arc::clone(tenant)).or_default().used += amounts;
+        }
+        Some(&mut cluster.history)
+    }
+
+    /// Follows the records that say who owns what, and what is allowed. `value` is `None` for one that is gone.
+    fn read_setting(&mut self, key: &Key, value: Option<&[u8]>) {
+        #[derive(Deserialize)]
+        struct Named {
+            name: String,
+        }
+        if !key.cluster().is_empty() {
+            return;
+        }
+        let parts = key.parts();
+        match parts.resource {
+            "clusters" => self.assign_cluster(parts.name, value.and_then(|value| tenant_of_record(key, value))),
+            "tenants" => {
+                let named = value.and_then(|value| serde_json::from_slice(value).ok());
+                account(&mut self.tenants, parts.name).name = named.map(|Named { name }| name);
+            }
+            POLICIES => {
+                let tenant = account(&mut self.tenants, parts.name);
+                tenant.policy = value.and_then(|value| serde_json::from_slice(value).ok()).unwrap_or_default();
+                tenant.overdraft.forget_baseline();
+            }
+            _ if enforcement_key().as_ref() == Some(key) => {
+                self.is_enforced = value.is_some();
+                self.forget_baselines();
+            }
+            _ => {}
+        }
+    }
+
+    /// Moves the usage of a cluster to another tenant, or to none.
+    fn assign_cluster(&mut self, id: &str, tenant: Option<Arc<str>>) {
+        let cluster = account(&mut self.clusters, id);
+        let (used, before) = (cluster.used, std::mem::replace(&mut cluster.tenant, tenant.clone()));
+        if let Some(before) = before {
+            self.tenant(&before).used -= used;
+        }
+        match tenant {
+            Some(tenant) => self.tenant(&tenant).used += used,
+            None if used == Amounts::default() => drop(self.clusters.remove(id)),
+            None => {}
+        }
+    }
+
+    pub(super) fn compact(&mut self, id: &str, floor: Revision) {
+        if id.is_empty() {
+            self.tenants.retain(|_, tenant| {
+                tenant.used -= tenant.history.compact(floor);
+                let is_empty = [tenant.used, tenant.in_flight] == [Amounts::default(); 2];
+                tenant.name.is_some() || tenant.policy != TenantPolicy::default() || !is_empty
+            });
+        } else if let Some(cluster) = self.clusters.get_mut(id) {
+            let removed = cluster.history.compact(floor);
+            cluster.used -= removed;
+            if let Some(tenant) = cluster.tenant.clone() {
+                self.tenant(&tenant).used -= removed;
+            }
+        }
+    }
+
+    pub(super) fn drop_cluster(&mut self, id: &str) {
+        self.assign_cluster(id, None);
+        self.clusters.remove(id);
+    }
+
+    /// Forgets what was counted. Transactions in flight will still end.
+    pub(super) fn reset(&mut self) {
+        self.is_enforced = false;
+        self.clusters.clear();
+        for tenant in self.tenants.values_mut() {
+            *tenant =
+                TenantAccount { in_flight: tenant.in_flight, refused: tenant.refused, ..TenantAccount::default() };
+        }
+    }
+
+    pub(super) fn forget_baselines(&mut self) {
+        self.tenants.values_mut().for_each(|tenant| tenant.overdraft.forget_baseline());
+    }
+
+    /// The clusters in which the tenants that `filter` accepts have history. The tenant range has an empty id.
+    pub(super) fn clusters_with_history(&self, filter: impl Fn(&str, &TenantAccount) -> bool) -> Vec<String> {
+        let tenants: HashMap<_, _> = self.tenants.iter().filter(|(id, tenant)| filter(id, tenant)).collect();
+        let clusters = self.clusters.iter().filter(|(_, cluster)| {
+            cluster.used.history > 0 && cluster.tenant.as_ref().is_some_and(|tenant| tenants.contains_key(tenant))
+        });
+        let tenant_range = tenants.values().any(|tenant| !tenant.history.0.is_empty()).then(String::new);
+        clusters.map(|(id, _)| id.to_string()).chain(tenant_range).collect()
+    }
+}

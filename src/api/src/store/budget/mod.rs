@@ -1,0 +1,189 @@
+//! [`Budgets`]: what each tenant stores, and the refusal of writes beyond its budget.
+//!
+//! Usage is not replicated: every replica derives it from its own state ([`ledger`]). The leader's proposer asks before
+//! every transaction, so all writers are bound alike. [`demand`] says what a transaction needs, [`rules`] whether it may
+//! have that.
+
+mod demand;
+mod ledger;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+use quilt_proto::{Event, Key, Record, Revision, Txn};
+use quilt_raft::{Meter, OverBudget, Reservation};
+use quilt_types::tenants::Usage;
+use tokio::sync::watch;
+
+use self::demand::{Demand, Puts};
+use self::ledger::{Amounts, Ledger};
+use self::rules::Limit;
+
+/// The least time between two lines in the log about one tenant.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a request for usage waits for the count after a start.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Labels = [(&'static str, String); 2];
+
+/// The meter of a replica.
+pub struct Budgets {
+    ledger: Arc<Mutex<Ledger>>,
+    is_counted: watch::Sender<bool>,
+}
+
+impl Default for Budgets {
+    fn default() -> Self {
+        Self { ledger: Arc::default(), is_counted: watch::Sender::new(false) }
+    }
+}
+
+/// What a transaction in flight may still add to the usage of its tenant.
+struct InFlight {
+    ledger: Arc<Mutex<Ledger>>,
+    tenant: Arc<str>,
+    amounts: Amounts,
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.ledger.lock().tenant(&self.tenant).in_flight -= self.amounts;
+    }
+}
+
+impl Budgets {
+    /// Waits a moment for the count that follows a start or a snapshot.
+    pub async fn wait_for_count(&self) {
+        let mut is_counted = self.is_counted.subscribe();
+        let _still_counting = tokio::time::timeout(COUNT_TIMEOUT, is_counted.wait_for(|is| *is)).await.is_err();
+    }
+
+    /// `None` while the state is being counted.
+    pub fn usage(&self, tenant: &str) -> Option<Usage> {
+        let used = self.ledger.lock().tenants.get(tenant).map(|account| account.used).unwrap_or_default();
+        let Amounts { history, objects, pods, clusters, .. } = used;
+        let usage = Usage { bytes: used.bytes(), history_bytes: history, objects, pods, clusters };
+        self.is_counted.borrow().then_some(usage)
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let (usage, budgets) = (Family::<Labels, Gauge>::default(), Family::<Labels, Gauge>::default());
+        let refusals = Family::<Labels, Counter>::default();
+        let is_counted = *self.is_counted.borrow();
+        let ledger = self.ledger.lock();
+        let is_enforced = ledger.is_enforced;
+        let tenants = ledger.tenants.iter().filter(|(_, account)| is_counted && account.name.is_some());
+        let tenants: Vec<_> =
+            tenants.map(|(id, account)| (Arc::clone(id), account.used, account.policy, account.refused)).collect();
+        drop(ledger);
+        for (id, used, policy, refused) in tenants {
+            for limit in Limit::ALL {
+                let labels = [("tenant", id.to_string()), ("limit", limit.name().to_owned())];
+                usage.get_or_create(&labels).set(limit.amount(used));
+                if let Some(allowed) = limit.allowed(&policy.budget_of(&id)) {
+                    budgets.get_or_create(&labels).set(allowed);
+                }
+                refusals.get_or_create(&labels).inc_by(refused[limit as usize]);
+            }
+        }
+        let enforced = ConstGauge::new(i64::from(is_enforced));
+        registry.register("quiltd_tenant_budgets_enforced", "Whether the budgets of tenants are enforced", enforced);
+        registry.register("quiltd_tenant_usage", "What a tenant uses of its budget", usage);
+        registry.register("quiltd_tenant_budget", "What a tenant may use", budgets);
+        let help = "Writes that this replica refused as the leader, because of the budget of their tenant";
+        registry.register("quiltd_tenant_refused_writes", help, refusals);
+    }
+
+    fn admit_at(
+        &self,
+        txn: &Txn,
+        latest: &dyn Fn(&Key) -> Option<Record>,
+        now: Instant,
+    ) -> Result<Option<Reservation>, OverBudget> {
+        let puts = Puts::of(txn);
+        let mut ledger = self.ledger.lock();
+        let Some(tenant) = puts.tenant(&ledger).filter(|_| ledger.is_enforced) else { return Ok(None) };
+        let adopted = puts.adopted(&ledger);
+        let mut amounts = puts.estimate();
+        amounts += adopted;
+        let account = ledger.tenant(&tenant);
+        let budget = account.policy.budget_of(&tenant);
+        // Only a tenant at its budget costs reads of the store.
+        if !account.has_room(&budget, amounts) {
+            let demand = MutexGuard::unlocked(&mut ledger, || Demand::of(txn, &puts, adopted, latest));
+            let account = ledger.tenant(&tenant);
+            if let Err(refusal) = account.decide(&budget, &demand, now) {
+                let name = account.name.as_deref().unwrap_or(&tenant);
+                let over_budget = refusal.explain(&tenant, name);
+                if account.warned_at.is_none_or(|at| now >= at + WARN_INTERVAL) {
+                    account.warned_at = Some(now);
+                    tracing::warn!(tenant = &*tenant, refusal = over_budget.message, "a tenant is at its budget");
+                }
+                account.refused[refusal.limit as usize] += 1;
+                return Err(over_budget);
+            }
+            amounts = demand.reservation();
+        }
+        ledger.tenant(&tenant).in_flight += amounts;
+        Ok(Some(Box::new(InFlight { ledger: Arc::clone(&self.ledger), tenant, amounts })))
+    }
+}
+
+impl Meter for Budgets {
+    fn reset(&self) {
+        self.is_counted.send_replace(false);
+        self.ledger.lock().reset();
+    }
+
+    fn count(&self, key: &Key, record: &Record, replaced_at: Option<Revision>) {
+        let mut ledger = self.ledger.lock();
+        match replaced_at {
+            None => ledger.add_latest(key, record),
+            Some(revision) => ledger.add_history(key, record, revision),
+        }
+    }
+
+    fn finish_count(&self) {
+        self.ledger.lock().forget_baselines();
+        self.is_counted.send_replace(true);
+    }
+
+    fn apply(&self, event: &Event) {
+        let mut ledger = self.ledger.lock();
+        if let Some(previous) = &event.previous {
+            ledger.remove_latest(&event.key, previous);
+            ledger.add_history(&event.key, previous, event.revision);
+        }
+        if let Some(record) = &event.record {
+            ledger.add_latest(&event.key, record);
+        }
+    }
+
+    fn compact(&self, cluster: &str, floor: Revision) {
+        self.ledger.lock().compact(cluster, floor);
+    }
+
+    fn drop_cluster(&self, cluster: &str) {
+        self.ledger.lock().drop_cluster(cluster);
+    }
+
+    fn admit(&self, txn: &Txn, latest: &dyn Fn(&Key) -> Option<Record>) -> Result<Option<Reservation>, OverBudget> {
+        self.admit_at(txn, latest, Instant::now())
+    }
+
+    fn clusters_short_of_room(&self) -> Vec<String> {
+        let ledger = self.ledger.lock();
+        ledger.clusters_with_history(|id, account| {
+            let allowed = Limit::Bytes.allowed(&account.policy.budget_of(id));
+            ledger.is_enforced && allowed.is_some_and(|allowed| account.used.bytes() > allowed / 4 * 3)
+        })
+    }
+}
