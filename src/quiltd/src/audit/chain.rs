@@ -1,7 +1,8 @@
 //! The hash chain of the audit log: each line names the hash of the one before it, so that a changed or removed line is
-//! noticed.
+//! noticed. A file beside the log has the hash of the last line, so that a cut end is noticed too.
 
-use std::io::{BufRead, Read};
+use std::io::{self, BufRead, Read};
+use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
 
@@ -15,7 +16,7 @@ const LINE_BYTES_MAX: u64 = 64 << 20;
 
 /// The hash of the last line, if there is one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Chain(Option<String>);
+pub(crate) struct Chain(Option<String>);
 
 impl Chain {
     /// The line for `event`, and the chain after it.
@@ -37,6 +38,24 @@ impl Chain {
     pub(super) fn after(line: &[u8]) -> Self {
         Self(Some(hex::encode(ring::digest::digest(&ring::digest::SHA256, line))))
     }
+
+    /// The file with the hash of the last line of `log`. It is hidden, so that patterns for logs do not match it.
+    pub(crate) fn end_path(log: &Path) -> PathBuf {
+        log.with_file_name(format!(".{}.end", log.file_name().unwrap_or_default().to_string_lossy()))
+    }
+
+    /// The end of `log`, as its writer has noted it. `None` if it has not.
+    pub(crate) fn read_end(log: &Path) -> io::Result<Option<Self>> {
+        match std::fs::read_to_string(Self::end_path(log)) {
+            Ok(hash) => Ok((!hash.is_empty()).then_some(Self(Some(hash)))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) fn hash(&self) -> &str {
+        self.0.as_deref().unwrap_or_default()
+    }
 }
 
 /// What a check of several files has found, which were given in the order in which they were written.
@@ -48,12 +67,24 @@ pub(crate) struct Check {
     /// Where lines were changed or removed, or are incomplete.
     pub(crate) faults: Vec<String>,
     chain: Chain,
+    /// The last line that is known to have been written, until it is found.
+    missing_end: Option<Chain>,
 }
 
 impl Check {
+    /// `end` must have been read before the files, which may be growing.
+    pub(crate) fn up_to(end: Option<Chain>) -> Self {
+        Self { missing_end: end, ..Self::default() }
+    }
+
+    /// Whether the files end before the last line that was written.
+    pub(crate) const fn is_cut(&self) -> bool {
+        self.missing_end.is_some()
+    }
+
     /// # Errors
     /// When the file cannot be read.
-    pub(crate) fn read(&mut self, name: &str, mut file: impl BufRead) -> std::io::Result<()> {
+    pub(crate) fn read(&mut self, name: &str, mut file: impl BufRead) -> io::Result<()> {
         let mut line = Vec::new();
         for number in 1_u64.. {
             line.clear();
@@ -70,6 +101,7 @@ impl Check {
             }
             self.lost += annotations[LOST].as_str().and_then(|lost| lost.parse::<u64>().ok()).unwrap_or(0);
             self.chain = Chain::after(text);
+            self.missing_end.take_if(|end| *end == self.chain || annotations[PREVIOUS] == end.hash());
             self.lines += 1;
         }
         Ok(())

@@ -1,8 +1,9 @@
-//! [`LogFile`]: the audit log on disk. A full file is renamed with the time, and old ones are deleted.
+//! [`LogFile`]: the audit log on disk. A full file is renamed with the time, and old ones are deleted. Other programs,
+//! such as logrotate, may move, delete or truncate the file at any time.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
@@ -27,37 +28,60 @@ pub(super) struct LogFile {
     limits: Limits,
     /// `None` before the first event and after an error.
     open: Option<Open>,
+    /// `None` until the file was opened for the first time. It continues in whichever file comes next.
+    chain: Option<Chain>,
 }
 
 struct Open {
     file: File,
     bytes: u64,
-    chain: Chain,
+    /// Has the hash of the last line. `None` if it cannot be created, as beside a device.
+    end: Option<File>,
 }
 
 impl LogFile {
     pub(super) const fn new(path: PathBuf, limits: Limits) -> Self {
-        Self { path, limits, open: None }
+        Self { path, limits, open: None, chain: None }
+    }
+
+    /// Makes sure that the file at the path is open.
+    pub(super) fn prepare(&mut self) -> io::Result<()> {
+        self.open = Some(self.take_current()?);
+        Ok(())
+    }
+
+    /// The file that is at the path now, with its present length.
+    fn take_current(&mut self) -> io::Result<Open> {
+        if let Some(open) = self.open.take()
+            && let (Ok(own), Ok(named)) = (open.file.metadata(), fs::metadata(&self.path))
+            && (own.dev(), own.ino()) == (named.dev(), named.ino())
+            && open.end.as_ref().is_none_or(|end| end.metadata().is_ok_and(|end| end.nlink() > 0))
+        {
+            return Ok(Open { bytes: own.len(), ..open });
+        }
+        let (open, chain) = open(&self.path)?;
+        self.chain.get_or_insert(chain);
+        Ok(open)
     }
 
     /// Appends a line with `event`, after `lost` others were not written. After an error, no part of it is in the file.
     pub(super) fn append(&mut self, event: Map<String, Value>, lost: u64, now_ms: u64) -> io::Result<()> {
-        let mut open = match self.open.take() {
-            Some(open) => open,
-            None => open(&self.path)?,
-        };
-        let (line, next) = open.chain.line(event, lost);
-        let length = line.len() as u64;
-        if open.bytes > 0 && open.bytes + length > self.limits.file_bytes {
+        let mut open = self.take_current()?;
+        let (line, next) = self.chain.get_or_insert_default().line(event, lost);
+        if open.bytes > 0 && open.bytes + line.len() as u64 > self.limits.file_bytes {
             self.rotate(now_ms)?;
-            open = Open { chain: open.chain, ..self::open(&self.path)? };
+            open = self.take_current()?;
         }
         if let Err(error) = open.file.write_all(&line) {
             // A full disk takes a part of a line.
             self.open = open.file.set_len(open.bytes).is_ok().then_some(open);
             return Err(error);
         }
-        self.open = Some(Open { bytes: open.bytes + length, chain: next, ..open });
+        // An older hash still names a line of the log, so the event is not lost with this write.
+        if let Some(Err(error)) = open.end.as_ref().map(|end| end.write_all_at(next.hash().as_bytes(), 0)) {
+            tracing::debug!(%error, "cannot note the end of the audit log");
+        }
+        (self.open, self.chain) = (Some(open), Some(next));
         Ok(())
     }
 
@@ -116,33 +140,30 @@ fn parse_time(text: &str) -> Option<u64> {
     u64::try_from(time.as_millisecond()).ok()
 }
 
-/// Opens the log, and continues its chain.
-fn open(path: &Path) -> io::Result<Open> {
+/// Opens the log, and finds where its chain continues.
+fn open(path: &Path) -> io::Result<(Open, Chain)> {
     if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
     let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
-    let mut last = last_line(&file)?;
-    let mut chain = Chain::default();
-    if !last.is_empty() {
-        // The process may have ended while it wrote a line.
-        if last.last() != Some(&b'\n') {
-            file.write_all(b"\n")?;
-            last.push(b'\n');
-        }
-        chain = Chain::after(last.strip_suffix(b"\n").unwrap_or(&last));
-    }
-    Ok(Open { bytes: file.metadata()?.len(), file, chain })
-}
-
-fn last_line(file: &File) -> io::Result<Vec<u8>> {
-    let mut reader = BufReader::new(file);
+    let mut noted = Chain::read_end(path).unwrap_or_default();
+    let mut reader = BufReader::new(&file);
     let (mut line, mut last) = (Vec::new(), Vec::new());
     while reader.read_until(b'\n', &mut line)? > 0 {
+        // A line follows the noted one: the process has ended before it could note that.
+        noted.take_if(|noted| String::from_utf8_lossy(&line).contains(noted.hash()));
         std::mem::swap(&mut line, &mut last);
         line.clear();
     }
-    Ok(last)
+    // The process may have ended while it wrote a line.
+    if last.last().is_some_and(|byte| *byte != b'\n') {
+        file.write_all(b"\n")?;
+    }
+    // If the end was cut meanwhile, the next line shows it.
+    let chain = noted.or_else(|| (!last.is_empty()).then(|| Chain::after(last.strip_suffix(b"\n").unwrap_or(&last))));
+    let end = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(Chain::end_path(path));
+    let end = end.inspect_err(|error| tracing::warn!(%error, "a cut end of the audit log will not be noticed")).ok();
+    Ok((Open { bytes: file.metadata()?.len(), file, end }, chain.unwrap_or_default()))
 }
 
 #[cfg(test)]
@@ -159,13 +180,14 @@ mod tests {
     fn files(dir: &Path) -> Vec<PathBuf> {
         let mut files: Vec<PathBuf> =
             fs::read_dir(dir).expect("a directory").map(|it| it.expect("one").path()).collect();
+        files.retain(|path| !path.ends_with(".audit.log.end"));
         // The file in use is the newest.
         files.sort_by_key(|path| (path.ends_with("audit.log"), path.clone()));
         files
     }
 
     fn check(files: &[PathBuf]) -> Check {
-        let mut check = Check::default();
+        let mut check = Check::up_to(Chain::read_end(files.last().expect("a file")).expect("readable"));
         for path in files {
             check.read("log", BufReader::new(File::open(path).expect("readable"))).expect("read");
         }
@@ -203,17 +225,65 @@ mod tests {
         fs::remove_dir_all(dir).expect("removed");
     }
 
+    const UNLIMITED: Limits = Limits { file_bytes: 1 << 20, files: 0, days: 0 };
+
+    /// Whatever another program does to the file, the next event is at the path, and the chain continues.
+    #[test]
+    fn others_may_rotate_the_file() {
+        type Rotation = fn(&Path, &Path) -> io::Result<()>;
+        let rotations: [Rotation; 4] = [
+            |log, old| fs::rename(log, old),
+            |log, old| fs::rename(log, old).and_then(|()| fs::write(log, "")),
+            |log, old| fs::copy(log, old).and_then(|_| fs::write(log, "")),
+            |log, old| fs::copy(log, old).and_then(|_| fs::remove_dir_all(log.parent().expect("a directory"))),
+        ];
+        for (rotate, restarts) in rotations.into_iter().flat_map(|rotate| [(rotate, false), (rotate, true)]) {
+            let dir = std::env::temp_dir().join(format!("quiltd-audit-{}", uuid::Uuid::new_v4()));
+            let (path, old) = (dir.join("log/audit.log"), dir.join("old.log"));
+            let mut log = LogFile::new(path.clone(), UNLIMITED);
+            log.append(event(0), 0, 0).expect("written");
+            rotate(&path, &old).expect("rotated");
+            if restarts && Chain::end_path(&path).exists() {
+                log = LogFile::new(path.clone(), UNLIMITED);
+            }
+            log.append(event(1), 0, 0).expect("written");
+            assert_eq!(check(std::slice::from_ref(&path)).lines, 1);
+            let both = check(&[old, path]);
+            assert_eq!((both.lines, both.faults.len(), both.is_cut()), (2, 0, false), "{both:?}");
+            fs::remove_dir_all(dir).expect("removed");
+        }
+    }
+
+    /// A cut end is noticed at once, and still after a restart. An end that a crash has left unnoted is no fault.
+    #[test]
+    fn a_cut_end_is_noticed() {
+        let dir = std::env::temp_dir().join(format!("quiltd-audit-{}", uuid::Uuid::new_v4()));
+        let files = [dir.join("audit.log")];
+        let (path, end) = (&files[0], Chain::end_path(&files[0]));
+        let append = |number| LogFile::new(path.clone(), UNLIMITED).append(event(number), 0, 0).expect("written");
+        append(0);
+        let (first_line, first_end) = (fs::read(path).expect("read"), fs::read(&end).expect("read"));
+        append(1);
+        fs::write(&end, first_end).expect("written");
+        assert!(!check(&files).is_cut());
+        append(2);
+        assert_eq!((check(&files).faults.len(), check(&files).is_cut()), (0, false));
+        fs::write(path, first_line).expect("cut");
+        assert!(check(&files).is_cut());
+        append(3);
+        assert_eq!(check(&files).faults, ["log: lines before line 2 were changed or removed"]);
+        fs::remove_dir_all(dir).expect("removed");
+    }
+
     /// A line that was not written completely stays as it is, and the next one begins on a line of its own.
     #[test]
     fn an_incomplete_line_is_ended() {
         let path = std::env::temp_dir().join(format!("quiltd-audit-{}.log", uuid::Uuid::new_v4()));
         fs::write(&path, "{\"auditID\":").expect("written");
-        LogFile::new(path.clone(), Limits { file_bytes: 1 << 20, files: 0, days: 0 })
-            .append(event(1), 2, 0)
-            .expect("written");
+        LogFile::new(path.clone(), UNLIMITED).append(event(1), 2, 0).expect("written");
         let found = check(std::slice::from_ref(&path));
         assert_eq!((found.lines, found.lost), (2, 2));
         assert_eq!(found.faults, ["log: line 1 is incomplete or damaged"]);
-        fs::remove_file(path).expect("removed");
+        fs::remove_file(Chain::end_path(&path)).and_then(|()| fs::remove_file(path)).expect("removed");
     }
 }

@@ -14,8 +14,8 @@ pub(crate) use self::log_file::Limits;
 use self::log_file::LogFile;
 use crate::exit::{Failure, Hinted};
 
-/// How long the writer waits for an event before it looks whether it has to end.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the writer waits for an event before it looks whether the file is still there.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of attempts to write while requests are refused.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -50,10 +50,11 @@ impl AuditLog {
         let audit = Arc::clone(&self.audit);
         let mut file = LogFile::new(self.options.log.clone(), self.options.limits);
         move || {
+            let mut cannot_open = prepare(&audit, &mut file, false);
             loop {
                 match audit.next(IDLE_TIMEOUT) {
                     Next::Write(event) => write(&audit, &mut file, &event),
-                    Next::Idle => {}
+                    Next::Idle => cannot_open = prepare(&audit, &mut file, cannot_open),
                     Next::Closed => return,
                 }
             }
@@ -81,6 +82,24 @@ fn read(options: &Options, files: &mut Files) -> Result<Policy, String> {
     Policy::parse(&text).map_err(|error| format!("the audit policy {} is invalid: {error}", path.display()))
 }
 
+/// Opens the file between events, so that the alarm is raised before one is lost. Returns whether that has failed.
+fn prepare(audit: &Audit, file: &mut LogFile, has_failed: bool) -> bool {
+    let opened = file.prepare();
+    match &opened {
+        Ok(()) if has_failed => audit.written(0),
+        Ok(()) => {}
+        Err(error) => report(audit, error, false),
+    }
+    opened.is_err()
+}
+
+fn report(audit: &Audit, error: &std::io::Error, is_lost: bool) {
+    if audit.alarm().is_none() {
+        tracing::error!(%error, "cannot write the audit log");
+    }
+    audit.failed(error.to_string(), is_lost);
+}
+
 fn write(audit: &Audit, file: &mut LogFile, event: &Event) {
     loop {
         let lost = audit.lost();
@@ -88,12 +107,9 @@ fn write(audit: &Audit, file: &mut LogFile, event: &Event) {
             Ok(()) => return audit.written(lost),
             Err(error) => error,
         };
-        if audit.alarm().is_none() {
-            tracing::error!(%error, "cannot write the audit log");
-        }
         // In the strict mode requests are refused meanwhile, so nothing else may be lost.
         let retries = audit.mode() == Mode::BlockingStrict && !audit.is_closed();
-        audit.failed(error.to_string(), !retries);
+        report(audit, &error, !retries);
         if !retries {
             return;
         }

@@ -192,7 +192,9 @@ impl Audit {
                 Some(format!("the audit log cannot be written, so requests are refused: {problem}"))
             }
             Some(problem) => Some(format!("the audit log cannot be written, {lost} events are lost: {problem}")),
-            None if lost > 0 => Some(format!("the audit log is written too slowly: {lost} events are lost")),
+            None if lost > 0 => {
+                Some(format!("the audit log was written too slowly, or not at all: {lost} events are lost"))
+            }
             None => None,
         }
     }
