@@ -22,13 +22,15 @@ impl From<DecodeError> for Problem {
 pub(crate) fn decode(request: &KubeRequest, bytes: &Bytes, target: Target<'_>) -> Result<Decoded, Problem> {
     let validation = request.query.field_validation()?;
     let unsupported = || Problem::unsupported_media_type(&MEDIA_TYPES);
-    match body_type(&request.headers).map_err(|_| unsupported())? {
-        BodyType::Json => Ok(decode::json(target, bytes, validation)?),
-        BodyType::Yaml => Ok(decode::parsed(target, decode::yaml(bytes)?, validation)?),
+    let decoded = match body_type(&request.headers).map_err(|_| unsupported())? {
+        BodyType::Json => decode::json(target, bytes, validation)?,
+        BodyType::Yaml => decode::parsed(target, decode::yaml(bytes)?, validation)?,
         // Custom resources have no protobuf schema.
-        BodyType::Protobuf if target.custom.is_some() => Err(unsupported()),
-        BodyType::Protobuf => Ok(decode::protobuf(registry(), target, bytes)?),
-    }
+        BodyType::Protobuf if target.custom.is_some() => return Err(unsupported()),
+        BodyType::Protobuf => decode::protobuf(registry(), target, bytes)?,
+    };
+    request.credentials.trail().decoded(&decoded.object);
+    Ok(decoded)
 }
 
 /// Decodes the body of a DELETE. Clients send `DeleteOptions` in the group and version of the deleted resource.

@@ -20,9 +20,15 @@ const CLUSTER: &str = "quilt.sh/cluster";
 /// As upstream marks events whose bodies were too long.
 const TRUNCATED: &str = "audit.k8s.io/truncated";
 
-/// The longest `auditID` and `requestURI`.
+/// Annotations with the outcome of authorization.
+pub(super) const DECISION: &str = "authorization.k8s.io/decision";
+pub(super) const REASON: &str = "authorization.k8s.io/reason";
+pub(super) const FORBID: &str = "forbid";
+
+/// The longest `auditID`, `requestURI` and other texts of a client, and `userAgent`.
 const AUDIT_ID_BYTES_MAX: usize = 64;
 const URI_BYTES_MAX: usize = 4 << 10;
+const USER_AGENT_BYTES_MAX: usize = 1 << 10;
 
 /// What is known about a request before it is served.
 #[derive(Debug)]
@@ -30,11 +36,20 @@ pub(super) struct Line {
     pub(super) audit_id: String,
     pub(super) uri: String,
     pub(super) source: Option<IpAddr>,
+    pub(super) user_agent: Option<String>,
     pub(super) action: Action,
     /// The cluster that the path names.
     pub(super) cluster: Option<String>,
     /// Unix milliseconds.
     pub(super) received_ms: u64,
+}
+
+/// What the metadata in the body of a request says about its object.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SentObject {
+    pub(super) name: String,
+    pub(super) uid: String,
+    pub(super) resource_version: String,
 }
 
 /// Who has sent a request, without the credential.
@@ -142,6 +157,10 @@ pub struct Event {
     /// The kind of the objects in the bodies. Those of the Quilt API have none.
     pub(super) kind: Option<Arc<Kind>>,
     pub(super) request: Option<Content>,
+    /// `None` unless the body was decoded as an object of the expected kind.
+    pub(super) sent: Option<SentObject>,
+    /// Whether the body seems to contain a Secret, whatever its path is.
+    pub(super) has_secret: bool,
     pub(super) response: Option<Content>,
     pub(super) annotations: BTreeMap<&'static str, String>,
 }
@@ -150,7 +169,12 @@ impl Event {
     /// About how much memory it uses.
     pub(super) fn bytes(&self) -> usize {
         const OVERHEAD: usize = 1 << 10;
-        OVERHEAD + [&self.request, &self.response].into_iter().flatten().map(Content::bytes).sum::<usize>()
+        let sent = self.sent.as_ref().map_or(0, |sent| sent.name.len() + sent.uid.len() + sent.resource_version.len());
+        let user_agent = self.line.user_agent.as_ref().map_or(0, String::len);
+        OVERHEAD
+            + sent
+            + user_agent
+            + [&self.request, &self.response].into_iter().flatten().map(Content::bytes).sum::<usize>()
     }
 
     /// Unix milliseconds.
@@ -162,7 +186,7 @@ impl Event {
     /// The event as JSON, without secrets.
     #[must_use]
     pub fn render(&self) -> Map<String, Value> {
-        let Line { audit_id, uri, source, action, received_ms, .. } = &*self.line;
+        let Line { audit_id, uri, source, user_agent, action, received_ms, .. } = &*self.line;
         let mut event = json!({
             "kind": "Event", "apiVersion": "audit.k8s.io/v1", "level": self.decision.level,
             "auditID": plain(audit_id, AUDIT_ID_BYTES_MAX), "stage": self.stage,
@@ -180,33 +204,48 @@ impl Event {
         if let Some(source) = source {
             event["sourceIPs"] = json!([source.to_canonical()]);
         }
+        if let Some(user_agent) = user_agent {
+            event["userAgent"] = json!(plain(user_agent, USER_AGENT_BYTES_MAX));
+        }
         if let Some(object) = &action.object {
+            let sent = self.sent.clone().unwrap_or_default();
             let fields = [
                 ("resource", &object.resource),
                 ("namespace", &object.namespace),
-                ("name", &object.name),
+                ("name", if object.name.is_empty() { &sent.name } else { &object.name }),
+                ("uid", &sent.uid),
+                ("resourceVersion", &sent.resource_version),
                 ("apiGroup", &object.group),
                 ("apiVersion", &object.version),
                 ("subresource", &object.subresource),
             ];
             let set = fields.into_iter().filter(|(_, value)| !value.is_empty());
-            event["objectRef"] = set.map(|(name, value)| (name.to_owned(), json!(value))).collect();
+            event["objectRef"] =
+                set.map(|(name, value)| (name.to_owned(), json!(plain(value, URI_BYTES_MAX)))).collect();
         }
         let response = self.response.as_ref().and_then(|content| content.parse(self.kind.as_deref()));
         if self.stage != Stage::RequestReceived {
             event["responseStatus"] = self.status(response.as_ref());
         }
+        // As upstream, only a patch is recorded without being understood. Anything else may have been meant for another path.
+        let is_understood = self.sent.is_some() || action.object.is_none() || action.verb == "patch";
         if self.decision.level >= Level::Request
+            && is_understood
             && let Some(body) = self.request.as_ref().and_then(|content| content.parse(self.kind.as_deref()))
         {
             event["requestObject"] = self.shown(body);
         }
-        if self.decision.level >= Level::RequestResponse
-            && let Some(body) = response.filter(|_| self.code.is_some_and(|code| code < 400))
-        {
-            event["responseObject"] = self.shown(body);
+        let has_response = self.decision.level >= Level::RequestResponse;
+        match response.filter(|_| has_response) {
+            Some(body) if is_status(&body) => {
+                let mut status = event["responseStatus"].clone();
+                (status["kind"], status["apiVersion"]) = (json!("Status"), json!("v1"));
+                event["responseObject"] = status;
+            }
+            Some(body) if self.code.is_some_and(|code| code < 400) => event["responseObject"] = self.shown(body),
+            _ => {}
         }
-        if [&self.request, &self.response].into_iter().flatten().any(|content| matches!(content, Content::TooLong)) {
+        if has_response && matches!(self.response, Some(Content::TooLong)) {
             annotations.insert(TRUNCATED.into(), json!("true"));
         }
         event["requestReceivedTimestamp"] = json!(micro_time(*received_ms));
@@ -235,19 +274,38 @@ impl Event {
             return json!({"metadata": {}, "status": "Failure", "message": message});
         };
         let mut status = json!({"metadata": {}, "code": code});
-        let Some(refusal) = response.filter(|_| code >= 400) else { return status };
-        status["status"] = json!("Failure");
-        let text = |names: [&str; 2]| names.into_iter().find_map(|name| refusal[name].as_str());
+        let Some(response) = response.filter(|response| code >= 400 || is_status(response)) else { return status };
+        status["status"] = json!(if code >= 400 { "Failure" } else { "Success" });
+        let text = |names: [&str; 2]| names.into_iter().find_map(|name| response[name].as_str());
         if let Some(reason) = text(["reason", "error_code"]) {
             status["reason"] = json!(reason);
         }
-        let quotes_secrets = self.kind.as_ref().is_some_and(|kind| redact::is_sensitive(kind))
-            || self.line.action.path.starts_with("/api/k8s/");
-        if let Some(message) = text(["message", "error"]).filter(|_| !quotes_secrets) {
+        let may_quote_secrets = self.may_quote_secrets(code, status["reason"].as_str());
+        if let Some(message) = text(["message", "error"]).filter(|_| !may_quote_secrets) {
             status["message"] = json!(plain(message, URI_BYTES_MAX));
+        }
+        if let Some(mut details) = response["details"].as_object().filter(|_| is_status(response)).cloned() {
+            details.retain(|name, _| name != "causes" || !may_quote_secrets);
+            status["details"] = Value::Object(details);
+            redact::body(&mut status["details"], None);
         }
         status
     }
+
+    fn may_quote_secrets(&self, code: u16, reason: Option<&str>) -> bool {
+        if self.line.action.path.starts_with("/api/k8s/") {
+            return true;
+        }
+        // These refusals name the object at most.
+        let is_plain = code == 401
+            || matches!(reason, Some("NotFound" | "AlreadyExists"))
+            || self.annotations.get(DECISION).is_some_and(|decision| decision == FORBID);
+        !is_plain && (self.has_secret || self.kind.as_ref().is_some_and(|kind| redact::is_sensitive(kind)))
+    }
+}
+
+fn is_status(response: &Value) -> bool {
+    response["kind"] == "Status" && response["apiVersion"] == "v1"
 }
 
 /// A text from a client, without what looks like a credential.

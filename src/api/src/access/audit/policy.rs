@@ -69,12 +69,13 @@ pub(super) struct Action {
 impl Action {
     /// Whether the response can last for hours, so that its beginning is recorded too.
     pub(super) fn is_long_running(&self) -> bool {
-        let streams = |object: &ObjectReference| matches!(&*object.subresource, "exec" | "attach" | "portforward");
+        let streams =
+            |object: &ObjectReference| matches!(&*object.subresource, "exec" | "attach" | "portforward" | "log");
         self.verb == "watch" || self.object.as_ref().is_some_and(streams)
     }
 }
 
-/// The object or collection of a request on the Kubernetes API. What the path does not name is empty.
+/// The object or collection of a request on the Kubernetes API. What neither path nor query names is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ObjectReference {
     pub(super) group: String,
@@ -242,7 +243,7 @@ impl GroupResources {
             Some((main, "*")) => main == resource,
             Some((main, sub)) => main == resource && sub == subresource,
         };
-        self.group == *group
+        (self.group == *group || self.group == "*")
             && (self.resources.is_empty()
                 || (self.resource_names.is_empty() || self.resource_names.contains(name))
                     && self.resources.iter().any(matches))
@@ -268,6 +269,7 @@ rules:
   - {level: Request, resources: [{group: apps}]}
   - {level: RequestResponse, resources: [{resources: ["nodes/*"]}]}
   - {level: Metadata, verbs: [delete, post]}
+  - {level: Request, resources: [{group: "*", resources: [events]}]}
 "#;
 
     fn object(text: &str) -> Option<ObjectReference> {
@@ -304,6 +306,8 @@ rules:
             (anna, "get", "- nodes - - a", Level::RequestResponse),
             (anna, "get", "- nodes proxy - a", Level::RequestResponse),
             (anna, "delete", "batch jobs - default a", Level::Metadata),
+            (anna, "get", "- events - default a", Level::Request),
+            (anna, "get", "events.k8s.io events - default a", Level::Request),
         ] {
             let mut action = Action { verb: verb.into(), path: target.into(), object: None };
             if !target.starts_with('/') {

@@ -1,7 +1,8 @@
 //! Removes secrets from what the audit log records. The keys of secret data stay, their values become `***`.
 //!
 //! Of a kind with sensitive fields only what is known to be harmless is shown, and a misspelt field is left out. In all
-//! other bodies, fields that carry credentials and texts that look like one are hidden.
+//! other bodies, fields that carry credentials and texts that look like one are hidden, and so is a Secret that was sent
+//! to the wrong path or is part of another object.
 
 use quilt_objects::kind::Kind;
 use quilt_objects::schema::Shape;
@@ -13,8 +14,8 @@ use crate::store::records;
 pub(super) const HIDDEN: &str = "***";
 
 /// Fields that carry a credential, in any body.
-const CREDENTIALS: [&str; 7] =
-    ["token", "api_key", "join_token", "node_token", "password", "client_secret", "clientSecret"];
+const CREDENTIALS: [&str; 8] =
+    ["stringData", "token", "api_key", "join_token", "node_token", "password", "client_secret", "clientSecret"];
 
 /// Fields of the Quilt API that may contain a Secret.
 pub(super) const MANIFESTS: [&str; 5] = ["manifest", "raw_manifest", "normalized_spec", "output", "materials"];
@@ -36,8 +37,9 @@ const METADATA: [&str; 10] = [
 
 /// Hides what is secret in an object of `kind`, a list of them, or a patch. Without a kind, it is a body of the Quilt API.
 pub(super) fn body(value: &mut Value, kind: Option<&Kind>) {
-    if let Some(kind) = kind.filter(|kind| is_sensitive(kind)) {
-        sensitive(value, kind);
+    match kind.filter(|kind| is_sensitive(kind)) {
+        Some(kind) => sensitive(value, kind),
+        None => misplaced(value),
     }
     texts(value, if kind.is_none() { &MANIFESTS } else { &[] });
 }
@@ -127,6 +129,35 @@ fn hide(value: &mut Value) {
     }
 }
 
+fn is_secret_kind(kind: &str) -> bool {
+    ["Secret", "SecretList"].iter().any(|secret| kind.eq_ignore_ascii_case(secret))
+}
+
+/// Hides the content of Secrets in a body of another kind. A reference to a Secret has only texts, and stays.
+fn misplaced(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(misplaced),
+        Value::Object(map) => {
+            let is_secret = map.get("kind").and_then(Value::as_str).is_some_and(is_secret_kind);
+            for (name, value) in map.iter_mut() {
+                let is_content = name == "data" || name != "metadata" && (value.is_object() || value.is_array());
+                if is_secret && is_content { hide(value) } else { misplaced(value) }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Whether a text in JSON or YAML, however it is quoted, seems to contain a Secret.
+pub(super) fn has_secret_object(text: &str) -> bool {
+    let names_secret = |rest: &str| {
+        let rest = rest.trim_start_matches(['"', '\'', '\\', ' ']).strip_prefix(':').unwrap_or_default();
+        let mut words = rest.trim_start_matches(['"', '\'', '\\', ' ']).split(|c: char| !c.is_ascii_alphanumeric());
+        words.next().is_some_and(is_secret_kind)
+    };
+    text.contains("stringData") || text.split("kind").skip(1).any(names_secret) && text.contains("data")
+}
+
 /// Parsers limit the depth of all bodies, and with it this recursion.
 fn texts(value: &mut Value, manifests: &[&str]) {
     match value {
@@ -145,7 +176,7 @@ fn texts(value: &mut Value, manifests: &[&str]) {
     }
 }
 
-/// Whether a text contains a private key, a kubeconfig, a token, or a key of this product.
+/// Whether a text contains a Secret, a private key, a kubeconfig, a token, or a key of this product.
 pub(super) fn looks_secret(text: &str) -> bool {
     const MARKS: [&str; 3] = ["PRIVATE KEY-----", "client-key-data", "current-context"];
     const KEYS: [&str; 5] = ["qk_", "qa_", "qj_", "qn_", "qr_"];
@@ -160,6 +191,7 @@ pub(super) fn looks_secret(text: &str) -> bool {
     };
     MARKS.iter().any(|mark| text.contains(mark))
         || KEYS.iter().any(|prefix| contains(prefix, b"-_"))
+        || has_secret_object(text)
         // A JWT.
         || contains("eyJ", b"-_.")
 }
@@ -200,6 +232,30 @@ mod tests {
             body(&mut other, Some(kind));
             assert!(!other.to_string().contains(CANARY), "{other}");
         }
+    }
+
+    /// A Secret in the body of another kind is hidden too, and a reference to one is shown.
+    #[test]
+    fn misplaced_secrets_are_hidden() {
+        let kind = registry().kind("", "v1", "ConfigMap").expect("the kind");
+        let secret =
+            json!({"kind": "Secret", "metadata": {"name": "db"}, "data": {"a": CANARY}, "Data": {"a": CANARY}});
+        for mut other in [
+            secret.clone(),
+            json!({"kind": "List", "items": [secret]}),
+            json!({"kind": "SecretList", "items": [{"data": {"a": CANARY}}]}),
+            json!({"stringData": {"a": CANARY}}),
+            json!([{"op": "add", "path": "/spec", "value": secret}]),
+            json!({"metadata": {"annotations": {LAST_APPLIED: secret.to_string()}}}),
+            json!({"data": {"secret.yaml": format!("kind: Secret\ndata: {{a: {CANARY}}}")}}),
+        ] {
+            body(&mut other, Some(kind));
+            assert!(!other.to_string().contains(CANARY), "{other}");
+        }
+        let reference = json!({"data": {"a": "b"}, "ref": {"kind": "Secret", "name": "db"}});
+        let mut shown = reference.clone();
+        body(&mut shown, Some(kind));
+        assert_eq!(shown, reference);
     }
 
     /// Credentials are hidden in all bodies, and ordinary values are shown.

@@ -10,26 +10,28 @@ use std::task::Poll;
 use axum::body::Body;
 use axum::extract::ConnectInfo;
 use bytes::Bytes;
+use http::header::USER_AGENT;
 use http::{Request, Response};
 use parking_lot::Mutex;
 use quilt_objects::kind::Kind;
+use quilt_objects::place;
 use quilt_raft::Replica;
 use serde_json::{Map, Value};
 
-use super::Audit;
-use super::event::{Content, Event, Line, User};
+use super::event::{Content, DECISION, Event, FORBID, Line, REASON, SentObject, User};
 use super::policy::{Action, Decision, Level, ObjectReference, Stage};
+use super::{Audit, redact};
 use crate::access;
 use crate::access::authn::{PresentedKeys, Principal};
-use crate::access::authz;
+use crate::access::authz::{self, Attributes};
 use crate::access::identity::{Identity, NODES};
 use crate::http::observed_body::{ObservedBody, Observer, Polled};
 use crate::http::query::Query;
 use crate::http::route::{self, Route, Target};
 
-/// The longest body of a response that is recorded, and of a refusal, of which only the reason is.
+/// The longest body of a response that is recorded, and of one of which only the status is.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-const REFUSAL_BYTES_MAX: usize = 64 << 10;
+const STATUS_BYTES_MAX: usize = 64 << 10;
 
 /// Cheap to clone, and empty unless requests are audited.
 #[derive(Clone, Default)]
@@ -50,13 +52,15 @@ struct Recording {
     found: Mutex<Found>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Found {
     impersonated: Option<User>,
     cluster: Option<String>,
     kind: Option<Arc<Kind>>,
     code: Option<u16>,
     request: Option<Content>,
+    sent: Option<SentObject>,
+    has_secret: bool,
     response: Option<Content>,
     annotations: BTreeMap<&'static str, String>,
 }
@@ -71,6 +75,7 @@ impl Trail {
             audit_id: audit_id.to_owned(),
             uri: request.uri().path_and_query().map_or("/", |uri| uri.as_str()).to_owned(),
             source,
+            user_agent: request.headers().get(USER_AGENT).map(|text| String::from_utf8_lossy(text.as_bytes()).into()),
             action,
             cluster,
             received_ms: replica.wall_ms(),
@@ -90,6 +95,7 @@ impl Trail {
                 .authenticate(&replica.own_view(), |principal| *principal == Principal::Admin)
         {
             trail.sent_by(&access::identity(operator.principal, Vec::new()));
+            trail.allowed(String::new);
         }
         trail
     }
@@ -111,6 +117,7 @@ impl Trail {
     /// Records that the agent of a node has sent the request.
     pub fn sent_by_node(&self, node: &str) {
         self.sent(|| User::named(&format!("quilt:node:{node}"), NODES));
+        self.allowed(String::new);
     }
 
     fn sent(&self, user: impl FnOnce() -> User) {
@@ -147,33 +154,64 @@ impl Trail {
         }
     }
 
+    /// Records that the request is authorized, and why.
+    pub fn allowed(&self, reason: impl FnOnce() -> String) {
+        self.decided("allow", reason);
+    }
+
+    pub fn forbidden(&self) {
+        self.decided(FORBID, String::new);
+    }
+
+    /// The last decision before the response counts: a refusal is repeated on a newer view, and a watch is checked again.
+    fn decided(&self, decision: &str, reason: impl FnOnce() -> String) {
+        let Some(entry) = self.0.as_ref().filter(|_| self.level() > Level::None) else { return };
+        let mut found = entry.found.lock();
+        if found.code.is_none() {
+            found.annotations.extend([(DECISION, decision.to_owned()), (REASON, reason())]);
+        }
+    }
+
+    /// Records that the body is an object of the expected kind, and which one.
+    pub(crate) fn decoded(&self, object: &Value) {
+        if let Some(entry) = &self.0 {
+            let text = |field| place::text_or_empty(object, &["metadata", field]).to_owned();
+            let sent = SentObject { name: text("name"), uid: text("uid"), resource_version: text("resourceVersion") };
+            entry.found.lock().sent = Some(sent);
+        }
+    }
+
     fn level(&self) -> Level {
         self.0.as_ref().and_then(|entry| entry.sender.get()).map_or(Level::None, |(_, decision)| decision.level)
     }
 
     /// Keeps the body of a request on the Kubernetes API, if that is to be recorded.
     pub fn received(&self, body: &Bytes) {
-        if let Some(entry) = self.0.as_ref().filter(|_| self.level() >= Level::Request && !body.is_empty()) {
-            entry.found.lock().request = Some(Content::Encoded(body.clone()));
+        if let Some(entry) = self.0.as_ref().filter(|_| self.level() > Level::None && !body.is_empty()) {
+            let has_secret = redact::has_secret_object(&String::from_utf8_lossy(body));
+            let mut found = entry.found.lock();
+            found.has_secret = has_secret;
+            found.request = (self.level() >= Level::Request).then(|| Content::Encoded(body.clone()));
         }
     }
 
     /// As [`Trail::received`], on the Quilt API.
     pub fn received_fields(&self, body: &Map<String, Value>) {
-        if let Some(entry) = self.0.as_ref().filter(|_| self.level() >= Level::Request && !body.is_empty()) {
-            entry.found.lock().request = Some(Content::Encoded(Value::Object(body.clone()).to_string().into()));
+        if self.level() >= Level::Request && !body.is_empty() {
+            self.received(&Value::Object(body.clone()).to_string().into());
         }
     }
 
     /// Keeps the body of a response while it is sent, if that is to be recorded. It must not be compressed yet.
     pub fn keep(&self, response: Response<Body>) -> Response<Body> {
         let Some(entry) = &self.0 else { return response };
-        let is_refusal = response.status().as_u16() >= 400;
+        // A deletion is answered with a status too.
+        let is_status = response.status().as_u16() >= 400 || entry.line.action.verb == "delete";
         let is_recorded = self.level() == Level::RequestResponse && entry.line.action.verb != "watch";
-        if !is_refusal && !is_recorded {
+        if !is_status && !is_recorded {
             return response;
         }
-        let bytes_max = if is_refusal { REFUSAL_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+        let bytes_max = if is_recorded { RESPONSE_BYTES_MAX } else { STATUS_BYTES_MAX };
         response.map(|body| ObservedBody::wrap(body, Copied { kept: Some(Vec::new()), bytes_max, trail: self.clone() }))
     }
 
@@ -184,7 +222,8 @@ impl Trail {
         if entry.line.action.is_long_running()
             && entry.sender.get().is_some_and(|(_, decision)| decision.records(Stage::ResponseStarted))
         {
-            entry.record(Stage::ResponseStarted, Found { code: Some(response.status().as_u16()), ..Found::default() });
+            let found = entry.found.lock().clone();
+            entry.record(Stage::ResponseStarted, found);
         }
         response.map(|body| ObservedBody::wrap(body, Copied { kept: None, bytes_max: 0, trail: self }))
     }
@@ -205,7 +244,7 @@ impl Recording {
         if !decision.records(stage) {
             return;
         }
-        let Found { impersonated, cluster, kind, code, request, response, annotations } = found;
+        let Found { impersonated, cluster, kind, code, request, sent, has_secret, response, annotations } = found;
         self.audit.record(Event {
             line: Arc::clone(&self.line),
             stage,
@@ -217,6 +256,8 @@ impl Recording {
             code,
             kind,
             request: request.map(Content::copied),
+            sent,
+            has_secret,
             response,
             annotations,
         });
@@ -242,16 +283,18 @@ fn action(request: &Request<Body>) -> (Action, Option<String>) {
         return (plain(&own.map_or_else(|| path.to_owned(), |own| format!("/{own}"))), cluster);
     };
     let names_object = resource.name.is_some();
-    let watches = Query::parse(request.uri().query())
-        .is_ok_and(|query| authz::watches(method, &resource, &query).unwrap_or(false));
+    let query = Query::parse(request.uri().query()).unwrap_or_default();
+    let watches = authz::watches(method, &resource, &query).unwrap_or(false);
+    // As for roles, a Namespace is in itself, and a field selector can name an object.
+    let Attributes { namespace, name, .. } = Attributes::of(method, &resource, &query);
     let verb = authz::verb(method, names_object, watches).map_or_else(|| method.as_str().to_lowercase(), Into::into);
     let object = ObjectReference {
         group: resource.group,
         version: resource.version,
         resource: resource.resource,
         subresource: resource.subresource.unwrap_or_default(),
-        namespace: resource.namespace.unwrap_or_default(),
-        name: resource.name.unwrap_or_default(),
+        namespace,
+        name,
     };
     (Action { verb, path: path.to_owned(), object: Some(object) }, cluster)
 }
