@@ -13,6 +13,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use quilt_api::authn::external::{ExternalFiles, ExternalLogins};
+use quilt_api::roster::{Authorities, PemPair, Roster};
 use quilt_api::{ApiOptions, RootKey};
 use quilt_proto::{Key, Op, Txn};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
@@ -103,7 +104,7 @@ pub(crate) fn respond(status: u16, body: impl Into<Body>) -> Response<Body> {
     Response::builder().status(status).body(body.into()).expect("a response")
 }
 
-/// Starts a server that only accepts the certificate of `client`.
+/// Starts a server that only accepts the certificate of `client`. Requests have its subject as an extension.
 pub(crate) async fn serve(
     own: &Pair,
     client: &Pair,
@@ -126,7 +127,12 @@ pub(crate) async fn serve(
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(stream) = acceptor.accept(stream).await else { continue };
             let answer = answer.clone();
-            let service = hyper::service::service_fn(move |request| ready(Ok::<_, Infallible>(answer(request))));
+            let shown = &stream.get_ref().1.peer_certificates().expect("a client certificate")[0];
+            let subject = x509_parser::parse_x509_certificate(shown).expect("a certificate").1.subject().to_string();
+            let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
+                request.extensions_mut().insert(subject.clone());
+                ready(Ok::<_, Infallible>(answer(request)))
+            });
             let serving = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
             tokio::spawn(async move { serving.with_upgrades().await.is_ok() });
         }
@@ -332,6 +338,49 @@ async fn errors_of_kubelets_name_their_remedy() {
 }
 
 const CONTROL_PLANE: &str = "quilt:control-plane";
+
+/// Two clusters announce the same endpoint, which trusts the serving CA. It is shown a certificate that names the cluster
+/// of the request, and each cluster tells its kubelets to refuse that of the other.
+#[tokio::test]
+async fn the_certificate_for_nodes_names_their_cluster() {
+    let mut params = CertificateParams::default();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let (ca_key, key) = (KeyPair::generate().expect("a key"), KeyPair::generate().expect("a key"));
+    let ca = params.self_signed(&ca_key).expect("a CA");
+    let serving = PemPair { certificate: ca.pem(), key: ca_key.serialize_pem() };
+    let own = CertificateParams::default().signed_by(&key, &rcgen::Issuer::new(params, ca_key)).expect("a certificate");
+    let pair = |certificate: &rcgen::Certificate| Pair {
+        certificate: certificate.der().clone(),
+        key: PrivatePkcs8KeyDer::from(key.serialize_der()).into(),
+    };
+    let node = Pair::new();
+    let address = serve(&node, &pair(&ca), |request| {
+        respond(200, request.extensions().get::<String>().cloned().unwrap_or_default())
+    })
+    .await;
+    let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
+    (options.agent_credential, options.advertise) = (Some(pair(&own).credential()), Some(address));
+    let plane = plane_with(options).await;
+    let authorities = Authorities { peer: serving.clone(), serving };
+    let roster = Roster::new(plane.replica.clone(), std::time::Duration::from_secs(10));
+    roster.store_authorities(&RootKey::new([7; 32]), &authorities).await.expect("stored");
+    plane.post("/clusters/c1/api/v1/namespaces", &json!({"metadata": {"name": "default"}})).await.expect(201);
+    let mut bound = pod("p");
+    bound["spec"]["nodeName"] = json!("n1");
+    plane.post(&format!("/clusters/c1{PODS}"), &bound).await.expect(201);
+    for cluster in ["default", "c1"] {
+        announce_in(&plane, (cluster, "n1"), address, &node.sha256()).await;
+        let (seen, user) =
+            (plane.get(&format!("/clusters/{cluster}{PODS}/p/log")).await, format!("quilt:cluster:{cluster}"));
+        assert_eq!(String::from_utf8_lossy(&seen.bytes), format!("CN={user}, O={CONTROL_PLANE}"));
+        for (asked, subresource) in [("default", "proxy"), ("default", "metrics"), ("c1", "proxy"), ("c1", "metrics")] {
+            let attributes = json!({"verb": "get", "resource": "nodes", "subresource": subresource, "name": "n1"});
+            let review = json!({"spec": {"user": user, "groups": [CONTROL_PLANE], "resourceAttributes": attributes}});
+            let path = format!("/clusters/{asked}/apis/authorization.k8s.io/v1/subjectaccessreviews");
+            assert_eq!(plane.post(&path, &review).await.expect(201)["status"]["allowed"], asked == cluster);
+        }
+    }
+}
 
 /// A kubelet asks whether the user in the certificate of a replica may send a request. No cluster needs a role for that,
 /// and the group gets nothing else.

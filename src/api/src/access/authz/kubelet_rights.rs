@@ -4,12 +4,23 @@
 //! send a request. The answer is built in, and is not a binding: so every cluster has it, and the group has no right at
 //! the API. No other client can show the group to a kubelet, because no signer puts it into a certificate and no
 //! `TokenReview` names it.
+//!
+//! The user names the cluster whose Node the replica has called. Any tenant can write another cluster's kubelet into a
+//! Node of its own, and that kubelet asks its own cluster.
 
 use crate::access::authz::Attributes;
 use crate::access::identity::Identity;
 
 /// The organization in the certificates of replicas.
 pub(crate) const CONTROL_PLANE: &str = "quilt:control-plane";
+
+/// The common name in the client certificate for the nodes of a cluster, before the id of the cluster.
+pub(crate) const CLUSTER_USER: &str = "quilt:cluster:";
+
+/// Whether a kubelet of `cluster` asks about a request that the control plane has sent for another one.
+pub(crate) fn is_for_other_cluster(identity: &Identity, cluster: &str) -> bool {
+    identity.user.strip_prefix(CLUSTER_USER).is_some_and(|named| named != cluster)
+}
 
 /// Whether a kubelet asks about a request that the control plane sends: `proxy` stands for logs and connections to
 /// containers.

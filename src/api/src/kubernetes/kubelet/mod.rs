@@ -5,8 +5,9 @@
 //! addresses that other hosts can have, unless it runs on a single host itself, and only in the networks of
 //! `--node-allow`. Without that flag, a new control plane on several hosts connects to no node of a tenant: see
 //! [`restriction_key`]. What it asks for names the uid of a Pod, which agents of other clusters do not have.
-//! Kubelets look only at its name, but are reached only by a certificate of their own cluster.
+//! Kubelets look only at its name, but refuse the [`client_certificate`] of another cluster.
 
+mod client_certificate;
 mod metrics;
 mod scrape;
 mod usage;
@@ -53,6 +54,7 @@ const CERTIFICATE_HINT: &str = "a kubelet needs a serving certificate of its clu
 
 #[derive(Debug)]
 pub(crate) struct KubeletEndpoint {
+    cluster: ClusterId,
     node: String,
     host: String,
     port: u16,
@@ -94,6 +96,7 @@ impl KubeletEndpoint {
         let is_of_tenant = *cluster != ClusterId::built_in();
         let restriction = restriction_key().filter(|_| is_of_tenant).map(|key| view.get(&key)).transpose()?;
         Ok(Self {
+            cluster: cluster.clone(),
             node: name.to_owned(),
             host: host.ok_or_else(|| missing("address"))?.to_owned(),
             port: port
@@ -161,15 +164,14 @@ impl KubeletEndpoint {
     }
 
     async fn connect(&self, api: &Arc<Api>) -> Result<tokio_rustls::client::TlsStream<TcpStream>, String> {
-        let credential = api.options.agent_credential.as_ref();
-        let credential = credential.ok_or_else(|| "this control plane has no client certificate".to_owned())?;
+        let credential = client_certificate::issue(api, self.cluster.as_str()).map_err(|error| error.to_string())?;
         let provider = Arc::new(quilt_raft::crypto_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .dangerous()
             .with_custom_certificate_verifier(Arc::clone(&self.certificate) as Arc<dyn ServerCertVerifier>)
-            .with_client_cert_resolver(Arc::clone(credential));
+            .with_client_cert_resolver(credential);
         let found =
             tokio::net::lookup_host((self.host.as_str(), self.port)).await.map_err(|error| error.to_string())?;
         let may_be_local = !self.is_of_tenant || is_on_one_host(api);

@@ -73,6 +73,10 @@ fn subject_access(question: &Question<'_>) -> Result<Value, Problem> {
     errors.extend(question.missing_subject());
     question.refuse(&errors)?;
     let subject = question.subject();
+    if kubelet_rights::is_for_other_cluster(&subject, &question.authorized.cluster.id) {
+        let reason = "this certificate of the control plane is for the nodes of another cluster";
+        return Ok(json!({"allowed": false, "denied": true, "reason": reason}));
+    }
     if kubelet_rights::is_own_request(&subject, &question.attributes()) {
         return Ok(json!({"allowed": true, "reason": "the control plane may call the kubelets of its clusters"}));
     }
