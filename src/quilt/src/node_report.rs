@@ -1,6 +1,8 @@
 //! [`NodeReport`]: what an agent reports about its node, at registration and in heartbeats, and how it changes the Node
 //! object.
 
+pub(crate) mod labels;
+
 use std::net::IpAddr;
 
 use quilt_api::http::problem::Problem;
@@ -12,6 +14,7 @@ use quilt_types::{Strings, field};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use self::labels::Reach;
 use super::agent::usage;
 use super::fields::{Faults, clip, in_range};
 use super::refuse;
@@ -172,10 +175,14 @@ impl NodeReport {
     }
 
     /// Applies the report to the Node.
-    pub(crate) fn apply(&self, node: &mut Value) {
+    pub(crate) fn apply(&self, node: &mut Value, reach: Reach) {
         self.apply_addresses(node);
-        self.apply_labels(node);
-        self.apply_taints(node);
+        if let Some(sent) = &self.labels {
+            labels::apply_labels(sent, node, reach);
+        }
+        if let Some(sent) = &self.taints {
+            labels::apply_taints(sent, node, reach);
+        }
         self.apply_resources(node);
         let mut note = |name: &str, value: Option<String>| {
             if let Some(value) = value {
@@ -215,38 +222,9 @@ impl NodeReport {
         place::set(node, &["status", "addresses"], addresses);
     }
 
-    fn apply_labels(&self, node: &mut Value) {
-        let Some(labels) = &self.labels else { return };
-        let sent = json!(labels).to_string();
-        let before = node["metadata"]["annotations"][well_known::LABELS].as_str().map(str::to_owned);
-        if before.as_deref() == Some(sent.as_str()) {
-            return;
-        }
-        let before: Strings = before.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-        place::set(node, &["metadata", "annotations", well_known::LABELS], sent);
-        let Some(shown) = place::ensure_map(node, &["metadata", "labels"]) else { return };
-        for name in before.keys().filter(|name| is_label(name, "")) {
-            shown.remove(name);
-        }
-        for (name, value) in labels.iter().filter(|(name, value)| is_label(name, value)) {
-            shown.insert(name.clone(), json!(value));
-        }
-    }
-
-    fn apply_taints(&self, node: &mut Value) {
-        let Some(taints) = &self.taints else { return };
-        let sent = json!(taints).to_string();
-        let before = node["metadata"]["annotations"][well_known::REPORTED_TAINTS].as_str().map(str::to_owned);
-        if before.as_deref() == Some(sent.as_str()) {
-            return;
-        }
-        let before: Vec<Value> = before.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-        place::set(node, &["metadata", "annotations", well_known::REPORTED_TAINTS], sent);
-        let same = |one: &Value, two: &Value| one["key"] == two["key"] && one["effect"] == two["effect"];
-        let mut all: Vec<Value> = place::items(node, &["spec", "taints"]).to_vec();
-        all.retain(|taint| !before.iter().chain(taints).any(|reported| same(reported, taint)));
-        all.extend(taints.iter().cloned());
-        place::set(node, &["spec", "taints"], all);
+    /// A label of the report that no node may give itself, and that `node` neither has nor had from an earlier report.
+    pub(crate) fn restricted_label(&self, node: &Value) -> Option<&str> {
+        labels::restricted(self.labels.as_ref()?, node)
     }
 
     fn apply_resources(&self, node: &mut Value) {
@@ -267,12 +245,6 @@ impl NodeReport {
         place::set(node, &["status", "capacity"], capacity.clone());
         place::set(node, &["status", "allocatable"], capacity);
     }
-}
-
-/// Whether a reported label becomes a label of the Node: it must be valid, and not one that the control plane sets.
-fn is_label(name: &str, value: &str) -> bool {
-    let own = name.starts_with(well_known::PREFIX) || name == well_known::HOSTNAME;
-    !own && names::qualified_name(name).is_empty() && names::label_value(value).is_empty()
 }
 
 fn taints(value: &Value) -> Option<Vec<Value>> {
@@ -389,9 +361,10 @@ mod tests {
     #[test]
     fn reported_labels_are_replaced() {
         let mut node = json!({"metadata": {"labels": {"mine": "1", "quilt.sh/agent": "true"}}});
-        read(&json!({"labels": {"zone": "a", "not a label": "x", "quilt.sh/agent": "false"}})).apply(&mut node);
+        read(&json!({"labels": {"zone": "a", "not a label": "x", "quilt.sh/agent": "false"}}))
+            .apply(&mut node, Reach::Own);
         assert_eq!(node["metadata"]["labels"], json!({"mine": "1", "quilt.sh/agent": "true", "zone": "a"}));
-        read(&json!({"labels": {}})).apply(&mut node);
+        read(&json!({"labels": {}})).apply(&mut node, Reach::Own);
         assert_eq!(node["metadata"]["labels"], json!({"mine": "1", "quilt.sh/agent": "true"}));
         assert_eq!(node["metadata"]["annotations"][well_known::LABELS], "{}");
     }
@@ -402,11 +375,11 @@ mod tests {
         let mut node = json!({"metadata": {}, "spec": {}, "status": {}});
         let report = json!({"private_ip": "10.0.0.1", "labels": {"a": "b"}, "capacity": {"cpu": "4"}, "kubelet_port": 1,
             "taints_json": "[{\"key\":\"k\",\"effect\":\"NoSchedule\"}]", "gpu_devices": [{"id": "g0"}]});
-        read(&report).apply(&mut node);
+        read(&report).apply(&mut node, Reach::Own);
         apply_state(NodeState::Ready, &mut node, "2026-01-01T00:00:00Z");
         let before = node.clone();
-        read(&report).apply(&mut node);
-        read(&json!({"labels": null, "private_ip": ""})).apply(&mut node);
+        read(&report).apply(&mut node, Reach::Own);
+        read(&json!({"labels": null, "private_ip": ""})).apply(&mut node, Reach::Own);
         apply_state(NodeState::Ready, &mut node, "2026-01-01T00:00:10Z");
         assert_eq!(node, before);
         assert_eq!(node["status"]["capacity"], json!({"cpu": "4", "quilt.sh/gpu": "1"}));

@@ -96,3 +96,26 @@ async fn a_kubelet_writes_only_some_fields() {
     let token = "/api/v1/namespaces/default/serviceaccounts/default/token";
     kubelet(&plane, Method::POST, token, &json!({"spec": {}})).await.refusal(403, "Forbidden");
 }
+
+/// A kubelet changes and removes its own labels, but none that an owner has set or replaced.
+#[tokio::test]
+async fn a_kubelet_keeps_the_labels_of_an_owner() {
+    let plane = Plane::start().await;
+    let labels = |labels: Value| json!({"metadata": {"name": "n1", "labels": labels}});
+    kubelet(&plane, Method::POST, NODES, &labels(json!({"rack": "1", "tier": "trusted"}))).await.expect(201);
+    let own = format!("{NODES}/n1");
+    let of_owner = labels(json!({"tier": "untrusted", "team": "a"}));
+    plane.patch(&own, "application/merge-patch+json", &of_owner).await.expect(200);
+    for path in [own.clone(), format!("{own}/status")] {
+        for (change, status) in [
+            (json!({"rack": "2", "tier": "untrusted", "topology.kubernetes.io/zone": "a"}), 200),
+            (json!({"rack": "3", "topology.kubernetes.io/zone": "b"}), 200),
+            (json!({"rack": null}), 200),
+            (json!({"tier": "trusted"}), 403),
+            (json!({"team": "b"}), 403),
+            (json!({"team": null}), 403),
+        ] {
+            assert_eq!(kubelet(&plane, Method::PATCH, &path, &labels(change.clone())).await.status, status, "{change}");
+        }
+    }
+}

@@ -13,7 +13,7 @@ use quilt_api::store::commit::WritePlan;
 use quilt_api::write::admission::Part;
 use quilt_objects::{place, well_known};
 use quilt_proto::leader_service::NodeName;
-use quilt_raft::View;
+use quilt_raft::{Feature, View};
 use quilt_types::agents::Heartbeat;
 use serde_json::{Map, Value};
 
@@ -22,6 +22,7 @@ use crate::agent::usage;
 use crate::call::Call;
 use crate::fields;
 use crate::heartbeats::{Beat, Outcome};
+use crate::node_report::labels::{Reach, refuse_label};
 use crate::node_report::{NodeReport, apply_state, note_heartbeat, parse_state};
 use crate::objects::Target;
 use crate::path::Route;
@@ -62,9 +63,10 @@ pub(crate) async fn heartbeat(
 
     let now = call.attempts.now().rfc3339();
     let ca = ca_of(call.headers);
+    let reach = if call.replica().is_active(Feature::NodeLabelRestriction) { Reach::Own } else { Reach::All };
     let change = |node: &mut Value| {
         let before = node.clone();
-        report.apply(node);
+        report.apply(node, reach);
         if let Some(ca) = ca {
             place::set(node, &["metadata", "annotations", well_known::CA_SHA256], ca);
         }
@@ -80,21 +82,30 @@ pub(crate) async fn heartbeat(
         let name = agent.node.name().to_owned();
         let mut changed = agent.node.value.clone();
         change(&mut changed)?;
+        let refused = report.restricted_label(&agent.node.value).filter(|_| reach == Reach::Own);
         if changed == agent.node.value {
-            quilt.unchanged.remember(call.headers, view, &agent, body)?;
-            return Ok(WritePlan::Unchanged(name));
+            if refused.is_none() {
+                quilt.unchanged.remember(call.headers, view, &agent, body)?;
+            }
+            return Ok(WritePlan::Unchanged((name, refused)));
         }
         let target = Target::new(call, agent.authorized(), NODES.kind(), "", &name);
-        call.record_reply(target.update(view, Part::Whole, change)?.map(|_| name), |_| Reply::success())
+        let plan = target.update(view, Part::Whole, change)?.map(|_| (name, refused));
+        if refused.is_some() { Ok(plan) } else { call.record_reply(plan, |_| Reply::success()) }
     };
     // If nothing changes, `write` confirms that on a linearizable view, so that every replica refuses a revoked token
     // at once. Linearizable reads are batched, which keeps this cheap.
     let written = call.write(plan).await?;
-    let alive = Beat::Confirmed(NodeName { cluster: cluster.to_owned(), node: written.answer });
-    match quilt.heartbeats.send(call.replica(), alive, report.measured.clone(), call.remaining()).await {
-        Ok(_) => Ok(Reply::success()),
-        // The written Node object shows the leader that the node is alive.
-        Err(_) if written.first.is_some() => Ok(Reply::success()),
-        Err(problem) => Err(problem),
+    let (name, refused) = written.answer;
+    let alive = Beat::Confirmed(NodeName { cluster: cluster.to_owned(), node: name });
+    let sent = quilt.heartbeats.send(call.replica(), alive, report.measured.clone(), call.remaining()).await;
+    // A written Node object shows the leader that the node is alive.
+    if written.first.is_none() {
+        sent?;
+    }
+    // A label must not cost a node its Pods.
+    match refused {
+        Some(label) => Err(refuse_label(label, "the rest of the heartbeat was accepted")),
+        None => Ok(Reply::success()),
     }
 }

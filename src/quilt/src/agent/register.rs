@@ -21,7 +21,7 @@ use quilt_api::write::lifecycle::nodes::name_record;
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::{place, well_known};
 use quilt_proto::{Compare, Key, Op};
-use quilt_raft::{Replica, View};
+use quilt_raft::{Feature, Replica, View};
 use quilt_types::agents::{self, Registered};
 use quilt_types::nodes::{NetworkSettings, NodeState};
 use quilt_types::service::ErrorDetails;
@@ -33,6 +33,7 @@ use crate::call::{Call, OwnedCall};
 use crate::fields::{self, clip, in_range, of_length};
 use crate::naming::{is_object_name, slug};
 use crate::node_report::NodeReport;
+use crate::node_report::labels::{Reach, refuse_label};
 use crate::objects::Target;
 use crate::refuse;
 use crate::reply::Reply;
@@ -92,7 +93,7 @@ impl Body {
                     "operatingSystem": "linux", "architecture": ""},
             },
         });
-        self.report.apply(&mut node);
+        self.report.apply(&mut node, Reach::All);
         node
     }
 }
@@ -110,9 +111,15 @@ pub(crate) async fn register(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.joining(view, cluster).map(|_| ())).await?;
+    let body = Body::read(body)?;
+    if let Some(label) = body.report.restricted_label(&Value::Null)
+        && call.replica().is_active(Feature::NodeLabelRestriction)
+    {
+        return Err(refuse_label(label, "the node was not registered"));
+    }
     let registration = Arc::new(Registration {
         call: call.owned(),
-        body: Body::read(body)?,
+        body,
         id: fresh_id(),
         secret: Secret::generate(SecretKind::NodeToken),
         now_ms: call.replica().wall_ms(),

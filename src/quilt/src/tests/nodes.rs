@@ -451,3 +451,32 @@ async fn leases_of_agents_show_the_last_heartbeat() {
         assert_eq!(get(namespace, name).await["reason"], "NotFound", "{namespace}/{name}");
     }
 }
+
+/// A restricted label is refused. The heartbeat that has it still counts, and does not replace the label of an owner.
+#[tokio::test]
+async fn a_node_cannot_label_itself_into_pods() {
+    let plane = Plane::start().await;
+    let labels = json!({"node-restriction.kubernetes.io/pci": "true", "tier": "trusted", "rack": "7"});
+    let mut body = registration("n1");
+    body["labels"] = labels.clone();
+    plane.try_register("default", &plane.join_token("default", 1).await, body).await.refused(403, "FORBIDDEN");
+
+    let node = plane.register("default", "n1", json!({})).await;
+    let stored = async || NODES.get(&plane.view().await, "default", "", "n1").expect("read").expect("n1");
+    let mut labelled = stored().await;
+    labelled.value["metadata"]["labels"]["tier"] = json!("untrusted");
+    plane.store(&labelled).await;
+    for _ in 0..3 {
+        let refused = plane.agent(&node, "POST", "heartbeat", json!({"state": "ready", "labels": labels})).await;
+        refused.refused(403, "FORBIDDEN");
+        assert_eq!(refused.body["details"]["received"], "node-restriction.kubernetes.io/pci");
+    }
+    let own = stored().await.value["metadata"]["labels"].take();
+    assert_eq!((&own["tier"], &own["rack"]), (&json!("untrusted"), &json!("7")));
+    assert!(!own.to_string().contains("pci"), "{own}");
+    let shown = plane.tenant("GET", &format!("/api/clusters/default/nodes/{}", node.id), Value::Null).await.expect(200);
+    assert!(
+        shown.to_string().contains(r#""state":"ready""#) && !shown.to_string().contains(r#""last_heartbeat_at":null"#),
+        "{shown}"
+    );
+}

@@ -149,18 +149,27 @@ fn check_labels(node: &str, old: Option<&Value>, new: &Value) -> Result<(), Stri
     };
     let (before, after) = (labels(old), labels(Some(new)));
     let changed =
-        before.keys().chain(after.keys()).find(|key| before.get(*key) != after.get(*key) && is_forbidden(key));
+        before.keys().chain(after.keys()).find(|key| before.get(*key) != after.get(*key) && is_restricted_label(key));
     match changed {
         Some(label) => Err(format!("node {node:?} is not allowed to modify labels: {label}")),
         None => Ok(()),
     }
 }
 
-fn is_forbidden(label: &str) -> bool {
+/// Whether no node may give itself this label.
+#[must_use]
+pub fn is_restricted_label(label: &str) -> bool {
+    (is_in_domain(label, "kubernetes.io") || is_in_domain(label, "k8s.io")) && !is_kubelet_label(label)
+}
+
+/// Whether kubelets set this label to describe their host.
+pub(crate) fn is_kubelet_label(label: &str) -> bool {
+    LABELS.contains(&label) || LABEL_DOMAINS.iter().any(|parent| is_in_domain(label, parent))
+}
+
+fn is_in_domain(label: &str, parent: &str) -> bool {
     let domain = label.split_once('/').map_or("", |(domain, _)| domain);
-    let is_in = |parent: &str| domain == parent || domain.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.'));
-    let is_of_kubelets = LABELS.contains(&label) || LABEL_DOMAINS.iter().any(|parent| is_in(parent));
-    (is_in("kubernetes.io") || is_in("k8s.io")) && !is_of_kubelets
+    domain.strip_suffix(parent).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
 /// The only Pods that a kubelet creates are copies of those that it runs without the API. They refer to nothing.

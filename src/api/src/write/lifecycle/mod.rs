@@ -3,6 +3,7 @@
 
 mod definitions;
 pub(crate) mod namespaces;
+mod node_labels;
 pub mod nodes;
 pub(crate) mod pod_cidr;
 pub(crate) mod pods;
@@ -123,7 +124,7 @@ static ENTRIES: [Lifecycle; 18] = [
     },
     Lifecycle {
         resource: "nodes",
-        admit: pod_cidr::admit,
+        admit: nodes::admit,
         allocate: nodes::allocate,
         release_when_marked: nodes::release,
         ..PLAIN

@@ -5,16 +5,31 @@
 use quilt_objects::place;
 use quilt_objects::well_known::{NAME, TAINT_DRAINING};
 use quilt_proto::{Compare, Op};
+use quilt_raft::View;
 use serde_json::{Value, json};
 
-use super::{AllocationContext, Claims, pod_cidr};
+use super::{AllocationContext, Claims, node_labels, pod_cidr};
 use crate::access::authn::token::internal;
 use crate::http::problem::Problem;
 use crate::store::record;
+use crate::write::ObjectWrite;
+use crate::write::admission::Part;
+pub use crate::write::admission::node_restriction::is_restricted_label;
 
 /// The record of a node's name. By it the others are found when the Node is deleted.
 pub fn name_record(token: &str, node: &str, node_id: &str, subnet: &str) -> Value {
     json!({"node": node, "node_id": node_id, "token": token, "subnet": subnet})
+}
+
+pub(super) fn admit(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    part: Part,
+    old: Option<&Value>,
+    new: &mut Value,
+) -> Result<Claims, Problem> {
+    pod_cidr::admit(write, view, part, old, new)?;
+    node_labels::admit(write, view, old, new)
 }
 
 /// Allocates only for other nodes: the registration of an agent has allocated everything.
@@ -24,8 +39,12 @@ pub(super) fn allocate(
     new: Option<&mut Value>,
 ) -> Result<Claims, Problem> {
     match (old, new) {
-        (Some(old), None) if pod_cidr::is_of_agent(old) => release(context, old),
-        (Some(old), None) => pod_cidr::release(context, old),
+        (Some(old), None) => {
+            let mut claims =
+                if pod_cidr::is_of_agent(old) { release(context, old) } else { pod_cidr::release(context, old) }?;
+            claims.ops.extend(node_labels::release(context, old)?);
+            Ok(claims)
+        }
         (_, Some(new)) => {
             end_draining(new);
             pod_cidr::allocate(context, old, new)
