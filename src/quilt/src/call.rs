@@ -11,7 +11,7 @@ use http::HeaderMap;
 use quilt_api::Api;
 use quilt_api::access::audit::Trail;
 use quilt_api::access::authn::token::{self, JOIN_TOKEN_HEADER, JoinToken, NODE_TOKEN_HEADER, NodeToken};
-use quilt_api::access::authn::{Authenticated, PresentedKeys, Principal, Role};
+use quilt_api::access::authn::{Authenticated, Bound, PresentedKeys, Principal, Role};
 use quilt_api::access::identity::Identity;
 use quilt_api::access::{self, Authorized};
 use quilt_api::http::problem::{Code, Problem, Refusal};
@@ -176,11 +176,13 @@ impl Call<'_> {
     pub(crate) fn tenant(&self, view: &View) -> Result<Tenant, Problem> {
         let accepts = |principal: &Principal| matches!(principal, Principal::Tenant { .. } | Principal::Limited(_));
         let authenticated = self.tenant_keys.authenticate(view, accepts)?;
-        let tenant = authenticated.and_then(Tenant::of).ok_or_else(|| unknown_key(view))?;
+        let tenant =
+            authenticated.and_then(|found| Tenant::of(found, self.replica())).ok_or_else(|| unknown_key(view))?;
         if self.trail.is_on() {
             self.trail.sent_by(&tenant.identity());
         }
-        tenant.must_have(self.role)?;
+        tenant.must_have(self.role).inspect_err(|_| self.trail.forbidden())?;
+        self.trail.allowed(String::new);
         Ok(tenant)
     }
 
@@ -240,24 +242,29 @@ fn dropped_is_unauthorized(error: quilt_raft::ReadError) -> Problem {
 pub(crate) struct Tenant {
     pub(crate) id: String,
     principal: Principal,
+    /// That of the credentials that it creates.
+    pub(crate) bound: Option<Arc<Bound>>,
     /// Compares for the transaction: credential, tenant, and the cluster if the path names one.
     pub(crate) compares: Vec<Compare>,
 }
 
 impl Tenant {
-    fn of(Authenticated { principal, compares }: Authenticated) -> Option<Self> {
-        let id = match &principal {
-            Principal::Tenant { id } => id.clone(),
-            Principal::Limited(key) => key.tenant.clone(),
+    fn of(Authenticated { principal, compares }: Authenticated, replica: &Replica) -> Option<Self> {
+        let (id, bound) = match &principal {
+            Principal::Tenant { id, bound, .. } => (id.clone(), bound.clone()),
+            Principal::Limited(key) => (key.tenant.clone(), key.bound.clone()),
             Principal::Admin | Principal::User(_) => return None,
         };
-        Some(Self { id, principal, compares })
+        let bound = bound.filter(|_| replica.is_active(Feature::BoundCredentials));
+        Some(Self { id, principal, bound, compares })
     }
 
-    /// Whom idempotency keys belong to. A key with a role must not get the answers that others got.
+    /// Whom idempotency keys belong to. A key with a role, or a short-lived credential, must not get the answers that
+    /// others got: they can contain keys.
     pub(crate) fn sender(&self) -> String {
         match &self.principal {
             Principal::Limited(key) => format!("key:{}", key.id),
+            Principal::Tenant { key_id, .. } if self.bound.is_some() => format!("short-lived:{}:{key_id}", self.id),
             _ => format!("tenant:{}", self.id),
         }
     }

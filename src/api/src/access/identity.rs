@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quilt_proto::Compare;
 use rustls_pki_types::CertificateDer;
 
-use crate::access::authn::ClientCertificate;
+use crate::access::authn::{Bound, ClientCertificate};
 use crate::store::directory::Cluster;
 
 /// Members may do everything in every cluster.
@@ -22,6 +22,11 @@ pub(crate) const UNAUTHENTICATED: &str = "system:unauthenticated";
 pub(crate) const SERVICE_ACCOUNTS_GROUP: &str = "system:serviceaccounts";
 /// The name of a kubelet's user, before the name of its node.
 pub const NODE_USER: &str = "system:node:";
+
+/// What the names of the control plane's own users and groups begin with.
+pub(crate) const OWN_PREFIX: &str = "quilt:";
+/// The attribute of a user that distinguishes its credentials.
+pub(crate) const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
 /// The name of a service account as a user.
 pub(crate) fn service_account_user(namespace: &str, name: &str) -> String {
@@ -47,6 +52,8 @@ pub struct Identity {
     /// Preconditions of every transaction of this identity: its credential has not changed. So a write with a revoked
     /// credential cannot commit.
     pub guards: Vec<Compare>,
+    /// Set if the credential is a tenant token or a key that expires, or was created by one.
+    pub bound: Option<Arc<Bound>>,
 }
 
 /// The clusters in which an [`Identity`] exists. All others look absent to it, whatever its groups are.
@@ -111,6 +118,7 @@ impl Identity {
             scope: Scope::ControlPlane,
             kind: IdentityKind::ControlPlane,
             guards: Vec::new(),
+            bound: None,
         }
     }
 

@@ -27,7 +27,7 @@ use crate::access::authn::logins::Method;
 use crate::access::authn::{PresentedKeys, Principal};
 use crate::access::authz::{Attributes, Authorizer, Impersonation};
 use crate::access::identity::{
-    ANONYMOUS, AUTHENTICATED, Identity, IdentityKind, MASTERS, PeerCertificate, Scope, TENANT_ADMINS, UNAUTHENTICATED,
+    ANONYMOUS, AUTHENTICATED, Identity, IdentityKind, PeerCertificate, Scope, TENANT_ADMINS, UNAUTHENTICATED,
 };
 use crate::http::problem::Problem;
 use crate::store::Store;
@@ -63,6 +63,7 @@ impl Credentials {
             scope: Scope::Cluster(cluster.0.clone()),
             kind: IdentityKind::User,
             guards: Vec::new(),
+            bound: None,
         };
         Self { reviewed: Some(user), ..self }
     }
@@ -143,22 +144,22 @@ impl Credentials {
 
 /// The identity of an authenticated principal.
 pub fn identity(principal: Principal, guards: Vec<Compare>) -> Identity {
-    let (user, group, scope, kind) = match principal {
-        Principal::Admin => ("quilt:admin".into(), MASTERS, Scope::ControlPlane, IdentityKind::Admin),
-        Principal::Tenant { id } => {
-            (format!("quilt:tenant:{id}"), TENANT_ADMINS, Scope::Tenant(id), IdentityKind::Tenant)
+    match principal {
+        Principal::Admin => {
+            Identity { user: "quilt:admin".into(), kind: IdentityKind::Admin, guards, ..Identity::control_plane() }
         }
-        Principal::Limited(key) => return key.identity(guards),
-        Principal::User(identity) => return Identity { guards, ..*identity },
-    };
-    Identity {
-        user,
-        uid: String::new(),
-        groups: vec![group.into(), AUTHENTICATED.into()],
-        extra: BTreeMap::new(),
-        scope,
-        kind,
-        guards,
+        Principal::Tenant { id, key_id, extra, bound } => Identity {
+            user: format!("quilt:tenant:{id}"),
+            uid: key_id,
+            groups: vec![TENANT_ADMINS.into(), AUTHENTICATED.into()],
+            extra,
+            scope: Scope::Tenant(id),
+            kind: IdentityKind::Tenant,
+            guards,
+            bound,
+        },
+        Principal::Limited(key) => key.identity(guards),
+        Principal::User(identity) => Identity { guards, ..*identity },
     }
 }
 
@@ -217,6 +218,7 @@ pub(crate) fn authorize(
     // Anybody can write a token that names a cluster as its issuer, and send it next to a valid key.
     let is_named = path.named || path.id != ClusterId::built_in();
     if is_named && !identity.scope.covers(&cluster) {
+        credentials.trail.forbidden();
         return Err(Problem::no_such_path());
     }
     // Other services, whose users have no guards, do not know that a tenant is disabled.
@@ -224,11 +226,17 @@ pub(crate) fn authorize(
         let tenant = active_tenant(view, &cluster.tenant_id)?.ok_or_else(Problem::unauthorized)?;
         identity.guards.push(tenant.unchanged);
     }
+    let forbid = |problem: &Problem| {
+        if problem.code() == 403 {
+            credentials.trail.forbidden();
+        }
+    };
     if let Some(user) = &credentials.impersonation {
-        identity = user.assume(authorizer, view, &cluster, &identity)?;
+        identity = user.assume(authorizer, view, &cluster, &identity).inspect_err(forbid)?;
         credentials.trail.impersonates(&identity);
     }
-    let grant = authz::check(authorizer, view, &cluster, &identity, attributes)?;
+    let grant = authz::check(authorizer, view, &cluster, &identity, attributes).inspect_err(forbid)?;
+    credentials.trail.allowed(|| grant.reason(&identity));
     identity.guards.extend(grant.compares);
     Ok(Authorized { identity, cluster })
 }

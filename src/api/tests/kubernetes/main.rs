@@ -27,6 +27,7 @@ mod roles;
 mod secrets;
 mod service_accounts;
 mod services;
+mod short_lived;
 mod streaming;
 mod subresources;
 mod support;

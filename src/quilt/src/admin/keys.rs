@@ -1,8 +1,8 @@
 //! `/api/admin/tenants/{t}/keys`, and `/api/keys` for the tenant itself: creates, lists and revokes API keys.
 
-use quilt_api::access::authn::Role;
 use quilt_api::access::authn::role::{KeyKind, KeyRecord};
 use quilt_api::access::authn::secret::{Secret, SecretKind, fresh_id};
+use quilt_api::access::authn::{Bound, Role};
 use quilt_api::http::problem::{Code, Problem};
 use quilt_api::store::commit::WritePlan;
 use quilt_api::store::directory;
@@ -23,6 +23,8 @@ use crate::reply::Reply;
 const KEYS_MAX: usize = 1_000;
 /// Most expired keys that are deleted with the creation of another one.
 const EXPIRED_MAX: usize = 100;
+/// Most short-lived keys that have created each other. Each request with the last one reads all of them.
+const GENERATIONS_MAX: usize = 8;
 
 /// Whose keys a request manages.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +47,17 @@ impl Keys<'_> {
             }
             Self::Own => call.tenant(view).map(|tenant| (tenant.id, tenant.compares)),
         }
+    }
+
+    /// The bound of a new key.
+    fn bound(self, call: &Call<'_>, view: &View) -> Result<Option<Bound>, Problem> {
+        let Self::Own = self else { return Ok(None) };
+        let bound = call.tenant(view)?.bound.as_deref().cloned();
+        if bound.as_ref().is_some_and(|bound| bound.keys.len() >= GENERATIONS_MAX) {
+            let message = format!("this key is the last of {GENERATIONS_MAX} short-lived keys that created each other");
+            return Err(refuse::with(Code::Forbidden, message).hint("create the key with one that does not expire"));
+        }
+        Ok(bound)
     }
 }
 
@@ -70,7 +83,12 @@ fn render(record: KeyRecord) -> keys::Key {
 pub(crate) async fn list(call: &Call<'_>, keys: Keys<'_>) -> Result<Reply, Problem> {
     call.read(|view| {
         let (tenant, _) = keys.tenant(call, view)?;
-        let mut keys: Vec<_> = keys_of(view, &tenant)?.into_iter().map(|(_, record, _)| render(record)).collect();
+        let mut keys = Vec::new();
+        for (_, record, _) in keys_of(view, &tenant)? {
+            if !record.is_revoked(view)? {
+                keys.push(render(record));
+            }
+        }
         keys.sort_by_key(|key| (key.created_at, key.key_id.clone()));
         Ok(Reply::ok(&keys::Keys { keys }))
     })
@@ -107,8 +125,9 @@ pub(crate) async fn create(call: &Call<'_>, keys: Keys<'_>, body: &Map<String, V
                 )
                 .hint("upgrade all replicas; quiltd status shows their releases"));
             }
+            let has_ended = |key: &KeyRecord| key.has_expired(now_ms) || key.is_revoked(view).unwrap_or(false);
             let (expired, valid): (Vec<_>, Vec<_>) =
-                keys_of(view, &tenant)?.into_iter().partition(|(_, credential, _)| credential.has_expired(now_ms));
+                keys_of(view, &tenant)?.into_iter().partition(|(_, credential, _)| has_ended(credential));
             if valid.len() >= KEYS_MAX {
                 return Err(refuse::with(Code::UnprocessableEntity, format!("the tenant has {KEYS_MAX} keys already"))
                     .hint("revoke keys that are no longer used"));
@@ -116,16 +135,21 @@ pub(crate) async fn create(call: &Call<'_>, keys: Keys<'_>, body: &Map<String, V
             let key = tenant_range("credentials", "", secret.digest().as_str())
                 .ok_or_else(|| refuse::internal("credential key"))?;
             compares.push(Compare::absent(&key));
+            let bound = keys.bound(call, view)?;
+            let asked = ttl_secs.map(|secs| (now_ms + secs * 1000, created_at + secs));
+            let latest = bound.as_ref().map(|bound| (bound.expires_at_cluster_ms, bound.expires_at));
+            let (expires_at_cluster_ms, expires_at) = asked.into_iter().chain(latest).min().unzip();
             let record = KeyRecord {
-                kind: if is_limited { KeyKind::Limited } else { KeyKind::Tenant },
+                kind: if is_limited || bound.is_some() { KeyKind::Limited } else { KeyKind::Tenant },
                 key_id: key_id.clone(),
                 tenant_id: Some(tenant),
                 name: name.clone(),
                 role: Some(role.to_string()),
                 cluster_id: cluster.clone(),
                 created_at,
-                expires_at: ttl_secs.map(|secs| created_at + secs),
-                expires_at_cluster_ms: ttl_secs.map(|secs| now_ms + secs * 1000),
+                expires_at,
+                expires_at_cluster_ms,
+                bound,
             };
             let mut ops = vec![put_record(&key, &record.to_json())];
             for (key, _, revision) in expired.iter().take(EXPIRED_MAX) {

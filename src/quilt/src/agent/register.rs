@@ -173,6 +173,7 @@ fn plan(
 ) -> Result<WritePlan<Registered>, Problem> {
     let cluster = entry.cluster.id.as_str();
     let mut compares = vec![Compare::at(&token.key, token.revision), entry.exists()];
+    compares.extend(token.guards.iter().cloned());
     let taken = || refuse::name_taken("node", &body.name, "delete the existing node or choose another name");
 
     let name_key = key(internal(cluster, "nodenames", &body.name))?;

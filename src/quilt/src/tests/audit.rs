@@ -87,6 +87,7 @@ async fn events_have_upstreams_form() {
     let answer = api.tenant("GET", path, Value::Null).await;
     assert_eq!(answer.status, 404);
     let mut event = api.event();
+    let keys = api.plane.tenant("GET", "/api/keys", Value::Null).await.expect(200);
     for time in ["requestReceivedTimestamp", "stageTimestamp"] {
         let time = event.as_object_mut().expect("an object").remove(time).expect("a time");
         assert!(time.as_str().is_some_and(|time| time.len() == "2026-01-08T10:00:00.000000Z".len()), "{time}");
@@ -96,12 +97,14 @@ async fn events_have_upstreams_form() {
         json!({
             "kind": "Event", "apiVersion": "audit.k8s.io/v1", "level": "Metadata", "stage": "ResponseComplete",
             "auditID": answer.headers["audit-id"].to_str().expect("text"), "requestURI": path, "verb": "get",
-            "user": {"username": "quilt:tenant:default", "groups": ["quilt:tenant-admins", "system:authenticated"]},
+            "user": {"username": "quilt:tenant:default", "groups": ["quilt:tenant-admins", "system:authenticated"],
+                "uid": keys["keys"][0]["key_id"]},
             "sourceIPs": ["203.0.113.7"],
             "objectRef": {"resource": "configmaps", "namespace": "default", "name": "none", "apiVersion": "v1"},
             "responseStatus": {"metadata": {}, "code": 404, "status": "Failure", "reason": "NotFound",
-                "message": "configmaps \"none\" not found"},
-            "annotations": {"quilt.sh/cluster": "default"},
+                "message": "configmaps \"none\" not found", "details": {"name": "none", "kind": "configmaps"}},
+            "annotations": {"quilt.sh/cluster": "default", "authorization.k8s.io/decision": "allow",
+                "authorization.k8s.io/reason": ""},
         })
     );
 
@@ -125,6 +128,51 @@ async fn events_have_upstreams_form() {
     api.tenant("GET", "/api/v1/namespaces?watch=1&timeoutSeconds=1", Value::Null).await;
     let stages: Vec<Value> = api.events().into_iter().map(|event| event["stage"].clone()).collect();
     assert_eq!(stages, ["ResponseStarted", "ResponseComplete"]);
+}
+
+/// Names, namespaces, decisions and errors, with the values that kube-apiserver 1.34 records for the same requests.
+#[tokio::test]
+async fn events_name_objects_and_decisions() {
+    let policy = "apiVersion: audit.k8s.io/v1\nkind: Policy\nomitStages: [RequestReceived]\nrules:\n\
+        - {level: Metadata, namespaces: [shop]}\n- {level: RequestResponse, resources: [{group: '*', resources: [pods]}]}";
+    let api = Recorded::start(policy, Mode::Batch).await;
+    let key = api.plane.tenant("POST", "/api/keys", json!({"name": "alice"})).await.expect(201);
+    let viewer = api.plane.tenant("POST", "/api/keys", json!({"role": "view"})).await.expect(201);
+    let send = async |key: &Value, method: &str, path: &str, body: &str| {
+        let headers = [("x-api-key", key["api_key"].as_str().expect("a key")), ("user-agent", "ask/1")];
+        (api.send(method, &format!("/api/v1/namespaces{path}"), &headers, body).await, api.event())
+    };
+    let named = |name: &str| json!({"metadata": {"name": name}}).to_string();
+    assert_eq!(api.tenant("POST", "/api/v1/namespaces", json!({"metadata": {"name": "shop"}})).await.status, 201);
+    let (_, created) = send(&key, "POST", "/shop/secrets", &named("db")).await;
+    let reference = json!({"resource": "secrets", "namespace": "shop", "name": "db", "apiVersion": "v1"});
+    assert_eq!((&created["objectRef"], &created["userAgent"]), (&reference, &json!("ask/1")));
+    let user = &created["user"];
+    assert_eq!((&user["uid"], &user["extra"]["quilt.sh/key-name"]), (&key["key_id"], &json!(["alice"])));
+    let (_, twice) = send(&key, "POST", "/shop/secrets", &named("db")).await;
+    assert_eq!(twice["responseStatus"]["message"], "secrets \"db\" already exists");
+
+    let (_, listed) = send(&viewer, "GET", "/shop/secrets?fieldSelector=metadata.name%3Ddb", "").await;
+    assert_eq!(
+        (&listed["objectRef"], &listed["annotations"]["authorization.k8s.io/decision"]),
+        (&reference, &json!("forbid"))
+    );
+    let (missing, event) = send(&viewer, "GET", "/default/pods/none", "").await;
+    assert_eq!(event["responseObject"], missing.body);
+    let reason = event["annotations"]["authorization.k8s.io/reason"].as_str().expect("a reason");
+    assert!(
+        reason.starts_with("RBAC: allowed by ClusterRoleBinding") && reason.ends_with("\"quilt:keys:view\""),
+        "{reason}"
+    );
+
+    let (_, deleted) = send(&key, "DELETE", "/shop/secrets/db", "").await;
+    let status = &deleted["responseStatus"];
+    assert_eq!((&status["status"], &status["details"]["name"]), (&json!("Success"), &json!("db")));
+    let (_, deleted) = send(&key, "DELETE", "/shop", "").await;
+    assert_eq!(
+        deleted["objectRef"],
+        json!({"resource": "namespaces", "namespace": "shop", "name": "shop", "apiVersion": "v1"})
+    );
 }
 
 /// Bodies are recorded as the level says, and the first event is recorded before anything is done.
@@ -155,6 +203,7 @@ async fn secrets_are_never_recorded() {
     let api = Recorded::start(EVERYTHING, Mode::Batch).await;
     let encoded = STANDARD.encode(CANARY);
     let secrets = "/api/v1/namespaces/default/secrets";
+    let maps = "/api/v1/namespaces/default/configmaps";
     let one = format!("{secrets}/one");
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "one"}, "data": {"key": encoded}});
     let yaml = format!("{{apiVersion: v1, kind: Secret, metadata: {{name: two}}, stringData: {{key: {CANARY}}}}}");
@@ -177,6 +226,17 @@ async fn secrets_are_never_recorded() {
         ("PATCH", &one, "application/strategic-merge-patch+json", merge),
         ("PATCH", &one, "application/merge-patch+json", annotated.to_string()),
         ("PATCH", &format!("{one}?fieldManager=m&force=true"), "application/apply-patch+yaml", applied),
+        ("POST", maps, "application/json", secret.to_string()),
+        ("POST", maps, "application/json", json!({"metadata": {"name": "m"}, "stringData": {"k": CANARY}}).to_string()),
+        ("POST", maps, "application/json", json!({"kind": "List", "items": [{"data": {"k": CANARY}}]}).to_string()),
+        ("POST", maps, "text/plain", CANARY.to_owned()),
+        ("PUT", &format!("{maps}/m"), "application/json", secret.to_string()),
+        ("PATCH", &format!("{maps}/m"), "application/merge-patch+json", secret.to_string()),
+        ("PATCH", &format!("{maps}/m"), "application/merge-patch+json", annotated.to_string()),
+        ("PATCH", &format!("{maps}/m?fieldManager=m"), "application/apply-patch+yaml", secret.to_string()),
+        ("DELETE", &format!("{maps}/none"), "application/json", secret.to_string()),
+        ("POST", "/api/clusters", "application/json", secret.to_string()),
+        ("POST", "/api/k8s/apply", "application/json", json!({"manifests": secret.to_string()}).to_string()),
         ("GET", secrets, "", String::new()),
         ("GET", &one, "", String::new()),
         ("DELETE", &one, "", String::new()),

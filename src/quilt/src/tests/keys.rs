@@ -1,5 +1,7 @@
 //! Keys of a tenant with a role, a cluster or an expiry: how they are made, and what they open on both APIs.
 
+mod short_lived;
+
 use axum::body::Body;
 use http::Request;
 use quilt_api::access::authn::Digest;

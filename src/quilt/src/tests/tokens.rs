@@ -80,7 +80,7 @@ async fn a_token_expires() {
     let view = plane.view().await;
     let is_valid = |now_ms: u64| {
         let found = presented(token, now_ms).authenticate(&view, |_| true).expect("read");
-        found.is_some_and(|found| found.principal == Principal::Tenant { id: "default".into() })
+        found.is_some_and(|found| matches!(found.principal, Principal::Tenant { id, .. } if id == "default"))
     };
     assert!(is_valid(now) && is_valid(now + 59_000));
     assert!(!is_valid(now + 60_000 + 30_000) && !is_valid(u64::MAX));

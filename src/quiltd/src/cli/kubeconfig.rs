@@ -21,10 +21,13 @@ use crate::exit::{self, Failure, hinted};
 use crate::kubeconfig::{Credential, render};
 use crate::output;
 use crate::tls::files;
+use crate::tls::validity::{self, Validity};
 
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 /// How long a certificate can be valid, in seconds. The signer would shorten a longer time without an error.
 const VALID_SECS: RangeInclusive<u64> = 600..=8_760 * 3_600;
+/// A certificate that ends this much earlier than asked was not shortened: the clocks of hosts differ.
+const CLOCKS_DIFFER_SECS: u64 = 300;
 /// The command works without a replica, so it does not wait long for one.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -186,7 +189,13 @@ impl Kubeconfig {
         let name = request["metadata"]["name"].as_str().context("the response has no name")?;
         let approval = format!("{cluster}{REQUESTS}/{name}/approval");
         let signed = self.connection.request(&Method::PUT, &approval, &request)?;
-        Ok(PemPair { certificate: issued(&signed)?, key: key.serialize_pem() })
+        let certificate = issued(&signed)?;
+        let secs = Validity::of(&certificate)?.expires_at.saturating_sub(validity::now());
+        if secs + CLOCKS_DIFFER_SECS < self.ttl.as_secs() {
+            let minutes = output::counted(secs / 60, "minute", "minutes");
+            output::note(&format!("the certificate expires in {minutes}, with the key or token that has approved it"));
+        }
+        Ok(PemPair { certificate, key: key.serialize_pem() })
     }
 }
 

@@ -11,6 +11,7 @@ use quilt_proto::{Compare, Revision};
 use quilt_raft::{ReadError, View};
 use serde_json::Value;
 
+use super::bound::{self, Bound};
 use super::credential::{Authenticated, Principal, active_tenant_of};
 use super::secret::Digest;
 use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, Scope};
@@ -22,7 +23,9 @@ use crate::store::seal::RootKey;
 pub(crate) const NAMESPACE: &str = "kube-system";
 /// The name of a token's Secret, before the id of the token.
 pub(crate) const NAME_PREFIX: &str = "bootstrap-token-";
-const TYPE: &str = "bootstrap.kubernetes.io/token";
+/// The name of a token's user, before the id of the token.
+pub(crate) const USER_PREFIX: &str = "system:bootstrap:";
+pub(crate) const TYPE: &str = "bootstrap.kubernetes.io/token";
 const GROUP: &str = "system:bootstrappers";
 const GROUP_SUFFIX_MAX: usize = 256;
 
@@ -121,16 +124,22 @@ impl BootstrapToken {
         let Ok(secret) = records::parse(&self.root_key, SECRETS.kind(), &record) else { return Ok(None) };
         let Some(groups) = self.groups(&secret) else { return Ok(None) };
         let Some(tenant) = active_tenant_of(view, &self.cluster)? else { return Ok(None) };
+        let bound = Bound::of_secret(&secret);
+        if bound.as_ref().is_some_and(|bound| bound.expires_at <= self.now.0 / 1000) {
+            return Ok(None);
+        }
+        let Some(mut compares) = bound::guards(bound.as_deref(), view, tenant)? else { return Ok(None) };
+        compares.push(Compare::at(&key, Revision::new(record.mod_revision)));
         let identity = Identity {
-            user: format!("system:bootstrap:{}", self.id),
+            user: format!("{USER_PREFIX}{}", self.id),
             uid: String::new(),
             groups,
             extra: BTreeMap::new(),
             scope: Scope::Cluster(self.cluster.clone()),
             kind: IdentityKind::User,
             guards: Vec::new(),
+            bound,
         };
-        let compares = vec![Compare::at(&key, Revision::new(record.mod_revision)), tenant.unchanged];
         Ok(Some(Authenticated { principal: Principal::User(Box::new(identity)), compares }))
     }
 

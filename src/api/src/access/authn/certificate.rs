@@ -11,15 +11,14 @@ use quilt_raft::{ReadError, View};
 use rustls::RootCertStore;
 use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::{CertificateDer, UnixTime};
+use x509_parser::extensions::GeneralName;
 
+use super::bound::{self, Bound};
 use super::certificate_authority::AuthorityName;
 use super::credential::{Authenticated, Principal, active_tenant_of};
 use super::secret::sha256_hex;
 use crate::access::authn::der::user_and_groups;
-use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, Scope};
-
-/// The attribute of a user that distinguishes its credentials.
-const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+use crate::access::identity::{AUTHENTICATED, CREDENTIAL_ID, Identity, IdentityKind, Scope};
 
 /// A certificate that a client has shown. It is parsed once for each connection.
 #[derive(Debug)]
@@ -31,6 +30,8 @@ pub struct ClientCertificate {
     issuer: AuthorityName,
     /// In seconds since the Unix epoch; both are included.
     valid: std::ops::RangeInclusive<i64>,
+    /// That of the short-lived credential that has approved it.
+    bound: Option<Arc<Bound>>,
     /// The certificate of the authority whose signature was verified. Later requests need not verify it again.
     verified_by: OnceLock<CertificateDer<'static>>,
 }
@@ -47,7 +48,12 @@ impl ClientCertificate {
         if user.is_empty() {
             return None;
         }
-        Some(Self { user, groups, issuer, valid, verified_by: OnceLock::new(), der })
+        // The signer puts it after the names that were requested.
+        let bound = match parsed.subject_alternative_name().ok()?.and_then(|names| names.value.general_names.last()) {
+            Some(GeneralName::URI(uri)) => Bound::of_uri(uri),
+            _ => None,
+        };
+        Some(Self { user, groups, issuer, valid, bound, verified_by: OnceLock::new(), der })
     }
 
     fn is_issued_by(&self, authority: &CertificateDer<'static>, now_secs: u64) -> bool {
@@ -93,6 +99,8 @@ impl PresentedCertificate {
         if !certificate.is_issued_by(&authority.certificate, *now_secs) {
             return Ok(None);
         }
+        let Some(mut compares) = bound::guards(certificate.bound.as_deref(), view, tenant)? else { return Ok(None) };
+        compares.push(authority.unchanged);
         let fingerprint = format!("X509SHA256={}", sha256_hex(&certificate.der));
         let identity = Identity {
             user: certificate.user.clone(),
@@ -102,8 +110,8 @@ impl PresentedCertificate {
             scope: Scope::Cluster(self.cluster().to_owned()),
             kind: IdentityKind::User,
             guards: Vec::new(),
+            bound: certificate.bound.clone(),
         };
-        let compares = vec![authority.unchanged, tenant.unchanged];
         Ok(Some(Authenticated { principal: Principal::User(Box::new(identity)), compares }))
     }
 }

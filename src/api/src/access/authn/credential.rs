@@ -3,6 +3,9 @@
 //!
 //! An invalid credential is `None`, whatever is wrong with it, so that a client cannot learn which keys exist.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use http::HeaderMap;
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Compare, Revision};
@@ -12,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::bootstrap_token::BootstrapToken;
+use super::bound::{self, Bound};
 use super::certificate::PresentedCertificate;
 use super::logins::Method;
 use super::role::{KeyKind, KeyRecord, LimitedKey};
@@ -33,8 +37,14 @@ pub const ADMIN_KEY_HEADER: &str = "x-quilt-admin-key";
 pub enum Principal {
     /// The operator, who belongs to no tenant.
     Admin,
+    /// An owner key or a token.
     Tenant {
         id: String,
+        /// Empty for a token.
+        key_id: String,
+        /// The name of the key, or the id of the token.
+        extra: BTreeMap<String, Vec<String>>,
+        bound: Option<Arc<Bound>>,
     },
     /// A key of a tenant that may do less than everything.
     Limited(Box<LimitedKey>),
@@ -229,11 +239,12 @@ impl PresentedKey {
         let Some(key) = tenant_range("credentials", "", self.digest.as_str()) else { return Ok(None) };
         let Some(record) = view.get_cached(&key)? else { return Ok(None) };
         let stored: KeyRecord = serde_json::from_slice(&record.value).unwrap_or_default();
-        let Some(principal) = stored.principal(self.now_ms) else { return Ok(None) };
+        let Some(principal) = stored.principal(self.digest.as_str(), self.now_ms) else { return Ok(None) };
         let mut compares = vec![Compare::at(&key, Revision::new(record.mod_revision))];
-        if let Some(id) = stored.tenant_id.filter(|_| principal != Principal::Admin) {
-            let Some(tenant) = active_tenant(view, &id)? else { return Ok(None) };
-            compares.push(tenant.unchanged);
+        if let Some(id) = stored.tenant_id.as_ref().filter(|_| principal != Principal::Admin) {
+            let Some(tenant) = active_tenant(view, id)? else { return Ok(None) };
+            let Some(guards) = bound::guards(stored.bound.as_ref(), view, tenant)? else { return Ok(None) };
+            compares.extend(guards);
         }
         Ok(Some(Authenticated { principal, compares }))
     }

@@ -4,6 +4,7 @@
 //! one before it refuses a request.
 
 pub(crate) mod bootstrap_token;
+pub mod bound;
 pub(crate) mod certificate;
 pub(crate) mod certificate_authority;
 pub mod credential;
@@ -23,6 +24,7 @@ pub mod tenant_token;
 pub mod token;
 mod webhook_review;
 
+pub use bound::Bound;
 pub use certificate::ClientCertificate;
 pub use credential::{Authenticated, PresentedKeys, Principal};
 pub use role::{LimitedKey, Role};

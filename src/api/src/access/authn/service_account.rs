@@ -10,13 +10,15 @@ use quilt_objects::well_known::SERVICE_ACCOUNT_TOKEN_ID;
 use quilt_proto::compare::Condition;
 use quilt_proto::{Compare, Key, Record, Revision};
 use quilt_raft::{ReadError, View};
+use serde_json::Value;
 
+use super::bound::{self, Bound};
 use super::credential::{Authenticated, Principal, active_tenant_of};
 use super::issuer::Issuer;
 use super::jwt::UnverifiedToken;
 use super::service_account_claims::{Binding, Claims, Reference, api_audiences, issuer};
 use crate::access::identity::{
-    AUTHENTICATED, Identity, IdentityKind, Scope, service_account_groups, service_account_user,
+    AUTHENTICATED, CREDENTIAL_ID, Identity, IdentityKind, Scope, service_account_groups, service_account_user,
 };
 use crate::store::cache::Cache;
 use crate::store::directory::{self, Entry};
@@ -55,17 +57,22 @@ struct Accepted {
     authenticated: Authenticated,
     /// Everything that the check has read.
     records: Vec<(Key, Revision)>,
+    bound: Option<Arc<Bound>>,
 }
 
 impl Accepted {
     /// `None` if a precondition is not about the revision of a record.
-    fn new(authenticated: &Authenticated, cluster: Entry) -> Option<Self> {
+    fn new(ReviewedToken { authenticated, bound, .. }: &ReviewedToken, cluster: Entry) -> Option<Self> {
         let record = |compare: &Compare| match compare.condition {
             Some(Condition::ModRevision(at)) => Some((Key::from_bytes(compare.key.clone()).ok()?, Revision::new(at))),
             _ => None,
         };
         let records = authenticated.compares.iter().map(record).chain([Some((cluster.key, cluster.revision))]);
-        Some(Self { records: records.collect::<Option<_>>()?, authenticated: authenticated.clone() })
+        Some(Self {
+            records: records.collect::<Option<_>>()?,
+            authenticated: authenticated.clone(),
+            bound: bound.clone(),
+        })
     }
 
     fn holds(&self, view: &View) -> bool {
@@ -80,6 +87,7 @@ pub(crate) struct ReviewedToken {
     pub(crate) authenticated: Authenticated,
     /// Those of the wanted audiences that the token is for.
     pub(crate) audiences: Vec<String>,
+    bound: Option<Arc<Bound>>,
 }
 
 impl ServiceAccountToken {
@@ -115,18 +123,21 @@ impl ServiceAccountToken {
     /// Checks the token for the API.
     pub(super) fn authenticate(&self, view: &View) -> Result<Option<Authenticated>, ReadError> {
         let accepted = self.parsed.accepted.lock().clone();
-        if let Some(accepted) = accepted.filter(|accepted| !self.is_expired() && accepted.holds(view)) {
+        if let Some(accepted) =
+            accepted.filter(|accepted| !self.is_expired(accepted.bound.as_deref()) && accepted.holds(view))
+        {
             return Ok(Some(accepted.authenticated.clone()));
         }
         let Some(reviewed) = self.review(view, &api_audiences(&issuer(self.cluster())))? else { return Ok(None) };
         let cluster = directory::find(view, self.cluster())?;
-        let accepted = cluster.and_then(|cluster| Accepted::new(&reviewed.authenticated, cluster));
+        let accepted = cluster.and_then(|cluster| Accepted::new(&reviewed, cluster));
         *self.parsed.accepted.lock() = accepted.map(Arc::new);
         Ok(Some(reviewed.authenticated))
     }
 
-    fn is_expired(&self) -> bool {
-        self.parsed.claims.expires_at_ms.is_some_and(|end| self.now_ms >= end.saturating_add(LEEWAY_MS))
+    fn is_expired(&self, bound: Option<&Bound>) -> bool {
+        let ends = [self.parsed.claims.expires_at_ms, bound.map(|bound| bound.expires_at_cluster_ms)];
+        ends.into_iter().flatten().any(|end| self.now_ms >= end.saturating_add(LEEWAY_MS))
     }
 
     /// Checks the token for a service that is one of `audiences`.
@@ -146,7 +157,7 @@ impl ServiceAccountToken {
         let Some(key) = Issuer::service_accounts(cluster).verifying_key(view, self.parsed.token.key_id())? else {
             return Ok(None);
         };
-        if self.is_expired() || !self.is_signed_by(&key.public_key) {
+        if self.is_expired(None) || !self.is_signed_by(&key.public_key) {
             return Ok(None);
         }
         let own = match &self.parsed.claims.audiences {
@@ -160,10 +171,18 @@ impl ServiceAccountToken {
         }
         let Some(tenant) = active_tenant_of(view, cluster)? else { return Ok(None) };
         let account = live_object_guard(view, cluster, SERVICE_ACCOUNTS, &binding.namespace, &binding.serviceaccount)?;
-        let (Some(account), Some(bound)) = (account, self.bound_object(view)?) else { return Ok(None) };
-        let compares = [key.unchanged, tenant.unchanged, account].into_iter().chain(bound).collect();
-        let principal = Principal::User(Box::new(self.identity()));
-        Ok(Some(ReviewedToken { authenticated: Authenticated { principal, compares }, audiences }))
+        let (object, bound) = match &binding.secret {
+            Some(secret) if self.parsed.claims.audiences.is_none() => {
+                let Some((unchanged, secret)) = self.secret_with_token(view, secret)? else { return Ok(None) };
+                (Some(vec![unchanged]), Bound::of_secret(&secret))
+            }
+            _ => (self.bound_object(view)?, self.parsed.claims.bound.clone().map(Arc::new)),
+        };
+        let guards = bound::guards(bound.as_deref(), view, tenant)?.filter(|_| !self.is_expired(bound.as_deref()));
+        let (Some(account), Some(object), Some(guards)) = (account, object, guards) else { return Ok(None) };
+        let compares = [key.unchanged, account].into_iter().chain(object).chain(guards).collect();
+        let principal = Principal::User(Box::new(self.identity(bound.clone())));
+        Ok(Some(ReviewedToken { authenticated: Authenticated { principal, compares }, audiences, bound }))
     }
 
     /// Preconditions: the object that the token is bound to, if any, has not changed. `None` if the object is gone.
@@ -173,9 +192,6 @@ impl ServiceAccountToken {
             |resource, namespace: &str, reference| live_object_guard(view, cluster, resource, namespace, reference);
         let unchanged = match binding {
             Binding { pod: Some(pod), .. } => guard(PODS, &binding.namespace, pod)?,
-            Binding { secret: Some(secret), .. } if self.parsed.claims.audiences.is_none() => {
-                self.secret_with_token(view, secret)?
-            }
             Binding { secret: Some(secret), .. } => guard(SECRETS, &binding.namespace, secret)?,
             Binding { node: Some(node), .. } => guard(NODES, "", node)?,
             _ => return Ok(Some(Vec::new())),
@@ -183,28 +199,33 @@ impl ServiceAccountToken {
         Ok(unchanged.map(|unchanged| vec![unchanged]))
     }
 
-    /// The precondition that the Secret still has this token. `None` if it does not.
-    fn secret_with_token(&self, view: &View, secret: &Reference) -> Result<Option<Compare>, ReadError> {
+    /// The precondition that the Secret still has this token, and the Secret. `None` if it does not have the token.
+    fn secret_with_token(&self, view: &View, secret: &Reference) -> Result<Option<(Compare, Value)>, ReadError> {
         let Claims { cluster, binding, id, .. } = &self.parsed.claims;
         let Some(key) = SECRETS.key(cluster, &binding.namespace, &secret.name) else { return Ok(None) };
         let Some(record) = view.get(&key)? else { return Ok(None) };
         let stored = store::parse(&key, &record)?;
         let has_token = stored.annotation(SERVICE_ACCOUNT_TOKEN_ID) == Some(id) && !stored.is_terminating();
-        Ok(has_token.then(|| Compare::at(&key, Revision::new(record.mod_revision))))
+        Ok(has_token.then(|| (Compare::at(&key, Revision::new(record.mod_revision)), stored.value)))
     }
 
-    fn identity(&self) -> Identity {
-        let Claims { cluster, binding, id, audiences, .. } = &self.parsed.claims;
+    /// As its user shows it, and the audit event of its creation.
+    pub(crate) fn credential_id(&self) -> String {
+        format!("JTI={}", self.parsed.claims.id)
+    }
+
+    fn identity(&self, bound: Option<Arc<Bound>>) -> Identity {
+        let Claims { cluster, binding, audiences, .. } = &self.parsed.claims;
         let Binding { namespace, serviceaccount, pod, node, .. } = binding;
         let mut extra = BTreeMap::new();
+        if audiences.is_some() {
+            extra.insert(CREDENTIAL_ID.to_owned(), vec![self.credential_id()]);
+        }
         let mut add = |name: &str, value: &str| {
             if !value.is_empty() {
                 extra.insert(format!("authentication.kubernetes.io/{name}"), vec![value.to_owned()]);
             }
         };
-        if audiences.is_some() {
-            add("credential-id", &format!("JTI={id}"));
-        }
         for (kind, reference) in [("pod", pod), ("node", node)] {
             if let Some(Reference { name, uid }) = reference {
                 add(&format!("{kind}-name"), name);
@@ -219,6 +240,7 @@ impl ServiceAccountToken {
             scope: Scope::Cluster(cluster.clone()),
             kind: IdentityKind::ServiceAccount,
             guards: Vec::new(),
+            bound,
         }
     }
 }

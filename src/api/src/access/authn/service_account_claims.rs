@@ -9,6 +9,7 @@ use quilt_proto::ClusterId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::bound::Bound;
 use super::issuer::Signer;
 use super::jwt::SigningError;
 use super::secret::fresh_id;
@@ -51,6 +52,8 @@ struct Own {
     /// `None` for tokens that do not expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_cluster_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bound: Option<Bound>,
 }
 
 /// What a token says, whatever its form.
@@ -64,6 +67,8 @@ pub(crate) struct Claims {
     pub binding: Binding,
     /// In cluster time; `None` for a token that does not expire.
     pub expires_at_ms: Option<u64>,
+    /// That of the short-lived credential that has requested it. A token in a Secret has it in the Secret.
+    pub bound: Option<Bound>,
 }
 
 #[derive(Deserialize)]
@@ -92,11 +97,11 @@ struct Stored {
 impl Claims {
     /// `None` if these are not the claims of a service-account token of this control plane.
     pub(crate) fn parse(claims: &Value) -> Option<Self> {
-        let Own { cluster, expires_at_cluster_ms } = Own::deserialize(claims.get(OWN)?).ok()?;
+        let Own { cluster, expires_at_cluster_ms, bound } = Own::deserialize(claims.get(OWN)?).ok()?;
         if let Ok(Expiring { iss, aud, jti, binding }) = Expiring::deserialize(claims) {
             // Only a token in a Secret can be without an expiry.
             let expires_at_ms = Some(expires_at_cluster_ms?);
-            return Some(Self { cluster, issuer: iss, audiences: Some(aud), id: jti, binding, expires_at_ms });
+            return Some(Self { cluster, issuer: iss, audiences: Some(aud), id: jti, binding, expires_at_ms, bound });
         }
         let Stored { iss, jti, namespace, secret, name, uid } = Stored::deserialize(claims).ok()?;
         let binding = Binding {
@@ -106,7 +111,15 @@ impl Claims {
             ..Binding::default()
         };
         let is_stored = iss == STORED_ISSUER;
-        is_stored.then_some(Self { cluster, issuer: iss, audiences: None, id: jti, binding, expires_at_ms: None })
+        is_stored.then_some(Self {
+            cluster,
+            issuer: iss,
+            audiences: None,
+            id: jti,
+            binding,
+            expires_at_ms: None,
+            bound,
+        })
     }
 }
 
@@ -142,6 +155,7 @@ pub(crate) struct NewToken<'a> {
     /// Unix milliseconds.
     pub wall_ms: u64,
     pub cluster_ms: u64,
+    pub bound: Option<&'a Bound>,
 }
 
 impl NewToken<'_> {
@@ -153,7 +167,7 @@ impl NewToken<'_> {
         signer.key.sign(&json!({
             "iss": signer.issuer, "sub": subject(&self.binding), "aud": self.audiences,
             "iat": now, "nbf": now, "exp": now + self.ttl_secs, "jti": fresh_id(), "kubernetes.io": self.binding,
-            OWN: Own { cluster: self.cluster.to_owned(), expires_at_cluster_ms },
+            OWN: Own { cluster: self.cluster.to_owned(), expires_at_cluster_ms, bound: self.bound.cloned() },
         }))
     }
 }
@@ -177,7 +191,7 @@ pub(crate) fn sign_stored(
         "kubernetes.io/serviceaccount/secret.name": secret,
         "kubernetes.io/serviceaccount/service-account.name": binding.serviceaccount.name,
         "kubernetes.io/serviceaccount/service-account.uid": binding.serviceaccount.uid,
-        OWN: Own { cluster: cluster.to_owned(), expires_at_cluster_ms: None },
+        OWN: Own { cluster: cluster.to_owned(), expires_at_cluster_ms: None, bound: None },
     }))?;
     Ok((token, id))
 }

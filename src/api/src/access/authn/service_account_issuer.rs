@@ -3,6 +3,7 @@
 use quilt_proto::{Compare, Op};
 use quilt_raft::{Feature, ReadError, View};
 
+use super::bound::Bound;
 use super::issuer::{Issuer, Signer};
 use super::service_account_claims::{Binding, NewToken, Reference, api_audiences, issuer, sign_stored};
 use crate::http::problem::Problem;
@@ -20,6 +21,7 @@ pub struct TokenIssuer<'a> {
     store: &'a Store,
     cluster: &'a str,
     signer: Signer,
+    bound: Option<&'a Bound>,
 }
 
 impl<'a> TokenIssuer<'a> {
@@ -35,7 +37,13 @@ impl<'a> TokenIssuer<'a> {
         let created_at = store.replica.wall_ms() / 1000;
         let issuers = Issuer::service_accounts(cluster);
         let signer = issuers.signer(view, &store.root_key, &issuer(cluster), created_at)?;
-        Ok(Self { store, cluster, signer })
+        Ok(Self { store, cluster, signer, bound: None })
+    }
+
+    /// Its tokens are revoked with `bound`, and are never valid for longer than was asked.
+    pub(crate) const fn within(mut self, bound: Option<&'a Bound>) -> Self {
+        self.bound = bound;
+        self
     }
 
     /// A token for `audiences`, or for the API if there are none.
@@ -43,8 +51,10 @@ impl<'a> TokenIssuer<'a> {
         let own = api_audiences(&self.signer.issuer);
         let audiences = if audiences.is_empty() { own.get(..1).unwrap_or_default() } else { audiences };
         let wall_ms = self.store.replica.wall_ms();
-        let is_extended =
-            binding.pod.is_some() && ttl_secs == POD_TTL_SECS && audiences.iter().all(|wanted| own.contains(wanted));
+        let is_extended = binding.pod.is_some()
+            && self.bound.is_none()
+            && ttl_secs == POD_TTL_SECS
+            && audiences.iter().all(|wanted| own.contains(wanted));
         if is_extended {
             binding.warnafter = Some(wall_ms / 1000 + ttl_secs);
         }
@@ -55,6 +65,7 @@ impl<'a> TokenIssuer<'a> {
             ttl_secs: if is_extended { TTL_SECS_MAX } else { ttl_secs },
             wall_ms,
             cluster_ms: self.store.replica.cluster_time_ms(),
+            bound: self.bound,
         };
         token.sign(&self.signer).map_err(|error| Problem::internal(&error.to_string()))
     }

@@ -3,17 +3,20 @@
 //! Their claims `iat` and `exp` are wall time, for clients. What counts here is a claim in cluster time, which all
 //! replicas share and which does not jump.
 
-use std::sync::OnceLock;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 
 use quilt_proto::Compare;
 use quilt_raft::{ReadError, View};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::bound::Bound;
 use super::credential::{Authenticated, Principal, active_tenant};
 use super::issuer::{Signer, TENANT_TOKENS};
 use super::jwt::{SigningError, UnverifiedToken};
 use super::secret::fresh_id;
+use crate::access::identity::CREDENTIAL_ID;
 
 /// The claim `aud`. Tokens for other audiences do not open the API of a tenant.
 const AUDIENCE: &str = "quilt";
@@ -121,7 +124,19 @@ impl PresentedToken {
             return Ok(None);
         }
         let compares: Vec<Compare> = vec![key.unchanged, tenant.unchanged];
-        Ok(Some(Authenticated { principal: Principal::Tenant { id: claims.sub.clone() }, compares }))
+        let bound = Bound {
+            expires_at: claims.exp,
+            expires_at_cluster_ms: claims.expires_at_cluster_ms,
+            token_epoch: Some(claims.token_epoch),
+            keys: Vec::new(),
+        };
+        let principal = Principal::Tenant {
+            id: claims.sub.clone(),
+            key_id: String::new(),
+            extra: BTreeMap::from([(CREDENTIAL_ID.into(), vec![format!("JTI={}", claims.jti)])]),
+            bound: Some(Arc::new(bound)),
+        };
+        Ok(Some(Authenticated { principal, compares }))
     }
 }
 

@@ -6,8 +6,11 @@
 use http::HeaderMap;
 use quilt_proto::{Compare, Key, Revision};
 use quilt_raft::{ReadError, View};
+use serde::Deserialize;
 use serde_json::Value;
 
+use super::bound::{self, Bound};
+use super::credential::active_tenant_of;
 use super::issuer::{ISSUERS, SIGNING_KEYS};
 use super::secret::Digest;
 use crate::store::TENANT_RANGE_GROUP;
@@ -30,6 +33,8 @@ pub struct JoinToken {
     pub uses_left: u64,
     /// In cluster time.
     pub expires_at_ms: u64,
+    /// Preconditions of its use: the short-lived credential that has created it, if any, is not revoked.
+    pub guards: Vec<Compare>,
 }
 
 #[derive(Clone, Debug)]
@@ -82,7 +87,17 @@ pub fn join_token(view: &View, cluster: &str, digest: &Digest, now_ms: u64) -> R
     if uses_left == 0 || expires_at_ms <= now_ms {
         return Ok(None);
     }
-    Ok(Some(JoinToken { revision: Revision::new(stored.mod_revision), key, record, uses_left, expires_at_ms }))
+    let guards = match record.get("bound") {
+        Some(bound) => {
+            let (Ok(bound), Some(tenant)) = (Bound::deserialize(bound), active_tenant_of(view, cluster)?) else {
+                return Ok(None);
+            };
+            bound::guards(Some(&bound), view, tenant)?
+        }
+        None => Some(Vec::new()),
+    };
+    let revision = Revision::new(stored.mod_revision);
+    Ok(guards.map(|guards| JoinToken { key, revision, record, uses_left, expires_at_ms, guards }))
 }
 
 /// The node token with `digest` in `cluster`.

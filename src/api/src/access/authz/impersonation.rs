@@ -143,6 +143,7 @@ impl Impersonation {
             scope: Scope::Cluster(cluster.id.clone()),
             kind: IdentityKind::User,
             guards,
+            bound: client.bound.clone(),
         })
     }
 }

@@ -177,6 +177,7 @@ impl Question<'_> {
             scope,
             kind,
             guards: Vec::new(),
+            bound: None,
         }
     }
 

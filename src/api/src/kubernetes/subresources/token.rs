@@ -12,6 +12,8 @@ use quilt_objects::validate::{FieldError, Path};
 use quilt_raft::{Feature, View};
 use serde_json::{Value, json};
 
+use crate::access::authn::Bound;
+use crate::access::authn::service_account::ServiceAccountToken;
 use crate::access::authn::service_account_claims::{Binding, Reference};
 use crate::access::authn::service_account_issuer::{TTL_SECS_MAX, TokenIssuer};
 use crate::http::negotiate::Encoding;
@@ -51,10 +53,9 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         let resource = Resource { group: GROUP, plural: "tokenrequests", kind: "TokenRequest" };
         return Err(Status::invalid(resource, "", &errors).into());
     }
-    let ttl_secs = asked.unsigned_abs().min(TTL_SECS_MAX);
     let bound_to = place::get(&review, &["spec", "boundObjectRef"]).cloned();
     request.api.store.has_feature(Feature::ServiceAccountTokens).await;
-    let plan = |view: &View| {
+    let plan = |view: &View, bound: Option<&Bound>| {
         let (cluster, kind) = (request.cluster.id.as_str(), &request.kind);
         let account = SERVICE_ACCOUNTS.get(view, cluster, &request.namespace, &request.name)?;
         let account = account.ok_or_else(|| Problem::not_found(kind, &request.name))?;
@@ -62,19 +63,25 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
             Some(reference) => bind(view, cluster, &account, reference)?,
             None => Binding::to_account(&account),
         };
-        let issuer = TokenIssuer::new(&request.api.store, view, cluster)?;
+        let left = bound.map_or(TTL_SECS_MAX, |bound| bound.secs_left(request.api.replica.cluster_time_ms()));
+        let ttl_secs = asked.unsigned_abs().min(TTL_SECS_MAX).min(left);
+        let issuer = TokenIssuer::new(&request.api.store, view, cluster)?.within(bound);
         let token = issuer.issue(&audiences, ttl_secs, binding)?;
         let audiences =
             if audiences.is_empty() { issuer.api_audiences().into_iter().take(1).collect() } else { audiences.clone() };
-        Ok(issuer.plan((token, audiences)))
+        Ok(issuer.plan((token, audiences, ttl_secs)))
     };
     let issued = request
         .write(request.query.dry_run()?, |write, view| {
             node_restriction::check_token(write, view, bound_to.as_ref())?;
-            plan(view)
+            plan(view, write.identity.inherited_bound(&request.api.replica))
         })
         .await?;
-    let (token, audiences) = issued.answer;
+    let (token, audiences, ttl_secs) = issued.answer;
+    let trail = request.credentials.trail();
+    if let Some(issued) = trail.is_on().then(|| ServiceAccountToken::parse(&token, 0)).flatten() {
+        trail.annotate("authentication.kubernetes.io/issued-credential-id", &issued.credential_id());
+    }
     let now_ms = request.api.replica.wall_ms();
     place::set(&mut review, &["apiVersion"], "authentication.k8s.io/v1");
     place::set(&mut review, &["kind"], "TokenRequest");

@@ -95,7 +95,7 @@ impl Presented {
         }
         let found = if let Some(token) = self.service_account {
             let reviewed = token.review(view, &audiences)?;
-            reviewed.map(|ReviewedToken { authenticated, audiences }| (Some(authenticated), audiences))
+            reviewed.map(|ReviewedToken { authenticated, audiences, .. }| (Some(authenticated), audiences))
         } else {
             // All other credentials are for the API.
             audiences.retain(|wanted| api.contains(wanted));

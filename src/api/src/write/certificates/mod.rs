@@ -17,10 +17,12 @@ use serde_json::{Value, json};
 
 use self::signer::{CLIENT_AUTH, DIGITAL_SIGNATURE, KEY_ENCIPHERMENT, SERVER_AUTH, Signer};
 use self::signing_request::SigningRequest;
+use crate::access::authn::bootstrap_token;
 use crate::access::authn::certificate_authority::{AuthorityError, CERTIFICATE_SECS_MAX, ClientAuthority, valid};
 use crate::access::authn::der::pem;
 use crate::access::authz::Attributes;
 use crate::access::authz::node::node_of;
+use crate::access::identity::OWN_PREFIX;
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::store::NODES;
@@ -76,7 +78,10 @@ fn submit(write: &ObjectWrite<'_>, view: &View, request: &mut Value) -> Result<C
         return Err(Problem::invalid(write.kind, &name, &errors));
     };
     let Some(signer) = Signer::of(signer_name(request)) else { return Ok(Claims::default()) };
-    signer.check_groups(&parsed).map_err(|why| Problem::forbidden(write.kind, &name, &why))?;
+    signer
+        .check_groups(&parsed)
+        .and_then(|()| check_own_names(write, &parsed))
+        .map_err(|why| Problem::forbidden(write.kind, &name, &why))?;
     let Some((message, permission)) = automatic_approval(write, view, signer, &parsed, request)? else {
         return Ok(Claims::default());
     };
@@ -124,7 +129,7 @@ fn sign(
     request: &mut Value,
 ) -> Result<Claims, Problem> {
     let usages: Vec<&str> = place::items(request, &["spec", "usages"]).iter().filter_map(Value::as_str).collect();
-    let checked = signer.check(parsed, &usages);
+    let checked = signer.check(parsed, &usages).and_then(|()| check_own_names(write, parsed));
     let public_key = parsed.public_key.as_ref().ok_or("the key or the signature of the request is not supported");
     let public_key = match checked.and_then(|()| public_key.map_err(str::to_owned)) {
         Ok(public_key) => public_key,
@@ -139,8 +144,17 @@ fn sign(
     }
     let now_secs = write.store().replica.wall_ms() / 1000;
     let wanted = place::int(request, &["spec", "expirationSeconds"]).and_then(|secs| u64::try_from(secs).ok());
-    let mut params = valid(now_secs, wanted.unwrap_or(CERTIFICATE_SECS_MAX).min(CERTIFICATE_SECS_MAX));
+    // A node that has joined stays, and a serving certificate grants nothing.
+    let is_joining = signer == Signer::KubeletClient
+        && place::text_or_empty(request, &["spec", "username"]).starts_with(bootstrap_token::USER_PREFIX);
+    let bound = write.identity.inherited_bound(&write.store().replica);
+    let bound = bound.filter(|_| !is_joining && signer != Signer::KubeletServing);
+    let left = bound.map_or(CERTIFICATE_SECS_MAX, |bound| bound.expires_at.saturating_sub(now_secs));
+    let mut params = valid(now_secs, wanted.unwrap_or(CERTIFICATE_SECS_MAX).min(CERTIFICATE_SECS_MAX).min(left));
     params.subject_alt_names.clone_from(&parsed.names);
+    if let Some(bound) = bound {
+        params.subject_alt_names.push(SanType::URI(bound.to_uri().try_into().map_err(AuthorityError::from)?));
+    }
     for usage in usages {
         match usage {
             DIGITAL_SIGNATURE => params.key_usages.push(KeyUsagePurpose::DigitalSignature),
@@ -154,6 +168,15 @@ fn sign(
     let certificate = authority.issue(&params, &parsed.subject, public_key)?;
     place::set(request, &CERTIFICATE, STANDARD.encode(pem("CERTIFICATE", &certificate)));
     Ok(Claims { compares: authority.compares, ops: authority.ops })
+}
+
+/// Bindings and the audit log take names that begin with `quilt:` for keys, tenants and agents.
+fn check_own_names(write: &ObjectWrite<'_>, parsed: &SigningRequest) -> Result<(), String> {
+    let own = parsed.groups.iter().chain([&parsed.user]).find(|name| name.starts_with(OWN_PREFIX));
+    match own.filter(|_| write.store().replica.is_active(Feature::BoundCredentials)) {
+        Some(name) => Err(format!("{name:?} is reserved: no user or group may begin with {OWN_PREFIX}")),
+        None => Ok(()),
+    }
 }
 
 impl From<AuthorityError> for Problem {

@@ -139,7 +139,7 @@ static ENTRIES: [Lifecycle; 18] = [
     Lifecycle { resource: "pods", deletion: pods::deletion, removed_kind: "Pod", ..PLAIN },
     Lifecycle { resource: "resourcequotas", allocate: quotas::allocate, ..PLAIN },
     Lifecycle { group: "scheduling.k8s.io", resource: "priorityclasses", allocate: priorities::allocate, ..PLAIN },
-    Lifecycle { resource: "secrets", allocate: secrets::allocate, ..PLAIN },
+    Lifecycle { resource: "secrets", admit: secrets::admit, allocate: secrets::allocate, ..PLAIN },
     Lifecycle { resource: "services", allocate: services::allocate, ..PLAIN },
     Lifecycle { resource: "events", dependents: Dependents::None, ..PLAIN },
     Lifecycle { group: "events.k8s.io", resource: "events", dependents: Dependents::None, ..PLAIN },

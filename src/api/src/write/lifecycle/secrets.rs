@@ -1,5 +1,7 @@
 //! Secrets of type `kubernetes.io/service-account-token` get a token of the service account that they name, in the write
 //! that creates them. They belong to the account, and are deleted after it.
+//!
+//! These tokens and bootstrap tokens expire and are revoked with a short-lived credential that writes them.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -8,17 +10,49 @@ use quilt_objects::system_objects::ROOT_CA;
 use quilt_objects::well_known::{
     SERVICE_ACCOUNT_NAME, SERVICE_ACCOUNT_TOKEN, SERVICE_ACCOUNT_TOKEN_ID, SERVICE_ACCOUNT_UID,
 };
-use quilt_raft::ReadError;
+use quilt_raft::{ReadError, View};
 use serde_json::{Value, json};
 
 use super::{AllocationContext, Claims};
 use crate::access::authn::service_account_claims::Reference;
 use crate::access::authn::service_account_issuer::TokenIssuer;
+use crate::access::authn::{bootstrap_token, bound};
 use crate::http::problem::Problem;
 use crate::store::{CONFIG_MAPS, SECRETS, SERVICE_ACCOUNTS, StoredObject};
+use crate::write::ObjectWrite;
+use crate::write::admission::Part;
 
 const TOKEN: [&str; 2] = ["data", "token"];
 const TOKEN_ID: [&str; 3] = ["metadata", "annotations", SERVICE_ACCOUNT_TOKEN_ID];
+
+/// The keys in the data of a bootstrap token that decide who logs in with it, as whom, and for how long.
+const BOOTSTRAP_KEYS: [&str; 5] =
+    ["token-id", "token-secret", "expiration", "usage-bootstrap-authentication", "auth-extra-groups"];
+
+/// Gives a new or changed token the bound of its writer. Only a writer without a bound can remove one.
+#[expect(clippy::unnecessary_wraps, reason = "the signature of `Lifecycle::admit`")]
+pub(super) fn admit(
+    write: &ObjectWrite<'_>,
+    _: &View,
+    _: Part,
+    old: Option<&Value>,
+    new: &mut Value,
+) -> Result<Claims, Problem> {
+    let Some(own) = write.identity.inherited_bound(&write.store().replica) else { return Ok(Claims::default()) };
+    let old = old.unwrap_or(&Value::Null);
+    let differs = |key: &&str| place::get(old, &["data", key]) != place::get(new, &["data", key]);
+    let is_new = match place::text(new, &["type"]) {
+        Some(SERVICE_ACCOUNT_TOKEN) => place::text_or_empty(new, &TOKEN).is_empty(),
+        Some(bootstrap_token::TYPE) => BOOTSTRAP_KEYS.iter().any(differs),
+        _ => return Ok(Claims::default()),
+    };
+    if is_new {
+        place::set(new, &bound::ANNOTATION, json!(own).to_string());
+    } else if place::get(old, &bound::ANNOTATION) != place::get(new, &bound::ANNOTATION) {
+        place::keep(new, old, &bound::ANNOTATION);
+    }
+    Ok(Claims::default())
+}
 
 pub(super) fn allocate(
     context: &AllocationContext<'_>,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use ::http::HeaderMap;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
-use quilt_raft::Consistency;
+use quilt_raft::{Consistency, Feature};
 use tokio::time::Instant;
 
 use super::bootstrap_token;
@@ -24,7 +24,7 @@ use super::secret::SecretKind;
 use super::service_account::ServiceAccountToken;
 use super::tenant_token;
 use super::webhook_review::Webhook;
-use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, Scope};
+use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, OWN_PREFIX, Scope};
 use crate::store::Store;
 
 pub use super::webhook_review::ReviewVersion;
@@ -54,6 +54,7 @@ impl User {
             scope,
             kind: IdentityKind::User,
             guards: Vec::new(),
+            bound: None,
         }
     }
 }
@@ -119,9 +120,17 @@ impl ExternalLogins {
 
     async fn review(&self, store: &Store, text: &str) -> Result<Option<Identity>, String> {
         let webhook = self.webhook.read().clone();
-        match webhook {
-            Some(webhook) if !is_own(store, text).await => webhook.review(text).await,
-            _ => Ok(None),
+        let reviewed = match webhook {
+            Some(webhook) if !is_own(store, text).await => webhook.review(text).await?,
+            _ => None,
+        };
+        match reviewed {
+            Some(Identity { user, .. })
+                if user.starts_with(OWN_PREFIX) && store.replica.is_active(Feature::BoundCredentials) =>
+            {
+                Err(format!("the webhook names the user {user:?}, but no user may begin with {OWN_PREFIX}"))
+            }
+            reviewed => Ok(reviewed),
         }
     }
 }

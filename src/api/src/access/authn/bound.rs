@@ -1,0 +1,108 @@
+//! [`Bound`]: how long a short-lived credential is valid, and what revokes it. Every credential that it creates carries a
+//! copy, and so expires and is revoked with it (decision 44).
+
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quilt_objects::place;
+use quilt_proto::{Compare, Revision};
+use quilt_raft::{Feature, ReadError, Replica, View};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::credential::ActiveTenant;
+use crate::access::identity::Identity;
+use crate::store::tenant_range;
+
+/// Where a Secret with a token has its bound, as JSON.
+pub(crate) const ANNOTATION: [&str; 3] = ["metadata", "annotations", "quilt.sh/bound"];
+/// What comes before the bound in the last URI of a certificate.
+const URN: &str = "urn:quilt:bound:";
+
+/// The default has expired. It stands for a bound that cannot be read.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bound {
+    /// Unix seconds.
+    pub expires_at: u64,
+    pub expires_at_cluster_ms: u64,
+    /// The epoch of the tenant token from which it is derived.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_epoch: Option<u64>,
+    /// The digests of the API keys from which it is derived. Each of them has to exist.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<String>,
+}
+
+impl Bound {
+    /// The preconditions that nothing has revoked it; `None` if something has. `tenant.unchanged` is not among them.
+    pub(super) fn guards(&self, view: &View, tenant: &ActiveTenant) -> Result<Option<Vec<Compare>>, ReadError> {
+        if self.token_epoch.is_some_and(|epoch| epoch < tenant.token_epoch) {
+            return Ok(None);
+        }
+        let mut guards = Vec::with_capacity(self.keys.len());
+        for digest in &self.keys {
+            let Some(key) = tenant_range("credentials", "", digest) else { return Ok(None) };
+            let Some(record) = view.get_cached(&key)? else { return Ok(None) };
+            guards.push(Compare::at(&key, Revision::new(record.mod_revision)));
+        }
+        Ok(Some(guards))
+    }
+
+    /// The whole seconds that are left at cluster time `now_ms`.
+    #[must_use]
+    pub const fn secs_left(&self, now_ms: u64) -> u64 {
+        self.expires_at_cluster_ms.saturating_sub(now_ms) / 1000
+    }
+
+    pub(super) fn of_secret(secret: &Value) -> Option<Arc<Self>> {
+        Some(Arc::new(serde_json::from_str(place::text(secret, &ANNOTATION)?).unwrap_or_default()))
+    }
+
+    pub(crate) fn to_uri(&self) -> String {
+        format!("{URN}{}", URL_SAFE_NO_PAD.encode(json!(self).to_string()))
+    }
+
+    pub(super) fn of_uri(uri: &str) -> Option<Arc<Self>> {
+        let text = URL_SAFE_NO_PAD.decode(uri.strip_prefix(URN)?).unwrap_or_default();
+        Some(Arc::new(serde_json::from_slice(&text).unwrap_or_default()))
+    }
+}
+
+/// The preconditions that neither the tenant of a credential has changed, nor its bound was revoked. `None` if it was.
+pub(super) fn guards(
+    bound: Option<&Bound>,
+    view: &View,
+    tenant: ActiveTenant,
+) -> Result<Option<Vec<Compare>>, ReadError> {
+    let guards = bound.map_or(Ok(Some(Vec::new())), |bound| bound.guards(view, &tenant))?;
+    Ok(guards.map(|guards| guards.into_iter().chain([tenant.unchanged]).collect()))
+}
+
+impl Identity {
+    /// The bound of the credentials that this identity creates. `None` while a replica of an earlier release, which would
+    /// ignore it, is a member.
+    #[must_use]
+    pub fn inherited_bound(&self, replica: &Replica) -> Option<&Bound> {
+        self.bound.as_deref().filter(|_| replica.is_active(Feature::BoundCredentials))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A bound is read as it was written, and a damaged one has expired.
+    #[test]
+    fn a_damaged_bound_has_expired() {
+        let bound = Bound { expires_at: 9, expires_at_cluster_ms: 5_500, token_epoch: Some(0), keys: vec!["a".into()] };
+        assert_eq!(Bound::of_uri(&bound.to_uri()).as_deref(), Some(&bound));
+        assert_eq!((bound.secs_left(1_000), bound.secs_left(6_000)), (4, 0));
+        assert_eq!(Bound::of_uri("spiffe://example.com/a"), None);
+        assert_eq!(Bound::of_uri("urn:quilt:bound:?").map(|bound| bound.expires_at), Some(0));
+        let mut secret = json!({});
+        assert_eq!(Bound::of_secret(&secret), None);
+        place::set(&mut secret, &ANNOTATION, "{");
+        assert_eq!(Bound::of_secret(&secret).map(|bound| bound.expires_at), Some(0));
+    }
+}
