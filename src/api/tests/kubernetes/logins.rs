@@ -187,10 +187,10 @@ async fn logins_of_a_company() {
     {
         get(&plane, &key.sign(&issuer.claims(&changes)), "/api").await.refusal(401, "Unauthorized");
     }
+    assert_eq!(issuer.reads.load(Ordering::Relaxed), 1, "the keys are cached");
     let forged = Key::new("k1").sign(&issuer.claims(&json!({})));
     get(&plane, &forged, "/api").await.refusal(401, "Unauthorized");
     get(&plane, &format!("{token}x"), "/api").await.refusal(401, "Unauthorized");
-    assert_eq!(issuer.reads.load(Ordering::Relaxed), 1, "the keys are cached");
     plane.disable_tenant("default", true).await;
     get(&plane, &token, "/api").await.refusal(401, "Unauthorized");
 }
@@ -216,6 +216,20 @@ async fn keys_are_renewed_and_cached() {
     get(&plane, &unknown, "/api").await.refusal(401, "Unauthorized");
     get(&plane, &token, "/clusters/c1/api").await.expect(200);
     get(&plane, &token, "/clusters/default/api").await.refusal(404, "NotFound");
+}
+
+/// A key that has replaced another one under the same id is found at once, and the old one is not accepted any more.
+#[tokio::test]
+async fn a_key_is_replaced_under_its_id() {
+    let issuer = Issuer::start().await;
+    let keys = [Key::new("k1"), Key::new("k1")];
+    let [old, new] = keys.each_ref().map(|key| key.sign(&issuer.claims(&json!({}))));
+    *issuer.keys.lock() = vec![keys[0].public()];
+    let plane = issuer.plane(&Value::Null).await;
+    get(&plane, &old, "/api").await.expect(200);
+    *issuer.keys.lock() = vec![keys[1].public()];
+    get(&plane, &new, "/api").await.expect(200);
+    get(&plane, &old, "/api").await.refusal(401, "Unauthorized");
 }
 
 /// A bootstrap token opens the cluster that has its Secret, until that is deleted.

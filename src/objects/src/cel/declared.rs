@@ -84,6 +84,28 @@ pub(crate) fn escape(name: &str) -> Option<String> {
     Some(escaped)
 }
 
+/// The name that [`escape`] has turned into `escaped`.
+pub(super) fn unescape(escaped: &str) -> String {
+    const ESCAPES: [(&str, &str); 4] =
+        [("__underscores__", "__"), ("__dot__", "."), ("__dash__", "-"), ("__slash__", "/")];
+    let word = escaped.strip_prefix("__").and_then(|rest| rest.strip_suffix("__"));
+    if let Some(word) = word.filter(|word| WORDS.contains(word) || RESERVED.contains(word)) {
+        return word.to_owned();
+    }
+    let (mut name, mut rest) = (String::new(), escaped.chars());
+    loop {
+        let text = rest.as_str();
+        if let Some((after, plain)) = ESCAPES.iter().find_map(|(from, to)| Some((text.strip_prefix(from)?, to))) {
+            name.push_str(plain);
+            rest = after.chars();
+        } else if let Some(next) = rest.next() {
+            name.push(next);
+        } else {
+            return name;
+        }
+    }
+}
+
 impl Declared {
     /// A string of any length.
     #[must_use]

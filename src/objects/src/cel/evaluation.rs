@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
+use super::declared::unescape;
 use super::functions::Call;
 use super::meter::{Failure, Meter};
 use super::operators;
@@ -25,6 +26,8 @@ pub(crate) struct Evaluation<'a> {
     /// Those of the program, then those of macros.
     variables: Vec<Val<'a>>,
     pub(crate) searches: Searches<'a>,
+    /// Whether `map.a__dot__b` also finds the key `a.b`.
+    pub(super) unescapes_keys: bool,
     /// The number of nodes that were evaluated.
     #[cfg(test)]
     pub(crate) steps: u64,
@@ -37,6 +40,7 @@ impl<'a> Evaluation<'a> {
             meter: Meter::new(limit),
             variables,
             searches: Searches::default(),
+            unescapes_keys: false,
             #[cfg(test)]
             steps: 0,
         }
@@ -84,7 +88,7 @@ impl<'a> Evaluation<'a> {
             Val::Optional(Some(value)) => ((*value).clone(), true),
             operand => (operand, optional),
         };
-        match find(&operand, field)? {
+        match find(&operand, field, self.unescapes_keys)? {
             Some(found @ Val::Optional(_)) if optional => Ok(found),
             found if optional => Ok(Val::optional(found)),
             Some(found) => Ok(found),
@@ -98,7 +102,7 @@ impl<'a> Evaluation<'a> {
             Val::Optional(Some(value)) => (*value).clone(),
             operand => operand,
         };
-        Ok(Val::Bool(find(&operand, field)?.is_some()))
+        Ok(Val::Bool(find(&operand, field, self.unescapes_keys)?.is_some()))
     }
 
     fn list(&mut self, items: &'a [(Node, bool)], is_constant: bool) -> Outcome<'a> {
@@ -379,12 +383,15 @@ fn value_of(literal: &Literal) -> Val<'_> {
     }
 }
 
-fn find<'a>(operand: &Val<'a>, field: &'a Selected) -> Result<Option<Val<'a>>, Failure> {
+fn find<'a>(operand: &Val<'a>, field: &'a Selected, unescapes: bool) -> Result<Option<Val<'a>>, Failure> {
     if let (Val::Object(map, _), Some((key, declared))) = (operand, &field.field) {
         let map: &'a Map<String, Value> = map;
         return map.get(&**key).filter(|value| !value.is_null()).map(|value| read(value, declared)).transpose();
     }
-    operand.entry(&Val::Text(&field.name))
+    match operand.entry(&Val::Text(&field.name))? {
+        None if unescapes && field.name.contains("__") => operand.entry(&Val::Made(unescape(&field.name).into())),
+        found => Ok(found),
+    }
 }
 
 fn sorted_map<'a>(mut entries: Vec<(Val<'a>, Val<'a>)>) -> Outcome<'a> {

@@ -32,12 +32,19 @@ impl Variable {
         }
     }
 
-    fn read<'a>(&'a self, value: &'a Value) -> Result<Val<'a>, Failure> {
+    fn read<'a>(&'a self, value: &'a Value, numbers: Numbers) -> Result<Val<'a>, Failure> {
         match self {
-            Self::Any | Self::Map => Ok(any(value)),
+            Self::Any | Self::Map => Ok(any(value, numbers)),
             Self::Declared(declared) => read(value, declared),
         }
     }
+}
+
+/// The type of whole numbers that no schema declares.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Numbers {
+    Integers,
+    Doubles,
 }
 
 /// What an expression has to return.
@@ -91,29 +98,39 @@ impl Expression {
         if values.len() != self.variables.len() {
             return Err(format!("it has {} variables, but got {} values", self.variables.len(), values.len()));
         }
-        let values = self.variables.iter().zip(values).map(|((_, variable), value)| variable.read(value));
-        let values = values.collect::<Result<_, _>>();
-        let outcome = values.and_then(|values| Evaluation::new(values, EXPRESSION_LIMIT).run(&self.root));
+        // Numbers in claims are doubles in Kubernetes, and were integers in earlier releases. Both kinds of rules work.
+        let outcome = match self.run(values, Numbers::Integers) {
+            Err(Failure::Error(_)) => self.run(values, Numbers::Doubles),
+            outcome => outcome,
+        };
         match outcome {
             Ok(value) => result(&value).ok_or_else(|| format!("it returned a {}", value.type_name())),
             Err(Failure::Limit) => Err("actual cost limit exceeded".to_owned()),
             Err(Failure::Error(error)) => Err(error.into_owned()),
         }
     }
+
+    fn run<'a>(&'a self, values: &[&'a Value], numbers: Numbers) -> Result<Val<'a>, Failure> {
+        let values = self.variables.iter().zip(values).map(|((_, variable), value)| variable.read(value, numbers));
+        let mut evaluation = Evaluation::new(values.collect::<Result<_, _>>()?, EXPRESSION_LIMIT);
+        evaluation.unescapes_keys = true;
+        evaluation.run(&self.root)
+    }
 }
 
 /// A JSON value whose type is not declared. Its depth is limited where it was parsed.
-fn any(value: &Value) -> Val<'_> {
+fn any(value: &Value, numbers: Numbers) -> Val<'_> {
     match value {
         Value::Null => Val::Null,
         Value::Bool(value) => Val::Bool(*value),
-        Value::Number(number) => {
-            number.as_i64().map_or_else(|| Val::Double(number.as_f64().unwrap_or(f64::NAN)), Val::Int)
-        }
+        Value::Number(number) => number
+            .as_i64()
+            .filter(|_| numbers == Numbers::Integers)
+            .map_or_else(|| Val::Double(number.as_f64().unwrap_or(f64::NAN)), Val::Int),
         Value::String(text) => Val::Text(text),
-        Value::Array(items) => Val::list(items.iter().map(any).collect()),
+        Value::Array(items) => Val::list(items.iter().map(|item| any(item, numbers)).collect()),
         Value::Object(map) => {
-            let mut entries: Vec<_> = map.iter().map(|(key, value)| (Val::Text(key), any(value))).collect();
+            let mut entries: Vec<_> = map.iter().map(|(key, value)| (Val::Text(key), any(value, numbers))).collect();
             entries.sort_by(|(a, _), (b, _)| key_order(a, b));
             Val::Map(Rc::new(entries))
         }
@@ -158,7 +175,8 @@ mod tests {
 
     fn claims() -> Value {
         json!({"sub": "u1", "email": "ada@example.com", "email_verified": true, "roles": ["dev", "ops"], "exp": 200, "nbf": 100,
-            "nested": {"team": "core"}, "ratio": 0.5, "nothing": null})
+            "nested": {"team": "core"}, "ratio": 0.5, "nothing": null,
+            "kubernetes.io": {"namespace": "shop", "a-b": "c"}})
     }
 
     fn over_claims(text: &str, returns: Returns) -> Result<Expression, String> {
@@ -208,6 +226,11 @@ mod tests {
             "claims.roles.exists(role, role == 'dev')",
             "claims.nothing == null && claims.ratio < 1.0",
             "'sub' in claims",
+            "claims.nbf + 7200.0 > claims.exp && claims.exp - claims.nbf <= 86400",
+            "claims.nbf + 7200 > claims.exp",
+            "claims.kubernetes__dot__io.a__dash__b == 'c' && claims.kubernetes__dot__io.__namespace__ == 'shop'",
+            "claims.kubernetes__dot__io.namespace == 'shop'",
+            "has(claims.kubernetes__dot__io) && !has(claims.other__dot__io)",
         ] {
             assert_eq!(of_claims(condition, Returns::Condition), Ok(json!(true)), "{condition}");
         }
@@ -248,6 +271,7 @@ mod tests {
             "!user.username.startsWith('system:')",
             "user.groups.all(group, !group.startsWith('system:')) && user.uid == ''",
             "'core' in user.extra['example.com/team']",
+            "'core' in user.extra.example__dot__com__slash__team",
         ] {
             let expression = over_user(condition).expect(condition);
             assert_eq!(expression.evaluate(&[&user]), Ok(json!(true)), "{condition}");

@@ -18,7 +18,7 @@ use crate::access::authn::external::{Calls, http};
 
 /// Keys are read again after this time, which ends the tokens of those that the issuer has withdrawn.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
-/// Most attempts to read them in [`WINDOW`]. Anybody can send a token that names an unknown key.
+/// Most attempts to read them in [`WINDOW`]. Anybody can send a token that no known key has signed.
 const ATTEMPTS_MAX: usize = 3;
 const WINDOW: Duration = Duration::from_secs(30);
 
@@ -73,19 +73,15 @@ impl Keys {
             return Err(format!("tokens that are signed with {} are not accepted", token.algorithm));
         }
         let known = self.cached.read().clone();
-        let known = match known {
-            Some(known) if known.has(token.key_id.as_deref()) => {
-                if known.read_at.elapsed() > AGE_MAX && self.attempts.try_lock().is_ok() {
-                    self.spawn_renewal(Some(Arc::clone(&known)));
-                }
-                known
+        if let Some(known) = known.as_ref().filter(|known| known.verify(token)) {
+            if known.read_at.elapsed() > AGE_MAX && self.attempts.try_lock().is_ok() {
+                self.spawn_renewal(Some(Arc::clone(known)));
             }
-            known => {
-                // A client that goes away does not end the attempt, on which others may wait.
-                let renewed = self.spawn_renewal(known).await;
-                renewed.map_err(|error| error.to_string())??
-            }
-        };
+            return Ok(());
+        }
+        // A new key may have the id of the old one, or none. A client that goes away does not end the attempt, on which
+        // others may wait.
+        let known = self.spawn_renewal(known).await.map_err(|error| error.to_string())??;
         if !known.has(token.key_id.as_deref()) {
             return Err("the issuer has no such key".to_owned());
         }

@@ -12,7 +12,7 @@ use quilt_objects::cel::Expression;
 use serde_json::{Map, Value, json};
 
 use super::external::{Calls, User};
-use crate::access::identity::{Identity, Scope};
+use crate::access::identity::{CREDENTIAL_ID, Identity, OWN_PREFIX, Scope};
 use keys::Keys;
 
 pub(super) use configuration::parse;
@@ -24,7 +24,7 @@ const EXPIRY_LEEWAY_SECS: f64 = 10.0;
 const START_LEEWAY_SECS: f64 = 300.0;
 
 /// What only the control plane and its clusters may be called. Each cluster binds roles to groups with these prefixes.
-const RESERVED: [&str; 2] = ["system:", "quilt:"];
+const RESERVED: [&str; 2] = ["system:", OWN_PREFIX];
 
 type Claims = Map<String, Value>;
 
@@ -146,6 +146,9 @@ impl Issuer {
             None => String::new(),
         };
         let mut extra = BTreeMap::new();
+        if let Some(id) = claims.get("jti").and_then(Value::as_str).filter(|id| !id.is_empty()) {
+            extra.insert(CREDENTIAL_ID.to_owned(), vec![format!("JTI={id}")]);
+        }
         for (key, expression) in &self.extra {
             let values = texts(&expression.evaluate(&[&claims]).map_err(|error| format!("extra {key}: {error}"))?);
             let values = values.ok_or_else(|| format!("extra {key} is neither text nor a list of texts"))?;

@@ -74,6 +74,16 @@ async fn claims_become_a_user() {
     }
 }
 
+/// A rule can revoke one token by its id.
+#[tokio::test]
+async fn a_token_has_a_credential_id() {
+    let rule = "!('JTI=gone' in user.extra[?'authentication.kubernetes.io/credential-id'].orValue([]))";
+    let issuer = configured(&CONFIGURATION.replace("!user.username.endsWith('@partner.com')", rule)).expect("valid");
+    assert_eq!(issuer.user(claims(&json!({"jti": "a"}))).expect("a user").extra[CREDENTIAL_ID], ["JTI=a"]);
+    assert!(issuer.user(claims(&json!({}))).is_ok());
+    assert!(issuer.user(claims(&json!({"jti": "gone"}))).expect_err("revoked").contains("is not met"));
+}
+
 /// Clocks may differ a little.
 #[tokio::test]
 async fn audience_and_time_are_checked() {

@@ -1,6 +1,7 @@
 //! [`Webhook`]: asks another service whom a token belongs to, with a `TokenReview`, and caches both outcomes.
 //!
-//! While the service is down, cached logins continue to work, and others are refused without a long wait.
+//! While the service is down, cached logins continue to work, and others are refused without a long wait. Anybody
+//! can send a token, so no response to one may make the service count as down, unless it says that it is.
 
 mod cache;
 mod kubeconfig;
@@ -11,8 +12,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quilt_objects::place;
+use quilt_objects::system_objects::API_ISSUER;
 use quilt_proto::ClusterId;
-use reqwest::{Client, Url};
+use reqwest::{Client, Response, StatusCode, Url};
 use serde_json::{Value, json};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;
@@ -82,9 +84,31 @@ pub(super) struct Webhook {
 
 #[derive(Debug, Default)]
 struct Health {
-    /// In a row.
+    /// In a row, like `outages`.
     failures: u32,
+    outages: u32,
     probed: Option<Instant>,
+}
+
+/// Why a call has brought no review.
+#[derive(Debug)]
+enum Unreviewed {
+    /// Some services refuse a token with a status. It can also be about the replica's own credential, so it is not cached.
+    Refused(String),
+    /// The response is an error, of which the token may be the cause.
+    Failed(String),
+    /// There is no response, or one that says that the service is unavailable.
+    Down(String),
+}
+
+impl Unreviewed {
+    fn of(status: Option<StatusCode>, why: String) -> Self {
+        match status.map(|status| status.as_u16()) {
+            Some(400 | 401 | 403 | 413 | 422 | 431) => Self::Refused(why),
+            None | Some(502..=504) => Self::Down(why),
+            Some(_) => Self::Failed(why),
+        }
+    }
 }
 
 /// Removes a review from the list when the last request that waited for it has gone.
@@ -132,9 +156,9 @@ impl Webhook {
             return Err("it is down, as earlier calls have shown".to_owned());
         }
         let call = async {
-            let _call = self.calls.acquire().await.map_err(|error| error.to_string())?;
+            let _call = self.calls.acquire().await.map_err(|error| Unreviewed::Down(error.to_string()))?;
             match self.post(token).await {
-                Err(_) => {
+                Err(Unreviewed::Down(_) | Unreviewed::Failed(_)) => {
                     tokio::time::sleep(RETRY_AFTER).await;
                     self.post(token).await
                 }
@@ -142,12 +166,19 @@ impl Webhook {
             }
         };
         let called = tokio::time::timeout(http::TIMEOUT, call).await;
-        let answer = called.unwrap_or_else(|_| Err("no response in time".to_owned()));
-        self.ended.note(&answer);
+        let answer = called.unwrap_or_else(|_| Err(Unreviewed::Down("no response in time".to_owned())));
+        let is_down = matches!(answer, Err(Unreviewed::Down(_)));
+        let answered = match answer {
+            Ok(review) => Ok(user(&review)),
+            Err(Unreviewed::Refused(why)) => Ok(Err(why)),
+            Err(Unreviewed::Failed(why) | Unreviewed::Down(why)) => Err(why),
+        };
+        self.ended.note(&answered);
         let mut health = self.health.lock();
-        health.failures = if answer.is_ok() { 0 } else { health.failures.saturating_add(1) };
+        health.failures = if answered.is_ok() { 0 } else { health.failures.saturating_add(1) };
+        health.outages = if is_down { health.outages.saturating_add(1) } else { 0 };
         drop(health);
-        user(&answer?)
+        answered?
     }
 
     pub(in crate::access::authn) const fn calls(&self) -> &Calls {
@@ -164,7 +195,7 @@ impl Webhook {
     /// Whether the service is up, or it is time to find out.
     fn may_ask(&self) -> bool {
         let mut health = self.health.lock();
-        if health.failures < FAILURES_MAX {
+        if health.outages < FAILURES_MAX {
             return true;
         }
         let is_due = health.probed.is_none_or(|last| last.elapsed() >= PROBE_INTERVAL);
@@ -174,14 +205,16 @@ impl Webhook {
         is_due
     }
 
-    async fn post(&self, token: &str) -> Result<Value, String> {
+    async fn post(&self, token: &str) -> Result<Value, Unreviewed> {
         let review = json!({
             "apiVersion": format!("authentication.k8s.io/{}", self.version), "kind": "TokenReview",
-            "metadata": {"creationTimestamp": null}, "spec": {"token": token}, "status": {"user": {}},
+            "metadata": {"creationTimestamp": null}, "spec": {"token": token, "audiences": [API_ISSUER]}, "status": {"user": {}},
         });
         let request = self.credential.add_to(self.client.post(self.url.clone()).json(&review));
-        let body = http::body(request.send().await).await?;
-        serde_json::from_slice(&body).map_err(|error| format!("the response is not JSON: {error}"))
+        let response = request.send().await;
+        let status = response.as_ref().ok().map(Response::status);
+        let body = http::body(response).await.map_err(|why| Unreviewed::of(status, why))?;
+        serde_json::from_slice(&body).map_err(|error| Unreviewed::Failed(format!("the response is not JSON: {error}")))
     }
 }
 
@@ -191,6 +224,11 @@ fn user(review: &Value) -> Outcome {
         return Err("the response is no TokenReview with a status".to_owned());
     };
     if !place::flag(status, &["authenticated"]) {
+        return Ok(None);
+    }
+    // A service that knows no audiences names none.
+    let audiences = place::items(status, &["audiences"]);
+    if !audiences.is_empty() && !audiences.iter().any(|audience| audience == API_ISSUER) {
         return Ok(None);
     }
     let text = |field| place::text_or_empty(status, &["user", field]).to_owned();

@@ -37,7 +37,12 @@ async fn answer(
     if service.is_down.load(Ordering::Relaxed) {
         return Err(StatusCode::SERVICE_UNAVAILABLE);
     }
-    let name = review["spec"]["token"].as_str().expect("a token").strip_prefix("ok-");
+    assert_eq!(review["spec"]["audiences"], json!([API_ISSUER]));
+    let token = review["spec"]["token"].as_str().expect("a token");
+    if let Ok(status) = token.parse::<StatusCode>() {
+        return Err(status);
+    }
+    let name = token.strip_prefix("ok-");
     let name = name.filter(|_| !service.has_revoked_all.load(Ordering::Relaxed));
     let user = json!({"username": name, "uid": "7", "groups": ["dev"], "extra": {"example.com/team": ["core"]}});
     let status = name.map_or_else(|| json!({"error": "unknown"}), |_| json!({"authenticated": true, "user": user}));
@@ -133,6 +138,28 @@ async fn known_tokens_work_while_the_service_is_down() {
     assert!(service.calls.load(Ordering::Relaxed) < earlier + 50);
     assert!(webhook.review("ok-ada").await.expect("cached").is_some());
     assert!(webhook.pending.lock().is_empty());
+}
+
+/// Whatever status a token causes, valid ones are reviewed. A refusal raises no alarm.
+#[tokio::test]
+async fn refused_tokens_keep_nobody_out() {
+    let (webhook, _) = start().await;
+    for (status, has_alarm) in [("401", false), ("403", false), ("400", false), ("500", true)] {
+        for _ in 0..FAILURES_MAX + 2 {
+            assert!(webhook.review(status).await.expect_err("refused").contains(status));
+        }
+        assert_eq!(webhook.alarm().is_some(), has_alarm, "{status}");
+        assert!(webhook.review(&format!("ok-{status}")).await.expect("reviewed").is_some());
+    }
+}
+
+#[test]
+fn tokens_for_other_audiences_are_invalid() {
+    let other = "https://other.example";
+    for (audiences, is_valid) in [(json!([]), true), (json!([other, API_ISSUER]), true), (json!([other]), false)] {
+        let review = json!({"status": {"authenticated": true, "user": {"username": "ada"}, "audiences": audiences}});
+        assert_eq!(user(&review).expect("a review").is_some(), is_valid, "{audiences}");
+    }
 }
 
 /// A redirect could send tokens and the credential of the control plane anywhere.
