@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quilt_streams::relay;
 use reqwest::Url;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -29,9 +30,6 @@ const CONNECTIONS_MAX: usize = 4096;
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a client has to send its first message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a replica may go on sending after the client has closed its side.
-const LINGER: Duration = Duration::from_secs(30);
-const BUFFER_BYTES: usize = 16 << 10;
 /// The first byte of a TLS record with a handshake message.
 const HANDSHAKE: u8 = 22;
 
@@ -92,7 +90,7 @@ impl Gateway {
     }
 }
 
-/// Connects a client to a replica, until one of them closes the connection or the replica is given up.
+/// Connects a client to a replica, until both have closed the connection or the replica is given up.
 async fn serve(mut client: TcpStream, replicas: Replicas, name: String) {
     let _slower = client.set_nodelay(true);
     let Ok(Ok(hello)) = timeout(HELLO_TIMEOUT, read_hello(&mut client, &name)).await else { return };
@@ -110,8 +108,10 @@ async fn serve(mut client: TcpStream, replicas: Replicas, name: String) {
         debug!("no replica accepts a connection");
         return;
     };
+    let count = |bytes: usize| _ = replica.received.fetch_add(bytes as u64, Ordering::Relaxed);
     tokio::select! {
-        () = carry(client, upstream, &replica) => {}
+        // A watch may be silent for as long as it likes.
+        () = relay(client, upstream, Duration::MAX, count) => {}
         () = replicas.supervise(&replica) => debug!(replica = %replica.url, "closing a connection to the replica"),
     }
 }
@@ -154,26 +154,4 @@ async fn open(replica: Arc<Replica>, hello: &[u8]) -> Option<(Arc<Replica>, TcpS
     let opened = timeout(PROBE_TIMEOUT, opening).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let upstream = opened.inspect_err(|error| replica.mark_failed(&error.to_string())).ok()?;
     Some((replica, upstream))
-}
-
-async fn carry(mut client: TcpStream, mut upstream: TcpStream, replica: &Replica) {
-    let ((mut from_client, mut to_client), (mut from_replica, mut to_replica)) = (client.split(), upstream.split());
-    let requests = async {
-        let _closed = tokio::io::copy(&mut from_client, &mut to_replica).await;
-        let _closed = to_replica.shutdown().await;
-        sleep(LINGER).await;
-    };
-    let responses = async {
-        let mut buffer = vec![0_u8; BUFFER_BYTES];
-        while let Ok(count @ 1..) = from_replica.read(&mut buffer).await {
-            replica.received.fetch_add(count as u64, Ordering::Relaxed);
-            if to_client.write_all(&buffer[..count]).await.is_err() {
-                return;
-            }
-        }
-    };
-    tokio::select! {
-        () = requests => {}
-        () = responses => {}
-    }
 }

@@ -123,7 +123,6 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
         runtime: runtime::open(&options, api),
         directory: data.join("pods"),
         volumes: data.join("volumes"),
-        node_name: session.node_name().to_owned(),
         address,
         capacity: serde_json::json!(node.capacity),
         backoff: options.restart_backoff,

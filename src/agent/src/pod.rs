@@ -59,6 +59,9 @@ pub(crate) struct PodSpec {
     pub(crate) active_deadline_seconds: Option<u64>,
     pub(crate) volumes: Vec<Volume>,
     pub(crate) service_account_name: Option<String>,
+    /// The name of the Node object, which may differ from the one that the agent has registered with: it has no capital
+    /// letters, and is unique.
+    pub(crate) node_name: String,
     pub(crate) readiness_gates: Vec<ReadinessGate>,
 }
 

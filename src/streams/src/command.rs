@@ -4,18 +4,29 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
+use crate::progress::closed;
+
 pub type Input = Box<dyn AsyncRead + Send + Unpin>;
 pub type Output = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// The client's side of a command. A stream that it did not ask for is `None`.
+///
+/// When the client has left, the input still has all that it has sent, and writes to the outputs fail.
 pub struct Streams {
     /// Its end is the end of the command's standard input.
     pub stdin: Option<Input>,
     pub stdout: Option<Output>,
     /// Always `None` with a terminal.
     pub stderr: Option<Output>,
-    /// The size of the client's terminal, whenever it changes.
+    /// The size of the client's terminal, whenever it changes. It is closed when the client has left.
     pub size: watch::Receiver<TerminalSize>,
+}
+
+impl Streams {
+    /// Completes when the client has left.
+    pub fn client_left(&self) -> impl Future<Output = ()> + use<> {
+        closed(self.size.clone())
+    }
 }
 
 /// In characters; 0 if it is not known.

@@ -8,13 +8,19 @@
 //! ```
 //!
 //! It knows nothing of containers, nodes or credentials, and gets connections that have switched their protocol already.
+//!
+//! Every byte arrives, whoever closes first and however slowly the other side reads. So no timeout runs while data waits
+//! for its reader, and the end of one direction never cuts off the other.
 #![forbid(unsafe_code)]
 
 mod command;
 mod outcome;
+mod port;
 mod progress;
 mod relay;
 pub mod spdy;
+#[cfg(test)]
+mod tests;
 pub mod websocket;
 
 use bytes::Bytes;
@@ -26,6 +32,7 @@ use tokio::sync::oneshot;
 
 pub use command::{Input, Output, Streams, TerminalSize, Wanted};
 pub use outcome::Outcome;
+pub use progress::{IDLE_TIMEOUT, closed};
 pub use relay::relay;
 
 /// The response to a request for another protocol.

@@ -3,13 +3,16 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 /// How long a connection stays open after its end, unless the other side closes it first.
 ///
 /// The last megabytes may still be in the buffers of the operating system. They are discarded if anything arrives at a
-/// closed socket, and clients send a ping every 5 s. So a client gets this time again whenever it sends something.
-pub(crate) const LINGER: Duration = Duration::from_secs(30);
+/// closed socket, such as a ping, or the answer to one. So a client gets this time again whenever it sends something.
+pub(crate) const LINGER: Duration = Duration::from_secs(600);
+/// How long a connection to a container may carry nothing. It is a kubelet's default.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -30,5 +33,23 @@ impl Progress {
                 (seen, since) = (now, Instant::now());
             }
         }
+    }
+}
+
+/// Completes when the sender is dropped.
+pub async fn closed<T>(mut receiver: watch::Receiver<T>) {
+    while receiver.changed().await.is_ok() {}
+}
+
+/// A timeout that begins only when `start` has completed.
+pub(crate) async fn timeout_after<T>(
+    start: impl Future<Output = ()>,
+    limit: Duration,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        result = work => Some(result),
+        () = async { start.await; sleep(limit).await } => None,
     }
 }

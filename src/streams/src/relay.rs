@@ -1,55 +1,54 @@
 //! [`relay`]: passes bytes between a client and a node, whatever their protocol is.
 
+use std::future::pending;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
-use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::sync::watch;
 
-use crate::progress::{LINGER, Progress};
+use crate::progress::{LINGER, Progress, closed, timeout_after};
 
-/// As long as a kubelet's default.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// Returns when both have closed their connections, or nothing was sent for long. What one of them has sent before it
-/// closed still reaches the other.
-pub async fn relay(client: impl AsyncRead + AsyncWrite, node: impl AsyncRead + AsyncWrite) {
+/// Returns when both have closed their connections, or nothing was delivered for `idle_timeout`. What one of them has sent
+/// before it closed still reaches the other. `on_download` gets the size of each part that the node sends.
+pub async fn relay(
+    client: impl AsyncRead + AsyncWrite,
+    node: impl AsyncRead + AsyncWrite,
+    idle_timeout: Duration,
+    on_download: impl Fn(usize),
+) {
     let ((from_client, to_client), (from_node, to_node)) = (split(client), split(node));
-    let (progress, client_gone, node_done) = (Progress::default(), Notify::new(), Notify::new());
-    let upload = async {
-        pass(from_client, to_node, &progress, || ()).await;
-        client_gone.notify_one();
-    };
+    let (delivered, (downloading, downloaded)) = (Progress::default(), watch::channel(()));
+    // Clients need not close a connection that has ended. Nodes do, once their command has read its input.
+    let upload = pass(from_client, to_node, &delivered, || closed(downloaded.clone()), |_| ());
     let download = async {
-        pass(from_node, to_client, &progress, || client_gone.notify_one()).await;
-        node_done.notify_one();
+        pass(from_node, to_client, &delivered, pending, on_download).await;
+        drop(downloading);
     };
     tokio::select! {
         _ = async { tokio::join!(upload, download) } => {}
-        // Progress does not count here: a command can write for ever.
-        () = async { client_gone.notified().await; sleep(LINGER).await } => {}
-        () = async { node_done.notified().await; progress.stalled(LINGER).await } => {}
-        () = progress.stalled(IDLE_TIMEOUT) => {}
+        () = delivered.stalled(idle_timeout) => {}
     }
 }
 
-/// Passes on what arrives, and then its end. If the receiver is gone, it calls `on_gone` and discards the rest: a sender
-/// that waited would not read what is still on its way to it.
-async fn pass(
+/// Passes on what arrives, and then its end. If the receiver is gone, it discards the rest: a sender that waited would not
+/// read what is still on its way to it. Once `lingers` has completed, a silent sender counts as gone.
+async fn pass<F: Future<Output = ()>>(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    progress: &Progress,
-    on_gone: impl Fn(),
+    delivered: &Progress,
+    lingers: impl Fn() -> F,
+    on_read: impl Fn(usize),
 ) {
     let (mut buffer, mut is_gone) = (Vec::with_capacity(BUFFER_BYTES), false);
-    while from.read_buf(&mut buffer).await.is_ok_and(|count| count > 0) {
-        if !is_gone && (to.write_all(&buffer).await.is_err() || to.flush().await.is_err()) {
-            is_gone = true;
-            on_gone();
+    while let Some(Ok(count @ 1..)) = timeout_after(lingers(), LINGER, from.read_buf(&mut buffer)).await {
+        on_read(count);
+        is_gone = is_gone || to.write_all(&buffer).await.is_err() || to.flush().await.is_err();
+        if !is_gone {
+            delivered.note();
         }
         buffer.clear();
-        progress.note();
     }
     let _already_closed = to.shutdown().await;
 }
@@ -69,7 +68,7 @@ mod tests {
             let (client, node) = if client_closes { (one, other) } else { (other, one) };
             closing.write_all(&sent).await.expect("fits");
             drop(closing);
-            let relayed = tokio::spawn(relay(client, node));
+            let relayed = tokio::spawn(relay(client, node, Duration::MAX, |_| ()));
             slow.write_all(&[0; 1_000]).await.expect("discarded");
             let mut received = Vec::new();
             slow.read_to_end(&mut received).await.expect("an end");

@@ -12,13 +12,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::Bytes;
-use tokio::sync::{broadcast, watch};
-
-use crate::logs::write::Stream;
-
-/// Parts of the output that wait for attached clients. Each has up to 16 KiB.
-const LIVE_PARTS_MAX: usize = 32;
+use tokio::sync::watch;
 
 /// The state of the newest log of a container, which followers watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -36,13 +30,11 @@ pub(crate) struct Written {
 pub(crate) struct ContainerLog {
     pub(crate) directory: PathBuf,
     pub(crate) written: watch::Sender<Written>,
-    /// The output as it is written, for attached clients. One that is too slow misses a part.
-    pub(crate) live: broadcast::Sender<(Stream, Bytes)>,
 }
 
 impl ContainerLog {
     pub(crate) fn new(directory: PathBuf) -> Self {
-        Self { directory, written: watch::Sender::default(), live: broadcast::Sender::new(LIVE_PARTS_MAX) }
+        Self { directory, written: watch::Sender::default() }
     }
 
     pub(crate) fn file(&self, run: u32) -> PathBuf {

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,6 +12,8 @@ use crate::logs::request::ReadOptions;
 use crate::logs::{ContainerLog, Written};
 
 const BLOCK_BYTES: usize = 64 * 1024;
+/// For a follower that is more than two files behind.
+const GAP: &[u8] = b"quiltd: a part of the log is missing here: it was rotated away before this client had read it\n";
 
 /// Sends the log of a run until its end, until the limit, or until the receiver is dropped.
 pub(crate) async fn send(log: Arc<ContainerLog>, run: u32, read: ReadOptions, sender: mpsc::Sender<io::Result<Bytes>>) {
@@ -27,7 +30,7 @@ async fn copy(
 ) -> io::Result<()> {
     let mut written = log.written.subscribe();
     let mut filter = Filter::new(read);
-    let (mut files, mut rotations) = open_all(log, run, &mut written)?;
+    let (mut files, mut opened) = open_all(log, run)?;
     if let Some(lines) = read.tail_lines {
         seek_to_tail(&mut files, lines)?;
     }
@@ -57,13 +60,19 @@ async fn copy(
         if !read.follow {
             return Ok(());
         }
-        if before.run == run && before.rotations > rotations {
-            rotations = before.rotations;
-            file = File::open(log.file(run))?;
+        let has_ended = before.run != run || !before.open;
+        if has_ended || before.rotations > opened.rotations {
+            let (mut newer, now) = open_all(log, run)?;
+            let inode = |file: &File| file.metadata().ok().map(|metadata| metadata.ino());
+            newer.drain(..newer.iter().position(|other| inode(other) == inode(&file)).map_or(0, |read| read + 1));
+            let has_gap = now.run == run && now.rotations > opened.rotations + 2;
+            if has_gap && sender.send(Ok(Bytes::from_static(GAP))).await.is_err() {
+                return Ok(());
+            }
+            (files, opened) = (newer.into_iter(), now);
+            let Some(next) = files.next() else { return Ok(()) };
+            file = next;
             continue;
-        }
-        if before.run != run || !before.open {
-            return Ok(());
         }
         tokio::select! {
             changed = written.changed() => if changed.is_err() { return Ok(()) },
@@ -72,27 +81,19 @@ async fn copy(
     }
 }
 
-/// Opens the rotated and the current file of a run, and retries if the log is rotated meanwhile.
-fn open_all(
-    log: &ContainerLog,
-    run: u32,
-    written: &mut tokio::sync::watch::Receiver<Written>,
-) -> io::Result<(Vec<File>, u64)> {
-    loop {
-        let before = *written.borrow_and_update();
-        let mut files = Vec::new();
-        for path in [log.rotated_file(run), log.file(run)] {
-            match File::open(path) {
-                Ok(file) => files.push(file),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-            }
-        }
-        let after = *written.borrow();
-        if (before.run, before.rotations) == (after.run, after.rotations) {
-            return Ok((files, before.rotations));
+/// Opens the rotated and the current file of a run. Also returns the state of the log at that moment.
+fn open_all(log: &ContainerLog, run: u32) -> io::Result<(Vec<File>, Written)> {
+    // Meanwhile the log is not rotated.
+    let written = log.written.borrow();
+    let mut files = Vec::new();
+    for path in [log.rotated_file(run), log.file(run)] {
+        match File::open(path) {
+            Ok(file) => files.push(file),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
         }
     }
+    Ok((files, *written))
 }
 
 /// Positions the files so that reading them in order returns their last `lines` lines.
@@ -215,7 +216,7 @@ mod tests {
 
     use tokio::sync::mpsc;
 
-    use super::send;
+    use super::{GAP, send};
     use crate::logs::ContainerLog;
     use crate::logs::request::ReadOptions;
     use crate::logs::write::{LogWriter, Stream};
@@ -276,6 +277,35 @@ mod tests {
         writer.write(Stream::Stdout, format!("{long}\nshort\n").as_bytes()).expect("writes");
         drop(writer);
         assert_eq!(read_all(&log, ReadOptions::default()).await, format!("{long}\nshort\n"));
+    }
+
+    /// A follower that is behind gets all files that still exist, also after a restart of the container, and is told of
+    /// those that do not.
+    #[tokio::test]
+    async fn slow_followers_miss_nothing_in_silence() {
+        let gap = std::str::from_utf8(GAP).expect("text");
+        for (rotations, restarts, expected) in
+            [(1, true, "1\n".to_owned()), (2, false, "1\n2\n".to_owned()), (3, false, format!("{gap}2\n3\n"))]
+        {
+            let directory = tempfile::tempdir().expect("a directory");
+            let log = log(directory.path());
+            // Each line fills a file.
+            let mut writer = LogWriter::open(log.clone(), 0, 1).expect("opens");
+            writer.write(Stream::Stdout, b"0\n").expect("writes");
+            let (sender, mut receiver) = mpsc::channel(1);
+            tokio::spawn(send(log.clone(), 0, ReadOptions { follow: true, ..ReadOptions::default() }, sender));
+            assert_eq!(receiver.recv().await.expect("open").expect("readable"), "0\n");
+            for number in 1..=rotations {
+                writer.write(Stream::Stdout, format!("{number}\n").as_bytes()).expect("writes");
+            }
+            drop(writer);
+            let _next_run = restarts.then(|| LogWriter::open(log.clone(), 1, 1).expect("opens"));
+            let mut rest = Vec::new();
+            while let Some(chunk) = receiver.recv().await {
+                rest.extend_from_slice(&chunk.expect("readable"));
+            }
+            assert_eq!(String::from_utf8_lossy(&rest), expected);
+        }
     }
 
     /// A follower receives all later lines across rotations. Its stream ends when the container exits.

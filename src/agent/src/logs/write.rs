@@ -85,18 +85,26 @@ impl LogWriter {
         }
     }
 
+    /// Readers open the files while they hold `written`, so that it tells which ones they have.
+    fn rotate(&mut self) -> io::Result<()> {
+        let mut rotated = Ok(());
+        self.log.written.send_modify(|written| {
+            rotated = std::fs::rename(self.log.file(self.run), self.log.rotated_file(self.run)).and_then(|()| {
+                self.file = append_to(&self.log, self.run)?;
+                self.bytes = 0;
+                (written.rotations, written.bytes) = (written.rotations + 1, 0);
+                Ok(())
+            });
+        });
+        rotated
+    }
+
     fn append(&mut self, lines: &[u8]) -> io::Result<()> {
         if lines.is_empty() {
             return Ok(());
         }
         if self.bytes > 0 && self.bytes + lines.len() as u64 > self.bytes_max {
-            std::fs::rename(self.log.file(self.run), self.log.rotated_file(self.run))?;
-            self.file = append_to(&self.log, self.run)?;
-            self.bytes = 0;
-            self.log.written.send_modify(|written| {
-                written.rotations += 1;
-                written.bytes = 0;
-            });
+            self.rotate()?;
         }
         self.file.write_all(lines)?;
         self.bytes += lines.len() as u64;

@@ -25,7 +25,7 @@ pub(super) fn resolve(state: &PodState, container: &Container) -> Result<Contain
             message: format!("persistentvolumeclaim \"{claim}\" is not bound"),
         });
     }
-    let node = state.pods.node_fields();
+    let node = state.pods.node_fields(pod);
     let volumes = state.volumes.create(pod, materials, tokens, node).map_err(StartError::configuration)?;
     let base = state.sandbox.environment(container, &volumes);
     let environment = environment::build(base, pod, container, materials, node).map_err(StartError::configuration)?;

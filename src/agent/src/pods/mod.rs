@@ -82,7 +82,6 @@ pub(crate) struct Pods {
     pub(crate) directory: PathBuf,
     /// Contains a directory for each persistent volume.
     pub(crate) volumes: PathBuf,
-    pub(crate) node_name: String,
     pub(crate) address: IpAddr,
     /// Of the node, as Kubernetes quantities.
     pub(crate) capacity: Value,
@@ -161,9 +160,9 @@ impl Pods {
         }
     }
 
-    fn node_fields(&self) -> NodeFields<'_> {
-        let Self { node_name, address, capacity, volumes, .. } = self;
-        NodeFields { name: node_name, address: *address, capacity, volumes }
+    fn node_fields<'a>(&'a self, pod: &'a Pod) -> NodeFields<'a> {
+        let Self { address, capacity, volumes, .. } = self;
+        NodeFields { name: &pod.spec.node_name, address: *address, capacity, volumes }
     }
 }
 

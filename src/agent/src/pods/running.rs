@@ -26,6 +26,7 @@ impl RunningContainer {
             return Ok(config);
         }
         let config = config::resolve(&self.state, &self.container)?;
+        self.state.sandbox.mount(&self.container, &config)?;
         Ok(self.config.get_or_init(|| config))
     }
 

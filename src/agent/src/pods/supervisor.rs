@@ -220,7 +220,7 @@ async fn refresh_volumes(state: Arc<PodState>) {
     while state.runs_programs() && assignment.changed().await.is_ok() {
         let now = assignment.borrow_and_update().clone();
         if let (Some(materials), Some(tokens)) = (&now.materials, &now.tokens) {
-            let node = state.pods.node_fields();
+            let node = state.pods.node_fields(&now.pod);
             // An error is reported at the next start of a container. Running ones keep the old files.
             let _ignored = state.volumes.create(&now.pod, materials, tokens, node);
         }

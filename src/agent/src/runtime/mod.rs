@@ -59,6 +59,9 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
     /// The variables that a container has before those of its Pod, which may refer to them.
     fn environment(&self, container: &Container, volumes: &VolumePaths) -> Environment;
 
+    /// Renews the mounts of an adopted container: the data directory may have moved since its start.
+    fn mount(&self, container: &Container, config: &ContainerConfig) -> Result<(), StartError>;
+
     /// Starts a container. After an error it is called again with the same attempt.
     fn start<'a>(
         &'a self,
@@ -81,10 +84,11 @@ pub(crate) trait ContainerRun: Send + Sync {
 
     fn signal(&self, signal: Signal);
 
-    /// Runs a command in the container. It is killed if the future is dropped, or when the container ends.
+    /// Runs a command in the container. It is killed if the future is dropped, or when the container ends. When the
+    /// client leaves, it gets the rest of its input and runs on, and its terminal is hung up.
     fn exec<'a>(&'a self, command: Exec<'a>, streams: Streams) -> BoxFuture<'a, io::Result<Exit>>;
 
-    /// Connects a client to the container until that has ended. Dropping the future detaches the client.
+    /// Connects a client to the container until that has ended, or the client has left and all its input is passed on.
     fn attach(&self, streams: Streams) -> BoxFuture<'_, io::Result<()>>;
 }
 

@@ -46,6 +46,10 @@ impl Sandbox for SimulatedSandbox {
         Environment::new()
     }
 
+    fn mount(&self, _container: &Container, _config: &ContainerConfig) -> Result<(), StartError> {
+        Ok(())
+    }
+
     fn start<'a>(
         &'a self,
         attempt: Attempt<'a>,

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! A wire protocol, from `quilt-streams`, answers the request and switches the connection. Then it passes the client's [`Streams`] to
-//! [`Call::run`], and sends the [`Outcome`] to the client. When the client is gone, it drops the future, which ends the
-//! command. It knows nothing of containers, and they know nothing of it.
+//! [`Call::run`], and sends the [`Outcome`] to the client. A command runs on when its client has left.
+//! The protocol knows nothing of containers, and they know nothing of it.
 
 mod port_forward;
 mod request;
@@ -34,12 +34,18 @@ struct Call {
     container: Arc<RunningContainer>,
     /// `None` to attach the client to the container.
     arguments: Option<Vec<String>>,
-    _permit: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 impl Call {
-    /// Returns when the command or the container has ended. Dropping the future kills the command, or detaches the client.
-    async fn run(&self, streams: Streams) -> Outcome {
+    /// Returns when the command has ended, or the client is detached from the container.
+    async fn run(self, streams: Streams) -> Outcome {
+        // A command without a client, which may run for ever, keeps no other client out.
+        let (client_left, permit) = (streams.client_left(), self.permit);
+        tokio::spawn(async move {
+            client_left.await;
+            drop(permit);
+        });
         let exited = match &self.arguments {
             Some(arguments) => self.container.exec(arguments, self.wanted.terminal, streams).await.map(Exit::code),
             None => self.container.attach(streams).await.map(|()| 0),
@@ -94,7 +100,7 @@ impl Streaming {
         let Some(container) = self.pod(&namespace, &pod, &uid)?.running(&container) else {
             return Err(refusal(StatusCode::NOT_FOUND, &format!("container not found ({container:?})")));
         };
-        Ok(Call { wanted, container, arguments, _permit: self.permit()? })
+        Ok(Call { wanted, container, arguments, permit: self.permit()? })
     }
 
     fn pod(&self, namespace: &str, name: &str, uid: &str) -> Result<Arc<PodState>, Answer> {

@@ -1,22 +1,19 @@
 //! Forwards connections of a client to ports of a pod.
 //!
 //! Each connection is a pair of SPDY streams: one for its data, and one for the text of an error. The SPDY connection may be
-//! inside a WebSocket.
+//! inside a WebSocket. Clients without SPDY name their ports in the request, and get one connection to each.
 
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::BytesMut;
-use http::Request;
+use http::{Request, StatusCode};
 use hyper::body::Incoming;
-use quilt_streams::spdy::{self, Connection, Stream, StreamReader, StreamWriter};
-use quilt_streams::{Answer, websocket};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use quilt_streams::spdy::{self, Connection, Stream};
+use quilt_streams::{Answer, refusal, websocket};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -26,10 +23,6 @@ use crate::streaming::switch;
 
 /// How long a client may take to open the second stream of a pair.
 const PAIR_TIMEOUT: Duration = Duration::from_secs(30);
-/// After the client has ended its direction, the pod may still answer. If it is silent for so long, the client is probably
-/// gone: it has no other way to say so.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-const READ_BYTES: usize = 32 << 10;
 
 /// Answers the request, and serves the connection in a task. The error is a refusal.
 pub(super) fn accept(
@@ -38,6 +31,19 @@ pub(super) fn accept(
     request: Request<Incoming>,
 ) -> Result<Answer, Answer> {
     let is_websocket = websocket::is_requested(request.headers());
+    if is_websocket && websocket::offered(request.headers()).all(|offered| offered != websocket::PORT_FORWARD) {
+        let known = [websocket::PORT_FORWARD, websocket::CHANNELS_V4];
+        let answer = websocket::handshake(request.method(), request.headers(), &known)?;
+        let ports = ports(request.uri().query().unwrap_or_default()).ok_or_else(|| {
+            let text = format!("the parameter ports must name 1 to {} ports from 1 to 65535", websocket::PORTS_MAX);
+            refusal(StatusCode::BAD_REQUEST, &text)
+        })?;
+        switch(request, move |io| async move {
+            websocket::serve_ports(io, &ports, |port| dial(&pod, port)).await;
+            drop(permit);
+        });
+        return Ok(answer);
+    }
     let answer = if is_websocket {
         websocket::handshake(request.method(), request.headers(), &[websocket::PORT_FORWARD])?
     } else {
@@ -60,6 +66,17 @@ pub(super) fn parse(path: &str) -> Option<(&str, &str, &str)> {
     let mut parts = path.strip_prefix("/portForward/")?.split('/');
     let place = (parts.next()?, parts.next()?, parts.next()?);
     parts.next().is_none().then_some(place)
+}
+
+/// The ports in a query such as `port=80,443`; `None` if it names none, too many, or an invalid one.
+fn ports(query: &str) -> Option<Vec<u16>> {
+    let mut ports = Vec::new();
+    for (_, list) in form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name == "port") {
+        for port in list.split(',') {
+            ports.push(port.parse().ok().filter(|port| *port > 0)?);
+        }
+    }
+    (1..=websocket::PORTS_MAX).contains(&ports.len()).then_some(ports)
 }
 
 /// What a client says about a stream.
@@ -97,14 +114,12 @@ async fn serve(io: impl AsyncRead + AsyncWrite + Send + 'static, pod: &Arc<PodSt
             stream = connection.next() => stream,
             Some(_ended) = forwards.join_next() => continue,
         };
-        let Some(stream) = stream else { return };
+        let Some(stream) = stream else { break };
         let Some(purpose) = Purpose::of(&stream) else {
             let _gone = stream.writer.reset().await;
             continue;
         };
-        if stream.writer.accept().await.is_err() {
-            return;
-        }
+        let _gone = stream.writer.accept().await;
         match waiting.remove(&purpose.pair) {
             Some(first) => {
                 if let Err((stream, _purpose)) = first.send((stream, purpose)) {
@@ -119,12 +134,16 @@ async fn serve(io: impl AsyncRead + AsyncWrite + Send + 'static, pod: &Arc<PodSt
             }
         }
     }
+    // The ports still get what the client has sent.
+    drop(connection);
+    while forwards.join_next().await.is_some() {}
 }
 
 /// Serves a pair of streams.
 async fn forward(pod: Arc<PodState>, first: (Stream, Purpose), second: oneshot::Receiver<(Stream, Purpose)>) {
-    let (mut stream, purpose) = first;
+    let (stream, purpose) = first;
     let second = tokio::select! {
+        biased;
         second = timeout(PAIR_TIMEOUT, second) => second,
         () = stream.gone.wait() => return,
     };
@@ -141,27 +160,25 @@ async fn forward(pod: Arc<PodState>, first: (Stream, Purpose), second: oneshot::
             return;
         }
     };
-    let Stream { reader, writer, mut gone, .. } = data;
-    let serve = async {
-        match pod.dial(purpose.port).await {
-            Ok(pod) => carry(pod, reader, &writer).await,
-            Err(error) => {
-                let port = purpose.port;
-                let text = format!(
-                    "error forwarding port {port} to pod {}: failed to connect to localhost:{port} inside the pod: {}",
-                    pod.pod().uid,
-                    reason(&error)
-                );
-                let _gone = errors.writer.write(text.into()).await;
-            }
+    match dial(&pod, purpose.port).await {
+        Ok(port) => spdy::forward(port, data, &errors.writer).await,
+        Err(text) => {
+            let _gone = errors.writer.write(text.into()).await;
+            // A client waits for the end of both.
+            let _gone = (data.writer.finish().await, errors.writer.finish().await);
         }
-    };
-    tokio::select! {
-        () = serve => {}
-        () = gone.wait() => {}
     }
-    // A client waits for the end of both.
-    let _gone = (writer.finish().await, errors.writer.finish().await);
+}
+
+/// The error is a text for the client.
+async fn dial(pod: &PodState, port: u16) -> Result<TcpStream, String> {
+    pod.dial(port).await.map_err(|error| {
+        format!(
+            "error forwarding port {port} to pod {}: failed to connect to localhost:{port} inside the pod: {}",
+            pod.pod().uid,
+            reason(&error)
+        )
+    })
 }
 
 /// Without the number that the operating system has for it.
@@ -173,45 +190,15 @@ fn reason(error: &io::Error) -> String {
     }
 }
 
-/// Passes data in both directions, until the pod ends its own.
-async fn carry(pod: TcpStream, reader: StreamReader, writer: &StreamWriter) {
-    let (from_pod, to_pod) = pod.into_split();
-    let received = AtomicU64::new(0);
-    let mut download = std::pin::pin!(download(from_pod, writer, &received));
-    tokio::select! {
-        () = &mut download => return,
-        () = upload(reader, to_pod) => {}
-    }
-    let mut before = None;
-    while before != Some(received.load(Ordering::Relaxed)) {
-        before = Some(received.load(Ordering::Relaxed));
-        if timeout(SILENCE_MAX, &mut download).await.is_ok() {
-            return;
-        }
-    }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-async fn upload(mut from: StreamReader, mut to: OwnedWriteHalf) {
-    while let Some(data) = from.read().await {
-        if to.write_all(&data).await.is_err() {
-            return;
-        }
-    }
-    let _pod_gone = to.shutdown().await;
-}
-
-async fn download(mut from: OwnedReadHalf, to: &StreamWriter, received: &AtomicU64) {
-    let mut buffer = BytesMut::new();
-    loop {
-        buffer.reserve(READ_BYTES);
-        match from.read_buf(&mut buffer).await {
-            Ok(count) if count > 0 => {
-                received.fetch_add(1, Ordering::Relaxed);
-                if to.write(buffer.split().freeze()).await.is_err() {
-                    return;
-                }
-            }
-            _ => return,
+    #[test]
+    fn requests_name_their_ports() {
+        assert_eq!(ports("port=80%2C443&other=1&port=8080"), Some(vec![80, 443, 8080]));
+        for wrong in ["", "port=", "port=0", "port=65536", "port=80,web", &"port=1&".repeat(129)] {
+            assert_eq!(ports(wrong), None, "{wrong}");
         }
     }
 }

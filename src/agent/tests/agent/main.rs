@@ -3,6 +3,7 @@
 mod api_access;
 mod failover;
 mod gateway;
+mod moved;
 mod process;
 mod restore;
 mod simulated;

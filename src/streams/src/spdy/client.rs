@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-use crate::progress::LINGER;
+use crate::progress::IDLE_TIMEOUT;
 use crate::spdy::commands::{CommandStreams, ERROR, OPEN_TIMEOUT, RESIZE, STDERR, STDIN, STDOUT, STREAM_TYPE};
 use crate::spdy::connection::{Connection, Stream};
 use crate::spdy::frame::PIECE_BYTES_MAX;
@@ -81,7 +81,7 @@ async fn exchange(
     if !is_uploaded {
         // A command may have to write before it reads on.
         tokio::select! {
-            _ = timeout(LINGER, upload) => {}
+            _ = timeout(IDLE_TIMEOUT, upload) => {}
             _ = download => {}
         }
     }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
 use crate::spdy::connection::{Connection, Stream, StreamReader, StreamWriter};
@@ -73,7 +73,7 @@ impl CommandStreams {
     }
 }
 
-/// Runs a command until it has ended. If the client is gone before, the future of `run` is dropped.
+/// Runs a command until it has ended, also if the client leaves before.
 pub async fn serve<F: Future<Output = Outcome>>(
     io: impl AsyncRead + AsyncWrite + Send + 'static,
     protocol: &str,
@@ -84,7 +84,7 @@ pub async fn serve<F: Future<Output = Outcome>>(
     let has_status = protocol == COMMANDS_V4;
     let opened = CommandStreams::all(&mut connection, wanted, has_status || protocol == WITH_SIZE);
     let Ok(Some(opened)) = timeout(OPEN_TIMEOUT, opened).await else { return };
-    let CommandStreams { stdin, stdout, stderr, result: Some(mut result), size } = opened else { return };
+    let CommandStreams { stdin, stdout, stderr, result: Some(result), size } = opened else { return };
 
     let writers: Vec<StreamWriter> =
         [&stdin, &stdout, &stderr, &size].into_iter().flatten().map(|stream| stream.writer.clone()).collect();
@@ -96,22 +96,29 @@ pub async fn serve<F: Future<Output = Outcome>>(
         stderr: stderr.map(output),
         size: size_of_terminal,
     };
-    let outcome = tokio::select! {
-        outcome = run(streams) => outcome,
-        () = result.gone.wait() => return,
-        () = refuse_more(&mut connection) => return,
-        () = follow_size(size.map(|stream| stream.reader), &sizes) => return,
+    let (finish, finished) = oneshot::channel();
+    let run = async {
+        let _client_gone = finish.send(run(streams).await);
     };
-    let text = match outcome {
-        outcome if has_status => outcome.status().to_string(),
-        Outcome::Exited { code: 0, .. } => String::new(),
-        outcome => outcome.text(),
+    let carry = async move {
+        let outcome = tokio::select! {
+            Ok(outcome) = finished => outcome,
+            () = result.gone.wait() => return,
+            () = refuse_more(&mut connection) => return,
+            () = follow_size(size.map(|stream| stream.reader), &sizes) => return,
+        };
+        let text = match outcome {
+            outcome if has_status => outcome.status().to_string(),
+            Outcome::Exited { code: 0, .. } => String::new(),
+            outcome => outcome.text(),
+        };
+        let _gone = result.writer.write(text.into()).await;
+        for writer in writers.iter().chain([&result.writer]) {
+            let _gone = writer.finish().await;
+        }
+        connection.close().await;
     };
-    let _gone = result.writer.write(text.into()).await;
-    for writer in writers.iter().chain([&result.writer]) {
-        let _gone = writer.finish().await;
-    }
-    connection.close().await;
+    tokio::join!(run, carry);
 }
 
 /// Resets further streams. Returns at the end of the connection.

@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval_at, timeout};
 use tracing::debug;
 
-use crate::progress::LINGER;
+use crate::progress::{IDLE_TIMEOUT, LINGER, closed};
 use crate::spdy::frame::{Decoder, FrameError, Received, ResetStatus, Sent, encode};
 use crate::spdy::headers::Headers;
 
@@ -32,8 +32,7 @@ const UNSENT_FRAMES_MAX: usize = 8;
 const WRITE_BYTES: usize = 64 * 1024;
 /// That the other side is gone is noticed when something is sent to it.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a client has to close the connection after the last stream. Closing it earlier could discard what the client
-/// has not read yet.
+/// How long a client has to close the connection after the last stream, before it is asked to.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Error)]
@@ -89,7 +88,7 @@ pub struct StreamWriter {
 /// Notices that the other side has reset the stream, or that the connection has ended. While it exists, the stream counts as
 /// open.
 #[derive(Debug, Clone)]
-pub struct Gone(watch::Receiver<()>);
+pub struct Gone(pub(super) watch::Receiver<()>);
 
 #[derive(Debug)]
 struct Piece {
@@ -134,11 +133,8 @@ impl Connection {
             let mut read = pin!(read(reader, streams, own));
             let ended = tokio::select! {
                 ended = &mut read => ended,
-                ended = write(writer, unsent, side) => match side {
-                    Side::Server => ended.map_err(ConnectionError::from),
-                    // A server closes as soon as it has sent everything, which may not have been read yet.
-                    Side::Client => read.await,
-                },
+                // What the other side has sent may not have been read yet, and it may still have to read the rest.
+                _ = write(writer, unsent, side) => read.await,
             };
             if let Err(error) = ended {
                 debug!(%error, "a SPDY connection has failed");
@@ -157,24 +153,20 @@ impl Connection {
     /// Ends the connection after all of its streams. Usually the client closes it first.
     pub async fn close(mut self) {
         self.opened.close();
-        if timeout(CLOSE_TIMEOUT, self.frames.closed()).await.is_ok() {
-            return;
-        }
-        let end = async {
-            let _closed = self.frames.send(Sent::GoAway { last_stream: self.last_stream }).await;
-            self.frames.closed().await;
-        };
-        let _stuck = timeout(CLOSE_TIMEOUT, end).await;
+        let _still_open = timeout(CLOSE_TIMEOUT, self.frames.closed()).await;
+        self.end(self.last_stream).await;
     }
 
-    /// Ends the connection of a client after what it has sent, and waits for the server to close it.
+    /// Ends the connection of a client after what it has sent.
     pub(super) async fn leave(mut self) {
         self.opened.close();
-        let end = async {
-            let _closed = self.frames.send(Sent::GoAway { last_stream: 0 }).await;
-            let _aborted = (&mut self.task).await;
-        };
-        let _stuck = timeout(LINGER, end).await;
+        let _stuck = timeout(IDLE_TIMEOUT, self.end(0)).await;
+    }
+
+    /// Says that nothing follows, and waits for the other side to close the connection: see [`LINGER`].
+    async fn end(&mut self, last_stream: u32) {
+        let _closed = self.frames.send(Sent::GoAway { last_stream }).await;
+        let _aborted = (&mut self.task).await;
     }
 }
 
@@ -185,7 +177,7 @@ impl Drop for Connection {
 }
 
 impl StreamReader {
-    /// The next data. `None` after its end, and if the other side is gone.
+    /// The next data. `None` after the last that the other side has sent, also if it is gone.
     pub async fn read(&mut self) -> Option<Bytes> {
         poll_fn(|context| self.poll_read(context)).await
     }
@@ -238,8 +230,8 @@ impl StreamWriter {
 }
 
 impl Gone {
-    pub async fn wait(&mut self) {
-        while self.0.changed().await.is_ok() {}
+    pub async fn wait(&self) {
+        closed(self.0.clone()).await;
     }
 }
 
@@ -254,21 +246,23 @@ async fn read(
         streams.unanswered.insert(id, stream);
         streams.reply(Sent::Open { stream: id, headers }).await;
     }
-    let mut decoder = Decoder::new();
-    loop {
+    let (mut decoder, mut silence) = (Decoder::new(), Duration::ZERO);
+    while silence < LINGER {
         while let Some(frame) = decoder.next()? {
             streams.receive(frame).await;
         }
         match timeout(PING_INTERVAL, reader.read_buf(decoder.space())).await {
             Ok(Ok(0)) => return Ok(()),
-            Ok(Ok(_)) => {}
+            Ok(Ok(_)) => silence = Duration::ZERO,
             Ok(Err(error)) => return Err(error.into()),
+            Err(_silence) if streams.replies.is_closed() => silence += PING_INTERVAL,
             // A client pings only when nothing is on its way. A server that has closed its socket would answer with a
             // reset, and discard the output that waits for a slow reader.
             Err(_silence) if streams.side == Side::Client => drop(streams.replies.try_send(Sent::Ping(1))),
             Err(_silence) => {}
         }
     }
+    Ok(())
 }
 
 struct StreamTable {

@@ -27,7 +27,7 @@ const WINDOW_UPDATE: u16 = 9;
 
 /// Why a stream was reset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ResetStatus {
+pub(crate) enum ResetStatus {
     ProtocolError = 1,
     RefusedStream = 3,
     Cancel = 5,
@@ -35,7 +35,7 @@ pub(super) enum ResetStatus {
 
 /// The connection cannot be read after an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub(super) enum FrameError {
+pub(crate) enum FrameError {
     #[error("invalid SPDY frame of type {0}")]
     Invalid(u16),
     #[error("SPDY version {0} is not supported")]
@@ -48,7 +48,7 @@ pub(super) enum FrameError {
 
 /// A frame from the other side.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Received {
+pub(crate) enum Received {
     /// The client opens a stream.
     Open {
         stream: u32,
@@ -75,7 +75,7 @@ pub(super) enum Received {
 
 /// A frame to the other side.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Sent {
+pub(crate) enum Sent {
     Open {
         stream: u32,
         headers: Headers,
@@ -106,25 +106,25 @@ struct PartialFrame {
     fin: bool,
 }
 
-pub(super) struct Decoder {
+pub(crate) struct Decoder {
     buffer: BytesMut,
     rest: Option<PartialFrame>,
     headers: HeaderReader,
 }
 
 impl Decoder {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { buffer: BytesMut::new(), rest: None, headers: HeaderReader::new() }
     }
 
     /// Where to append what the other side sends. To be called after [`Self::next`] has returned `None`.
-    pub(super) fn space(&mut self) -> &mut BytesMut {
+    pub(crate) fn space(&mut self) -> &mut BytesMut {
         self.buffer.reserve(PIECE_BYTES_MAX);
         &mut self.buffer
     }
 
     /// The next frame, or `None` if more bytes are needed.
-    pub(super) fn next(&mut self) -> Result<Option<Received>, FrameError> {
+    pub(crate) fn next(&mut self) -> Result<Option<Received>, FrameError> {
         loop {
             if let Some(rest) = self.rest.take() {
                 return Ok(self.data(rest));
@@ -225,7 +225,7 @@ fn deflate(headers: &Headers, has_begun: &mut bool) -> Vec<u8> {
 }
 
 /// Appends a frame. `has_begun` says whether the connection has sent headers before.
-pub(super) fn encode(frame: &Sent, has_begun: &mut bool, buffer: &mut BytesMut) {
+pub(crate) fn encode(frame: &Sent, has_begun: &mut bool, buffer: &mut BytesMut) {
     let mut control = |kind: u16, numbers: &[u32], rest: &[u8]| {
         buffer.put_u16(CONTROL_BIT | VERSION);
         buffer.put_u16(kind);

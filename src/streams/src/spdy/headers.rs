@@ -41,7 +41,7 @@ pub(super) static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
 
 /// The headers of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Headers(pub(super) Vec<(String, String)>);
+pub struct Headers(pub(crate) Vec<(String, String)>);
 
 impl Headers {
     /// The first value of a header. Its name is in lower case.

@@ -1,4 +1,4 @@
-//! Streams as [`AsyncRead`] and [`AsyncWrite`].
+//! Streams as [`AsyncRead`] and [`AsyncWrite`], and as a forwarded connection.
 
 use std::future::Future;
 use std::io;
@@ -9,8 +9,19 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc::OwnedPermit;
 
-use crate::spdy::connection::{Closed, StreamReader, StreamWriter};
+use crate::port::{self, PortClient};
+use crate::spdy::connection::{Closed, Stream, StreamReader, StreamWriter};
 use crate::spdy::frame::{PIECE_BYTES_MAX, Sent};
+
+/// Connects a pair of streams to a port. `errors` ends with the port's output: clients wait for that.
+pub async fn forward(port: impl AsyncRead + AsyncWrite, data: Stream, errors: &StreamWriter) {
+    let Stream { reader, writer, gone, .. } = data;
+    let (input, output) = (StreamInput::new(reader), StreamOutput::new(writer.clone()));
+    let finish = async {
+        let _gone = (writer.finish().await, errors.finish().await);
+    };
+    port::forward(port, PortClient { input, output, finish, present: gone.0 }).await;
+}
 
 pub(super) struct StreamInput {
     reader: StreamReader,

@@ -8,7 +8,7 @@
 mod client;
 mod commands;
 mod connection;
-mod frame;
+pub(crate) mod frame;
 mod handshake;
 mod headers;
 mod io;
@@ -20,6 +20,7 @@ pub use commands::{COMMANDS, COMMANDS_V4, serve};
 pub use connection::{Closed, Connection, Gone, Stream, StreamReader, StreamWriter};
 pub use handshake::{PROTOCOL_HEADER, SPDY, handshake};
 pub use headers::Headers;
+pub use io::forward;
 
 /// The protocol of port forwarding.
 pub const PORT_FORWARD: &str = "portforward.k8s.io";

@@ -3,9 +3,10 @@
 //! The first byte of a message names its channel. Version 5 can also close the standard input.
 
 mod messages;
+mod ports;
 mod tunnel;
 
-use std::pin::pin;
+use std::future::pending;
 use std::time::Duration;
 
 use base64::Engine;
@@ -27,10 +28,13 @@ use tracing::debug;
 use crate::progress::{LINGER, Progress};
 use crate::{Answer, Input, Outcome, Output, Streams, TerminalSize, Wanted, refusal};
 use messages::{Reader, Writer};
+pub use ports::{PORTS_MAX, serve_ports};
 pub use tunnel::tunnel;
 
 pub const COMMANDS_V5: &str = "v5.channel.k8s.io";
-pub const COMMANDS: [&str; 2] = [COMMANDS_V5, "v4.channel.k8s.io"];
+/// For commands, and for [`serve_ports`].
+pub const CHANNELS_V4: &str = "v4.channel.k8s.io";
+pub const COMMANDS: [&str; 2] = [COMMANDS_V5, CHANNELS_V4];
 /// SPDY inside a WebSocket, as `kubectl` has it from 1.31 on.
 pub const PORT_FORWARD: &str = "SPDY/3.1+portforward.k8s.io";
 /// RFC 6455 adds it to the key of the client.
@@ -102,7 +106,7 @@ pub fn handshake(method: &Method, headers: &HeaderMap, known: &[&str]) -> Result
     Ok(answer)
 }
 
-/// Runs a command until it has ended. If the client is gone before, the future of `run` is dropped.
+/// Runs a command until it has ended, also if the client leaves before.
 pub async fn serve<F: Future<Output = Outcome>>(
     io: impl AsyncRead + AsyncWrite,
     wanted: Wanted,
@@ -112,12 +116,8 @@ pub async fn serve<F: Future<Output = Outcome>>(
     let (finish, status) = oneshot::channel();
     let run = async {
         let _client_gone = finish.send(run(streams).await.status());
-        std::future::pending::<()>().await;
     };
-    tokio::select! {
-        () = channels.carry(io, COMMAND_MESSAGE_MAX, status) => {}
-        () = run => {}
-    }
+    tokio::join!(channels.carry(io, COMMAND_MESSAGE_MAX, status), run);
 }
 
 /// Drives both directions of a connection. When the server has nothing more to send, or cannot, it still reads until the
@@ -127,19 +127,20 @@ async fn exchange(
     receive: impl Future<Output = tungstenite::Result<()>>,
     received: &Progress,
 ) {
-    let mut receive = pin!(receive);
-    let ended = tokio::select! {
-        ended = &mut receive => ended,
-        sent = send => {
-            tokio::select! {
-                _ = receive => {}
-                () = received.stalled(LINGER) => {}
-            }
-            sent
+    let linger = async {
+        // Otherwise the connection is broken, and reading ends by itself after the last input.
+        if send.await.is_err() {
+            pending::<()>().await;
         }
+        received.stalled(LINGER).await;
     };
-    if let Err(error) = ended {
-        debug!(%error, "the client of a WebSocket is gone");
+    tokio::select! {
+        ended = receive => {
+            if let Err(error) = ended {
+                debug!(%error, "the client of a WebSocket is gone");
+            }
+        }
+        () = linger => {}
     }
 }
 
@@ -263,6 +264,6 @@ async fn send(
 async fn read(from: &mut Option<DuplexStream>, bytes: &mut Vec<u8>) -> bool {
     match from {
         Some(from) => from.read_buf(bytes).await.is_ok_and(|count| count > 0),
-        None => std::future::pending().await,
+        None => pending().await,
     }
 }

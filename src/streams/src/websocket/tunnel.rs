@@ -1,6 +1,8 @@
 //! [`tunnel`]: a byte stream inside a WebSocket.
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadHalf, duplex, split};
+use tokio::io::{
+    AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadHalf, copy, duplex, sink, split,
+};
 use tokio_tungstenite::tungstenite::{Message, Result};
 
 use crate::progress::Progress;
@@ -13,7 +15,7 @@ pub fn tunnel(io: impl AsyncRead + AsyncWrite) -> (DuplexStream, impl Future<Out
     let (inner, outer) = duplex(BUFFER_BYTES);
     let carry = async move {
         let (mut from_client, to_client) = messages::open(io, MESSAGE_MAX).await;
-        let (from_inner, mut to_inner) = split(outer);
+        let (mut from_inner, mut to_inner) = split(outer);
         let received = Progress::default();
         let receive = async {
             while let Some(message) = from_client.next(&received).await? {
@@ -22,12 +24,18 @@ pub fn tunnel(io: impl AsyncRead + AsyncWrite) -> (DuplexStream, impl Future<Out
             }
             Ok(())
         };
-        exchange(send(from_inner, to_client), receive, &received).await;
+        let download = async {
+            let sent = send(&mut from_inner, to_client).await;
+            // A writer that waited for a client that is gone would not read the rest of its input.
+            copy(&mut from_inner, &mut sink()).await?;
+            sent
+        };
+        exchange(download, receive, &received).await;
     };
     (inner, carry)
 }
 
-async fn send(mut from: ReadHalf<DuplexStream>, mut to: Writer<impl AsyncWrite>) -> Result<()> {
+async fn send(from: &mut ReadHalf<DuplexStream>, mut to: Writer<impl AsyncWrite>) -> Result<()> {
     let mut buffer = Vec::with_capacity(READ_BYTES);
     loop {
         tokio::select! {

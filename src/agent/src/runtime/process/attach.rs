@@ -9,22 +9,20 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
-use bytes::Bytes;
 use quilt_streams::{Output, Streams};
 use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
-use tokio::sync::broadcast::Receiver;
-use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 
 use crate::durable;
 use crate::logs::ContainerLog;
 use crate::logs::write::Stream;
 use crate::pod::Container;
+use crate::runtime::ContainerRun;
 use crate::runtime::process::exec::pass;
+use crate::runtime::process::live::LiveOutput;
 use crate::runtime::process::run::ProcessRun;
 use crate::runtime::process::terminal::follow_size;
-use crate::runtime::{ContainerRun, Exit};
 
 /// The named pipe of a container's standard input.
 pub(super) fn input_pipe(log: &ContainerLog) -> PathBuf {
@@ -51,8 +49,10 @@ impl Drop for OnlyClient<'_> {
     }
 }
 
+/// Returns when the container has ended and its output is delivered, or when the client has left and its input is.
 pub(super) async fn connect(container: &ProcessRun, streams: Streams) {
-    let live = container.log.live.subscribe();
+    let live = container.live.subscribe();
+    let client_left = streams.client_left();
     let Streams { stdin, stdout, stderr, size } = streams;
     let input = async {
         if stdin.is_some() {
@@ -63,57 +63,28 @@ pub(super) async fn connect(container: &ProcessRun, streams: Streams) {
             }
             drop(client);
         }
-        std::future::pending::<()>().await;
     };
     let resize = async {
         if let Some(terminal) = terminal_of(container.process.pid) {
             // It must not stay open: the output of the container would not end.
             follow_size(|| open_terminal(&terminal).ok(), size).await;
         }
-        std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = show(live, stdout, stderr, container.wait()) => {}
-        () = input => {}
-        () = resize => {}
+        _ = async { tokio::join!(show(live, stdout, stderr), container.wait()) } => {}
+        _ = async { tokio::join!(input, resize, client_left) } => {}
     }
 }
 
-/// Sends the output to the client, until the container has ended and all was sent.
-async fn show(
-    mut live: Receiver<(Stream, Bytes)>,
-    mut stdout: Option<Output>,
-    mut stderr: Option<Output>,
-    ends: impl Future<Output = Exit>,
-) {
-    let mut ends = std::pin::pin!(ends);
-    let mut has_ended = false;
-    loop {
-        let part = if has_ended {
-            live.try_recv().map_err(|error| match error {
-                TryRecvError::Lagged(parts) => RecvError::Lagged(parts),
-                TryRecvError::Empty | TryRecvError::Closed => RecvError::Closed,
-            })
-        } else {
-            tokio::select! {
-                part = live.recv() => part,
-                _ = &mut ends => {
-                    has_ended = true;
-                    continue;
-                }
-            }
-        };
-        let (stream, bytes) = match part {
-            Ok(part) => part,
-            Err(RecvError::Lagged(_)) => continue,
-            Err(RecvError::Closed) => return,
-        };
-        let to = match stream {
+/// Sends the output to the client, until its end or that of the client.
+async fn show(mut live: LiveOutput, mut stdout: Option<Output>, mut stderr: Option<Output>) {
+    while let Some(part) = live.recv().await {
+        let to = match part.stream {
             Stream::Stdout => &mut stdout,
             Stream::Stderr => &mut stderr,
         };
         if let Some(to) = to
-            && (to.write_all(&bytes).await.is_err() || to.flush().await.is_err())
+            && to.write_all(&part.bytes).await.is_err()
         {
             return;
         }

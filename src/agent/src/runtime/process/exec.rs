@@ -5,82 +5,137 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quilt_streams::Streams;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy, sink};
+use quilt_streams::{Output, Streams, closed};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink};
 use tokio::process::Child;
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 use crate::runtime::process::child::{pid_of, signal_group};
 use crate::runtime::process::launch::Launch;
+use crate::runtime::process::output::{PART_BYTES, PIPE_BYTES_MAX};
 use crate::runtime::process::run::ProcessRun;
 use crate::runtime::process::terminal::{Terminal, follow_size};
 use crate::runtime::{ContainerRun, Exec, Exit, Signal};
 
-/// How long a client may take to receive the rest of the output once the command has exited.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an output is read after the command has exited. Only a process that has left its group keeps it open.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Output that is discarded after its client has left. Then the pipe is closed, which ends commands such as `yes`.
+const DISCARDED_BYTES_MAX: u64 = 1 << 30;
+/// Between the last input of a client that has left and the hang-up of its terminal, which discards what is unread.
+const HANG_UP_DELAY: Duration = Duration::from_secs(1);
 
-/// A command that has started, and what copies its streams.
+/// Closed when the command has exited.
+type Running = watch::Receiver<()>;
+
+/// A command that has started.
 struct Started {
     child: Child,
-    input: BoxFuture<'static, ()>,
-    output: BoxFuture<'static, ()>,
+    /// Completes when the command has exited and its output is delivered, or when its terminal is hung up.
+    copying: BoxFuture<'static, ()>,
 }
 
 /// Starts a command, and waits for it and the rest of its output.
 pub(super) async fn run(container: &ProcessRun, command: Exec<'_>, streams: Streams) -> io::Result<Exit> {
     let Exec { arguments, environment, terminal } = command;
     let launch = Launch::find(arguments, environment, &container.directory).ok_or_else(|| not_found(arguments))?;
-    let Started { mut child, mut input, mut output } =
-        if terminal { start_in_terminal(container, &launch, streams)? } else { start(&launch, streams)? };
+    let (runs, running) = watch::channel(());
+    let Started { mut child, copying } = if terminal {
+        start_in_terminal(container, &launch, streams, running)?
+    } else {
+        start(&launch, streams, running)?
+    };
     let group = Group(pid_of(&child)?);
-    let (mut is_fed, mut is_read, mut is_killed) = (false, false, false);
-    let status = loop {
-        tokio::select! {
-            status = child.wait() => break status?,
-            () = &mut input, if !is_fed => is_fed = true,
-            () = &mut output, if !is_read => is_read = true,
-            _ = container.wait(), if !is_killed => {
-                is_killed = true;
+    let wait = async move {
+        let status = tokio::select! {
+            status = child.wait() => status,
+            _ = container.wait() => {
                 signal_group(group.0, Signal::Kill);
                 let _exited = child.start_kill();
+                child.wait().await
             }
-        }
+        };
+        // Kill the rest of the process group. Only then is the output complete. Later the id may be that of another one.
+        drop((group, runs));
+        status
     };
-    // Kill the rest of the process group. Only then is the output complete. Later the id may be that of another one.
-    drop(group);
-    if !is_read {
-        let _slow_client = timeout(DRAIN_TIMEOUT, output).await;
-    }
-    Ok(status.into())
+    Ok(tokio::join!(wait, copying).0?.into())
 }
 
-fn start_in_terminal(container: &ProcessRun, launch: &Launch<'_>, streams: Streams) -> io::Result<Started> {
+fn start_in_terminal(
+    container: &ProcessRun,
+    launch: &Launch<'_>,
+    streams: Streams,
+    running: Running,
+) -> io::Result<Started> {
     let keeper = container.keeper.as_ref();
     let keeper = keeper.ok_or_else(|| io::Error::other("this agent has no keeper, which terminals need"))?;
     let (Terminal { input, output, control }, processes) = Terminal::open()?;
     // The process makes its own session, which the leader of a group cannot.
     let child = launch.terminal_command(keeper, &processes)?.kill_on_drop(true).spawn()?;
     let Streams { stdin, stdout, size, .. } = streams;
-    let input = async move {
-        tokio::join!(pass(stdin, Some(input)), follow_size(|| Some(&control), size));
-    };
     // A terminal that nobody reads would stop its processes.
     let stdout = stdout.unwrap_or_else(|| Box::new(sink()));
-    Ok(Started { child, input: Box::pin(input), output: Box::pin(pass(Some(output), Some(stdout))) })
+    let copying = async move {
+        let until_hang_up = async {
+            // The sizes end when the client has left.
+            tokio::join!(pass(stdin, Some(input)), follow_size(|| Some(&control), size));
+            sleep(HANG_UP_DELAY).await;
+        };
+        tokio::select! {
+            _ = async { tokio::join!(deliver(Some(output), Some(stdout), &running), closed(running.clone())) } => {}
+            () = until_hang_up => {}
+        }
+    };
+    Ok(Started { child, copying: Box::pin(copying) })
 }
 
 /// Starts a command with a pipe for each stream that the client has.
-fn start(launch: &Launch<'_>, streams: Streams) -> io::Result<Started> {
+fn start(launch: &Launch<'_>, streams: Streams, running: Running) -> io::Result<Started> {
     let mut command = launch.command();
     let pipe = |is_wanted: bool| if is_wanted { Stdio::piped() } else { Stdio::null() };
     let Streams { stdin, stdout, stderr, .. } = streams;
     command.stdin(pipe(stdin.is_some())).stdout(pipe(stdout.is_some())).stderr(pipe(stderr.is_some()));
     let mut child = command.process_group(0).kill_on_drop(true).spawn()?;
     let (input, output, errors) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-    let output = async move {
-        tokio::join!(pass(output, stdout), pass(errors, stderr));
+    let copying = async move {
+        let feed = async {
+            tokio::select! {
+                () = pass(stdin, input) => {}
+                () = closed(running.clone()) => {}
+            }
+        };
+        tokio::join!(feed, deliver(output, stdout, &running), deliver(errors, stderr, &running));
     };
-    Ok(Started { child, input: Box::pin(pass(stdin, input)), output: Box::pin(output) })
+    Ok(Started { child, copying: Box::pin(copying) })
+}
+
+/// Copies an output of the command to its client, however slowly that reads.
+async fn deliver(from: Option<impl AsyncRead + Unpin>, to: Option<Output>, running: &Running) {
+    let (Some(mut from), Some(mut to)) = (from, to) else { return };
+    let mut buffer = Vec::with_capacity(PART_BYTES);
+    loop {
+        let count = tokio::select! {
+            biased;
+            () = closed(running.clone()) => break,
+            count = from.read_buf(&mut buffer) => count.unwrap_or(0),
+        };
+        if count == 0 {
+            return;
+        }
+        if to.write_all(&buffer).await.is_err() {
+            // The client has left. The command must not fail for that.
+            let (mut rest, mut nowhere) = (from.take(DISCARDED_BYTES_MAX), sink());
+            return tokio::select! {
+                _ = copy(&mut rest, &mut nowhere) => {}
+                () = closed(running.clone()) => {}
+            };
+        }
+        buffer.clear();
+    }
+    // All that the command has written is in the pipe by now.
+    let _kept_open = timeout(DRAIN_TIMEOUT, from.take(PIPE_BYTES_MAX as u64).read_to_end(&mut buffer)).await;
+    let _client_left = to.write_all(&buffer).await;
 }
 
 /// As a container runtime says it.

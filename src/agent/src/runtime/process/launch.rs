@@ -102,19 +102,30 @@ fn command_of(keeper: &[OsString]) -> io::Result<Command> {
     Ok(command)
 }
 
-/// Creates a link below `root` for each mount, because containers have no mount namespace.
-pub(super) fn link_mounts(mounts: &[Mount], root: &Path) -> Result<(), String> {
+/// Creates a link below `root` for each mount, because containers have no mount namespace. `pod` is the directory of the pod.
+pub(super) fn link_mounts(mounts: &[Mount], root: &Path, pod: &Path) -> Result<(), String> {
     let failed = |error: io::Error| format!("cannot link a volume mount: {error}");
     durable::private_directory(root).map_err(failed)?;
+    let mut links = Vec::new();
     for Mount { host_path, container_path } in mounts {
-        let link = inside(root, container_path.trim_start_matches('/'))
-            .filter(|link| link != root)
-            .ok_or_else(|| format!("mountPath \"{container_path}\" is not supported"))?;
-        if std::fs::read_link(&link).is_ok_and(|existing| existing == *host_path) {
-            continue;
-        }
-        if let Some(parent) = link.parent() {
-            durable::private_directory(parent).map_err(failed)?;
+        let link = inside(root, container_path.trim_start_matches('/')).filter(|link| link != root);
+        links.push((link.ok_or_else(|| format!("mountPath \"{container_path}\" is not supported"))?, host_path));
+    }
+    // The link of a mount inside another one is in the volume of that one.
+    links.sort();
+    for (link, host_path) in links {
+        let parent = link.parent().unwrap_or(root);
+        durable::private_directory(parent).map_err(failed)?;
+        if let Ok(target) = std::fs::read_link(&link) {
+            if target == *host_path {
+                continue;
+            }
+            // It is from before the data directory moved, or from an earlier pod. A working link in a volume that
+            // outlives the pod may be somebody else's.
+            let is_own = || parent.canonicalize().is_ok_and(|parent| parent.starts_with(pod));
+            if !link.exists() || (is_own() && !target.starts_with(pod)) {
+                std::fs::remove_file(&link).map_err(failed)?;
+            }
         }
         symlink(host_path, &link).map_err(failed)?;
     }
@@ -163,11 +174,41 @@ mod tests {
         let mounts = [(&volume, "/etc/first"), (&volume, "/etc/second/"), (&file, "/etc/third")]
             .map(|(host_path, path)| Mount { host_path: host_path.clone(), container_path: path.to_owned() });
         for _ in 0..2 {
-            link_mounts(&mounts, &root).expect("linked, and again at a restart");
+            link_mounts(&mounts, &root, directory.path()).expect("linked, and again at a restart");
         }
         for path in ["etc/first/a", "etc/second/a", "etc/third"] {
             assert_eq!(std::fs::read_to_string(root.join(path)).ok().as_deref(), Some("content"), "{path}");
         }
+    }
+
+    /// After a copy the old directory exists still. A link of the host is never replaced.
+    #[test]
+    fn links_follow_a_moved_or_copied_directory() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let [old, new, host] =
+            ["old", "new", "host"].map(|name| directory.path().canonicalize().expect("it").join(name));
+        let link = |pod: &Path, outer: PathBuf| {
+            let mounts = [(pod.join("inner"), "/data/inner"), (outer, "/data")];
+            let mounts = mounts.map(|(host_path, path)| Mount { host_path, container_path: path.to_owned() });
+            for mount in &mounts {
+                std::fs::create_dir_all(&mount.host_path).expect("a directory");
+            }
+            link_mounts(&mounts, &pod.join("root"), pod)
+        };
+        for is_copy in [false, true] {
+            link(&old, old.join("outer")).expect("linked");
+            std::fs::rename(&old, &new).expect("moved");
+            if is_copy {
+                link(&old, old.join("outer")).expect("linked");
+            }
+            link(&new, new.join("outer")).expect("linked again");
+            assert_eq!(new.join("root/data/inner").canonicalize().ok(), Some(new.join("inner")));
+            std::fs::remove_dir_all(&new).expect("removed");
+        }
+        std::fs::create_dir(&host).expect("a directory");
+        symlink(&old, host.join("inner")).expect("a link");
+        assert!(link(&new, host.clone()).is_err());
+        assert_eq!(std::fs::read_link(host.join("inner")).ok(), Some(old));
     }
 
     /// The message names the program and the image of the specification, and never the placeholder for a missing image.

@@ -17,8 +17,8 @@
 //! - **Working directory.** `workingDir` must exist on the host. By default it is the directory of the pod.
 //! - **Network.** The host's network: podIP is the address of the node, and pods share its ports.
 //! - **User and limits.** The user of the agent. CPU and memory limits are not enforced.
-//! - **Commands of clients** (`kubectl exec`) run in the environment and the directory of the container. What they leave
-//!   running is killed when they end, or when the container does.
+//! - **Commands of clients** (`kubectl exec`) run in the environment and the directory of the container. They outlive
+//!   their client. What they leave running is killed when they end, or when the container does.
 //! - **Termination.** SIGTERM to the process group, then SIGKILL after the grace period, but not within 2 s of SIGTERM.
 //!   When the first process exits, the rest of its group is killed.
 //! - **Restart of the agent.** Containers keep running. Their output goes through named pipes, where up to 64 KiB wait
@@ -31,6 +31,7 @@ mod child;
 mod exec;
 pub mod keeper;
 mod launch;
+mod live;
 mod output;
 mod ports;
 mod run;
@@ -120,6 +121,7 @@ impl ProcessSandbox {
         ProcessRun {
             container_id: format!("process://{}-{}-{number}", self.uid, container.name),
             process: process.record().clone(),
+            live: output.live.clone(),
             exit: run::wait(process, output).boxed().shared(),
             directory: self.working_directory(container),
             keeper: self.runtime.keeper.clone(),
@@ -150,6 +152,10 @@ impl Sandbox for ProcessSandbox {
         variables
     }
 
+    fn mount(&self, container: &Container, config: &ContainerConfig) -> Result<(), StartError> {
+        launch::link_mounts(&config.mounts, &self.root(container), &self.directory).map_err(StartError::configuration)
+    }
+
     fn start<'a>(
         &'a self,
         attempt: Attempt<'a>,
@@ -157,7 +163,7 @@ impl Sandbox for ProcessSandbox {
     ) -> BoxFuture<'a, Result<Box<dyn ContainerRun>, StartError>> {
         Box::pin(async move {
             let Attempt { container, number, ref log } = attempt;
-            launch::link_mounts(&config.mounts, &self.root(container)).map_err(StartError::configuration)?;
+            self.mount(container, config)?;
             let directory = self.working_directory(container);
             let launch = Launch::of_container(config, &container.image, &directory)?;
             let (output, pipes) = Output::create(log, number, self.runtime.log_bytes_max)?;

@@ -8,18 +8,21 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio::net::unix::pipe;
-use tokio::sync::{broadcast, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tracing::warn;
 
 use crate::durable;
 use crate::logs::ContainerLog;
 use crate::logs::write::{LogWriter, Stream};
+use crate::runtime::process::live::{Live, Room};
 
-const BUFFER_BYTES: usize = 16 * 1024;
+/// Output that is read at a time.
+pub(super) const PART_BYTES: usize = 16 * 1024;
+/// The most that a pipe holds, if its writer has enlarged it.
+pub(super) const PIPE_BYTES_MAX: usize = 1 << 20;
 
 /// The container's ends of its pipes.
 #[derive(Debug)]
@@ -31,6 +34,7 @@ pub(super) struct ContainerPipes {
 /// When it is dropped, the pipes stay for the next agent.
 #[derive(Debug)]
 pub(super) struct Output {
+    pub(super) live: Arc<Live>,
     finish: Option<oneshot::Sender<()>>,
     task: JoinHandle<()>,
 }
@@ -55,11 +59,11 @@ impl Output {
     /// Opens the pipes of a running container.
     pub(super) fn adopt(log: &Arc<ContainerLog>, run: u32, bytes_max: u64) -> io::Result<Self> {
         let writer = LogWriter::open(log.clone(), run, bytes_max)?;
-        let live = log.live.clone();
+        let live = Arc::new(Live::new());
         let open = |name: &str| pipe::OpenOptions::new().read_write(true).open_receiver(log.directory.join(name));
         let (finish, finished) = oneshot::channel();
-        let task = tokio::spawn(copy(open("stdout")?, open("stderr")?, writer, live, finished));
-        Ok(Self { finish: Some(finish), task })
+        let task = tokio::spawn(copy(open("stdout")?, open("stderr")?, writer, Arc::clone(&live), finished));
+        Ok(Self { live, finish: Some(finish), task })
     }
 
     /// Copies the rest of the output. Call it after all processes of the container have exited.
@@ -86,43 +90,47 @@ async fn copy(
     stdout: pipe::Receiver,
     stderr: pipe::Receiver,
     mut writer: LogWriter,
-    live: broadcast::Sender<(Stream, Bytes)>,
+    live: Arc<Live>,
     mut finished: oneshot::Receiver<()>,
 ) {
-    let mut buffer = vec![0_u8; BUFFER_BYTES];
+    let mut buffer = vec![0_u8; PART_BYTES];
+    let pipes = [(Stream::Stdout, &stdout), (Stream::Stderr, &stderr)];
+    let mut pass_on = |stream: Stream, bytes: &[u8], room: &Room| {
+        live.send(stream, bytes, room);
+        if let Err(error) = writer.write(stream, bytes) {
+            // The output is lost, but a full disk must not block or stop the container.
+            warn!(%error, "cannot write the log of a container");
+        }
+    };
     loop {
-        let is_last = tokio::select! {
-            _ = stdout.readable() => false,
-            _ = stderr.readable() => false,
+        let readable = async {
+            let room = live.reserve().await;
+            tokio::select! {
+                _ = stdout.readable() => room,
+                _ = stderr.readable() => room,
+            }
+        };
+        let room = tokio::select! {
+            room = readable => room,
             result = &mut finished => match result {
-                Ok(()) => true,
+                Ok(()) => break,
                 // The agent stops, and the container keeps running.
                 Err(_dropped) => return,
             },
         };
-        for (stream, pipe) in [(Stream::Stdout, &stdout), (Stream::Stderr, &stderr)] {
-            loop {
-                match pipe.try_read(&mut buffer) {
-                    Ok(0) => break,
-                    Ok(count) => {
-                        if live.receiver_count() > 0 {
-                            let _no_client = live.send((stream, Bytes::copy_from_slice(&buffer[..count])));
-                        }
-                        if let Err(error) = writer.write(stream, &buffer[..count]) {
-                            // The output is lost, but a full disk must not block or stop the container.
-                            warn!(%error, "cannot write the log of a container");
-                        }
-                    }
-                    Err(_empty) => break,
-                }
-                // Read only once, so that a busy stream delays neither the other one nor the end.
-                if !is_last {
-                    break;
-                }
+        // Read only once, so that a busy stream delays neither the other one nor the end.
+        for (stream, pipe) in pipes {
+            if let Ok(count @ 1..) = pipe.try_read(&mut buffer) {
+                pass_on(stream, &buffer[..count], &room);
             }
         }
-        if is_last {
-            return;
+    }
+    // The end of a container waits for no client. Nor for the event loop, which may not know of the last output yet.
+    for (stream, pipe) in pipes {
+        for _ in 0..PIPE_BYTES_MAX / PART_BYTES {
+            let Ok(count @ 1..) = rustix::io::read(pipe, &mut buffer[..]) else { break };
+            pass_on(stream, &buffer[..count], &None);
         }
     }
+    live.end();
 }

@@ -11,6 +11,7 @@ use quilt_streams::Streams;
 
 use crate::logs::ContainerLog;
 use crate::runtime::process::child::{Process, signal_group};
+use crate::runtime::process::live::Live;
 use crate::runtime::process::output::Output;
 use crate::runtime::process::{attach, exec};
 use crate::runtime::{ContainerRun, Exec, Exit, ProcessRecord, RunId, Signal};
@@ -24,6 +25,7 @@ pub(super) struct ProcessRun {
     pub(super) directory: PathBuf,
     pub(super) keeper: Option<Vec<OsString>>,
     pub(super) log: Arc<ContainerLog>,
+    pub(super) live: Arc<Live>,
     /// Keeps the standard input of a container with `stdinOnce` open.
     pub(super) input: Mutex<Option<File>>,
 }

@@ -2,14 +2,17 @@
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
 
 use crate::suite::{Plane, is_alive, wait_until};
-use crate::support::{FakeControlPlane, LIMIT};
+use crate::support::{FakeControlPlane, LIMIT, content};
 
 every_real_runtime!(
     a_command_has_streams_and_an_exit_code,
     a_command_has_a_terminal,
-    commands_end_with_their_client_and_container,
+    commands_end_with_their_terminal_and_container,
+    a_command_outlives_its_client,
+    attached_clients_lose_nothing,
     clients_attach_to_containers,
     refused_requests
 );
@@ -50,9 +53,17 @@ impl Client {
     }
 
     async fn send(&mut self, channel: u8, payload: &[u8]) {
-        let length = u8::try_from(payload.len() + 1).expect("short") | 0x80;
-        let frame = [&[0x82, length, 0, 0, 0, 0, channel][..], payload].concat();
+        let length = u64::try_from(payload.len() + 1).expect("fits").to_be_bytes();
+        let frame = [&[0x82, 0x80 | 127][..], &length, &[0, 0, 0, 0, channel], payload].concat();
         self.0.write_all(&frame).await.expect("sent");
+        self.0.flush().await.expect("sent");
+    }
+
+    /// Closes the WebSocket, and waits for the server to do the same, as Python's client does.
+    async fn leave(mut self) {
+        self.0.write_all(&[0x88, 0x80, 0, 0, 0, 0]).await.expect("sent");
+        self.0.flush().await.expect("sent");
+        let _without_close_notify = timeout(LIMIT, self.0.read_to_end(&mut Vec::new())).await.expect("it is closed");
     }
 
     /// The kind of the next frame, and its payload.
@@ -80,7 +91,7 @@ impl Client {
                 }
             }
         };
-        tokio::time::timeout(LIMIT, receive).await.expect("the command ends");
+        timeout(LIMIT, receive).await.expect("the command ends");
         let text = |channel: u8| String::from_utf8(channels[usize::from(channel)].clone()).expect("text");
         Received {
             stdout: text(STDOUT),
@@ -125,10 +136,48 @@ async fn a_command_has_a_terminal(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// A command ends with its client, and with its container.
-async fn commands_end_with_their_client_and_container(plane: &Plane) {
+/// The command reads only after its client has left, and writes more than a pipe holds before it is done.
+async fn a_command_outlives_its_client(plane: &Plane) {
     let agent = plane.start_agent_with_pod().await;
-    for (tail, ends_with) in [(ALL, "client"), (TERMINAL, "client"), (ALL, "container")] {
+    let (left, result) = (plane.directory.path().join("left"), plane.directory.path().join("result"));
+    let script = format!(
+        "until [ -e {} ]; do sleep 0.02; done; head -c 1000000 /dev/zero && wc -c > {}",
+        left.display(),
+        result.display()
+    );
+    let mut client = Client::open(plane, ALL, &["sh", "-c", &script]).await;
+    client.send(STDIN, &vec![7; 60_000]).await;
+    client.leave().await;
+    std::fs::write(&left, "").expect("a file");
+    assert_eq!(content(&result).await, "60000\n");
+    agent.stop().await.expect("stops");
+}
+
+/// The container writes as fast as it can, and exits. The input of a client that leaves arrives as well.
+async fn attached_clients_lose_nothing(plane: &Plane) {
+    let agent = plane.start_agent();
+    let result = plane.directory.path().join("result");
+    let count = format!("wc -c > {}", result.display());
+    for (name, script) in [("writes", "read -r go; head -c 20000000 /dev/zero"), ("reads", &count)] {
+        let container = json!({"name": "main", "command": ["/bin/sh", "-c", script], "stdin": true, "stdinOnce": true});
+        plane.place_spec(name, json!({"restartPolicy": "Never", "containers": [container]}), json!({}));
+        plane.report(name, "running", |report| report["state"] == "running").await;
+    }
+    let attach = |name: &str| format!("/attach/default/{name}/uid-{name}/main?input=1&output=1");
+    let mut slow = Client::open(plane, &attach("writes"), &[]).await;
+    slow.send(STDIN, b"go\n").await;
+    let mut leaving = Client::open(plane, &attach("reads"), &[]).await;
+    leaving.send(STDIN, &vec![7; 3_000_000]).await;
+    leaving.leave().await;
+    assert_eq!(content(&result).await, "3000000\n");
+    assert_eq!(slow.finish().await.stdout.len(), 20_000_000);
+    agent.stop().await.expect("stops");
+}
+
+/// A command ends when its terminal is hung up, and with its container.
+async fn commands_end_with_their_terminal_and_container(plane: &Plane) {
+    let agent = plane.start_agent_with_pod().await;
+    for (tail, ends_with) in [(TERMINAL, "client"), (ALL, "container")] {
         let mut client = Client::open(plane, tail, &["sh", "-c", "echo $$; sleep 1000"]).await;
         let pid = loop {
             let (kind, payload) = client.frame().await;

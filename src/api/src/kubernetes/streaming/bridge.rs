@@ -5,7 +5,7 @@
 //! kubelet. Agents know all protocols.
 
 use http::HeaderMap;
-use quilt_streams::{Wanted, relay, spdy, translate, websocket};
+use quilt_streams::{IDLE_TIMEOUT, Wanted, relay, spdy, translate, websocket};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,11 +47,11 @@ impl Bridge {
         node: impl AsyncRead + AsyncWrite + Send + 'static,
     ) {
         match self {
-            Self::Bytes => relay(client, node).await,
+            Self::Bytes => relay(client, node, IDLE_TIMEOUT, |_| ()).await,
             Self::Command(wanted) => translate(client, node, wanted).await,
             Self::Tunnel => {
                 let (inner, carry) = websocket::tunnel(client);
-                tokio::join!(carry, relay(inner, node));
+                tokio::join!(carry, relay(inner, node, IDLE_TIMEOUT, |_| ()));
             }
         }
     }

@@ -82,14 +82,10 @@ async fn run(
                 stdout.write_all(format!("{} {}", now.rows, now.columns).as_bytes()).await.expect("written");
             }
         }
-        // As a process, it outlives the connection.
         "store" => {
-            let process = tokio::spawn(async move {
-                let mut input = Vec::new();
-                stdin.read_to_end(&mut input).await.expect("read");
-                stored.send(input).expect("the test waits");
-            });
-            process.await.expect("ends");
+            let mut input = Vec::new();
+            stdin.read_to_end(&mut input).await.expect("read");
+            stored.send(input).expect("the test waits");
         }
         _ => {
             crash.send(()).await.expect("the runtime runs");

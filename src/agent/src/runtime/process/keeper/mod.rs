@@ -19,7 +19,7 @@ pub(super) mod terminal;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
@@ -104,6 +104,10 @@ fn start(mut arguments: impl Iterator<Item = OsString>) -> io::Result<ExitCode> 
 }
 
 fn keep(exit_file: &Path, mut command: Command, extras: Extras) -> io::Result<()> {
+    // By its descriptor the directory is found also after the data directory has moved.
+    let directory = File::open(exit_file.with_file_name("."))?;
+    let name = exit_file.file_name().unwrap_or_default();
+    let exit_file = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
     let stdout = io::stdin().as_fd().try_clone_to_owned()?;
     let status = if extras.has_terminal {
         let running = InTerminal::spawn(command, extras.stdin, File::from(stdout))?;
@@ -119,7 +123,7 @@ fn keep(exit_file: &Path, mut command: Command, extras: Extras) -> io::Result<()
     };
     let record =
         ExitRecord { code: status.code(), signal: status.signal(), finished_at: clock::to_seconds(clock::now()) };
-    durable::replace_unsynced(exit_file, &serde_json::to_vec(&record)?)
+    durable::replace_unsynced(&exit_file, &serde_json::to_vec(&record)?)
 }
 
 fn report_start(child: &Child) -> io::Result<()> {
