@@ -211,9 +211,15 @@ async fn the_limit_of_a_user_holds_over_all_replicas() -> Result<()> {
         // The replica that is asked applies it at once.
         Cli::of(&cluster, id)?.run("operator limits on").await?;
     }
+    let key = cluster.tenant(1)?.post("/api/keys", &serde_json::json!({"role": "edit"})).await?.expect(201)?;
+    let editor = cluster_tests::client::Credential::ApiKey(cluster_tests::cluster::text(&key["api_key"]));
+    for id in cluster.ids() {
+        // Controllers create the role of the key. Lists have a limit of their own.
+        cluster.tenant(id)?.with(editor.clone()).wait_for(cluster_tests::client::CONFIG_MAPS, 200).await?;
+    }
     let (mut created, mut refused) = (0, 0);
     for number in 0..30_u16 {
-        let tenant = cluster.tenant(number % 3 + 1)?;
+        let tenant = cluster.tenant(number % 3 + 1)?.with(editor.clone());
         let object = serde_json::json!({"metadata": {"name": format!("m{number}")}});
         let answer = tenant.post("/clusters/default/api/v1/namespaces/default/configmaps", &object).await?;
         match answer.status.as_u16() {

@@ -142,7 +142,7 @@ impl Quilt {
         let (parts, body) = request.into_parts();
         let request_id = request_id(&parts.headers);
         let stale = parts.uri.query().is_some_and(|query| query_value(query, "consistency") == Some("stale"));
-        let mut standing = None;
+        let mut standing = Standing::default();
         let mut response = match self.answer(&parts, body, &mut standing).await {
             Ok(reply) => reply.into_response(),
             Err(problem) => {
@@ -155,9 +155,7 @@ impl Quilt {
                 response
             }
         };
-        if let Some(standing) = standing {
-            standing.show(&mut response, self.api.replica.wall_ms());
-        }
+        standing.show(&mut response, self.api.replica.wall_ms());
         let is_accepted = response.status().is_success();
         let headers = response.headers_mut();
         if let Ok(mut value) = HeaderValue::from_str(&request_id) {
@@ -185,7 +183,7 @@ impl Quilt {
     }
 
     /// `standing` is set when the request counts against a limit.
-    async fn answer(&self, parts: &Parts, body: Body, standing: &mut Option<Standing>) -> Result<Reply, Problem> {
+    async fn answer(&self, parts: &Parts, body: Body, standing: &mut Standing) -> Result<Reply, Problem> {
         let Some((path, route)) = openapi::find(parts.uri.path()) else { return Err(refuse::not_found("route")) };
         // HEAD is served like GET; the HTTP server omits the body.
         let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
@@ -248,7 +246,7 @@ impl Quilt {
         parts: &Parts,
         body: Body,
         permit: &Permit,
-        standing: &mut Option<Standing>,
+        standing: &mut Standing,
     ) -> Result<Reply, Problem> {
         let (method, trail) = (&parts.method, call.trail);
         // Check the credential before reading any of the body. The tokens of most heartbeats were valid a few seconds
@@ -274,12 +272,13 @@ impl Quilt {
             read_object(&self.api, body).await?
         };
         trail.received_fields(&body);
+        let counted = limited::admit_body(&call, &route, &body, standing).await?;
         // The others change nothing, so they can be repeated anyway.
         let changes_state = !matches!(route, Route::Validate | Route::Diff | Route::Export);
         if let Some(key) = idempotency::key_of(method, &parts.headers)?.filter(|_| changes_state) {
             call.idempotency = Some(Arc::new(identify(&call, &route, parts.uri.path(), key, &body).await?));
         }
-        let _seat = permit.begin().await?;
+        let _seat = counted.as_ref().unwrap_or(permit).begin().await?;
         Box::pin(self.execute(&call, route, &body)).await
     }
 

@@ -1,12 +1,13 @@
-//! Counts requests of the Quilt API. A tenant's key has the same budgets here and in the Kubernetes API, and a node those
+//! Counts requests of the Quilt API. A tenant's key has the same limits here and in the Kubernetes API, and a node those
 //! of a kubelet.
 
 use http::Method;
 use quilt_api::access::identity::{Identity, IdentityKind, NODE_USER, NODES, Scope};
-use quilt_api::access::limits::Class;
-use quilt_api::access::limits::{Permit, Refused, Standing};
+use quilt_api::access::limits::{Class, Demand, Permit, Refused, Standing};
 use quilt_api::http::problem::Problem;
+use serde_json::{Map, Value};
 
+use super::agent::usage::METRICS;
 use super::call::Call;
 use super::path::AgentVerb;
 use super::path::{Credential, Route};
@@ -16,13 +17,14 @@ pub(super) async fn admit_tenant(
     call: &Call<'_>,
     route: &Route<'_>,
     method: &Method,
-    standing: &mut Option<Standing>,
+    standing: &mut Standing,
 ) -> Result<Permit, Problem> {
-    if route.credential() != Credential::Tenant || !call.api.limits.are_on() {
-        return Ok(Permit::default());
+    match class_of(route, method) {
+        Some(class) if route.credential() == Credential::Tenant && *route != Route::Apply => {
+            count_tenant(call, class, standing).await
+        }
+        _ => Ok(Permit::default()),
     }
-    let tenant = call.check(|view| call.tenant(view)).await?;
-    admit(call, route, method, &tenant.identity(), standing).await
 }
 
 /// Counts a request of a node whose token was checked.
@@ -30,44 +32,79 @@ pub(super) async fn admit_node(
     call: &Call<'_>,
     route: &Route<'_>,
     method: &Method,
-    standing: &mut Option<Standing>,
+    standing: &mut Standing,
 ) -> Result<(), Problem> {
     let Route::Agent { cluster, node, .. } = *route else { return Ok(()) };
-    if class_of(route, method).is_none() || !call.api.limits.are_on() {
+    let Some(class) = class_of(route, method).filter(|_| call.api.limits.apply_to(Some(cluster))) else {
         return Ok(());
+    };
+    count(call, &node_identity(cluster, node), class, standing).await.map(drop)
+}
+
+/// Counts the requests for which that depends on their body: an apply, which may be a dry run, and registrations and
+/// heartbeats that write much. A heartbeat that repeats the last one does not get here.
+pub(super) async fn admit_body(
+    call: &Call<'_>,
+    route: &Route<'_>,
+    body: &Map<String, Value>,
+    standing: &mut Standing,
+) -> Result<Option<Permit>, Problem> {
+    let limits = &call.api.limits;
+    let is_bounded = |cluster| limits.bound_tenants() && limits.apply_to(Some(cluster));
+    let (identity, stored) = match *route {
+        Route::Apply => {
+            let class = if body.get("dry_run") == Some(&Value::Bool(true)) { Class::Get } else { Class::Write };
+            return count_tenant(call, class, standing).await.map(Some);
+        }
+        // All nodes that join a cluster count as one.
+        Route::Register { cluster } if is_bounded(cluster) => (node_identity(cluster, "joining"), 0),
+        Route::Agent { cluster, node, verb: AgentVerb::Heartbeat } if is_bounded(cluster) => {
+            // The route itself deals with an invalid token.
+            let Ok(agent) = call.check(|view| call.agent(view, cluster, node)).await else { return Ok(None) };
+            (node_identity(cluster, node), agent.node.value.to_string().len())
+        }
+        _ => return Ok(None),
+    };
+    let sent: usize = body.iter().filter(|(name, _)| *name != METRICS).map(|(_, value)| value.to_string().len()).sum();
+    if !limits.is_free(&identity, stored + sent) {
+        count(call, &identity, Class::Write, standing).await?;
     }
-    let identity = Identity {
+    Ok(None)
+}
+
+fn node_identity(cluster: &str, node: &str) -> Identity {
+    Identity {
         user: format!("{NODE_USER}{node}"),
         groups: vec![NODES.into()],
         scope: Scope::Cluster(cluster.into()),
         kind: IdentityKind::User,
         ..Identity::control_plane()
-    };
-    admit(call, route, method, &identity, standing).await.map(drop)
+    }
 }
 
-async fn admit(
-    call: &Call<'_>,
-    route: &Route<'_>,
-    method: &Method,
-    identity: &Identity,
-    standing: &mut Option<Standing>,
-) -> Result<Permit, Problem> {
-    let Some(class) = class_of(route, method) else { return Ok(Permit::default()) };
-    match call.api.limits.admit(identity, "", class, false).await {
+async fn count_tenant(call: &Call<'_>, class: Class, standing: &mut Standing) -> Result<Permit, Problem> {
+    if !call.api.limits.apply_to(None) {
+        return Ok(Permit::default());
+    }
+    let tenant = call.check(|view| call.tenant(view)).await?;
+    count(call, &tenant.identity(), class, standing).await
+}
+
+/// These credentials name their tenant or their cluster themselves.
+async fn count(call: &Call<'_>, identity: &Identity, class: Class, standing: &mut Standing) -> Result<Permit, Problem> {
+    match call.api.limits.admit(identity, Demand::new("", class)).await {
         Ok(permit) => {
-            *standing = permit.standing();
+            standing.clone_from(permit.standing());
             Ok(permit)
         }
-        Err(Refused { problem, standing: budget }) => {
-            *standing = budget;
+        Err(Refused { problem, standing: refused }) => {
+            *standing = refused;
             Err(problem)
         }
     }
 }
 
-/// The class of a request of the Quilt API; `None` if it has no limit: heartbeats are leases, the uses of join tokens are
-/// limited anyway, and operators are exempt.
+/// The class of a request of the Quilt API; `None` for operators, and for what [`admit_body`] counts only if it is large.
 fn class_of(route: &Route<'_>, method: &Method) -> Option<Class> {
     if !matches!(route.credential(), Credential::Tenant | Credential::NodeToken) {
         return None;

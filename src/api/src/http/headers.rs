@@ -1,6 +1,7 @@
-//! Headers that are different in every response.
+//! Headers that both APIs add to their responses.
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::header::WARNING;
+use http::{HeaderMap, HeaderName, HeaderValue, Response};
 
 /// Longest request id that is accepted from a client.
 const REQUEST_ID_BYTES_MAX: usize = 256;
@@ -20,4 +21,19 @@ pub fn request_id(headers: &HeaderMap) -> String {
 /// thousands of connections, ids of old responses would take megabytes.
 pub fn mark_unique(value: &mut HeaderValue) {
     value.set_sensitive(true);
+}
+
+/// Further warnings are dropped, so that the header stays small enough for clients.
+const WARNINGS_MAX: usize = 50;
+const WARNING_CHARS_MAX: usize = 4_096;
+
+/// Adds a `Warning` header for each warning.
+pub(crate) fn warn<B>(response: &mut Response<B>, warnings: &[String]) {
+    for warning in warnings.iter().take(WARNINGS_MAX) {
+        let text: String = warning.chars().filter(|c| !c.is_control()).take(WARNING_CHARS_MAX).collect();
+        let quoted = text.replace('\\', "\\\\").replace('"', "\\\"");
+        if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()) {
+            response.headers_mut().append(WARNING, value);
+        }
+    }
 }

@@ -1,26 +1,111 @@
 //! Counts a request of the Kubernetes API against the limits of its sender.
 
-use std::sync::Arc;
+use std::borrow::Cow;
+
+use axum::body::Body;
+use http::header::CONTENT_TYPE;
+use http_body::Body as _;
 
 use super::request::KubeRequest;
-use crate::access::limits::{Class, Permit, Refused, of_resource};
+use super::subresources::{eviction, review, token_review};
+use super::verbs::delete;
+use crate::access::authz::{self, Attributes};
+use crate::access::identity::Identity;
+use crate::access::limits::{Class, Demand, Permit, Refused, Settings, of_resource};
+use crate::http::problem::Problem;
+use crate::http::query::DryRun;
+use crate::store::directory;
+
+const COORDINATION: &str = "coordination.k8s.io";
+/// Release 0.2.0 counts no request in these groups.
+const FORMERLY_FREE_GROUPS: [&str; 3] = ["authentication.k8s.io", "authorization.k8s.io", COORDINATION];
+/// The largest Lease that is free, and the largest body that is read before it is counted.
+const SMALL_BYTES: usize = 4 << 10;
 
 /// Counts a request of the Kubernetes API. The error is the whole response.
-pub(crate) async fn admit(request: &mut KubeRequest) -> Result<Permit, Refused> {
-    let limits = Arc::clone(&request.api.limits);
-    let unlimited = Ok(Permit::default());
-    if !limits.are_on() {
-        return unlimited;
+pub(crate) async fn admit(request: &mut KubeRequest, body: &mut Body) -> Result<Permit, Refused> {
+    let free = Ok(Permit::default());
+    let (limits, kind) = (&request.api.limits, &*request.kind);
+    // Whoever is refused a question about access stops working.
+    if !limits.apply_to(Some(request.cluster.id.as_str()))
+        || review::is_review(kind)
+        || token_review::is_token_review(kind)
+        || FORMERLY_FREE_GROUPS.contains(&&*kind.group) && !limits.bound_tenants()
+    {
+        return free;
     }
-    let Some(mut class) = of_resource(&request.attributes) else { return unlimited };
+    let Some(mut class) = of_resource(&request.attributes) else { return free };
     let is_watch = class == Class::Watch;
     if is_watch && request.query.flag("sendInitialEvents").unwrap_or(false) {
         class = Class::List;
     }
-    let namespace = request.namespace.clone();
-    let sender = request.sender(matches!(class, Class::Write | Class::Delete)).await;
-    let sender = sender.map_err(|problem| Refused { problem, standing: None })?;
+    let is_lease = kind.group == COORDINATION && kind.kind == "Lease" && kind.custom.is_none();
+    let may_be_free = is_lease && matches!(class, Class::Get | Class::Write);
+    let writes = matches!(class, Class::Write | Class::Delete);
     // A credential that this replica does not know is checked on a newer state, and mostly refused.
-    let Some(identity) = sender else { return unlimited };
-    limits.admit(&identity, &namespace, class, is_watch).await
+    let Some(identity) = request.sender(writes || may_be_free).await?.map(Cow::into_owned) else { return free };
+    if writes && Box::pin(is_dry_run(request, class, body)).await? {
+        class = if request.attributes.verb == "deletecollection" { Class::List } else { Class::Get };
+    }
+    let limits = &request.api.limits;
+    if may_be_free && small_lease(request, body).is_some_and(|bytes| !writes || limits.is_free(&identity, bytes)) {
+        return free;
+    }
+    let is_by_administrator = Settings::is_ordinary(&identity) && is_administrator(request, &identity)?;
+    let (cluster, namespace) = (request.cluster.id.as_str(), request.namespace.as_str());
+    limits.admit(&identity, Demand { cluster, namespace, class, is_watch, is_by_administrator }).await
+}
+
+/// The length of a body that is known to be small, if its request is authorized.
+fn small_length(request: &KubeRequest, body: &Body) -> Option<usize> {
+    let length = usize::try_from(body.size_hint().exact()?).ok()?;
+    (length <= SMALL_BYTES && request.authorized.is_some()).then_some(length)
+}
+
+/// Clients send the options of deletions and evictions in the body, which is put back.
+async fn is_dry_run(request: &mut KubeRequest, class: Class, body: &mut Body) -> Result<bool, Problem> {
+    if request.query.dry_run().is_ok_and(|dry_run| dry_run == DryRun::All) {
+        return Ok(true);
+    }
+    let is_eviction = request.attributes.subresource == "eviction";
+    if !(is_eviction || class == Class::Delete) || small_length(request, body).is_none_or(|length| length == 0) {
+        return Ok(false);
+    }
+    let bytes = request.read_body(std::mem::take(body)).await?;
+    let options =
+        if is_eviction { eviction::parse_options(request, &bytes) } else { delete::parse_options(request, &bytes) };
+    *body = Body::from(bytes);
+    Ok(options.is_ok_and(|options| options.dry_run() == DryRun::All))
+}
+
+/// The size of a Lease that is small before the request and after it.
+fn small_lease(request: &KubeRequest, body: &Body) -> Option<usize> {
+    let sent = small_length(request, body)?;
+    // Aliases of YAML and the operation `copy` of JSON patches make much of little.
+    let media_type =
+        request.headers.get(CONTENT_TYPE).map_or(Ok(""), |value| value.to_str()).ok()?.to_ascii_lowercase();
+    if media_type.contains("yaml") || media_type.contains("json-patch") {
+        return None;
+    }
+    if request.name.is_empty() {
+        return Some(sent);
+    }
+    let stored = request.api.replica.own_view().get(&request.key(&request.name).ok()?).ok()?;
+    let stored = stored.map_or(0, |record| record.value.len());
+    (stored <= SMALL_BYTES).then(|| sent.max(stored))
+}
+
+/// As `kubectl auth can-i '*' '*' --all-namespaces`, which a ClusterRoleBinding to `cluster-admin` allows. The roles are in
+/// memory, by subject.
+fn is_administrator(request: &KubeRequest, identity: &Identity) -> Result<bool, Problem> {
+    let view = request.api.replica.own_view();
+    let cluster = match &request.authorized {
+        Some(authorized) => Cow::Borrowed(&authorized.cluster),
+        None => match directory::find(&view, request.cluster.id.as_str())? {
+            Some(entry) => Cow::Owned(entry.cluster),
+            None => return Ok(false),
+        },
+    };
+    let everything = Attributes { verb: "*".into(), group: "*".into(), resource: "*".into(), ..Attributes::default() };
+    Ok(authz::allows(&request.api.writer.authorizer, &view, &cluster, identity, &everything)?.is_some())
 }

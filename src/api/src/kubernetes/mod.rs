@@ -211,7 +211,7 @@ async fn dispatch(
     mut request: KubeRequest,
     mut path: ResourcePath,
     method: &Method,
-    body: Body,
+    mut body: Body,
 ) -> Result<Response<Body>, Problem> {
     let watches = authz::watches(method, &path, &request.query)?;
     request.credentials.trail().about(request.cluster.id.as_str(), &request.kind);
@@ -221,7 +221,7 @@ async fn dispatch(
     let verb = authz::verb(method, !request.name.is_empty(), watches)
         .ok_or_else(|| Problem::method_not_allowed(Some(&request.kind), method.as_str()))?;
     let api = Arc::clone(&request.api);
-    let permit = match limited::admit(&mut request).await {
+    let permit = match limited::admit(&mut request, &mut body).await {
         Ok(permit) => permit,
         Err(refused) => return Ok(refused.response(api.replica.wall_ms())),
     };

@@ -24,21 +24,27 @@ fn remaining(answer: &Answer) -> Option<&str> {
     answer.headers.get("x-ratelimit-remaining").map(|value| value.to_str().expect("text"))
 }
 
+async fn make_key(plane: &Plane, role: &str) -> String {
+    let made = plane.operator("POST", "/api/admin/tenants/default/keys", json!({"role": role})).await;
+    assert_eq!(remaining(&made), None, "operators have no limits");
+    made.expect(201)["api_key"].as_str().expect("a key").to_owned()
+}
+
 /// Each key of a tenant has its own budgets. Every counted answer shows what is left, errors included, and the request
 /// beyond the limit gets the time after which it can succeed.
 #[tokio::test]
 async fn each_key_has_budgets() {
     let plane = limited(Settings { get: 3, ..Settings::of_new_control_plane() }).await;
-    let made = plane.operator("POST", "/api/admin/tenants/default/keys", Value::Null).await;
-    assert_eq!(remaining(&made), None, "operators have no limits");
-    let other = made.expect(201)["api_key"].as_str().expect("a key").to_owned();
+    let (key, other) = (make_key(&plane, "edit").await, make_key(&plane, "edit").await);
+    let get = async |path: &str| plane.send("GET", path, &[("X-Api-Key", &key)], "").await;
     for (path, status, left) in
         [("/api/clusters/default", 200, "2"), ("/api/clusters/nothing", 404, "1"), ("/api/clusters/default", 200, "0")]
     {
-        let answer = plane.tenant("GET", path, Value::Null).await;
+        let answer = get(path).await;
         assert_eq!((answer.status, remaining(&answer)), (status, Some(left)), "{path}");
+        assert_eq!(answer.headers.contains_key("warning"), left == "0");
     }
-    let refused = plane.tenant("GET", "/api/clusters/default", Value::Null).await;
+    let refused = get("/api/clusters/default").await;
     assert_eq!((refused.status, remaining(&refused)), (429, Some("0")));
     assert_eq!(refused.headers["x-ratelimit-limit"], "3");
     let reset: u64 = refused.headers["x-ratelimit-reset"].to_str().expect("text").parse().expect("a number");
@@ -49,10 +55,41 @@ async fn each_key_has_budgets() {
     assert_eq!(refused.body["error_code"], "RATE_LIMITED");
     assert_eq!(refused.body["retry_after"], wait);
 
-    let lists = plane.tenant("GET", "/api/clusters", Value::Null).await;
+    let lists = get("/api/clusters").await;
     assert_eq!((lists.status, remaining(&lists)), (200, Some("99")), "lists have another budget");
     let answer = plane.send("GET", "/api/clusters/default", &[("X-Api-Key", &other)], "").await;
     assert_eq!((answer.status, remaining(&answer)), (200, Some("2")), "another key");
+    for owner in [plane.key.clone(), make_key(&plane, "owner").await] {
+        let answer = plane.send("GET", "/api/clusters/default", &[("X-Api-Key", &owner)], "").await;
+        assert_eq!((answer.status, remaining(&answer)), (200, Some("4999")), "each owner key is an administrator");
+    }
+}
+
+#[tokio::test]
+async fn the_dry_run_of_an_apply_counts_as_a_read() {
+    let plane = limited(Settings::of_new_control_plane()).await;
+    let key = make_key(&plane, "admin").await;
+    for (dry_run, left) in [(true, "999"), (false, "49")] {
+        let manifest = "{apiVersion: v1, kind: ConfigMap, metadata: {name: m}}";
+        let body = json!({"cluster_id": "default", "manifest": manifest, "dry_run": dry_run});
+        let answer = plane.send("POST", "/api/k8s/apply", &[("X-Api-Key", &key)], body.to_string()).await;
+        assert_eq!((answer.status, remaining(&answer)), (202, Some(left)), "{}", answer.body);
+    }
+}
+
+/// A node that keeps rewriting large facts is counted and then refused. Other nodes are not.
+#[tokio::test]
+async fn heartbeats_that_write_much_are_counted() {
+    let plane = limited(Settings { nodes: 2, ..Settings::of_new_control_plane() }).await;
+    let (node, quiet) =
+        (plane.register("default", "n1", json!({})).await, plane.register("default", "n2", json!({})).await);
+    let mut statuses = Vec::new();
+    for number in 0..20 {
+        let beat = json!({"state": "ready", "gpu_runtime": {"text": "x".repeat(40_000), "number": number}});
+        statuses.push(plane.agent(&node, "POST", "heartbeat", beat).await.status);
+        plane.ready(&quiet).await;
+    }
+    assert!(statuses.starts_with(&[200; 12]) && statuses.ends_with(&[429; 4]), "{statuses:?}");
 }
 
 /// Nodes have the budget of kubelets, and heartbeats do not count.

@@ -1,7 +1,8 @@
 //! [`Session`]: requests to the replicas at `--address` and those learned from them, and what happens when one of them
 //! does not respond.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -50,6 +51,7 @@ pub(crate) struct Session {
     /// Whether [`Session::persistently`] waits for a replica.
     persists: Cell<bool>,
     pause: Cell<Duration>,
+    warned: RefCell<BTreeSet<String>>,
 }
 
 /// What a response says about the limit of its user.
@@ -96,7 +98,15 @@ impl Session {
         let discovery = discovery.discovery(address, ca_pem.as_deref().unwrap_or_default());
         let replicas = Replicas::new(address.clone(), http, discovery, *timeout);
         let (persists, pause) = (Cell::new(false), Cell::new(Duration::ZERO));
-        Ok(Self { connection: connection.clone(), ca_pem, replicas, limit, persists, pause })
+        Ok(Self {
+            connection: connection.clone(),
+            ca_pem,
+            replicas,
+            limit,
+            persists,
+            pause,
+            warned: RefCell::default(),
+        })
     }
 
     /// The URLs of the replicas: the given ones, and those learned so far.
@@ -153,18 +163,29 @@ impl Session {
             let response = self.send_once(request).await?;
             let budget = Budget::of(&response);
             self.pause.set(budget.as_ref().map_or(Duration::ZERO, |budget| budget.pause(jiff::Timestamp::now())));
+            for warning in self.new_warnings(response.headers()) {
+                output::note(&format!("warning: {warning}"));
+            }
             if response.status().is_success() {
                 return Ok(response);
             }
             match budget.and_then(|budget| budget.retry_after) {
                 Some(pause) if waited + pause <= LIMITED_MAX => {
-                    output::note(&format!("the limit of requests is reached; trying again in {} s", pause.as_secs()));
+                    output::note(&format!("waiting: {}", exit::first_line(&http::response_error(response).await)));
                     tokio::time::sleep(pause).await;
                     waited += pause;
                 }
                 _ => return Err(http::response_error(response).await),
             }
         }
+    }
+
+    /// The texts of the `Warning` headers that this session has not seen before.
+    fn new_warnings(&self, headers: &header::HeaderMap) -> Vec<String> {
+        let values = headers.get_all(header::WARNING).into_iter();
+        // Such as `299 - "text"`, with the escapes that JSON has too.
+        let texts = values.filter_map(|value| serde_json::from_slice(value.as_bytes().strip_prefix(b"299 - ")?).ok());
+        texts.filter(|text: &String| self.warned.borrow_mut().insert(text.clone())).collect()
     }
 
     /// How long to wait before the next request, so that the rest of the limit lasts until it begins anew.

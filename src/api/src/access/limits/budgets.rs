@@ -13,7 +13,7 @@ use quilt_proto::leader_service::{BudgetGrant, BudgetReply, BudgetReport, Budget
 use quilt_raft::{LeaderId, Replica};
 
 use super::ledger::Ledger;
-use super::share::{Limit, Share, Standing, Turn};
+use super::share::{Balance, Limit, Share, Turn};
 
 /// Locks that the budgets are spread over.
 const SHARDS: usize = 64;
@@ -69,10 +69,10 @@ impl Budgets {
     }
 
     /// Counts a request. The error is how the budget stands when it is exhausted.
-    pub(super) async fn spend(&self, budget: &str, limit: Limit) -> Result<Standing, Standing> {
+    pub(super) async fn spend(&self, budget: &str, limit: Limit) -> Result<Balance, Balance> {
         match self.take(budget, limit) {
-            Turn::Served(standing) => return Ok(standing),
-            Turn::Refused(standing) => return Err(standing),
+            Turn::Served(balance) => return Ok(balance),
+            Turn::Refused(balance) => return Err(balance),
             Turn::Ask => {}
         }
         let asking = Arc::clone(&self.entry(&mut self.shard(budget).lock(), budget, limit).asking);
@@ -81,8 +81,8 @@ impl Budgets {
         loop {
             // The request before may have got enough for this one.
             match self.take(budget, limit) {
-                Turn::Served(standing) => return Ok(standing),
-                Turn::Refused(standing) => return Err(standing),
+                Turn::Served(balance) => return Ok(balance),
+                Turn::Refused(balance) => return Err(balance),
                 Turn::Ask => {}
             }
             let now_ms = self.replica.cluster_time_ms();

@@ -39,13 +39,9 @@ const VERBS: [(&str, Class); 8] = [
     ("deletecollection", Class::Delete),
 ];
 
-/// Groups whose resources have no limits: questions about access, and the leases of nodes and of leader election. Whoever
-/// is refused these stops working.
-const FREE_GROUPS: [&str; 3] = ["authentication.k8s.io", "authorization.k8s.io", "coordination.k8s.io"];
-
 /// The class of a request of the Kubernetes API; `None` if it has no limit.
 pub(crate) fn of_resource(attributes: &Attributes) -> Option<Class> {
-    if attributes.resource.is_empty() || FREE_GROUPS.contains(&attributes.group.as_str()) {
+    if attributes.resource.is_empty() {
         return None;
     }
     // Clients begin these with GET or POST, and neither changes an object.
@@ -68,8 +64,6 @@ mod tests {
         assert_eq!(class("list", "", "pods"), Some(Class::List));
         assert_eq!(class("patch", "apps", "deployments"), Some(Class::Write));
         assert_eq!(class("deletecollection", "", "pods"), Some(Class::Delete));
-        assert_eq!(class("update", "coordination.k8s.io", "leases"), None);
-        assert_eq!(class("create", "authorization.k8s.io", "selfsubjectaccessreviews"), None);
         assert_eq!(of_resource(&Attributes::path("get", "/apis")), None);
         let exec = Attributes { subresource: "exec".into(), resource: "pods".into(), ..Attributes::default() };
         assert_eq!(of_resource(&Attributes { verb: "create".into(), ..exec }), Some(Class::Get));

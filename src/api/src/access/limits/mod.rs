@@ -1,5 +1,5 @@
 //! [`Limits`]: how much each user may ask of the control plane. A budget of requests for each minute is shared by all
-//! replicas, and each replica bounds what it works on at once.
+//! replicas, as is one for each tenant as a whole, and each replica bounds what it works on at once.
 //!
 //! The order of a request is: authenticate, count, receive the body, wait for a seat, work. Operators and the control
 //! plane itself have no limits.
@@ -7,6 +7,7 @@
 mod budgets;
 mod change;
 mod class;
+mod free_writes;
 mod ledger;
 mod owners;
 mod permit;
@@ -17,6 +18,7 @@ mod settings;
 mod share;
 #[cfg(test)]
 mod simulation;
+mod standing;
 mod watches;
 
 use std::num::NonZero;
@@ -32,14 +34,16 @@ use quilt_raft::{Feature, Replica};
 pub use self::change::{ChangeError, change};
 pub use self::class::Class;
 pub(crate) use self::class::of_resource;
-pub use self::permit::{Permit, Refused};
+pub use self::permit::{Demand, Permit};
 pub use self::settings::{Rule, Settings};
-pub use self::share::Standing;
+pub use self::standing::{Refused, Standing};
 
 use self::budgets::{Budgets, RENEW_EVERY};
+use self::free_writes::FreeWrites;
 use self::owners::Owners;
 use self::queue::SeatQueue;
 use self::refusals::Refusals;
+use self::share::Limit;
 pub(crate) use self::watches::{OpenWatch, Watches};
 
 /// How often the stored settings are read.
@@ -57,6 +61,7 @@ pub struct Limits {
     queue: Arc<SeatQueue>,
     watches: Arc<Watches>,
     owners: Owners,
+    free_writes: FreeWrites,
     refusals: Refusals,
     /// Requests that counted against a limit, without the refused ones.
     counted: ByClass,
@@ -77,15 +82,31 @@ impl Limits {
             queue: Arc::new(SeatQueue::new(u32::try_from(cpus).unwrap_or(1).saturating_mul(SEATS))),
             watches: Arc::default(),
             owners: Owners::default(),
+            free_writes: FreeWrites::default(),
             refusals: Refusals::new(),
             counted: ByClass::default(),
             refused: ByClass::default(),
         }
     }
 
-    /// Whether anything is limited.
-    pub fn are_on(&self) -> bool {
-        self.in_force().is_some()
+    /// Whether requests for a cluster may count against a limit. `None` stands for any cluster.
+    pub fn apply_to(&self, cluster: Option<&str>) -> bool {
+        let has_limit = |cluster| {
+            let owner = self.owners.of(cluster, || self.replica.own_view());
+            owner.is_some_and(|tenant| self.limit_of(&tenant).is_some())
+        };
+        self.in_force().is_some() || self.bound_tenants() && cluster.is_none_or(has_limit)
+    }
+
+    /// Whether tenants have limits as a whole, and Leases and heartbeats are free only while they are small. Release 0.2.0
+    /// accepts any number of those.
+    pub fn bound_tenants(&self) -> bool {
+        self.replica.is_active(Feature::TenantBudgets)
+    }
+
+    /// The limit of a tenant as a whole. It does not depend on the settings, which are about users.
+    fn limit_of(&self, tenant: &Arc<str>) -> Option<Limit> {
+        self.bound_tenants().then(|| self.owners.limit(tenant, || self.replica.own_view()))?
     }
 
     /// Completes when a response with status 429 may be sent.
@@ -93,7 +114,7 @@ impl Limits {
         self.refusals.turn().await;
     }
 
-    /// The settings; `None` if nothing is limited.
+    /// The settings; `None` if users are not limited.
     fn in_force(&self) -> Option<Arc<Settings>> {
         let now_ms = self.replica.cluster_time_ms();
         let read_at_ms = self.read_at_ms.load(Ordering::Relaxed);
@@ -109,6 +130,7 @@ impl Limits {
 
     /// Applies changed limits on this replica now. The others follow within a second.
     pub fn reload(&self) {
+        self.owners.forget_limits();
         // With replicas of an earlier release, only some would refuse requests.
         let is_active = self.replica.is_active(Feature::RateLimits);
         match Settings::read(&self.replica.own_view()) {

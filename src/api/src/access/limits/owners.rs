@@ -1,4 +1,4 @@
-//! [`Owners`]: the tenants of clusters, which share a replica.
+//! [`Owners`]: the tenants of clusters, which share a replica, and their limits.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,33 +6,50 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quilt_raft::View;
 
-use crate::store::directory;
+use super::share::Limit;
+use crate::store::{directory, tenant_policy};
 
 /// Clusters that are remembered. After that, all are looked up again.
 const CLUSTERS_MAX: usize = 10_000;
+const MINUTE_MS: u64 = 60_000;
 
-/// The groups of clusters. The tenant of a cluster never changes, and no cluster gets the id of another one.
 #[derive(Debug, Default)]
-pub(super) struct Owners(Mutex<HashMap<String, Arc<str>>>);
-
-/// The name of a tenant's share.
-pub(super) fn group(tenant: &str) -> Arc<str> {
-    ["tenant ", tenant].concat().into()
+pub(super) struct Owners {
+    /// By cluster. The tenant of a cluster never changes, and no cluster gets the id of another one.
+    tenants: Mutex<HashMap<String, Arc<str>>>,
+    /// By tenant, until [`Owners::forget_limits`].
+    limits: Mutex<HashMap<Arc<str>, Option<Limit>>>,
 }
 
 impl Owners {
-    /// The share that `cluster` uses; `None` if this replica does not know the cluster.
+    /// The id of the tenant; `None` if this replica does not know the cluster.
     pub(super) fn of(&self, cluster: &str, view: impl FnOnce() -> View) -> Option<Arc<str>> {
-        if let Some(known) = self.0.lock().get(cluster) {
+        if let Some(known) = self.tenants.lock().get(cluster) {
             return Some(Arc::clone(known));
         }
-        let owner = group(&directory::find(&view(), cluster).ok()??.cluster.tenant_id);
-        let mut known = self.0.lock();
+        let owner: Arc<str> = directory::find(&view(), cluster).ok()??.cluster.tenant_id.into();
+        let mut known = self.tenants.lock();
         if known.len() >= CLUSTERS_MAX {
             known.clear();
         }
         known.insert(cluster.to_owned(), Arc::clone(&owner));
         Some(owner)
+    }
+
+    /// The limit of a tenant as a whole, which is a part of its budget.
+    pub(super) fn limit(&self, tenant: &Arc<str>, view: impl FnOnce() -> View) -> Option<Limit> {
+        if let Some(known) = self.limits.lock().get(tenant) {
+            return *known;
+        }
+        let requests = tenant_policy::requests_per_minute(&view(), tenant).ok()?;
+        let limit =
+            requests.map(|requests| Limit { requests: requests.try_into().unwrap_or(u32::MAX), window_ms: MINUTE_MS });
+        self.limits.lock().insert(Arc::clone(tenant), limit);
+        limit
+    }
+
+    pub(super) fn forget_limits(&self) {
+        self.limits.lock().clear();
     }
 }
 
@@ -63,7 +80,7 @@ mod tests {
         });
         replica.propose(Txn::new(vec![], clusters.into()), Duration::from_secs(10)).await.expect("stored");
         let of = |cluster| owners.of(cluster, || replica.own_view()).expect("known");
-        assert_eq!([of("a"), of("b"), of("c"), of("a")], ["t1", "t1", "t2", "t1"].map(group));
+        assert_eq!([of("a"), of("b"), of("c"), of("a")], ["t1", "t1", "t2", "t1"].map(Arc::<str>::from));
         replica.shutdown().await;
     }
 }

@@ -5,33 +5,48 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use futures::StreamExt;
-use http::{HeaderName, HeaderValue, Response};
+use http::Response;
 use quilt_objects::status::Status;
+use quilt_objects::system_objects::JOINING_NODES;
 
+use super::Limits;
 use super::class::Class;
 use super::queue::{SeatQueue, Waiting, Working};
 use super::seats::Full;
 use super::settings::Settings;
-use super::share::Standing;
+use super::standing::{Holder, Refused, Standing};
 use super::watches::OpenWatch;
-use super::{Limits, owners};
-use crate::access::identity::{Identity, IdentityKind, Scope};
-use crate::http::headers::mark_unique;
+use crate::access::identity::{Identity, IdentityKind, NODES, Scope};
 use crate::http::problem::Problem;
-
-const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
-const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
-const RESET: HeaderName = HeaderName::from_static("x-ratelimit-reset");
+use crate::store::directory;
 
 /// Digits of a key's digest that tell the keys of a tenant apart.
 const KEY_DIGITS: usize = 16;
 /// Where the name is in the key of a record.
 const NAME_PART: usize = 4;
 
+/// What the limits know of a request.
+#[derive(Clone, Copy, Debug)]
+pub struct Demand<'a> {
+    /// Empty if the path names none.
+    pub cluster: &'a str,
+    pub namespace: &'a str,
+    pub class: Class,
+    pub is_watch: bool,
+    /// Whether roles allow its user everything in the cluster.
+    pub is_by_administrator: bool,
+}
+
+impl<'a> Demand<'a> {
+    pub const fn new(cluster: &'a str, class: Class) -> Self {
+        Self { cluster, namespace: "", class, is_watch: false, is_by_administrator: false }
+    }
+}
+
 /// A request that may be served.
 #[derive(Default)]
 pub struct Permit {
-    standing: Option<Standing>,
+    standing: Standing,
     /// `None` for requests that never wait.
     place: Option<Place>,
     watch: Option<OpenWatch>,
@@ -43,42 +58,24 @@ struct Place {
     waiting: Waiting,
 }
 
-/// A request that is over a limit.
-#[derive(Debug)]
-pub struct Refused {
-    pub problem: Problem,
-    /// `None` if it was not the budget.
-    pub standing: Option<Standing>,
-}
-
 impl Limits {
-    /// Counts a request of `identity` for `cluster`.
-    pub async fn admit(
-        self: &Arc<Self>,
-        identity: &Identity,
-        namespace: &str,
-        class: Class,
-        is_watch: bool,
-    ) -> Result<Permit, Refused> {
-        let Some(settings) = self.in_force() else { return Ok(Permit::default()) };
+    /// Counts a request of `identity`.
+    pub async fn admit(self: &Arc<Self>, identity: &Identity, demand: Demand<'_>) -> Result<Permit, Refused> {
         if matches!(identity.kind, IdentityKind::Admin | IdentityKind::ControlPlane) {
             return Ok(Permit::default());
         }
-        let user = user(identity);
-        let mut permit = Permit::default();
-        let is_exempt = Settings::exempts(identity);
-        if class != Class::Watch
-            && !is_exempt
-            && let Some(budget) = settings.budget(identity, namespace, class)
-        {
-            let spent = self.budgets.spend(&[&*user, " ", budget.name].concat(), budget.limit).await;
-            self.series(class, spent.is_ok()).inc();
-            permit.standing = Some(spent.map_err(|standing| over_budget(&identity.user, budget.name, standing))?);
-        }
-        if is_watch {
+        let (settings, user, tenant) = (self.in_force(), user(identity), self.tenant(identity, demand.cluster));
+        let standing = self.count(settings.as_deref(), identity, &user, tenant.as_ref(), &demand).await?;
+        let mut permit = Permit { standing, ..Permit::default() };
+        let Some(settings) = settings else { return Ok(permit) };
+        if demand.is_watch {
             let limit = settings.watches_of(identity);
             let Some(watch) = self.watches.open(&user, limit) else {
-                let message = format!("{} has {limit} open watches, which is the limit", identity.user);
+                let message = format!(
+                    "{} has {limit} open watches, which is the limit. \
+                     An operator can raise it: quiltd operator limits set --watches N",
+                    identity.user
+                );
                 return Err(Refused {
                     problem: Status::too_many_requests(message, 1).into(),
                     standing: permit.standing,
@@ -86,13 +83,14 @@ impl Limits {
             };
             permit.watch = Some(watch);
         } else {
-            let goes_first = is_exempt || Settings::is_system(identity);
+            let goes_first = Settings::exempts(identity) || Settings::is_system(identity);
             let waiting = Waiting {
-                group: self.group(identity),
+                // More clusters or users give a tenant no larger share of a replica.
+                group: tenant.unwrap_or_else(|| ["user ", &user].concat().into()),
                 user: (!goes_first).then_some(user),
-                seats: seats(class),
+                seats: seats(demand.class),
                 queue: settings.queue,
-                is_list: class == Class::List,
+                is_list: demand.class == Class::List,
             };
             let queue = Arc::clone(&self.queue);
             permit.place = Some(Place { queue, waiting });
@@ -100,16 +98,53 @@ impl Limits {
         Ok(permit)
     }
 
-    /// Whose share of a replica a request uses: that of the tenant to which the credential belongs. More clusters give a
-    /// tenant no larger share. Other users have their own.
-    fn group(&self, identity: &Identity) -> Arc<str> {
+    /// Whether a Lease or a heartbeat that writes so many bytes need not be counted.
+    pub fn is_free(&self, identity: &Identity, bytes: usize) -> bool {
+        self.free_writes.take(user(identity), bytes, self.replica.cluster_time_ms())
+    }
+
+    /// The user's limit comes first, so that one who is refused uses up nothing of the tenant's.
+    async fn count(
+        &self,
+        settings: Option<&Settings>,
+        identity: &Identity,
+        user: &str,
+        tenant: Option<&Arc<str>>,
+        demand: &Demand<'_>,
+    ) -> Result<Standing, Refused> {
+        let own = settings.and_then(|settings| settings.budget(identity, demand));
+        let own = own.map(|budget| ([user, " ", budget.name].concat(), budget.holder(&identity.user), budget.limit));
+        // A tenant can always delete what makes its requests.
+        let shared = tenant.filter(|_| !matches!(demand.class, Class::Delete | Class::Watch)).and_then(|tenant| {
+            let limit = self.limit_of(tenant)?;
+            // Nodes count apart, so that no user keeps them from reporting. Only the budgets of users have a space.
+            let is_node = identity.is_in(NODES) || identity.is_in(JOINING_NODES);
+            let (prefix, holder) =
+                if is_node { ("nodes/", Holder::NodesOf(tenant)) } else { ("tenant/", Holder::Tenant(tenant)) };
+            Some(([prefix, tenant].concat(), holder, limit))
+        });
+        let mut standing = Standing::default();
+        if own.is_none() && shared.is_none() {
+            return Ok(standing);
+        }
+        for (budget, holder, limit) in own.into_iter().chain(shared) {
+            let spent = self.budgets.spend(&budget, limit).await;
+            standing.add(holder, limit, spent).inspect_err(|_| _ = self.series(demand.class, false).inc())?;
+        }
+        self.series(demand.class, true).inc();
+        Ok(standing)
+    }
+
+    /// The tenant to which the credential belongs. One that is valid for several has that of the cluster, if it is valid
+    /// there: nobody uses up the limit of a stranger.
+    fn tenant(&self, identity: &Identity, cluster: &str) -> Option<Arc<str>> {
         match &identity.scope {
-            Scope::Cluster(id) => {
-                let owner = self.owners.of(id, || self.replica.own_view());
-                owner.unwrap_or_else(|| ["cluster ", id.as_str()].concat().into())
+            Scope::Cluster(id) => self.owners.of(id, || self.replica.own_view()),
+            Scope::Tenant(id) => Some(id.as_str().into()),
+            scope @ (Scope::ControlPlane | Scope::Several(_)) => {
+                let cluster = directory::find(&self.replica.own_view(), cluster).ok()??.cluster;
+                scope.covers(&cluster).then(|| cluster.tenant_id.into())
             }
-            Scope::Tenant(id) => owners::group(id),
-            Scope::ControlPlane | Scope::Several(_) => identity.user.as_str().into(),
         }
     }
 }
@@ -141,44 +176,9 @@ fn user(identity: &Identity) -> Arc<str> {
     }
 }
 
-fn over_budget(user: &str, budget: &str, standing: Standing) -> Refused {
-    let seconds = u32::try_from(standing.retry_in_ms.div_ceil(1_000)).unwrap_or(u32::MAX);
-    let message = format!(
-        "{user} has used up the limit '{budget}' of {} requests; retry in {} s",
-        standing.limit,
-        seconds.max(1)
-    );
-    Refused { problem: Status::too_many_requests(message, seconds).into(), standing: Some(standing) }
-}
-
-impl Standing {
-    /// Adds the headers that show a client its budget. `now_ms` is wall time.
-    pub fn show<B>(&self, response: &mut Response<B>, now_ms: u64) {
-        let headers = response.headers_mut();
-        headers.insert(LIMIT, HeaderValue::from(self.limit));
-        let reset = now_ms.saturating_add(self.resets_in_ms).div_ceil(1_000);
-        for (name, mut value) in [(REMAINING, HeaderValue::from(self.remaining)), (RESET, HeaderValue::from(reset))] {
-            mark_unique(&mut value);
-            headers.insert(name, value);
-        }
-    }
-}
-
-impl Refused {
-    /// The response of the Kubernetes API.
-    pub fn response(&self, now_ms: u64) -> Response<Body> {
-        let mut response = self.problem.response();
-        if let Some(standing) = &self.standing {
-            standing.show(&mut response, now_ms);
-        }
-        response
-    }
-}
-
 impl Permit {
-    /// How the budget of the request stands; `None` if it counted against none.
-    pub const fn standing(&self) -> Option<Standing> {
-        self.standing
+    pub const fn standing(&self) -> &Standing {
+        &self.standing
     }
 
     /// Waits until the replica can work on the request. What is returned has to be kept meanwhile.
@@ -192,9 +192,7 @@ impl Permit {
 
     /// Adds the headers to the response, and lets its body count for as long as it is sent.
     pub fn finish(self, mut response: Response<Body>, now_ms: u64) -> Response<Body> {
-        if let Some(standing) = &self.standing {
-            standing.show(&mut response, now_ms);
-        }
+        self.standing.show(&mut response, now_ms);
         if !response.status().is_success() {
             return response;
         }

@@ -8,10 +8,14 @@ use quilt_raft::{ReadError, View};
 use serde::{Deserialize, Serialize};
 
 use super::class::Class;
+use super::permit::Demand;
 use super::share::Limit;
-use crate::access::identity::{Identity, MASTERS, NODES, SERVICE_ACCOUNTS_GROUP};
+use super::standing::Holder;
+use crate::access::identity::{Identity, IdentityKind, MASTERS, NODES, SERVICE_ACCOUNTS_GROUP};
 use crate::store::tenant_range;
 
+/// Kubernetes reserves names with this prefix for its components, such as service accounts and controllers.
+const SYSTEM_PREFIX: &str = "system:";
 const CONTROLLERS: [&str; 3] =
     ["system:cloud-controller-manager", "system:kube-controller-manager", "system:kube-scheduler"];
 /// Components that run on every node, all as the same user.
@@ -43,7 +47,7 @@ pub struct Settings {
     pub delete: u32,
     /// Requests of any class by a node.
     pub nodes: u32,
-    /// Requests of any class by a controller or a service account.
+    /// Requests of any class by a controller, a service account or an administrator of a cluster.
     pub controllers: u32,
     /// Watches of a user that are open at once, on one replica.
     pub watches: u32,
@@ -101,6 +105,16 @@ pub(super) struct Budget<'a> {
     /// Distinguishes the budgets of a user.
     pub(super) name: &'a str,
     pub(super) limit: Limit,
+}
+
+impl<'a> Budget<'a> {
+    pub(super) fn holder(&self, user: &'a str) -> Holder<'a> {
+        if BUDGETS.contains(&self.name) {
+            Holder::User { user, number: self.name }
+        } else {
+            Holder::Rule { user, rule: self.name }
+        }
+    }
 }
 
 impl Settings {
@@ -194,34 +208,52 @@ impl Settings {
         self.watches.saturating_mul(if is_shared { ON_EVERY_NODE_WATCHES } else { 1 })
     }
 
+    /// Whether only its roles can give this identity more than the limits of ordinary users.
+    pub(crate) fn is_ordinary(identity: &Identity) -> bool {
+        identity.kind == IdentityKind::User
+            && !identity.user.starts_with(SYSTEM_PREFIX)
+            && ![MASTERS, NODES, JOINING_NODES, SERVICE_ACCOUNTS_GROUP].iter().any(|group| identity.is_in(group))
+    }
+
+    /// The name and the number of requests of a class, for ordinary users.
+    const fn of_class(&self, class: Class) -> Option<(&'static str, u32)> {
+        let requests = match class {
+            Class::List => self.list,
+            Class::Get => self.get,
+            Class::Write => self.write,
+            Class::Delete => self.delete,
+            Class::Watch => return None,
+        };
+        Some((class.name(), requests))
+    }
+
     /// The budget of a request; `None` if it has no limit.
-    pub(super) fn budget(&self, identity: &Identity, namespace: &str, class: Class) -> Option<Budget<'_>> {
+    pub(super) fn budget(&self, identity: &Identity, demand: &Demand<'_>) -> Option<Budget<'_>> {
+        let (name, requests) = self.of_class(demand.class).filter(|_| !Self::exempts(identity))?;
         let window_ms = u64::from(self.window_secs) * 1_000;
         let budget = |name, requests| Some(Budget { name, limit: Limit { requests, window_ms } });
-        let applies = |rule: &&Rule| rule.applies(&identity.user, &identity.groups, namespace);
+        let applies = |rule: &&Rule| rule.applies(&identity.user, &identity.groups, demand.namespace);
         if let Some(rule) = self.rules.iter().find(applies) {
             return rule.requests.and_then(|requests| budget(rule.name.as_str(), requests));
         }
         if identity.is_in(NODES) {
             return budget("nodes", self.nodes);
         }
-        if identity.is_in(SERVICE_ACCOUNTS_GROUP) || Self::is_system(identity) {
-            return budget("controllers", self.controllers);
-        }
-        match class {
-            Class::List => budget("list", self.list),
-            Class::Get => budget("get", self.get),
-            Class::Write => budget("write", self.write),
-            Class::Delete => budget("delete", self.delete),
-            Class::Watch => None,
-        }
+        let has_class = if identity.kind == IdentityKind::Tenant || demand.is_by_administrator {
+            // Administrators do not get less than others of a number that an operator has raised.
+            requests >= self.controllers
+                && Self::default().of_class(demand.class).is_some_and(|(_, usual)| requests > usual)
+        } else {
+            Self::is_ordinary(identity)
+        };
+        if has_class { budget(name, requests) } else { budget("controllers", self.controllers) }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::identity::{IdentityKind, Scope};
+    use crate::access::identity::Scope;
 
     fn user(name: &str, group: &str) -> Identity {
         Identity {
@@ -245,7 +277,9 @@ mod tests {
         let robots = Rule { groups: BTreeSet::from(["robots".into()]), ..rule("robots-in-ci", "ci", Some(7)) };
         let settings = Settings { rules: vec![robots, rule("free", "free", None)], ..Settings::default() };
         let limit = |identity: &Identity, namespace: &str, class| {
-            settings.budget(identity, namespace, class).map(|budget| (budget.name, budget.limit.requests))
+            settings
+                .budget(identity, &Demand { namespace, ..Demand::new("c", class) })
+                .map(|budget| (budget.name, budget.limit.requests))
         };
         let (ann, node) = (user("ann", "dev"), user("system:node:n1", NODES));
         assert_eq!(limit(&ann, "ci", Class::List), Some(("list", 100)));
@@ -259,11 +293,29 @@ mod tests {
         assert_eq!(limit(&proxy, "", Class::List), Some(("controllers", 5_000)));
         assert_eq!(limit(&joining, "", Class::Write), Some(("controllers", 5_000)));
         assert_eq!((settings.watches_of(&proxy), settings.watches_of(&ann)), (20_000, 1_000));
+        assert_eq!(limit(&user("system:konnectivity-server", "x"), "", Class::Write), Some(("controllers", 5_000)));
         let robot = user("r2", "robots");
         assert_eq!(limit(&robot, "ci", Class::Delete), Some(("robots-in-ci", 7)));
         assert_eq!(limit(&robot, "other", Class::Delete), Some(("delete", 50)));
         assert!(Settings::exempts(&user("root", MASTERS)) && !Settings::exempts(&ann));
         assert!(!Settings::exempts(&user("system:apiserver", "dev")), "a tenant can issue a certificate for any user");
+    }
+
+    /// Rules still come first, and a number that is above that of controllers stays.
+    #[test]
+    fn administrators_have_the_limit_of_controllers() {
+        let namespaces = BTreeSet::from(["ci".into()]);
+        let rule = Rule { name: "ci".into(), namespaces, requests: Some(7), ..Rule::default() };
+        let settings = Settings { list: 9_000, controllers: 500, rules: vec![rule], ..Settings::default() };
+        let owner = Identity { kind: IdentityKind::Tenant, ..user("quilt:tenant:t", "quilt:tenant-admins") };
+        for (identity, is_by_administrator) in [(owner, false), (user("ann", "dev"), true)] {
+            let limit = |namespace, class| {
+                let demand = Demand { namespace, is_by_administrator, ..Demand::new("c", class) };
+                settings.budget(&identity, &demand).map(|budget| (budget.name, budget.limit.requests))
+            };
+            assert_eq!([limit("", Class::Write), limit("", Class::Get)], [Some(("controllers", 500)); 2]);
+            assert_eq!([limit("ci", Class::Write), limit("", Class::List)], [Some(("ci", 7)), Some(("list", 9_000))]);
+        }
     }
 
     #[test]

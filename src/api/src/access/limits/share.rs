@@ -5,6 +5,9 @@ use quilt_proto::leader_service::{BudgetGrant, BudgetReport};
 
 use super::ledger::LEASE_MS;
 
+/// Little is left of a budget from this part of its limit on.
+const LOW: u32 = 5;
+
 /// The limit of a budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limit {
@@ -15,19 +18,21 @@ pub(crate) struct Limit {
 
 /// How a budget stands after a request, for the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
-    pub(crate) limit: u32,
-    pub remaining: u32,
+pub(super) struct Balance {
+    pub(super) limit: u32,
+    pub(super) remaining: u32,
     /// Until the window ends.
-    pub(crate) resets_in_ms: u64,
+    pub(super) resets_in_ms: u64,
     /// When a refused request can succeed.
-    pub(crate) retry_in_ms: u64,
+    pub(super) retry_in_ms: u64,
+    /// Whether this is the first request of the window on this replica that finds little left.
+    pub(super) has_become_low: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Turn {
-    Served(Standing),
-    Refused(Standing),
+    Served(Balance),
+    Refused(Balance),
     /// The leader has to be asked for tokens.
     Ask,
 }
@@ -42,6 +47,8 @@ pub(super) struct Share {
     /// What the leader had left for others when it last answered.
     left: u32,
     refused_until_ms: u64,
+    /// The end of the last window in which little was left.
+    low_until_ms: u64,
     sequence: u64,
     /// Sequence of the newest report whose reply was applied.
     settled: u64,
@@ -68,18 +75,23 @@ impl Share {
             self.drop_tokens();
         }
         if now_ms < self.refused_until_ms && now_ms < self.ends_ms {
-            return Turn::Refused(self.standing(now_ms));
+            return Turn::Refused(self.balance(now_ms));
         }
         if self.held == 0 {
             return Turn::Ask;
         }
         self.held -= 1;
         self.spent = self.spent.saturating_add(1);
-        Turn::Served(self.standing(now_ms))
+        let balance = self.balance(now_ms);
+        let has_become_low = balance.remaining <= self.limit / LOW && now_ms >= self.low_until_ms;
+        if has_become_low {
+            self.low_until_ms = self.ends_ms;
+        }
+        Turn::Served(Balance { has_become_low, ..balance })
     }
 
     /// Serves a request while there is no leader.
-    pub(super) fn pass(&mut self, limit: Limit, now_ms: u64) -> Standing {
+    pub(super) fn pass(&mut self, limit: Limit, now_ms: u64) -> Balance {
         if self.ends_ms <= now_ms {
             self.ends_ms = now_ms.saturating_add(limit.window_ms);
             self.spent = 0;
@@ -87,13 +99,13 @@ impl Share {
         self.spent = self.spent.saturating_add(1);
         self.left = limit.requests.saturating_sub(self.spent);
         self.must_report = true;
-        self.standing(now_ms)
+        self.balance(now_ms)
     }
 
     /// Refuses the user's requests for a moment: others hold the last tokens, and do not give them back.
-    pub(super) fn refuse_for(&mut self, ms: u64, now_ms: u64) -> Standing {
+    pub(super) fn refuse_for(&mut self, ms: u64, now_ms: u64) -> Balance {
         self.refused_until_ms = now_ms.saturating_add(ms);
-        self.standing(now_ms)
+        self.balance(now_ms)
     }
 
     /// What to send to the leader.
@@ -163,17 +175,18 @@ impl Share {
         }
     }
 
-    const fn standing(&self, now_ms: u64) -> Standing {
+    const fn balance(&self, now_ms: u64) -> Balance {
         let resets_in_ms = self.ends_ms.saturating_sub(now_ms);
         let retry_in_ms = self.refused_until_ms.saturating_sub(now_ms);
         let known = self.left.saturating_add(self.held);
         let most = self.limit.saturating_sub(self.spent);
         let remaining = if known < most { known } else { most };
-        Standing {
+        Balance {
             limit: self.limit,
             remaining,
             resets_in_ms,
             retry_in_ms: if retry_in_ms < resets_in_ms { retry_in_ms } else { resets_in_ms },
+            has_become_low: false,
         }
     }
 }

@@ -108,7 +108,7 @@ impl Simulation {
     fn serve(&mut self, replica: usize) {
         while self.replicas[replica].waiting > 0 {
             match self.replicas[replica].share.take(self.limit, self.now_ms) {
-                Turn::Served(standing) => self.served(standing.resets_in_ms),
+                Turn::Served(balance) => self.served(balance.resets_in_ms),
                 Turn::Refused(_) => {
                     let recent = self.served_at_ms.iter().rev().take_while(|at| **at + WINDOW_MS > self.now_ms).count();
                     assert!(recent >= self.limit.requests as usize, "refused after {recent} at {} ms", self.now_ms);
@@ -174,8 +174,8 @@ impl Simulation {
                 if self.replicas[replica].asked == Some(sequence) {
                     self.replicas[replica].asked = None;
                     self.replicas[replica].waiting -= 1;
-                    let standing = self.replicas[replica].share.pass(self.limit, self.now_ms);
-                    self.served(standing.resets_in_ms);
+                    let balance = self.replicas[replica].share.pass(self.limit, self.now_ms);
+                    self.served(balance.resets_in_ms);
                     self.excess += 1;
                     self.serve(replica);
                 }

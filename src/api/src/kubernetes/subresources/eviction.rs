@@ -39,14 +39,19 @@ fn budgets() -> &'static Kind {
     kind.expect("the kinds table has disruption budgets: a test checks it")
 }
 
-pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
-    let eviction = body::decode(request, &bytes, target())?.object;
+/// The options of the deletion in an Eviction.
+pub(crate) fn parse_options(request: &KubeRequest, bytes: &Bytes) -> Result<DeleteOptions, Problem> {
+    let eviction = body::decode(request, bytes, target())?.object;
     let named = place::text_or_empty(&eviction, &["metadata", "name"]);
     if !named.is_empty() && named != request.name {
         return Err(Problem::bad_request(format!("name in URL does not match name in Eviction object: {named:?}")));
     }
     let document = place::get(&eviction, &["deleteOptions"]).cloned().unwrap_or_default();
-    let options = DeleteOptions::from_document(&document)?;
+    DeleteOptions::from_document(&document)
+}
+
+pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
+    let options = parse_options(request, &bytes)?;
     let dry_run = if request.query.dry_run()? == DryRun::All { DryRun::All } else { options.dry_run() };
     let now = request.api.store.now();
     request

@@ -36,7 +36,7 @@ enum LimitsVerb {
     /// Limit requests.
     #[command(after_help = "Examples:\n  quiltd operator limits on")]
     On,
-    /// Stop limiting requests. The numbers are kept.
+    /// Stop limiting the requests of users. The numbers are kept.
     #[command(after_help = "Examples:\n  quiltd operator limits off")]
     Off,
     /// Change numbers. All are for one user and one window, unless the option says otherwise.
@@ -76,7 +76,7 @@ struct Numbers {
     /// All requests of a node.
     #[arg(long, value_name = "N")]
     nodes: Option<u32>,
-    /// All requests of a controller or service account.
+    /// All requests of a controller, a service account or an administrator of a cluster.
     #[arg(long, value_name = "N")]
     controllers: Option<u32>,
     /// Watches of a user that are open at once on one replica.
@@ -167,7 +167,7 @@ fn rows(limits: &Settings) -> Vec<Vec<String>> {
         ("write", limits.write, "creations and changes"),
         ("delete", limits.delete, "deletions"),
         ("nodes", limits.nodes, "all requests of a node"),
-        ("controllers", limits.controllers, "all requests of a controller or service account"),
+        ("controllers", limits.controllers, "all requests of a controller, service account or administrator"),
         ("watches", limits.watches, "open watches of a user on one replica"),
         ("queue", limits.queue, "waiting requests of a user on one replica"),
     ] {

@@ -103,3 +103,11 @@ fn requests_are_spread_over_the_rest_of_the_window() {
         |remaining, resets_at| Budget { limit: 100, remaining, resets_at, retry_after: None }.pause(now).as_millis();
     assert_eq!([pause(99, 1_060), pause(50, 1_030), pause(1, 1_030), pause(10, 990)], [0, 600, 5_000, 0]);
 }
+
+#[tokio::test]
+async fn each_warning_is_shown_once() {
+    let (session, mut headers) = (session(&["http://127.0.0.1:1"]), header::HeaderMap::new());
+    headers.append(header::WARNING, header::HeaderValue::from_static(r#"299 - "a \"limit\"""#));
+    assert_eq!(session.new_warnings(&headers), [r#"a "limit""#]);
+    assert!(session.new_warnings(&headers).is_empty());
+}

@@ -1,0 +1,115 @@
+//! [`Standing`]: what a client is told about its limits: in headers, in a warning before one is reached, and in the refusal.
+
+use axum::body::Body;
+use http::{HeaderName, HeaderValue, Response};
+use quilt_objects::status::Status;
+
+use super::share::{Balance, Limit};
+use crate::http::headers::{mark_unique, warn};
+use crate::http::problem::Problem;
+
+const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
+const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
+const RESET: HeaderName = HeaderName::from_static("x-ratelimit-reset");
+
+/// Empty for a request that counted against no limit.
+#[derive(Clone, Debug, Default)]
+pub struct Standing {
+    /// Of the user's limit, or of the one that has refused the request.
+    balance: Option<Balance>,
+    warnings: Vec<String>,
+}
+
+/// A request that is over a limit.
+#[derive(Debug)]
+pub struct Refused {
+    pub problem: Problem,
+    pub standing: Standing,
+}
+
+/// Whose limit it is.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Holder<'a> {
+    /// With the name of a number in the settings.
+    User {
+        user: &'a str,
+        number: &'a str,
+    },
+    /// With the name of a rule.
+    Rule {
+        user: &'a str,
+        rule: &'a str,
+    },
+    Tenant(&'a str),
+    NodesOf(&'a str),
+}
+
+impl Holder<'_> {
+    /// Says that the holder has `done` something to the limit, and who can raise it.
+    fn describe(self, limit: Limit, done: &str, effect: &str) -> String {
+        let budget = |tenant| format!("tenant budget set {tenant} --requests N");
+        let (subject, name, command) = match self {
+            Self::User { user, number } => (format!("{user} has"), number, format!("operator limits set --{number} N")),
+            Self::Rule { user, rule } => (format!("{user} has"), rule, format!("operator limits rule {rule} ...")),
+            Self::Tenant(tenant) => (format!("tenant {tenant} as a whole has"), "requests", budget(tenant)),
+            Self::NodesOf(tenant) => (format!("the nodes of tenant {tenant} have"), "requests", budget(tenant)),
+        };
+        let (requests, seconds) = (limit.requests, limit.window_ms / 1_000);
+        format!(
+            "{subject} {done} the limit '{name}' of {requests} requests in {seconds} s; {effect}. \
+             An operator can raise it: quiltd {command}"
+        )
+    }
+}
+
+impl Standing {
+    /// Adds the result of counting a request against a limit.
+    pub(super) fn add(
+        &mut self,
+        holder: Holder<'_>,
+        limit: Limit,
+        spent: Result<Balance, Balance>,
+    ) -> Result<(), Refused> {
+        let balance = spent.map_err(|balance| {
+            let seconds = u32::try_from(balance.retry_in_ms.div_ceil(1_000)).unwrap_or(u32::MAX).max(1);
+            let message = holder.describe(limit, "used up", &format!("retry in {seconds} s"));
+            let standing = Self { balance: Some(balance), warnings: Vec::new() };
+            Refused { problem: Status::too_many_requests(message, seconds).into(), standing }
+        })?;
+        if balance.has_become_low {
+            self.warnings.push(holder.describe(limit, "nearly used up", "requests beyond it have to wait"));
+        }
+        if matches!(holder, Holder::User { .. } | Holder::Rule { .. }) {
+            self.balance = Some(balance);
+        }
+        Ok(())
+    }
+
+    /// Adds the headers. `now_ms` is wall time.
+    pub fn show(&self, response: &mut Response<Body>, now_ms: u64) {
+        warn(response, &self.warnings);
+        let Some(Balance { limit, remaining, resets_in_ms, .. }) = self.balance else { return };
+        let headers = response.headers_mut();
+        headers.insert(LIMIT, HeaderValue::from(limit));
+        let reset = now_ms.saturating_add(resets_in_ms).div_ceil(1_000);
+        for (name, mut value) in [(REMAINING, HeaderValue::from(remaining)), (RESET, HeaderValue::from(reset))] {
+            mark_unique(&mut value);
+            headers.insert(name, value);
+        }
+    }
+}
+
+impl From<Problem> for Refused {
+    fn from(problem: Problem) -> Self {
+        Self { problem, standing: Standing::default() }
+    }
+}
+
+impl Refused {
+    /// The response of the Kubernetes API.
+    pub fn response(&self, now_ms: u64) -> Response<Body> {
+        let mut response = self.problem.response();
+        self.standing.show(&mut response, now_ms);
+        response
+    }
+}
