@@ -41,7 +41,7 @@ pub(crate) fn check_yaml(input: &[u8]) -> Option<()> {
     let _objects = text(input).map(manifest::read);
     for document in decode::yaml_documents(input).ok()? {
         let objects = [json!({"apiVersion": "v1", "kind": "Thing", "value": document.parsed.value})];
-        let written = manifest::write(&objects, Format::Yaml).expect("a decoded value");
+        let written = manifest::write(&objects, Format::Yaml);
         match manifest::read(&written) {
             Err(ManifestError::TooDeep | ManifestError::TooManyValues | ManifestError::TooLarge { .. }) => {}
             read => assert_eq!(read.expect(&written)[0].parsed.value, objects[0], "{written}"),

@@ -6,6 +6,7 @@
 mod fence;
 mod json;
 mod write;
+pub mod yaml;
 
 use serde_json::{Map, Value};
 use thiserror::Error;

@@ -3,7 +3,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quilt_api::roster::PemPair;
-use serde_json::{Value, json};
+use quilt_objects::manifest::yaml;
+use serde_json::Value;
 
 /// How the user of a kubeconfig authenticates.
 pub(crate) enum Credential<'a> {
@@ -22,21 +23,23 @@ pub(crate) enum Credential<'a> {
 /// A kubeconfig with one user, and a context for each named server. The first one is the current context.
 pub(crate) fn render(contexts: &[(String, String)], ca_pem: &str, credential: &Credential<'_>) -> String {
     let ca = STANDARD.encode(ca_pem);
+    // A cluster may be called `no` or `2026`, and a user anything.
+    let contexts: Vec<_> = contexts.iter().map(|(name, server)| (yaml::text(name), yaml::text(server))).collect();
     let current = contexts.first().map_or("", |(name, _)| name);
     let (user, credential) = match credential {
-        Credential::Token(token) => ("admin".to_owned(), format!("    token: {token}\n")),
+        Credential::Token(token) => ("admin", format!("    token: {}\n", yaml::text(token))),
         Credential::Certificate { user, pair } => {
             let [certificate, key] = [&pair.certificate, &pair.key].map(|pem| STANDARD.encode(pem));
-            // Quoted as in JSON: a user may have any name.
             let data = format!("    client-certificate-data: {certificate}\n    client-key-data: {key}\n");
-            (json!(user).to_string(), data)
+            (*user, data)
         }
         Credential::Exec { user, exec } => {
             let fields = exec.as_object().into_iter().flatten();
             let fields: String = fields.map(|(name, value)| format!("      {name}: {value}\n")).collect();
-            (json!(user).to_string(), format!("    exec:\n{fields}"))
+            (*user, format!("    exec:\n{fields}"))
         }
     };
+    let user = yaml::text(user);
     let clusters: String = contexts
         .iter()
         .map(|(name, server)| {
@@ -70,5 +73,11 @@ mod tests {
         let text = render(&servers, "pem", &Credential::Certificate { user: "a: #b", pair: &pair });
         let user = "- name: \"a: #b\"\n  user:\n    client-certificate-data: YQ==\n    client-key-data: Yg==\n";
         assert!(text.contains(user), "{text}");
+
+        for name in ["no", "2026", "1e3", "a: b"] {
+            let text = render(&[(name.to_owned(), "https://[::1]:6443".to_owned())], "pem", &Credential::Token("qa_x"));
+            let read = quilt_objects::decode::yaml(text.as_bytes()).expect("YAML").value;
+            assert_eq!([&read["current-context"], &read["contexts"][0]["context"]["cluster"]], [name, name]);
+        }
     }
 }

@@ -272,8 +272,7 @@ pub(crate) fn respond(code: StatusCode, encoding: Encoding, json: Bytes) -> Resu
         Encoding::Json => Body::from(json),
         Encoding::Yaml => {
             let value: Value = serde_json::from_slice(&json).map_err(|error| Problem::internal(&error.to_string()))?;
-            let text = serde_saphyr::to_string(&value).map_err(|error| Problem::internal(&error.to_string()))?;
-            Body::from(text)
+            Body::from(quilt_objects::manifest::yaml::document(&value))
         }
     };
     let mut response = Response::new(body);

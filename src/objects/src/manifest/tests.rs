@@ -164,7 +164,7 @@ proptest! {
     fn written_manifests_are_read(values in proptest::collection::vec(value(), 1..4)) {
         let objects: Vec<Value> = values.into_iter().map(|value| json!({"kind": "X", "spec": value})).collect();
         for format in [Format::Yaml, Format::Json] {
-            let text = write(&objects, format).expect("written");
+            let text = write(&objects, format);
             prop_assert_eq!(self::objects(&text), Ok(objects.clone()), "{}", text);
         }
     }

@@ -1,6 +1,8 @@
 //! Writes objects as a manifest.
 
-use serde_json::Value;
+use serde_json::{Value, json};
+
+use super::yaml;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
@@ -22,32 +24,11 @@ impl Format {
     }
 }
 
-/// A manifest that [`super::read`] reads as `objects`, and other YAML parsers too: text that looks like a number, a boolean
-/// or a time is quoted.
-///
-/// # Errors
-/// An object cannot be written. None that was decoded from a request is like that.
-pub fn write(objects: &[Value], format: Format) -> Result<String, String> {
+/// A manifest that [`super::read`] reads as `objects`, and other parsers too.
+#[must_use]
+pub fn write(objects: &[Value], format: Format) -> String {
     match format {
-        Format::Json => {
-            let list = serde_json::json!({"apiVersion": "v1", "kind": "List", "items": objects});
-            serde_json::to_string_pretty(&list).map(|text| text + "\n").map_err(|error| error.to_string())
-        }
-        Format::Yaml => {
-            // Long text stays on one line, as in other tools.
-            let options = || serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX };
-            let mut text = String::new();
-            for object in objects {
-                if !text.is_empty() {
-                    text.push_str("---\n");
-                }
-                let one = serde_saphyr::to_string_with_options(object, options()).map_err(|error| error.to_string())?;
-                text.push_str(&one);
-                if !text.ends_with('\n') {
-                    text.push('\n');
-                }
-            }
-            Ok(text)
-        }
+        Format::Json => format!("{:#}\n", json!({"apiVersion": "v1", "kind": "List", "items": objects})),
+        Format::Yaml => objects.iter().map(yaml::document).collect::<Vec<_>>().join("---\n"),
     }
 }

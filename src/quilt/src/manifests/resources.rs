@@ -135,7 +135,7 @@ pub(super) async fn get(call: &Call<'_>, query: &Query, id: &str) -> Result<Repl
         if !with_secrets {
             export::mask(&resource.kind, &mut resource.object);
         }
-        let manifest = manifest::write(&[resource.portable()], Format::Yaml).map_err(refuse::internal)?;
+        let manifest = manifest::write(&[resource.portable()], Format::Yaml);
         Ok(Reply::ok(&ResourceDetail {
             resource: resource.row(),
             normalized_spec: content(&resource.object),
@@ -217,7 +217,7 @@ pub(super) async fn export(call: &Call<'_>, body: &Body) -> Result<Reply, Proble
         }
         objects.sort_by_key(|(rank, _)| *rank);
         let objects: Vec<Value> = objects.into_iter().map(|(_, object)| object).collect();
-        let output = manifest::write(&objects, format).map_err(refuse::internal)?;
+        let output = manifest::write(&objects, format);
         Ok(Reply::ok(&ExportedManifest {
             format: name.clone(),
             documents: objects.len(),

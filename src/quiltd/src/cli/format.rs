@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::io::IsTerminal;
 
 use quilt_objects::jsonpath::JsonPath;
-use quilt_objects::manifest;
+use quilt_objects::manifest::yaml;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -72,7 +72,7 @@ impl Output {
         match &self.output {
             Format::Table(_) => print_table(shown),
             Format::Json => output::line(&json_text(serde_json::to_string_pretty(response)?)),
-            Format::Yaml => output::line(yaml(response)?.trim_end()),
+            Format::Yaml => output::line(yaml::document(response).trim_end()),
             Format::Name => match names(response) {
                 Some(names) => names.iter().for_each(|name| output::line(&output::printable(name))),
                 None => return Err(Failure::NotFound("the output has no names".into()).into()),
@@ -91,7 +91,7 @@ impl Output {
         match &self.output {
             Format::Table(_) => {}
             Format::Json => output::line(&json_text(document.to_string())),
-            Format::Yaml => output::line(&format!("---\n{}", yaml(document)?.trim_end())),
+            Format::Yaml => output::line(&format!("---\n{}", yaml::document(document).trim_end())),
             Format::Name => {
                 names(document).iter().flatten().for_each(|name| output::line(&output::printable(name)));
             }
@@ -116,10 +116,6 @@ fn json_text(text: String) -> String {
 /// A script gets a value as it is.
 fn value_text(text: &str) -> Cow<'_, str> {
     if std::io::stdout().is_terminal() { output::printable(text) } else { Cow::Borrowed(text) }
-}
-
-fn yaml(value: &Value) -> anyhow::Result<String> {
-    manifest::write(std::slice::from_ref(value), manifest::Format::Yaml).map_err(anyhow::Error::msg)
 }
 
 /// The values at a path that are not null, separated by spaces.
@@ -231,7 +227,7 @@ mod tests {
             "<<",
         ];
         let document = json!({"texts": texts, "yes": true, "0x10": 1.5, "none": null, "empty": {}, "list": [[], [1]]});
-        let read = decode::yaml(yaml(&document).expect("written").as_bytes()).expect("read");
+        let read = decode::yaml(yaml::document(&document).as_bytes()).expect("read");
         assert_eq!(read.value, document);
     }
 }
