@@ -10,12 +10,14 @@ mod applied;
 mod check;
 mod compare;
 mod controllers;
+mod extract;
 mod fields;
 mod last_applied;
 mod managers;
 mod merge;
 mod owners;
 mod step;
+mod supersede;
 mod topology;
 mod versions;
 mod warnings;
@@ -32,6 +34,7 @@ use crate::{hooks, place};
 
 pub use applied::decode;
 pub use controllers::{lacks_owner_of_rules, own_rules, own_status};
+pub use extract::extract;
 pub use fields::{FieldSet, Malformed};
 use managers::Managers;
 pub use managers::{Manager, Operation};
@@ -40,7 +43,7 @@ use topology::Type;
 pub use warnings::warnings;
 
 /// Owner of fields that were set before ownership was recorded.
-const BEFORE_FIRST_APPLY: &str = "before-first-apply";
+pub const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Force {
@@ -49,6 +52,9 @@ pub enum Force {
     Refuse,
     /// Such fields change their owner.
     Take,
+    /// The same, and what the manager no longer applies is removed even if a person or a tool has also set it. The first
+    /// such apply continues from the last `kubectl apply`.
+    Supersede,
 }
 
 #[derive(Clone, Copy)]
@@ -154,6 +160,9 @@ pub fn apply(
     }
     let me = manager(writer.manager, Operation::Apply);
     let change = Change { versions, writer: &me, reset: &reset };
+    if force == Force::Supersede && current.is_some() {
+        supersede::prepare(kind, live, applied, &me, &mut managers);
+    }
     let mut next = managers.clone();
     let merged = match change.apply(live, applied, &mut next, writer.now, force) {
         Ok(merged) => merged,

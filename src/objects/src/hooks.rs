@@ -398,6 +398,13 @@ pub fn complete(kind: &Kind, object: &mut Value) {
     crate::always_written::fill(kind, object);
 }
 
+/// Moves the `stringData` of a Secret into its `data`, without setting any default. Leaves other kinds alone.
+pub fn merge_string_data(kind: &Kind, object: &mut Value) {
+    if kind.group.is_empty() && kind.kind == "Secret" {
+        core::merge_string_data(object);
+    }
+}
+
 /// The hooks of `kind`.
 #[must_use]
 pub fn of(kind: &Kind) -> &'static Hooks {

@@ -34,6 +34,7 @@ pub mod partial;
 pub mod patch;
 pub mod phase;
 pub mod place;
+mod pod_spec;
 pub mod quantity;
 pub mod rebalance;
 pub mod registry;

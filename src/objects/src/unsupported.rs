@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use crate::kind::Kind;
-use crate::place;
+use crate::{place, pod_spec};
 
 /// Group, kind, and what does not happen.
 const KINDS: [(&str, &str, &str); 17] = [
@@ -27,18 +27,6 @@ const KINDS: [(&str, &str, &str); 17] = [
     ("resource.k8s.io", "ResourceSlice", "no devices are allocated"),
 ];
 
-/// Kinds with a Pod spec, and its path.
-const POD_SPECS: [(&str, &str, &[&str]); 8] = [
-    ("", "Pod", &["spec"]),
-    ("", "ReplicationController", &["spec", "template", "spec"]),
-    ("apps", "DaemonSet", &["spec", "template", "spec"]),
-    ("apps", "Deployment", &["spec", "template", "spec"]),
-    ("apps", "ReplicaSet", &["spec", "template", "spec"]),
-    ("apps", "StatefulSet", &["spec", "template", "spec"]),
-    ("batch", "CronJob", &["spec", "jobTemplate", "spec", "template", "spec"]),
-    ("batch", "Job", &["spec", "template", "spec"]),
-];
-
 /// Fields of a Pod spec. A path covers every item of a list.
 const POD_FIELDS: [&[&str]; 1] = [&["resourceClaims"]];
 
@@ -48,8 +36,7 @@ pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
     if let Some((_, name, effect)) = KINDS.iter().find(|(group, name, _)| *group == kind.group && *name == kind.kind) {
         return vec![format!("{name} has no effect here yet: {effect}")];
     }
-    let holder = POD_SPECS.iter().find(|(group, name, _)| *group == kind.group && *name == kind.kind);
-    let Some((_, _, at)) = holder else { return Vec::new() };
+    let Some(at) = pod_spec::path(kind) else { return Vec::new() };
     let Some(spec) = place::get(object, at) else { return Vec::new() };
     let present = POD_FIELDS.iter().filter(|path| is_set(spec, path));
     present.map(|path| format!("{}.{} has no effect here yet", at.join("."), path.join("."))).collect()
@@ -81,7 +68,7 @@ mod tests {
         for (group, name, _) in KINDS {
             assert!(known(group, name), "{group} {name}");
         }
-        for (group, name, at) in POD_SPECS {
+        for (group, name, at) in pod_spec::PATHS {
             let kind = registry().kind(group, "v1", name).expect("a kind");
             for path in &POD_FIELDS {
                 let path = [at, path].concat().join(".");

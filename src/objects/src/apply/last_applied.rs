@@ -21,15 +21,23 @@ const MAX_ANNOTATION_BYTES: usize = 256 * 1024;
 
 /// The fields in the annotation of `live` whose values have not changed since.
 pub(super) fn unchanged_fields(kind: &Kind, live: &Value) -> FieldSet {
-    let text = place::text_or_empty(live, &["metadata", "annotations", LAST_APPLIED]);
-    let Ok(document) = serde_json::from_str::<Value>(text) else { return FieldSet::default() };
+    configuration(kind, live).map(|configuration| unchanged_in(kind, &configuration, live)).unwrap_or_default()
+}
+
+/// The content of the annotation, if it is an object of this version.
+pub(super) fn configuration(kind: &Kind, live: &Value) -> Option<Value> {
+    let document: Value = serde_json::from_str(place::text(live, &["metadata", "annotations", LAST_APPLIED])?).ok()?;
     if place::text_or_empty(&document, &["apiVersion"]) != kind.api_version() {
-        return FieldSet::default();
+        return None;
     }
-    let Ok(decoded) = applied::decode(kind, document, FieldValidation::Ignore) else { return FieldSet::default() };
+    applied::decode(kind, document, FieldValidation::Ignore).ok().map(|decoded| decoded.object)
+}
+
+/// The fields of `configuration` that have the same value in `live`.
+pub(super) fn unchanged_in(kind: &Kind, configuration: &Value, live: &Value) -> FieldSet {
     let ty = Type::root(kind.node());
-    let mut fields = ty.owned(&decoded.object);
-    let changes = ty.compare(Some(&decoded.object), Some(live));
+    let mut fields = ty.owned(configuration);
+    let changes = ty.compare(Some(configuration), Some(live));
     fields.subtract(&changes.set);
     fields.subtract(&changes.removed);
     fields

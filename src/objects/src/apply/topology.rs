@@ -39,6 +39,10 @@ impl<'a> Type<'a> {
             return if matches!(value, Value::Object(_) | Value::Null) { Topology::Members } else { Topology::Whole };
         };
         match node.shape() {
+            // The one reference that Kubernetes declares as granular: users name the claim, and binding adds its uid.
+            Shape::Object(_) if field.is_some_and(|field| field.number != 0 && field.name == "claimRef") => {
+                Topology::Members
+            }
             Shape::Object(_) | Shape::Map(_) if node.ty().atomic || field.is_some_and(|field| field.atomic) => {
                 Topology::Whole
             }
@@ -167,7 +171,7 @@ impl<'a> Type<'a> {
         FieldSet { here: set.here, children: children.collect() }
     }
 
-    fn at(self, step: &Step) -> Type<'a> {
+    pub(super) fn at(self, step: &Step) -> Type<'a> {
         match step {
             Step::Field(name) => self.member(name),
             Step::Item(_) => self.item(),

@@ -42,9 +42,13 @@ pub(super) fn node_defaults(object: &mut Value) {
     }
 }
 
-/// `stringData` is write-only: it is merged into `data`.
 pub(super) fn secret_defaults(object: &mut Value) {
     place::fill_text(object, "type", "Opaque");
+    merge_string_data(object);
+}
+
+/// `stringData` is write-only: it is merged into `data`.
+pub(super) fn merge_string_data(object: &mut Value) {
     let Some(Value::Object(texts)) = place::remove(object, &["stringData"]) else { return };
     if let Some(data) = place::ensure_map(object, &["data"]) {
         for (key, text) in texts {

@@ -8,7 +8,7 @@ use quilt_objects::decode::FieldValidation;
 use quilt_objects::kind::{Kind, Verb, split_api_version};
 use quilt_objects::manifest::Document;
 use quilt_objects::registry::registry;
-use quilt_objects::{place, unsupported};
+use quilt_objects::{hooks, place, unsupported};
 use serde_json::Value;
 
 use super::issue::{Issue, Subject};
@@ -109,7 +109,10 @@ pub(super) fn decode(kind: &Kind, subject: &Subject, document: &Document) -> Res
     if !kind.is_namespaced() {
         place::remove(&mut parsed.value, &["metadata", "namespace"]);
     }
-    let decoded = apply::decode(kind, parsed, FieldValidation::Warn).map_err(|error| subject.undecodable(&error))?;
+    let mut decoded =
+        apply::decode(kind, parsed, FieldValidation::Warn).map_err(|error| subject.undecodable(&error))?;
+    // So that the manifest owns the keys where they are stored.
+    hooks::merge_string_data(kind, &mut decoded.object);
     let warnings = decoded.warnings.iter().map(|text| subject.field_warning(text)).collect();
     Ok((decoded.object, warnings))
 }

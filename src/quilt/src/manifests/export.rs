@@ -1,93 +1,148 @@
 //! Objects as they can be applied again, also in another cluster: without what the control plane has added.
 
-use quilt_api::store::StoredObject;
 use quilt_api::store::records;
+use quilt_api::write::field_manager::QUILT;
+use quilt_objects::apply::{self, BEFORE_FIRST_APPLY, Manager};
 use quilt_objects::custom::establish::FINALIZER;
 use quilt_objects::hooks::JOB_LABELS;
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
-use quilt_objects::system_objects::{
-    API_SERVICE, JOIN_CONFIG_MAPS, ROOT_CA, SERVICE_ACCOUNT, SYSTEM_NAMESPACES, is_cluster_object,
-};
-use quilt_objects::well_known::{APPLICATION, LAST_APPLIED, PREFIX};
+use quilt_objects::system_objects::{API_SERVICE, JOIN_CONFIG_MAPS, ROOT_CA, SERVICE_ACCOUNT, SYSTEM_NAMESPACES};
+use quilt_objects::well_known::{APPLICATION, LAST_APPLIED, PREFIX, SERVICE_ACCOUNT_TOKEN, SERVICE_ACCOUNT_UID};
+use quilt_proto::Key;
 use serde_json::{Value, json};
 
 use super::changes::MASK;
+use super::stored;
 
 /// Metadata that users write.
 const METADATA: [&str; 5] = ["annotations", "finalizers", "labels", "name", "namespace"];
 /// Finalizers that the control plane sets.
-const FINALIZERS: [&str; 3] = [FINALIZER, "foregroundDeletion", "orphan"];
+const FINALIZERS: [&str; 5] =
+    [FINALIZER, "foregroundDeletion", "kubernetes.io/pv-protection", "kubernetes.io/pvc-protection", "orphan"];
 /// Prefix of the annotations of the controller of Deployments.
 const DEPLOYMENT: &str = "deployment.kubernetes.io/";
 
-/// What to remove from the objects of a kind. It is allocated or derived when they are created.
-const ALLOCATED: [(&str, &str, &[&[&str]]); 4] = [
-    ("", "Namespace", &[&["spec", "finalizers"], &["metadata", "labels", "kubernetes.io/metadata.name"]]),
-    ("", "Node", &[&["spec", "podCIDR"], &["spec", "podCIDRs"]]),
-    ("", "PersistentVolumeClaim", &[&["spec", "volumeName"]]),
-    ("", "Pod", &[&["spec", "nodeName"], &["spec", "priority"]]),
+/// What the cluster gives to objects of these core kinds, unless somebody has asked for it. It is still there after
+/// [`apply::extract`] if an object is older than its records.
+const ALLOCATED: [(&str, &[&str]); 10] = [
+    ("Node", &["spec", "podCIDR"]),
+    ("Node", &["spec", "podCIDRs"]),
+    ("PersistentVolume", &["metadata", "annotations", "pv.kubernetes.io/bound-by-controller"]),
+    ("PersistentVolume", &["spec", "claimRef"]),
+    ("PersistentVolumeClaim", &["metadata", "annotations", "pv.kubernetes.io/bind-completed"]),
+    ("PersistentVolumeClaim", &["metadata", "annotations", "volume.kubernetes.io/selected-node"]),
+    ("PersistentVolumeClaim", &["spec", "volumeName"]),
+    ("Pod", &["spec", "nodeName"]),
+    ("Pod", &["spec", "priority"]),
+    ("Service", &["spec", "healthCheckNodePort"]),
 ];
 
-/// Whether every cluster has this object already.
-pub(super) fn is_system_object(object: &StoredObject) -> bool {
-    let parts = object.key.parts();
+/// What means nothing in another cluster, whoever has set it.
+const LOCAL: [(&str, &[&str]); 5] = [
+    ("Namespace", &["metadata", "labels", "kubernetes.io/metadata.name"]),
+    ("Namespace", &["spec", "finalizers"]),
+    ("PersistentVolume", &["spec", "claimRef", "resourceVersion"]),
+    ("PersistentVolume", &["spec", "claimRef", "uid"]),
+    ("Secret", &["metadata", "annotations", SERVICE_ACCOUNT_UID]),
+];
+
+/// Whether the other cluster gets this object without the export. `portable` is what the export would have of it.
+pub(super) fn is_left_out(key: &Key, object: &Value, portable: &Value) -> bool {
+    let is_unchanged = || {
+        let count = |path: &[&str]| place::map(portable, path).map_or(0, serde_json::Map::len);
+        // Its type and metadata; its name, namespace and labels; the label of the application.
+        let metadata = 2 + usize::from(!key.parts().namespace.is_empty());
+        (count(&[]), count(&["metadata"]), count(&["metadata", "labels"])) == (3, metadata, 1)
+    };
+    let parts = key.parts();
     match (parts.group, parts.resource) {
-        ("", "namespaces") => SYSTEM_NAMESPACES.contains(&parts.name),
-        ("", "configmaps") => parts.name == ROOT_CA || JOIN_CONFIG_MAPS.contains(&(parts.namespace, parts.name)),
-        ("", "serviceaccounts") => parts.name == SERVICE_ACCOUNT,
-        ("", "services") => (parts.namespace, parts.name) == API_SERVICE,
-        (group, resource) => is_cluster_object(group, resource, parts.name),
+        ("", "namespaces") if SYSTEM_NAMESPACES.contains(&parts.name) => is_unchanged(),
+        ("", "serviceaccounts") if parts.name == SERVICE_ACCOUNT => is_unchanged(),
+        // They have the CA and the addresses of this cluster.
+        ("", "configmaps") if parts.name == ROOT_CA || JOIN_CONFIG_MAPS.contains(&(parts.namespace, parts.name)) => {
+            true
+        }
+        ("", "services") if (parts.namespace, parts.name) == API_SERVICE => true,
+        // An operator has made it, and has copied the label from its owner.
+        _ => {
+            !place::items(object, &["metadata", "ownerReferences"]).is_empty()
+                && !stored::is_applied(object)
+                && object["type"] != SERVICE_ACCOUNT_TOKEN
+        }
     }
 }
 
-/// Removes from `object` what belongs to this cluster only.
-pub(super) fn portable(kind: &Kind, object: &mut Value) {
-    let asked_for = Owned::of(object);
+/// Whether a manager's fields can be a part of a manifest.
+fn is_user(manager: &Manager) -> bool {
+    manager.name != "kube-controller-manager" && matches!(&*manager.subresource, "" | "scale" | "resize")
+}
+
+/// What users have set in an object, without what belongs to this cluster only.
+pub(super) fn portable(kind: &Kind, stored: &Value) -> Value {
+    let asked_for = Owned::of(stored);
+    let mut portable = apply::extract(kind, stored, is_user).unwrap_or_else(|| stored.clone());
+    let object = &mut portable;
     if kind.subresource("status").is_some() {
         place::remove(object, &["status"]);
     }
-    if let Some(metadata) = place::get_mut(object, &["metadata"]).and_then(Value::as_object_mut) {
-        metadata.retain(|field, _| METADATA.contains(&field.as_str()));
-    }
-    place::retain(object, &["metadata", "finalizers"], |own| !FINALIZERS.iter().any(|finalizer| own == finalizer));
-    for part in ["labels", "annotations"] {
-        let Some(map) = place::get_mut(object, &["metadata", part]).and_then(Value::as_object_mut) else { continue };
-        map.retain(|key, _| {
-            key == APPLICATION || !(key.starts_with(PREFIX) || key.starts_with(DEPLOYMENT) || key == LAST_APPLIED)
-        });
-        if map.is_empty() {
-            place::remove(object, &["metadata", part]);
-        }
-    }
-    let allocated = ALLOCATED.iter().filter(|(group, name, _)| *group == kind.group && *name == kind.kind);
-    for path in allocated.flat_map(|(_, _, paths)| *paths) {
+    let allocated = ALLOCATED.iter().filter(|(name, path)| *name == kind.kind && !asked_for.has(path));
+    for (_, path) in allocated.chain(&LOCAL).filter(|(name, _)| *name == kind.kind && kind.group.is_empty()) {
         place::remove(object, path);
     }
     match (&*kind.group, &*kind.kind) {
         ("", "Service") => service(object, &asked_for),
+        ("", "Secret") if stored["type"] == SERVICE_ACCOUNT_TOKEN => {
+            for key in ["ca.crt", "namespace", "token"] {
+                place::remove(object, &["data", key]);
+            }
+            remove_if_empty(object, &["data"]);
+        }
         ("batch", "Job") => job(object),
+        ("rbac.authorization.k8s.io", "ClusterRole") if !stored["aggregationRule"].is_null() => {
+            place::remove(object, &["rules"]);
+        }
         _ => {}
     }
-    if place::get(object, &["spec"]).and_then(Value::as_object).is_some_and(serde_json::Map::is_empty) {
-        place::remove(object, &["spec"]);
+    metadata(object);
+    if kind.custom.is_none() {
+        remove_if_empty(object, &["spec"]);
+    }
+    portable
+}
+
+fn metadata(object: &mut Value) {
+    if let Some(metadata) = place::get_mut(object, &["metadata"]).and_then(Value::as_object_mut) {
+        metadata.retain(|field, _| METADATA.contains(&field.as_str()));
+    }
+    place::retain(object, &["metadata", "finalizers"], |own| !FINALIZERS.iter().any(|finalizer| own == finalizer));
+    for part in ["labels", "annotations", "finalizers"] {
+        if let Some(map) = place::get_mut(object, &["metadata", part]).and_then(Value::as_object_mut) {
+            map.retain(|key, _| {
+                key == APPLICATION || !(key.starts_with(PREFIX) || key.starts_with(DEPLOYMENT) || key == LAST_APPLIED)
+            });
+        }
+        remove_if_empty(object, &["metadata", part]);
+    }
+}
+
+fn remove_if_empty(object: &mut Value, path: &[&str]) {
+    if place::get(object, path).is_some_and(|value| *value == json!({}) || *value == json!([])) {
+        place::remove(object, path);
     }
 }
 
 /// Removes addresses and ports, unless somebody asked for exactly these.
-fn service(object: &mut Value, asked_for: &Owned) {
+fn service(object: &mut Value, asked_for: &Owned<'_>) {
     let is_headless = place::text(object, &["spec", "clusterIP"]) == Some("None");
-    let asks = ["f:clusterIP", "f:clusterIPs"].iter().any(|field| asked_for.has(&["f:spec", field]));
+    let asks = ["clusterIP", "clusterIPs"].iter().any(|field| asked_for.has(&["spec", field]));
     if !is_headless && !asks {
         place::remove(object, &["spec", "clusterIP"]);
         place::remove(object, &["spec", "clusterIPs"]);
     }
-    if !asked_for.has(&["f:spec", "f:healthCheckNodePort"]) {
-        place::remove(object, &["spec", "healthCheckNodePort"]);
-    }
     for port in place::items_mut(object, &["spec", "ports"]) {
-        let key = json!({"port": port["port"], "protocol": port["protocol"]});
-        if !asked_for.has(&["f:spec", "f:ports", &format!("k:{key}"), "f:nodePort"]) {
+        let key = json!({"port": port["port"], "protocol": place::text(port, &["protocol"]).unwrap_or("TCP")});
+        if !asked_for.has_steps(&["f:spec", "f:ports", &format!("k:{key}"), "f:nodePort"]) {
             place::remove(port, &["nodePort"]);
         }
     }
@@ -102,22 +157,27 @@ fn job(object: &mut Value) {
         place::remove(object, &["spec", "template", "metadata", "labels", label]);
         place::remove(object, &["metadata", "labels", label]);
     }
-    if place::get(object, &["metadata", "labels"]) == Some(&json!({})) {
-        place::remove(object, &["metadata", "labels"]);
-    }
 }
 
-/// The fields that somebody has set, from the records of the field managers.
-struct Owned(Vec<Value>);
+/// The fields that a client has set, from the records of the field managers.
+struct Owned<'a>(Vec<&'a Value>);
 
-impl Owned {
-    fn of(object: &Value) -> Self {
+impl<'a> Owned<'a> {
+    fn of(object: &'a Value) -> Self {
         let entries = place::items(object, &["metadata", "managedFields"]).iter();
-        Self(entries.filter_map(|entry| entry.get("fieldsV1").cloned()).collect())
+        let entries = entries.filter(|entry| {
+            entry["manager"] != BEFORE_FIRST_APPLY && entry["manager"] != QUILT.name && entry["subresource"].is_null()
+        });
+        Self(entries.map(|entry| &entry["fieldsV1"]).collect())
     }
 
     fn has(&self, path: &[&str]) -> bool {
-        self.0.iter().any(|fields| place::get(fields, path).is_some())
+        self.0.iter().any(|fields| path.iter().try_fold(*fields, |at, field| at.get(format!("f:{field}"))).is_some())
+    }
+
+    /// The same for a path as the records write it.
+    fn has_steps(&self, steps: &[&str]) -> bool {
+        self.0.iter().any(|fields| place::get(fields, steps).is_some())
     }
 }
 
@@ -141,14 +201,14 @@ mod tests {
     fn addresses_of_a_service() {
         let kind = registry().kind("", "v1", "Service").expect("a kind");
         let fields = json!({"f:spec": {"f:ports": {"k:{\"port\":80,\"protocol\":\"TCP\"}": {"f:nodePort": {}}}}});
-        let mut service = json!({
+        let service = json!({
             "metadata": {"name": "a", "uid": "u", "ownerReferences": [], "managedFields": [{"fieldsV1": fields}],
                 "annotations": {LAST_APPLIED: "{}"}, "labels": {APPLICATION: "shop"}},
             "spec": {"type": "NodePort", "clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9"], "ports": [
                 {"port": 80, "protocol": "TCP", "nodePort": 30080}, {"port": 81, "protocol": "TCP", "nodePort": 31234}]},
             "status": {"loadBalancer": {}},
         });
-        portable(kind, &mut service);
+        let service = portable(kind, &service);
         assert_eq!(
             service,
             json!({
@@ -157,8 +217,8 @@ mod tests {
                     {"port": 80, "protocol": "TCP", "nodePort": 30080}, {"port": 81, "protocol": "TCP"}]},
             })
         );
-        let mut headless = json!({"spec": {"clusterIP": "None", "clusterIPs": ["None"]}});
-        portable(kind, &mut headless);
+        let headless = json!({"spec": {"clusterIP": "None", "clusterIPs": ["None"]}});
+        let headless = portable(kind, &headless);
         assert_eq!(headless, json!({"spec": {"clusterIP": "None", "clusterIPs": ["None"]}}));
     }
 
@@ -166,9 +226,9 @@ mod tests {
     #[test]
     fn selectors_of_a_job() {
         let kind = registry().kind("batch", "v1", "Job").expect("a kind");
-        let mut job = json!({"metadata": {"name": "j"}, "spec": {"selector": {"matchLabels": {"controller-uid": "u"}},
+        let job = json!({"metadata": {"name": "j"}, "spec": {"selector": {"matchLabels": {"controller-uid": "u"}},
             "template": {"metadata": {"labels": {"controller-uid": "u", "app": "j"}}}}});
-        portable(kind, &mut job);
+        let job = portable(kind, &job);
         assert_eq!(job["spec"], json!({"template": {"metadata": {"labels": {"app": "j"}}}}));
     }
 }

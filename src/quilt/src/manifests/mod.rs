@@ -7,6 +7,7 @@ mod changes;
 mod definitions;
 mod document;
 mod export;
+mod held;
 mod issue;
 mod plan;
 mod report;

@@ -38,13 +38,13 @@ use serde_json::Value;
 use super::changes::changes;
 use super::definitions;
 use super::document::{built_in, decode, effects, missing_name, missing_type, rank, subject, unknown_kind};
+use super::held::{self, Worth};
 use super::issue::{Issue, Subject};
 use super::report::{REPORT_BYTES_MAX, Report};
 use super::stored;
 use crate::refuse;
 
-/// Owner of the fields that manifests set.
-const MANAGER: FieldManager<'_> = FieldManager { name: "quilt-apply", subresource: "" };
+const MANAGER: FieldManager<'_> = FieldManager { name: stored::MANAGER, subresource: "" };
 
 /// Room for the report and for its copy under an idempotency key.
 const BYTES_MAX: usize = TXN_BYTES_MAX - 2 * REPORT_BYTES_MAX;
@@ -112,7 +112,7 @@ pub(super) fn plan(
     }
     if settings.prune {
         // First, so that new objects can have the addresses and ports of those that they replace.
-        planner.prune()?;
+        planner.prune(&targets)?;
     }
     for target in &targets {
         match planner.apply(target) {
@@ -137,6 +137,13 @@ struct Target<'d> {
     document: &'d Document,
     subject: Subject,
     key: Key,
+}
+
+/// An object to prune, its kind, and what the permission to delete it rests on.
+type Surplus = (StoredObject, Arc<Kind>, Vec<Compare>);
+
+fn stored_subject(kind: &Kind, object: &StoredObject) -> Subject {
+    Subject { line: 0, kind: kind.kind.to_string(), namespace: object.namespace().into(), name: object.name().into() }
 }
 
 struct Planner<'a> {
@@ -285,7 +292,7 @@ impl Planner<'_> {
             }
         };
         let write = self.write(&kind, &subject.namespace, &subject.name);
-        let planned = match apply::plan(&write, &self.view, Part::Main, &wanted, Force::Take) {
+        let planned = match apply::plan(&write, &self.view, Part::Main, &wanted, Force::Supersede) {
             Ok((planned, _)) => planned,
             Err(problem) => {
                 self.report.errors.extend(subject.refused(problem)?);
@@ -361,40 +368,67 @@ impl Planner<'_> {
         Ok(warnings)
     }
 
-    /// Deletes objects of the application that are not in the manifest.
-    fn prune(&mut self) -> Result<(), Problem> {
-        let (cluster, application) = (self.authorized.cluster.id.clone(), self.settings.application.clone());
-        let is_surplus = |object: &StoredObject| {
-            stored::application(&object.value) == Some(application.as_str()) && !self.lines.contains_key(&object.key)
-        };
-        let surplus = stored::find(&self.view, &cluster, is_surplus)?;
-        let mut kinds = stored::Kinds::default();
-        for object in surplus {
-            let Some(kind) = kinds.of(self.api, &self.view, &object.key)? else { continue };
-            let (namespace, name) = (object.namespace(), object.name());
-            let subject =
-                Subject { line: 0, kind: kind.kind.to_string(), namespace: namespace.into(), name: name.into() };
-            let options = DeleteOptions::background(object.uid());
-            let planned = self.allow("delete", &kind, namespace, name).and_then(|allowed| {
-                let planned = delete::plan(&self.write(&kind, namespace, name), &self.view, &options)?;
-                Ok(planned.with_compares(allowed))
-            });
-            match planned {
+    /// Deletes objects of the application that are not in the manifest. `targets` are those that are not planned yet.
+    fn prune(&mut self, targets: &[Target<'_>]) -> Result<(), Problem> {
+        let surplus = self.surplus()?;
+        if surplus.is_empty() {
+            return Ok(());
+        }
+        let mut members = held::members(self.api, &self.view, &self.authorized.cluster.id)?;
+        for Target { key, document, .. } in targets {
+            let owners = place::items(&document.parsed.value, &["metadata", "ownerReferences"]).iter();
+            let member = members.entry(key.clone()).or_default();
+            member.worth = Worth::Applied;
+            member.owners.extend(owners.filter_map(|owner| place::text(owner, &["uid"])).map(str::to_owned));
+        }
+        let held = held::held(&members, surplus.iter().map(|(object, ..)| &object.key).collect());
+        for (object, kind, allowed) in &surplus {
+            let subject = stored_subject(kind, object);
+            let write = self.write(kind, object.namespace(), object.name());
+            match delete::plan(&write, &self.view, &DeleteOptions::background(object.uid())) {
                 Ok(WritePlan::Commit(Change { compares, ops, .. })) => {
-                    self.commit(compares, ops)?;
+                    if let Some(other) = held.get(&object.key) {
+                        self.report.warnings.push(held::issue(&subject, other));
+                        continue;
+                    }
+                    self.commit([compares, allowed.clone()].concat(), ops)?;
                     self.report.add(usize::MAX, Action::Delete, &kind.api_version(), &subject, Vec::new());
                 }
                 Ok(WritePlan::Unchanged(_)) => {}
-                // Such as the namespace `default`. Without it the application could never be pruned again.
-                Err(problem) if problem.code() == 403 => {
-                    let issues = subject.refused(problem)?;
-                    self.report.warnings.extend(issues.into_iter().map(|issue| Issue { code: "NOT_PRUNED", ..issue }));
-                }
-                Err(problem) => self.report.errors.extend(subject.refused(problem)?),
+                Err(problem) => self.report_undeletable(&subject, problem)?,
             }
         }
         // A definition may be among them.
         self.kinds.clear();
+        Ok(())
+    }
+
+    /// What earlier manifests of the application had and this one lacks, as far as the client may delete it.
+    fn surplus(&mut self) -> Result<Vec<Surplus>, Problem> {
+        let is_surplus = |object: &StoredObject| {
+            stored::application(&object.value) == Some(self.settings.application.as_str())
+                && !self.lines.contains_key(&object.key)
+        };
+        let (mut surplus, mut kinds) = (Vec::new(), stored::Kinds::default());
+        for object in stored::find(&self.view, &self.authorized.cluster.id, is_surplus)? {
+            let loaded = kinds.load(self.api, &self.view, &object.key)?;
+            let Some((kind, _)) = loaded.filter(|(_, whole)| stored::is_applied(whole)) else { continue };
+            match self.allow("delete", &kind, object.namespace(), object.name()) {
+                Ok(allowed) => surplus.push((object, kind, allowed)),
+                Err(problem) => self.report_undeletable(&stored_subject(&kind, &object), problem)?,
+            }
+        }
+        Ok(surplus)
+    }
+
+    fn report_undeletable(&mut self, subject: &Subject, problem: Problem) -> Result<(), Problem> {
+        // Such as the namespace `default`. With an error the application could never be pruned again.
+        if problem.code() == 403 {
+            let issues = subject.refused(problem)?;
+            self.report.warnings.extend(issues.into_iter().map(|issue| Issue { code: "NOT_PRUNED", ..issue }));
+        } else {
+            self.report.errors.extend(subject.refused(problem)?);
+        }
         Ok(())
     }
 

@@ -40,10 +40,7 @@ struct Resource {
 impl Resource {
     /// `None` if its kind is no longer served.
     fn load(api: &Api, view: &View, kinds: &mut Kinds, stored: StoredObject) -> Result<Option<Self>, Problem> {
-        let Some(kind) = kinds.of(api, view, &stored.key)? else { return Ok(None) };
-        let Some(record) = view.get(&stored.key)? else { return Ok(None) };
-        let object = records::parse_any_version(&api.options.root_key, &kind, &record)?;
-        Ok(Some(Self { kind, stored, object }))
+        Ok(kinds.load(api, view, &stored.key)?.map(|(kind, object)| Self { kind, stored, object }))
     }
 
     fn is_secret(&self) -> bool {
@@ -66,13 +63,6 @@ impl Resource {
             created_at,
             updated_at,
         }
-    }
-
-    /// As it can be applied again.
-    fn portable(&self) -> Value {
-        let mut object = self.object.clone();
-        export::portable(&self.kind, &mut object);
-        object
     }
 }
 
@@ -135,7 +125,7 @@ pub(super) async fn get(call: &Call<'_>, query: &Query, id: &str) -> Result<Repl
         if !with_secrets {
             export::mask(&resource.kind, &mut resource.object);
         }
-        let manifest = manifest::write(&[resource.portable()], Format::Yaml);
+        let manifest = manifest::yaml::document(&export::portable(&resource.kind, &resource.object));
         Ok(Reply::ok(&ResourceDetail {
             resource: resource.row(),
             normalized_spec: content(&resource.object),
@@ -194,18 +184,19 @@ pub(super) async fn export(call: &Call<'_>, body: &Body) -> Result<Reply, Proble
         .ok_or_else(|| refuse::invalid("format", "format must be yaml or json", &["yaml", "json"], clip(&name)))?;
     call.read(|view| {
         secrets_need_role(&call.tenant_cluster(view, &cluster)?.0, with_secrets)?;
-        let of_application = |object: &StoredObject| {
-            stored::application(&object.value) == Some(application.as_str()) && !export::is_system_object(object)
-        };
+        let of_application = |object: &StoredObject| stored::application(&object.value) == Some(application.as_str());
         let (mut objects, mut omitted, mut kinds) = (Vec::new(), 0, Kinds::default());
         let mut bytes = 0;
         for object in stored::find(view, &cluster, of_application)? {
             let Some(resource) = Resource::load(call.api, view, &mut kinds, object)? else { continue };
+            let object = export::portable(&resource.kind, &resource.object);
+            if export::is_left_out(&resource.stored.key, &resource.object, &object) {
+                continue;
+            }
             if resource.is_secret() && !with_secrets {
                 omitted += 1;
                 continue;
             }
-            let object = resource.portable();
             bytes += object.to_string().len();
             if bytes > EXPORT_BYTES_MAX {
                 let message = format!("the application has more than {} MiB of objects", EXPORT_BYTES_MAX >> 20);

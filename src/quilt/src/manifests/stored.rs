@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quilt_api::Api;
 use quilt_api::http::problem::Problem;
 use quilt_api::store::cluster_kinds::kinds_of_group;
-use quilt_api::store::{ENDPOINTS, StoredObject, contains, parse, visit};
+use quilt_api::store::{ENDPOINTS, StoredObject, contains, parse, records, visit};
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
 use quilt_objects::registry::registry;
@@ -15,6 +15,17 @@ use quilt_objects::well_known::{APPLICATION, INTERNAL_GROUP};
 use quilt_proto::{Key, KeyPrefix};
 use quilt_raft::View;
 use serde_json::Value;
+
+/// Owner of the fields that manifests set.
+pub(super) const MANAGER: &str = "quilt-apply";
+
+/// Whether a manifest has put the object into its application. Operators also copy the label to what they create.
+pub(super) fn is_applied(object: &Value) -> bool {
+    let label = format!("f:{APPLICATION}");
+    place::items(object, &["metadata", "managedFields"]).iter().any(|record| {
+        record["manager"] == MANAGER && place::get(record, &["fieldsV1", "f:metadata", "f:labels", &label]).is_some()
+    })
+}
 
 /// The application of an object.
 pub(super) fn application(object: &Value) -> Option<&str> {
@@ -64,7 +75,7 @@ fn is_derived(object: &StoredObject) -> bool {
     // Endpoints have no owner. Unlike those that users write, they do not record who wrote their fields.
     let parts = object.key.parts();
     let is_endpoints = parts.resource == ENDPOINTS.resource && parts.group == ENDPOINTS.group;
-    object.controller().is_some()
+    (object.controller().is_some() && !is_applied(&object.value))
         || (is_endpoints && place::items(&object.value, &["metadata", "managedFields"]).is_empty())
 }
 
@@ -76,7 +87,14 @@ pub(super) struct Kinds {
 }
 
 impl Kinds {
-    pub(super) fn of(&mut self, api: &Api, view: &View, key: &Key) -> Result<Option<Arc<Kind>>, Problem> {
+    /// An object with its kind and its secret values. `None` if its kind is no longer served.
+    pub(super) fn load(&mut self, api: &Api, view: &View, key: &Key) -> Result<Option<(Arc<Kind>, Value)>, Problem> {
+        let Some((kind, record)) = self.of(api, view, key)?.zip(view.get(key)?) else { return Ok(None) };
+        let object = records::parse_any_version(&api.options.root_key, &kind, &record)?;
+        Ok(Some((kind, object)))
+    }
+
+    fn of(&mut self, api: &Api, view: &View, key: &Key) -> Result<Option<Arc<Kind>>, Problem> {
         let parts = key.parts();
         if let Some((group, resource, kind)) = &self.last
             && group == parts.group

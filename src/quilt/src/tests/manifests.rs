@@ -1,6 +1,10 @@
 //! Manifests: what they store, what a diff says about it before, and what is refused. Each request goes to another API server
 //! than the one before.
 
+mod export;
+mod prune;
+mod removed_fields;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use http::Request;
@@ -19,7 +23,10 @@ struct World {
 
 impl World {
     async fn start() -> Self {
-        let plane = Plane::start().await;
+        Self::on(Plane::start().await).await
+    }
+
+    async fn on(plane: Plane) -> Self {
         let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
         let other = plane.other();
         Self { planes: [plane, other], cluster, turn: AtomicUsize::new(0) }
@@ -46,7 +53,7 @@ impl World {
             assert_eq!(diff[field], applied[field], "{field}");
         }
         let id = applied["operation_id"].as_str().expect("id");
-        let path = format!("/api/k8s/applies/{id}?cluster_id={}", self.cluster);
+        let path = format!("/api/k8s/applies/{id}?cluster_id={}", applied["cluster_id"].as_str().expect("id"));
         assert_eq!(self.next().tenant("GET", &path, Value::Null).await.expect(200), applied);
         applied
     }
@@ -57,15 +64,42 @@ impl World {
         self.next().tenant("GET", &path, Value::Null).await
     }
 
-    /// Reads through the Kubernetes API.
-    async fn kubernetes(&self, cluster: &str, path: &str) -> (u16, Value) {
+    async fn apply_objects(&self, objects: &Value, options: Value) -> Value {
+        self.apply(&objects.to_string(), options).await
+    }
+
+    /// A request to the Kubernetes API. `PATCH` is a merge patch, and `APPLY` a server-side apply.
+    async fn send(&self, cluster: &str, method: &str, path: &str, body: &Value) -> Answer {
+        let (method, media_type) = match method {
+            "PATCH" => (method, "application/merge-patch+json"),
+            "APPLY" => ("PATCH", "application/apply-patch+yaml"),
+            _ => (method, "application/json"),
+        };
         let plane = self.next();
-        let request = Request::builder().uri(format!("/clusters/{cluster}{path}"));
-        let request = request.header("authorization", format!("Bearer {}", plane.key));
-        let answer = plane.kubernetes().handle(request.body(axum::body::Body::empty()).expect("a request")).await;
+        let request = Request::builder().method(method).uri(format!("/clusters/{cluster}{path}"));
+        let request =
+            request.header("authorization", format!("Bearer {}", plane.key)).header("content-type", media_type);
+        let answer = plane.kubernetes().handle(request.body(super::text(body).into()).expect("a request")).await;
         let (parts, body) = answer.expect("an answer").into_parts();
         let bytes = body.collect().await.expect("a body").to_bytes();
-        (parts.status.as_u16(), serde_json::from_slice(&bytes).expect("JSON"))
+        Answer {
+            status: parts.status.as_u16(),
+            headers: parts.headers,
+            body: serde_json::from_slice(&bytes).expect("JSON"),
+        }
+    }
+
+    /// Writes through the Kubernetes API, and returns the warnings.
+    async fn write(&self, method: &str, path: &str, body: &Value) -> Vec<String> {
+        let Answer { status, headers, body } = self.send(&self.cluster, method, path, body).await;
+        assert!(status < 300, "{method} {path}: {body}");
+        headers.get_all("warning").iter().map(|warning| warning.to_str().expect("ASCII").to_owned()).collect()
+    }
+
+    /// Reads through the Kubernetes API.
+    async fn kubernetes(&self, cluster: &str, path: &str) -> (u16, Value) {
+        let answer = self.send(cluster, "GET", path, &Value::Null).await;
+        (answer.status, answer.body)
     }
 
     async fn object(&self, path: &str) -> Value {

@@ -1,0 +1,107 @@
+//! A field that leaves a manifest leaves the object, and what others have added stays.
+
+use quilt_objects::place;
+use quilt_objects::well_known::LAST_APPLIED;
+
+use super::*;
+
+const SECRET: &str = "/api/v1/namespaces/default/secrets/a";
+const WEB: &str = "/apis/apps/v1/namespaces/default/deployments/web";
+
+fn secret(keys: &[&str]) -> Value {
+    let data: Value = keys.iter().map(|key| (*key, "1")).collect();
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}, "stringData": data})
+}
+
+fn deployment() -> Value {
+    json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": {
+        "selector": {"matchLabels": {"app": "web"}},
+        "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "a", "image": "a:1"}]}}}})
+}
+
+impl World {
+    /// Creates an object as a tool does.
+    async fn create_with(&self, tool: &str, path: &str, object: &Value) {
+        let (collection, _) = path.rsplit_once('/').expect("a name");
+        let mut sent = object.clone();
+        if tool == "kubectl-client-side-apply" {
+            place::set(&mut sent, &["metadata", "annotations", LAST_APPLIED], object.to_string());
+        }
+        let (method, path) =
+            if matches!(tool, "kubectl" | "quilt-apply") { ("APPLY", path) } else { ("POST", collection) };
+        self.write(method, &format!("{path}?fieldManager={tool}"), &sent).await;
+    }
+
+    async fn apply_one(&self, object: &Value) {
+        let report = self.apply_objects(&json!([object]), json!({})).await;
+        assert_eq!(report["status"], "succeeded", "{report}");
+    }
+
+    async fn keys_of_secret(&self) -> Vec<String> {
+        let secret = self.object(SECRET).await;
+        place::map(&secret, &["data"]).into_iter().flatten().map(|(key, _)| key.clone()).collect()
+    }
+}
+
+/// `quilt-apply` stands for a manifest of an earlier release, which owned `stringData`.
+#[tokio::test]
+async fn a_key_of_a_secret_is_removed_whoever_has_created_it() {
+    for tool in ["quilt-apply", "kubectl-client-side-apply", "kubectl", "kubectl-create"] {
+        let world = World::start().await;
+        world.create_with(tool, SECRET, &secret(&["first", "new", "old"])).await;
+        world.write("PATCH", SECRET, &json!({"stringData": {"patched": "1"}})).await;
+        world.apply_one(&secret(&["new", "old"])).await;
+        world.apply_one(&secret(&["new"])).await;
+        // No manifest has had `first` if the Secret was only created.
+        let expected = ["first", "new", "patched"];
+        assert_eq!(world.keys_of_secret().await, expected[usize::from(tool != "kubectl-create")..], "{tool}");
+        assert!(world.object(SECRET).await["metadata"]["annotations"][LAST_APPLIED].is_null());
+        let again = world.apply_objects(&json!([secret(&["new"])]), json!({})).await;
+        assert_eq!(again["summary"]["unchanged"], 1, "{tool} {again}");
+    }
+}
+
+/// In the end the object is as if the second manifest had created it.
+#[tokio::test]
+async fn fields_go_with_their_defaults() {
+    let mut full = deployment();
+    full["metadata"]["annotations"] = json!({"mine": "1"});
+    full["spec"]["minReadySeconds"] = json!(5);
+    full["spec"]["template"]["spec"] = json!({
+        "serviceAccountName": "robot", "nodeSelector": {"a": "b"}, "volumes": [{"name": "v", "configMap": {"name": "c"}}],
+        "containers": [
+            {"name": "a", "image": "a:1", "args": ["x"], "env": [{"name": "A", "value": "1"}], "ports": [{"containerPort": 80}],
+                "livenessProbe": {"httpGet": {"port": 80}}, "resources": {"limits": {"cpu": "1"}}},
+            {"name": "b", "image": "b:1"}]});
+    let mut plain = deployment();
+    plain["spec"]["strategy"] = json!({"type": "Recreate"});
+    let fresh = World::start().await;
+    fresh.apply_one(&plain).await;
+    let expected = fresh.object(WEB).await;
+    for tool in ["quilt-apply", "kubectl-client-side-apply", "kubectl", "helm"] {
+        let world = World::start().await;
+        world.create_with(tool, WEB, &full).await;
+        world.write("PATCH", WEB, &json!({"metadata": {"annotations": {"theirs": "1"}}})).await;
+        world.apply_one(&full).await;
+        world.apply_one(&plain).await;
+        let stored = world.object(WEB).await;
+        assert_eq!(stored["spec"], expected["spec"], "{tool}");
+        assert_eq!(stored["metadata"]["annotations"], json!({"theirs": "1"}), "{tool}");
+    }
+}
+
+/// That is how `replicas` is handed to an autoscaler, or a field to an operator.
+#[tokio::test]
+async fn a_field_stays_while_an_autoscaler_or_another_applier_has_it() {
+    let world = World::start().await;
+    world.apply_one(&deployment()).await;
+    world.write("PATCH", &format!("{WEB}/scale"), &json!({"spec": {"replicas": 5}})).await;
+    let theirs = json!({"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"minReadySeconds": 7}});
+    world.write("APPLY", &format!("{WEB}?fieldManager=operator"), &theirs).await;
+    let mut both = deployment();
+    (both["spec"]["replicas"], both["spec"]["minReadySeconds"]) = (json!(5), json!(7));
+    world.apply_one(&both).await;
+    world.apply_one(&deployment()).await;
+    let spec = &world.object(WEB).await["spec"];
+    assert_eq!([&spec["replicas"], &spec["minReadySeconds"]], [5, 7]);
+}
