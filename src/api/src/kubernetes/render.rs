@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
-use http::header::{CONTENT_TYPE, WARNING};
+use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use quilt_objects::always_written::Missing;
 use quilt_objects::canonical::Prefix;
@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+pub(crate) use crate::http::headers::warn;
 use crate::http::negotiate::{Encoding, Form, Shape};
 use crate::http::problem::Problem;
 use crate::kubernetes::request::KubeRequest;
@@ -288,18 +289,4 @@ pub(crate) fn respond_value(
 ) -> Result<Response<Body>, Problem> {
     let json = serde_json::to_vec(value).map_err(|error| Problem::internal(&error.to_string()))?;
     respond(code, encoding, json.into())
-}
-
-/// Further warnings are dropped, so that the header stays small enough for clients.
-const WARNINGS_MAX: usize = 50;
-
-/// Adds a `Warning` header for each warning.
-pub(crate) fn warn(response: &mut Response<Body>, warnings: &[String]) {
-    for warning in warnings.iter().take(WARNINGS_MAX) {
-        let text: String = warning.chars().filter(|c| !c.is_control()).collect();
-        let quoted = text.replace('\\', "\\\\").replace('"', "\\\"");
-        if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()) {
-            response.headers_mut().append(WARNING, value);
-        }
-    }
 }
