@@ -77,9 +77,12 @@ async fn tenants_and_clusters() {
     let shown = json!({"tenant_id": "string", "name": "string", "api_key": "string", "key_id": "string"});
     assert_eq!(shape(&made), shown);
     let path = format!("/api/admin/tenants/{}", made["tenant_id"].as_str().expect("id"));
-    let tenant = json!({"tenant_id": "string", "name": "string", "disabled": "boolean", "created_at": "int"});
+    let tenant = json!({"tenant_id": "string", "name": "string", "disabled": "boolean", "created_at": "int",
+        "budget": {"bytes": "int", "objects": "int", "pods": "int", "clusters": "int", "requests": "int"},
+        "usage": {"bytes": "int", "history_bytes": "int", "objects": "int", "pods": "int", "clusters": "int"},
+        "pod_security_floor": "string"});
     let list = plane.operator("GET", "/api/admin/tenants", Value::Null).await.expect(200);
-    assert_eq!(shape(&list), json!({"tenants": [tenant]}));
+    assert_eq!(shape(&list), json!({"tenants": [tenant], "budgets_enforced": "boolean"}));
     let key = plane.operator("POST", &format!("{path}/keys"), and_unknown(json!({}))).await.expect(201);
     let shown = json!({"key_id": "string", "api_key": "string", "name": "string", "role": "string",
         "cluster_id": "null", "created_at": "int", "expires_at": "null"});
