@@ -29,7 +29,7 @@ pub struct Tenant {
     pub tenant_id: String,
     /// Unique.
     pub name: String,
-    /// Whether all its credentials are refused. Its clusters and their agents continue.
+    /// Whether all its credentials are refused. The controllers of its clusters pause; their Pods continue.
     pub disabled: bool,
     /// Unix seconds.
     pub created_at: u64,
