@@ -75,6 +75,18 @@ impl Sides {
     }
 }
 
+/// The writes of the tenant are still checked against its budget, but never reach it. Earlier releases have no such route.
+pub(super) async fn raise_budget(cluster: &Cluster, tenant: &str) -> Result<()> {
+    let most = 1_u64 << 50;
+    let budget = json!({"bytes": most, "objects": most, "pods": most, "clusters": most, "requests": -1});
+    until("the budget is raised", || async {
+        let reply = cluster.admin(1)?.patch(&format!("/api/admin/tenants/{tenant}/budget"), &budget).await?;
+        ensure!([200, 404].contains(&reply.status.as_u16()), "{}", reply.body);
+        Ok(())
+    })
+    .await
+}
+
 #[derive(Debug)]
 pub enum Servers {
     Quiltd(Box<Cluster>),
@@ -87,15 +99,7 @@ impl Servers {
         let (program, directory) = (program.map(Path::to_owned), Some(tempfile::tempdir_in(under)?.keep()));
         let plan = Plan { arguments: vec!["--kv-api".to_owned()], program, directory, ..Plan::default() };
         let cluster = Cluster::launch(plan).await?;
-        // Writes are checked against the budget, but never reach it. Earlier releases have no such route.
-        let most = 1_u64 << 50;
-        let budget = json!({"bytes": most, "objects": most, "pods": most, "clusters": most});
-        until("the budget is raised", || async {
-            let reply = cluster.admin(1)?.patch("/api/admin/tenants/default/budget", &budget).await?;
-            ensure!([200, 404].contains(&reply.status.as_u16()), "{}", reply.body);
-            Ok(())
-        })
-        .await?;
+        raise_budget(&cluster, "default").await?;
         Ok(Self::Quiltd(Box::new(cluster)))
     }
 

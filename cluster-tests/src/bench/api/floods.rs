@@ -22,7 +22,7 @@ use super::super::client::{Client, Dial, Freshness};
 use super::super::load::{Spec, Work};
 use super::super::objects::{Objects, TEXT};
 use super::super::pairs::{Pair, Row};
-use super::super::servers::Servers;
+use super::super::servers::{Servers, raise_budget};
 use super::super::slices::{self, Failures, Load, Measured, Slices, slice, spec};
 use super::super::usage;
 use super::case::Case;
@@ -108,6 +108,7 @@ impl Sender {
     async fn new(slices: &Slices, servers: &Servers, objects: usize, value_bytes: usize) -> Result<Self> {
         let admin = definitions::client(servers, 0)?;
         let tenant = admin.post("/api/admin/tenants", &json!({"name": "floods"})).await?.expect(201)?;
+        raise_budget(servers.cluster()?, &text(&tenant["tenant_id"])).await?;
         let key = text(&tenant["api_key"]);
         let wanted = json!({"name": "floods", "pod_cidr": "10.0.0.0/16"});
         let cluster = admin.with(Credential::ApiKey(key.clone())).post("/api/clusters", &wanted).await?.expect(201)?;
