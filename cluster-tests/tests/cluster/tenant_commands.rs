@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cli::Cli;
-use cluster_tests::cluster::{Cluster, Shape};
+use cluster_tests::client::{CONFIG_MAPS, Credential};
+use cluster_tests::cluster::{Cluster, Shape, text};
 use cluster_tests::wait::LIMIT;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -206,22 +207,22 @@ async fn manifests_are_applied_from_files() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_limit_of_a_user_holds_over_all_replicas() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
+    let key = cluster.tenant(1)?.post("/api/keys", &serde_json::json!({"role": "edit"})).await?.expect(201)?;
+    let editor = Credential::ApiKey(text(&key["api_key"]));
+    for id in cluster.ids() {
+        // Controllers create the role of the key.
+        cluster.tenant(id)?.with(editor.clone()).wait_for(CONFIG_MAPS, 200).await?;
+    }
     Cli::of(&cluster, 1)?.run("operator limits set --write 20 --window 600").await?;
     for id in cluster.ids() {
         // The replica that is asked applies it at once.
         Cli::of(&cluster, id)?.run("operator limits on").await?;
     }
-    let key = cluster.tenant(1)?.post("/api/keys", &serde_json::json!({"role": "edit"})).await?.expect(201)?;
-    let editor = cluster_tests::client::Credential::ApiKey(cluster_tests::cluster::text(&key["api_key"]));
-    for id in cluster.ids() {
-        // Controllers create the role of the key. Lists have a limit of their own.
-        cluster.tenant(id)?.with(editor.clone()).wait_for(cluster_tests::client::CONFIG_MAPS, 200).await?;
-    }
     let (mut created, mut refused) = (0, 0);
     for number in 0..30_u16 {
-        let tenant = cluster.tenant(number % 3 + 1)?.with(editor.clone());
+        let user = cluster.tenant(number % 3 + 1)?.with(editor.clone());
         let object = serde_json::json!({"metadata": {"name": format!("m{number}")}});
-        let answer = tenant.post("/clusters/default/api/v1/namespaces/default/configmaps", &object).await?;
+        let answer = user.post(CONFIG_MAPS, &object).await?;
         match answer.status.as_u16() {
             201 => created += 1,
             429 => refused += 1,
