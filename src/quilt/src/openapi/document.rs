@@ -45,7 +45,7 @@ impl HeaderType {
 }
 
 /// Headers of responses: when, and what they say.
-const HEADERS: [(&str, HeaderType, &str); 10] = [
+const HEADERS: [(&str, HeaderType, &str); 11] = [
     ("X-Request-Id", HeaderType::Text, "That of the request, or a new one. Errors of the server are logged with it."),
     ("Idempotency-Replayed", HeaderType::True, "This is the recorded answer to an earlier request."),
     ("X-Quilt-Stale", HeaderType::True, "This replica answered without asking the leader."),
@@ -60,10 +60,11 @@ const HEADERS: [(&str, HeaderType, &str); 10] = [
     ("X-RateLimit-Limit", HeaderType::Integer, "Requests of this class in one window, if they are limited."),
     ("X-RateLimit-Remaining", HeaderType::Integer, "How many of them are left."),
     ("X-RateLimit-Reset", HeaderType::Integer, "When the window ends, in seconds since the Unix epoch."),
+    ("Warning", HeaderType::Text, "Names a limit of which little is left, and who can raise it."),
 ];
 
-/// With every answer to a request that counted against a limit.
-const LIMITS: [&str; 3] = ["X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset"];
+/// With answers to requests that counted against a limit.
+const LIMITS: [&str; 4] = ["X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset", "Warning"];
 
 pub(crate) fn document() -> Value {
     let mut paths = Map::new();
