@@ -145,6 +145,14 @@ impl Proposer {
             if key.is_some_and(|key| queue.known.contains(&key)) {
                 continue;
             }
+            let reservation = match meter::admit(&self.applied, &txn) {
+                Ok(reservation) => reservation,
+                Err(refusal) => {
+                    shed.get_or_insert_default().over_budget.extend(key.map(|(_, sequence)| (sequence, refusal)));
+                    continue;
+                }
+            };
+            // The disk comes last, since it counts what it admits.
             let limit = if queue.items.len() >= QUEUE_COMMANDS_MAX {
                 Some(QUEUE_COMMANDS)
             } else if queue.bytes + bytes > QUEUE_BYTES_MAX {
@@ -160,13 +168,6 @@ impl Proposer {
                 shed.sequences.extend(key.map(|(_, sequence)| sequence));
                 continue;
             }
-            let reservation = match meter::admit(&self.applied, &txn) {
-                Ok(reservation) => reservation,
-                Err(refusal) => {
-                    shed.get_or_insert_default().over_budget.extend(key.map(|(_, sequence)| (sequence, refusal)));
-                    continue;
-                }
-            };
             queue.known.extend(key);
             queue.bytes += bytes;
             let command = Command { kind: Some(command::Kind::Txn(txn)) };
@@ -208,7 +209,6 @@ impl Proposer {
         if self.leads() != Ok(leader) {
             return Err(ProposeError::NotLeader);
         }
-        self.space.admits(&txn).map_err(|limit| ProposeError::Overloaded { limit })?;
         let bytes = txn.encoded_len() + 16;
         let mut queue = self.queue.lock();
         if queue.background_bytes + bytes > BACKGROUND_BYTES_MAX {
@@ -216,6 +216,7 @@ impl Proposer {
         }
         let reservation =
             meter::admit(&self.applied, &txn).map_err(|refusal| ProposeError::OverBudget(refusal.into()))?;
+        self.space.admits(&txn).map_err(|limit| ProposeError::Overloaded { limit })?;
         let (done, receiver) = oneshot::channel();
         let command = Command { kind: Some(command::Kind::Txn(txn)) };
         queue.background_bytes += bytes;

@@ -77,7 +77,7 @@ pub(crate) struct Retention {
     pub(crate) raft: Raft,
     pub(crate) log: Arc<dyn LogEngine>,
     pub(crate) store: Arc<dyn Store>,
-    /// Log size that is always kept.
+    /// Log size that is kept, unless the disk is too small for it.
     pub(crate) keep_bytes: u64,
     /// With little room on the disk, a quarter of `keep_bytes` is kept, and nothing for outgoing snapshots.
     pub(crate) space: Space,
@@ -98,12 +98,11 @@ impl Retention {
     /// Purges the log if it is too large. Returns the last index purged, if any.
     pub(crate) async fn enforce(&self) -> Result<Option<u64>, String> {
         let bytes = self.log.bytes();
+        let usual = self.keep_bytes.min(self.space.log_bytes_max());
         let (keep_bytes, needed) = match self.space.room() {
-            Room::Enough if bytes <= self.keep_bytes.saturating_mul(FOR_SNAPSHOTS_MAX) => {
-                (self.keep_bytes, self.outgoing.needed())
-            }
-            Room::Enough => (self.keep_bytes, None),
-            Room::Low | Room::Out => (self.keep_bytes / 4, None),
+            Room::Enough if bytes <= usual.saturating_mul(FOR_SNAPSHOTS_MAX) => (usual, self.outgoing.needed()),
+            Room::Enough => (usual, None),
+            Room::Low | Room::Out => (usual / 4, None),
         };
         // Wait until a quarter more than that has gathered, so that a snapshot is worth its cost.
         if bytes > keep_bytes.saturating_add(keep_bytes / 4) {

@@ -78,9 +78,12 @@ fn log_families(memory: &Memory) -> [ColumnFamilyDescriptor; 2] {
     entries.set_max_write_buffer_number(2);
     entries.set_target_file_size_base(FILE_BYTES);
     entries.set_max_bytes_for_level_base(4 * FILE_BYTES);
+    let mut marks = base();
+    // A write-ahead log takes the size of the largest memtable on the disk, from its first byte on.
+    marks.set_write_buffer_size(memory.log_memtable_bytes / 2);
     [
         ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, entries),
-        ColumnFamilyDescriptor::new(MARKS, base()),
+        ColumnFamilyDescriptor::new(MARKS, marks),
     ]
 }
 

@@ -13,6 +13,7 @@ use super::{Disk, Instant};
 use crate::clock::millis;
 use crate::election::Lease;
 use crate::membership::Membership;
+use crate::space::Measurement;
 use crate::state_machine::Raft;
 use crate::status::{alive, matched_index};
 use crate::transport::Peers;
@@ -71,8 +72,18 @@ impl DiskWatch {
             self.disk.record(recent.median(), slowness.is_slow());
             let campaigns_last = self.disk.campaigns_last(&self.raft.metrics().borrow_watched(), &self.peers);
             self.hold_back(campaigns_last, &mut reluctance);
+            self.note_other_disks();
             TypeConfig::sleep(SLOT).await;
         }
+    }
+
+    /// Every voter has to store what the leader accepts. One that does not answer holds nothing back.
+    fn note_other_disks(&self) {
+        let voters: Vec<u64> = self.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
+        let reports = voters.into_iter().filter_map(|id| self.peers.fresh_report(id));
+        self.disk.space.note_others(reports.filter_map(|report| {
+            Some(Measurement { room: report.room?, spare_bytes: report.spare_bytes.unwrap_or(u64::MAX) })
+        }));
     }
 
     /// The other voters, as far as this replica knows them.

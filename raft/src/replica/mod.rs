@@ -388,6 +388,7 @@ impl Replica {
             disk_is_slow: inner.disk.is_slow(),
             wall_ahead_ms: Some(0),
             room: Some(inner.disk.space.room()),
+            spare_bytes: None,
             feature_level: inner.options.feature_level,
             at: TypeConfig::now(),
         };

@@ -31,7 +31,7 @@ pub struct Options {
     pub history_budget_bytes: u64,
     /// Size of the log kept for peers that were away.
     pub log_keep_bytes: u64,
-    /// Disk space to keep free: below it, new objects are refused. On a small disk it is at most a twentieth.
+    /// Disk space to keep free: below it, new objects are refused. On a small disk it is at most two thirds.
     pub disk_reserve_bytes: u64,
     /// The configured peers. A replica that has lost its state asks them for theirs if it has no stored members.
     pub peers: BTreeMap<ReplicaId, String>,

@@ -103,7 +103,7 @@ async fn a_full_disk_refuses_growth_only() {
     let parts = Parts::memory();
     let disk = Arc::new(Disk { inner: Arc::clone(&parts.snapshots), free: (1 << 40).into() });
     let parts = Parts { snapshots: disk.clone(), ..parts };
-    let options = Options { disk_reserve_bytes: 1_000, ..Options::new(ReplicaId(1), "memory") };
+    let options = Options { disk_reserve_bytes: 10_000, ..Options::new(ReplicaId(1), "memory") };
     let replica = Replica::open(options, parts, None).await.expect("opens");
     replica.admin().initialize(BTreeMap::from([(ReplicaId(1), String::new())])).await.expect("initialized");
     replica.ready().wait_for(|ready| *ready).await.expect("becomes ready");
@@ -125,7 +125,7 @@ async fn a_full_disk_refuses_growth_only() {
         replica.propose(create(name), deadline).await.expect("there is room");
     }
 
-    until(900, 1).await;
+    until(9_000, 1).await;
     assert_eq!(replica.propose(create("d"), deadline).await, refused);
     replica.propose(update(), deadline).await.expect("updates still work");
     replica.propose(delete("b"), deadline).await.expect("deletions still work");

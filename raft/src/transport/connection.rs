@@ -115,6 +115,8 @@ pub(crate) struct PeerReport {
     pub(crate) wall_ahead_ms: Option<i64>,
     /// How much room its disk has; `None` from an earlier release.
     pub(crate) room: Option<Room>,
+    /// What may still be written to its disk; `None` from an earlier release.
+    pub(crate) spare_bytes: Option<u64>,
     /// The highest feature level it supports.
     pub(crate) feature_level: u32,
     /// When the report arrived.
@@ -192,6 +194,7 @@ impl Connection {
             wall_ahead_ms: (reply.wall_ms > 0)
                 .then(|| reply.wall_ms.cast_signed().saturating_sub(wall_ms().cast_signed())),
             room: Room::from_code(reply.disk_room),
+            spare_bytes: reply.disk_spare_bytes,
             feature_level: reply.feature_level,
             at: TypeConfig::now(),
         });

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use quilt_proto::{FeatureLevel, ReplicaId};
-use quilt_raft::{AdminError, Room, SnapshotFailed, SnapshotHome, SnapshotSink, SnapshotSource};
+use quilt_raft::{
+    AdminError, DISK_RESERVE, ProposeError, Replica, Room, SnapshotFailed, SnapshotHome, SnapshotSink, SnapshotSource,
+};
 use quilt_state::Position;
 
 use crate::harness::{Cluster, DEADLINE, create};
@@ -73,8 +75,21 @@ impl SnapshotHome for Disk {
     }
 }
 
+/// Creates objects until they are refused for lack of room, or no longer.
+async fn wait_for_refusals(replica: &Replica, are_refused: bool) {
+    let begun = std::time::Instant::now();
+    for number in 0.. {
+        let result = replica.propose(create(&format!("after-{are_refused}-{number}")), DEADLINE).await;
+        if if are_refused { result == Err(ProposeError::Overloaded { limit: DISK_RESERVE }) } else { result.is_ok() } {
+            return;
+        }
+        assert!(begun.elapsed() < DEADLINE, "{result:?}");
+    }
+}
+
 /// All replicas raise an alarm for a follower whose disk is full. It does not become leader, whether chosen or named,
-/// unless the caller accepts that. When the leader dies, the follower with room takes over.
+/// unless the caller accepts that. When the leader dies, the follower with room takes over, and refuses what the full disk
+/// could not store.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_with_a_full_disk_does_not_lead() {
     let mut cluster = Cluster::start(3).await;
@@ -82,6 +97,7 @@ async fn a_replica_with_a_full_disk_does_not_lead() {
     let [full, other] = cluster.ids().into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
         panic!("two followers")
     };
+    cluster.get(leader).propose(create("before"), DEADLINE).await.expect("written");
     cluster.fill_disk(full, true);
     let alarm = format!("the disk of replica {full} is full");
     for id in [leader, other] {
@@ -97,16 +113,16 @@ async fn a_replica_with_a_full_disk_does_not_lead() {
     assert_eq!(admin.transfer_leadership_anyway(Some(ReplicaId(full))).await, Ok(ReplicaId(full)));
     assert_eq!(admin.transfer_leadership(Some(ReplicaId(leader))).await, Ok(ReplicaId(leader)));
 
-    cluster.get(leader).propose(create("before"), DEADLINE).await.expect("written");
     cluster.same_state().await;
     cluster
         .until(full, |status| status.members.iter().any(|it| it.id.0 == other && it.disk_room == Some(Room::Enough)))
         .await;
     cluster.kill(leader);
     assert_eq!(cluster.leader().await, other);
-    cluster.get(full).propose(create("after"), DEADLINE).await.expect("the leader has room");
+    wait_for_refusals(cluster.get(full), true).await;
 
     cluster.fill_disk(full, false);
     cluster.until(other, |status| !status.alarms.iter().any(|text| text.contains("disk"))).await;
+    wait_for_refusals(cluster.get(full), false).await;
     cluster.stop().await;
 }

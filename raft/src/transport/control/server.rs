@@ -217,6 +217,7 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
                 disk_is_slow: service.disk.is_slow(),
                 wall_ms: wall_ms(),
                 disk_room: service.disk.space.room().code(),
+                disk_spare_bytes: Some(service.disk.space.own().spare_bytes),
                 membership_index,
                 asker_is_member,
                 feature_level: service.feature_level,

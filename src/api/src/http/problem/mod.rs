@@ -284,8 +284,8 @@ impl From<ProposeError> for Problem {
             ProposeError::Unknown | ProposeError::Stopped => Self::unknown_outcome(),
             ProposeError::Overloaded { limit } if limit == DISK_RESERVE => Status::too_many_requests(
                 format!(
-                    "the disk of the leading replica is nearly full: its last {} MiB, or a twentieth of a small disk, are kept for \
-                     deletions and recovery, and new objects are refused until there is room again (limit {limit})",
+                    "the disk of a replica is nearly full: its last {} MiB, or two thirds of a small disk, are kept for \
+                     deletions and recovery, and writes are refused until there is room again (limit {limit})",
                     DISK_RESERVE_BYTES >> 20
                 ),
                 30,

@@ -88,7 +88,7 @@ enum RaftVerb {
     TransferLeadership {
         /// ID of the new leader; by default the most up-to-date voter with enough disk space.
         id: Option<u64>,
-        /// Also accept a replica whose disk is nearly full. No objects can be created while it leads.
+        /// Also accept a replica whose disk is nearly full.
         #[arg(short, long)]
         yes: bool,
     },
