@@ -1,24 +1,34 @@
-//! One task per cluster while this replica leads: what the controllers and the scheduler have in common. Knows no kinds:
-//! a cluster is a record under a prefix, and what its task does is the caller's business.
+//! One task per cluster while this replica leads: what the controllers and the scheduler have in common. What a task does is
+//! the caller's business. A cluster has none while its tenant is disabled, or while it does not fit into memory.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::{AbortHandle, abortable};
+use futures::future::{AbortHandle, abortable, pending};
+use openraft::async_runtime::Select4;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
-use quilt_proto::{ClusterId, KeyError, KeyPrefix, Revision};
+use quilt_proto::leader_service::decode;
+use quilt_proto::{ClusterId, Key, KeyError, KeyPrefix, Record, Revision};
+use quilt_state::feature::Feature;
+use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::cluster_memory::{CacheSize, ClusterMemory};
 use crate::error::{ReadError, WatchError};
 use crate::host::watch;
+use crate::hub::EventStream;
 use crate::replica::Replica;
 use crate::types::TypeConfig;
 use crate::view::Consistency;
+
+type Instant = openraft::alias::InstantOf<TypeConfig>;
 
 /// Pause before a runner that failed, or the watch of the clusters, is restarted.
 const RESTART_AFTER: Duration = Duration::from_millis(500);
@@ -62,6 +72,8 @@ pub struct RunnerInbox<M> {
     pub record: watch::Receiver<Bytes>,
     pub messages: mpsc::Receiver<M>,
     pub run_requests: RunRequests,
+    /// To be told of every change of the runner's cache.
+    pub cache_size: CacheSize,
 }
 
 /// Requests to do all work now, and the *barrier* that their answers wait for: the revision a runner's view must have
@@ -136,7 +148,45 @@ pub struct ClusterRunners<M> {
     /// What one of them is called in errors and logs.
     name: &'static str,
     messages_max: usize,
+    memory: Arc<ClusterMemory>,
     running: Mutex<HashMap<String, RunnerHandle<M>>>,
+}
+
+/// The records that say which clusters are served.
+#[derive(Default)]
+struct Directory {
+    clusters: HashMap<String, Bytes>,
+    disabled_tenants: HashSet<String>,
+    /// Whether [`Feature::PausedClusters`] is active.
+    pauses: bool,
+}
+
+/// What is read of the record of a cluster or a tenant.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DirectoryFields {
+    tenant_id: String,
+    disabled: bool,
+}
+
+impl Directory {
+    /// Returns whether the tenant was disabled or enabled by this.
+    fn put_tenant(&mut self, key: &Key, record: Option<&Record>) -> bool {
+        let tenant = key.parts().name;
+        if record.is_some_and(|record| decode::<DirectoryFields>(&record.value).is_ok_and(|fields| fields.disabled)) {
+            self.disabled_tenants.insert(tenant.to_owned())
+        } else {
+            self.disabled_tenants.remove(tenant)
+        }
+    }
+
+    /// The record of a cluster that exists and is not paused.
+    fn active(&self, cluster: &str) -> Option<&Bytes> {
+        self.clusters.get(cluster).filter(|record| {
+            let tenant = decode::<DirectoryFields>(record).unwrap_or_default().tenant_id;
+            !(self.pauses && self.disabled_tenants.contains(&tenant))
+        })
+    }
 }
 
 /// Aborts all runners when the leadership is lost, or the watch of the clusters has failed.
@@ -145,14 +195,15 @@ struct LeadershipGuard<'a, M>(&'a ClusterRunners<M>);
 impl<M> Drop for LeadershipGuard<'_, M> {
     fn drop(&mut self) {
         self.0.running.lock().clear();
+        self.0.memory.forget(|_| true);
     }
 }
 
 impl<M: Send + 'static> ClusterRunners<M> {
     /// No runners yet. Up to `messages_max` messages may wait at each.
     #[must_use]
-    pub fn new(name: &'static str, messages_max: usize) -> Self {
-        Self { name, messages_max, running: Mutex::default() }
+    pub fn new(name: &'static str, messages_max: usize, memory: Arc<ClusterMemory>) -> Self {
+        Self { name, messages_max, memory, running: Mutex::default() }
     }
 
     /// Has the runner of `cluster` do all work now. Returns when nothing is left to do, or at `deadline` while the runner
@@ -186,18 +237,17 @@ impl<M: Send + 'static> ClusterRunners<M> {
         NotRunning { runner: self.name, cluster: cluster.to_owned() }
     }
 
-    /// Keeps one runner for each record under `clusters`, and one for the built-in cluster in any case, until the future
-    /// is dropped. To be called while this replica leads. `new` makes a runner; `removed` is called after the record of a
-    /// cluster was deleted and its runner stopped.
+    /// Keeps one runner for each cluster that is served, until the future is dropped. The built-in cluster needs no record.
+    /// To be called while this replica leads. `new` makes a runner; `stopped` is called after a runner was stopped because
+    /// its cluster was deleted, paused or set aside.
     pub async fn keep_running<R: ClusterRunner>(
         &self,
         replica: &Replica,
-        clusters: &KeyPrefix,
         new: impl Fn(&str, RunnerInbox<M>) -> R + Sync,
-        removed: impl Fn(&str) + Sync,
+        stopped: impl Fn(&str) + Sync,
     ) {
         loop {
-            let Err(error) = self.follow(replica, clusters, &new, &removed).await;
+            let Err(error) = self.follow(replica, &new, &stopped).await;
             tracing::warn!(%error, runner = self.name, "the watch of the clusters has failed; restarting all runners");
             TypeConfig::sleep(RESTART_AFTER).await;
         }
@@ -206,32 +256,81 @@ impl<M: Send + 'static> ClusterRunners<M> {
     async fn follow<R: ClusterRunner>(
         &self,
         replica: &Replica,
-        clusters: &KeyPrefix,
         new: &(impl Fn(&str, RunnerInbox<M>) -> R + Sync),
-        removed: &(impl Fn(&str) + Sync),
+        stopped: &(impl Fn(&str) + Sync),
     ) -> Result<Infallible, RunnerError> {
         let _guard = LeadershipGuard(self);
-        self.keep(ClusterId::built_in().as_str(), &Bytes::new(), new);
-        let listing = replica.list_then_watch(
-            Consistency::Stale,
-            READ_DEADLINE,
-            std::slice::from_ref(clusters),
-            clusters.clone(),
-            |key, record| self.keep(key.parts().name, &record.value, new),
-        );
-        let mut events = listing.await?;
+        let mut directory = Directory { pauses: replica.is_active(Feature::PausedClusters), ..Directory::default() };
+        directory.clusters.insert(ClusterId::built_in().as_str().to_owned(), Bytes::new());
+        let mut tenants = list(replica, "tenants", |key, record| {
+            directory.put_tenant(key, Some(record));
+        })
+        .await?;
+        let mut clusters = list(replica, "clusters", |key, record| {
+            directory.clusters.insert(key.parts().name.to_owned(), record.value.clone());
+        })
+        .await?;
+        let mut set_aside = self.memory.subscribe();
+        // When all clusters were last looked at. `None` if that is due.
+        let mut updated: Option<Instant> = None;
         loop {
-            for event in &events.next().await?.events {
-                let cluster = event.key.parts().name;
-                if let Some(record) = &event.record {
-                    self.keep(cluster, &record.value, new);
-                    continue;
+            let at = *updated.get_or_insert_with(|| {
+                let now = TypeConfig::now();
+                directory.clusters.keys().for_each(|cluster| self.update(cluster, &directory, now, new, stopped));
+                now
+            });
+            let (pauses, retry) = (directory.pauses, self.memory.next_retry(at));
+            let activation = pin!(async {
+                if pauses { pending().await } else { replica.activation(Feature::PausedClusters).await }
+            });
+            let memory = pin!(async {
+                match retry {
+                    Some(retry) => drop(TypeConfig::timeout_at(retry, set_aside.changed()).await),
+                    None => drop(set_aside.changed().await),
                 }
-                let runner = self.running.lock().remove(cluster);
-                if runner.is_some() {
-                    removed(cluster);
+            });
+            let (of_clusters, of_tenants) = (pin!(clusters.next()), pin!(tenants.next()));
+            match TypeConfig::select4(memory, of_tenants, of_clusters, activation).await {
+                Select4::First(()) => updated = None,
+                Select4::Second(batch) => {
+                    for event in &batch?.events {
+                        if directory.put_tenant(&event.key, event.record.as_deref()) {
+                            updated = None;
+                        }
+                    }
                 }
+                Select4::Third(batch) => {
+                    for event in &batch?.events {
+                        let cluster = event.key.parts().name;
+                        match &event.record {
+                            Some(record) => directory.clusters.insert(cluster.to_owned(), record.value.clone()),
+                            None => directory.clusters.remove(cluster),
+                        };
+                        self.update(cluster, &directory, TypeConfig::now(), new, stopped);
+                    }
+                }
+                Select4::Fourth(()) => (directory.pauses, updated) = (true, None),
             }
+        }
+    }
+
+    /// Starts or stops the runner of one cluster.
+    fn update<R: ClusterRunner>(
+        &self,
+        cluster: &str,
+        directory: &Directory,
+        now: Instant,
+        new: &impl Fn(&str, RunnerInbox<M>) -> R,
+        stopped: &impl Fn(&str),
+    ) {
+        match directory.active(cluster) {
+            Some(record) if !self.memory.is_aside(cluster, now) => return self.keep(cluster, record, new),
+            Some(_) => {}
+            None => self.memory.forget(|other| other == cluster),
+        }
+        let runner = self.running.lock().remove(cluster);
+        if runner.is_some() {
+            stopped(cluster);
         }
     }
 
@@ -251,12 +350,20 @@ impl<M: Send + 'static> ClusterRunners<M> {
                 record: record_changes,
                 messages: incoming_messages,
                 run_requests: RunRequests::new(incoming_requests),
+                cache_size: CacheSize::new(&self.memory, cluster),
             },
         );
         let (work, task) = abortable(run(runner, self.name, cluster.to_owned()));
         TypeConfig::spawn(work);
         running.insert(cluster.to_owned(), RunnerHandle { record, messages, run_requests, task });
     }
+}
+
+/// Calls `each` for the records of one resource of the tenant range, and watches them from there.
+async fn list(replica: &Replica, resource: &str, each: impl FnMut(&Key, &Record)) -> Result<EventStream, RunnerError> {
+    let prefix = KeyPrefix::resource("", "quilt.sh", resource)?;
+    let listed = std::slice::from_ref(&prefix);
+    Ok(replica.list_then_watch(Consistency::Stale, READ_DEADLINE, listed, prefix.clone(), each).await?)
 }
 
 /// Runs `runner`, and again after each error that leaves the leadership and the cluster in place.
@@ -281,7 +388,7 @@ async fn run(mut runner: impl ClusterRunner, name: &'static str, cluster: String
 #[cfg(all(test, not(simulated)))]
 mod tests {
     use futures::future::select;
-    use quilt_proto::{Key, Op, ReplicaId, Txn};
+    use quilt_proto::{Op, ReplicaId, Txn};
 
     use super::*;
 
@@ -345,14 +452,13 @@ mod tests {
     #[tokio::test]
     async fn runners_follow_the_records_of_clusters() {
         let replica = Replica::memory(ReplicaId(1)).await;
-        let clusters = KeyPrefix::resource("", "quilt.sh", "clusters").expect("valid");
         let key = Key::new("", "quilt.sh", "clusters", "", "c").expect("valid");
         let write = async |op| replica.propose(Txn::new(vec![], vec![op]), DEADLINE).await.expect("applied");
-        let runners = ClusterRunners::new("echo", 8);
+        let runners = ClusterRunners::new("echo", 8, ClusterMemory::unlimited());
         let (received, mut log) = mpsc::unbounded_channel();
         let (removed, mut removals) = mpsc::unbounded_channel();
         let new = |_: &str, inbox| Echo { inbox, received: received.clone() };
-        let running = runners.keep_running(&replica, &clusters, new, |cluster| {
+        let running = runners.keep_running(&replica, new, |cluster| {
             let _ = removed.send(cluster.to_owned());
         });
         let test = async {

@@ -31,6 +31,7 @@ mod view;
 
 // Lead: elections, and everything that only the leader does.
 mod admin;
+mod cluster_memory;
 mod cluster_runners;
 mod election;
 mod feature_level;
@@ -82,6 +83,7 @@ pub(crate) mod peer {
 }
 
 pub use admin::Admin;
+pub use cluster_memory::{CacheSize, ClusterMemory};
 pub use cluster_runners::{ClusterRunner, ClusterRunners, NotRunning, RunRequests, RunnerError, RunnerInbox};
 pub use contact::Contact;
 pub use error::{
@@ -93,7 +95,7 @@ pub use in_memory_snapshot::{InMemorySnapshot, Rows};
 pub use leadership::{LeaderId, Leadership};
 pub use meter::{Meter, Reservation};
 pub use quilt_state::feature::{Feature, SUPPORTED as FEATURE_LEVEL_SUPPORTED};
-pub use quilt_state::limits::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX};
+pub use quilt_state::limits::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
 pub use rebuild::Repaired;
 pub use recovery::{EpochName, Findings, NewEpoch, NoEpochName, RecoveryError, examine, replay, restore};
 pub use replica::{Decision, DeletedRange, Options, Parts, Replica};

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::object::Facts;
 use crate::plan::{EventType, ObjectReference, Plan, Write};
-use crate::view::{LoadError, View};
+use crate::view::{Allowance, LoadError, View};
 
 /// A refused object is tried again after this time. What makes room for it wakes its owner before.
 const RETRY_SECS: u64 = 30;
@@ -53,7 +53,12 @@ impl Plan {
         if self.refusal.is_some() {
             return Ok(false);
         }
-        if let Some(refusal) = self.run_chain(view, &key, None, &mut value, now)? {
+        let refusal = match view.allowance {
+            Allowance::Refused(why) => Some(why.to_owned()),
+            Allowance::Objects(most) if !self.may_admit(most) => return Ok(false),
+            Allowance::Objects(_) => self.run_chain(view, &key, None, &mut value, now)?,
+        };
+        if let Some(refusal) = refusal {
             let message = format!("{}{refusal}", report.refused);
             self.record_event(report.owner.clone(), EventType::Warning, "FailedCreate", message);
             self.requeue(now.plus_secs(RETRY_SECS));

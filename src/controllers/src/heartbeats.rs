@@ -170,7 +170,7 @@ impl Heartbeats {
         }
     }
 
-    /// Forgets all nodes of a cluster that was removed.
+    /// Forgets all nodes of a cluster that is no longer served.
     pub fn forget_cluster(&self, cluster: &str) {
         if let Some(table) = self.table.lock().as_mut() {
             table.nodes.retain(|(of, _), _| of != cluster);

@@ -18,6 +18,8 @@ use serde_json::Value;
 pub const WRITES_MAX: usize = 200;
 /// A plan is full once its objects reach this size.
 const BYTES_MAX: usize = 1 << 20;
+/// A plan admits no further object beyond this size. Such plans come in long rows, and other tenants wait for each.
+const ADMITTED_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug, Default)]
 pub struct Plan {
@@ -37,7 +39,9 @@ pub struct Plan {
     /// Created objects that have passed admission.
     pub(crate) admitted: BTreeSet<Key>,
     /// The approximate size of the created and updated objects.
-    bytes: usize,
+    pub(crate) bytes: usize,
+    /// It counts as full.
+    is_closed: bool,
 }
 
 /// One change of one object.
@@ -105,9 +109,17 @@ impl Plan {
 
     /// Whether the plan has as many writes as it may; sets [`Plan::more`] if so.
     pub fn is_full(&mut self) -> bool {
-        let full = self.writes.len() >= WRITES_MAX || self.bytes >= BYTES_MAX;
+        let full = self.is_closed || self.writes.len() >= WRITES_MAX || self.bytes >= BYTES_MAX;
         self.more |= full;
         full
+    }
+
+    /// Whether the plan may admit one more of at most `objects`. If not, it is full.
+    pub(crate) fn may_admit(&mut self, objects: usize) -> bool {
+        self.is_closed |=
+            !self.admitted.is_empty() && (self.admitted.len() >= objects || self.bytes >= ADMITTED_BYTES_MAX);
+        self.more |= self.is_closed;
+        !self.is_closed
     }
 
     #[must_use]

@@ -21,6 +21,7 @@ use crate::definition::{self, Definition};
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
 use crate::object::{Object, Owner, Ready};
+use crate::plan::WRITES_MAX;
 use crate::scaling::ScalingHistory;
 
 /// The cached objects of one cluster, as of one revision.
@@ -347,6 +348,22 @@ pub struct View<'a> {
     pub scaling: &'a ScalingHistory,
     pub urgency: Urgency,
     pub reviews: &'a Reviews,
+    pub allowance: Allowance<'a>,
+}
+
+/// What a plan may create, after earlier ones were refused as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Allowance<'a> {
+    /// At most this many objects.
+    Objects(usize),
+    /// Nothing, for this reason.
+    Refused(&'a str),
+}
+
+impl Default for Allowance<'_> {
+    fn default() -> Self {
+        Self::Objects(WRITES_MAX)
+    }
 }
 
 /// Settings from the cluster's record, and what the feature level permits.

@@ -17,7 +17,7 @@ use crate::plan::Plan;
 use crate::reconcile::Controller;
 use crate::route::{Work, is_cached, is_ignored, work_of, work_of_uncached};
 use crate::scaling::ScalingHistory;
-use crate::view::{Change, Cluster, LoadError, ReconcileContext, Settings, Source, Urgency, View};
+use crate::view::{Allowance, Change, Cluster, LoadError, ReconcileContext, Settings, Source, Urgency, View};
 
 pub(crate) struct World {
     pub(crate) cluster: Cluster,
@@ -29,6 +29,7 @@ pub(crate) struct World {
     pub(crate) cluster_ms: u64,
     pub(crate) urgency: Urgency,
     pub(crate) settings: Settings,
+    pub(crate) allowance: Allowance<'static>,
     /// All writes so far, one for each revision.
     pub(crate) history: Vec<Written>,
     pub(crate) work: BTreeSet<Work>,
@@ -70,6 +71,7 @@ impl World {
             cluster_ms: 0,
             urgency: Urgency::Normal,
             settings: Settings::default(),
+            allowance: Allowance::default(),
             history: Vec::new(),
             work: BTreeSet::new(),
             revision: 0,
@@ -166,6 +168,7 @@ impl World {
             scaling: &self.scaling,
             urgency: self.urgency,
             reviews: &Reviews::default(),
+            allowance: self.allowance,
         };
         let mut context = ReconcileContext { now: self.now, cluster_ms: self.cluster_ms, entropy };
         controller.reconcile(&view, key, &mut context).expect("readable")

@@ -14,7 +14,7 @@ use quilt_objects::admission::review::{Answer, Phase, Question, Reviewer};
 use quilt_objects::kind::Kind;
 use quilt_objects::stored::put;
 use quilt_proto::{Compare, Event, Key, KeyPrefix, Op, ReplicaId, Revision, Txn};
-use quilt_raft::{Consistency, Decision, Limit, Options, Parts, Replica};
+use quilt_raft::{ClusterMemory, Consistency, Decision, Limit, Options, Parts, Replica};
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -38,11 +38,11 @@ impl Bench {
     }
 
     fn start_on(replica: Replica) -> Self {
-        Self::start_with(replica, None)
+        Self::start_with(replica, None, ClusterMemory::unlimited())
     }
 
-    fn start_with(replica: Replica, reviewer: Option<Arc<dyn Reviewer>>) -> Self {
-        let controllers = Controllers::new(replica.clone()).reviewed_by(reviewer);
+    fn start_with(replica: Replica, reviewer: Option<Arc<dyn Reviewer>>, memory: Arc<ClusterMemory>) -> Self {
+        let controllers = Controllers::new(replica.clone(), memory).reviewed_by(reviewer);
         let (stop, stopped) = oneshot::channel::<()>();
         let shutdown = async move {
             let _ = stopped.await;
@@ -371,7 +371,11 @@ impl Reviewer for Stamper {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn controllers_wait_for_a_reviewer() {
     let reviewer = Arc::new(Stamper { pods: Semaphore::new(0), asked_about_pods: AtomicUsize::new(0) });
-    let bench = Bench::start_with(Replica::memory(ReplicaId(1)).await, Some(Arc::clone(&reviewer) as _));
+    let bench = Bench::start_with(
+        Replica::memory(ReplicaId(1)).await,
+        Some(Arc::clone(&reviewer) as _),
+        ClusterMemory::unlimited(),
+    );
     bench.put(&key("", "nodes", "n1"), node()).await;
     bench.put(&key("apps", "deployments", "web"), deployment(3)).await;
     bench.until("asked about three Pods", async |_| reviewer.asked_about_pods.load(Ordering::Relaxed) == 3).await;
@@ -387,5 +391,86 @@ async fn controllers_wait_for_a_reviewer() {
             assert_eq!(object["metadata"]["annotations"][field], object["metadata"]["uid"], "{key:?} {field}");
         }
     }
+    bench.end().await;
+}
+
+impl Bench {
+    /// Writes a record of the tenant range.
+    async fn put_record(&self, resource: &str, name: &str, record: &Value) {
+        let key = Key::new("", "quilt.sh", resource, "", name).expect("valid");
+        let txn = Txn::new(Vec::new(), vec![Op::put(&key, record.to_string())]);
+        self.replica.propose(txn, DEADLINE).await.expect("written");
+    }
+
+    async fn are_running(&self) -> bool {
+        self.controllers.reconcile_now("default").await.is_ok()
+    }
+}
+
+/// The controllers of a disabled tenant do nothing. When it is enabled they go on, and a node that could send no
+/// heartbeats meanwhile has its whole timeout.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disabled_tenant_is_paused() {
+    let bench = Bench::start().await;
+    bench.put_record("clusters", "default", &json!({"tenant_id": "t"})).await;
+    bench.put(&key("", "nodes", "n1"), node()).await;
+    bench.until("they run", Bench::are_running).await;
+    let (heartbeats, now) = (bench.controllers.heartbeats(), || bench.replica.cluster_time_ms());
+    let silence = || heartbeats.silence_ms("default", "n1", now()).expect("it leads");
+
+    bench.put_record("tenants", "t", &json!({"disabled": true})).await;
+    bench.until("they stop", async |bench| !bench.are_running().await).await;
+    bench.put(&key("apps", "deployments", "web"), deployment(2)).await;
+    bench.until("the node is silent", async |_| silence() > 300).await;
+    assert!(bench.list("apps", "replicasets").await.is_empty());
+
+    let enabled = now();
+    bench.put_record("tenants", "t", &json!({"disabled": false})).await;
+    bench.until("two Pods available", async |bench| rolled_out(bench, 2, "web:1").await).await;
+    assert!(silence() <= now() - enabled);
+    bench.end().await;
+}
+
+/// A leader that finds a cluster too large sets it aside and serves the others. The alarm ends with the cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_does_not_fit_is_set_aside() {
+    let replica = Replica::memory(ReplicaId(1)).await;
+    let record = Key::new("", "quilt.sh", "clusters", "", "large").expect("valid");
+    replica.propose(Txn::new(Vec::new(), vec![Op::put(&record, "{}")]), DEADLINE).await.expect("written");
+    let labels: BTreeMap<String, &str> = (0..1_000).map(|number| (format!("l{number}"), "v")).collect();
+    let pods = (0..50).map(|number| {
+        let key = Key::new("large", "", "pods", "default", &format!("p{number}")).expect("valid");
+        put(&key, &json!({"metadata": {"labels": labels}}), Bytes::new()).into()
+    });
+    replica.propose(Txn::new(Vec::new(), pods.collect()), DEADLINE).await.expect("written");
+    let memory = ClusterMemory::new(10 << 20, || Some(9 << 20));
+    let bench = Bench::start_with(replica, None, Arc::clone(&memory));
+
+    let is_aside = || memory.alarms().iter().any(|alarm| alarm.starts_with("cluster large does not fit into 10 MiB"));
+    bench.until("an alarm", async |_| is_aside()).await;
+    bench.until("no runner", async |bench| bench.controllers.reconcile_now("large").await.is_err()).await;
+    bench.put(&key("", "nodes", "n1"), node()).await;
+    bench.put(&key("apps", "deployments", "web"), deployment(2)).await;
+    bench.until("two Pods available", async |bench| rolled_out(bench, 2, "web:1").await).await;
+    bench.replica.propose(Txn::new(Vec::new(), vec![Op::delete(&record)]), DEADLINE).await.expect("deleted");
+    bench.until("no alarm", async |_| memory.alarms().is_empty()).await;
+    bench.end().await;
+}
+
+/// A Workload whose Pod is larger than an object may be says so, and goes on when its spec is smaller.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_plan_that_is_too_large_is_reported() {
+    let bench = Bench::start().await;
+    let workload = key("quilt.sh", "workloads", "job");
+    let environment: BTreeMap<String, &str> = (0..55_000).map(|number| (format!("V{number}"), "value")).collect();
+    let spec = json!({"name": "job", "replicas": 2, "command": ["x"], "environment": environment});
+    bench.put(&workload, json!({"metadata": {"generation": 1}, "spec": spec})).await;
+    let failure = async |bench: &Bench| bench.get(&workload).await.expect("present").1["status"]["conditions"].clone();
+    bench.until("a condition", async |bench| failure(bench).await.to_string().contains("cannot be stored")).await;
+    let is_reported = |(.., event): &(Key, Revision, Value)| event["reason"] == "FailedWrite";
+    bench.until("an Event", async |bench| bench.list("", "events").await.iter().any(is_reported)).await;
+    bench.change(&workload, |workload| workload["spec"]["environment"] = json!({})).await;
+    bench.until("two Pods", async |bench| bench.list("", "pods").await.len() == 2).await;
+    assert!(failure(&bench).await.is_null());
     bench.end().await;
 }

@@ -63,6 +63,8 @@ pub struct About {
     pub audit_alarm: Option<String>,
     /// About the services that users log in with.
     pub login_alarm: Option<String>,
+    /// About the clusters that do not fit into its memory.
+    pub memory_alarms: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

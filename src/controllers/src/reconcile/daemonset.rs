@@ -86,9 +86,10 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
     let rules = NodeRules::of(place::get(&template, &["spec"]).unwrap_or(&Value::Null));
     let sites = sites(&mut plan, view, &set, pods, (&rules, hash.as_str()), context);
-    let status = status(&set.value, &sites, history.collisions);
+    let mut status = status(&set.value, &sites, history.collisions);
     let mut reconciler = Reconciler { view, set: &set, owner: &owner, reference, template, plan: &mut plan };
     reconciler.run(sites, context)?;
+    replicaset::note_refused_plan(&mut status, view, &plan, context.now);
     set::finish(&mut plan, set, history, status, |revision| live.contains(revision.label(REVISION_HASH)));
     Ok(plan)
 }

@@ -16,7 +16,7 @@ use crate::deletion::delete_pod;
 use crate::object::{Labels, Object, Phase, label_selector, map_selector};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods;
-use crate::view::{LoadError, ReconcileContext, View};
+use crate::view::{Allowance, LoadError, ReconcileContext, View};
 
 /// The condition of a set that cannot create its Pods.
 pub(super) const REPLICA_FAILURE: &str = "ReplicaFailure";
@@ -85,7 +85,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 }
 
 /// Says in the status why Pods are missing. The message names one of them, and stays while others are refused.
-fn note_refusal(status: &mut Value, refusal: Option<&str>, now: Timestamp) {
+pub(super) fn note_refusal(status: &mut Value, refusal: Option<&str>, now: Timestamp) {
     let is_known = |condition: &Value| place::text(condition, &["type"]) == Some(REPLICA_FAILURE);
     let Some(message) = refusal else {
         return place::retain(status, &["conditions"], |condition| !is_known(condition));
@@ -97,6 +97,12 @@ fn note_refusal(status: &mut Value, refusal: Option<&str>, now: Timestamp) {
         });
         place::push(status, &["conditions"], condition);
     }
+}
+
+/// As [`note_refusal`], for kinds that have no such condition in Kubernetes: only if the whole plan was refused.
+pub(super) fn note_refused_plan(status: &mut Value, view: &View<'_>, plan: &Plan, now: Timestamp) {
+    let is_refused = matches!(view.allowance, Allowance::Refused(_));
+    note_refusal(status, plan.refusal.as_deref().filter(|_| is_refused), now);
 }
 
 /// `name` with a random suffix, within the length of a Pod's name.
@@ -120,6 +126,7 @@ pub(super) fn claim(
         if selector.matches_labels(&pod.labels) && may_own(pod) {
             claimed.push(Arc::clone(pod));
         } else if pod.deletion.is_none()
+            && !plan.is_full()
             && let Some(mut loaded) = view.load_if_current(pod)?
         {
             let owners = ["metadata", "ownerReferences"];
@@ -131,6 +138,7 @@ pub(super) fn claim(
         if pod.controller().is_none()
             && pod.is_active_pod()
             && may_own(pod)
+            && !plan.is_full()
             && let Some(mut loaded) = view.load_if_current(pod)?
         {
             place::push(&mut loaded.value, &["metadata", "ownerReferences"], owner.clone());
@@ -181,7 +189,9 @@ fn status(view: &View<'_>, set: &Value, active: &[Arc<Object>], now: Timestamp, 
             labels.iter().filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect()
         })
         .unwrap_or_default();
-    let labelled = |pod: &Object| template.iter().all(|(name, value)| pod.labels.get(name) == Some(value));
+    // The Pods of a set mostly share their labels, which may be thousands.
+    let alike = active.chunk_by(|a, b| Arc::ptr_eq(&a.labels, &b.labels));
+    let labelled = alike.filter(|pods| template.iter().all(|(name, value)| pods[0].labels.get(name) == Some(value)));
     let (mut ready, mut available) = (0, 0);
     for pod in active.iter().filter(|pod| view.is_ready(pod)) {
         ready += 1;
@@ -194,7 +204,7 @@ fn status(view: &View<'_>, set: &Value, active: &[Arc<Object>], now: Timestamp, 
     }
     let mut status = json!({ "replicas": active.len() });
     let counts = [
-        ("fullyLabeledReplicas", active.iter().filter(|pod| labelled(pod)).count()),
+        ("fullyLabeledReplicas", labelled.map(<[_]>::len).sum()),
         ("readyReplicas", ready),
         ("availableReplicas", available),
     ];

@@ -21,6 +21,7 @@ use crate::deletion::delete_pod;
 use crate::object::{Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods::{self, Readiness};
+use crate::reconcile::replicaset::note_refused_plan;
 use crate::reconcile::revision::Revision;
 use crate::reconcile::set::{self, Set};
 use crate::reconcile::statefulset_claims::Claims;
@@ -108,7 +109,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut live: BTreeSet<String> =
         members.values().filter_map(|member| member.pod.labels.get(REVISION).cloned()).collect();
     live.extend([current.name().to_owned(), newest.name().to_owned()]);
-    let status = status(&set.value, &desired, &members, current, newest, history.collisions);
+    let mut status = status(&set.value, &desired, &members, current, newest, history.collisions);
     let mut reconciler = Reconciler {
         view,
         set: &set,
@@ -122,6 +123,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         plan: &mut plan,
     };
     reconciler.run(context)?;
+    note_refused_plan(&mut status, view, &plan, context.now);
     set::finish(&mut plan, set, history, status, |revision| live.contains(revision.name()));
     Ok(plan)
 }
@@ -182,7 +184,8 @@ impl Reconciler<'_, '_> {
 
     /// Creates missing Pods and replaces those that have ended. Returns whether Pods may be deleted now.
     fn fill(&mut self, context: &mut ReconcileContext) -> Result<bool, LoadError> {
-        for ordinal in self.desired.ordinals.clone() {
+        let mut ordinals = self.desired.ordinals.clone();
+        while let Some(ordinal) = ordinals.next() {
             if self.plan.is_full() {
                 return Ok(false);
             }
@@ -190,6 +193,10 @@ impl Reconciler<'_, '_> {
                 self.create(ordinal, context)?;
                 if self.desired.ordered {
                     return Ok(false);
+                }
+                if self.plan.refusal.is_some() {
+                    // Billions of ordinals may be left, whose Pods would be refused too.
+                    ordinals.start = self.members.range(ordinal..).next().map_or(ordinals.end, |(next, _)| *next);
                 }
                 continue;
             };
@@ -217,6 +224,9 @@ impl Reconciler<'_, '_> {
         let surplus: Vec<i64> =
             self.members.keys().rev().copied().filter(|ordinal| !self.desired.ordinals.contains(ordinal)).collect();
         for ordinal in &surplus {
+            if self.plan.is_full() {
+                return Ok(false);
+            }
             if let Some(member) = self.members.get(ordinal) {
                 let pod = Arc::clone(&member.pod);
                 self.claims.set_owners(self.plan, *ordinal, &pod, false)?;

@@ -23,6 +23,7 @@ use crate::deletion::delete_pod;
 use crate::object::{Object, Phase, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods;
+use crate::reconcile::replicaset::note_refusal;
 use crate::reconcile::taint;
 use crate::view::{LoadError, ReconcileContext, View};
 
@@ -82,8 +83,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
     }
     reconciler.spread(&slots, context)?;
-    let status = status(&workload.value, &slots, &reconciler.live);
+    let mut status = status(&workload.value, &slots, &reconciler.live);
     let moves = reconciler.moves_left;
+    note_refusal(&mut status, plan.refusal.as_deref(), context.now);
     if workload.value.get("status") == Some(&status) && moves == moves_left && !plan.creates_objects() {
         if !plan.writes.is_empty() {
             plan.rely_on(key, workload.revision);
@@ -104,7 +106,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 /// Whether two statuses differ in nothing but how many Pods are in which state.
 fn same_but_counts(before: Option<&Value>, after: &Value) -> bool {
     before.is_some_and(|before| {
-        ["replicas", "slots", "observed_generation"].iter().all(|field| before.get(field) == after.get(field))
+        ["replicas", "slots", "observed_generation", "conditions"]
+            .iter()
+            .all(|field| before.get(field) == after.get(field))
     })
 }
 
@@ -177,6 +181,9 @@ impl SlotReconciler<'_, '_> {
         let mut strays: Vec<Arc<Object>> = strays.flat_map(|(_, pods)| pods).cloned().collect();
         strays.sort_by(|a, b| a.key.cmp(&b.key));
         for pod in strays {
+            if self.plan.is_full() {
+                break;
+            }
             delete_pod(self.plan, self.view, &pod, context.now)?;
         }
         Ok(())
@@ -426,5 +433,6 @@ fn status(workload: &Value, slots: &BTreeMap<i64, Slot>, live: &HashMap<String, 
     });
     let generation = place::get(workload, &["metadata", "generation"]).cloned().unwrap_or_else(|| json!(1));
     place::set(&mut status, &["observed_generation"], generation);
+    place::keep(&mut status, place::get(workload, &["status"]).unwrap_or(&Value::Null), &["conditions"]);
     status
 }

@@ -7,6 +7,7 @@
 mod charges;
 mod metrics;
 mod queue;
+mod refusals;
 mod runner;
 #[cfg(test)]
 mod simulation;
@@ -18,10 +19,9 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::ready;
 use quilt_objects::event::{PendingEvent, WAITING_MAX};
-use quilt_proto::KeyPrefix;
 use quilt_proto::leader_service::{Done, EventsRequest, HeartbeatsRequest, ReconcileRequest};
 use quilt_proto::usage::UsageRequest;
-use quilt_raft::{ClusterRunners, Consistency, LeaderId, NotRunning, Replica};
+use quilt_raft::{ClusterMemory, ClusterRunners, Consistency, LeaderId, NotRunning, Replica};
 
 pub use metrics::{Counter, Metrics};
 use quilt_objects::admission::review::Reviewer;
@@ -50,13 +50,13 @@ impl Controllers {
     /// The controllers of `replica`; registers the services for [`HeartbeatsRequest`], [`UsageRequest`] and
     /// [`EventsRequest`].
     #[must_use]
-    pub fn new(replica: Replica) -> Self {
+    pub fn new(replica: Replica, memory: Arc<ClusterMemory>) -> Self {
         let controllers = Self {
             replica,
             heartbeats: Arc::default(),
             metrics: Arc::default(),
             reviewer: None,
-            runners: Arc::new(ClusterRunners::new("controllers", WAITING_MAX)),
+            runners: Arc::new(ClusterRunners::new("controllers", WAITING_MAX, memory)),
         };
         let (heartbeats, clock) = (Arc::clone(&controllers.heartbeats), controllers.replica.clone());
         controllers.replica.serve_requests(move |request: HeartbeatsRequest| {
@@ -131,11 +131,11 @@ impl Controllers {
             metrics: Arc::clone(&self.metrics),
             reviewer: self.reviewer.clone(),
         };
-        let clusters = KeyPrefix::resource("", "quilt.sh", "clusters").expect("a valid prefix");
         let new = |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);
-        let removed = |cluster: &str| self.heartbeats.forget_cluster(cluster);
+        // When the cluster is served again, each of its nodes has its whole timeout.
+        let stopped = |cluster: &str| self.heartbeats.forget_cluster(cluster);
         tokio::select! {
-            () = self.runners.keep_running(&self.replica, &clusters, new, removed) => {}
+            () = self.runners.keep_running(&self.replica, new, stopped) => {}
             () = self.keep_confirmed() => {}
         }
     }

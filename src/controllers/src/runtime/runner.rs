@@ -9,12 +9,13 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quilt_objects::admission::review::{Reviewer, Reviews, Unanswered};
 use quilt_objects::event::Recorder;
+use quilt_objects::registry::registry;
 use quilt_objects::system_objects;
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
 use quilt_raft::{
-    ClusterRunner, Consistency, Decision, EventStream, Feature, LeaderId, Limit, ProposeError, Replica, RunnerError,
-    RunnerInbox,
+    ClusterRunner, Consistency, DISK_RESERVE, Decision, EventStream, Feature, LeaderId, Limit, ProposeError, Replica,
+    RunnerError, RunnerInbox,
 };
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -23,12 +24,13 @@ use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
 use crate::object::Object;
-use crate::plan::{PendingEvent, Plan};
+use crate::plan::{EventType, ObjectReference, PendingEvent, Plan};
 use crate::reconcile::Controller;
 use crate::route::{Work, is_cached, is_followed, is_ignored, is_plain, work_of, work_of_uncached};
 use crate::runtime::charges::Charges;
 use crate::runtime::metrics::{Counter, Metrics};
 use crate::runtime::queue::Queue;
+use crate::runtime::refusals::Refusals;
 use crate::scaling::ScalingHistory;
 use crate::view::{Change, Cluster, LoadError, ReconcileContext, Settings, Source, Urgency, View};
 
@@ -38,6 +40,13 @@ const IN_FLIGHT_MAX: usize = 16;
 const PAGE_BYTES: usize = 1 << 20;
 /// Reconciles between two reads of the watch.
 const STEPS_MAX: usize = 64;
+/// After this time the runners of other clusters get the thread.
+const TURN_MAX: Duration = Duration::from_millis(5);
+/// What the controllers of one cluster write in a second, and for how long they may save that up.
+const BYTES_PER_SECOND: u64 = 8 << 20;
+const BURST: Duration = Duration::from_secs(2);
+/// The reason of Events about a tenant's budget. They are accepted beyond it, if no others are written with them.
+const BUDGET_EXCEEDED: &str = "BudgetExceeded";
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
 /// What every runner of a leadership shares.
@@ -56,8 +65,17 @@ struct Attempt {
     reviews: Reviews,
 }
 
+/// What is kept of a plan while it is written.
+struct Proposed {
+    work: Work,
+    events: Vec<PendingEvent>,
+    more: bool,
+    /// The number of its admitted objects; `None` if it was made in a pause after a refusal.
+    admitted: Option<usize>,
+}
+
 enum Done {
-    Plan { work: Work, result: Result<Decision, ProposeError>, events: Vec<PendingEvent>, more: bool },
+    Plan(Proposed, Result<Decision, ProposeError>),
     Events(Result<(), ProposeError>),
 }
 
@@ -72,8 +90,13 @@ pub(super) struct Runner {
     recorder: Recorder,
     /// Events that nodes report.
     node_recorder: Recorder,
+    /// Events about refused plans. They do not wait behind the others.
+    refusal_recorder: Recorder,
     writing_events: bool,
     charges: Charges,
+    refusals: Refusals,
+    /// When all that was written so far would be done at [`BYTES_PER_SECOND`].
+    written_until: Instant,
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
     /// Keys that wait for a reviewer. They do not keep others from writing.
     in_review: FuturesUnordered<BoxFuture<'static, (Work, Result<Attempt, Unanswered>)>>,
@@ -91,6 +114,7 @@ impl ClusterRunner for Runner {
             // One turn takes only so much; what is ready beyond it gets its turn right after the watch.
             let ready = self.queue.has_ready() && self.in_flight.len() < IN_FLIGHT_MAX;
             let due = if ready { Some(Instant::now()) } else { self.queue.next_due() };
+            let due = due.map(|due| due.max(self.written_until - BURST));
             let wake = [due, self.events_due()].into_iter().flatten().min();
             tokio::select! {
                 batch = events.next() => {
@@ -139,8 +163,11 @@ impl Runner {
             scaling: ScalingHistory::default(),
             recorder: Recorder::new(cluster),
             node_recorder: Recorder::new(cluster),
+            refusal_recorder: Recorder::new(cluster),
             writing_events: false,
             charges: Charges::default(),
+            refusals: Refusals::default(),
+            written_until: Instant::now(),
             in_flight: FuturesUnordered::new(),
             in_review: FuturesUnordered::new(),
             reviewed: HashMap::new(),
@@ -153,17 +180,21 @@ impl Runner {
         self.in_flight = FuturesUnordered::new();
         (self.in_review, self.reviewed) = Default::default();
         self.writing_events = false;
-        self.charges = Charges::default();
+        (self.charges, self.refusals) = Default::default();
         self.cluster = Cluster::new(self.cluster.id());
+        self.inbox.cache_size.clear();
         let prefix = KeyPrefix::cluster(self.cluster.id())?;
         let replica = self.shared.replica.clone();
         let list = std::slice::from_ref(&prefix);
         // Linearizable: a write whose outcome is unknown, ours included, has been applied by then or never will be.
         let listing =
             replica.list_then_watch(Consistency::Linearizable, READ_DEADLINE, list, prefix.clone(), |key, record| {
-                self.cache(key, record);
+                if self.cache(key, record).is_some_and(|change| change.after.is_some()) {
+                    self.inbox.cache_size.replace(None, Some(record));
+                }
             });
         let events = listing.await?;
+        self.inbox.cache_size.note_loaded();
         self.cluster.advance_to(events.position());
         self.queue_everything();
         Ok(events)
@@ -224,10 +255,12 @@ impl Runner {
         work_of_uncached(&self.cluster, key, &mut work);
         if let Some(record) = &event.record {
             if let Some(change) = self.cache(key, record) {
+                self.note_size(event, &change);
                 work_of(&self.cluster, &change, None, &mut work);
             }
         } else {
             let change = self.cluster.remove(key);
+            self.note_size(event, &change);
             let cached = change.before.as_ref().map(|before| before.uid.clone());
             let uid = cached.or_else(|| Some(Self::read(key, event.previous.as_ref()?)?.uid));
             work_of(&self.cluster, &change, uid.as_deref(), &mut work);
@@ -239,6 +272,11 @@ impl Runner {
         for work in work {
             self.queue.push(work);
         }
+    }
+
+    fn note_size(&mut self, event: &Event, change: &Change) {
+        let before = event.previous.as_deref().filter(|_| change.before.is_some());
+        self.inbox.cache_size.replace(before, event.record.as_deref().filter(|_| change.after.is_some()));
     }
 
     /// A kubelet renews its lease as its heartbeat.
@@ -257,8 +295,10 @@ impl Runner {
         // The revision of the cache: nothing is decided on two different states.
         let view = newest.at(self.cluster.revision())?;
         let source = Applied(view);
+        let turn = Instant::now();
         for _ in 0..STEPS_MAX {
-            if self.in_flight.len() >= IN_FLIGHT_MAX {
+            let is_over = turn.elapsed() > TURN_MAX || self.written_until > Instant::now() + BURST;
+            if is_over || self.in_flight.len() >= IN_FLIGHT_MAX {
                 break;
             }
             let Some(work) = self.queue.pop(Instant::now(), self.cluster.revision()) else { break };
@@ -285,7 +325,7 @@ impl Runner {
             },
             reviews: Reviews::new(reviewer.clone()),
         });
-        let mut context = attempt.context.clone();
+        let (mut context, now) = (attempt.context.clone(), Instant::now());
         let view = View {
             cluster: &self.cluster,
             source,
@@ -295,6 +335,7 @@ impl Runner {
             scaling: &self.scaling,
             urgency: if self.inbox.run_requests.is_waiting() { Urgency::Now } else { Urgency::Normal },
             reviews: &attempt.reviews,
+            allowance: self.refusals.allowance(&work, now),
         };
         let plan = match work.0.reconcile(&view, &work.1, &mut context) {
             Ok(plan) => plan,
@@ -315,25 +356,61 @@ impl Runner {
             let pause = Duration::from_millis(again.0.saturating_sub(context.now.0));
             self.queue.push_at(work.clone(), Instant::now() + pause);
         }
+        self.carry_out(work, plan, now);
+        may_rest
+    }
+
+    /// Proposes a plan that was made at `now`, or leaves that for later.
+    fn carry_out(&mut self, work: Work, plan: Plan, now: Instant) {
+        let paused_until = self.refusals.pause(&work, now).map(|pause| pause.until);
+        if let Some(until) = paused_until {
+            self.queue.push_at(work.clone(), until);
+        }
+        let admitted = paused_until.is_none().then_some(plan.admitted.len());
         if plan.writes.is_empty() {
+            if admitted.is_some() {
+                self.refusals.accept(&work, 0);
+            }
             self.record(work.0, plan.events);
             self.queue.done(&work);
             if plan.more {
                 self.queue.push(work);
             }
-            return may_rest;
+            return;
         }
         let requested = self.inbox.run_requests.is_waiting();
         if plan.can_wait && !requested && !self.queue.is_due(&work, Instant::now()) {
-            return may_rest;
+            return;
+        }
+        if let Some(why) = plan.creates_objects().then(|| self.inbox.cache_size.refuse_growth()).flatten() {
+            return self.refuse(work, admitted.map(|_| 1), "FailedWrite", why);
         }
         if let Some(at) = self.charges.begin(&work, &plan, self.cluster.revision()) {
             self.queue.done(&work);
-            self.queue.push_at(work, at);
-            return may_rest;
+            return self.queue.push_at(work, at);
         }
-        self.propose(work, plan);
-        may_rest
+        self.propose(work, plan, admitted);
+    }
+
+    /// Reconciles the key of a refused plan again, with fewer objects or for its condition, and reports a new pause.
+    fn refuse(&mut self, work: Work, admitted: Option<usize>, reason: &'static str, why: String) {
+        self.shared.metrics.count(work.0, Counter::Failed);
+        self.queue.done(&work);
+        // The end of the pause is in the queue already.
+        let Some(admitted) = admitted else { return };
+        if let Some(pause) = self.refusals.refuse(&work, admitted, why, Instant::now()) {
+            if pause.count == 1 {
+                tracing::warn!(controller = work.0.name(), key = ?work.1, reason = pause.why, "plan refused");
+            }
+            let parts = work.1.parts();
+            if let Some((kind, object)) = registry().stored(parts.group, parts.resource).zip(self.cluster.get(&work.1))
+            {
+                let regarding = ObjectReference::object(kind, parts.namespace, parts.name, &object.uid);
+                let event = PendingEvent { regarding, kind: EventType::Warning, reason, message: pause.why.clone() };
+                self.refusal_recorder.add(work.0.component(&event), event);
+            }
+        }
+        self.queue.push(work);
     }
 
     /// Reconciles a key again with the answers that it has waited for.
@@ -344,14 +421,18 @@ impl Runner {
         self.queue.push(work);
     }
 
-    fn propose(&mut self, work: Work, plan: Plan) {
+    fn propose(&mut self, work: Work, plan: Plan, admitted: Option<usize>) {
         let txn = plan.txn();
-        let Plan { events, more, .. } = plan;
+        let takes = Duration::from_micros(plan.bytes as u64 * 1_000_000 / BYTES_PER_SECOND);
+        self.written_until = self.written_until.max(Instant::now()) + takes;
+        let proposed = Proposed { work, events: plan.events, more: plan.more, admitted };
         let (replica, leader) = (self.shared.replica.clone(), self.shared.leader);
-        self.in_flight.push(Box::pin(async move {
-            let result = replica.propose_local(leader, txn).await;
-            Done::Plan { work, result, events, more }
-        }));
+        self.in_flight.push(Box::pin(async move { Done::Plan(proposed, replica.propose_local(leader, txn).await) }));
+    }
+
+    /// The most urgent first.
+    const fn recorders(&mut self) -> [&mut Recorder; 3] {
+        [&mut self.refusal_recorder, &mut self.recorder, &mut self.node_recorder]
     }
 
     fn record(&mut self, controller: Controller, events: Vec<PendingEvent>) {
@@ -366,7 +447,7 @@ impl Runner {
             return None;
         }
         let now = self.shared.replica.cluster_time_ms();
-        let due = [self.recorder.due_ms(now), self.node_recorder.due_ms(now)].into_iter().flatten().min()?;
+        let due = self.recorders().into_iter().filter_map(|recorder| recorder.due_ms(now)).min()?;
         Some(Instant::now() + Duration::from_millis(due.saturating_sub(now)))
     }
 
@@ -378,14 +459,14 @@ impl Runner {
         let (replica, leader) = (self.shared.replica.clone(), self.shared.leader);
         let mut draw = || uuid::Uuid::new_v4().as_u128();
         let (now, wall) = (replica.cluster_time_ms(), replica.wall_ms());
-        let own = self.recorder.batch(now, wall, &mut draw);
-        let Some(txn) = own.or_else(|| self.node_recorder.batch(now, wall, &mut draw)) else { return };
+        let batch = self.recorders().into_iter().find_map(|recorder| recorder.batch(now, wall, &mut draw));
+        let Some(txn) = batch else { return };
         self.writing_events = true;
         self.in_flight.push(Box::pin(async move { Done::Events(replica.propose_background(leader, txn).await) }));
     }
 
     fn settle(&mut self, done: Done) -> Result<(), RunnerError> {
-        let (work, result, events, more) = match done {
+        let (Proposed { work, events, more, admitted }, result) = match done {
             Done::Events(result) => {
                 self.writing_events = false;
                 // A lost Event is not worth a retry, but the end of the leadership must be noticed.
@@ -394,7 +475,7 @@ impl Runner {
                     _ => Ok(()),
                 };
             }
-            Done::Plan { work, result, events, more } => (work, result, events, more),
+            Done::Plan(proposed, result) => (proposed, result),
         };
         let metrics = Arc::clone(&self.shared.metrics);
         self.charges.end(&work, &result);
@@ -402,6 +483,9 @@ impl Runner {
             Ok(Decision::Applied { last, .. }) => {
                 metrics.count(work.0, Counter::Applied);
                 self.queue.wrote(&work, last);
+                if let Some(admitted) = admitted {
+                    self.refusals.accept(&work, admitted);
+                }
                 self.inbox.run_requests.raise_barrier(last);
                 self.record(work.0, events);
                 if more {
@@ -414,6 +498,13 @@ impl Runner {
             }
             Err(ProposeError::NotLeader | ProposeError::Stopped) => return Err(RunnerError::NotLeader),
             Err(ProposeError::Unknown) => return Err(RunnerError::OutcomeUnknown),
+            Err(ProposeError::OverBudget(over)) => self.refuse(work, admitted, BUDGET_EXCEEDED, over.message),
+            Err(ProposeError::Invalid(why)) => {
+                self.refuse(work, admitted, "FailedWrite", format!("cannot be stored: {why}"));
+            }
+            Err(ProposeError::Overloaded { limit: DISK_RESERVE }) => {
+                self.refuse(work, admitted, "FailedWrite", "the disk of the control plane is nearly full".to_owned());
+            }
             Err(error) => {
                 tracing::warn!(controller = work.0.name(), key = ?work.1, %error, "plan not applied");
                 metrics.count(work.0, Counter::Failed);

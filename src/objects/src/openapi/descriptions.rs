@@ -60,6 +60,7 @@ const OWN: &[(&str, &str, &str)] = &[
     (STATUS, "assigned", "Replicas with a node that has not started them yet."),
     (STATUS, "running", "Running replicas."),
     (STATUS, "failed", "Failed replicas."),
+    (STATUS, "conditions", "ReplicaFailure says why pods cannot be created."),
     (STATUS, "observed_generation", "Generation of the spec to which this status belongs."),
     (STATUS, "slots", "One slot for each replica. A slot keeps its placement when its pod is replaced."),
     (SLOT, "", "WorkloadSlot is one replica."),

@@ -1,10 +1,11 @@
-//! Version, free disk space and certificates of a replica, reported to the others for `quiltd status`.
+//! Version, free disk space, certificates and alarms of a replica, reported to the others for `quiltd status`.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quilt_api::Api;
+use quilt_raft::ClusterMemory;
 use quilt_types::status::About;
 use serde_json::json;
 
@@ -12,7 +13,7 @@ use crate::operator::certificates;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(api: Arc<Api>, data_dir: std::path::PathBuf) {
+pub(super) async fn run(api: Arc<Api>, memory: Arc<ClusterMemory>, data_dir: std::path::PathBuf) {
     loop {
         let about = About {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -21,6 +22,7 @@ pub(super) async fn run(api: Arc<Api>, data_dir: std::path::PathBuf) {
             certificates: certificates::of(&data_dir),
             audit_alarm: api.options.audit.as_ref().and_then(|audit| audit.alarm()),
             login_alarm: api.options.external.as_ref().and_then(|external| external.alarm()),
+            memory_alarms: memory.alarms(),
         };
         api.replica.describe(json!(about).to_string());
         tokio::time::sleep(UPDATE_INTERVAL).await;

@@ -51,6 +51,7 @@ mod tests {
             names: Vec::new(),
             kv_api: KvApi::Off,
             log_keep_bytes: 1 << 20,
+            memory_limit_bytes: None,
             webhook_allow: Vec::new(),
             node_allow: Vec::new(),
             external: None,

@@ -5,6 +5,7 @@ mod about;
 mod advertise;
 #[cfg(test)]
 mod at_rest;
+mod memory;
 pub(crate) mod peer_address;
 mod phases;
 mod tasks;
@@ -44,6 +45,8 @@ pub(crate) struct Options {
     pub(crate) kv_api: KvApi,
     /// Bytes of the Raft log to retain for replicas that were offline.
     pub(crate) log_keep_bytes: u64,
+    /// The memory that this process may use; `None` takes that of its cgroup or host.
+    pub(crate) memory_limit_bytes: Option<u64>,
     /// Where webhooks may be.
     pub(crate) webhook_allow: Vec<WebhookAllow>,
     /// The networks in which nodes are connected to. Without any, a new control plane on several hosts reaches only the

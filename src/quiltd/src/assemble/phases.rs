@@ -8,7 +8,7 @@ use anyhow::Context;
 use quilt_api::audit::Audit;
 use quilt_api::{Api, ApiOptions, Server};
 use quilt_controllers::Controllers;
-use quilt_raft::{Leadership, Parts, Replica, TransportOptions};
+use quilt_raft::{ClusterMemory, Leadership, Parts, Replica, TransportOptions};
 use quilt_scheduler::Scheduler;
 use quilt_storage::{Home, Identity};
 use rustls::client::ResolvesClientCert;
@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 
 use super::tasks::Tasks;
 use super::watchdog::ShutdownWatchdog;
-use super::{Options, Start, about, advertise};
+use super::{Options, Start, about, advertise, memory};
 use crate::audit::AuditLog;
 use crate::connections::{ConnectionLimits, Connections};
 use crate::exit::{Failure, Hinted};
@@ -58,7 +58,10 @@ pub(super) async fn serve(
     let mut tasks = Tasks::default();
     let audit = audit_log.map(|log| start_audit(&mut tasks, log));
     let api = Api::new(api_options(options, &renewal, parsers, audit), replica.clone());
-    start_controllers(&mut tasks, &api, reconcilers);
+    let memory_limit = options.memory_limit_bytes.or_else(memory::limit_bytes);
+    let memory = ClusterMemory::new(memory_limit.unwrap_or(u64::MAX), memory::used_bytes);
+    start_controllers(&mut tasks, &api, &memory, reconcilers);
+    tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, options.data_dir.clone()));
     start_housekeeping(&mut tasks, options, &identity, &api);
     let services = start_services(&mut tasks, options, &identity, &api, &home);
     start_listeners(&mut tasks, listeners, &renewal, services, limits);
@@ -171,13 +174,15 @@ fn api_options(options: &Options, renewal: &Renewal, parsers: &Handle, audit: Op
 }
 
 /// Starts the controllers and the scheduler, which work while this replica leads.
-fn start_controllers(tasks: &mut Tasks, api: &Api, threads: &Handle) {
-    let controllers = Controllers::new(api.replica.clone()).reviewed_by(api.options.reviewer.clone());
-    let scheduler = Scheduler::new(api.replica.clone());
-    let metrics = (controllers.metrics(), scheduler.metrics());
+fn start_controllers(tasks: &mut Tasks, api: &Api, memory: &Arc<ClusterMemory>, threads: &Handle) {
+    let controllers =
+        Controllers::new(api.replica.clone(), Arc::clone(memory)).reviewed_by(api.options.reviewer.clone());
+    let scheduler = Scheduler::new(api.replica.clone(), Arc::clone(memory));
+    let metrics = (controllers.metrics(), scheduler.metrics(), Arc::clone(memory));
     api.add_metrics(move |registry| {
         metrics.0.register(registry);
         metrics.1.register(registry);
+        metrics.2.register_metrics(registry);
     });
     let binder = scheduler.clone();
     controllers.serve_reconcile(move |cluster| {
@@ -212,7 +217,6 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
     tasks.spawn(|stop| Arc::clone(api).scrape_kubelets(Api::SCRAPE_INTERVAL, stop));
     tasks.spawn(|stop| finish_drops(replica.clone(), stop));
     tasks.spawn(|stop| operator::queue::run(replica.clone(), stop));
-    tasks.spawn_until_stop(about::run(Arc::clone(api), data_dir.clone()));
     tasks.spawn_until_stop(log_leadership(replica.clone()));
 }
 

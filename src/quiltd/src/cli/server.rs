@@ -75,6 +75,10 @@ pub(crate) struct Server {
     /// How much of the Raft log to retain for replicas that were offline; one that has missed more receives a snapshot.
     #[arg(long, env = "QUILTD_LOG_KEEP", default_value = "256MiB", value_parser = bytes, value_name = "SIZE")]
     log_keep: u64,
+    /// Memory that this replica may use; a cluster that does not fit is set aside. By default the limit of its cgroup, or
+    /// the host's memory.
+    #[arg(long, env = "QUILTD_MEMORY_LIMIT", value_parser = bytes, value_name = "SIZE")]
+    memory_limit: Option<u64>,
     /// Where the webhooks of custom resources may be: a host that URLs may name, with port 443 by default, or a Pod network
     /// of tenants' clusters, such as 10.42.0.0/16; repeatable. Pods of the built-in cluster are always allowed.
     #[arg(long, env = "QUILTD_WEBHOOK_ALLOW", value_delimiter = ',', value_name = "HOST[:PORT]")]
@@ -215,6 +219,7 @@ impl Server {
             names: self.name,
             kv_api: self.kv_api.into(),
             log_keep_bytes: self.log_keep,
+            memory_limit_bytes: self.memory_limit,
             webhook_allow: self.webhook_allow,
             node_allow: self.node_allow,
         })

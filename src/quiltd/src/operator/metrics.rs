@@ -73,6 +73,7 @@ mod tests {
             register(registry, &status, now_ms);
             quilt_controllers::Metrics::default().register(registry);
             quilt_scheduler::Metrics::default().register(registry);
+            quilt_raft::ClusterMemory::unlimited().register_metrics(registry);
         });
         let body = axum::body::to_bytes(api.scrape().into_body(), usize::MAX).await.expect("a body");
         let text = String::from_utf8_lossy(&body);

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
+use quilt_proto::Revision;
 use quilt_proto::leader_service::{SpreadReply, SpreadRequest};
-use quilt_proto::{KeyPrefix, Revision};
-use quilt_raft::{ClusterRunners, LeaderId, NotRunning, Replica};
+use quilt_raft::{ClusterMemory, ClusterRunners, LeaderId, NotRunning, Replica};
 use tokio::sync::oneshot;
 
 use runner::{Runner, Shared};
@@ -69,8 +69,8 @@ struct SpreadQuestion {
 impl Scheduler {
     /// The scheduler of `replica`; registers the service for [`SpreadRequest`].
     #[must_use]
-    pub fn new(replica: Replica) -> Self {
-        let runners = Arc::new(ClusterRunners::new("scheduler", QUESTIONS_MAX));
+    pub fn new(replica: Replica, memory: Arc<ClusterMemory>) -> Self {
+        let runners = Arc::new(ClusterRunners::new("scheduler", QUESTIONS_MAX, memory));
         let asked = Arc::clone(&runners);
         replica.serve_requests(move |request: SpreadRequest| {
             let runners = Arc::clone(&asked);
@@ -100,9 +100,8 @@ impl Scheduler {
     async fn lead(&self, leader: LeaderId) {
         tracing::info!(term = leader.term, "scheduler starts");
         let shared = Shared { replica: self.replica.clone(), leader, metrics: Arc::clone(&self.metrics) };
-        let clusters = KeyPrefix::resource("", "quilt.sh", "clusters").expect("a valid prefix");
         let new = |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);
-        self.runners.keep_running(&self.replica, &clusters, new, |_| {}).await;
+        self.runners.keep_running(&self.replica, new, |_| {}).await;
     }
 }
 

@@ -26,6 +26,17 @@ use crate::spread;
 use crate::volumes::{Claim, Volume};
 
 pub(super) const READ_DEADLINE: Duration = Duration::from_secs(5);
+pub(super) const BUDGET_EXCEEDED: &str = "BudgetExceeded";
+/// What the snapshot is made of, in the order in which it is listed.
+const KINDS: [(&str, &str); 7] = [
+    ("apps", "replicasets"),
+    ("policy", "poddisruptionbudgets"),
+    ("", "namespaces"),
+    ("", "persistentvolumes"),
+    ("", "persistentvolumeclaims"),
+    ("", "nodes"),
+    ("", "pods"),
+];
 
 #[derive(Clone)]
 pub(super) struct Shared {
@@ -53,6 +64,8 @@ pub(super) struct Runner {
     pub(super) reached: Revision,
     pub(super) queue: Queue,
     recorder: Recorder,
+    /// Events about writes that the tenant's budget has refused. They are accepted beyond it, if they are written alone.
+    budget_recorder: Recorder,
     /// The write of Events that is in flight.
     writing_events: Option<BoxFuture<'static, Result<(), ProposeError>>>,
 }
@@ -128,6 +141,7 @@ impl Runner {
             reached: Revision::ZERO,
             queue: Queue::default(),
             recorder: Recorder::new(cluster),
+            budget_recorder: Recorder::new(cluster),
             writing_events: None,
         }
     }
@@ -152,22 +166,15 @@ impl Runner {
         self.queue = Queue::default();
         self.has_rules = self.shared.replica.is_active(Feature::SchedulingRules);
         self.has_single_pod_claims = self.shared.replica.is_active(Feature::SinglePodClaims);
-        let kinds = [
-            ("apps", "replicasets"),
-            ("policy", "poddisruptionbudgets"),
-            ("", "namespaces"),
-            ("", "persistentvolumes"),
-            ("", "persistentvolumeclaims"),
-            ("", "nodes"),
-            ("", "pods"),
-        ];
-        let list = kinds.map(|(group, resource)| KeyPrefix::resource(&self.cluster, group, resource));
+        self.inbox.cache_size.clear();
+        let list = KINDS.map(|(group, resource)| KeyPrefix::resource(&self.cluster, group, resource));
         let list: Vec<KeyPrefix> = list.into_iter().collect::<Result<_, _>>()?;
         let (replica, cluster) = (self.shared.replica.clone(), KeyPrefix::cluster(&self.cluster)?);
         // Linearizable: a write whose outcome is unknown, ours included, has been applied by then or never will be.
         let listing =
             replica.list_then_watch(Consistency::Linearizable, READ_DEADLINE, &list, cluster, |key, record| {
                 self.put(key, record);
+                self.inbox.cache_size.replace(None, Some(record));
             });
         let events = listing.await?;
         self.reached = events.position();
@@ -175,6 +182,10 @@ impl Runner {
     }
 
     fn take(&mut self, event: &Event) {
+        let parts = event.key.parts();
+        if KINDS.contains(&(parts.group, parts.resource)) {
+            self.inbox.cache_size.replace(event.previous.as_deref(), event.record.as_deref());
+        }
         match &event.record {
             Some(record) => self.put(&event.key, record),
             None => self.remove(&event.key, event.previous.as_deref()),
@@ -308,13 +319,15 @@ impl Runner {
     pub(super) fn record_event(&mut self, pod: &Pod, kind: EventType, reason: &'static str, message: String) {
         let Some(key) = &pod.key else { return };
         let regarding = ObjectReference::pod(key.parts().namespace, key.parts().name, &pod.uid);
-        self.recorder.add("default-scheduler", PendingEvent { regarding, kind, reason, message });
+        let recorder = if reason == BUDGET_EXCEEDED { &mut self.budget_recorder } else { &mut self.recorder };
+        recorder.add("default-scheduler", PendingEvent { regarding, kind, reason, message });
     }
 
     /// When Events are to be written, unless some are being written.
     fn events_due(&mut self) -> Option<Instant> {
         let now = self.shared.replica.cluster_time_ms();
-        let due = self.recorder.due_ms(now).filter(|_| self.writing_events.is_none() && self.queue.is_quiet())?;
+        let due = [self.budget_recorder.due_ms(now), self.recorder.due_ms(now)].into_iter().flatten().min();
+        let due = due.filter(|_| self.writing_events.is_none() && self.queue.is_quiet())?;
         Some(Instant::now() + Duration::from_millis(due.saturating_sub(now)))
     }
 
@@ -325,7 +338,9 @@ impl Runner {
         }
         let (replica, leader) = (self.shared.replica.clone(), self.shared.leader);
         let mut draw = || uuid::Uuid::new_v4().as_u128();
-        let txn = self.recorder.batch(replica.cluster_time_ms(), replica.wall_ms(), &mut draw);
+        let (now, wall) = (replica.cluster_time_ms(), replica.wall_ms());
+        let txn =
+            self.budget_recorder.batch(now, wall, &mut draw).or_else(|| self.recorder.batch(now, wall, &mut draw));
         self.writing_events = txn.map(|txn| {
             let writing = async move { replica.propose_background(leader, txn).await };
             let writing: BoxFuture<'static, _> = Box::pin(writing);

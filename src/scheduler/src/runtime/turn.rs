@@ -11,7 +11,7 @@ use crate::bind::{Basis, Batch, Binding, Read, load, unschedulable};
 use crate::pod::Pod;
 use crate::preempt::budgets::Budgets;
 use crate::preempt::{Eviction, Preemption};
-use crate::runtime::runner::{READ_DEADLINE, Runner};
+use crate::runtime::runner::{BUDGET_EXCEEDED, READ_DEADLINE, Runner};
 
 /// Limits of one batch: Pods, and bytes of its transaction.
 const BATCH_PODS: usize = 200;
@@ -80,6 +80,9 @@ impl Runner {
                 let deciding = async { self.decide(keys.clone(), view, assumed, now) };
                 // The proposal is polled first, and so is on its way before the next batch is decided.
                 let (outcome, next) = futures::join!(replica.propose_local(leader, txn), deciding);
+                if let Some(first) = bindings.first() {
+                    self.report_refusal(&first.pod, &outcome);
+                }
                 let rejected = self.failed_compare(outcome)?;
                 self.settle(bindings, rejected.map(|compare| bases.get(compare).cloned()));
                 match rejected {
@@ -205,6 +208,16 @@ impl Runner {
         self.failed_compare(outcome)
     }
 
+    /// Says why the binding of a Pod, and of those after it, cannot be written.
+    fn report_refusal(&mut self, pod: &Pod, outcome: &Result<quilt_raft::Decision, ProposeError>) {
+        let (reason, why) = match outcome {
+            Err(ProposeError::OverBudget(over)) => (BUDGET_EXCEEDED, over.message.clone()),
+            Err(ProposeError::Invalid(why)) => ("FailedScheduling", format!("the binding cannot be stored: {why}")),
+            _ => return,
+        };
+        self.record_event(pod, EventType::Warning, reason, why);
+    }
+
     fn failed_compare(
         &mut self,
         outcome: Result<quilt_raft::Decision, ProposeError>,
@@ -276,10 +289,14 @@ impl Runner {
     /// Writes into each refused Pod why it is pending, unless it says so already.
     async fn write_refusals(&mut self, refused: Vec<Refused>, view: &View, now: Timestamp) -> Result<(), RunnerError> {
         let read = |key: &Key| view.get(key).ok().flatten();
-        let (mut compares, mut ops, mut reasons) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut compares, mut ops, mut reasons, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
         for Refused { pod, message, is_stranded } in refused {
             let Some(key) = &pod.key else { continue };
             if !self.explanations.is_due(key, &message, Instant::now()) && !is_stranded {
+                continue;
+            }
+            if bytes > BATCH_BYTES {
+                self.queue.push(key, pod.priority, pod.created);
                 continue;
             }
             let Some(mut object) = load(&read, key, pod.revision) else { continue };
@@ -289,7 +306,9 @@ impl Runner {
             }
             if is_news || is_stranded {
                 compares.push(Compare::at(key, pod.revision));
-                ops.push(object.put().into());
+                let put = object.put();
+                bytes += put.value.len();
+                ops.push(put.into());
                 reasons.push((key.clone(), message.clone()));
             } else {
                 self.explanations.note(key.clone(), &message);
@@ -300,15 +319,18 @@ impl Runner {
         }
         self.shared.metrics.unschedulable.inc_by(ops.len() as u64);
         while !ops.is_empty() {
-            let Some(failed) = self.propose(Txn::new(compares.clone(), ops.clone())).await? else {
+            let txn = Txn::new(compares.clone(), ops.clone());
+            let outcome = self.shared.replica.propose_local(self.shared.leader, txn).await;
+            let has_too_large = matches!(outcome, Err(ProposeError::Invalid(_)));
+            let Some(failed) = self.failed_compare(outcome)? else {
                 for (key, reason) in reasons {
                     self.explanations.note(key, &reason);
                 }
                 break;
             };
             if failed >= ops.len() {
-                // Too large, or not the time for it.
-                for (compare, op) in compares.into_iter().zip(ops) {
+                // If there is no room, the Pods are explained when they are decided again.
+                for (compare, op) in compares.into_iter().zip(ops).filter(|_| has_too_large) {
                     self.propose(Txn::new(vec![compare], vec![op])).await?;
                 }
                 break;

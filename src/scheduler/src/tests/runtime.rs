@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quilt_proto::leader_service::SpreadRequest;
 use quilt_proto::{KeyPrefix, Op, ReplicaId, Txn};
-use quilt_raft::{Consistency, Decision, Feature, Limit, Options, Parts, Replica};
+use quilt_raft::{ClusterMemory, Consistency, Decision, Feature, Limit, Options, Parts, Replica};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -49,7 +49,7 @@ async fn until(what: &str, done: impl AsyncFn() -> bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pods_are_pending_with_a_reason_until_there_are_nodes() {
     let replica = Replica::memory(ReplicaId(1)).await;
-    let scheduler = Scheduler::new(replica.clone());
+    let scheduler = Scheduler::new(replica.clone(), ClusterMemory::unlimited());
     let running = Running::start(&scheduler);
 
     propose(&replica, (0..6).map(|index| put(&key("pods", &format!("p{index}")), pod("web"))).collect()).await;
@@ -113,7 +113,7 @@ async fn a_backlog_fills_the_nodes_exactly() {
     let nodes = || (0..NODES).map(|number| put(&key("nodes", &format!("n{number}")), node())).collect();
     propose(&replica, nodes()).await;
     propose(&replica, (0..PODS).map(|index| put(&key("pods", &format!("p{index}")), pod("web"))).collect()).await;
-    let scheduler = Scheduler::new(replica.clone());
+    let scheduler = Scheduler::new(replica.clone(), ClusterMemory::unlimited());
     let (running, metrics) = (Running::start(&scheduler), scheduler.metrics());
     while metrics.rejected.get() == 0 && metrics.bound.get() < PODS as u64 {
         propose(&replica, nodes()).await;
@@ -154,7 +154,7 @@ impl Running {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_node_makes_room_once() {
     let replica = Replica::memory(ReplicaId(1)).await;
-    let scheduler = Scheduler::new(replica.clone());
+    let scheduler = Scheduler::new(replica.clone(), ClusterMemory::unlimited());
     let running = Running::start(&scheduler);
     let mut small = node();
     small["status"]["allocatable"] = json!({"cpu": "2", "pods": "10"});
@@ -227,7 +227,7 @@ fn host(name: &str) -> Op {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pod_waits_for_the_pods_of_its_affinity() {
     let replica = Replica::memory(ReplicaId(1)).await;
-    let scheduler = Scheduler::new(replica.clone());
+    let scheduler = Scheduler::new(replica.clone(), ClusterMemory::unlimited());
     let running = Running::start(&scheduler);
     let follower = ruled("follower", &json!({"podAffinity": about("leader")}));
     propose(&replica, vec![host("a"), host("b"), put(&key("pods", "follower"), follower)]).await;
@@ -256,7 +256,7 @@ async fn rules_wait_for_the_feature_level() {
         if feature_level > 0 {
             tokio::time::timeout(DEADLINE, replica.activation(Feature::SchedulingRules)).await.expect("supported");
         }
-        let scheduler = Scheduler::new(replica.clone());
+        let scheduler = Scheduler::new(replica.clone(), ClusterMemory::unlimited());
         let running = Running::start(&scheduler);
         let alone = json!({"podAntiAffinity": about("alone")});
         let pods = ["p", "q"].map(|name| put(&key("pods", name), ruled("alone", &alone)));

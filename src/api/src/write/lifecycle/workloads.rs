@@ -1,8 +1,9 @@
-//! Quilt workloads: an annotation has the time of the last change of the spec.
+//! Quilt workloads: an annotation has the time of the last change of the spec, and the status must have room for all slots.
 
 use quilt_objects::place;
 use quilt_objects::validate::{FieldError, Path};
 use quilt_objects::well_known::UPDATED_AT;
+use quilt_raft::{Feature, VALUE_BYTES_MAX};
 use serde_json::Value;
 
 use super::{AllocationContext, Claims};
@@ -10,6 +11,11 @@ use crate::http::problem::Problem;
 use crate::store::WORKLOADS;
 
 const UPDATED_AT_PATH: [&str; 3] = ["metadata", "annotations", UPDATED_AT];
+/// A slot in the status as JSON, without the workload's name, with which that of its Pod begins.
+const SLOT_BYTES: usize = 88;
+const POD_PREFIX_BYTES_MAX: usize = 57;
+/// For the rest of the status, and for metadata that is added later.
+const MARGIN_BYTES: usize = 8 << 10;
 
 pub(super) fn allocate(
     context: &AllocationContext<'_>,
@@ -22,12 +28,40 @@ pub(super) fn allocate(
             let error = FieldError::required(&Path::new("spec").child("command"), why);
             return Err(Problem::invalid(WORKLOADS.kind(), place::text_or_empty(new, &["metadata", "name"]), &[error]));
         }
+        if context.writer.store.replica.is_active(Feature::TenantBudgets) {
+            check_room(old, new)?;
+        }
         match old.filter(|old| place::get(old, &["spec"]) == place::get(new, &["spec"])) {
             Some(old) => keep(new, old),
             None => place::set(new, &UPDATED_AT_PATH, (context.now_ms / 1000).to_string()),
         }
     }
     Ok(Claims::default())
+}
+
+/// The size of the workload once all its replicas exist, and the part of each replica in that.
+fn full_size(workload: &Value) -> (usize, usize) {
+    let size = |part: &str| workload.get(part).map_or(0, |part| part.to_string().len());
+    let slot = SLOT_BYTES + place::text_or_empty(workload, &["metadata", "name"]).len().min(POD_PREFIX_BYTES_MAX);
+    let replicas = usize::try_from(place::int(workload, &["spec", "replicas"]).unwrap_or(0)).unwrap_or(0);
+    (slot.saturating_mul(replicas).saturating_add(size("metadata") + size("spec") + MARGIN_BYTES), slot)
+}
+
+/// Refuses a spec that leaves no room for the slots. One that an earlier release has accepted may stay, or shrink.
+fn check_room(old: Option<&Value>, new: &Value) -> Result<(), Problem> {
+    let (bytes, slot) = full_size(new);
+    let is_no_worse = |old: &Value| old.get("spec") == new.get("spec") || bytes <= full_size(old).0;
+    if bytes <= VALUE_BYTES_MAX || old.is_some_and(is_no_worse) {
+        return Ok(());
+    }
+    let replicas = place::int(new, &["spec", "replicas"]).unwrap_or(0);
+    let most = usize::try_from(replicas).unwrap_or(0).saturating_sub((bytes - VALUE_BYTES_MAX).div_ceil(slot));
+    let why = format!(
+        "must be at most {most} with a spec of this size: a workload is stored with its placements, in at most \
+         {VALUE_BYTES_MAX} bytes; make the spec smaller, or split the workload"
+    );
+    let error = FieldError::invalid(&Path::new("spec").child("replicas"), &replicas.into(), &why);
+    Err(Problem::invalid(WORKLOADS.kind(), place::text_or_empty(new, &["metadata", "name"]), &[error]))
 }
 
 fn has_command(workload: &Value) -> bool {
@@ -38,5 +72,33 @@ fn has_command(workload: &Value) -> bool {
 fn keep(new: &mut Value, old: &Value) {
     if place::get(old, &UPDATED_AT_PATH).is_some() || place::get(new, &UPDATED_AT_PATH).is_some() {
         place::keep(new, old, &UPDATED_AT_PATH);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn workload(replicas: usize, environment_bytes: usize) -> Value {
+        let spec = json!({"replicas": replicas, "environment": {"A": "x".repeat(environment_bytes)}});
+        json!({"metadata": {"name": "n".repeat(63)}, "spec": spec})
+    }
+
+    /// The largest workload that is accepted can be stored with all its slots.
+    #[test]
+    fn an_accepted_workload_has_room_for_its_slots() {
+        assert!(check_room(None, &workload(10_000, 100_000)).is_ok());
+        let (too_large, size) = (workload(10_000, 1_000_000), 1_000_000);
+        assert!(check_room(None, &too_large).is_err());
+        assert!(check_room(Some(&workload(1, size)), &too_large).is_err());
+        assert!(check_room(Some(&too_large), &workload(9_000, size)).is_ok(), "it may shrink");
+
+        let most = Vec::from_iter(1..=10_000).partition_point(|n| check_room(None, &workload(*n, size)).is_ok());
+        let slot = |index| json!({"index": index, "placementId": "p".repeat(36), "podName": "n".repeat(63)});
+        let mut full = workload(most, size);
+        full["status"] = json!({"slots": (0..most).map(slot).collect::<Vec<_>>()});
+        assert!((VALUE_BYTES_MAX - 3 * MARGIN_BYTES..VALUE_BYTES_MAX - MARGIN_BYTES).contains(&full.to_string().len()));
     }
 }

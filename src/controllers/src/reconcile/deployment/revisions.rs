@@ -11,7 +11,7 @@ use super::status::set_condition;
 use super::{DESIRED, HASH, HISTORY, MAX, REVISION, Rollout, Set, annotation};
 use crate::plan::EventType;
 use crate::pods;
-use crate::view::{ReconcileContext, View};
+use crate::view::{Allowance, ReconcileContext, View};
 
 /// Annotations of a Deployment that are not copied to its sets.
 const OWN_ANNOTATIONS: [&str; 5] = [LAST_APPLIED, REVISION, HISTORY, DESIRED, MAX];
@@ -88,6 +88,11 @@ impl Rollout<'_> {
             place::set(&mut self.deployment.value, &["status", "collisionCount"], collisions.unwrap_or_default() + 1);
             self.plan.more = true;
             return;
+        }
+        if let Allowance::Refused(why) = view.allowance {
+            let message = format!("Failed to create new replica set \"{name}\": {why}");
+            let deployment = &mut self.deployment.value;
+            return set_condition(deployment, "Progressing", "False", "ReplicaSetCreateError", &message, context.now);
         }
         let room =
             if self.desired.recreate { self.desired.replicas } else { self.desired.max_pods() - self.possible() };

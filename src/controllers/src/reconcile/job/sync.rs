@@ -21,6 +21,7 @@ use crate::admission::Report;
 use crate::deletion::{mark_deleted, remove_finalizer};
 use crate::object::{Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
+use crate::reconcile::replicaset::note_refused_plan;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Most Pods that one plan counts, so that it has room to replace them.
@@ -92,6 +93,9 @@ impl<'a> JobSync<'a> {
             }
         }
         self.write_status();
+        if let Some(status) = place::get_mut(&mut self.job.value, &["status"]) {
+            note_refused_plan(status, self.view, &self.plan, now);
+        }
         if let Some(finish) = &finish {
             let all_ended = !self.is_partial && self.active.is_empty() && self.terminating == 0;
             finish.write(&mut self.job.value, all_ended, now, &mut self.plan);

@@ -10,7 +10,7 @@ use crate::entropy::Entropy;
 use crate::reconcile::Controller;
 use crate::world::World;
 
-fn daemon_set(world: &mut World, strategy: &Value, pod: &Value) -> Key {
+pub(super) fn daemon_set(world: &mut World, strategy: &Value, pod: &Value) -> Key {
     let key = World::key("apps", "daemonsets", "default", "log");
     let mut spec = json!({"containers": [{"name": "main", "image": "log:1"}]});
     for (field, value) in pod.as_object().expect("fields") {

@@ -17,6 +17,7 @@ mod mutants;
 mod node;
 mod outage;
 mod quota;
+mod refused;
 mod service;
 mod statefulset;
 mod statefulset_claims;

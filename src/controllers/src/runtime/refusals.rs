@@ -1,0 +1,111 @@
+//! [`Refusals`]: what follows when a plan is refused as a whole: it exceeds the tenant's budget, the memory or the disk,
+//! or it is too large. It is tried with half as many new objects, down to one, so that all room is used. If that is
+//! refused too, the controller is told why, and creates nothing until a pause has ended.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::plan::WRITES_MAX;
+use crate::route::Work;
+use crate::view::Allowance;
+
+/// The pause doubles with every refusal.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(super) struct Refusals(HashMap<Work, Refused>);
+
+#[derive(Debug)]
+enum Refused {
+    /// The next plan creates at most this many objects.
+    Smaller(usize),
+    Paused(Pause),
+}
+
+#[derive(Debug)]
+pub(super) struct Pause {
+    /// The reason of the first refusal. Later ones differ only in their numbers.
+    pub(super) why: String,
+    pub(super) until: Instant,
+    pub(super) count: u32,
+}
+
+impl Refusals {
+    /// The pause that the work is in.
+    pub(super) fn pause(&self, work: &Work, now: Instant) -> Option<&Pause> {
+        match self.0.get(work) {
+            Some(Refused::Paused(pause)) if now < pause.until => Some(pause),
+            _ => None,
+        }
+    }
+
+    pub(super) fn allowance(&self, work: &Work, now: Instant) -> Allowance<'_> {
+        match self.0.get(work) {
+            None => Allowance::default(),
+            Some(Refused::Smaller(objects)) => Allowance::Objects(*objects),
+            Some(Refused::Paused(pause)) if now < pause.until => Allowance::Refused(&pause.why),
+            Some(Refused::Paused(_)) => Allowance::Objects(1),
+        }
+    }
+
+    /// A plan with this many admitted objects was refused, which was made outside a pause. Returns the pause that begins.
+    pub(super) fn refuse(&mut self, work: &Work, admitted: usize, why: String, now: Instant) -> Option<&Pause> {
+        let next = match self.0.remove(work) {
+            _ if admitted > 1 => Refused::Smaller(admitted / 2),
+            Some(Refused::Paused(Pause { why, count, .. })) => {
+                let until = now + (PAUSE_MIN * (1 << count.min(8))).min(PAUSE_MAX);
+                Refused::Paused(Pause { why, until, count: count.saturating_add(1) })
+            }
+            _ => Refused::Paused(Pause { why, until: now + PAUSE_MIN, count: 1 }),
+        };
+        self.0.insert(work.clone(), next);
+        self.pause(work, now)
+    }
+
+    /// A plan with this many admitted objects was applied or had no writes, which was made outside a pause.
+    pub(super) fn accept(&mut self, work: &Work, admitted: usize) {
+        if self.0.remove(work).is_some() && (1..WRITES_MAX / 2).contains(&admitted) {
+            self.0.insert(work.clone(), Refused::Smaller(admitted * 2));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_proto::Key;
+
+    use super::*;
+    use crate::reconcile::Controller;
+
+    /// Any room is filled exactly, with few plans. Then the pauses grow, and the first reason stays.
+    #[test]
+    fn the_room_is_filled_before_the_pauses_begin() {
+        let work = (Controller::ReplicaSet, Key::new("c", "apps", "replicasets", "n", "web").expect("valid"));
+        for room in [0, 1, 7, 199, 200, 333] {
+            let (mut refusals, mut now) = (Refusals::default(), Instant::now());
+            let (mut created, mut plans) = (0, 0);
+            while let Allowance::Objects(objects) = refusals.allowance(&work, now) {
+                plans += 1;
+                if created + objects <= room {
+                    created += objects;
+                    refusals.accept(&work, objects);
+                } else {
+                    refusals.refuse(&work, objects, "first".into(), now);
+                }
+            }
+            assert!(created == room && plans < 30, "{created} of {room} with {plans} plans");
+            let pauses = [0; 7].map(|_| {
+                now = refusals.pause(&work, now).expect("paused").until;
+                assert_eq!(refusals.allowance(&work, now), Allowance::Objects(1));
+                (refusals.refuse(&work, 1, "later".into(), now).expect("paused").until - now).as_secs()
+            });
+            assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30]);
+            assert_eq!(refusals.allowance(&work, now), Allowance::Refused("first"));
+            refusals.accept(&work, 0);
+            assert!(refusals.0.is_empty());
+        }
+    }
+}
