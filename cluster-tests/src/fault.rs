@@ -11,6 +11,7 @@ mod backup;
 mod clock;
 mod cut;
 mod disk;
+mod greed;
 mod kill;
 mod members;
 mod obligation;
@@ -33,6 +34,7 @@ use quilt_test_support::Rng;
 
 pub use cut::Partition;
 pub use disk::DiskFault;
+pub use greed::Greed;
 pub use members::MembershipChange;
 pub use obligation::{Blame, Failure};
 pub use restart::Order;
@@ -182,6 +184,8 @@ pub enum Fault {
     Absence,
     /// Backups are taken one after the other. Each is a snapshot of the state.
     Backups,
+    /// A tenant asks for a million large Pods.
+    Greedy(Greed),
 }
 
 impl Display for Target {
@@ -217,6 +221,7 @@ impl Display for Fault {
             Self::Members(change) => write!(f, "{change}"),
             Self::Absence => f.write_str("a follower away until the log is cut"),
             Self::Backups => f.write_str("backups one after the other"),
+            Self::Greedy(greed) => write!(f, "{greed}"),
         }
     }
 }
@@ -277,6 +282,7 @@ pub enum Active {
     Members(members::Members),
     Absence(absence::Absence),
     Backups(backup::Backups),
+    Greedy(Box<greed::Greedy>),
 }
 
 impl Fault {
@@ -297,6 +303,7 @@ impl Fault {
             Self::Members(change) => Active::Members(members::Members::begin(cluster, rng, change).await?),
             Self::Absence => Active::Absence(absence::Absence::begin(cluster, rng).await?),
             Self::Backups => Active::Backups(backup::Backups::begin(cluster)),
+            Self::Greedy(greed) => Active::Greedy(Box::new(greed::Greedy::begin(cluster, rng, greed).await?)),
         })
     }
 
@@ -351,6 +358,7 @@ impl Fault {
             Self::Members(_) => "membership",
             Self::Absence => "absence",
             Self::Backups => "backups",
+            Self::Greedy(_) => "tenant",
         }
     }
 }
@@ -402,6 +410,7 @@ impl Active {
             Self::Members(members) => members.end(cluster).await,
             Self::Absence(absence) => absence.end(cluster).await,
             Self::Backups(backups) => Ok(backups.end()),
+            Self::Greedy(greedy) => greedy.end(cluster).await,
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use super::scenario::{SCENARIOS, Scenario};
-use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G20, G21, G22, G23};
+use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G19, G20, G21, G22, G23};
 
 /// Faults under which at least one scenario must test a promise.
 pub const REQUIRED: &[(Promise, &[&str])] = &[
@@ -21,6 +21,7 @@ pub const REQUIRED: &[(Promise, &[&str])] = &[
     (G15, &["clock"]),
     (G16, &["disk"]),
     (G17, &["cut", "pause"]),
+    (G19, &["tenant"]),
     (G20, ALL),
     (G21, &["kill", "client links", "power cut", "peer links"]),
     (G22, ALL),
@@ -42,6 +43,7 @@ pub const ALL: &[&str] = &[
     "power cut",
     "restart",
     "rot",
+    "tenant",
     "upgrade",
 ];
 

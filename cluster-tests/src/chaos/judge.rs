@@ -68,6 +68,7 @@ pub(super) fn not_exercised(promise: Promise, counts: &Counts, kinds: &[&str]) -
         Promise::G15 => under(&["clock"]).or_else(|| of(counts.lent, "registration with a token that ends")),
         Promise::G16 => under(&["disk"]),
         Promise::G17 => under(&["cut", "pause"]),
+        Promise::G19 => under(&["tenant"]),
         _ => None,
     }
 }

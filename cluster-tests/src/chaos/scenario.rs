@@ -4,9 +4,10 @@
 use std::ops::Range;
 
 use crate::fault::{
-    Clock, DiskFault, Fault, Files, LinkFault, LinkSet, MembershipChange, Order, Partition, Steps, Tail, Target, When,
+    Clock, DiskFault, Fault, Files, Greed, LinkFault, LinkSet, MembershipChange, Order, Partition, Steps, Tail, Target,
+    When,
 };
-use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G20, G21, G22, G23};
+use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G19, G20, G21, G22, G23};
 
 /// What clients do meanwhile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -285,6 +286,22 @@ pub const SCENARIOS: &[Scenario] = &[
         phases: &[phase(&[Fault::Absence], 1_000..2_000)],
         promises: &[],
         arguments: &["--log-keep=64KiB"],
+    },
+    Scenario {
+        name: "greedy-tenant",
+        shows: "A tenant asks for a million large Pods, and its budget stops it. Replicas stay within their memory and disk, and a quiet tenant's p99 within 3 times.",
+        work: Objects,
+        phases: &[phase(&[Fault::Greedy(Greed { budget_mib: Some(256), disk_mib: 1_024, judges_speed: true })], 30_000..31_000)],
+        promises: &[G19],
+        arguments: &["--memory-limit=512MiB"],
+    },
+    Scenario {
+        name: "greedy-unlimited",
+        shows: "The same without a budget: the leader's memory stops it.",
+        work: Objects,
+        phases: &[phase(&[Fault::Greedy(Greed { budget_mib: None, disk_mib: 1_024, judges_speed: true })], 30_000..31_000)],
+        promises: &[G19],
+        arguments: &["--memory-limit=320MiB"],
     },
     on("backups", "Backups are taken one after the other while everything changes.", Objects,
         &[phase(&[Fault::Backups], 2_000..3_000)], &[]),

@@ -13,7 +13,7 @@ use cluster_tests::chaos::progress::Board;
 use cluster_tests::chaos::report::summary;
 use cluster_tests::chaos::run::{Limits, Outcome, Planted, RunReport, Setting, run};
 use cluster_tests::chaos::scenario::{LYING_DISK, Phase, Scenario, Work, named};
-use cluster_tests::fault::{DiskFault, Fault, Partition, Target};
+use cluster_tests::fault::{DiskFault, Fault, Greed, Partition, Target};
 use cluster_tests::oracle::Promise;
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -117,6 +117,28 @@ async fn false_readiness_fails_the_run() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_eviction_fails_the_run() -> Result<()> {
     find(Planted::HeartbeatsLost, Promise::G23).await
+}
+
+/// The scenarios `greedy-tenant` and `greedy-unlimited` with low caps, and without a verdict on speed.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_greedy_tenant_ends_no_replica() -> Result<()> {
+    const fn greedy(budget_mib: Option<u64>) -> Fault {
+        Fault::Greedy(Greed { budget_mib, disk_mib: 256, judges_speed: false })
+    }
+    static SCENARIO: Scenario = Scenario {
+        name: "greedy-briefly",
+        shows: "A budget, and then the leader's memory, stops a tenant.",
+        work: Work::Objects,
+        phases: &[
+            Phase { faults: &[greedy(Some(8))], hold_ms: 1_000..1_100, calm_ms: 100..200 },
+            Phase { faults: &[greedy(None)], hold_ms: 1_000..1_100, calm_ms: 100..200 },
+        ],
+        promises: &[Promise::G19],
+        arguments: &["--memory-limit=144MiB"],
+    };
+    let (report, _directory) = run_once(&SCENARIO, &setting()?, SEED).await?;
+    ensure!(report.outcome == Outcome::Pass, "{}", summary(&report, ""));
+    Ok(())
 }
 
 /// A disk acknowledges syncs that it does not do, and the power fails. Acknowledged writes are lost, and the run fails

@@ -1,0 +1,218 @@
+//! A tenant asks for a million large Pods, beside a quiet one. Every replica must stay within its caps on memory and
+//! disk, the greedy tenant must be told why it gets no more, and the quiet one must be served as before.
+
+use std::fmt::{self, Display, Formatter};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use quilt_test_support::Rng;
+use serde_json::{Map, Value, json};
+use tokio::sync::oneshot;
+use tokio::task::{JoinHandle, JoinSet};
+
+use super::obligation::Obligation;
+use super::{Proof, TIMEOUT};
+use crate::client::{CONFIG_MAPS, Credential, PODS};
+use crate::cluster::{Cluster, condition, items, text};
+use crate::oracle::Promise;
+use crate::tenant::Tenant;
+
+const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+/// The quiet tenant writes at this interval, whether its last write was answered or not.
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
+/// For this long it is measured alone.
+const BASELINE: Duration = Duration::from_secs(20);
+/// Its 99th percentile may be this many times that of the baseline.
+const SLOWER_MAX: u32 = 3;
+/// Memory and disks are measured at every n-th write.
+const WRITES_PER_SAMPLE: usize = 10;
+/// The longest time until the greedy tenant is stopped.
+const STOPPED_WITHIN: Duration = Duration::from_secs(180);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Greed {
+    /// The tenant's budget in MiB, for Pods with 100 KB of variables. Without one they have 1,000 labels, which cost
+    /// memory. Its cap is the replicas' `--memory-limit`.
+    pub budget_mib: Option<u64>,
+    /// The cap on each replica's directory.
+    pub disk_mib: u64,
+    /// Whether the quiet tenant's latency is judged. That needs a host with nothing else to do.
+    pub judges_speed: bool,
+}
+
+impl Display for Greed {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self.budget_mib {
+            Some(mib) => write!(f, "a million large Pods of a tenant with {mib} MiB"),
+            None => f.write_str("a million large Pods of a tenant without a budget"),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct Greedy {
+    greed: Greed,
+    /// The path of the greedy tenant in the operator's API.
+    path: String,
+    greedy: Tenant,
+    quiet: Arc<Tenant>,
+    baseline: Option<Observed>,
+    observing: JoinHandle<Observed>,
+    stop: oneshot::Sender<()>,
+}
+
+#[derive(Debug, Default)]
+struct Observed {
+    /// Of the quiet tenant's writes.
+    latencies: Vec<Duration>,
+    failures: Vec<String>,
+    /// The most of any replica.
+    memory_mib: u64,
+    disk_mib: u64,
+}
+
+impl Observed {
+    fn p99(mut self) -> Duration {
+        self.latencies.sort_unstable();
+        self.latencies.get(self.latencies.len() * 99 / 100).copied().unwrap_or_default()
+    }
+}
+
+/// The memory of a process that a cap applies to: the kernel cannot take it back, as it can the pages of files.
+fn anonymous_mib(process: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?.trim().strip_suffix(" kB")?;
+    Some(kib.parse::<u64>().ok()? >> 10)
+}
+
+/// Creates a tenant with one cluster. Returns its path in the operator's API too.
+async fn create_tenant(cluster: &Cluster, name: String) -> Result<(String, Tenant)> {
+    let ids = cluster.running();
+    let admin = cluster.admin(*ids.first().context("no replica runs")?)?;
+    let created = admin.post("/api/admin/tenants", &json!({"name": name})).await?.expect(201)?;
+    let key = Credential::ApiKey(text(&created["api_key"]));
+    let clients = cluster.tenants(&ids)?.iter().map(|client| client.with(key.clone())).collect();
+    Ok((format!("/api/admin/tenants/{}", text(&created["tenant_id"])), Tenant::create(clients, &json!({})).await?))
+}
+
+async fn deploy(tenant: &Tenant, replicas: u32, mut labels: Map<String, Value>, variables: &Value) -> Result<()> {
+    labels.insert("app".into(), "web".into());
+    let container = json!({"name": "main", "image": "web", "env": variables});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container]}});
+    let spec = json!({"replicas": replicas, "selector": {"matchLabels": {"app": "web"}}, "template": template});
+    let deployment = json!({"metadata": {"name": "web"}, "spec": spec});
+    tenant.next().post(&tenant.kubernetes_path(DEPLOYMENTS), &deployment).await?.expect(201).map(drop)
+}
+
+/// Writes as the quiet tenant and measures the replicas, each a process and a directory, until `stop` completes.
+async fn observe(quiet: Arc<Tenant>, replicas: Vec<(u32, PathBuf)>, stop: impl Future) -> Observed {
+    let (mut observed, mut writes) = (Observed::default(), JoinSet::new());
+    let mut ticks = tokio::time::interval(WRITE_INTERVAL);
+    tokio::pin!(stop);
+    loop {
+        tokio::select! {
+            _ = &mut stop => break,
+            _ = ticks.tick() => {}
+        }
+        let (client, path) = (quiet.next().clone(), quiet.kubernetes_path(CONFIG_MAPS));
+        writes.spawn(async move {
+            let begun = Instant::now();
+            client.post(&path, &json!({"metadata": {"generateName": "quiet-"}})).await?.expect(201)?;
+            anyhow::Ok(begun.elapsed())
+        });
+        for (pid, directory) in replicas.iter().filter(|_| writes.len() % WRITES_PER_SAMPLE == 0) {
+            // Files come and go meanwhile.
+            let files = crate::files::walk(directory).unwrap_or_default();
+            let bytes: u64 = files.iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+            observed.disk_mib = observed.disk_mib.max(bytes >> 20);
+            observed.memory_mib = observed.memory_mib.max(anonymous_mib(*pid).unwrap_or(0));
+        }
+    }
+    for write in writes.join_all().await {
+        match write {
+            Ok(latency) => observed.latencies.push(latency),
+            Err(error) => observed.failures.push(format!("{error:#}")),
+        }
+    }
+    observed
+}
+
+impl Greedy {
+    pub(super) async fn begin(cluster: &Cluster, rng: &mut Rng, greed: Greed) -> Result<Self> {
+        let quiet = Arc::new(create_tenant(cluster, format!("quiet-{}", rng.draw())).await?.1);
+        let (path, greedy) = create_tenant(cluster, format!("greedy-{}", rng.draw())).await?;
+        let unlimited = json!({"bytes": -1, "objects": -1, "pods": -1});
+        let budget = greed.budget_mib.map_or(unlimited, |mib| json!({"bytes": mib << 20}));
+        cluster.admin(super::leader(cluster).await?)?.patch(&format!("{path}/budget"), &budget).await?.expect(200)?;
+        let replica = |id| Ok((cluster.process(id)?.pid()?, cluster.replica(id)?.data_dir.clone()));
+        let replicas = cluster.running().into_iter().map(replica).collect::<Result<Vec<_>>>()?;
+        let mut baseline = None;
+        if greed.judges_speed {
+            baseline = Some(observe(Arc::clone(&quiet), replicas.clone(), tokio::time::sleep(BASELINE)).await);
+        }
+        let (stop, stopped) = oneshot::channel();
+        let observing = tokio::spawn(observe(Arc::clone(&quiet), replicas, stopped));
+        // Random text, which hardly compresses.
+        let mut random = || format!("{:016x}", rng.draw());
+        if greed.budget_mib.is_some() {
+            let variables = json!([{"name": "LARGE", "value": (0..6_250).map(|_| random()).collect::<String>()}]);
+            deploy(&greedy, 1_000_000, Map::new(), &variables).await?;
+        } else {
+            deploy(&greedy, 1_000_000, (0..1_000).map(|_| (random(), "v".into())).collect(), &json!([])).await?;
+        }
+        Ok(Self { greed, path, greedy, quiet, baseline, observing, stop })
+    }
+
+    pub(super) async fn end(self, cluster: &Cluster) -> Result<Proof> {
+        let Self { greed, path, greedy, quiet, baseline, observing, stop } = self;
+        let is_told = || async {
+            let web = greedy.next().get(&greedy.kubernetes_path(&format!("{DEPLOYMENTS}/web"))).await?.expect(200)?;
+            ensure!(condition(&web, "ReplicaFailure"), "its status is {}", web["status"]);
+            Ok(web["status"]["replicas"].as_u64().unwrap_or(0))
+        };
+        let obligation =
+            Obligation::of(cluster, STOPPED_WITHIN, Promise::G19, "a greedy tenant is stopped, and told so")?;
+        let mut proof = Proof::counted(obligation.until(is_told).await?, "Pods until the greedy tenant was stopped");
+
+        deploy(&quiet, 2, Map::new(), &json!([])).await?;
+        let has_pods = || async {
+            let pods = quiet.next().get(&quiet.kubernetes_path(PODS)).await?.expect(200)?;
+            ensure!(items(&pods).count() == 2, "it has {} of 2 Pods", items(&pods).count());
+            Ok(())
+        };
+        Obligation::of(cluster, TIMEOUT, Promise::G19, "the controllers of a quiet tenant work")?
+            .until(has_pods)
+            .await?;
+        drop(stop);
+        let observed = observing.await?;
+
+        let leader = super::leader(cluster).await?;
+        let memory_mib: u64 = cluster.flag(leader, "memory-limit")?.trim_end_matches("MiB").parse()?;
+        for (what, used, cap) in
+            [("memory", observed.memory_mib, memory_mib), ("disk", observed.disk_mib, greed.disk_mib)]
+        {
+            let measured = format!("a replica used {used} of {cap} MiB of {what}");
+            if used > cap {
+                proof = proof.broken(Promise::G19, "a replica stays within its caps", &measured);
+            }
+            proof.took.push(measured);
+        }
+        if let Some(baseline) = baseline {
+            if let Some(first) = observed.failures.first() {
+                let explanation = format!("{} writes failed, the first with: {first}", observed.failures.len());
+                proof = proof.broken(Promise::G19, "a quiet tenant is served", explanation);
+            }
+            let (before, beside) = (baseline.p99(), observed.p99());
+            let measured = format!("the quiet tenant's p99 went from {before:.1?} to {beside:.1?}");
+            if beside > before * SLOWER_MAX {
+                proof = proof.broken(Promise::G19, "a quiet tenant's p99 stays within 3 times", &measured);
+            }
+            proof.took.push(measured);
+        }
+        greedy.next().delete(&greedy.path("")).await?.expect(200)?;
+        cluster.admin(leader)?.delete(&path).await?.expect(200)?;
+        Ok(proof)
+    }
+}
