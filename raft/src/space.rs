@@ -249,7 +249,7 @@ mod tests {
     fn limits_do_not_flap() {
         use Room::{Enough, Low, Out};
 
-        let levels = [110, 99, 100, 105, 106, 75, 74, 75, 78, 79, 105, 106, 74];
+        let levels = [110, 99, 100, 105, 106, 75, 74, 78, 79, 80, 105, 106, 74];
         let mut room = Enough;
         let seen: Vec<Room> = levels
             .into_iter()
