@@ -1,6 +1,7 @@
 //! Runs [the admission chain](quilt_objects::admission::admit) for what controllers write, on their own view of the
 //! cluster.
 
+use quilt_objects::admission::pod_security::Policy;
 use quilt_objects::admission::priority::Class;
 use quilt_objects::admission::review::Unanswered;
 use quilt_objects::admission::{self as chain, Author, Host, Part, Request, Resource, Settings};
@@ -123,6 +124,7 @@ impl Plan {
                 pod_checks: view.settings.quotas,
                 service_account_tokens: view.settings.service_account_tokens,
                 toleration_secs: Some(view.settings.pod_toleration_secs),
+                pod_security_floor: view.settings.pod_security_floor,
             },
             reviews: view.reviews,
         };
@@ -139,7 +141,8 @@ impl Plan {
         Ok(None)
     }
 
-    /// A new quota rewrites its namespace. So an object that was planned without the quota is not created after it.
+    /// A new quota rewrites its namespace, as a Pod Security label does. So an object that was planned without either is not
+    /// created after it.
     fn rely_on_namespace(&mut self, view: &View<'_>, namespace: &str) {
         let namespace = view.cluster.key("", "namespaces", "", namespace).filter(|_| !namespace.is_empty());
         if let Some(namespace) = namespace.and_then(|key| view.cluster.get(&key))
@@ -209,6 +212,12 @@ impl Host for ControllerHost<'_> {
             });
         }
         Ok(found)
+    }
+
+    fn pod_security_policy(&self, namespace: &str) -> Result<Policy, Stop> {
+        let cluster = self.view.cluster;
+        let namespace = cluster.key("", "namespaces", "", namespace).and_then(|key| cluster.get(&key));
+        Ok(Policy::read(|label| namespace?.labels.get(label).map(String::as_str)))
     }
 
     fn default_classes(&self) -> Result<Vec<Class>, Stop> {

@@ -178,6 +178,12 @@ fn wake_owners(cluster: &Cluster, namespace: &str, into: &mut BTreeSet<Work>) {
 /// Queues a new or changed quota, and those whom a change of limits concerns.
 fn affected_by_limits(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let parts = change.key.parts();
+    if let ("", "namespaces", Some(before), Some(after)) = (parts.group, parts.resource, &change.before, &change.after)
+        && before.labels != after.labels
+    {
+        // Pod Security may allow more now.
+        wake_owners(cluster, parts.name, into);
+    }
     let facts = |version: &Option<Arc<Object>>| match version.as_ref().map(|object| &object.facts) {
         Some(Facts::Quota(facts)) => Some(facts.clone()),
         _ => None,

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quilt_objects::admission::pod_security::Level;
 use quilt_objects::admission::review::Reviews;
 use quilt_objects::hooks;
 use quilt_objects::kind::{Scope, Verb, split_api_version};
@@ -401,6 +402,8 @@ pub struct Settings {
     pub quotas: bool,
     /// Whether every replica binds volumes to claims.
     pub volumes: bool,
+    /// The Pod Security level that no namespace goes below; `None` until every replica enforces their labels.
+    pub pod_security_floor: Option<Level>,
 }
 
 impl Default for Settings {
@@ -422,6 +425,7 @@ impl Default for Settings {
             endpoint_mirroring: true,
             quotas: true,
             volumes: true,
+            pod_security_floor: Some(Level::Privileged),
         }
     }
 }

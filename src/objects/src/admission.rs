@@ -3,6 +3,7 @@
 mod chain;
 pub mod limits;
 mod pod;
+pub mod pod_security;
 pub mod priority;
 pub mod quota;
 pub mod review;

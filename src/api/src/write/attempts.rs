@@ -36,6 +36,8 @@ pub struct Attempts {
     /// How long the answers have taken.
     waited: Mutex<Duration>,
     trail: Trail,
+    /// What admission has said about the object that was planned last.
+    warnings: Mutex<Vec<String>>,
 }
 
 impl Attempts {
@@ -49,6 +51,7 @@ impl Attempts {
             conversions: OnceLock::new(),
             waited: Mutex::default(),
             trail: Trail::default(),
+            warnings: Mutex::default(),
         }
     }
 
@@ -61,6 +64,15 @@ impl Attempts {
     /// Takes the annotations of admission. Empty for writes of the control plane itself.
     pub const fn trail(&self) -> &Trail {
         &self.trail
+    }
+
+    pub(super) fn warn(&self, warning: String) {
+        self.warnings.lock().push(warning);
+    }
+
+    /// The warnings of admission about the object that was planned last.
+    pub fn take_warnings(&self) -> Vec<String> {
+        std::mem::take(&mut self.warnings.lock())
     }
 
     pub(super) fn writer(&self) -> &Writer {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use quilt_objects::admission::pod_security::Level;
 use quilt_objects::admission::review::{Reviewer, Reviews, Unanswered};
 use quilt_objects::event::Recorder;
 use quilt_objects::registry::registry;
@@ -523,6 +524,7 @@ fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
         placement_grace_secs: Option<u64>,
         pod_toleration_secs: Option<u64>,
         service_cidr: Option<String>,
+        pod_security_floor: Option<String>,
     }
     let record: ClusterRecord = serde_json::from_slice(record).unwrap_or_default();
     let defaults = Settings::default();
@@ -546,6 +548,9 @@ fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
         endpoint_mirroring: replica.is_active(Feature::EndpointMirroring),
         quotas: replica.is_active(Feature::Quotas),
         volumes: replica.is_active(Feature::Volumes),
+        pod_security_floor: replica
+            .is_active(Feature::PodSecurity)
+            .then(|| record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default()),
     }
 }
 
@@ -564,6 +569,7 @@ fn awaited(settings: &Settings) -> Option<Feature> {
         (settings.endpoint_mirroring, Feature::EndpointMirroring),
         (settings.quotas, Feature::Quotas),
         (settings.volumes, Feature::Volumes),
+        (settings.pod_security_floor.is_some(), Feature::PodSecurity),
     ];
     let inactive = features.into_iter().filter(|(is_active, _)| !is_active).map(|(_, feature)| feature);
     inactive.min_by_key(|feature| feature.level())
@@ -613,6 +619,7 @@ mod tests {
             (Settings { endpoint_mirroring: false, ..active }, Feature::EndpointMirroring),
             (Settings { quotas: false, ..active }, Feature::Quotas),
             (Settings { volumes: false, ..active }, Feature::Volumes),
+            (Settings { pod_security_floor: None, ..active }, Feature::PodSecurity),
         ];
         for (settings, feature) in inactive {
             assert_eq!(awaited(&settings), Some(feature));

@@ -3,6 +3,7 @@
 
 use serde_json::Value;
 
+use super::pod_security::{self, Level, Policy};
 use super::priority::Class;
 use super::quota::{self, Effect};
 use super::review::{Phase, Reviews, Unanswered};
@@ -39,6 +40,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     // Check.
     host.check(object)?;
     check_limits(request, &ranges, object)?;
+    pod_security::check(host, request, object)?;
     request.reviews.ask::<H::Error>(Phase::Check, request, object)?;
 
     // Allocate, and charge the quotas.
@@ -116,6 +118,8 @@ pub struct Settings {
     pub service_account_tokens: bool,
     /// For how long a new Pod tolerates an unavailable node.
     pub toleration_secs: Option<u64>,
+    /// The Pod Security level that no namespace goes below; `None` if not even their labels apply.
+    pub pod_security_floor: Option<Level>,
 }
 
 /// What becomes of an admitted object.
@@ -144,6 +148,28 @@ pub trait Host {
     /// The state could not be read.
     fn list(&self, resource: Resource<'_>, namespace: &str) -> Result<Vec<StoredObject>, Self::Error>;
 
+    /// At most `count` of these objects, and how many there are.
+    ///
+    /// # Errors
+    /// The state could not be read.
+    fn list_first(
+        &self,
+        resource: Resource<'_>,
+        namespace: &str,
+        count: usize,
+    ) -> Result<(Vec<StoredObject>, usize), Self::Error> {
+        let mut objects = self.list(resource, namespace)?;
+        let total = objects.len();
+        objects.truncate(count);
+        Ok((objects, total))
+    }
+
+    /// What the labels of a namespace ask of its Pods.
+    ///
+    /// # Errors
+    /// The state could not be read.
+    fn pod_security_policy(&self, namespace: &str) -> Result<Policy, Self::Error>;
+
     /// The priority classes that are marked as default.
     ///
     /// # Errors
@@ -152,6 +178,12 @@ pub trait Host {
 
     /// Records who owns the fields that the author has set.
     fn record_owners(&self, _object: &mut Value) {}
+
+    /// Tells the author something that does not stop the write.
+    fn warn(&self, _warning: String) {}
+
+    /// Adds an annotation to the request's event in the audit log.
+    fn annotate(&self, _key: &'static str, _value: &str) {}
 
     /// Checks what depends on who writes.
     ///

@@ -299,6 +299,7 @@ impl Planner<'_> {
                 return Ok(());
             }
         };
+        warnings.extend(self.attempts.take_warnings().iter().map(|text| subject.issue("POD_SECURITY", "", text)));
         let mut change = match planned {
             WritePlan::Commit(change) => change,
             WritePlan::Unchanged(object) => {

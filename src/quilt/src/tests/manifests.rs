@@ -2,6 +2,7 @@
 //! than the one before.
 
 mod export;
+mod pod_security;
 mod prune;
 mod removed_fields;
 

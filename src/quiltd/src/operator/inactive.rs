@@ -1,11 +1,14 @@
 //! Counts objects that are stored but have no effect, because this control plane does not implement their kind. Users
 //! may expect an effect, and a later release may suddenly have one.
 
+use quilt_objects::admission::pod_security::Policy;
+use quilt_objects::place;
 use quilt_objects::registry::registry;
 use quilt_objects::system_objects::is_cluster_object;
-use quilt_proto::{Key, KeyPrefix};
+use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::{Feature, Limit, ReadError, Replica, View};
 use quilt_types::status::{Inactive, InactiveKind};
+use serde_json::Value;
 
 /// Group and plural of a kind, and the feature that implements it; `None` if this release has none.
 ///
@@ -13,6 +16,7 @@ use quilt_types::status::{Inactive, InactiveKind};
 /// it once all releases that can be members at the same time have the feature.
 const KINDS: &[(&str, &str, Option<Feature>)] = &[
     ("", "limitranges", Some(Feature::Quotas)),
+    ("", "namespaces", Some(Feature::PodSecurity)),
     ("", "persistentvolumeclaims", Some(Feature::Volumes)),
     ("", "replicationcontrollers", Some(Feature::ReplicationControllers)),
     ("", "resourcequotas", Some(Feature::Quotas)),
@@ -54,14 +58,13 @@ pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadErro
     let (mut objects, mut ranges) = (0, 0);
     let clusters =
         KeyPrefix::resource("", "quilt.sh", "clusters").map_err(|error| ReadError::Storage(error.to_string()))?;
-    let complete = each(view, &clusters, |cluster| {
+    let complete = each(view, &clusters, |cluster, _| {
         for (count, (group, resource, _)) in counts.iter_mut().zip(&kinds) {
             ranges += 1;
             let Ok(prefix) = KeyPrefix::resource(cluster.parts().name, group, resource) else { continue };
-            let counted = each(view, &prefix, |key| {
+            let counted = each(view, &prefix, |key, record| {
                 objects += 1;
-                let own = is_cluster_object(group, resource, key.parts().name);
-                *count += usize::from(!own);
+                *count += usize::from(expects_effect(key, record));
                 Ok(objects < OBJECTS_MAX)
             });
             match counted {
@@ -84,17 +87,27 @@ pub(super) fn count(replica: &Replica, view: &View) -> Result<Inactive, ReadErro
     Ok(Inactive { kinds: kinds.collect(), complete })
 }
 
-/// Visits keys until `visit` returns false. Returns whether it has visited all.
+/// Of Namespaces only the Pod Security labels wait for a feature.
+fn expects_effect(key: &Key, record: &Record) -> bool {
+    let parts = key.parts();
+    if parts.resource != "namespaces" {
+        return !is_cluster_object(parts.group, parts.resource, parts.name);
+    }
+    let namespace: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+    Policy::read(|label| place::text(&namespace, &["metadata", "labels", label])).has_effect()
+}
+
+/// Visits records until `visit` returns false. Returns whether it has visited all.
 fn each(
     view: &View,
     prefix: &KeyPrefix,
-    mut visit: impl FnMut(&Key) -> Result<bool, ReadError>,
+    mut visit: impl FnMut(&Key, &Record) -> Result<bool, ReadError>,
 ) -> Result<bool, ReadError> {
     let mut after: Option<Key> = None;
     loop {
         let page = view.scan(prefix, after.as_ref(), PAGE)?;
-        for (key, _) in &page.records {
-            if !visit(key)? {
+        for (key, record) in &page.records {
+            if !visit(key, record)? {
                 return Ok(false);
             }
         }
@@ -116,7 +129,8 @@ pub(crate) fn lines(Inactive { kinds, complete }: &Inactive) -> Vec<String> {
             Some(level) => format!("active from feature level {level}"),
             None => "not supported by this release".to_owned(),
         };
-        lines.push(format!("stored without effect: {objects} {kind}, {active}"));
+        let part = if kind == "Namespace" { " with Pod Security labels" } else { "" };
+        lines.push(format!("stored without effect: {objects} {kind}{part}, {active}"));
     }
     if !complete {
         lines.push("stored without effect: there may be more, the count has stopped at its limit".to_owned());
@@ -204,5 +218,25 @@ mod tests {
             assert_eq!(json!(count(&replica, &view).expect("counted"))["kinds"], expected);
             replica.shutdown().await;
         }
+    }
+
+    /// Only labels that will do something count, and an invalid level of `enforce` will.
+    #[tokio::test]
+    async fn pod_security_labels_are_announced_before_their_feature_level() {
+        let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
+        let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
+        replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
+        let cluster = Op::put(&Key::new("", "quilt.sh", "clusters", "", "a").expect("valid"), "{}");
+        let namespaces = ["privileged", "baseline", "nonsense"].map(|level| {
+            let namespace = json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": level}}});
+            Op::put(&Key::new("a", "", "namespaces", "", level).expect("valid"), namespace.to_string())
+        });
+        for ops in [vec![cluster], namespaces.to_vec()] {
+            replica.propose(Txn::new(vec![], ops), DEADLINE).await.expect("applied");
+        }
+        let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
+        let expected = "stored without effect: 2 Namespace with Pod Security labels, active from feature level 2";
+        assert_eq!(lines(&count(&replica, &view).expect("counted")), [expected]);
+        replica.shutdown().await;
     }
 }

@@ -21,9 +21,9 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let decoded = body::decode(request, &bytes, request.kind.target())?;
     let mut object = decoded.object;
     check_place(request, &mut object)?;
-    let outcome = request.write(dry_run, |write, view| plan(write, view, &object, None)).await?;
-    let warnings = update::with_object_warnings(request, Part::Main, &outcome.answer, decoded.warnings);
-    update::respond_with_object(request, form, StatusCode::CREATED, outcome, &warnings)
+    let (outcome, warnings) =
+        update::write_object(request, dry_run, Part::Main, |write, view| plan(write, view, &object, None)).await?;
+    update::respond_with_object(request, form, StatusCode::CREATED, outcome, &[decoded.warnings, warnings].concat())
 }
 
 /// Checks the namespace and the name in the body against the path.

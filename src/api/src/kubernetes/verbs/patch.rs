@@ -68,19 +68,17 @@ pub(crate) async fn patch(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
     let dry_run = request.query.dry_run()?;
     let validation = request.query.field_validation()?;
     let patch = Patch::parse(request, bytes)?;
-    let warnings = parking_lot::Mutex::new(Vec::new());
-    let outcome = request
-        .write(dry_run, |write, view| {
-            write::update::plan(write, view, part, &|old| {
-                let decoded = patch.apply(old, request.kind.target(), validation)?;
-                check_name(request, &decoded.object)?;
-                *warnings.lock() = decoded.warnings;
-                Ok(decoded.object)
-            })
+    let of_decoding = parking_lot::Mutex::new(Vec::new());
+    let (outcome, warnings) = update::write_object(request, dry_run, part, |write, view| {
+        write::update::plan(write, view, part, &|old| {
+            let decoded = patch.apply(old, request.kind.target(), validation)?;
+            check_name(request, &decoded.object)?;
+            *of_decoding.lock() = decoded.warnings;
+            Ok(decoded.object)
         })
-        .await?;
-    let warnings = update::with_object_warnings(request, part, &outcome.answer, warnings.into_inner());
-    update::respond_with_object(request, form, StatusCode::OK, outcome, &warnings)
+    })
+    .await?;
+    update::respond_with_object(request, form, StatusCode::OK, outcome, &[of_decoding.into_inner(), warnings].concat())
 }
 
 /// Server-side apply.
@@ -96,16 +94,14 @@ pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
     update::check_place(request, &wanted)?;
     let force = force(request)?;
     let created = AtomicBool::new(false);
-    let outcome = request
-        .write(dry_run, |write, view| {
-            let (plan, exists) = write::apply::plan(write, view, part, &wanted, force)?;
-            created.store(!exists, Ordering::Relaxed);
-            Ok(plan)
-        })
-        .await?;
+    let (outcome, warnings) = update::write_object(request, dry_run, part, |write, view| {
+        let (plan, exists) = write::apply::plan(write, view, part, &wanted, force)?;
+        created.store(!exists, Ordering::Relaxed);
+        Ok(plan)
+    })
+    .await?;
     let code = if created.into_inner() { StatusCode::CREATED } else { StatusCode::OK };
-    let warnings = update::with_object_warnings(request, part, &outcome.answer, decoded.warnings);
-    update::respond_with_object(request, form, code, outcome, &warnings)
+    update::respond_with_object(request, form, code, outcome, &[decoded.warnings, warnings].concat())
 }
 
 /// `?force=`: whether an apply takes fields from their owners.

@@ -6,15 +6,18 @@ use http::{Response, StatusCode};
 use quilt_objects::apply;
 use quilt_objects::place;
 use quilt_objects::unsupported;
+use quilt_raft::View;
 use serde_json::Value;
 
 use crate::http::negotiate::{Form, Shapes, accept};
 use crate::http::problem::Problem;
+use crate::http::query::DryRun;
 use crate::kubernetes::anonymous;
 use crate::kubernetes::body;
 use crate::kubernetes::render::{Renderer, include, respond_value, warn};
 use crate::kubernetes::request::KubeRequest;
-use crate::store::commit::WriteOutcome;
+use crate::store::commit::{WriteOutcome, WritePlan};
+use crate::write::ObjectWrite;
 use crate::write::admission::Part;
 use crate::write::update::{plan, with_revision};
 
@@ -23,25 +26,33 @@ pub(crate) async fn update(request: &KubeRequest, bytes: Bytes, part: Part) -> R
     let dry_run = request.query.dry_run()?;
     let decoded = body::decode(request, &bytes, request.kind.target())?;
     check_place(request, &decoded.object)?;
-    let outcome =
-        request.write(dry_run, |write, view| plan(write, view, part, &|_| Ok(decoded.object.clone()))).await?;
-    let warnings = with_object_warnings(request, part, &outcome.answer, decoded.warnings);
-    respond_with_object(request, form, StatusCode::OK, outcome, &warnings)
+    let planned = |write: &ObjectWrite<'_>, view: &View| plan(write, view, part, &|_| Ok(decoded.object.clone()));
+    let (outcome, warnings) = write_object(request, dry_run, part, planned).await?;
+    respond_with_object(request, form, StatusCode::OK, outcome, &[decoded.warnings, warnings].concat())
 }
 
-/// Adds a warning for each field of the object that has no effect, and for each list item that a later apply may drop.
-pub(crate) fn with_object_warnings(
+/// Commits what `plan` decides. Also returns warnings: those of admission, one for each field of the object that has no
+/// effect, and one for each list item that a later apply may drop.
+pub(super) async fn write_object(
     request: &KubeRequest,
+    dry_run: DryRun,
     part: Part,
-    object: &Value,
-    mut warnings: Vec<String>,
-) -> Vec<String> {
+    mut plan: impl FnMut(&ObjectWrite<'_>, &View) -> Result<WritePlan<Value>, Problem> + Send,
+) -> Result<(WriteOutcome<Value>, Vec<String>), Problem> {
+    let mut warnings = Vec::new();
+    let outcome = request
+        .write(dry_run, |write, view| {
+            let planned = plan(write, view);
+            warnings = write.attempts.take_warnings();
+            planned
+        })
+        .await?;
     if part == Part::Main {
-        warnings.extend(unsupported::warnings(&request.kind, object));
-        warnings.extend(apply::warnings(&request.kind, object));
-        warnings.extend(anonymous::warning(&request.kind, object));
+        warnings.extend(unsupported::warnings(&request.kind, &outcome.answer));
+        warnings.extend(apply::warnings(&request.kind, &outcome.answer));
+        warnings.extend(anonymous::warning(&request.kind, &outcome.answer));
     }
-    warnings
+    Ok((outcome, warnings))
 }
 
 /// Checks the name and the namespace in the body against the path.

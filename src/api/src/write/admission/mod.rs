@@ -7,13 +7,15 @@ mod reserved;
 pub(crate) mod turns;
 
 pub use quilt_objects::admission::Part;
+use quilt_objects::admission::pod_security::{self, Level, Policy};
 use quilt_objects::admission::priority::Class;
 use quilt_objects::admission::{self as chain, Author, Host, Outcome, Request, Resource, Settings};
 use quilt_objects::kind::Kind;
 use quilt_objects::status::Status;
 use quilt_objects::{apply, place};
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Record, Revision};
-use quilt_raft::{Feature, View};
+use quilt_raft::{Feature, Limit, View};
+use quilt_types::tenants::PodSecurityLevel;
 use serde_json::Value;
 
 use super::lifecycle::{self, Claims, priorities};
@@ -21,7 +23,11 @@ use super::{ObjectWrite, metadata};
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::store::commit::WritePlan;
-use crate::store::{self, StoredObject, records};
+use crate::store::directory::Cluster;
+use crate::store::{self, NAMESPACES, StoredObject, records};
+
+/// Most bytes of other objects that are read only to warn about them.
+const SAMPLE_BYTES_MAX: usize = 16 << 20;
 
 /// Completes and validates a new object, as far as that needs no cluster.
 ///
@@ -57,9 +63,12 @@ pub(super) fn plan(
             pod_checks: checks_pods,
             service_account_tokens: checks_pods && replica.is_active(Feature::ServiceAccountTokens),
             toleration_secs: checks_pods.then(|| write.cluster.toleration_secs().into()),
+            pod_security_floor: replica.is_active(Feature::PodSecurity).then(|| pod_security_floor(write.cluster)),
         },
         reviews: write.attempts.reviews(),
     };
+    // They are about an earlier plan.
+    write.attempts.take_warnings();
     let mut host = ApiHost { write, view, part, key, stored, claims: Claims::default(), outcome: Outcome::Stored };
     let charged = chain::admit(&mut host, &request, &mut object)?;
     let mut ops = vec![match (host.outcome, stored) {
@@ -78,6 +87,14 @@ pub(super) fn plan(
         write.writer.turns.note(&write.cluster.id, write.namespace);
     }
     Ok(WritePlan::commit(compares, ops, object))
+}
+
+const fn pod_security_floor(cluster: &Cluster) -> Level {
+    match cluster.pod_security_floor {
+        PodSecurityLevel::Privileged => Level::Privileged,
+        PodSecurityLevel::Baseline => Level::Baseline,
+        PodSecurityLevel::Restricted => Level::Restricted,
+    }
 }
 
 struct ApiHost<'a> {
@@ -110,6 +127,39 @@ impl Host for ApiHost<'_> {
     fn list(&self, resource: Resource<'_>, namespace: &str) -> Result<Vec<StoredObject>, Problem> {
         let prefix = KeyPrefix::namespace(&self.write.cluster.id, resource.group, resource.plural, namespace);
         Ok(store::list(self.view, prefix.ok(), |_| true)?)
+    }
+
+    fn list_first(
+        &self,
+        resource: Resource<'_>,
+        namespace: &str,
+        count: usize,
+    ) -> Result<(Vec<StoredObject>, usize), Problem> {
+        let Ok(prefix) = KeyPrefix::namespace(&self.write.cluster.id, resource.group, resource.plural, namespace)
+        else {
+            return Ok((Vec::new(), 0));
+        };
+        let page = self.view.scan(&prefix, None, Limit { records: count, bytes: SAMPLE_BYTES_MAX })?;
+        let total = if page.more { self.view.revisions(&prefix)?.len() } else { page.records.len() };
+        let objects = page.records.iter().map(|(key, record)| store::parse(key, record));
+        Ok((objects.collect::<Result<_, _>>()?, total))
+    }
+
+    fn pod_security_policy(&self, namespace: &str) -> Result<Policy, Problem> {
+        let Some(key) = NAMESPACES.key(&self.write.cluster.id, "", namespace) else { return Ok(Policy::default()) };
+        // Every new Pod asks, and most namespaces need not be parsed.
+        let has_labels = |record: &Record| store::contains(&record.value, pod_security::PREFIX.as_bytes());
+        let Some(record) = self.view.get_cached(&key)?.filter(has_labels) else { return Ok(Policy::default()) };
+        let namespace = store::parse(&key, &record)?.value;
+        Ok(Policy::read(|label| place::text(&namespace, &["metadata", "labels", label])))
+    }
+
+    fn warn(&self, warning: String) {
+        self.write.attempts.warn(warning);
+    }
+
+    fn annotate(&self, key: &'static str, value: &str) {
+        self.write.attempts.trail().annotate(key, value);
     }
 
     fn default_classes(&self) -> Result<Vec<Class>, Problem> {

@@ -61,6 +61,8 @@ fn a_claim_gets_a_directory_of_a_node() {
     world.change(&claim, |claim| claim["metadata"]["deletionTimestamp"] = json!(now));
     world.settle();
     assert!(world.get(&claim).is_some(), "a Pod uses it");
+    // Pod Security does not keep the data from being deleted.
+    world.settings.pod_security_floor = Some(quilt_objects::admission::pod_security::Level::Restricted);
     world.delete(&pod);
     world.settle();
     assert!(world.get(&claim).is_none());

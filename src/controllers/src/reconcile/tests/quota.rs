@@ -1,5 +1,6 @@
-//! Quotas, limit ranges and priority classes for what controllers create.
+//! Quotas, limit ranges, priority classes and Pod Security for what controllers create.
 
+use quilt_objects::admission::pod_security::Level;
 use quilt_proto::Key;
 use quilt_test_support::Rng;
 use serde_json::{Value, json};
@@ -189,4 +190,31 @@ fn other_objects_are_charged() {
     world.settle();
     assert_eq!(active(&world), 1);
     assert_eq!(status(&world, &quota)["used"], json!({"count/replicasets.apps": "1"}));
+}
+
+/// Neither a set nor a Quilt workload gets Pods that their namespace refuses, and both go on as soon as it takes them.
+#[test]
+fn pods_wait_for_pod_security() {
+    const LABEL: &str = "pod-security.kubernetes.io/enforce";
+    let mut world = World::new();
+    let namespace = World::key("", "namespaces", "", "default");
+    world.put(&namespace, json!({"metadata": {"labels": {LABEL: "restricted"}}}));
+    let set = set(&mut world, "a", 2, &json!({"hostPID": true, "containers": plain()["containers"]}));
+    let workload = workload(&mut world, 1);
+    world.settle();
+    assert_eq!(active(&world), 0);
+    assert_eq!(condition(&world, &set, "ReplicaFailure"), ("True".into(), "FailedCreate".into()));
+    for (controller, key) in [(Controller::ReplicaSet, &set), (Controller::Workload, &workload)] {
+        let event = world.plan(controller, key).events.remove(0);
+        assert_eq!(event.reason, "FailedCreate");
+        assert!(event.message.contains("violates PodSecurity \"restricted:latest\""), "{}", event.message);
+    }
+    for (floor, label, pods) in
+        [(Level::Baseline, "privileged", 1), (Level::Privileged, "baseline", 1), (Level::Privileged, "privileged", 3)]
+    {
+        world.settings.pod_security_floor = Some(floor);
+        world.change(&namespace, |namespace| namespace["metadata"]["labels"][LABEL] = json!(label));
+        world.settle();
+        assert_eq!(active(&world), pods, "{floor:?} {label}");
+    }
 }

@@ -48,6 +48,10 @@ impl Host for Objects {
         Ok(self.0.iter().filter(|(plural, _)| *plural == resource.plural).map(|(_, value)| stored(value)).collect())
     }
 
+    fn pod_security_policy(&self, _: &str) -> Result<Policy, Stop> {
+        Ok(Policy::default())
+    }
+
     fn default_classes(&self) -> Result<Vec<Class>, Stop> {
         Ok(Vec::new())
     }
@@ -85,7 +89,13 @@ fn request<'a>(author: Author<'a>, old: Option<&'a Value>, reviews: &'a Reviews)
         author,
         is_dry_run: false,
         now: Timestamp(0),
-        settings: Settings { quotas: true, pod_checks: true, service_account_tokens: true, toleration_secs: Some(30) },
+        settings: Settings {
+            quotas: true,
+            pod_checks: true,
+            service_account_tokens: true,
+            toleration_secs: Some(30),
+            pod_security_floor: None,
+        },
         reviews,
     }
 }

@@ -1,0 +1,192 @@
+//! Pod Security admission: the labels of a namespace, and the floor that an operator has set, decide which Pods it takes.
+
+mod checks;
+mod policy;
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use self::checks::{APP_ARMOR, violations, with_app_armor_fields};
+use self::policy::Standard;
+pub use self::policy::{Level, PREFIX, Policy};
+use super::Resource;
+use super::chain::{Author, Host, Part, Request};
+use crate::hooks::CONTAINER_LISTS;
+use crate::status::Status;
+use crate::{place, pod_spec};
+
+/// So many existing Pods are checked when a namespace begins to enforce more.
+const EXISTING_PODS_MAX: usize = 3_000;
+
+/// Follows a message that is due to the floor.
+const BY_OPERATOR: &str = "the operator enforces this level in all clusters of the tenant, and no label lowers it";
+
+/// Refuses the write, or tells the host what to warn about and to record.
+pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Result<(), H::Error> {
+    let Some(level) = request.settings.pod_security_floor else { return Ok(()) };
+    let floor = Standard { level, minor: None };
+    let is_client = matches!(request.author, Author::Client { .. });
+    match (&*request.kind.group, &*request.kind.kind) {
+        ("", "Pod") if !is_client && is_volume_cleaner(object) => Ok(()),
+        ("", "Pod") => check_pod(host, request, floor, object),
+        ("", "Namespace") if is_client => check_namespace(host, request, floor, object),
+        ("", "PersistentVolume") if is_client => Ok(check_volume(request, floor, object)?),
+        _ if !is_client || request.part != Part::Main => Ok(()),
+        // It has no field for anything that the checks look at.
+        ("quilt.sh", "Workload") => {
+            check_template(host, request, floor, &json!({"spec": {"containers": [{"name": "main"}]}}))
+        }
+        _ => {
+            let template = pod_spec::path(request.kind).and_then(|path| place::get(object, path.split_last()?.1));
+            template.map_or(Ok(()), |template| check_template(host, request, floor, template))
+        }
+    }
+}
+
+/// Whether a Pod of a controller is the one that removes a volume's directory. No user has a say in its spec.
+fn is_volume_cleaner(pod: &Value) -> bool {
+    matches!(place::items(pod, &["metadata", "ownerReferences"]), [owner] if owner["kind"] == "PersistentVolume")
+}
+
+fn check_pod<H: Host>(host: &H, request: &Request<'_>, floor: Standard, pod: &Value) -> Result<(), H::Error> {
+    // Other changes pass, so that a Pod from before the label can be labelled, resized and deleted.
+    if request.old.is_some_and(|old| what_runs(old).eq(what_runs(pod))) {
+        return Ok(());
+    }
+    let pod = &*with_app_armor_fields(pod);
+    let policy = host.pod_security_policy(request.namespace)?;
+    let enforced = if floor.level > policy.enforce.level { floor } else { policy.enforce };
+    host.annotate("pod-security.kubernetes.io/enforce-policy", &enforced.to_string());
+    audit(host, &policy, pod);
+    if let Some(why) = describe_stricter(policy.enforce, floor, pod) {
+        return Err(request.forbid(pod, &format!("violates {why}")).into());
+    }
+    if let Some(why) = describe(policy.warn, pod).filter(|_| policy.warn != policy.enforce) {
+        host.warn(format!("would violate {why}"));
+    }
+    Ok(())
+}
+
+/// What an update of a Pod can change about its processes: the images, one for each container, and AppArmor's annotations.
+fn what_runs(pod: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    let images = CONTAINER_LISTS.into_iter().flat_map(move |list| {
+        place::items(pod, &["spec", list]).iter().map(move |container| (list, &container["image"]))
+    });
+    let annotations = place::map(pod, &["metadata", "annotations"]).into_iter().flatten();
+    images.chain(annotations.map(|(key, value)| (key.as_str(), value)).filter(|(key, _)| key.starts_with(APP_ARMOR)))
+}
+
+/// A template is never refused: its Pods are.
+fn check_template<H: Host>(host: &H, request: &Request<'_>, floor: Standard, pod: &Value) -> Result<(), H::Error> {
+    let policy = host.pod_security_policy(request.namespace)?;
+    audit(host, &policy, pod);
+    if let Some(why) = describe_stricter(policy.warn, floor, pod) {
+        host.warn(format!("would violate {why}"));
+    }
+    Ok(())
+}
+
+fn audit(host: &impl Host, policy: &Policy, pod: &Value) {
+    if !policy.errors.is_empty() {
+        let errors = policy.errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        let errors = if policy.errors.len() == 1 { errors } else { format!("[{errors}]") };
+        host.annotate("pod-security.kubernetes.io/error", &format!("Failed to parse policy: {errors}"));
+    }
+    if let Some(why) = describe(policy.audit, pod) {
+        host.annotate("pod-security.kubernetes.io/audit-violations", &format!("would violate {why}"));
+    }
+}
+
+/// Such as `PodSecurity "baseline:latest": hostPort (…)`. `None` if the Pod meets the standard.
+fn describe(standard: Standard, pod: &Value) -> Option<String> {
+    let found = violations(standard, pod).into_iter().map(|found| format!("{} ({})", found.reason, found.detail));
+    let found = found.reduce(|all, next| all + ", " + &next)?;
+    Some(format!("PodSecurity \"{standard}\": {found}"))
+}
+
+/// Describes the stricter one of the standards that the Pod violates. Both count: a higher level of an old version may
+/// allow what the floor does not.
+fn describe_stricter(label: Standard, floor: Standard, pod: &Value) -> Option<String> {
+    let of_floor = || describe(floor, pod).map(|why| format!("{why}; {BY_OPERATOR}"));
+    if label.level > floor.level {
+        describe(label, pod).or_else(of_floor)
+    } else {
+        of_floor().or_else(|| describe(label, pod))
+    }
+}
+
+/// A claim for a directory of the node would give a Pod what `hostPath` gives.
+fn check_volume(request: &Request<'_>, floor: Standard, volume: &Value) -> Result<(), Status> {
+    let is_new = |source: &&str| {
+        let path = place::get(volume, &["spec", source, "path"]);
+        path.is_some() && request.old.is_none_or(|old| place::get(old, &["spec", source, "path"]) != path)
+    };
+    let Some(source) = ["hostPath", "local"].into_iter().find(is_new).filter(|_| floor.level != Level::Privileged)
+    else {
+        return Ok(());
+    };
+    let why = format!("violates PodSecurity \"{floor}\": spec.{source} is a path of the node; {BY_OPERATOR}");
+    Err(request.forbid(volume, &why))
+}
+
+fn check_namespace<H: Host>(host: &H, request: &Request<'_>, floor: Standard, new: &Value) -> Result<(), H::Error> {
+    let read = |namespace: &Value| Policy::read(|label| place::text(namespace, &["metadata", "labels", label]));
+    let (policy, before) = (read(new), request.old.map(read).unwrap_or_default());
+    let name = place::text_or_empty(new, &["metadata", "name"]);
+    // Earlier releases have stored any value.
+    if policy.errors.iter().any(|error| !before.errors.contains(error)) {
+        return Err(Status::invalid(request.kind.into(), name, &policy.errors).into());
+    }
+    let label = |namespace| place::get(namespace, &["metadata", "labels", "pod-security.kubernetes.io/enforce"]);
+    if policy.enforce.level < floor.level && label(new).is_some() && label(new) != request.old.and_then(label) {
+        host.warn(format!("namespace {name:?} still enforces PodSecurity \"{floor}\": {BY_OPERATOR}"));
+    }
+    let (enforce, before) = (policy.enforce, before.enforce);
+    let is_relaxed =
+        enforce.level == Level::Privileged || (enforce.minor == before.minor && enforce.level <= before.level);
+    if request.old.is_some() && !is_relaxed {
+        warn_about_existing_pods(host, name, enforce)?;
+    }
+    Ok(())
+}
+
+fn warn_about_existing_pods<H: Host>(host: &H, namespace: &str, enforce: Standard) -> Result<(), H::Error> {
+    let (pods, total) = host.list_first(Resource::new("", "pods"), namespace, EXISTING_PODS_MAX)?;
+    if pods.len() < total {
+        let checked = pods.len();
+        host.warn(format!(
+            "new PodSecurity enforce level only checked against the first {checked} of {total} existing pods"
+        ));
+    }
+    let mut by_reasons: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for pod in &pods {
+        let reasons: Vec<&str> =
+            violations(enforce, &with_app_armor_fields(&pod.value)).iter().map(|found| found.reason).collect();
+        if !reasons.is_empty() {
+            by_reasons.entry(reasons.join(", ")).or_default().push(pod.name());
+        }
+    }
+    if !by_reasons.is_empty() {
+        host.warn(format!(
+            "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{enforce}\""
+        ));
+    }
+    let line = |(reasons, names): (&String, &Vec<&str>)| {
+        let first = names.iter().min().unwrap_or(&"");
+        match names.len() - 1 {
+            0 => format!("{first}: {reasons}"),
+            1 => format!("{first} (and 1 other pod): {reasons}"),
+            others => format!("{first} (and {others} other pods): {reasons}"),
+        }
+    };
+    let mut lines: Vec<String> = by_reasons.iter().map(line).collect();
+    lines.sort_unstable();
+    for line in lines {
+        host.warn(line);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;
