@@ -7,9 +7,6 @@ pub struct Entropy {
     lanes: [u64; 2],
 }
 
-/// Letters of generated names: no vowels, so that no words appear, and no look-alikes.
-const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
-
 impl Entropy {
     /// A stream that depends on `seed` alone.
     #[must_use]
@@ -34,14 +31,7 @@ impl Entropy {
 
     /// Five letters and digits to end a generated name with.
     pub fn suffix(&mut self) -> String {
-        let mut bits = self.next();
-        let mut out = String::with_capacity(5);
-        for _ in 0..5 {
-            let index = usize::try_from(bits % ALPHABET.len() as u64).unwrap_or_default();
-            out.push(char::from(ALPHABET[index]));
-            bits /= ALPHABET.len() as u64;
-        }
-        out
+        quilt_objects::names::encode_hash(self.next()).chars().take(5).collect()
     }
 
     /// Sixteen hexadecimal digits, for names of Events.
