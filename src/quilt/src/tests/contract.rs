@@ -216,3 +216,27 @@ async fn every_operation_is_served() {
         }
     }
 }
+
+/// Other handlers take their request apart, so that the compiler names a field that nothing reads.
+#[tokio::test]
+async fn every_field_of_a_heartbeat_changes_the_node() {
+    const NOT_STORED: [&str; 2] = ["metrics", "usage"];
+    let samples = json!({
+        "state": "draining", "labels": {"a": "b"}, "labels_json": r#"{"a": "b"}"#, "public_ip": "192.0.2.7",
+        "private_ip": "10.9.9.9", "agent_version": "9", "taints_json": r#"[{"key": "a", "effect": "NoSchedule"}]"#,
+        "gpu_devices": [{"id": "a"}], "gpu_runtime": {"a": 1}, "vmm_runtime": {"a": 1}, "capacity": {"cpu": "77"},
+        "kubelet_port": 7, "kubelet_cert_sha256": "7".repeat(64),
+    });
+    let plane = Plane::start().await;
+    let cluster = plane.cluster("c", "10.0.0.0/16", 24).await;
+    let fields = REQUESTS["Heartbeat"]["properties"].as_object().expect("fields").keys();
+    for field in fields.filter(|field| !NOT_STORED.contains(&field.as_str())) {
+        let node = plane.register(&cluster, &field.replace('_', "-"), json!({})).await;
+        plane.ready(&node).await;
+        let before = plane.view().await.revision();
+        let mut body = json!({"state": "ready"});
+        body[field] = samples[field].clone();
+        plane.agent(&node, "POST", "heartbeat", body).await.expect(200);
+        assert!(plane.view().await.revision() > before, "nothing reads the field {field}, or it has no sample here");
+    }
+}
