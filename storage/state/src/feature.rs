@@ -89,7 +89,7 @@ pub enum Feature {
     SharedNames,
     /// The state names its root key by a fingerprint. Earlier releases would start with any key.
     RootKeyFingerprint,
-    /// Tenants have budgets. Earlier releases would write beyond them, and drop them from a tenant's record.
+    /// Tenants have budgets, and large Leases count as requests. Earlier releases would write beyond them.
     TenantBudgets,
     /// Controllers and scheduler leave out the clusters of disabled tenants. Those of earlier releases would go on.
     PausedClusters,
@@ -97,7 +97,7 @@ pub enum Feature {
     PodSecurity,
     /// What a credential creates expires and is revoked with it. Earlier releases would keep accepting it.
     BoundCredentials,
-    /// Agents cannot set restricted labels, or change those of an owner. Earlier releases would let them.
+    /// Nodes cannot set restricted labels, or change those of an owner. Earlier releases would let them.
     NodeLabelRestriction,
     /// A claim with `ReadWriteOncePod` has one Pod. Schedulers of earlier releases would place a second one.
     SinglePodClaims,
