@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use quilt_proto::{FeatureLevel, ReplicaId};
+use quilt_proto::{FeatureLevel, Op, ReplicaId, Txn};
 use quilt_raft::{
     AdminError, DISK_RESERVE, ProposeError, Replica, Room, SnapshotFailed, SnapshotHome, SnapshotSink, SnapshotSource,
 };
 use quilt_state::Position;
 
-use crate::harness::{Cluster, DEADLINE, create};
+use crate::harness::{Cluster, DEADLINE, create, key};
 
 /// The storage of a replica, with a disk that the test can fill.
 pub(crate) struct Disk {
@@ -113,6 +113,8 @@ async fn a_replica_with_a_full_disk_does_not_lead() {
     assert_eq!(admin.transfer_leadership_anyway(Some(ReplicaId(full))).await, Ok(ReplicaId(full)));
     assert_eq!(admin.transfer_leadership(Some(ReplicaId(leader))).await, Ok(ReplicaId(leader)));
 
+    let delete = Txn::new(Vec::new(), vec![Op::delete(&key("before"))]);
+    cluster.get(leader).propose(delete, DEADLINE).await.expect("deletions are accepted");
     cluster.same_state().await;
     cluster
         .until(full, |status| status.members.iter().any(|it| it.id.0 == other && it.disk_room == Some(Room::Enough)))
