@@ -4,6 +4,7 @@
 
 use quilt_api::store::records;
 use quilt_objects::kind::Kind;
+use quilt_objects::place;
 use quilt_objects::well_known::{LAST_APPLIED, UPDATED_AT};
 use quilt_types::manifests::FieldChange;
 use serde_json::{Map, Value};
@@ -189,6 +190,25 @@ fn cut(value: &Value) -> Value {
         None => value.clone(),
         Some((end, _)) => format!("{}… ({} bytes)", &text[..end], text.len()).into(),
     }
+}
+
+/// Release 0.2.0 recorded a manifest as the owner of a Secret's `stringData`. Whether `new` differs from `old` only by
+/// recording the same keys for `data`, which is not worth a write.
+pub(super) fn only_renames_string_data(kind: &Kind, old: &Value, new: &Value) -> bool {
+    let renamed = |secret: &Value| {
+        let mut secret = secret.clone();
+        place::remove(&mut secret, &["metadata", "resourceVersion"]);
+        for entry in place::items_mut(&mut secret, &["metadata", "managedFields"]) {
+            place::remove(entry, &["time"]);
+            if let Some(Value::Object(keys)) = place::remove(entry, &["fieldsV1", "f:stringData"])
+                && let Some(data) = place::ensure_map(entry, &["fieldsV1", "f:data"])
+            {
+                data.extend(keys);
+            }
+        }
+        secret
+    };
+    kind.group.is_empty() && kind.kind == "Secret" && renamed(old) == renamed(new)
 }
 
 #[cfg(test)]

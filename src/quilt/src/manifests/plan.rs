@@ -35,7 +35,7 @@ use quilt_types::manifests::Action;
 use quilt_types::service::ErrorDetails;
 use serde_json::Value;
 
-use super::changes::changes;
+use super::changes::{changes, only_renames_string_data};
 use super::definitions;
 use super::document::{built_in, decode, effects, missing_name, missing_type, rank, subject, unknown_kind};
 use super::held::{self, Worth};
@@ -301,8 +301,12 @@ impl Planner<'_> {
         };
         warnings.extend(self.attempts.take_warnings().iter().map(|text| subject.issue("POD_SECURITY", "", text)));
         let mut change = match planned {
-            WritePlan::Commit(change) => change,
-            WritePlan::Unchanged(object) => {
+            WritePlan::Commit(change)
+                if !old.as_ref().is_some_and(|old| only_renames_string_data(&kind, old, &change.answer)) =>
+            {
+                change
+            }
+            WritePlan::Commit(Change { answer: object, .. }) | WritePlan::Unchanged(object) => {
                 // It may change meanwhile, as if that had happened right after the apply. During a rollout controllers write
                 // the status of a Deployment all the time, and would otherwise come first again and again.
                 Change { compares: vec![Compare::exists(key)], ops: Vec::new(), answer: object }

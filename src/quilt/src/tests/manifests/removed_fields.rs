@@ -61,6 +61,17 @@ async fn a_key_of_a_secret_is_removed_whoever_has_created_it() {
     }
 }
 
+#[tokio::test]
+async fn a_secret_of_an_earlier_release_is_unchanged() {
+    let world = World::start().await;
+    let mut stored = secret(&["a"]);
+    stored["metadata"]["labels"] = json!({"quilt.sh/application": "shop"});
+    world.create_with("quilt-apply", SECRET, &stored).await;
+    let before = world.object(SECRET).await;
+    let again = world.apply_objects(&json!([secret(&["a"])]), json!({})).await;
+    assert_eq!((&again["summary"]["unchanged"], world.object(SECRET).await), (&json!(1), before), "{again}");
+}
+
 /// In the end the object is as if the second manifest had created it.
 #[tokio::test]
 async fn fields_go_with_their_defaults() {
