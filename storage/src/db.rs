@@ -175,6 +175,8 @@ fn base() -> Options {
     // Without direct IO, write dirty pages to disk in small steps, so that a sync of the log does not wait for a whole
     // table.
     options.set_bytes_per_sync(1 << 20);
+    // With direct IO, this is the size of a write. Each step of a sync of the log waits behind one.
+    options.set_writable_file_max_buffer_size(128 << 10);
     options.set_log_level(LogLevel::Warn);
     options.set_max_log_file_size(DIAGNOSTIC_BYTES_MAX);
     options.set_keep_log_file_num(2);

@@ -46,6 +46,9 @@ const TURN_MAX: Duration = Duration::from_millis(5);
 /// What the controllers of one cluster write in a second, and for how long they may save that up.
 const BYTES_PER_SECOND: u64 = 8 << 20;
 const BURST: Duration = Duration::from_secs(2);
+/// What objects have beyond an ordinary size is written more slowly: it keeps the disks busy that all tenants wait for.
+const ORDINARY_OBJECT_BYTES: usize = 8 << 10;
+const LARGE_BYTES_PER_SECOND: u64 = 3 << 19;
 /// The reason of Events about a tenant's budget. They are accepted beyond it, if no others are written with them.
 const BUDGET_EXCEEDED: &str = "BudgetExceeded";
 const READ_DEADLINE: Duration = Duration::from_secs(5);
@@ -96,7 +99,7 @@ pub(super) struct Runner {
     writing_events: bool,
     charges: Charges,
     refusals: Refusals,
-    /// When all that was written so far would be done at [`BYTES_PER_SECOND`].
+    /// When all that was written so far would be done, by [`write_time`].
     written_until: Instant,
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
     /// Keys that wait for a reviewer. They do not keep others from writing.
@@ -424,8 +427,7 @@ impl Runner {
 
     fn propose(&mut self, work: Work, plan: Plan, admitted: Option<usize>) {
         let txn = plan.txn();
-        let takes = Duration::from_micros(plan.bytes as u64 * 1_000_000 / BYTES_PER_SECOND);
-        self.written_until = self.written_until.max(Instant::now()) + takes;
+        self.written_until = self.written_until.max(Instant::now()) + write_time(plan.writes.len(), plan.bytes);
         let proposed = Proposed { work, events: plan.events, more: plan.more, admitted };
         let (replica, leader) = (self.shared.replica.clone(), self.shared.leader);
         self.in_flight.push(Box::pin(async move { Done::Plan(proposed, replica.propose_local(leader, txn).await) }));
@@ -516,6 +518,13 @@ impl Runner {
     }
 }
 
+/// The share of a cluster's time that the writing of these objects uses up.
+fn write_time(objects: usize, bytes: usize) -> Duration {
+    let ordinary = bytes.min(objects * ORDINARY_OBJECT_BYTES);
+    let time = |bytes: usize, rate: u64| Duration::from_micros(bytes as u64 * 1_000_000 / rate);
+    time(ordinary, BYTES_PER_SECOND) + time(bytes - ordinary, LARGE_BYTES_PER_SECOND)
+}
+
 /// Reads the settings from the cluster's record and the feature level. Uses defaults for what the record omits.
 fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
     #[derive(Default, Deserialize)]
@@ -602,6 +611,12 @@ impl Source for Applied {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn large_objects_are_written_more_slowly() {
+        assert_eq!(write_time(2_048, 8 << 20), Duration::from_secs(1));
+        assert_eq!(write_time(80, 8 << 20).as_secs(), 4);
+    }
 
     #[test]
     fn each_inactive_feature_is_awaited() {
