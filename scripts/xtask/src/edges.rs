@@ -24,7 +24,8 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("quilt-native-api", &["quilt-proto", "quilt-objects", "quilt-types", "quilt-raft", "quilt-api"]),
     ("quilt-controllers", &["quilt-proto", "quilt-objects", "quilt-raft"]),
     ("quilt-scheduler", &["quilt-proto", "quilt-objects", "quilt-raft"]),
-    ("quilt-agent", &["quilt-durable", "quilt-objects", "quilt-streams", "quilt-types"]),
+    ("quilt-network", &["quilt-durable", "quilt-types"]),
+    ("quilt-agent", &["quilt-durable", "quilt-network", "quilt-objects", "quilt-streams", "quilt-types"]),
     (
         "quiltd",
         &[
@@ -63,8 +64,8 @@ const EXTERNAL: &[(&str, &[&str], &str)] = &[
     ("bincode", &["quilt-raft", "quilt-raft-simulated"], "it is only for small records of the consensus library"),
     (
         "tonic*",
-        &["quilt-raft", "quilt-raft-simulated", "quilt-proto", "quiltd", "cluster-tests"],
-        "it is for connections between replicas and for the key-value API",
+        &["quilt-raft", "quilt-raft-simulated", "quilt-proto", "quilt-agent", "quiltd", "cluster-tests"],
+        "it is for connections between replicas, the key-value API and container runtimes",
     ),
     ("axum*", &["quilt-api", "quilt-native-api", "quiltd"], "only these serve HTTP"),
     ("k8s-openapi", &["quilt-api", "cluster-tests", "xtask"], "the types of Kubernetes are in quilt-objects"),

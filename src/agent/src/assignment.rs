@@ -7,7 +7,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quilt_types::Strings;
-use quilt_types::agents::{self, ClaimLocation};
+use quilt_types::agents::{self, ClaimLocation, RegistryLogin};
 use serde::de::IgnoredAny;
 use thiserror::Error;
 
@@ -84,6 +84,8 @@ pub(crate) struct Materials {
     claims: BTreeMap<String, Claimed>,
     /// When it changes, the tokens of the pod have to be replaced.
     token_key: String,
+    pub(crate) registry_logins: Vec<RegistryLogin>,
+    pub(crate) missing_pull_secrets: Vec<String>,
 }
 
 /// Where the data of a claim is.
@@ -98,7 +100,8 @@ pub(crate) enum Claimed {
 }
 
 impl Materials {
-    fn new(agents::Materials { env, files, claims, token_key }: agents::Materials) -> Self {
+    fn new(sent: agents::Materials) -> Self {
+        let agents::Materials { env, files, claims, token_key, registry_logins, missing_pull_secrets } = sent;
         let decode = |(path, content): (String, String)| Some((path, STANDARD.decode(content).ok()?));
         let files = files.into_iter().map(|(volume, files)| (volume, files.into_iter().filter_map(decode).collect()));
         let locate = |ClaimLocation { path, volume, node }| match volume {
@@ -106,7 +109,14 @@ impl Materials {
             None => path.map_or(Claimed::Unsupported, Claimed::Path),
         };
         let claims = claims.into_iter().map(|(volume, location)| (volume, locate(location))).collect();
-        Self { env, files: files.collect(), claims, token_key: token_key.unwrap_or_default() }
+        Self {
+            env,
+            files: files.collect(),
+            claims,
+            token_key: token_key.unwrap_or_default(),
+            registry_logins,
+            missing_pull_secrets,
+        }
     }
 
     pub(crate) fn env(&self, container: &str) -> impl Iterator<Item = (&str, &str)> {

@@ -32,6 +32,9 @@ pub enum AgentError {
         #[source]
         source: std::io::Error,
     },
+    /// The host lacks something that containers need, or refuses it.
+    #[error("{problem}")]
+    Host { problem: String, cure: String },
     #[error("cannot set up TLS: {0}")]
     Tls(String),
     #[error("the operating system returns no random bytes")]
@@ -55,8 +58,9 @@ pub enum AgentError {
 impl AgentError {
     /// What an operator can do about it.
     #[must_use]
-    pub fn hint(&self) -> Option<&'static str> {
+    pub fn hint(&self) -> Option<&str> {
         match self {
+            Self::Host { cure, .. } => Some(cure),
             Self::JoinTokenMissing => {
                 Some("create one with quiltd cluster join-token, and pass its file with --join-token-file")
             }

@@ -53,7 +53,7 @@ mod trust;
 mod usage;
 
 pub use error::AgentError;
-pub use options::{AgentOptions, OnShutdown, RestartBackoff, RuntimeKind};
+pub use options::{AgentOptions, ContainerOptions, OnShutdown, RestartBackoff, RuntimeKind};
 pub use runtime::keeper;
 
 use std::future::Future;

@@ -19,6 +19,8 @@ pub enum RuntimeKind {
     Process,
     /// Nothing runs, and pods are reported as if they did. For scale tests.
     Simulated,
+    /// Containers from images, with a network for pods: by containerd, or another runtime that speaks CRI.
+    Cri,
 }
 
 /// What happens to the pods when the agent stops.
@@ -80,6 +82,43 @@ pub struct AgentOptions {
     pub keeper: Option<Vec<OsString>>,
     /// The log of a container is rotated at this size, and one rotated file is kept.
     pub log_bytes_max: u64,
+    /// For [`RuntimeKind::Cri`].
+    pub containers: ContainerOptions,
+}
+
+/// The options of a node that runs containers from images.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ContainerOptions {
+    /// The socket of a runtime that is used as it is. Without it, the agent starts a containerd of its own.
+    pub socket: Option<PathBuf>,
+    /// File with the mirrors, CAs and logins of registries.
+    pub registries_file: Option<PathBuf>,
+    /// The link that has the first address of the node's subnet.
+    pub bridge_name: String,
+    pub dns_port: u16,
+    /// For all that pods send off the node; 0 means no limit.
+    pub egress_limit_mbit: u32,
+    /// Whether nodes on the same link are reached by VXLAN too.
+    pub force_vxlan: bool,
+    /// When pods are evicted, as a kubelet's `--eviction-hard`: `memory.available<100Mi,nodefs.available<5%`.
+    pub eviction_hard: Option<String>,
+    /// Unused images are removed when their disk is this full.
+    pub image_gc_threshold_percent: u8,
+}
+
+impl Default for ContainerOptions {
+    fn default() -> Self {
+        Self {
+            socket: None,
+            registries_file: None,
+            bridge_name: "quilt0".to_owned(),
+            dns_port: 1053,
+            egress_limit_mbit: 0,
+            force_vxlan: false,
+            eviction_hard: None,
+            image_gc_threshold_percent: 85,
+        }
+    }
 }
 
 impl AgentOptions {
@@ -108,6 +147,7 @@ impl AgentOptions {
             restart_backoff: RestartBackoff::default(),
             keeper: None,
             log_bytes_max: 10 * 1024 * 1024,
+            containers: ContainerOptions::default(),
         }
     }
 

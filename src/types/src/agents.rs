@@ -46,6 +46,45 @@ pub struct NodeReport {
     pub metrics: Option<NodeUsage>,
     /// Not stored.
     pub usage: Option<Strings>,
+    /// Shown in the status of the Node.
+    pub system: Option<SystemInfo>,
+    /// What the node is short of. Each gets a condition and a taint.
+    pub pressure: Option<Vec<Pressure>>,
+    /// Set by agents that connect their Pods and carry the traffic of Services.
+    pub network: Option<NodeNetwork>,
+}
+
+/// The software of a node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct SystemInfo {
+    pub os_image: String,
+    pub kernel_version: String,
+    /// Such as `containerd://1.6.20`.
+    pub container_runtime_version: String,
+    pub machine_id: String,
+    pub boot_id: String,
+}
+
+/// A resource that a node is short of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Pressure {
+    Memory,
+    Disk,
+    Pid,
+}
+
+/// The network settings with which an agent runs. They replace those of its registration.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct NodeNetwork {
+    #[schemars(length(min = 1, max = 15))]
+    pub bridge_name: String,
+    #[schemars(range(min = 1, max = 65_535))]
+    pub dns_port: i64,
+    /// 0 means no limit.
+    #[schemars(range(min = 0, max = u32::MAX))]
+    pub egress_limit_mbit: i64,
 }
 
 /// A GPU of the node.
@@ -186,6 +225,28 @@ pub struct Materials {
     /// If the Pod needs tokens: when it changes, replace them at once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_key: Option<String>,
+    /// The logins of the Pod's image pull secrets.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub registry_logins: Vec<RegistryLogin>,
+    /// The image pull secrets that do not exist, or have no valid login.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing_pull_secrets: Vec<String>,
+}
+
+/// A login for pulling images.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct RegistryLogin {
+    /// As the Secret has it: a host or a URL, maybe with a port, a path and `*`.
+    pub registry: String,
+    pub username: String,
+    pub password: String,
+}
+
+impl std::fmt::Debug for RegistryLogin {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{} at {}", self.username, self.registry)
+    }
 }
 
 /// Where the data of a claim is. Empty if an agent cannot reach it.

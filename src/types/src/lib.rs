@@ -12,6 +12,7 @@ pub mod agents;
 pub mod clusters;
 pub mod keys;
 pub mod manifests;
+pub mod network;
 pub mod nodes;
 pub mod operators;
 pub mod service;

@@ -101,10 +101,12 @@ pub enum Feature {
     NodeLabelRestriction,
     /// A claim with `ReadWriteOncePod` has one Pod. Schedulers of earlier releases would place a second one.
     SinglePodClaims,
+    /// Load balancers get the addresses of nodes that carry their traffic. Earlier releases would not update them.
+    NodeLoadBalancers,
 }
 
 impl Feature {
-    pub const ALL: [Self; 35] = [
+    pub const ALL: [Self; 36] = [
         Self::LevelInData,
         Self::CustomResources,
         Self::PressureTaints,
@@ -140,6 +142,7 @@ impl Feature {
         Self::BoundCredentials,
         Self::NodeLabelRestriction,
         Self::SinglePodClaims,
+        Self::NodeLoadBalancers,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -180,7 +183,8 @@ impl Feature {
             | Self::PodSecurity
             | Self::BoundCredentials
             | Self::NodeLabelRestriction
-            | Self::SinglePodClaims => 2,
+            | Self::SinglePodClaims
+            | Self::NodeLoadBalancers => 2,
         }
     }
 

@@ -234,7 +234,12 @@ pub(super) fn mounts(
             durable::private_directory(&host_path)
                 .map_err(|error| format!("cannot create subPath \"{sub_path}\": {error}"))?;
         }
-        mounts.push(Mount { host_path, container_path: mount.mount_path.clone() });
+        mounts.push(Mount {
+            host_path,
+            container_path: mount.mount_path.clone(),
+            read_only: mount.read_only,
+            propagation: mount.mount_propagation,
+        });
     }
     Ok(mounts)
 }

@@ -8,6 +8,7 @@
 //!
 //! Dropping any of them leaves the containers running. Every runtime passes the tests in `tests/agent/suite/`.
 
+mod cri;
 mod process;
 mod simulated;
 
@@ -28,7 +29,7 @@ use tokio::net::TcpStream;
 
 use crate::logs::ContainerLog;
 use crate::options::{AgentOptions, RuntimeKind};
-use crate::pod::{Container, Pod};
+use crate::pod::{Container, MountPropagation, Pod};
 
 pub(crate) type Environment = BTreeMap<String, String>;
 /// Directories and files of the host, by the name of their volume.
@@ -37,7 +38,7 @@ pub(crate) type VolumePaths = BTreeMap<String, PathBuf>;
 /// The runtime that the options name. `api` is where containers reach the API of the control plane.
 pub(crate) fn open(options: &AgentOptions, api: SocketAddr) -> Arc<dyn Runtime> {
     match options.runtime {
-        RuntimeKind::Process => Arc::new(process::ProcessRuntime::new(options, api)),
+        RuntimeKind::Process | RuntimeKind::Cri => Arc::new(process::ProcessRuntime::new(options, api)),
         RuntimeKind::Simulated => Arc::new(simulated::SimulatedRuntime),
     }
 }
@@ -110,10 +111,12 @@ pub(crate) struct ContainerConfig {
     pub(crate) mounts: Vec<Mount>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Mount {
     pub(crate) host_path: PathBuf,
     pub(crate) container_path: String,
+    pub(crate) read_only: bool,
+    pub(crate) propagation: MountPropagation,
 }
 
 /// A command of a client, a probe or a hook.

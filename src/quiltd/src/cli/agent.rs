@@ -90,7 +90,7 @@ impl Agent {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         let result = runtime.block_on(quilt_agent::run(options, signals::termination()));
         runtime.shutdown_timeout(std::time::Duration::from_secs(1));
-        result.map_err(|error| match error.hint() {
+        result.map_err(|error| match error.hint().map(str::to_owned) {
             Some(hint) => hinted(error, hint),
             None => error.into(),
         })

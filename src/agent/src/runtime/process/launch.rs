@@ -107,7 +107,7 @@ pub(super) fn link_mounts(mounts: &[Mount], root: &Path, pod: &Path) -> Result<(
     let failed = |error: io::Error| format!("cannot link a volume mount: {error}");
     durable::private_directory(root).map_err(failed)?;
     let mut links = Vec::new();
-    for Mount { host_path, container_path } in mounts {
+    for Mount { host_path, container_path, .. } in mounts {
         let link = inside(root, container_path.trim_start_matches('/')).filter(|link| link != root);
         links.push((link.ok_or_else(|| format!("mountPath \"{container_path}\" is not supported"))?, host_path));
     }
@@ -171,8 +171,10 @@ mod tests {
         let [volume, file, root] = ["volume", "volume/a", "root"].map(|name| directory.path().join(name));
         std::fs::create_dir(&volume).expect("a directory");
         std::fs::write(&file, "content").expect("a file");
-        let mounts = [(&volume, "/etc/first"), (&volume, "/etc/second/"), (&file, "/etc/third")]
-            .map(|(host_path, path)| Mount { host_path: host_path.clone(), container_path: path.to_owned() });
+        let mounts =
+            [(&volume, "/etc/first"), (&volume, "/etc/second/"), (&file, "/etc/third")].map(|(host_path, path)| {
+                Mount { host_path: host_path.clone(), container_path: path.to_owned(), ..Mount::default() }
+            });
         for _ in 0..2 {
             link_mounts(&mounts, &root, directory.path()).expect("linked, and again at a restart");
         }
@@ -189,7 +191,11 @@ mod tests {
             ["old", "new", "host"].map(|name| directory.path().canonicalize().expect("it").join(name));
         let link = |pod: &Path, outer: PathBuf| {
             let mounts = [(pod.join("inner"), "/data/inner"), (outer, "/data")];
-            let mounts = mounts.map(|(host_path, path)| Mount { host_path, container_path: path.to_owned() });
+            let mounts = mounts.map(|(host_path, path)| Mount {
+                host_path,
+                container_path: path.to_owned(),
+                ..Mount::default()
+            });
             for mount in &mounts {
                 std::fs::create_dir_all(&mount.host_path).expect("a directory");
             }

@@ -1,9 +1,12 @@
 //! [`Pod`]: the fields of a v1 Pod that the agent uses.
 
+pub(crate) mod security;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quilt_objects::phase;
+use quilt_types::network::Protocol;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use thiserror::Error;
@@ -63,6 +66,48 @@ pub(crate) struct PodSpec {
     /// letters, and is unique.
     pub(crate) node_name: String,
     pub(crate) readiness_gates: Vec<ReadinessGate>,
+    pub(crate) priority: i32,
+    /// Of all containers together.
+    pub(crate) resources: Resources,
+    pub(crate) security_context: security::PodSecurityContext,
+    pub(crate) runtime_class_name: String,
+    pub(crate) host_network: bool,
+    #[serde(rename = "hostPID")]
+    pub(crate) host_pid: bool,
+    #[serde(rename = "hostIPC")]
+    pub(crate) host_ipc: bool,
+    pub(crate) host_users: Option<bool>,
+    pub(crate) share_process_namespace: bool,
+    pub(crate) hostname: String,
+    pub(crate) subdomain: String,
+    #[serde(rename = "setHostnameAsFQDN")]
+    pub(crate) set_hostname_as_fqdn: bool,
+    pub(crate) host_aliases: Vec<HostAlias>,
+    pub(crate) dns_policy: String,
+    pub(crate) dns_config: DnsConfig,
+    pub(crate) enable_service_links: Option<bool>,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct HostAlias {
+    pub(crate) ip: String,
+    pub(crate) hostnames: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct DnsConfig {
+    pub(crate) nameservers: Vec<String>,
+    pub(crate) searches: Vec<String>,
+    pub(crate) options: Vec<DnsOption>,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct DnsOption {
+    pub(crate) name: String,
+    pub(crate) value: Option<String>,
 }
 
 impl PodSpec {
@@ -122,6 +167,12 @@ pub(crate) struct Container {
     pub(crate) liveness_probe: Option<Probe>,
     pub(crate) startup_probe: Option<Probe>,
     pub(crate) lifecycle: Lifecycle,
+    pub(crate) image_pull_policy: String,
+    pub(crate) security_context: security::SecurityContext,
+    pub(crate) termination_message_path: String,
+    pub(crate) termination_message_policy: String,
+    /// The container whose processes an ephemeral one sees.
+    pub(crate) target_container_name: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -176,6 +227,11 @@ pub(crate) struct KeyRef {
 pub(crate) struct Port {
     pub(crate) name: String,
     pub(crate) container_port: u16,
+    /// 0 for none.
+    pub(crate) host_port: u16,
+    #[serde(rename = "hostIP")]
+    pub(crate) host_ip: String,
+    pub(crate) protocol: Protocol,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -186,6 +242,16 @@ pub(crate) struct VolumeMount {
     pub(crate) sub_path: String,
     /// The same with references to variables. At most one of the two is set.
     pub(crate) sub_path_expr: String,
+    pub(crate) read_only: bool,
+    pub(crate) mount_propagation: MountPropagation,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+pub(crate) enum MountPropagation {
+    #[default]
+    None,
+    HostToContainer,
+    Bidirectional,
 }
 
 /// Exactly one source is set.
@@ -271,6 +337,14 @@ pub(crate) struct Action {
     pub(crate) http_get: Option<HttpGetAction>,
     pub(crate) tcp_socket: Option<TcpSocketAction>,
     pub(crate) sleep: Option<SleepAction>,
+    pub(crate) grpc: Option<GrpcAction>,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct GrpcAction {
+    pub(crate) port: u16,
+    pub(crate) service: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]

@@ -1,0 +1,3 @@
+//! The `cri` runtime.
+
+mod api;

@@ -1,0 +1,128 @@
+//! What a node needs to connect its Pods, carry the traffic of Services, answer DNS queries and enforce policies.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The network of a cluster as one node sees it, or its changes since the `ETag` of the request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ClusterNetwork {
+    /// Whether the maps have only what has changed. Null then removes an entry.
+    pub is_delta: bool,
+    /// The addresses of all Pods.
+    pub pod_cidr: String,
+    /// The cluster IPs of all Services.
+    pub service_cidr: String,
+    /// The other nodes that have a subnet, by name.
+    pub nodes: BTreeMap<String, Option<NodeRoute>>,
+    /// By `NAMESPACE/NAME`.
+    pub services: BTreeMap<String, Option<Service>>,
+    /// Every Pod of this node that has not ended, by uid.
+    pub pods: BTreeMap<String, Option<PodPolicy>>,
+}
+
+/// Where the Pods of a node are.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NodeRoute {
+    pub address: Ipv4Addr,
+    pub subnet: String,
+}
+
+/// A Service with its IPv4 endpoints.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Service {
+    /// Absent if it is headless, or has an external name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_ip: Option<Ipv4Addr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub external_name: Option<String>,
+    /// Those of `spec.externalIPs`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub external_ips: Vec<Ipv4Addr>,
+    /// Those in the status of a load balancer. They may be addresses of nodes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub load_balancer_ips: Vec<Ipv4Addr>,
+    /// The CIDRs of the clients that may use the load balancer. Empty for all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub source_ranges: Vec<String>,
+    /// Whether `internalTrafficPolicy` is `Local`.
+    pub internal_local: bool,
+    /// Whether `externalTrafficPolicy` is `Local`.
+    pub external_local: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health_check_node_port: Option<u16>,
+    /// For how long a client keeps its endpoint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub affinity_secs: Option<u32>,
+    pub ports: Vec<ServicePort>,
+    /// Those that are ready, and those that still serve while they terminate.
+    pub endpoints: Vec<Endpoint>,
+}
+
+/// A port of a Service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ServicePort {
+    pub name: String,
+    pub protocol: Protocol,
+    pub port: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_port: Option<u16>,
+}
+
+/// An address behind a Service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Endpoint {
+    pub address: Ipv4Addr,
+    /// Its port for each port of the Service, in their order. Null if it has none.
+    pub ports: Vec<Option<u16>>,
+    /// Otherwise it terminates, and gets traffic only if no other is ready.
+    pub ready: bool,
+    /// The name of its node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<String>,
+}
+
+/// A transport protocol.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum Protocol {
+    #[default]
+    Tcp,
+    Udp,
+    Sctp,
+}
+
+/// What all network policies together allow a Pod. A direction that is absent is not restricted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PodPolicy {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ingress: Option<Vec<PolicyRule>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress: Option<Vec<PolicyRule>>,
+}
+
+/// Allows connections with some addresses to some ports.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PolicyRule {
+    /// The first and the last address of each range, in order and without overlaps. Empty for no address.
+    pub peers: Vec<[Ipv4Addr; 2]>,
+    /// Empty for every port and protocol.
+    pub ports: Vec<PortRange>,
+}
+
+/// Ports of one protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
+pub struct PortRange {
+    pub protocol: Protocol,
+    pub first: u16,
+    pub last: u16,
+}
