@@ -36,5 +36,6 @@ pub(super) fn resolve(state: &PodState, container: &Container) -> Result<Contain
         args: expand_all(&container.args),
         environment,
         mounts,
+        ..ContainerConfig::default()
     })
 }

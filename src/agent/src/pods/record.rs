@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
@@ -52,7 +53,7 @@ pub(super) fn not_started(pod: &Pod) -> Observation {
         containers: records(&pod.spec.containers),
         ephemeral: Vec::new(),
         started_at: clock::to_seconds(clock::now()),
-        progress: Progress::Active,
+        ..Observation::default()
     }
 }
 
@@ -109,6 +110,21 @@ impl PodState {
     /// See [`crate::runtime::Runtime::runs_programs`].
     pub(crate) fn runs_programs(&self) -> bool {
         self.pods.runtime.runs_programs()
+    }
+
+    /// The pod's own address, or else that of the node.
+    pub(crate) fn address(&self) -> IpAddr {
+        self.observed.borrow().address.unwrap_or(self.pods.address)
+    }
+
+    /// Kills the containers of an active pod, which then fails with the reason `Evicted` and loses its volumes. Reports
+    /// the Event. Its progress is `Active` until then.
+    pub(crate) fn evict(&self, message: String) {
+        self.change(|seen| {
+            if seen.progress == Progress::Active {
+                seen.eviction.get_or_insert(message);
+            }
+        });
     }
 
     pub(crate) fn running(&self, container: &str) -> Option<Arc<RunningContainer>> {

@@ -116,6 +116,12 @@ pub(crate) struct Observation {
     pub(crate) ephemeral: Vec<ContainerRecord>,
     pub(crate) started_at: String,
     pub(crate) progress: Progress,
+    /// Its own address, if it has had one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) address: Option<IpAddr>,
+    /// Why it is evicted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) eviction: Option<String>,
 }
 
 impl Observation {

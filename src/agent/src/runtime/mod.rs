@@ -3,30 +3,32 @@
 //!
 //! ```text
 //! Runtime ──► Sandbox, one for each pod ──► ContainerRun, one for each start of a container
-//!  usage       start, adopt, dial            wait, signal, exec, attach
+//!  usage       prepare, pull, start, adopt   wait, signal, exec, attach
+//!              dial, stop, remove
 //! ```
 //!
 //! Dropping any of them leaves the containers running. Every runtime passes the tests in `tests/agent/suite/`.
 
-mod cri;
+pub(crate) mod cri;
 mod process;
 mod simulated;
 
 pub use process::keeper;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt, ok, pending, ready};
 use quilt_streams::Streams;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
+use crate::assignment::Materials;
 use crate::logs::ContainerLog;
 use crate::options::{AgentOptions, RuntimeKind};
 use crate::pod::{Container, MountPropagation, Pod};
@@ -48,6 +50,19 @@ pub(crate) trait Runtime: Debug + Send + Sync {
     /// Events.
     fn runs_programs(&self) -> bool;
 
+    /// Whether containers have their own files, processes and network, and run from images.
+    fn isolates(&self) -> bool {
+        false
+    }
+
+    /// As the status of the Node shows it, such as `containerd://1.6.20`.
+    fn version(&self) -> String;
+
+    /// Removes what is left of pods with other uids. No other pod is prepared meanwhile.
+    fn remove_others(&self, _known_uids: BTreeSet<String>) -> BoxFuture<'_, ()> {
+        ready(()).boxed()
+    }
+
     /// The sandbox of a pod that is new, or that a previous run of the agent has left. `directory` is the pod's own.
     fn sandbox(&self, pod: &Pod, directory: &Path) -> Box<dyn Sandbox>;
 
@@ -55,15 +70,52 @@ pub(crate) trait Runtime: Debug + Send + Sync {
     fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, BTreeMap<String, Usage>>;
 }
 
-/// What the containers of a pod share.
+/// What the containers of a pod share. With a runtime that isolates, `prepare`, `pull` and `start` are dropped when the
+/// pod has to stop; [`Sandbox::stop`] follows.
 pub(crate) trait Sandbox: Debug + Send + Sync {
+    /// Finds or creates the sandbox, and replaces one that is broken, which ends its containers. Called before each
+    /// start and after an adoption, one call at a time. Returns the pod's own address, if it has one.
+    fn prepare(&self) -> BoxFuture<'_, Result<Option<IpAddr>, StartError>> {
+        ok(None).boxed()
+    }
+
+    /// Identifies what the last [`Sandbox::prepare`] has found or created. In another one, init containers run again.
+    fn id(&self) -> Option<String> {
+        None
+    }
+
+    /// Completes when what the last [`Sandbox::prepare`] has found or created is broken. Cancel safe.
+    fn lost(&self) -> BoxFuture<'_, ()> {
+        pending().boxed()
+    }
+
+    /// Makes sure that the image is there. After an error it is called again in 10 s, or when the Pod changes.
+    fn pull<'a>(
+        &'a self,
+        _container: &'a Container,
+        _materials: &'a Materials,
+    ) -> BoxFuture<'a, Result<(), StartError>> {
+        ok(()).boxed()
+    }
+
+    /// Kills whatever still runs, and frees the address. Idempotent. Without a later `prepare`, nothing starts again.
+    fn stop(&self) -> BoxFuture<'_, ()> {
+        ready(()).boxed()
+    }
+
+    /// Removes all that the runtime has of the pod, before its directory is deleted. Idempotent.
+    fn remove(&self) -> BoxFuture<'_, ()> {
+        ready(()).boxed()
+    }
+
     /// The variables that a container has before those of its Pod, which may refer to them.
     fn environment(&self, container: &Container, volumes: &VolumePaths) -> Environment;
 
     /// Renews the mounts of an adopted container: the data directory may have moved since its start.
     fn mount(&self, container: &Container, config: &ContainerConfig) -> Result<(), StartError>;
 
-    /// Starts a container. After an error it is called again with the same attempt.
+    /// Starts a container. After an error other than [`StartError::run`], or after the agent was killed, it is called
+    /// again with the same attempt, whose container may exist by then.
     fn start<'a>(
         &'a self,
         attempt: Attempt<'a>,
@@ -79,6 +131,11 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
 
 pub(crate) trait ContainerRun: Send + Sync {
     fn id(&self) -> RunId;
+
+    /// The `imageID` in the status of the Pod.
+    fn image_id(&self) -> String {
+        String::new()
+    }
 
     /// Completes when no process of the container is left, and its log is complete. Cancel safe.
     fn wait(&self) -> BoxFuture<'_, Exit>;
@@ -108,7 +165,12 @@ pub(crate) struct ContainerConfig {
     pub(crate) command: Vec<String>,
     pub(crate) args: Vec<String>,
     pub(crate) environment: Environment,
+    /// With a runtime that isolates, the file for the termination message is among them.
     pub(crate) mounts: Vec<Mount>,
+    /// Device files of the host, which have the same path in the container.
+    pub(crate) devices: Vec<PathBuf>,
+    /// The [`RunId::container_id`] of the container whose processes an ephemeral one sees.
+    pub(crate) target: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -136,6 +198,13 @@ pub(crate) struct StartError {
 }
 
 impl StartError {
+    pub(crate) const RUN: &str = "RunContainerError";
+
+    /// The container was created, but its program cannot be started. This counts as a run with the exit code 128.
+    pub(crate) fn run(message: String) -> Self {
+        Self { reason: Self::RUN, message }
+    }
+
     pub(crate) fn configuration(message: String) -> Self {
         Self { reason: "CreateContainerConfigError", message }
     }
@@ -167,6 +236,8 @@ pub(crate) enum Signal {
 pub(crate) enum Exit {
     Code(i32),
     Signal(i32),
+    /// Killed at its memory limit.
+    OutOfMemory,
     Unknown,
 }
 
@@ -176,7 +247,7 @@ impl Exit {
         match self {
             Self::Code(code) => code,
             Self::Signal(signal) => 128 + signal,
-            Self::Unknown => 137,
+            Self::OutOfMemory | Self::Unknown => 137,
         }
     }
 }
@@ -186,6 +257,8 @@ pub(crate) struct Usage {
     /// Since the container was started.
     pub(crate) cpu_time: Duration,
     pub(crate) memory_kib: u64,
+    /// What it has written outside its volumes.
+    pub(crate) disk_bytes: u64,
 }
 
 /// Identifies a [`ContainerRun`]. It is stored with its pod, for the next run of the agent.

@@ -24,6 +24,10 @@ impl Runtime for SimulatedRuntime {
         false
     }
 
+    fn version(&self) -> String {
+        format!("simulated://{}", env!("CARGO_PKG_VERSION"))
+    }
+
     fn sandbox(&self, pod: &Pod, _directory: &Path) -> Box<dyn Sandbox> {
         let init = pod.spec.init_containers.iter().filter(|container| !Pod::is_sidecar(container));
         Box::new(SimulatedSandbox { uid: pod.uid.clone(), init: init.map(|init| init.name.clone()).collect() })

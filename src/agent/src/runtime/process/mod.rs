@@ -83,6 +83,10 @@ impl Runtime for ProcessRuntime {
         true
     }
 
+    fn version(&self) -> String {
+        format!("process://{}", env!("CARGO_PKG_VERSION"))
+    }
+
     fn sandbox(&self, pod: &Pod, directory: &Path) -> Box<dyn Sandbox> {
         let (name, uid) = (pod.name.clone(), pod.uid.clone());
         Box::new(ProcessSandbox { runtime: self.clone(), name, uid, directory: directory.to_owned() })
