@@ -1,1 +1,151 @@
-//! The DNS server of a node.
+//! The DNS server of a node. It answers for the cluster from memory, and forwards other queries to the host's servers.
+
+mod message;
+#[cfg(test)]
+mod tests;
+mod upstream;
+mod zone;
+
+pub use upstream::ResolvConf;
+pub use zone::DOMAIN;
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_types::network::ClusterNetwork;
+use simple_dns::RCODE;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use self::message::{DATAGRAM_BYTES_MAX, Step, Transport, answer, refuse};
+use self::upstream::{Upstream, read_message, write_message};
+
+/// Connections and forwarded queries, of all clients and of one. Each has a socket.
+const TASKS_MAX: usize = 512;
+const TASKS_EACH_MAX: usize = 128;
+/// For each query on a connection.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// After an error that affects all clients, such as too many open files.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub struct Server {
+    udp: Arc<UdpSocket>,
+    tcp: TcpListener,
+    upstream: Upstream,
+}
+
+struct Resolver {
+    cluster: watch::Receiver<Arc<ClusterNetwork>>,
+    upstream: Upstream,
+}
+
+/// The tasks that work for clients. One client cannot take them all.
+#[derive(Default)]
+struct Tasks {
+    running: JoinSet<IpAddr>,
+    by_client: HashMap<IpAddr, usize>,
+}
+
+impl Tasks {
+    /// Returns whether there was room.
+    fn spawn(&mut self, client: IpAddr, task: impl Future<Output: Send> + Send + 'static) -> bool {
+        while let Some(Ok(served)) = self.running.try_join_next() {
+            self.by_client.entry(served).and_modify(|count| *count -= 1);
+        }
+        self.by_client.retain(|_, count| *count > 0);
+        let count = self.by_client.entry(client).or_default();
+        let has_room = self.running.len() < TASKS_MAX && *count < TASKS_EACH_MAX;
+        if has_room {
+            *count += 1;
+            self.running.spawn(async move {
+                task.await;
+                client
+            });
+        }
+        has_room
+    }
+}
+
+impl Server {
+    /// Listens with UDP and TCP.
+    ///
+    /// # Errors
+    /// The port is in use, or the host does not have the address.
+    pub async fn bind(address: SocketAddr) -> io::Result<Self> {
+        let (udp, tcp) = (UdpSocket::bind(address).await?, TcpListener::bind(address).await?);
+        Ok(Self { udp: Arc::new(udp), tcp, upstream: Upstream::default() })
+    }
+
+    /// Serves until the future is dropped. `cluster` is whole, not a delta.
+    pub async fn serve(self, cluster: watch::Receiver<Arc<ClusterNetwork>>) {
+        let resolver = Arc::new(Resolver { cluster, upstream: self.upstream });
+        let (mut tasks, mut buffer) = (Tasks::default(), vec![0; DATAGRAM_BYTES_MAX.into()]);
+        loop {
+            let served = tokio::select! {
+                received = self.udp.recv_from(&mut buffer) => received.map(|(length, client)| {
+                    resolver.serve_datagram(&self.udp, &buffer[..length], client, &mut tasks);
+                }),
+                accepted = self.tcp.accept() => accepted.map(|(stream, client)| {
+                    tasks.spawn(client.ip(), Arc::clone(&resolver).serve_connection(stream));
+                }),
+            };
+            if let Err(error) = served {
+                debug!(%error, "cannot receive a DNS query");
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+}
+
+impl Resolver {
+    fn serve_datagram(self: &Arc<Self>, socket: &Arc<UdpSocket>, query: &[u8], client: SocketAddr, tasks: &mut Tasks) {
+        let step = answer(&self.cluster.borrow(), query, Transport::Udp);
+        let response = match step {
+            Step::Ignore => return,
+            Step::Respond(response) => response,
+            step => {
+                let (resolver, socket, owned) = (Arc::clone(self), Arc::clone(socket), query.to_vec());
+                let forward = async move {
+                    let response = resolver.finish(step, &owned, Transport::Udp).await?;
+                    socket.send_to(&response, client).await.ok()
+                };
+                if tasks.spawn(client.ip(), forward) {
+                    return;
+                }
+                refuse(query, RCODE::Refused)
+            }
+        };
+        let _client_asks_again = socket.try_send_to(&response, client);
+    }
+
+    async fn serve_connection(self: Arc<Self>, mut stream: TcpStream) -> Option<()> {
+        loop {
+            let query = timeout(CONNECTION_TIMEOUT, read_message(&mut stream)).await.ok()?.ok()?;
+            let step = answer(&self.cluster.borrow(), &query, Transport::Tcp);
+            let response = self.finish(step, &query, Transport::Tcp).await?;
+            timeout(CONNECTION_TIMEOUT, write_message(&mut stream, &response)).await.ok()?.ok()?;
+        }
+    }
+
+    async fn finish(&self, step: Step, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let own = zone::server_address(&self.cluster.borrow());
+        match step {
+            Step::Ignore => None,
+            Step::Respond(response) => Some(response),
+            Step::Forward => {
+                let response = self.upstream.ask(query, transport, own).await;
+                Some(response.unwrap_or_else(|| refuse(query, RCODE::ServerFailure)))
+            }
+            Step::Complete(response, query) => {
+                Some(response.complete(self.upstream.ask(&query, transport, own).await.as_deref()))
+            }
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! The hostname, `resolv.conf` and `hosts` file of a pod, as a kubelet makes them.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use quilt_network::dns::{DOMAIN, ResolvConf};
+
+use super::api::DnsConfig;
+use crate::pod::Pod;
+
+const LABEL_BYTES_MAX: usize = 63;
+/// The C library ignores further ones.
+const SERVERS_MAX: usize = 3;
+const SEARCHES_MAX: usize = 32;
+
+const LOOPBACK_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
+    fe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n";
+
+/// Empty for a pod in the host's network, which has the host's.
+pub(super) fn hostname(pod: &Pod) -> String {
+    if pod.spec.host_network {
+        return String::new();
+    }
+    full_name(pod).filter(|_| pod.spec.set_hostname_as_fqdn).unwrap_or_else(|| short_name(pod).to_owned())
+}
+
+fn short_name(pod: &Pod) -> &str {
+    let name = if pod.spec.hostname.is_empty() { &pod.name } else { &pod.spec.hostname };
+    name.get(..LABEL_BYTES_MAX).unwrap_or(name).trim_end_matches(['-', '.'])
+}
+
+fn full_name(pod: &Pod) -> Option<String> {
+    let (subdomain, namespace) = (&pod.spec.subdomain, &pod.namespace);
+    (!subdomain.is_empty()).then(|| format!("{}.{subdomain}.{namespace}.svc.{DOMAIN}", short_name(pod)))
+}
+
+/// `server` is the name server of the cluster.
+pub(super) fn dns_config(pod: &Pod, server: Ipv4Addr) -> DnsConfig {
+    merge_dns_config(pod, server, ResolvConf::read())
+}
+
+fn merge_dns_config(pod: &Pod, server: Ipv4Addr, host: ResolvConf) -> DnsConfig {
+    let base = match (pod.spec.dns_policy.as_str(), pod.spec.host_network) {
+        ("None", _) => ResolvConf::default(),
+        ("Default" | "ClusterFirst" | "", true) => host,
+        ("Default", false) => {
+            // A pod reaches neither the host's loopback nor IPv6. The cluster's server forwards to those.
+            let reachable = |it: IpAddr| if it.is_loopback() || it.is_ipv6() { server.into() } else { it };
+            ResolvConf { servers: host.servers.into_iter().map(reachable).collect(), ..host }
+        }
+        _ => {
+            let own = [format!("{}.svc.{DOMAIN}", pod.namespace), format!("svc.{DOMAIN}"), DOMAIN.to_owned()];
+            let searches = own.into_iter().chain(host.searches).collect();
+            ResolvConf { servers: vec![server.into()], searches, options: vec!["ndots:5".to_owned()] }
+        }
+    };
+    let added = &pod.spec.dns_config;
+    let mut options = base.options;
+    for option in &added.options {
+        options.retain(|other| other.split(':').next() != Some(&option.name));
+        options.push(option.value.as_ref().map_or_else(|| option.name.clone(), |it| format!("{}:{it}", option.name)));
+    }
+    let servers = base.servers.iter().map(IpAddr::to_string).chain(added.nameservers.clone());
+    let searches = base.searches.into_iter().chain(added.searches.clone());
+    DnsConfig { servers: distinct(servers, SERVERS_MAX), searches: distinct(searches, SEARCHES_MAX), options }
+}
+
+fn distinct(words: impl Iterator<Item = String>, most: usize) -> Vec<String> {
+    let mut kept = Vec::new();
+    for word in words {
+        if kept.len() < most && !kept.contains(&word) {
+            kept.push(word);
+        }
+    }
+    kept
+}
+
+pub(super) fn hosts_file(pod: &Pod, address: IpAddr) -> String {
+    let mut text = if pod.spec.host_network {
+        let host = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
+        format!("# Kubernetes-managed hosts file (host network).\n{host}\n")
+    } else {
+        let full_name = full_name(pod).map(|name| name + "\t").unwrap_or_default();
+        format!("# Kubernetes-managed hosts file.\n{LOOPBACK_HOSTS}{address}\t{full_name}{}\n", short_name(pod))
+    };
+    if !pod.spec.host_aliases.is_empty() {
+        text.push_str("\n# Entries added by HostAliases.\n");
+        text.extend(
+            pod.spec.host_aliases.iter().map(|alias| format!("{}\t{}\n", alias.ip, alias.hostnames.join("\t"))),
+        );
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(name: &str, mut spec: Value) -> Pod {
+        spec["containers"] = json!([{"name": "main"}]);
+        Pod::parse(&json!({"metadata": {"name": name, "namespace": "shop", "uid": "u"}, "spec": spec})).expect("a pod")
+    }
+
+    #[test]
+    fn each_policy_has_its_servers() {
+        let cluster = "10.96.0.10 | shop.svc.cluster.local svc.cluster.local cluster.local example.com";
+        let added =
+            json!({"nameservers": ["192.0.2.9"], "options": [{"name": "ndots", "value": "1"}, {"name": "rotate"}]});
+        for (spec, expected) in [
+            (json!({}), format!("{cluster} | ndots:5")),
+            (json!({"hostNetwork": true, "dnsPolicy": "ClusterFirstWithHostNet"}), format!("{cluster} | ndots:5")),
+            (json!({"hostNetwork": true}), "127.0.0.53 192.0.2.1 | example.com | edns0".to_owned()),
+            (json!({"dnsPolicy": "Default"}), "10.96.0.10 192.0.2.1 | example.com | edns0".to_owned()),
+            (json!({"dnsPolicy": "None", "dnsConfig": added}), "192.0.2.9 |  | ndots:1 rotate".to_owned()),
+            (json!({"dnsConfig": added}), format!("{cluster} | ndots:1 rotate").replacen(" |", " 192.0.2.9 |", 1)),
+        ] {
+            let host =
+                ResolvConf::parse("nameserver 127.0.0.53\nnameserver 192.0.2.1\nsearch example.com\noptions edns0");
+            let DnsConfig { servers, searches, options } =
+                merge_dns_config(&pod("p", spec), [10, 96, 0, 10].into(), host);
+            assert_eq!([servers, searches, options].map(|words| words.join(" ")).join(" | "), expected);
+        }
+    }
+
+    #[test]
+    fn a_pod_knows_its_own_names() {
+        assert_eq!(hostname(&pod(&format!("{}-long", "a".repeat(62)), json!({}))), "a".repeat(62));
+        let aliases = json!([{"ip": "192.0.2.1", "hostnames": ["a", "b"]}]);
+        let spec = json!({"hostname": "db-0", "subdomain": "db", "setHostnameAsFQDN": true, "hostAliases": aliases});
+        let pod = pod("p", spec);
+        assert_eq!(hostname(&pod), "db-0.db.shop.svc.cluster.local");
+        let hosts = hosts_file(&pod, [10, 42, 0, 2].into());
+        assert!(hosts.contains("\n10.42.0.2\tdb-0.db.shop.svc.cluster.local\tdb-0\n"), "{hosts}");
+        assert!(hosts.ends_with("\n192.0.2.1\ta\tb\n"), "{hosts}");
+    }
+}

@@ -1,0 +1,116 @@
+//! The name servers of the host, which get the queries for names outside the cluster.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::timeout;
+use tracing::debug;
+
+use super::message::{DATAGRAM_BYTES_MAX, Transport, is_response};
+
+/// For each server. Clients wait 5 s.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The content of a `resolv.conf`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ResolvConf {
+    pub servers: Vec<IpAddr>,
+    pub searches: Vec<String>,
+    pub options: Vec<String>,
+}
+
+impl ResolvConf {
+    /// That of the host, as it is now. Empty if there is none.
+    #[must_use]
+    pub fn read() -> Self {
+        Self::parse(&String::from_utf8_lossy(&std::fs::read("/etc/resolv.conf").unwrap_or_default()))
+    }
+
+    #[must_use]
+    pub fn parse(text: &str) -> Self {
+        let mut parsed = Self::default();
+        for line in text.lines() {
+            let mut words = line.split(['#', ';']).next().unwrap_or_default().split_whitespace();
+            match words.next() {
+                Some("nameserver") => parsed.servers.extend(words.next().and_then(|word| word.parse::<IpAddr>().ok())),
+                Some("search" | "domain") => {
+                    let domains = words.map(|word| word.trim_end_matches('.')).filter(|word| !word.is_empty());
+                    parsed.searches = domains.map(str::to_owned).collect();
+                }
+                Some("options") => parsed.options.extend(words.map(str::to_owned)),
+                _ => {}
+            }
+        }
+        parsed
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Upstream {
+    /// Instead of those of the host.
+    pub(super) servers: Option<Vec<SocketAddr>>,
+    /// The index of the server that has responded last.
+    preferred: AtomicUsize,
+}
+
+impl Upstream {
+    /// The first response of a server. `own` would send the query back.
+    pub(super) async fn ask(&self, query: &[u8], transport: Transport, own: Option<Ipv4Addr>) -> Option<Vec<u8>> {
+        let servers = self.servers.clone().unwrap_or_else(|| {
+            let others = ResolvConf::read().servers.into_iter().filter(|server| Some(*server) != own.map(IpAddr::V4));
+            others.map(|server| SocketAddr::new(server, 53)).collect()
+        });
+        let first = self.preferred.load(Ordering::Relaxed);
+        for index in (first..first + servers.len()).map(|index| index % servers.len()) {
+            match timeout(TIMEOUT, exchange(servers[index], query, transport))
+                .await
+                .unwrap_or_else(|late| Err(late.into()))
+            {
+                Ok(response) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return Some(response);
+                }
+                Err(error) => debug!(server = %servers[index], %error, "no response from a name server"),
+            }
+        }
+        None
+    }
+}
+
+async fn exchange(server: SocketAddr, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
+    if transport == Transport::Tcp {
+        let mut stream = TcpStream::connect(server).await?;
+        write_message(&mut stream, query).await?;
+        return read_message(&mut stream).await;
+    }
+    // A new port for each query makes responses hard to forge.
+    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(server).await?;
+    socket.send(query).await?;
+    loop {
+        let mut response = Vec::with_capacity(DATAGRAM_BYTES_MAX.into());
+        socket.recv_buf(&mut response).await?;
+        if is_response(&response) && response.get(..2) == query.get(..2) {
+            return Ok(response);
+        }
+    }
+}
+
+pub(super) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let length = stream.read_u16().await?;
+    let mut message = Vec::new();
+    if stream.take(length.into()).read_to_end(&mut message).await? < length.into() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(message)
+}
+
+pub(super) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
+    stream.write_all(&[&length.to_be_bytes(), message].concat()).await
+}
