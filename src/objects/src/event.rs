@@ -36,7 +36,7 @@ pub struct PendingEvent {
 }
 
 /// Reasons that nodes use in Events about their Pods, as kubelets do.
-const REASONS_OF_NODES: [&str; 9] = [
+const REASONS_OF_NODES: [&str; 27] = [
     "Created",
     "Started",
     "Killing",
@@ -46,6 +46,25 @@ const REASONS_OF_NODES: [&str; 9] = [
     "FailedPostStartHook",
     "FailedPreStopHook",
     "DeadlineExceeded",
+    "Pulling",
+    "Pulled",
+    "ErrImageNeverPull",
+    "InspectFailed",
+    "FailedToRetrieveImagePullSecret",
+    "FailedCreatePodSandBox",
+    "FailedKillPod",
+    "SandboxChanged",
+    "NetworkNotReady",
+    "FailedMount",
+    "FailedSync",
+    "FailedValidation",
+    "ProbeWarning",
+    "Evicted",
+    "ExceededGracePeriod",
+    "DNSConfigForming",
+    "InvalidEnvironmentVariableNames",
+    // No kubelet has this one: the runtime of the node ignores a field of the Pod.
+    "Unsupported",
 ];
 
 impl PendingEvent {

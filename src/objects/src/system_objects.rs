@@ -11,7 +11,7 @@ use crate::place;
 use crate::well_known::{DEFAULT_CLASS, LOCAL_VOLUMES};
 
 /// Port of the API on the replicas.
-const API_PORT: u16 = 6443;
+pub const API_PORT: u16 = 6443;
 
 /// Namespaces that the control plane needs: they cannot be deleted.
 pub const SYSTEM_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
@@ -41,6 +41,12 @@ pub fn api_address(service_cidr: &str) -> Option<Ipv4Addr> {
     let host_bits = 32_u32.checked_sub(prefix.parse().ok()?)?;
     let mask = u32::MAX.checked_shl(host_bits).unwrap_or(0);
     Some(Ipv4Addr::from((address & mask).saturating_add(1)))
+}
+
+/// The address of the cluster's DNS: the tenth of the range, as with kubeadm. `None` if `service_cidr` is not valid.
+#[must_use]
+pub fn dns_address(service_cidr: &str) -> Option<Ipv4Addr> {
+    api_address(service_cidr).map(|first| Ipv4Addr::from(u32::from(first).saturating_add(9)))
 }
 
 #[must_use]

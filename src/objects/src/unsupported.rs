@@ -7,7 +7,7 @@ use crate::kind::Kind;
 use crate::{place, pod_spec};
 
 /// Group, kind, and what does not happen.
-const KINDS: [(&str, &str, &str); 17] = [
+const KINDS: [(&str, &str, &str); 16] = [
     ("admissionregistration.k8s.io", "MutatingAdmissionPolicy", "requests are not changed"),
     ("admissionregistration.k8s.io", "MutatingAdmissionPolicyBinding", "requests are not changed"),
     ("admissionregistration.k8s.io", "MutatingWebhookConfiguration", "no webhook is called"),
@@ -18,7 +18,6 @@ const KINDS: [(&str, &str, &str); 17] = [
     ("flowcontrol.apiserver.k8s.io", "FlowSchema", "requests are not classified"),
     ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", "requests are not classified"),
     ("networking.k8s.io", "IPAddress", "addresses are allocated without it"),
-    ("networking.k8s.io", "NetworkPolicy", "traffic is not restricted"),
     ("networking.k8s.io", "ServiceCIDR", "addresses are allocated without it"),
     ("node.k8s.io", "RuntimeClass", "Pods run without it"),
     ("resource.k8s.io", "DeviceClass", "no devices are allocated"),
@@ -92,8 +91,8 @@ mod tests {
         assert_eq!(warnings(kind("", "Pod"), &pod), expected("spec"));
         let deployment = json!({"spec": {"template": pod}});
         assert_eq!(warnings(kind("apps", "Deployment"), &deployment), expected("spec.template.spec"));
-        let policy = warnings(kind("networking.k8s.io", "NetworkPolicy"), &json!({}));
-        assert_eq!(policy, ["NetworkPolicy has no effect here yet: traffic is not restricted"]);
+        let class = warnings(kind("node.k8s.io", "RuntimeClass"), &json!({}));
+        assert_eq!(class, ["RuntimeClass has no effect here yet: Pods run without it"]);
         assert!(warnings(kind("", "ConfigMap"), &pod).is_empty());
         assert!(warnings(kind("", "Pod"), &json!({"spec": {"containers": [{"name": "a"}]}})).is_empty());
     }

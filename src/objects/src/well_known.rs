@@ -32,6 +32,8 @@ pub const CA_SHA256: &str = "quilt.sh/ca-sha256";
 pub const KUBELET_CERT_SHA256: &str = "quilt.sh/kubelet-cert-sha256";
 /// Node: `true` if its agent terminates deleted Pods itself and reports when they have ended.
 pub const POD_AGENT: &str = "quilt.sh/pod-agent";
+/// Node: `true` if its agent connects its Pods, carries the traffic of Services and enforces network policies.
+pub const POD_NETWORK: &str = "quilt.sh/pod-network";
 
 /// Pod: the placement it fills. Placements outlive Pods.
 pub const PLACEMENT_ID: &str = "quilt.sh/placement-id";

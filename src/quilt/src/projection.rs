@@ -181,6 +181,7 @@ struct PodFacts {
     /// Id and state on its node. `None` while it has no node, or if that was removed.
     place: Option<(String, PlacementState)>,
     container_id: Option<String>,
+    pod_ip: Option<String>,
     gpu_ids: Vec<String>,
     message: Option<String>,
 }
@@ -202,6 +203,7 @@ impl PodFacts {
             updated_at: placement::updated_at(pod),
             index: index.or_else(ordinal),
             container_id: placement::container_id(&pod.value).filter(|_| place.is_some()).map(str::to_owned),
+            pod_ip: Some(pod.text(&["status", "podIP"])).filter(|ip| place.is_some() && !ip.is_empty()).map(str::to_owned),
             gpu_ids: if place.is_some() { placement::gpu_ids(&pod.value) } else { Vec::new() },
             message: if removed { Some("the node was removed".into()) } else { placement::message(&pod.value) },
             place,
@@ -211,7 +213,7 @@ impl PodFacts {
     fn fill(self, placement: &mut Placement) {
         placement.updated_at = self.updated_at.max(placement.created_at);
         placement.message = self.message.or_else(|| placement.message.take());
-        (placement.container_id, placement.gpu_ids) = (self.container_id, self.gpu_ids);
+        (placement.container_id, placement.pod_ip, placement.gpu_ids) = (self.container_id, self.pod_ip, self.gpu_ids);
         if let Some((node, state)) = self.place {
             (placement.node_id, placement.state) = (Some(node), state);
         }

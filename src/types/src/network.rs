@@ -113,7 +113,8 @@ pub struct PodPolicy {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PolicyRule {
-    /// The first and the last address of each range, in order and without overlaps. Empty for no address.
+    /// The first and the last address of each range, in order and without overlaps. Empty for no address. Where egress to
+    /// the usual DNS Pods is allowed, the cluster's DNS address is among them.
     pub peers: Vec<[Ipv4Addr; 2]>,
     /// Empty for every port and protocol.
     pub ports: Vec<PortRange>,

@@ -192,6 +192,9 @@ pub struct Placement {
     pub node_id: Option<String>,
     /// As reported.
     pub container_id: Option<String>,
+    /// The address of its Pod, once that is reported. Not in the lists of agents.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod_ip: Option<String>,
     /// The GPUs that it has on its node.
     pub gpu_ids: Vec<String>,
     /// `pending`: it has no node yet, or its agent waits. `assigned`: it has a node. `stopped`: it ended with exit

@@ -196,6 +196,7 @@ fn placement(node: &StoredObject, bound: &BoundPod, workload: &RenderedWorkload)
         replica_index: pod.annotation(well_known::REPLICA_INDEX).and_then(|text| text.parse().ok()).unwrap_or(0),
         node_id: Some(node.uid().to_owned()),
         container_id: placement::container_id(&pod.value).map(str::to_owned),
+        pod_ip: None,
         gpu_ids: placement::gpu_ids(&pod.value),
         state: placement::state_of(&pod.value),
         message: placement::message(&pod.value),

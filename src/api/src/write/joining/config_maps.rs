@@ -1,22 +1,16 @@
 //! The ConfigMaps that `kubeadm join` reads, as a cluster gets them. Administrators may change them afterwards.
 
-use std::net::Ipv4Addr;
-
 use quilt_objects::registry::KUBERNETES_VERSION;
-use quilt_objects::system_objects::{CLUSTER_INFO, KUBEADM_CONFIG, KUBELET_CONFIG, api_address};
+use quilt_objects::system_objects::{CLUSTER_INFO, KUBEADM_CONFIG, KUBELET_CONFIG, dns_address};
 use serde_json::{Value, json};
 
 use super::cluster_info::{PROXY, kubeconfig};
 use crate::store::directory::Cluster;
 
-/// The Service of the cluster's DNS has this address in the range of Services, by the convention of kubeadm.
-const DNS_AFTER_API: u32 = 9;
-
 /// Namespace, name and `data` of each.
 pub(crate) fn initial(cluster: &Cluster, ca_pem: &str) -> [((&'static str, &'static str), Value); 3] {
     let Cluster { id, pod_cidr, service_cidr, .. } = cluster;
-    let dns = api_address(service_cidr).map(|writer| Ipv4Addr::from(u32::from(writer).saturating_add(DNS_AFTER_API)));
-    let dns = dns.map(|address| address.to_string()).unwrap_or_default();
+    let dns = dns_address(service_cidr).map(|address| address.to_string()).unwrap_or_default();
     let (major, minor) = KUBERNETES_VERSION;
     let kubeadm = format!(
         "apiVersion: kubeadm.k8s.io/v1beta4
