@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! agent:  client ─► websocket::serve or spdy::serve ─► Streams ─► a command ─► Outcome
+//!                                                      Streams ─► spdy::run ─► containerd
 //! API:    client ─► relay ──────────────────────────────────────► node, in the client's protocol
 //!         client ─► translate ──────────────────────────────────► kubelet, in SPDY
 //!         client ─► websocket::tunnel ─► relay ─────────────────► kubelet, in SPDY

@@ -18,10 +18,13 @@ use crate::{Input, Outcome, Output, Streams, TerminalSize, Wanted};
 
 /// Longest `metav1.Status` of a node. It repeats the command.
 const STATUS_BYTES_MAX: usize = 1 << 20;
+/// Output that is discarded after its client has left. A command such as `yes` would never end.
+const DISCARDED_BYTES_MAX: usize = 1 << 30;
+const CLIENT_GONE: &str = "the client is gone";
 
 /// Connects `streams` to the command of a node, and sends the `metav1.Status` of its end to `finish`. If nobody waits for
 /// that any more, the node still gets the input that is on its way.
-pub(crate) async fn run(
+pub async fn run(
     node: impl AsyncRead + AsyncWrite + Send + 'static,
     wanted: Wanted,
     streams: Streams,
@@ -60,11 +63,11 @@ async fn exchange(
     finish: &mut oneshot::Sender<Value>,
 ) -> Result<Value, &'static str> {
     let mut download = pin!(async {
-        let (status, (), ()) = tokio::join!(
-            receive_status(opened.result),
+        let (status, (), ()) = tokio::try_join!(
+            async { Ok(receive_status(opened.result).await) },
             receive_output(opened.stdout, streams.stdout),
             receive_output(opened.stderr, streams.stderr),
-        );
+        )?;
         status
     });
     let mut upload = pin!(send_input(streams.stdin, opened.stdin));
@@ -85,7 +88,7 @@ async fn exchange(
             _ = download => {}
         }
     }
-    Err("the client is gone")
+    Err(CLIENT_GONE)
 }
 
 /// Without a status nobody knows whether the output is complete, so that is a failure.
@@ -105,15 +108,21 @@ async fn receive_status(stream: Option<Stream>) -> Result<Value, &'static str> {
     serde_json::from_slice(&text).ok().filter(Value::is_object).ok_or("the node sent a result that is not a Status")
 }
 
-async fn receive_output(stream: Option<Stream>, mut output: Option<Output>) {
-    let Some(mut stream) = stream else { return };
+async fn receive_output(stream: Option<Stream>, mut output: Option<Output>) -> Result<(), &'static str> {
+    let Some(mut stream) = stream else { return Ok(()) };
+    let mut discarded = 0;
     while let Some(data) = stream.reader.read().await {
-        if let Some(to) = &mut output
-            && to.write_all(&data).await.is_err()
-        {
-            output = None;
+        match &mut output {
+            Some(to) => {
+                if to.write_all(&data).await.is_err() {
+                    output = None;
+                }
+            }
+            None if discarded > DISCARDED_BYTES_MAX => return Err(CLIENT_GONE),
+            None => discarded += data.len(),
         }
     }
+    Ok(())
 }
 
 /// Sends the standard input, and then its end.

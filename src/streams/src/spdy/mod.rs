@@ -15,7 +15,7 @@ mod io;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use client::run;
+pub use client::run;
 pub use commands::{COMMANDS, COMMANDS_V4, serve};
 pub use connection::{Closed, Connection, Gone, Stream, StreamReader, StreamWriter};
 pub use handshake::{PROTOCOL_HEADER, SPDY, handshake};
