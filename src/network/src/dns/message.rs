@@ -96,7 +96,7 @@ fn question_end(query: &[u8]) -> Option<usize> {
     (query[4..6] == [0, 1] && query[at] == 0 && at + 5 <= query.len()).then_some(at + 5)
 }
 
-/// The library gets only the question: it would follow pointers in other records.
+/// The library refuses types that it does not know, so the name is read with another type.
 fn parse(query: &[u8]) -> Option<Parsed> {
     let end = question_end(query)?;
     let mut head = query[..end].to_vec();

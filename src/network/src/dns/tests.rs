@@ -163,8 +163,6 @@ async fn one_client_does_not_take_all_tasks() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(256))]
-
     /// A Service has its cluster IP, or else exactly its ready endpoints. Each of those leads back to it by its name.
     #[test]
     fn names_and_addresses_agree(is_headless: bool, hosts in prop::collection::btree_map(1_u8..20, any::<(bool, bool)>(), 0..6)) {
