@@ -4,6 +4,7 @@
 #![allow(clippy::print_stdout, reason = "figures are for the person who asked for them")]
 
 mod api;
+mod node;
 mod quilt;
 mod schedule;
 mod store;
@@ -23,6 +24,7 @@ enum Benchmark {
     Api(api::Arguments),
     Quilt(quilt::Arguments),
     Schedule(schedule::Arguments),
+    Node(node::Arguments),
     #[command(flatten)]
     Role(Role),
 }
@@ -34,6 +36,7 @@ async fn main() -> Result<()> {
         Benchmark::Api(arguments) => api::run(arguments).await,
         Benchmark::Quilt(arguments) => quilt::run(arguments).await,
         Benchmark::Schedule(arguments) => schedule::run(arguments).await,
+        Benchmark::Node(arguments) => node::run(arguments).await,
         Benchmark::Role(role) => {
             println!("{}", role.run().await?);
             Ok(())

@@ -14,6 +14,7 @@ pub mod fanout;
 pub mod gap;
 pub mod histogram;
 pub mod load;
+pub mod node;
 pub mod objects;
 pub mod options;
 pub mod pairs;

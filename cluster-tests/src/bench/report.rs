@@ -21,12 +21,8 @@ pub struct Results {
 /// A table of all rows, followed by remarks.
 #[must_use]
 pub fn table(results: &Results) -> String {
-    let mut text = String::new();
     let peer = results.peer.as_ref().map_or("etcd", Peer::name);
-    let _ = writeln!(text, "{:<42} {:>11} {peer:>11}  {:>6}  {:<15} unit", "row", "quiltd", "ratio", "95 % interval");
-    for row in results.measured.iter().flat_map(|measured| &measured.rows) {
-        let _ = writeln!(text, "{}", line(row));
-    }
+    let mut text = rows(peer, results.measured.iter().flat_map(|measured| &measured.rows));
     text.push('\n');
     for measured in results.measured.iter().filter(|measured| !measured.name.is_empty()) {
         let name = &measured.name;
@@ -54,6 +50,12 @@ pub fn table(results: &Results) -> String {
         let _ = writeln!(text, "{name}: {}", notes.join(", "));
     }
     text
+}
+
+/// A heading, and a line for each row.
+pub fn rows<'a>(peer: &str, rows: impl IntoIterator<Item = &'a Row>) -> String {
+    let heading = format!("{:<42} {:>11} {peer:>11}  {:>6}  {:<15} unit\n", "row", "quiltd", "ratio", "95 % interval");
+    rows.into_iter().fold(heading, |text, row| text + &line(row) + "\n")
 }
 
 fn line(row: &Row) -> String {

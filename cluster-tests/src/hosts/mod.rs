@@ -44,7 +44,7 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Boots the administrator's host and `count` others, and serves the images `nginx:1.21` and `coredns/coredns`.
+    /// Boots the administrator's host and `count` others, and serves images of nginx and CoreDNS.
     pub async fn start(count: u8) -> Result<Self> {
         let root = check_machine()?;
         let errors = tempfile::tempfile()?;
@@ -115,6 +115,19 @@ impl Hosts {
             }
         }
         Ok(())
+    }
+
+    /// The same for a page of this repository, by its path.
+    pub async fn follow_page(&self, name: &str) -> Result<()> {
+        let (pages, _) = pages::all(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))?;
+        self.follow(pages.iter().find(|page| page.name == name).with_context(|| format!("no page {name}"))?).await
+    }
+
+    /// Makes hosts nodes with real containers, in the built-in cluster of `three-hosts.md`. `registries` is added to their
+    /// `registries.yaml`.
+    pub async fn start_agents(&self, hosts: &[u8], registries: &str) -> Result<()> {
+        let hosts = hosts.iter().map(|n| format!("{n} ")).collect::<String>();
+        self.run(&format!("start-agents {hosts} <<'END'\n{registries}\nEND")).await.map(drop)
     }
 
     /// The last lines of each log on the hosts, for the message of a failure.

@@ -3,13 +3,11 @@
 #![expect(clippy::print_stdout, reason = "a run shows its progress, and the logs if it fails")]
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{items, text};
 use cluster_tests::hosts::Hosts;
-use cluster_tests::pages;
 use cluster_tests::wait::until;
 use serde_json::{Value, json};
 
@@ -141,10 +139,9 @@ impl Run<'_> {
 
     /// Follows the manual, and adds Pods that nothing would replace: a client on each kubelet, and one on the agent.
     async fn set_up(&self) -> Result<()> {
-        let (pages, _) = pages::all(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))?;
         for name in PAGES {
             self.report(name);
-            self.hosts.follow(pages.iter().find(|page| page.name == name).context(name)?).await?;
+            self.hosts.follow_page(name).await?;
         }
         self.report("clients start");
         let mut pods = KUBELETS.map(|n| pod("client", n, CLIENT)).to_vec();

@@ -9,6 +9,7 @@ mod clients;
 mod command_line;
 mod containers;
 mod controllers;
+mod cri;
 mod custom_resources;
 mod damage;
 mod documentation;

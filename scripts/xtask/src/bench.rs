@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{debian, rocksdb};
+use crate::{debian, nodes, rocksdb};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Bench {
@@ -21,6 +21,8 @@ pub(crate) enum Bench {
     Quilt(Args),
     /// The scheduler, alone and on three replicas.
     Schedule(Args),
+    /// An agent with real containers, compared with kubelet, kube-proxy and CoreDNS.
+    Node(Args),
 }
 
 impl Bench {
@@ -31,6 +33,7 @@ impl Bench {
             Self::Api(args) => ("api", args),
             Self::Quilt(args) => ("quilt", args),
             Self::Schedule(args) => ("schedule", args),
+            Self::Node(args) => ("node", args),
         }
     }
 }
@@ -57,6 +60,9 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
     let program = dir.join("examples/bench");
     let mut benchmark = Command::new(&program);
     benchmark.env("QUILTD_BIN", dir.join("quiltd")).args([subcommand, "--built", &profile()]);
+    if matches!(bench, Bench::Node(_)) {
+        benchmark.env(nodes::VARIABLE, nodes::ensure()?);
+    }
     // Without one of these flags, compare with any etcd that can be found.
     let selects_etcd =
         |argument: &OsString| ["--etcd", "--against"].iter().any(|flag| argument.to_string_lossy().starts_with(flag));

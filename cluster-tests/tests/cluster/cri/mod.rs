@@ -1,0 +1,45 @@
+//! Real containers on `quiltd agent`: replicas on hosts 1 to 3 as the manual starts them, and agents beside the first two.
+#![expect(clippy::print_stdout, reason = "a run shows its progress, and the logs if it fails")]
+
+mod crashes;
+mod specification;
+
+use anyhow::Result;
+use cluster_tests::hosts::Hosts;
+
+const AGENTS: [u8; 2] = [1, 2];
+
+async fn boot() -> Result<Hosts> {
+    let hosts = Hosts::start(3).await?;
+    hosts.follow_page("docs/start/three-hosts.md").await?;
+    Ok(hosts)
+}
+
+/// Starts the agents and runs a test. Prints the logs if that fails.
+async fn with_agents(hosts: &Hosts, registries: &str, test: impl Future<Output = Result<()>>) -> Result<()> {
+    let result = async { hosts.start_agents(&AGENTS, registries).await.map(|()| test)?.await }.await;
+    if result.is_err() {
+        let state = hosts.run("kubectl get pods -A -o wide --request-timeout 5s; kubectl events -A | tail -n 40").await;
+        println!("{}\n{}", hosts.logs(25).await, state.unwrap_or_default());
+    }
+    result
+}
+
+#[tokio::test]
+async fn the_requests_of_the_specification_serve_nginx() -> Result<()> {
+    let hosts = boot().await?;
+    with_agents(&hosts, "", specification::check(&hosts)).await
+}
+
+#[tokio::test]
+async fn killed_agents_and_runtimes_leak_nothing() -> Result<()> {
+    let hosts = boot().await?;
+    with_agents(&hosts, "", crashes::check(&hosts, 4)).await
+}
+
+#[tokio::test]
+#[ignore = "takes a quarter of an hour"]
+async fn nothing_leaks_through_long_outages() -> Result<()> {
+    let hosts = boot().await?;
+    with_agents(&hosts, "", crashes::check(&hosts, 100)).await
+}
