@@ -4,6 +4,7 @@
 //! partial line, because the line was too long. Each run of a container has its own file `<restart count>.log`, which
 //! is rotated to `<restart count>.log.1`.
 
+pub(crate) mod inotify;
 pub(crate) mod request;
 pub(crate) mod stream;
 pub(crate) mod write;
@@ -24,6 +25,8 @@ pub(crate) struct Written {
     /// Size of the current file.
     pub(crate) bytes: u64,
     pub(crate) open: bool,
+    /// Readers open no file meanwhile: the renamed one may still grow.
+    pub(crate) is_rotating: bool,
 }
 
 #[derive(Debug)]
@@ -35,6 +38,27 @@ pub(crate) struct ContainerLog {
 impl ContainerLog {
     pub(crate) fn new(directory: PathBuf) -> Self {
         Self { directory, written: watch::Sender::default() }
+    }
+
+    /// Announces a run, and deletes the logs that can no longer be requested: only the previous run's is kept.
+    pub(crate) fn begin(&self, run: u32, bytes: u64) {
+        for entry in std::fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+            let name = entry.file_name();
+            let number = name.to_str().and_then(|name| name.split_once(".log")?.0.parse::<u32>().ok());
+            if number.is_some_and(|number| number < run.saturating_sub(1)) {
+                let _missing = std::fs::remove_file(entry.path());
+            }
+        }
+        self.written.send_replace(Written { run, bytes, open: true, ..Written::default() });
+    }
+
+    /// Tells followers that the log of a run is complete.
+    pub(crate) fn end(&self, run: u32) {
+        self.written.send_modify(|written| {
+            if written.run == run {
+                (written.open, written.is_rotating) = (false, false);
+            }
+        });
     }
 
     pub(crate) fn file(&self, run: u32) -> PathBuf {

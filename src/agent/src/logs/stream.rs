@@ -1,5 +1,6 @@
 //! Reads the log of a container, optionally from its tail or from a time on, and follows it while it is being written.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, Read as _, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
@@ -8,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use crate::clock;
 use crate::logs::request::ReadOptions;
 use crate::logs::{ContainerLog, Written};
 
@@ -30,7 +32,7 @@ async fn copy(
 ) -> io::Result<()> {
     let mut written = log.written.subscribe();
     let mut filter = Filter::new(read);
-    let (mut files, mut opened) = open_all(log, run)?;
+    let (mut files, mut opened) = open_all(log, run).await?;
     if let Some(lines) = read.tail_lines {
         seek_to_tail(&mut files, lines)?;
     }
@@ -62,7 +64,7 @@ async fn copy(
         }
         let has_ended = before.run != run || !before.open;
         if has_ended || before.rotations > opened.rotations {
-            let (mut newer, now) = open_all(log, run)?;
+            let (mut newer, now) = open_all(log, run).await?;
             let inode = |file: &File| file.metadata().ok().map(|metadata| metadata.ino());
             newer.drain(..newer.iter().position(|other| inode(other) == inode(&file)).map_or(0, |read| read + 1));
             let has_gap = now.run == run && now.rotations > opened.rotations + 2;
@@ -82,9 +84,10 @@ async fn copy(
 }
 
 /// Opens the rotated and the current file of a run. Also returns the state of the log at that moment.
-fn open_all(log: &ContainerLog, run: u32) -> io::Result<(Vec<File>, Written)> {
-    // Meanwhile the log is not rotated.
-    let written = log.written.borrow();
+async fn open_all(log: &ContainerLog, run: u32) -> io::Result<(Vec<File>, Written)> {
+    let mut written = log.written.subscribe();
+    // The log is not rotated while this is held.
+    let written = written.wait_for(|written| !written.is_rotating).await.map_err(io::Error::other)?;
     let mut files = Vec::new();
     for path in [log.rotated_file(run), log.file(run)] {
         match File::open(path) {
@@ -152,11 +155,14 @@ struct Filter<'a> {
     incomplete: Vec<u8>,
     bytes_left: Option<u64>,
     since_reached: bool,
+    /// Whether the last line that was selected is partial.
+    is_in_line: bool,
 }
 
 impl<'a> Filter<'a> {
     fn new(read: &'a ReadOptions) -> Self {
-        Self { read, incomplete: Vec::new(), bytes_left: read.limit_bytes, since_reached: read.since.is_none() }
+        let (bytes_left, since_reached) = (read.limit_bytes, read.since.is_none());
+        Self { read, incomplete: Vec::new(), bytes_left, since_reached, is_in_line: false }
     }
 
     fn is_full(&self) -> bool {
@@ -189,7 +195,7 @@ impl<'a> Filter<'a> {
         };
         if !self.since_reached {
             let since = self.read.since.as_deref().unwrap_or_default();
-            if time < since.as_bytes() {
+            if *normalize_time(time) < *since.as_bytes() {
                 return;
             }
             self.since_reached = true;
@@ -199,15 +205,25 @@ impl<'a> Filter<'a> {
         {
             return;
         }
-        if self.read.timestamps {
-            out.extend_from_slice(time);
+        if self.read.timestamps && !self.is_in_line {
+            out.extend_from_slice(&normalize_time(time));
             out.push(b' ');
         }
         out.extend_from_slice(text);
-        if tag != b"P" {
+        self.is_in_line = tag == b"P";
+        if !self.is_in_line {
             out.push(b'\n');
         }
     }
+}
+
+/// In UTC and with nine decimal places. containerd writes local time, and omits trailing zeros.
+fn normalize_time(time: &[u8]) -> Cow<'_, [u8]> {
+    if time.len() == "2026-01-08T10:00:00.000000000Z".len() && time.ends_with(b"Z") {
+        return time.into();
+    }
+    let parsed = std::str::from_utf8(time).ok().and_then(|time| time.parse().ok());
+    parsed.map_or_else(|| time.into(), |parsed| clock::to_nanoseconds(parsed).into_bytes().into())
 }
 
 #[cfg(test)]
@@ -277,6 +293,18 @@ mod tests {
         writer.write(Stream::Stdout, format!("{long}\nshort\n").as_bytes()).expect("writes");
         drop(writer);
         assert_eq!(read_all(&log, ReadOptions::default()).await, format!("{long}\nshort\n"));
+    }
+
+    #[tokio::test]
+    async fn the_times_of_containerd_are_understood() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let log = log(directory.path());
+        let lines = "2026-01-08T11:00:00+01:00 stdout F early\n2026-01-08T10:00:00Z stdout F early\n\
+            2026-01-08T05:00:00.5-05:00 stdout P la\n2026-01-08T10:00:01.25Z stdout F te\n";
+        std::fs::write(log.file(0), lines).expect("writes");
+        let since = Some("2026-01-08T10:00:00.100000000Z".to_owned());
+        let read = ReadOptions { since, timestamps: true, ..ReadOptions::default() };
+        assert_eq!(read_all(&log, read).await, "2026-01-08T10:00:00.500000000Z late\n");
     }
 
     /// A follower that is behind gets all files that still exist, also after a restart of the container, and is told of

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Arc;
 
 use crate::clock;
-use crate::logs::{ContainerLog, Written};
+use crate::logs::ContainerLog;
 
 /// Longer lines are written in parts, which limits the memory of the agent.
 const LINE_BYTES_MAX: usize = 16 * 1024;
@@ -39,15 +39,11 @@ pub(crate) struct LogWriter {
 }
 
 impl LogWriter {
-    /// Opens the file for appending, and deletes logs that can no longer be requested: only the previous run's is kept.
+    /// Opens the file for appending.
     pub(crate) fn open(log: Arc<ContainerLog>, run: u32, bytes_max: u64) -> io::Result<Self> {
         let file = append_to(&log, run)?;
         let bytes = file.metadata()?.len();
-        if let Some(old) = run.checked_sub(2) {
-            let _missing = std::fs::remove_file(log.file(old));
-            let _missing = std::fs::remove_file(log.rotated_file(old));
-        }
-        log.written.send_replace(Written { run, rotations: 0, bytes, open: true });
+        log.begin(run, bytes);
         Ok(Self { log, run, file, bytes, bytes_max, stdout: Vec::new(), stderr: Vec::new() })
     }
 
@@ -123,12 +119,7 @@ impl Drop for LogWriter {
             }
         }
         let _cannot_report = self.append(&out);
-        let run = self.run;
-        self.log.written.send_modify(|written| {
-            if written.run == run {
-                written.open = false;
-            }
-        });
+        self.log.end(self.run);
     }
 }
 

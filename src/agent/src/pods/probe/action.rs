@@ -1,0 +1,131 @@
+//! What a probe or a hook does: a command, a request by HTTP or gRPC, a TCP connection, or a pause. Failures have the
+//! texts of a kubelet.
+
+use std::error::Error;
+use std::io;
+use std::time::Duration;
+
+use quilt_streams::{Output, Streams, TerminalSize};
+use serde_json::Value;
+use tokio::io::{AsyncReadExt, DuplexStream, duplex};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::pod::{Action, Container};
+use crate::pods::RunningContainer;
+use crate::pods::probe::{grpc, http};
+use crate::runtime::{Exec, Exit};
+
+/// Of each output of a command. An Event holds no more.
+const OUTPUT_BYTES_MAX: usize = 1024;
+/// A runtime that isolates counts the time of a command from its start, which may take this long.
+const EXEC_START_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Probe,
+    Hook,
+}
+
+#[derive(Debug)]
+pub(super) enum Failure {
+    Failed(String),
+    /// The runtime could not run the command, for example while it restarts. That says nothing about the container.
+    Errored(String),
+}
+
+pub(super) async fn run(
+    action: &Action,
+    running: &RunningContainer,
+    purpose: Purpose,
+    limit: Duration,
+) -> Result<(), Failure> {
+    // Boxed, so that the tasks of containers without probes stay small.
+    match &action.exec {
+        Some(exec) => Box::pin(execute(&exec.command, running, limit)).await,
+        None => Box::pin(request(action, running, purpose, limit)).await.map_err(Failure::Failed),
+    }
+}
+
+async fn request(action: &Action, running: &RunningContainer, purpose: Purpose, limit: Duration) -> Result<(), String> {
+    let address = |host: &str, port: u16| {
+        let host = if host.is_empty() { running.state.address().to_string() } else { host.to_owned() };
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    };
+    if let Some(get) = &action.http_get {
+        return http::get(get, &address(&get.host, port_number(&running.container, &get.port)?), purpose, limit).await;
+    }
+    if let Some(tcp) = &action.tcp_socket {
+        let address = address(&tcp.host, port_number(&running.container, &tcp.port)?);
+        return match timeout(limit, TcpStream::connect(&address)).await {
+            Ok(Ok(_connection)) => Ok(()),
+            Ok(Err(error)) => Err(describe_dial(&address, &error)),
+            Err(_elapsed) => Err(format!("dial tcp {address}: i/o timeout")),
+        };
+    }
+    if let Some(health) = &action.grpc {
+        return grpc::check(&address("", health.port), &health.service, limit).await;
+    }
+    let pause = action.sleep.as_ref().ok_or("this kind of probe is not supported by this agent")?;
+    let slept = timeout(limit, sleep(Duration::from_secs(pause.seconds))).await;
+    slept.map_err(|_elapsed| format!("timeout after {} s", limit.as_secs()))
+}
+
+fn port_number(container: &Container, port: &Value) -> Result<u16, String> {
+    let number = match port {
+        Value::String(name) => {
+            let named = container.ports.iter().find(|port| !name.is_empty() && port.name == *name);
+            named.map(|port| port.container_port).or_else(|| name.parse().ok())
+        }
+        number => number.as_u64().and_then(|number| u16::try_from(number).ok()),
+    };
+    number.ok_or_else(|| format!("unknown port {port}"))
+}
+
+/// The text of an error's first cause, in lower case and without the number that the operating system has for it.
+pub(super) fn describe(mut error: &dyn Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    let text = error.to_string();
+    text.split_once(" (os error ").map(|(words, _)| words.to_lowercase()).unwrap_or(text)
+}
+
+pub(super) fn describe_dial(address: &str, error: &dyn Error) -> String {
+    format!("dial tcp {address}: connect: {}", describe(error))
+}
+
+/// The reason of a failure is the output of the command, if it has any.
+async fn execute(arguments: &[String], running: &RunningContainer, limit: Duration) -> Result<(), Failure> {
+    let isolates = running.state.pods.runtime.isolates();
+    let config = running.config().map_err(|error| Failure::Failed(error.message))?;
+    let ((stdout, output), (stderr, errors)) = (duplex(OUTPUT_BYTES_MAX), duplex(OUTPUT_BYTES_MAX));
+    let (stdout, stderr): (Output, Output) = (Box::new(stdout), Box::new(stderr));
+    let size = watch::channel(TerminalSize::default()).1;
+    let streams = Streams { stdin: None, stdout: Some(stdout), stderr: Some(stderr), size };
+    let command = Exec { arguments, environment: &config.environment, terminal: false, timeout: Some(limit) };
+    let margin = if isolates { EXEC_START_TIMEOUT } else { Duration::ZERO };
+    let exec = timeout(limit.saturating_add(margin), running.run.exec(command, streams));
+    let (exit, output, errors) = tokio::join!(exec, read_start(output), read_start(errors));
+    let output = (output + &errors).trim_end().to_owned();
+    Err(Failure::Failed(match exit.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Ok(Exit::Code(0)) => return Ok(()),
+        Ok(_) if !output.is_empty() => output,
+        Ok(Exit::Signal(signal)) => format!("the command was killed by signal {signal}"),
+        Ok(Exit::Unknown) => "the exit code of the command is unknown".to_owned(),
+        Ok(exit) => format!("the command exited with code {}", exit.code()),
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+            format!("command timed out: {:?} timed out after {}s", arguments.join(" "), limit.as_secs())
+        }
+        Err(error) if isolates => return Err(Failure::Errored(error.to_string())),
+        Err(error) => error.to_string(),
+    }))
+}
+
+/// Closes the output after its start. The runtime discards the rest.
+async fn read_start(output: DuplexStream) -> String {
+    let mut start = Vec::new();
+    let _in_memory = output.take(OUTPUT_BYTES_MAX as u64).read_to_end(&mut start).await;
+    String::from_utf8_lossy(&start).into_owned()
+}

@@ -1,0 +1,120 @@
+//! Probes and hooks by HTTP.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use quilt_objects::registry::KUBERNETES_VERSION;
+use reqwest::header::{ACCEPT, CONNECTION, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
+use reqwest::redirect::{self, Attempt, Policy};
+use tokio::time::timeout;
+
+use crate::pod::HttpGetAction;
+use crate::pods::probe::action::{Purpose, describe, describe_dial};
+
+const REDIRECTS_MAX: usize = 10;
+/// So much of a body is read: a server logs an error if its client leaves before the end.
+const BODY_BYTES_MAX: usize = 10 << 10;
+
+/// Like a kubelet's, it keeps no connection and verifies no certificate: a probe only checks that the server responds.
+static CLIENT: LazyLock<reqwest::Result<reqwest::Client>> = LazyLock::new(|| {
+    let builder = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).http1_title_case_headers();
+    builder.danger_accept_invalid_certs(true).redirect(Policy::custom(follow_on_same_host)).referer(false).build()
+});
+
+/// As with a kubelet, a hook succeeds with any response.
+pub(super) async fn get(
+    action: &HttpGetAction,
+    address: &str,
+    purpose: Purpose,
+    limit: Duration,
+) -> Result<(), String> {
+    let scheme = if action.scheme.eq_ignore_ascii_case("https") { "https" } else { "http" };
+    let url = format!("{scheme}://{address}/{}", action.path.strip_prefix('/').unwrap_or(&action.path));
+    let request = CLIENT.as_ref().map_err(ToString::to_string)?.get(&url).headers(headers(action, purpose));
+    let exchange = async {
+        let mut response = request.send().await?;
+        let mut bytes = 0;
+        while bytes < BODY_BYTES_MAX
+            && let Some(chunk) = response.chunk().await?
+        {
+            bytes += chunk.len();
+        }
+        Ok::<_, reqwest::Error>(response.status().as_u16())
+    };
+    let reason = match timeout(limit, exchange).await {
+        Ok(Ok(status)) if purpose == Purpose::Hook || (200..400).contains(&status) => return Ok(()),
+        Ok(Ok(status)) => return Err(format!("HTTP probe failed with statuscode: {status}")),
+        Ok(Err(error)) if error.is_connect() => describe_dial(address, &error),
+        Ok(Err(error)) => describe(&error),
+        Err(_elapsed) => "context deadline exceeded".to_owned(),
+    };
+    Err(format!("Get {url:?}: {reason}"))
+}
+
+fn headers(action: &HttpGetAction, purpose: Purpose) -> HeaderMap {
+    let (major, minor) = KUBERNETES_VERSION;
+    let agent = format!("kube-{}/{major}.{minor}", if purpose == Purpose::Probe { "probe" } else { "lifecycle" });
+    let mut headers = HeaderMap::new();
+    for header in &action.http_headers {
+        if let (Ok(name), Ok(value)) = (HeaderName::try_from(&header.name), HeaderValue::try_from(&header.value)) {
+            headers.append(name, value);
+        }
+    }
+    for (name, default) in [(USER_AGENT, agent.as_str()), (ACCEPT, "*/*"), (CONNECTION, "close")] {
+        if let Ok(default) = HeaderValue::from_str(default) {
+            headers.entry(name).or_insert(default);
+        }
+    }
+    headers
+}
+
+/// Like a kubelet, does not follow a redirect to another host. The redirect itself counts as a success.
+fn follow_on_same_host(attempt: Attempt<'_>) -> redirect::Action {
+    let first = attempt.previous().first().and_then(|url| url.host_str());
+    if attempt.url().host_str() != first {
+        attempt.stop()
+    } else if attempt.previous().len() >= REDIRECTS_MAX {
+        attempt.error("stopped after 10 redirects")
+    } else {
+        attempt.follow()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Redirects on the same host are followed. A redirect to another host counts as a success.
+    #[tokio::test]
+    async fn redirects() {
+        let _already_installed = crate::crypto_provider().install_default();
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+        let address = listener.local_addr().expect("an address");
+        let server = tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut request = vec![0; 4096];
+                let read = stream.read(&mut request).await.unwrap_or(0);
+                let answer = match String::from_utf8_lossy(&request[..read]).split(' ').nth(1) {
+                    Some("/login") => "302 Found\r\nlocation: /broken",
+                    Some("/away") => "302 Found\r\nlocation: http://elsewhere.invalid/",
+                    Some("/loop") => "302 Found\r\nlocation: /loop",
+                    _ => "500 Broken",
+                };
+                let answer = format!("HTTP/1.1 {answer}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                let _gone = stream.write_all(answer.as_bytes()).await;
+            }
+        });
+        let get = async |path: &str, purpose| {
+            let action = HttpGetAction { path: path.to_owned(), ..HttpGetAction::default() };
+            get(&action, &address.to_string(), purpose, Duration::MAX).await
+        };
+        assert_eq!(get("/login", Purpose::Probe).await, Err("HTTP probe failed with statuscode: 500".to_owned()));
+        assert_eq!(get("/login", Purpose::Hook).await, Ok(()));
+        assert_eq!(get("/away", Purpose::Probe).await, Ok(()));
+        assert!(get("/loop", Purpose::Probe).await.is_err_and(|reason| reason.ends_with("stopped after 10 redirects")));
+        server.abort();
+    }
+}

@@ -1,0 +1,155 @@
+//! Startup, readiness and liveness probes and the hooks of a container.
+
+mod action;
+mod grpc;
+mod http;
+
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+use tracing::warn;
+
+use crate::events::EventType;
+use crate::pod::{Action, Probe};
+use crate::pods::probe::action::{Failure, Purpose};
+use crate::pods::{RunningContainer, changed};
+
+/// A kubelet learns of a start about this late, and programs from images rely on the time to open their ports.
+const WARM_UP: Duration = Duration::from_secs(1);
+/// Within that time a failure does not count, and the probe is repeated after this, or as long as the container has run.
+const WARM_UP_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why a container must be stopped.
+#[derive(Debug)]
+pub(super) struct Unhealthy {
+    pub(super) error: String,
+    /// The probe's own grace period, which replaces that of the Pod.
+    pub(super) grace: Option<Duration>,
+}
+
+/// Runs the postStart hook of a container that is new, then its startup probe, and then the other probes. Records whether
+/// it has started and is ready. Completes only if the hook, the startup probe or the liveness probe fails.
+pub(super) async fn run(running: &RunningContainer, is_new: bool) -> Unhealthy {
+    let RunningContainer { state, slot, container, .. } = running;
+    // After a restart of the agent, commands would fail until the control plane has sent their environment.
+    let mut assignment = state.assignment.clone();
+    assignment.mark_unchanged();
+    while running.config().is_err() {
+        changed(&mut assignment).await;
+    }
+    // A kubelet sets no limit for the hook either.
+    if is_new
+        && let Some(hook) = &container.lifecycle.post_start
+        && let Err(reason) = run_action(hook, running, Duration::MAX).await
+    {
+        warn!(%reason, "postStart hook failed");
+        // The reason may have secrets in it.
+        let error = "PostStartHook failed".to_owned();
+        state.report_event(EventType::Warning, "FailedPostStartHook", &error);
+        return Unhealthy { error, grace: None };
+    }
+    // The initial delay of each probe counts from here, however long the startup probe takes.
+    let begun = Instant::now();
+    if !state.container(*slot).started {
+        if let Some(probe) = &container.startup_probe
+            && let Err(reason) = Prober::new("Startup", probe, running, begun).next_verdict().await
+        {
+            return unhealthy(probe, format!("startup probe failed: {reason}"));
+        }
+        state.update(*slot, |record| {
+            record.started = true;
+            record.ready = record.ready || container.readiness_probe.is_none();
+        });
+    }
+    tokio::select! {
+        unhealthy = probe_readiness(running, begun) => unhealthy,
+        unhealthy = probe_liveness(running, begun) => unhealthy,
+    }
+}
+
+/// Never completes.
+async fn probe_readiness(running: &RunningContainer, begun: Instant) -> Unhealthy {
+    let Some(probe) = &running.container.readiness_probe else { return pending().await };
+    let mut prober = Prober::new("Readiness", probe, running, begun);
+    loop {
+        let is_ready = prober.next_verdict().await.is_ok();
+        running.state.update(running.slot, |record| record.ready = is_ready);
+    }
+}
+
+async fn probe_liveness(running: &RunningContainer, begun: Instant) -> Unhealthy {
+    let Some(probe) = &running.container.liveness_probe else { return pending().await };
+    let mut prober = Prober::new("Liveness", probe, running, begun);
+    loop {
+        if let Err(reason) = prober.next_verdict().await {
+            return unhealthy(probe, format!("liveness probe failed: {reason}"));
+        }
+    }
+}
+
+fn unhealthy(probe: &Probe, error: String) -> Unhealthy {
+    Unhealthy { error, grace: probe.termination_grace_period_seconds.map(Duration::from_secs) }
+}
+
+/// Runs a probe periodically, and counts its results.
+struct Prober<'a> {
+    /// For Events.
+    kind: &'static str,
+    probe: &'a Probe,
+    running: &'a RunningContainer,
+    begun: Instant,
+    due: Instant,
+    successes: u32,
+    failures: u32,
+}
+
+impl<'a> Prober<'a> {
+    fn new(kind: &'static str, probe: &'a Probe, running: &'a RunningContainer, begun: Instant) -> Self {
+        let delay = Duration::from_secs(probe.initial_delay_seconds.unwrap_or(0));
+        Self { kind, probe, running, begun, due: begun + delay, successes: 0, failures: 0 }
+    }
+
+    /// The next result with which the threshold of consecutive successes or failures is reached. Every failure is an Event.
+    async fn next_verdict(&mut self) -> Result<(), String> {
+        loop {
+            sleep_until(self.due).await;
+            self.due = Instant::now() + Duration::from_secs(self.probe.period_seconds.unwrap_or(10).max(1));
+            let limit = Duration::from_secs(self.probe.timeout_seconds.unwrap_or(1).max(1));
+            let age = self.begun.elapsed();
+            let result = match action::run(&self.probe.action, self.running, Purpose::Probe, limit).await {
+                Ok(()) => Ok(()),
+                Err(_) if age < WARM_UP && self.running.state.pods.runtime.isolates() => {
+                    self.due = (Instant::now() + age.max(WARM_UP_INTERVAL)).min(self.begun + WARM_UP);
+                    continue;
+                }
+                Err(Failure::Failed(reason)) => Err(reason),
+                Err(Failure::Errored(reason)) => {
+                    let message = format!("{} probe errored and resulted in unknown state: {reason}", self.kind);
+                    self.running.state.report_event(EventType::Warning, "Unhealthy", &message);
+                    continue;
+                }
+            };
+            let is_reached = if let Err(reason) = &result {
+                let message = format!("{} probe failed: {reason}", self.kind);
+                self.running.state.report_event(EventType::Warning, "Unhealthy", &message);
+                self.successes = 0;
+                self.failures = self.failures.saturating_add(1);
+                self.failures >= self.probe.failure_threshold.unwrap_or(3)
+            } else {
+                self.failures = 0;
+                self.successes = self.successes.saturating_add(1);
+                self.successes >= self.probe.success_threshold.unwrap_or(1)
+            };
+            if is_reached {
+                return result;
+            }
+        }
+    }
+}
+
+/// Runs the action of a hook, with a time limit.
+pub(super) async fn run_action(hook: &Action, running: &RunningContainer, limit: Duration) -> Result<(), String> {
+    let result = action::run(hook, running, Purpose::Hook, limit).await;
+    result.map_err(|(Failure::Failed(reason) | Failure::Errored(reason))| reason)
+}

@@ -1,0 +1,77 @@
+//! [`rotate`]: watches a log that the runtime writes. It tells followers of new lines, and limits the size of the file.
+
+use std::io;
+use std::time::Duration;
+
+use rustix::fs::inotify::WatchFlags;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use crate::logs::{ContainerLog, inotify};
+use crate::runtime::cri::api::ContainerId;
+use crate::runtime::cri::client::Client;
+
+/// The least time between two looks at a file that grows. It exceeds its limit by what is written meanwhile.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The same while a client reads it.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(10);
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// For the last lines of the old file, which the runtime writes after it has opened the new one.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs until it is dropped, which is the end of the log for its followers. Costs nothing while the container is silent.
+pub(crate) async fn rotate(client: &Client, id: &str, log: &ContainerLog, run: u32, bytes_max: u64) {
+    let file = log.file(run);
+    log.begin(run, 0);
+    let _end = End(log, run);
+    loop {
+        let modified = inotify::next(&file, WatchFlags::MODIFY);
+        let bytes = std::fs::metadata(&file).map(|metadata| metadata.len()).ok();
+        // It is missing if an agent was killed after it had renamed it.
+        if bytes.is_none_or(|bytes| bytes >= bytes_max) {
+            log.written.send_modify(|written| written.is_rotating = true);
+            let replaced = replace(client, id, log, run).await;
+            log.written.send_modify(|written| {
+                written.is_rotating = false;
+                written.rotations += u64::from(replaced.is_ok());
+            });
+            if let Err(error) = replaced {
+                warn!(file = %file.display(), %error, "cannot rotate the log of a container");
+                sleep(RETRY_INTERVAL).await;
+                modified.await;
+            }
+        } else {
+            log.written.send_modify(|written| written.bytes = bytes.unwrap_or(0));
+            modified.await;
+        }
+        sleep(if log.written.is_closed() { CHECK_INTERVAL } else { FOLLOW_INTERVAL }).await;
+    }
+}
+
+/// Renames the file and lets the runtime open a new one. Returns when the old one is complete, or has its name again.
+async fn replace(client: &Client, id: &str, log: &ContainerLog, run: u32) -> io::Result<()> {
+    let (file, rotated) = (log.file(run), log.rotated_file(run));
+    if file.exists() {
+        std::fs::rename(&file, &rotated)?;
+    }
+    let closed = inotify::next(&rotated, WatchFlags::CLOSE_WRITE);
+    let reopened =
+        timeout(REOPEN_TIMEOUT, client.runtime().reopen_container_log(ContainerId { id: id.to_owned() })).await;
+    // The file is there also if only the response was lost.
+    if file.exists() {
+        let _still_open = timeout(CLOSE_TIMEOUT, closed).await;
+        return Ok(());
+    }
+    let _never_written = std::fs::rename(&rotated, &file);
+    reopened?.map_err(|status| io::Error::other(status.message()))?;
+    Err(io::Error::other("the container runtime has opened no new file"))
+}
+
+struct End<'a>(&'a ContainerLog, u32);
+
+impl Drop for End<'_> {
+    fn drop(&mut self) {
+        self.0.end(self.1);
+    }
+}

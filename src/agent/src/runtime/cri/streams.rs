@@ -1,0 +1,150 @@
+//! Commands in containers, and clients that attach to them. The runtime serves each at a URL of its own, over SPDY.
+
+use std::future::pending;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use http::StatusCode;
+use http::header::{CONNECTION, UPGRADE};
+use quilt_streams::{Input, Streams, Wanted, spdy};
+use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tonic::Code;
+
+use crate::pod::Container;
+use crate::runtime::cri::api::{AttachRequest, ExecRequest, ExecSyncRequest};
+use crate::runtime::cri::client::Client;
+use crate::runtime::{Exec, Exit};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The runtime cuts off each output of `ExecSync` at 16 MiB.
+const RESPONSE_BYTES_MAX: usize = 33 << 20;
+
+/// See [`ContainerRun::exec`](crate::runtime::ContainerRun::exec). As with a kubelet, a command in a terminal runs on
+/// when its client has left: CRI has no call that ends it.
+pub(crate) async fn exec(client: &Client, id: &str, command: Exec<'_>, streams: Streams) -> io::Result<Exit> {
+    if let Some(limit) = command.timeout {
+        return exec_sync(client, id, command.arguments, limit, streams).await;
+    }
+    let wanted = wanted(streams.stdin.is_some(), command.terminal);
+    let Wanted { stdin, stdout, stderr, terminal: tty } = wanted;
+    let request =
+        ExecRequest { container_id: id.to_owned(), cmd: command.arguments.to_vec(), tty, stdin, stdout, stderr };
+    let url = client.runtime().exec(request).await.map_err(|status| to_error(&status))?.into_inner().url;
+    // A command would block on output that nobody takes.
+    let leave = if tty { streams.client_left().boxed() } else { pending().boxed() };
+    carry(&url, wanted, streams, leave).await
+}
+
+/// See [`ContainerRun::attach`](crate::runtime::ContainerRun::attach). As with a kubelet, the end of the input detaches
+/// the client from a container that has neither `stdinOnce` nor a terminal.
+pub(crate) async fn attach(client: &Client, id: &str, container: &Container, streams: Streams) -> io::Result<()> {
+    let wanted = wanted(streams.stdin.is_some() && container.stdin, container.tty);
+    let Wanted { stdin, stdout, stderr, terminal: tty } = wanted;
+    let request = AttachRequest { container_id: id.to_owned(), stdin, tty, stdout, stderr };
+    let url = client.runtime().attach(request).await.map_err(|status| to_error(&status))?.into_inner().url;
+    let leave = streams.client_left().boxed();
+    carry(&url, wanted, streams, leave).await.map(drop)
+}
+
+/// Always with all outputs: the runtime refuses a request without streams.
+const fn wanted(stdin: bool, terminal: bool) -> Wanted {
+    Wanted { stdin, stdout: true, stderr: !terminal, terminal }
+}
+
+/// The runtime kills the command after `limit`, or when the future is dropped.
+async fn exec_sync(
+    client: &Client,
+    id: &str,
+    arguments: &[String],
+    limit: Duration,
+    streams: Streams,
+) -> io::Result<Exit> {
+    // 0 means no limit. The runtime counts in nanoseconds, so that a large one would overflow.
+    let timeout = i32::try_from(limit.as_secs()).map_or(0, |seconds| seconds.max(1).into());
+    let request = ExecSyncRequest { container_id: id.to_owned(), cmd: arguments.to_vec(), timeout };
+    let response = client.runtime().max_decoding_message_size(RESPONSE_BYTES_MAX).exec_sync(request).await;
+    let response = response.map_err(|status| to_error(&status))?.into_inner();
+    for (bytes, output) in [(response.stdout, streams.stdout), (response.stderr, streams.stderr)] {
+        if let Some(mut output) = output {
+            let _unwanted = output.write_all(&bytes).await;
+        }
+    }
+    Ok(Exit::Code(response.exit_code))
+}
+
+fn to_error(status: &tonic::Status) -> io::Error {
+    let kind = if status.code() == Code::DeadlineExceeded { io::ErrorKind::TimedOut } else { io::ErrorKind::Other };
+    io::Error::new(kind, status.message())
+}
+
+/// Connects the streams to the URL, until the runtime says how the command has ended, or `leave` completes.
+async fn carry(url: &str, wanted: Wanted, mut streams: Streams, leave: BoxFuture<'_, ()>) -> io::Result<Exit> {
+    let connection = timeout(CONNECT_TIMEOUT, connect(url)).await??;
+    if wanted.terminal {
+        // At the end of a terminal's input, the runtime would cut off its output.
+        let end = EndAfter(Some(streams.client_left().boxed()));
+        streams.stdin = streams.stdin.map(|input| -> Input { Box::new(input.chain(end)) });
+    }
+    let (finish, mut status) = oneshot::channel();
+    let mut run = pin!(spdy::run(connection, wanted, streams, finish));
+    tokio::select! {
+        biased;
+        Ok(status) = &mut status => return read_status(&status),
+        () = &mut run => return read_status(&status.await.map_err(io::Error::other)?),
+        () = leave => drop(status),
+    }
+    if wanted.stdin {
+        run.await;
+    }
+    Ok(Exit::Unknown)
+}
+
+async fn connect(url: &str) -> io::Result<reqwest::Upgraded> {
+    let failed = |error: reqwest::Error| {
+        // The URL has a token in it.
+        io::Error::other(format!("cannot connect to the streams of the container runtime: {}", error.without_url()))
+    };
+    let client = reqwest::Client::builder().no_proxy().http1_only().build().map_err(failed)?;
+    let request = client.post(url).header(CONNECTION, "Upgrade").header(UPGRADE, spdy::SPDY);
+    let response = request.header(spdy::PROTOCOL_HEADER, spdy::COMMANDS_V4).send().await.map_err(failed)?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        let (status, text) = (response.status(), response.text().await.unwrap_or_default());
+        return Err(io::Error::other(format!("the container runtime has answered {status}: {}", text.trim())));
+    }
+    response.upgrade().await.map_err(failed)
+}
+
+/// The exit code in a `metav1.Status`, or its message without the words that the client's own Status adds again.
+fn read_status(status: &Value) -> io::Result<Exit> {
+    if status["status"] == "Success" {
+        return Ok(Exit::Code(0));
+    }
+    let mut causes = status["details"]["causes"].as_array().into_iter().flatten();
+    let code =
+        causes.find(|cause| cause["reason"] == "ExitCode").and_then(|cause| cause["message"].as_str()?.parse().ok());
+    code.map(Exit::Code).ok_or_else(|| {
+        let message = status["message"].as_str().unwrap_or("the container runtime gave no reason");
+        let message = message.trim_start_matches("Internal error occurred: ");
+        io::Error::other(message.trim_start_matches("error executing command in container: "))
+    })
+}
+
+/// An input without data, which ends when its future has completed.
+struct EndAfter(Option<BoxFuture<'static, ()>>);
+
+impl AsyncRead for EndAfter {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if let Some(end) = &mut self.0 {
+            ready!(end.poll_unpin(context));
+            self.0 = None;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
