@@ -25,6 +25,10 @@ pub enum AgentError {
     DirectoryInUse { path: PathBuf },
     #[error("data directory {} belongs to node \"{name}\" of cluster \"{cluster}\"", path.display())]
     OtherCluster { path: PathBuf, cluster: String, name: String },
+    #[error("data directory {} belongs to an agent with {flags}, whose containers may still run", path.display())]
+    OtherRuntime { path: PathBuf, flags: String },
+    #[error("{} is not the data directory of an agent", path.display())]
+    NoDataDirectory { path: PathBuf },
     /// The kubelet endpoint cannot listen.
     #[error("cannot listen on {address}")]
     Listen {
@@ -71,6 +75,10 @@ impl AgentError {
             Self::OtherCluster { .. } => Some("use another --data-dir for another cluster"),
             Self::NodeRemoved { .. } => Some("to join as a new node, start the agent with a new --join-token-file"),
             Self::DirectoryInUse { .. } => Some("stop the other agent, or use another --data-dir"),
+            Self::OtherRuntime { .. } => {
+                Some("start the agent with those flags, or remove all that it has made with quiltd agent reset")
+            }
+            Self::NoDataDirectory { .. } => Some("pass the --data-dir with which the agent ran"),
             _ => None,
         }
     }

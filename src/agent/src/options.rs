@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::client::parse_server;
 use crate::error::AgentError;
+use crate::runtime::cri::containerd;
 
 /// The default `PATH` of containers.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -121,6 +122,20 @@ impl Default for ContainerOptions {
     }
 }
 
+impl ContainerOptions {
+    /// # Errors
+    /// An option is invalid, or a file that it names.
+    pub fn check(&self) -> Result<(), AgentError> {
+        let name = self.bridge_name.as_bytes();
+        let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
+        if name.len() > 15 || !name.first().is_some_and(u8::is_ascii_alphabetic) || !name.iter().all(is_plain) {
+            let reason = "the name of a link is a letter and up to 14 letters, digits, dashes, dots and underscores";
+            return Err(AgentError::Option { option: "--bridge-name", reason: reason.to_owned() });
+        }
+        containerd::check_options(self)
+    }
+}
+
 impl AgentOptions {
     #[must_use]
     pub fn new(
@@ -172,6 +187,12 @@ impl AgentOptions {
         if self.heartbeat.is_zero() {
             return refuse("heartbeat", "the interval must not be zero");
         }
+        if self.runtime == RuntimeKind::Cri {
+            if self.address.is_some_and(|address| !address.is_ipv4() || address.is_loopback()) {
+                return refuse("--address", "with --runtime cri a node needs an IPv4 address that is not loopback");
+            }
+            self.containers.check()?;
+        }
         Ok(())
     }
 }
@@ -179,6 +200,15 @@ impl AgentOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn invalid_names_of_links_are_refused() {
+        let check = |name: &str| ContainerOptions { bridge_name: name.to_owned(), ..Default::default() }.check();
+        assert!(check("br-pods_0.15abc").is_ok());
+        for wrong in ["", "..", "-a", "a b", "a\nlink", "a/b", "br-pods_0.16abcd"] {
+            assert!(check(wrong).expect_err(wrong).to_string().starts_with("invalid --bridge-name: "), "{wrong}");
+        }
+    }
 
     #[test]
     fn invalid_servers_are_refused() {

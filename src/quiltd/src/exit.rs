@@ -104,6 +104,14 @@ pub(crate) fn hinted(error: impl Into<anyhow::Error>, hint: impl Into<String>) -
     error.context(Rendered(text))
 }
 
+/// An error of the agent, with its hint.
+pub(crate) fn agent_error(error: quilt_agent::AgentError) -> anyhow::Error {
+    match error.hint().map(str::to_owned) {
+        Some(hint) => hinted(error, hint),
+        None => error.into(),
+    }
+}
+
 /// [`hinted`] for results.
 pub(crate) trait Hinted<T> {
     fn hint(self, hint: impl Into<String>) -> anyhow::Result<T>;

@@ -27,6 +27,19 @@ fn an_unknown_flag_is_a_usage_error_on_stderr() {
     assert!(output.stdout.is_empty(), "{output:?}");
 }
 
+#[test]
+fn flags_for_containers_need_their_runtime() {
+    let agent = "agent --server https://cp-1 --cluster default --ca ca.crt --data-dir /dev/null/agent";
+    let flags = "--cri-socket=s --registries-file=f --bridge-name=quilt0 --dns-port=1053 --egress-limit-mbit=0 \
+        --force-vxlan --eviction-hard= --image-gc-threshold=85";
+    for flag in flags.split(' ') {
+        let output = quiltd(&agent.split(' ').chain([flag]).collect::<Vec<_>>());
+        let message = format!("{} has no effect without --runtime cri", flag.split('=').next().expect("a name"));
+        assert!(output.status.code() == Some(2), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(&message), "{output:?}");
+    }
+}
+
 /// The allocator has its options whichever way the program was built, and does not complain about a subset of the CPUs.
 #[test]
 fn the_allocator_is_silent_on_one_cpu() {

@@ -13,6 +13,7 @@ mod exec_credential;
 mod find;
 mod follow;
 mod format;
+mod image;
 mod init;
 mod input;
 mod kubeconfig;
@@ -68,6 +69,7 @@ enum Command {
     Init(init::Init),
     Server(server::Server),
     Agent(agent::Agent),
+    Image(image::Image),
     Proxy(proxy::Proxy),
     Status(status::Status),
     Tenant(tenant::Tenant),
@@ -92,6 +94,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Init(command) => command.run(),
         Command::Server(command) => command.run(&cli.log),
         Command::Agent(command) => command.run(&cli.log),
+        Command::Image(command) => command.run(),
         Command::Proxy(command) => command.run(&cli.log),
         Command::Status(command) => command.run(),
         Command::Tenant(command) => command.run(),

@@ -35,7 +35,7 @@ fn page() -> Result<String, std::fmt::Error> {
     let (mut commands, mut shared, mut own) = (String::new(), Vec::new(), String::new());
     each(&super::Cli::command(), "quiltd", &mut |words, command| {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        if !command.has_subcommands() {
+        if !command.is_subcommand_required_set() {
             let names = command.get_positionals().map(|it| format!(" {}", it.get_id().as_str().to_uppercase()));
             commands.push_str(&format!("| `{words}{}` | {about} |\n", names.collect::<String>()));
         }

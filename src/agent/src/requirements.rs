@@ -1,0 +1,96 @@
+//! What must hold before an agent joins: the host has all that the runtime needs, and no Pod of another runtime runs.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use quilt_network::Missing;
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use crate::error::AgentError;
+use crate::identity::DataDirectory;
+use crate::options::{AgentOptions, ContainerOptions, RuntimeKind};
+use crate::runtime::cri::containerd;
+use crate::{durable, pods};
+
+/// A data directory has this file while the host may have containers of its agent.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CriRecord {
+    /// `None` for the agent's own containerd.
+    pub(crate) socket: Option<PathBuf>,
+}
+
+impl CriRecord {
+    pub(crate) const FILE: &str = "cri.json";
+
+    pub(crate) fn read(data_dir: &Path) -> Result<Option<Self>, AgentError> {
+        let path = data_dir.join(Self::FILE);
+        let bytes = durable::read_optional(&path).map_err(AgentError::file(&path))?;
+        let record = bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose();
+        record.map_err(|error| AgentError::Content { path, reason: error.to_string() })
+    }
+
+    fn write(&self, data_dir: &Path) -> Result<(), AgentError> {
+        let path = data_dir.join(Self::FILE);
+        let bytes = serde_json::to_vec(self).map_err(std::io::Error::other);
+        bytes.and_then(|bytes| durable::replace(&path, &bytes)).map_err(AgentError::file(path))
+    }
+
+    fn flags(&self) -> String {
+        let socket = self.socket.as_ref().map(|socket| format!(" --cri-socket {}", socket.display()));
+        format!("--runtime cri{}", socket.unwrap_or_default())
+    }
+}
+
+/// Checks that this host can run containers.
+///
+/// # Errors
+/// [`AgentError::Host`], which names all that is missing.
+pub fn check_host(options: &ContainerOptions) -> Result<(), AgentError> {
+    let mut missing = if options.socket.is_none() { containerd::check_host() } else { Vec::new() };
+    missing.extend(quilt_network::check_host());
+    if missing.is_empty() { Ok(()) } else { Err(host_error(&missing)) }
+}
+
+fn host_error(missing: &[Missing]) -> AgentError {
+    let (mut problems, mut cures) = (Vec::new(), Vec::new());
+    let packages: BTreeSet<&str> = missing.iter().flat_map(|one| one.packages.iter().copied()).collect();
+    if !packages.is_empty() {
+        let packages = Vec::from_iter(packages).join(" ");
+        cures.push(format!("run apt-get install --no-install-recommends {packages}"));
+    }
+    for one in missing {
+        problems.push(one.what.to_string());
+        if one.packages.is_empty() && !cures.contains(&one.cure.to_string()) {
+            cures.push(one.cure.to_string());
+        }
+    }
+    AgentError::Host {
+        problem: format!("this host cannot run containers: {}", problems.join("; ")),
+        cure: cures.join("; "),
+    }
+}
+
+/// Checks the host, and records the runtime in the data directory.
+pub(crate) async fn prepare(options: &AgentOptions, data: &DataDirectory) -> Result<(), AgentError> {
+    let data_dir = data.join("");
+    let socket = options.containers.socket.as_deref().map(std::path::absolute).transpose();
+    let socket = socket.map_err(AgentError::file(&data_dir))?;
+    let wanted = (options.runtime == RuntimeKind::Cri).then_some(CriRecord { socket });
+    let before = CriRecord::read(&data_dir)?;
+    // The containers would go on without an agent, beside new ones of the same Pods.
+    if let Some(before) = before.as_ref().filter(|before| Some(*before) != wanted.as_ref()) {
+        return Err(AgentError::OtherRuntime { path: options.data_dir.clone(), flags: before.flags() });
+    }
+    let Some(wanted) = wanted else { return Ok(()) };
+    check_host(&options.containers)?;
+    if before.is_some() {
+        return Ok(());
+    }
+    let directory = data.join("pods");
+    let killed = tokio::task::spawn_blocking(move || pods::kill_processes(&directory)).await.unwrap_or_default();
+    if killed > 0 {
+        warn!(containers = killed, "the runtime has changed: killed the processes of pods, which restart as containers");
+    }
+    wanted.write(&data_dir)
+}
