@@ -19,7 +19,7 @@ const KINDS: [(&str, &str, &str); 16] = [
     ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", "requests are not classified"),
     ("networking.k8s.io", "IPAddress", "addresses are allocated without it"),
     ("networking.k8s.io", "ServiceCIDR", "addresses are allocated without it"),
-    ("node.k8s.io", "RuntimeClass", "Pods run without it"),
+    ("node.k8s.io", "RuntimeClass", "agents take the name of a class as its handler"),
     ("resource.k8s.io", "DeviceClass", "no devices are allocated"),
     ("resource.k8s.io", "ResourceClaim", "no devices are allocated"),
     ("resource.k8s.io", "ResourceClaimTemplate", "no devices are allocated"),
@@ -92,7 +92,7 @@ mod tests {
         let deployment = json!({"spec": {"template": pod}});
         assert_eq!(warnings(kind("apps", "Deployment"), &deployment), expected("spec.template.spec"));
         let class = warnings(kind("node.k8s.io", "RuntimeClass"), &json!({}));
-        assert_eq!(class, ["RuntimeClass has no effect here yet: Pods run without it"]);
+        assert_eq!(class, ["RuntimeClass has no effect here yet: agents take the name of a class as its handler"]);
         assert!(warnings(kind("", "ConfigMap"), &pod).is_empty());
         assert!(warnings(kind("", "Pod"), &json!({"spec": {"containers": [{"name": "a"}]}})).is_empty());
     }

@@ -231,6 +231,9 @@ pub struct Materials {
     /// The image pull secrets that do not exist, or have no valid login.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing_pull_secrets: Vec<String>,
+    /// The ConfigMaps and Secrets that the Pod refers to and that do not exist, as `configmap/NAME` and `secret/NAME`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing_sources: Vec<String>,
 }
 
 /// A login for pulling images.
