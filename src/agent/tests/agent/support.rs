@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
@@ -24,6 +25,8 @@ use tokio_rustls::TlsAcceptor;
 
 /// Longer than any condition of these tests takes on a slow host.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
+
+pub(crate) const POD_SUBNET: &str = "10.42.0.0/24";
 
 /// The behaviour of a listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,6 +69,9 @@ pub(crate) struct FakeControlPlane {
     pub(crate) directory: tempfile::TempDir,
     pub(crate) authority: CertifiedIssuer<'static, KeyPair>,
     pub(crate) servers: Vec<Server>,
+    pub(crate) node_address: IpAddr,
+    /// Changes the specification of each Pod that is placed.
+    pub(crate) adapt: Box<dyn Fn(&mut Value) + Send + Sync>,
     state: Arc<Mutex<State>>,
     version: watch::Sender<u64>,
 }
@@ -117,8 +123,15 @@ impl FakeControlPlane {
         let directory = tempfile::tempdir().expect("a directory");
         std::fs::write(directory.path().join("ca.crt"), authority.pem()).expect("writes");
         std::fs::write(directory.path().join("token"), "qj_good\n").expect("writes");
-        let mut plane =
-            Self { directory, authority, servers: Vec::new(), state: Arc::default(), version: watch::Sender::new(1) };
+        let mut plane = Self {
+            directory,
+            authority,
+            servers: Vec::new(),
+            node_address: Ipv4Addr::LOCALHOST.into(),
+            adapt: Box::new(|_| ()),
+            state: Arc::default(),
+            version: watch::Sender::new(1),
+        };
         for index in 0..servers {
             let server = plane.listen(index, "127.0.0.1").await;
             plane.servers.push(server);
@@ -181,7 +194,7 @@ impl FakeControlPlane {
         let mut options = AgentOptions::new(servers, "c-1", path.join("ca.crt"), path.join(data));
         options.join_token_file = Some(path.join("token"));
         options.name = Some("node-a".to_owned());
-        options.address = Some("127.0.0.1".parse().expect("ip"));
+        options.address = Some(self.node_address);
         options.keeper = Some(vec![env!("CARGO_BIN_EXE_quilt-container-keeper").into()]);
         options.restart_backoff = RestartBackoff {
             initial: Duration::from_millis(50),
@@ -232,7 +245,8 @@ impl FakeControlPlane {
     }
 
     #[expect(clippy::needless_pass_by_value, reason = "callers pass what json! makes")]
-    pub(crate) fn place_spec(&self, id: &str, spec: Value, materials: Value) {
+    pub(crate) fn place_spec(&self, id: &str, mut spec: Value, materials: Value) {
+        (self.adapt)(&mut spec);
         let entry = json!({
             "placement": {"id": id},
             "workload": {},
@@ -281,7 +295,7 @@ impl FakeControlPlane {
     pub(crate) async fn log_url(&self, tail: &str) -> String {
         let port = |state: &mut State| state.heartbeats.iter().rev().find_map(|beat| beat["kubelet_port"].as_u64());
         let port = self.until("the port of the agent", port).await;
-        format!("https://127.0.0.1:{port}{tail}")
+        format!("https://{}:{port}{tail}", self.node_address)
     }
 }
 
@@ -294,9 +308,10 @@ pub(crate) struct Agent {
 impl Agent {
     pub(crate) fn start(options: AgentOptions) -> Self {
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(quilt_agent::run(options, async move {
+        let run = quilt_agent::run(options, async move {
             let _dropped = stopped.await;
-        }));
+        });
+        let task = tokio::spawn(run.inspect_err(|error| eprintln!("the agent has ended: {error}")));
         Self { stop, task }
     }
 
@@ -391,7 +406,7 @@ async fn route(
         state.removed = false;
         let answer = json!({
             "node": {"id": "n-1", "name": name, "state": "registered"},
-            "allocation": {"node_id": "n-1", "pod_cidr": "10.0.0.0/24"},
+            "allocation": {"node_id": "n-1", "pod_cidr": POD_SUBNET},
             "node_token": format!("qn_{}", state.names.len()),
         });
         state.registrations.insert(key, answer.clone());
@@ -406,7 +421,7 @@ async fn route(
         return refuse(401, "UNAUTHORIZED");
     }
     match tail.strip_prefix("n-1/")? {
-        "allocation" => json_answer(200, &json!({"node_id": "n-1"})),
+        "allocation" => json_answer(200, &json!({"node_id": "n-1", "pod_cidr": POD_SUBNET})),
         "heartbeat" => {
             let mut state = state.lock().expect("lock");
             state.heartbeats.push(body);
@@ -422,7 +437,8 @@ async fn route(
             state.lock().expect("lock").events.extend(events);
             json_answer(200, &json!({"success": true}))
         }
-        "placements" => placements(query, &header("if-none-match"), state, version).await,
+        "placements" => long_poll(placements, query, &header("if-none-match"), state, version).await,
+        "network" => long_poll(network, query, &header("if-none-match"), state, version).await,
         other if other.ends_with("/tokens") => {
             let mut state = state.lock().expect("lock");
             state.token_requests += 1;
@@ -446,7 +462,19 @@ async fn route(
     }
 }
 
-async fn placements(
+fn placements(state: &State) -> Value {
+    json!({"assignments": state.assignments.values().collect::<Vec<_>>()})
+}
+
+/// Without Services, policies and other nodes.
+fn network(state: &State) -> Value {
+    let uids = state.assignments.values().filter_map(|entry| entry["pod"]["metadata"]["uid"].as_str());
+    let pods: BTreeMap<&str, Value> = uids.map(|uid| (uid, json!({}))).collect();
+    json!({"pod_cidr": "10.42.0.0/16", "service_cidr": "10.96.0.0/12", "pods": pods})
+}
+
+async fn long_poll(
+    read: fn(&State) -> Value,
     query: Option<&str>,
     etag: &str,
     state: &Mutex<State>,
@@ -462,7 +490,7 @@ async fn placements(
             if state.removed {
                 return refuse(401, "UNAUTHORIZED");
             }
-            let body = json!({"assignments": state.assignments.values().collect::<Vec<_>>()});
+            let body = read(&state);
             let now = format!("\"{:x}\"", hash(&body.to_string()));
             (body, now)
         };
@@ -477,8 +505,8 @@ async fn placements(
     }
 }
 
-pub(crate) fn sha256(text: &str) -> String {
-    hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
+pub(crate) fn sha256(bytes: &(impl AsRef<[u8]> + ?Sized)) -> String {
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes.as_ref()))
 }
 
 fn hash(text: &str) -> u64 {

@@ -1,12 +1,14 @@
 //! Pods from their start to their end: order, restarts, usage and logs.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use ipnet::Ipv4Net;
 use quilt_agent::RuntimeKind;
 use serde_json::{Value, json};
 
-use crate::suite::{Plane, container, output};
-use crate::support::{Agent, FakeControlPlane, State};
+use crate::suite::{Plane, container, is_running_with, output};
+use crate::support::{Agent, FakeControlPlane, POD_SUBNET, State};
 
 every_runtime!(
     a_running_container_is_reported,
@@ -25,6 +27,7 @@ every_real_runtime!(
 async fn a_running_container_is_reported(plane: &Plane) {
     let (scheme, exit_code, state, phase) = match plane.runtime {
         RuntimeKind::Process => ("process://", 143, "failed", "Failed"),
+        RuntimeKind::Cri => ("containerd://", 143, "failed", "Failed"),
         RuntimeKind::Simulated => ("simulated://", 0, "stopped", "Succeeded"),
     };
     let agent = plane.start_agent();
@@ -32,7 +35,13 @@ async fn a_running_container_is_reported(plane: &Plane) {
     let report = plane.report("p", "running", |report| report["state"] == "running").await;
     let status = &report["pod_status"];
     assert_eq!(status["phase"], "Running");
-    assert_eq!(status["podIP"], "127.0.0.1");
+    assert_eq!(status["hostIP"], plane.node_address.to_string());
+    if plane.isolates() {
+        let address: Ipv4Addr = status["podIP"].as_str().and_then(|text| text.parse().ok()).expect("an address");
+        assert!(POD_SUBNET.parse::<Ipv4Net>().expect("a subnet").contains(&address), "{address}");
+    } else {
+        assert_eq!(status["podIP"], "127.0.0.1");
+    }
     assert_eq!(container(&report)["ready"], true);
     assert!(container(&report)["state"]["running"]["startedAt"].is_string());
     assert!(report["container_id"].as_str().is_some_and(|id| id.starts_with(scheme)));
@@ -48,19 +57,20 @@ async fn a_running_container_is_reported(plane: &Plane) {
 /// If a placement gets a new pod, it starts after the old one has stopped.
 async fn a_new_pod_waits_for_the_old_one_to_stop(plane: &Plane) {
     let agent = plane.start_agent();
-    plane.place("p", "Always", &["/bin/sh", "-c", "echo old; sleep 1000"]);
-    plane.report("p", "running", |report| report["state"] == "running").await;
+    plane.place("p", "Always", &["/bin/sh", "-c", "echo old; sleep 1000; exit"]);
+    let old = plane.report("p", "running", |report| report["state"] == "running").await;
     plane.change(|state| {
         let entry = state.assignments.get_mut("p").expect("placed");
         entry["pod"]["metadata"]["uid"] = json!("uid-new");
         entry["pod"]["spec"]["containers"][0]["command"] = json!(["/bin/sh", "-c", "echo new; sleep 1000"]);
         state.reports.clear();
     });
-    plane
-        .report("p", "the new pod runs", |report| {
-            report["state"] == "running" && report["container_id"].as_str().is_some_and(|id| id.contains("uid-new"))
-        })
-        .await;
+    let is_new = |id: &str| if plane.isolates() { old["container_id"] != id } else { id.contains("uid-new") };
+    let runs = |report: &Value| report["state"] == "running" && report["container_id"].as_str().is_some_and(is_new);
+    plane.report("p", "the new pod runs", runs).await;
+    if plane.isolates() {
+        assert!(!is_running_with("echo old; sleep 1000; exit"));
+    }
     agent.stop().await.expect("stops");
 }
 
@@ -128,7 +138,8 @@ async fn restart_policies_are_followed(plane: &Plane) {
     assert_eq!(report["pod_status"]["phase"], "Succeeded");
     let report = plane.report("killed", "failed", |report| report["state"] == "failed").await;
     assert_eq!(container(&report)["state"]["terminated"]["exitCode"], 137);
-    assert_eq!(container(&report)["state"]["terminated"]["signal"], 9);
+    // CRI tells only the exit code.
+    assert_eq!(container(&report)["state"]["terminated"]["signal"], json!((!plane.isolates()).then_some(9)));
     let backing_off = |report: &Value| {
         container(report)["state"]["waiting"]["reason"] == "CrashLoopBackOff"
             && container(report)["restartCount"].as_u64() >= Some(2)
@@ -228,7 +239,7 @@ async fn containers_of_all_kinds_run_until_their_pod_ends(plane: &Plane) {
 async fn adoption_does_not_wait_for_a_sidecar(plane: &Plane) {
     let agent = plane.start_agent();
     let broken = plane.directory.path().join("broken");
-    let probe = json!({"exec": {"command": ["test", "!", "-e", broken]}, "periodSeconds": 1, "failureThreshold": 1});
+    let probe = json!({"exec": {"command": ["test", "!", "-e", broken]}, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": 1});
     let side = json!({"name": "side", "restartPolicy": "Always", "command": ["/bin/sleep", "1000"],
         "startupProbe": probe, "livenessProbe": probe});
     let main = json!({"name": "main", "command": ["/bin/sleep", "1000"]});

@@ -12,20 +12,32 @@ macro_rules! every_real_runtime {
     ($($test:ident),+) => { $(on_runtimes!($test: process = Process);)+ };
 }
 
+/// Runs a function as a test of the `cri` runtime, and of those that are named.
 macro_rules! on_runtimes {
-    ($test:ident: $($name:ident = $kind:ident),+) => {
+    ($test:ident: $($name:ident = $kind:ident),*) => {
         mod $test {
             $(#[tokio::test]
             async fn $name() {
                 super::$test(&crate::suite::Plane::start(quilt_agent::RuntimeKind::$kind).await).await;
-            })+
+            })*
+
+            #[tokio::test]
+            async fn cri() {
+                if crate::suite::host::is_inside() {
+                    super::$test(&crate::suite::Plane::start(quilt_agent::RuntimeKind::Cri).await).await;
+                } else {
+                    crate::suite::host::run(module_path!());
+                }
+            }
         }
     };
 }
 
 mod ending;
 mod ephemeral;
+mod host;
 mod life;
+mod logs;
 mod probes;
 mod spdy;
 mod streaming;
@@ -47,11 +59,24 @@ struct Plane {
 
 impl Plane {
     async fn start(runtime: RuntimeKind) -> Self {
-        Self { control: FakeControlPlane::start(1).await, runtime }
+        let mut control = FakeControlPlane::start(1).await;
+        if runtime == RuntimeKind::Cri {
+            tracing_subscriber::fmt().with_ansi(false).init();
+            let (image, directory) = (host::serve_image().await, control.directory.path().to_owned());
+            control.node_address = host::ADDRESS.parse().expect("an address");
+            control.adapt = Box::new(move |spec| host::adapt(spec, &image, &directory));
+        }
+        Self { control, runtime }
+    }
+
+    fn isolates(&self) -> bool {
+        self.runtime == RuntimeKind::Cri
     }
 
     fn agent_options(&self) -> AgentOptions {
-        AgentOptions { runtime: self.runtime, ..self.control.options("data") }
+        // On a test host, the overlays of containers cannot be in the test's directory.
+        let data = if self.isolates() { "/var/lib/agent" } else { "data" };
+        AgentOptions { runtime: self.runtime, ..self.control.options(data) }
     }
 
     fn start_agent(&self) -> Agent {
@@ -90,6 +115,13 @@ pub(crate) async fn output(plane: &FakeControlPlane, tail: &str) -> (u16, String
 
 pub(crate) fn is_alive(pid: impl Display) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+/// Whether a process of the host, or of a container on it, has this argument.
+fn is_running_with(argument: &str) -> bool {
+    let processes = std::fs::read_dir("/proc").expect("processes").flatten();
+    let mut lines = processes.filter_map(|process| std::fs::read_to_string(process.path().join("cmdline")).ok());
+    lines.any(|line| line.split('\0').any(|word| word == argument))
 }
 
 /// For what happens on the host, of which the control plane does not learn.

@@ -1,15 +1,24 @@
-//! Probes by command, TCP and HTTP, hooks, and readiness gates.
+//! Probes by command, TCP, HTTP and gRPC, hooks, and readiness gates.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
 
+use http::{HeaderMap, Request, Response};
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Body, Bytes, Incoming};
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use quilt_agent::{AgentOptions, OnShutdown};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::suite::{Plane, container};
+use crate::suite::{Plane, container, is_running_with, wait_until};
+use crate::support::Agent;
 
 every_real_runtime!(
     command_probes_set_readiness_and_restart_containers,
@@ -17,8 +26,11 @@ every_real_runtime!(
     a_closed_port_restarts_a_container,
     other_probes_wait_for_the_startup_probe,
     readiness_depends_on_readiness_gates,
-    the_hook_after_the_start_decides
+    the_hook_after_the_start_decides,
+    failed_commands_are_events,
+    grpc_probes_ask_for_their_service
 );
+on_runtimes!(probes_reach_the_address_of_the_pod:);
 
 /// An HTTP server that responds to every request with the given status.
 struct Web {
@@ -30,8 +42,8 @@ struct Web {
 }
 
 impl Web {
-    async fn start(status: u16) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    async fn start(plane: &Plane, status: u16) -> Self {
+        let listener = TcpListener::bind((plane.node_address, 0)).await.expect("binds");
         let address = listener.local_addr().expect("an address");
         let (status, requests) = (Arc::new(AtomicU16::new(status)), Arc::new(AtomicUsize::new(0)));
         let last_request: Arc<std::sync::Mutex<String>> = Arc::default();
@@ -59,7 +71,7 @@ impl Web {
     }
 }
 
-/// A pod that sleeps, with these probes, and with the name "web" for `port`.
+/// A pod that sleeps in the network of the node, with these probes, and with the name "web" for `port`.
 fn spec(port: u16, probes: &Value) -> Value {
     let mut container = json!({
         "name": "main", "command": ["/bin/sleep", "1000"], "ports": [{"name": "web", "containerPort": port}],
@@ -67,13 +79,13 @@ fn spec(port: u16, probes: &Value) -> Value {
     for (name, probe) in probes.as_object().expect("probes by name") {
         container[name] = probe.clone();
     }
-    json!({"terminationGracePeriodSeconds": 1, "containers": [container]})
+    json!({"terminationGracePeriodSeconds": 1, "hostNetwork": true, "containers": [container]})
 }
 
 async fn command_probes_set_readiness_and_restart_containers(plane: &Plane) {
     let agent = plane.start_agent();
     let gate = plane.directory.path().join("gate");
-    let probe = |words: Value| json!({"exec": {"command": words}, "periodSeconds": 1, "failureThreshold": 1});
+    let probe = |words: Value| json!({"exec": {"command": words}, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": 1});
     plane.place_spec(
         "p",
         json!({
@@ -103,7 +115,7 @@ async fn command_probes_set_readiness_and_restart_containers(plane: &Plane) {
 /// requests have the configured port, path and headers.
 async fn http_readiness_probes_have_thresholds(plane: &Plane) {
     let agent = plane.start_agent();
-    let web = Web::start(503).await;
+    let web = Web::start(plane, 503).await;
     let probe = json!({
         "httpGet": {"path": "/ready?deep=1", "port": "web", "httpHeaders": [{"name": "X-Asks", "value": "probe"}]},
         "periodSeconds": 1, "successThreshold": 2, "failureThreshold": 3,
@@ -116,7 +128,9 @@ async fn http_readiness_probes_have_thresholds(plane: &Plane) {
     assert!(web.requests() >= 2, "one success is not enough");
     let request = web.last_request.lock().expect("lock").clone();
     assert!(request.starts_with("GET /ready?deep=1 HTTP/1.1"), "{request}");
-    assert!(request.to_lowercase().contains("x-asks: probe"), "{request}");
+    for header in ["X-Asks: probe\r", "User-Agent: kube-probe/1.", "Accept: */*\r", "Connection: close\r"] {
+        assert!(request.contains(header), "{request}");
+    }
     plane.change(|state| state.reports.clear());
     web.set_status(400);
     let report = plane.report("p", "unready again", |report| container(report)["ready"] == false).await;
@@ -131,7 +145,7 @@ async fn http_readiness_probes_have_thresholds(plane: &Plane) {
 /// With a TCP liveness probe, a container is restarted once its port is closed. The termination message has the reason.
 async fn a_closed_port_restarts_a_container(plane: &Plane) {
     let agent = plane.start_agent();
-    let web = Web::start(200).await;
+    let web = Web::start(plane, 200).await;
     let port = web.address.port();
     let probe = json!({"tcpSocket": {"port": port}, "periodSeconds": 1, "failureThreshold": 2});
     plane.place_spec("p", spec(port, &json!({"livenessProbe": probe})), json!({}));
@@ -157,7 +171,7 @@ async fn a_closed_port_restarts_a_container(plane: &Plane) {
 /// restarted.
 async fn other_probes_wait_for_the_startup_probe(plane: &Plane) {
     let agent = plane.start_agent();
-    let (gate, other) = (Web::start(500).await, Web::start(200).await);
+    let (gate, other) = (Web::start(plane, 500).await, Web::start(plane, 200).await);
     let by_http =
         |port: u16, failures: u16| json!({"httpGet": {"port": port}, "periodSeconds": 1, "failureThreshold": failures});
     let probes = json!({
@@ -171,7 +185,7 @@ async fn other_probes_wait_for_the_startup_probe(plane: &Plane) {
     gate.set_status(200);
     let report = plane.report("slow", "ready", |report| container(report)["ready"] == true).await;
     assert_eq!((&container(&report)["started"], &container(&report)["restartCount"]), (&json!(true), &json!(0)));
-    let never = Web::start(500).await;
+    let never = Web::start(plane, 500).await;
     plane.place_spec("never", spec(1, &json!({"startupProbe": by_http(never.address.port(), 2)})), json!({}));
     let report = plane.report("never", "restarted", |report| container(report)["restartCount"] == 1).await;
     let why = container(&report)["lastState"]["terminated"]["message"].as_str().unwrap_or_default().to_owned();
@@ -247,5 +261,80 @@ async fn the_hook_after_the_start_decides(plane: &Plane) {
     plane.report("good", "is ready", |report| container(report)["ready"] == true).await;
     let failed = |report: &Value| container(report)["lastState"]["terminated"]["message"] == "PostStartHook failed";
     plane.report("bad", "is restarted", failed).await;
+    agent.stop().await.expect("stops");
+}
+
+async fn wait_for_event(plane: &Plane, message: &str) {
+    plane.until(message, |state| state.events.iter().any(|event| event["message"] == message).then_some(())).await;
+}
+
+/// The Event has the output of the command. A command that is too slow is killed.
+async fn failed_commands_are_events(plane: &Plane) {
+    let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.agent_options() });
+    // No other process of the machine has this argument.
+    let seconds = format!("1000.{}", std::process::id());
+    let probe = |command: Value, limit: u8| json!({"exec": {"command": command}, "initialDelaySeconds": 1, "periodSeconds": 1000, "timeoutSeconds": limit});
+    let probes = json!({
+        "readinessProbe": probe(json!(["sh", "-c", "echo no database; echo at all >&2; exit 1"]), 30),
+        "livenessProbe": probe(json!(["sleep", seconds]), 2),
+    });
+    plane.place_spec("p", spec(1, &probes), json!({}));
+    wait_until("the command runs", || is_running_with(&seconds)).await;
+    wait_for_event(plane, "Readiness probe failed: no database\nat all").await;
+    let slow = format!("Liveness probe failed: command timed out: \"sleep {seconds}\" timed out after 2s");
+    wait_for_event(plane, &slow).await;
+    wait_until("the command is killed", || !is_running_with(&seconds)).await;
+    agent.stop().await.expect("stops");
+}
+
+/// Answers as a gRPC server does whose service `up` is serving, and no other.
+async fn check_health(
+    request: Request<Incoming>,
+) -> Result<Response<impl Body<Data = Bytes, Error = Infallible>>, Infallible> {
+    assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
+    let message = request.into_body().collect().await.expect("a body").to_bytes();
+    let state = if message[..] == *b"\0\0\0\0\x04\x0a\x02up" { 1 } else { 2 };
+    let trailers = HeaderMap::from_iter([("grpc-status".parse().expect("a name"), 0.into())]);
+    let body = Full::new(Bytes::from(vec![0, 0, 0, 0, 2, 8, state])).with_trailers(async { Some(Ok(trailers)) });
+    Ok(Response::builder().header("content-type", "application/grpc").body(body).expect("valid"))
+}
+
+async fn grpc_probes_ask_for_their_service(plane: &Plane) {
+    let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.agent_options() });
+    let listener = TcpListener::bind((plane.node_address, 0)).await.expect("binds");
+    let port = listener.local_addr().expect("an address").port();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let server = http2::Builder::new(TokioExecutor::new());
+            tokio::spawn(server.serve_connection(TokioIo::new(stream), service_fn(check_health)));
+        }
+    });
+    let probe = |service: &str| json!({"grpc": {"port": port, "service": service}, "periodSeconds": 1, "failureThreshold": 100});
+    plane.place_spec(
+        "p",
+        spec(port, &json!({"readinessProbe": probe("up"), "livenessProbe": probe("down")})),
+        json!({}),
+    );
+    plane.report("p", "ready", |report| container(report)["ready"] == true).await;
+    wait_for_event(plane, "Liveness probe failed: service unhealthy (responded with \"NOT_SERVING\")").await;
+    agent.stop().await.expect("stops");
+}
+
+/// Only the Pod has a server. That is its first process, which ignores SIGTERM.
+async fn probes_reach_the_address_of_the_pod(plane: &Plane) {
+    let agent = plane.start_agent();
+    let main = json!({"name": "main", "command": ["httpd", "-f", "-p", "80", "-h", "/bin"],
+        "readinessProbe": {"httpGet": {"path": "/missing", "port": 80}, "periodSeconds": 1},
+        "startupProbe": {"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 100},
+        "livenessProbe": {"httpGet": {"port": 81}, "periodSeconds": 1, "failureThreshold": 100}});
+    let spec = json!({"shareProcessNamespace": false, "terminationGracePeriodSeconds": 1, "containers": [main]});
+    plane.place_spec("p", spec, json!({}));
+    let report = plane.report("p", "started", |report| container(report)["started"] == true).await;
+    let address = report["pod_status"]["podIP"].as_str().expect("an address");
+    wait_for_event(plane, "Readiness probe failed: HTTP probe failed with statuscode: 404").await;
+    let refused = format!("Get \"http://{address}:81/\": dial tcp {address}:81: connect: connection refused");
+    wait_for_event(plane, &format!("Liveness probe failed: {refused}")).await;
+    plane.terminate("p");
+    plane.report("p", "killed", |report| container(report)["state"]["terminated"]["exitCode"] == 137).await;
     agent.stop().await.expect("stops");
 }

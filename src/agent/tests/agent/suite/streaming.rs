@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::suite::{Plane, is_alive, wait_until};
+use crate::suite::{Plane, is_running_with, wait_until};
 use crate::support::{FakeControlPlane, LIMIT, content};
 
 every_real_runtime!(
@@ -174,27 +174,22 @@ async fn attached_clients_lose_nothing(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// A command ends when its terminal is hung up, and with its container.
+/// A command ends with its container, and when its terminal is hung up, which CRI cannot do.
 async fn commands_end_with_their_terminal_and_container(plane: &Plane) {
     let agent = plane.start_agent_with_pod().await;
-    for (tail, ends_with) in [(TERMINAL, "client"), (ALL, "container")] {
-        let mut client = Client::open(plane, tail, &["sh", "-c", "echo $$; sleep 1000"]).await;
-        let pid = loop {
-            let (kind, payload) = client.frame().await;
-            let text = String::from_utf8_lossy(payload.get(1..).unwrap_or_default()).trim().to_owned();
-            if kind == 2 && !text.is_empty() {
-                break text;
-            }
-        };
-        assert!(is_alive(&pid), "{pid}");
-        if ends_with == "client" {
+    // No other process of the machine has this argument.
+    let script = format!("sleep 1000; exit {}", std::process::id());
+    for tail in if plane.isolates() { &[ALL][..] } else { &[TERMINAL, ALL] } {
+        let client = Client::open(plane, tail, &["sh", "-c", &script]).await;
+        wait_until("the command runs", || is_running_with(&script)).await;
+        if *tail == TERMINAL {
             drop(client);
         } else {
             plane.terminate("p");
             let causes = client.finish().await.status["details"]["causes"].clone();
             assert_eq!(causes, json!([{"reason": "ExitCode", "message": "137"}]));
         }
-        wait_until("the command ends", || !is_alive(&pid)).await;
+        wait_until("the command ends", || !is_running_with(&script)).await;
     }
     agent.stop().await.expect("stops");
 }
