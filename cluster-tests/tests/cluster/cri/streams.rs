@@ -1,0 +1,45 @@
+//! The commands of kubectl that connect to a container.
+
+use anyhow::{Result, ensure};
+use cluster_tests::hosts::Hosts;
+
+const PRELUDE: &str = r#"mkdir -p streams; cd streams; kubectl() { command kubectl -n streams "$@"; }"#;
+
+/// The Pod `web` has a server on its loopback address, and answers each line of its input.
+const START: &str = r#"kubectl create namespace streams
+    kubectl run web --image nginx:1.21 --stdin -o name --attach=false -- sh -c 'echo private > /tmp/index.html
+        httpd -p 127.0.0.1:81 -h /tmp; echo up; while read -r line; do echo "got $line"; done'
+    kubectl wait --for=condition=Ready pod/web --timeout=3m
+    head -c 3000000 /dev/urandom > sent"#;
+
+/// Scripts, with what they print.
+const CHECKS: [(&str, &str); 8] = [
+    (
+        "exec 3< <(exec kubectl -n streams logs -f web); read -r first <&3; echo hello | kubectl attach -qi web > /dev/null
+        read -r second <&3; kill $!; echo $first, $second",
+        "up, got hello",
+    ),
+    ("kubectl exec -i web -- sh -c 'wc -c; exit 3' < sent || echo $?", "3000000\n3"),
+    ("kubectl exec web -- missing 2>&1 | grep -o 'executable file not found' || true", "executable file not found"),
+    ("kubectl cp sent web:/tmp/copy; kubectl cp web:tmp/copy received; busybox cmp sent received && echo same", "same"),
+    (
+        r#"exec 3< <(exec kubectl -n streams port-forward web :81); read -r _ _ address _ <&3
+        curl -fsS "$address"; kill $!"#,
+        "private",
+    ),
+    (
+        "echo 'pidof httpd | wc -w; exit' | kubectl debug -qi web --profile general --image nginx:1.21 --target web -- sh",
+        "1",
+    ),
+    ("kubectl run -qi --rm once --image nginx:1.21 --restart Never -- sh -c 'wc -c; exit 4' < sent || echo $?", "3000000\n4"),
+    ("until kubectl top pod web --no-headers > top; do sleep 0.5; done; cut -d ' ' -f 1 top", "web"),
+];
+
+pub(super) async fn check(hosts: &Hosts) -> Result<()> {
+    hosts.run(&format!("{PRELUDE}\n{START}")).await?;
+    for (script, expected) in CHECKS {
+        let printed = hosts.run(&format!("{PRELUDE}\n{script}")).await?;
+        ensure!(printed.trim() == expected, "{script}\nprinted {printed:?} instead of {expected:?}");
+    }
+    Ok(())
+}
