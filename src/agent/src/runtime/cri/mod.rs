@@ -1,3 +1,219 @@
-//! The `cri` runtime.
+//! Runs containers from images, by a runtime that speaks version 1 of the Container Runtime Interface.
+//!
+//! ```text
+//! CriRuntime ──► sandbox ──► launch ──► run ──► streams, logs
+//!  containerd     cgroups     images     process
+//!  sweep          config ◄── security, resources, names      (pure)
+//! ```
+//!
+//! The agent or the runtime may be killed at any moment. So each step first lists what the runtime has, by labels, and
+//! goes on from there. `docs/reference/containers.md` describes what a container gets.
 
-mod api;
+pub(crate) mod api;
+mod cgroups;
+pub(crate) mod client;
+mod config;
+pub(crate) mod containerd;
+pub mod images;
+mod inventory;
+mod launch;
+mod logs;
+mod names;
+mod process;
+mod resources;
+mod run;
+mod sandbox;
+mod security;
+mod streams;
+mod sweep;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt};
+use tokio::sync::{Notify, OnceCell, Semaphore};
+use tokio::task::JoinHandle;
+use tonic::Status;
+use tracing::warn;
+
+use crate::error::AgentError;
+use crate::events::EventReporter;
+use crate::host;
+use crate::network::Network;
+use crate::options::AgentOptions;
+use crate::pod::Pod;
+use crate::runtime::cri::cgroups::Cgroups;
+use crate::runtime::cri::client::Client;
+use crate::runtime::cri::config::NodeSettings;
+use crate::runtime::cri::containerd::Containerd;
+use crate::runtime::cri::images::Images;
+use crate::runtime::cri::sandbox::CriSandbox;
+use crate::runtime::{RunId, Runtime, Sandbox, Usage};
+
+/// More at once only make each one slower.
+const SANDBOX_STARTS_MAX: u8 = 4;
+/// The heartbeat waits for the usage.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug)]
+pub(crate) struct CriRuntime {
+    node: Arc<Node>,
+    containerd: Containerd,
+    version: String,
+    sweeper: JoinHandle<()>,
+}
+
+/// What all sandboxes share.
+#[derive(Debug)]
+struct Node {
+    client: Client,
+    network: Network,
+    images: Images,
+    events: EventReporter,
+    settings: NodeSettings,
+    /// Such as `containerd`.
+    runtime_name: String,
+    has_own_containerd: bool,
+    has_apparmor: bool,
+    log_bytes_max: u64,
+    sandbox_starts: Arc<Semaphore>,
+    root_weighed: OnceCell<()>,
+    /// The uids of the pods whose sandboxes the sweeper keeps.
+    known: Mutex<BTreeSet<String>>,
+    needs_sweep: Notify,
+}
+
+impl CriRuntime {
+    pub(crate) async fn open(options: &AgentOptions, network: Network, events: EventReporter) -> Result<Self, AgentError> {
+        let data_dir = options.data_dir.canonicalize().map_err(AgentError::file(&options.data_dir))?;
+        let containerd = Containerd::start(options, network.subnet(), network.mtu()).await?;
+        let client = Client::new(containerd.socket());
+        let version = client::repeated(|| async { client.runtime().version(api::VersionRequest::default()).await });
+        let version = version.await.map_err(|status| runtime_error(containerd.socket(), &status))?;
+        let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+        let memory_kib = host::memory_line(&meminfo, "MemTotal:").unwrap_or(0);
+        let apparmor = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled").unwrap_or_default();
+        let node = Arc::new(Node {
+            images: Images::new(client.clone(), options, events.clone()),
+            client,
+            network,
+            events,
+            settings: NodeSettings {
+                cgroups: Cgroups::new(&data_dir, containerd.uses_systemd()),
+                memory_bytes: i64::try_from(memory_kib * 1024).unwrap_or(i64::MAX),
+                data_dir,
+            },
+            runtime_name: version.runtime_name,
+            has_own_containerd: options.containers.socket.is_none(),
+            has_apparmor: apparmor.starts_with('Y'),
+            log_bytes_max: options.log_bytes_max,
+            sandbox_starts: Arc::new(Semaphore::new(SANDBOX_STARTS_MAX.into())),
+            root_weighed: OnceCell::new(),
+            known: Mutex::default(),
+            needs_sweep: Notify::new(),
+        });
+        Ok(Self {
+            version: format!("{}://{}", node.runtime_name, version.runtime_version.trim_start_matches('v')),
+            sweeper: tokio::spawn(sweep::run(Arc::clone(&node))),
+            node,
+            containerd,
+        })
+    }
+}
+
+impl Drop for CriRuntime {
+    fn drop(&mut self) {
+        self.sweeper.abort();
+    }
+}
+
+impl Runtime for CriRuntime {
+    fn runs_programs(&self) -> bool {
+        true
+    }
+
+    fn isolates(&self) -> bool {
+        true
+    }
+
+    fn version(&self) -> String {
+        self.version.clone()
+    }
+
+    fn is_up(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { self.node.client.runtime().version(api::VersionRequest::default()).await.is_ok() })
+    }
+
+    fn remove_others(&self, known_uids: BTreeSet<String>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let node = &self.node;
+            lock(&node.known).extend(known_uids.iter().cloned());
+            node.network.retain_pods(known_uids).await;
+            if let Err(status) = sweep::remove_unknown_pods(node).await {
+                warn!(error = %status.message(), "cannot remove what is left of pods: retrying");
+            }
+            node.needs_sweep.notify_one();
+        })
+    }
+
+    fn reclaim_disk(&self) -> BoxFuture<'_, ()> {
+        self.node.images.remove_unused().map(drop).boxed()
+    }
+
+    fn sandbox(&self, pod: &Pod, directory: &Path) -> Box<dyn Sandbox> {
+        Box::new(CriSandbox::new(&self.node, pod, directory))
+    }
+
+    fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, BTreeMap<String, Usage>> {
+        Box::pin(async move {
+            let mut runtime = self.node.client.runtime();
+            let listed = tokio::time::timeout(USAGE_TIMEOUT, runtime.list_container_stats(api::Empty {})).await;
+            let Ok(Ok(listed)) = listed else { return BTreeMap::new() };
+            let mut by_id: BTreeMap<_, _> = listed.into_inner().stats.into_iter().filter_map(usage_of).collect();
+            let usage = |run: RunId| by_id.remove(config::bare_id(&run.container_id)).map(|it| (run.container_id, it));
+            running.into_iter().filter_map(usage).collect()
+        })
+    }
+}
+
+fn usage_of(stats: api::ContainerStats) -> Option<(String, Usage)> {
+    let usage = Usage {
+        cpu_time: Duration::from_nanos(stats.cpu?.usage_core_nano_seconds?.value),
+        memory_kib: stats.memory?.working_set_bytes?.value / 1024,
+        disk_bytes: stats.writable_layer.and_then(|layer| layer.used_bytes).map_or(0, |bytes| bytes.value),
+    };
+    Some((stats.attributes?.id, usage))
+}
+
+/// Kills and removes the pods of the agent with this data directory, and their cgroups. Returns their number. `socket` is
+/// that of a runtime which runs, if there is one.
+pub(crate) async fn remove_all(data_dir: &Path, socket: Option<&Path>) -> Result<usize, AgentError> {
+    let canonical = data_dir.canonicalize().map_err(AgentError::file(data_dir))?;
+    let mut removed = 0;
+    let socket = socket.map_or_else(|| containerd::socket(data_dir), Path::to_owned);
+    if socket.exists() {
+        let (client, none) = (Client::new(&socket), BTreeSet::new());
+        let result = client::settle(|| sweep::remove_sandboxes(&client, &canonical, &none)).await;
+        removed = result.map_err(|status| runtime_error(&socket, &status))?;
+    }
+    for uses_systemd in [false, true] {
+        Cgroups::new(&canonical, uses_systemd).remove_all().await.map_err(|error| AgentError::Host {
+            problem: format!("cannot remove the cgroups of pods: {error}"),
+            cure: "end the processes in its file cgroup.procs, and try again".to_owned(),
+        })?;
+    }
+    Ok(removed)
+}
+
+fn runtime_error(socket: &Path, status: &Status) -> AgentError {
+    AgentError::Host {
+        problem: format!("the container runtime at {} fails: {}", socket.display(), status.message()),
+        cure: "read its log, and check that it runs and serves CRI v1".to_owned(),
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

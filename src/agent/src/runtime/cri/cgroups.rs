@@ -1,0 +1,208 @@
+//! [`Cgroups`]: the cgroup of each pod, in which the runtime creates those of its containers.
+//!
+//! The runtime also creates the pod's cgroup, as their parent, but neither limits nor removes it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use quilt_objects::quantity::Quantity;
+use tokio::process::Command;
+
+use crate::runtime::cri::api;
+use crate::runtime::cri::resources::{CPU_PERIOD, CgroupLimits};
+
+const MOUNT: &str = "/sys/fs/cgroup";
+/// Where `systemctl set-property --runtime` writes.
+const SYSTEMD_PROPERTIES: &str = "/run/systemd/system.control";
+
+#[derive(Debug)]
+pub(super) struct Cgroups {
+    mount: PathBuf,
+    /// Contains all pods of this agent, and none of another agent or a kubelet on this host.
+    root: String,
+    is_v2: bool,
+    uses_systemd: bool,
+}
+
+impl Cgroups {
+    pub(super) fn new(data_dir: &Path, uses_systemd: bool) -> Self {
+        let digest = ring::digest::digest(&ring::digest::SHA256, data_dir.as_os_str().as_encoded_bytes());
+        let root = format!("kubepods_{}", hex::encode(&digest.as_ref()[..4]));
+        Self { mount: MOUNT.into(), root, is_v2: Path::new(MOUNT).join("cgroup.controllers").exists(), uses_systemd }
+    }
+
+    /// The path of a pod's cgroup in each hierarchy.
+    pub(super) fn parent(&self, uid: &str) -> String {
+        let root = self.root();
+        if self.uses_systemd {
+            // A dash in the name of a slice separates it from its parent.
+            format!("{root}/{}-pod{}.slice", self.root, uid.replace('-', "_"))
+        } else {
+            format!("{root}/pod{uid}")
+        }
+    }
+
+    fn root(&self) -> String {
+        format!("/{}{}", self.root, if self.uses_systemd { ".slice" } else { "" })
+    }
+
+    /// A container gets no swap beyond its limit, and with v2 an OOM kill ends all of its processes.
+    pub(super) fn complete(&self, resources: &mut api::LinuxContainerResources) {
+        if self.is_v2 || self.mount.join("memory/memory.memsw.limit_in_bytes").exists() {
+            resources.memory_swap_limit_in_bytes = resources.memory_limit_in_bytes;
+        }
+        if self.is_v2 {
+            resources.unified.insert("memory.oom.group".to_owned(), "1".to_owned());
+        }
+    }
+
+    /// Limits a pod whose sandbox runs.
+    pub(super) async fn limit_pod(&self, uid: &str, limits: CgroupLimits) -> io::Result<()> {
+        self.limit(&self.parent(uid), limits).await
+    }
+
+    /// Gives all pods together the weight of all CPUs, beside the services of the host. A sandbox has to run.
+    pub(super) async fn weigh_root(&self) -> io::Result<()> {
+        let cpus = std::thread::available_parallelism().map_or(1, |cpus| i64::try_from(cpus.get()).unwrap_or(1));
+        self.limit(&self.root(), CgroupLimits::new(Quantity::milli(cpus * 1000), None, None)).await
+    }
+
+    async fn limit(&self, cgroup: &str, limits: CgroupLimits) -> io::Result<()> {
+        if self.uses_systemd {
+            // systemd would overwrite the files.
+            return systemctl(&["set-property", "--runtime", unit(cgroup)], &properties(limits)).await;
+        }
+        self.files(cgroup, limits).into_iter().try_for_each(|(file, value)| {
+            std::fs::write(&file, value).map_err(|error| io::Error::other(format!("{}: {error}", file.display())))
+        })
+    }
+
+    fn files(&self, cgroup: &str, limits: CgroupLimits) -> Vec<(PathBuf, String)> {
+        let memory = limits.memory_bytes.map(|bytes| bytes.to_string());
+        let files = if self.is_v2 {
+            let quota = limits.cpu_quota.map(|quota| format!("{quota} {CPU_PERIOD}"));
+            [(".", "cpu.weight", Some(limits.cpu_weight().to_string())), (".", "cpu.max", quota), (".", "memory.max", memory)]
+        } else {
+            [
+                ("cpu", "cpu.shares", Some(limits.cpu_shares.to_string())),
+                ("cpu", "cpu.cfs_quota_us", limits.cpu_quota.map(|quota| quota.to_string())),
+                ("memory", "memory.limit_in_bytes", memory),
+            ]
+        };
+        let path = |hierarchy, file| self.mount.join(format!("{hierarchy}{cgroup}/{file}"));
+        files.into_iter().filter_map(|(hierarchy, file, value)| Some((path(hierarchy, file), value?))).collect()
+    }
+
+    /// The uids of the pods that have a cgroup.
+    pub(super) fn pods(&self) -> BTreeSet<String> {
+        let uid = |directory: PathBuf| {
+            let name = directory.file_name()?.to_str()?;
+            let name = name.strip_prefix(&format!("{}-", self.root)).unwrap_or(name).strip_prefix("pod")?;
+            Some(name.strip_suffix(".slice").map_or_else(|| name.to_owned(), |uid| uid.replace('_', "-")))
+        };
+        self.directories(&self.root()).iter().flat_map(|root| subdirectories(root)).filter_map(uid).collect()
+    }
+
+    /// Fails if the pod has processes.
+    pub(super) async fn remove_pod(&self, uid: &str) -> io::Result<()> {
+        self.remove(&self.parent(uid)).await
+    }
+
+    pub(super) async fn remove_all(&self) -> io::Result<()> {
+        for uid in self.pods() {
+            self.remove_pod(&uid).await?;
+        }
+        self.remove(&self.root()).await
+    }
+
+    async fn remove(&self, cgroup: &str) -> io::Result<()> {
+        if self.uses_systemd && !self.directories(cgroup).is_empty() {
+            systemctl(&["stop", unit(cgroup)], &[]).await?;
+            // `systemctl revert` would reload all units.
+            let _absent = std::fs::remove_dir_all(format!("{SYSTEMD_PROPERTIES}/{}.d", unit(cgroup)));
+        }
+        // With v1 there are hierarchies that systemd does not manage.
+        self.directories(cgroup).iter().try_for_each(|directory| remove_tree(directory))
+    }
+
+    /// Where a cgroup exists.
+    fn directories(&self, cgroup: &str) -> Vec<PathBuf> {
+        let hierarchies = if self.is_v2 { vec![self.mount.clone()] } else { subdirectories(&self.mount) };
+        let directories = hierarchies.into_iter().map(|hierarchy| hierarchy.join(cgroup.trim_start_matches('/')));
+        directories.filter(|directory| directory.exists()).collect()
+    }
+}
+
+/// Without links.
+fn subdirectories(directory: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
+}
+
+fn remove_tree(cgroup: &Path) -> io::Result<()> {
+    subdirectories(cgroup).iter().try_for_each(|child| remove_tree(child))?;
+    match std::fs::remove_dir(cgroup) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(io::Error::other(format!("{}: {error}", cgroup.display())))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn unit(cgroup: &str) -> &str {
+    cgroup.rsplit('/').next().unwrap_or(cgroup)
+}
+
+/// A quota is rounded up to a whole percent.
+fn properties(limits: CgroupLimits) -> Vec<String> {
+    let quota = limits.cpu_quota.map(|quota| format!("CPUQuota={}%", (quota - 1) / (CPU_PERIOD / 100) + 1));
+    let memory = limits.memory_bytes.map(|bytes| format!("MemoryMax={bytes}"));
+    [Some(format!("CPUWeight={}", limits.cpu_weight())), quota, memory].into_iter().flatten().collect()
+}
+
+async fn systemctl(command: &[&str], properties: &[String]) -> io::Result<()> {
+    let output = Command::new("systemctl").args(command).args(properties).output().await?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let error = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("systemctl {}: {}", command.join(" "), error.trim())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: CgroupLimits = CgroupLimits { cpu_shares: 1024, cpu_quota: Some(20_500), memory_bytes: Some(4096) };
+
+    #[test]
+    fn limits_for_each_version_and_driver() {
+        let files = |is_v2| {
+            let cgroups = Cgroups { mount: "/m".into(), root: "r".into(), is_v2, uses_systemd: false };
+            let files = cgroups.files(&cgroups.parent("u"), LIMITS).into_iter();
+            files.map(|(file, value)| format!("{}={value}", file.display())).collect::<Vec<_>>()
+        };
+        let v1 = ["cpu/r/podu/cpu.shares=1024", "cpu/r/podu/cpu.cfs_quota_us=20500", "memory/r/podu/memory.limit_in_bytes=4096"];
+        assert_eq!(files(false), v1.map(|file| format!("/m/{file}")));
+        let v2 = ["cpu.weight=39", "cpu.max=20500 100000", "memory.max=4096"];
+        assert_eq!(files(true), v2.map(|file| format!("/m/./r/podu/{file}")));
+        assert_eq!(properties(LIMITS), ["CPUWeight=39", "CPUQuota=21%", "MemoryMax=4096"]);
+    }
+
+    #[test]
+    fn pods_are_found_by_their_cgroups() {
+        for (is_v2, uses_systemd, directory) in [
+            (true, true, "r.slice/r-podu_1.slice"),
+            (true, false, "r/podu-1"),
+            (false, true, "cpu/r.slice/r-podu_1.slice"),
+            (false, false, "cpu/r/podu-1"),
+        ] {
+            let mount = tempfile::tempdir().expect("a directory");
+            let cgroups = Cgroups { mount: mount.path().into(), root: "r".into(), is_v2, uses_systemd };
+            std::fs::create_dir_all(mount.path().join(directory)).expect("a cgroup");
+            assert_eq!(cgroups.directories(&cgroups.parent("u-1")), [mount.path().join(directory)]);
+            assert_eq!(cgroups.pods(), BTreeSet::from(["u-1".to_owned()]));
+        }
+    }
+}

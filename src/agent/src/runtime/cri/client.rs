@@ -1,0 +1,89 @@
+//! [`Client`]: the connection to a runtime's socket.
+
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Response, Status};
+
+use crate::runtime::cri::api::image_service_client::ImageServiceClient;
+use crate::runtime::cri::api::runtime_service_client::RuntimeServiceClient;
+
+/// That of a kubelet.
+const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// That of a kubelet.
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// What containerd says, with the code `Unknown`, about something that another call is changing.
+const BUSY: [&str; 3] = ["is reserved", "in starting state", "in removing state"];
+
+/// Cheap to clone. It connects with the first call, and again after the runtime has restarted.
+#[derive(Debug, Clone)]
+pub(crate) struct Client {
+    channel: Channel,
+}
+
+impl Client {
+    pub(crate) fn new(socket: &Path) -> Self {
+        let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()));
+        Self { channel: endpoint.expect("the path of a socket is not parsed").connect_lazy() }
+    }
+
+    pub(crate) fn runtime(&self) -> RuntimeServiceClient<Channel> {
+        RuntimeServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    pub(crate) fn images(&self) -> ImageServiceClient<Channel> {
+        ImageServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+}
+
+/// Whether a call has failed because the runtime is down or starting. It may have had its effect.
+pub(crate) fn is_unavailable(status: &Status) -> bool {
+    // Only an error of the connection has a source.
+    std::error::Error::source(status).is_some()
+        || matches!(status.code(), Code::Unavailable | Code::Cancelled)
+        || status.message().contains("server is not initialized yet")
+}
+
+/// Makes a call once, with a timeout.
+pub(super) async fn once<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+    let answer = timeout(CALL_TIMEOUT, call).await;
+    answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the runtime does not answer"))).map(Response::into_inner)
+}
+
+/// Makes an idempotent call, and repeats it while the runtime is unavailable, until the timeout.
+pub(super) async fn repeated<T, F>(call: impl Fn() -> F) -> Result<T, Status>
+where
+    F: Future<Output = Result<Response<T>, Status>>,
+{
+    once(Box::pin(async move {
+        loop {
+            match call().await {
+                Err(status) if is_unavailable(&status) => {}
+                answer => return answer,
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }))
+    .await
+}
+
+/// Repeats steps that begin with a listing, while the runtime is unavailable or still busy with a call that a killed
+/// agent has made. What that call creates is not listed yet, but its name is taken.
+pub(super) async fn settle<T, F>(steps: impl Fn() -> F) -> Result<T, Status>
+where
+    F: Future<Output = Result<T, Status>>,
+{
+    let is_busy = |status: &Status| BUSY.iter().any(|words| status.message().contains(words));
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    loop {
+        match Box::pin(steps()).await {
+            Err(status) if (is_unavailable(&status) || is_busy(&status)) && Instant::now() < deadline => {}
+            result => return result,
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}

@@ -1,0 +1,227 @@
+//! Translates a Pod into the configurations of its sandbox and containers. Nothing here has an effect.
+
+use std::collections::HashMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use quilt_network::HostPort;
+
+use crate::pod::{Container, MountPropagation, Pod, Port};
+use crate::runtime::cri::cgroups::Cgroups;
+use crate::runtime::cri::{api, names, resources, security};
+use crate::runtime::{Attempt, ContainerConfig, Environment, Mount, StartError};
+
+/// Its value is the data directory of the agent. Nothing without it is ever removed.
+pub(super) const AGENT_LABEL: &str = "quilt.sh/agent-directory";
+pub(super) const UID_LABEL: &str = "io.kubernetes.pod.uid";
+/// In the directory of a pod.
+pub(super) const HOSTS_FILE: &str = "etc-hosts";
+
+/// What configurations depend on, besides the Pod.
+#[derive(Debug)]
+pub(super) struct NodeSettings {
+    /// An absolute path.
+    pub(super) data_dir: PathBuf,
+    pub(super) cgroups: Cgroups,
+    pub(super) memory_bytes: i64,
+}
+
+/// `directory` is that of the pod.
+pub(super) fn of_sandbox(node: &NodeSettings, pod: &Pod, directory: &Path, attempt: u32) -> api::PodSandboxConfig {
+    let Pod { name, namespace, uid, .. } = pod;
+    let mut all_labels: HashMap<_, _> = pod.metadata.labels.clone().into_iter().collect();
+    all_labels.extend(labels(node, pod));
+    api::PodSandboxConfig {
+        metadata: Some(api::PodSandboxMetadata {
+            name: name.clone(),
+            uid: uid.clone(),
+            namespace: namespace.clone(),
+            attempt,
+        }),
+        hostname: names::hostname(pod),
+        log_directory: text(directory),
+        dns_config: None,
+        labels: all_labels,
+        annotations: pod.metadata.annotations.clone().into_iter().collect(),
+        linux: Some(api::LinuxPodSandboxConfig {
+            cgroup_parent: node.cgroups.parent(uid),
+            security_context: Some(security::of_sandbox(pod)),
+            sysctls: security::sysctls(pod),
+        }),
+    }
+}
+
+pub(super) fn of_container(
+    node: &NodeSettings,
+    pod: &Pod,
+    directory: &Path,
+    attempt: &Attempt<'_>,
+    config: &ContainerConfig,
+    image: &api::Image,
+) -> Result<api::ContainerConfig, StartError> {
+    let container = attempt.container;
+    let target = config.target.as_deref().map(bare_id);
+    let security = security::of_container(pod, container, image, target, &node.data_dir.join("seccomp"));
+    let mut resources = resources::of_container(pod, container, node.memory_bytes);
+    node.cgroups.complete(&mut resources);
+    let mut labels = labels(node, pod);
+    labels.insert("io.kubernetes.container.name".to_owned(), container.name.clone());
+    let variable = |(key, value): (&String, &String)| api::KeyValue { key: key.clone(), value: value.clone() };
+    let device = |path: &PathBuf| api::Device {
+        container_path: text(path),
+        host_path: text(path),
+        permissions: "rwm".to_owned(),
+    };
+    let log = absolute(&attempt.log.file(attempt.number));
+    Ok(api::ContainerConfig {
+        metadata: Some(api::ContainerMetadata { name: container.name.clone(), attempt: attempt.number }),
+        image: Some(api::ImageSpec { image: image.id.clone() }),
+        command: config.command.clone(),
+        args: config.args.clone(),
+        working_dir: container.working_dir.clone().unwrap_or_default(),
+        envs: config.environment.iter().map(variable).collect(),
+        mounts: mounts(pod, container, &config.mounts, directory),
+        devices: config.devices.iter().map(device).collect(),
+        labels,
+        annotations: HashMap::from([("io.kubernetes.container.restartCount".to_owned(), attempt.number.to_string())]),
+        log_path: text(log.strip_prefix(directory).unwrap_or(&log)),
+        stdin: container.stdin,
+        stdin_once: container.stdin_once,
+        tty: container.tty,
+        linux: Some(api::LinuxContainerConfig {
+            resources: Some(resources),
+            security_context: Some(security.map_err(StartError::configuration)?),
+        }),
+    })
+}
+
+/// The variables of the Service `kubernetes`.
+pub(super) fn api_variables(api: SocketAddr) -> Environment {
+    let (host, port, url) = (api.ip().to_string(), api.port().to_string(), format!("tcp://{api}"));
+    let link = format!("PORT_{port}_TCP");
+    let variables = [
+        ("SERVICE_HOST", host.as_str()),
+        ("SERVICE_PORT", &port),
+        ("SERVICE_PORT_HTTPS", &port),
+        ("PORT", &url),
+        (&link, &url),
+        (&format!("{link}_PROTO"), "tcp"),
+        (&format!("{link}_PORT"), &port),
+        (&format!("{link}_ADDR"), &host),
+    ];
+    variables.into_iter().map(|(name, value)| (format!("KUBERNETES_{name}"), value.to_owned())).collect()
+}
+
+pub(super) fn host_ports(pod: &Pod) -> Vec<HostPort> {
+    let ports = pod.spec.all_containers().flat_map(|container| &container.ports).filter(|port| port.host_port != 0);
+    let translate = |port: &Port| {
+        // Pods have no IPv6 address to which such a port could lead.
+        let address = if port.host_ip.is_empty() { Ipv4Addr::UNSPECIFIED } else { port.host_ip.parse().ok()? };
+        let Port { protocol, host_port, container_port, .. } = *port;
+        Some(HostPort { protocol, address: Some(address).filter(|it| !it.is_unspecified()), host_port, container_port })
+    };
+    ports.filter_map(translate).collect()
+}
+
+/// The runtime's id in a `containerID` of a Pod's status.
+pub(super) fn bare_id(container_id: &str) -> &str {
+    container_id.split_once("://").map_or(container_id, |(_runtime, id)| id)
+}
+
+/// The runtime has another working directory than the agent.
+pub(super) fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
+}
+
+pub(super) fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+/// Those of a kubelet, by which `crictl` and collectors of logs and metrics find the pod.
+fn labels(node: &NodeSettings, pod: &Pod) -> HashMap<String, String> {
+    let labels = [
+        ("io.kubernetes.pod.name", pod.name.clone()),
+        ("io.kubernetes.pod.namespace", pod.namespace.clone()),
+        (UID_LABEL, pod.uid.clone()),
+        (AGENT_LABEL, text(&node.data_dir)),
+    ];
+    labels.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+fn mounts(pod: &Pod, container: &Container, mounts: &[Mount], directory: &Path) -> Vec<api::Mount> {
+    let is_host_path = |path: &str| {
+        let volumes = pod.spec.volumes.iter().filter(|volume| volume.host_path.is_some());
+        let mut names = volumes.map(|volume| &volume.name);
+        names.any(|name| container.volume_mounts.iter().any(|mount| mount.name == *name && mount.mount_path == path))
+    };
+    let hosts =
+        Mount { host_path: directory.join(HOSTS_FILE), container_path: "/etc/hosts".to_owned(), ..Mount::default() };
+    let hosts = mounts.iter().all(|mount| mount.container_path != hosts.container_path).then_some(&hosts);
+    let translate = |mount: &Mount| {
+        let propagation = match mount.propagation {
+            MountPropagation::None => api::MountPropagation::PropagationPrivate,
+            MountPropagation::HostToContainer => api::MountPropagation::PropagationHostToContainer,
+            MountPropagation::Bidirectional => api::MountPropagation::PropagationBidirectional,
+        };
+        api::Mount {
+            container_path: text(&Path::new("/").join(&mount.container_path)),
+            host_path: text(&absolute(&mount.host_path)),
+            readonly: mount.read_only,
+            selinux_relabel: !is_host_path(&mount.container_path),
+            propagation: propagation.into(),
+        }
+    };
+    mounts.iter().chain(hosts).map(translate).collect()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::sync::Arc;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::logs::ContainerLog;
+
+    /// With a container, if `spec` has none.
+    pub(in crate::runtime::cri) fn pod(spec: &Value) -> Pod {
+        let mut spec = spec.clone();
+        if spec["containers"].is_null() {
+            spec["containers"] = json!([{"name": "a"}]);
+        }
+        let metadata = json!({"namespace": "default", "name": "web", "uid": "u-1", "labels": {UID_LABEL: "other"}});
+        Pod::parse(&json!({"metadata": metadata, "spec": spec})).expect("a pod")
+    }
+
+    fn node() -> NodeSettings {
+        NodeSettings { data_dir: "/data".into(), cgroups: Cgroups::new(Path::new("/data"), false), memory_bytes: 1 }
+    }
+
+    #[test]
+    fn a_pod_cannot_set_the_labels_by_which_it_is_found() {
+        let config = of_sandbox(&node(), &pod(&json!({})), Path::new("/data/u-1"), 0);
+        assert_eq!([&config.labels[UID_LABEL], &config.labels[AGENT_LABEL]], ["u-1", "/data"]);
+    }
+
+    #[test]
+    fn the_hosts_file_is_mounted_unless_a_volume_is() {
+        let pod = pod(&json!({
+            "volumes": [{"name": "host", "hostPath": {"path": "/srv"}}],
+            "containers": [{"name": "a", "volumeMounts": [{"name": "host", "mountPath": "srv"}]}],
+        }));
+        let log = Arc::new(ContainerLog::new("/data/u-1/containers/a".into()));
+        let attempt = Attempt { container: &pod.spec.containers[0], number: 2, log };
+        for (path, expected) in [
+            ("srv", vec![("/srv", "/srv", false), ("/data/u-1/etc-hosts", "/etc/hosts", true)]),
+            ("/etc/hosts", vec![("/srv", "/etc/hosts", true)]),
+        ] {
+            let mount = Mount { host_path: "/srv".into(), container_path: path.to_owned(), ..Mount::default() };
+            let config = ContainerConfig { mounts: vec![mount], ..ContainerConfig::default() };
+            let config = of_container(&node(), &pod, Path::new("/data/u-1"), &attempt, &config, &api::Image::default());
+            let config = config.expect("a configuration");
+            let mounts = config.mounts.iter().map(|it| (&*it.host_path, &*it.container_path, it.selinux_relabel));
+            assert_eq!(mounts.collect::<Vec<_>>(), expected);
+            assert_eq!(config.log_path, "containers/a/2.log");
+        }
+    }
+}

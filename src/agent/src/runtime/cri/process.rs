@@ -1,0 +1,75 @@
+//! The first process of a container or sandbox, by which the agent learns of its end and enters its network.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use serde::Deserialize;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+/// While the process runs. This only matters if its pid was reused before it was opened.
+const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(60);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// The pid in the `info` of a verbose status.
+pub(super) fn pid(info: &HashMap<String, String>) -> Option<Pid> {
+    #[derive(Deserialize)]
+    struct Info {
+        pid: i32,
+    }
+    let info: Info = serde_json::from_str(info.get("info")?).ok()?;
+    Pid::from_raw(info.pid.max(0))
+}
+
+/// Says when to ask the runtime whether something has ended. CRI has no call that waits for it in containerd 1.6.
+#[derive(Debug)]
+pub(super) struct ExitWatch {
+    /// `None` if the process has ended, or cannot be watched.
+    pidfd: Option<AsyncFd<OwnedFd>>,
+    interval: Duration,
+}
+
+impl ExitWatch {
+    pub(super) fn new(pid: Option<Pid>) -> Self {
+        let open = |pid| AsyncFd::with_interest(pidfd_open(pid, PidfdFlags::empty()).ok()?, Interest::READABLE).ok();
+        Self { pidfd: pid.and_then(open), interval: POLL_INTERVAL_MIN }
+    }
+
+    /// Waits for the end of the process, and from then on for growing intervals: the runtime's state follows later.
+    pub(super) async fn next_poll(&mut self) {
+        if let Some(pidfd) = &self.pidfd
+            && timeout(RUNNING_POLL_INTERVAL, pidfd.readable()).await.is_err()
+        {
+            return;
+        }
+        self.pidfd = None;
+        sleep(self.interval).await;
+        self.interval = (self.interval * 3 / 2).min(POLL_INTERVAL_MAX);
+    }
+}
+
+/// Connects to the loopback address in the network namespace of a process.
+pub(super) async fn dial(pid: Pid, port: u16) -> io::Result<TcpStream> {
+    let namespace = File::open(format!("/proc/{}/ns/net", pid.as_raw_nonzero()))?;
+    let (sender, sockets) = oneshot::channel();
+    // A socket stays in the namespace in which it was made. The thread ends there.
+    std::thread::Builder::new().spawn(move || {
+        let entered = move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network));
+        let _dropped = sender.send(entered.map(|()| (TcpSocket::new_v4(), TcpSocket::new_v6())));
+    })?;
+    let (v4, v6) = sockets.await.map_err(io::Error::other)??;
+    match (v4?.connect((Ipv4Addr::LOCALHOST, port).into()).await, v6) {
+        (Err(error), Ok(v6)) => v6.connect((Ipv6Addr::LOCALHOST, port).into()).await.map_err(|_| error),
+        (connected, _) => connected,
+    }
+}

@@ -1,0 +1,167 @@
+//! [`CriRun`]: a container that was started.
+
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use futures::future::{BoxFuture, FutureExt, Shared, pending};
+use quilt_streams::Streams;
+use rustix::process::Pid;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tonic::{Code, Status};
+use tracing::warn;
+
+use crate::clock;
+use crate::pod::Container;
+use crate::runtime::cri::api::{self, ContainerState};
+use crate::runtime::cri::client::{self, Client, RETRY_INTERVAL};
+use crate::runtime::cri::process::{self, ExitWatch};
+use crate::runtime::cri::{Node, logs, streams};
+use crate::runtime::{Adoption, Attempt, ContainerRun, Exec, Exit, RunId, Signal};
+
+/// The timeout of a stop that never kills: the supervisor does that.
+const NEVER_SECS: i64 = 10 * 365 * 24 * 3600;
+
+/// What the runtime says about a container.
+#[derive(Debug)]
+pub(super) struct Inspection {
+    pub(super) status: api::ContainerStatus,
+    pub(super) pid: Option<Pid>,
+}
+
+impl Inspection {
+    /// Only a verbose one has the pid.
+    pub(super) async fn take(client: &Client, id: &str, verbose: bool) -> Result<Self, Status> {
+        let request = api::StatusRequest { id: id.to_owned(), verbose };
+        let answer = client::once(client.runtime().container_status(request)).await?;
+        Ok(Self { pid: process::pid(&answer.info), status: answer.status.unwrap_or_default() })
+    }
+
+    fn exit(&self) -> Exit {
+        match (self.status.reason.as_str(), self.status.exit_code) {
+            // With cgroup v1, a container may survive the OOM kill of one of its processes, and succeed.
+            ("OOMKilled", code) if code != 0 => Exit::OutOfMemory,
+            // The host has restarted.
+            ("Unknown", _) => Exit::Unknown,
+            (_, code) => Exit::Code(code),
+        }
+    }
+}
+
+pub(super) struct CriRun {
+    node: Arc<Node>,
+    id: String,
+    image_id: String,
+    container: Container,
+    pid: Option<Pid>,
+    exit: Shared<oneshot::Receiver<Exit>>,
+    /// They watch and stop the container.
+    tasks: Mutex<JoinSet<()>>,
+}
+
+impl CriRun {
+    pub(super) fn boxed(node: &Arc<Node>, attempt: &Attempt<'_>, id: &str, found: Inspection) -> Box<dyn ContainerRun> {
+        let (client, own_id, bytes_max) = (node.client.clone(), id.to_owned(), node.log_bytes_max);
+        let (log, number, watch) = (Arc::clone(&attempt.log), attempt.number, ExitWatch::new(found.pid));
+        let (sender, exit) = oneshot::channel();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
+            let rotate = logs::rotate(&client, &own_id, &log, number, bytes_max).then(|_| pending());
+            let exit = tokio::select! {
+                biased;
+                never = rotate => never,
+                exit = wait(&client, &own_id, watch) => exit,
+            };
+            let _dropped = sender.send(exit);
+        });
+        Box::new(Self {
+            node: Arc::clone(node),
+            id: id.to_owned(),
+            image_id: found.status.image_ref,
+            container: attempt.container.clone(),
+            pid: found.pid,
+            exit: exit.shared(),
+            tasks: Mutex::new(tasks),
+        })
+    }
+
+    /// Waits while the runtime is unavailable.
+    pub(super) async fn adopt(node: &Arc<Node>, attempt: &Attempt<'_>, id: &str) -> Adoption {
+        let found = loop {
+            match Inspection::take(&node.client, id, true).await {
+                Ok(found) => break found,
+                Err(status) if status.code() == Code::NotFound => return Adoption::Lost,
+                Err(_) => sleep(RETRY_INTERVAL).await,
+            }
+        };
+        if found.status.state() != ContainerState::ContainerExited {
+            return Adoption::Running(Self::boxed(node, attempt, id, found));
+        }
+        let finished_at = jiff::Timestamp::from_nanosecond(found.status.finished_at.into());
+        let finished_at = clock::to_seconds(finished_at.unwrap_or_else(|_| clock::now()));
+        Adoption::Exited { exit: found.exit(), finished_at }
+    }
+}
+
+async fn wait(client: &Client, id: &str, mut watch: ExitWatch) -> Exit {
+    loop {
+        match Inspection::take(client, id, false).await {
+            Ok(found) if found.status.state() == ContainerState::ContainerExited => return found.exit(),
+            // The runtime has lost track of it. It must not run beside its successor.
+            Ok(found) if found.status.state() != ContainerState::ContainerRunning => {
+                if stop(client, id, 0).await.is_ok() {
+                    return Exit::Unknown;
+                }
+            }
+            Err(status) if status.code() == Code::NotFound => return Exit::Unknown,
+            _ => {}
+        }
+        watch.next_poll().await;
+    }
+}
+
+/// Sends the stop signal of the image, and kills the container after the timeout.
+async fn stop(client: &Client, id: &str, timeout: i64) -> Result<(), Status> {
+    client.runtime().stop_container(api::StopContainerRequest { id: id.to_owned(), timeout }).await.map(drop)
+}
+
+impl ContainerRun for CriRun {
+    fn id(&self) -> RunId {
+        RunId { container_id: format!("{}://{}", self.node.runtime_name, self.id), process: None }
+    }
+
+    fn image_id(&self) -> String {
+        self.image_id.clone()
+    }
+
+    fn pid(&self) -> Option<i32> {
+        self.pid.map(|pid| pid.as_raw_nonzero().get())
+    }
+
+    fn wait(&self) -> BoxFuture<'_, Exit> {
+        self.exit.clone().map(|exit| exit.unwrap_or(Exit::Unknown)).boxed()
+    }
+
+    fn signal(&self, signal: Signal) {
+        let (client, id) = (self.node.client.clone(), self.id.clone());
+        let timeout = if signal == Signal::Kill { 0 } else { NEVER_SECS };
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(async move {
+            while let Err(status) = stop(&client, &id, timeout).await {
+                if !client::is_unavailable(&status) {
+                    warn!(container = %id, error = %status.message(), "cannot stop a container: retrying");
+                    sleep(10 * RETRY_INTERVAL).await;
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+        });
+    }
+
+    fn exec<'a>(&'a self, command: Exec<'a>, streams: Streams) -> BoxFuture<'a, io::Result<Exit>> {
+        streams::exec(&self.node.client, &self.id, command, streams).boxed()
+    }
+
+    fn attach(&self, streams: Streams) -> BoxFuture<'_, io::Result<()>> {
+        streams::attach(&self.node.client, &self.id, &self.container, streams).boxed()
+    }
+}

@@ -1,0 +1,301 @@
+//! [`CriSandbox`]: the namespaces, the address and the cgroup of a pod.
+
+use std::collections::BTreeMap;
+use std::fs::Permissions;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use futures::future::{BoxFuture, FutureExt, pending};
+use rustix::process::Pid;
+use tokio::net::TcpStream;
+use tokio::time::sleep;
+use tonic::{Code, Status};
+use tracing::warn;
+
+use crate::assignment::Materials;
+use crate::events::EventType;
+use crate::pod::{Container, Pod};
+use crate::runtime::cri::client::{self, RETRY_INTERVAL};
+use crate::runtime::cri::config::{self, HOSTS_FILE, UID_LABEL};
+use crate::runtime::cri::process::{self, ExitWatch};
+use crate::runtime::cri::run::{CriRun, Inspection};
+use crate::runtime::cri::{Node, api, launch, lock, names, resources, security};
+use crate::runtime::{
+    Adoption, Attempt, ContainerConfig, ContainerRun, Environment, RunId, Sandbox, StartError, VolumePaths,
+};
+
+/// How often a stop or a removal is tried before the sweeper takes over.
+const REMOVAL_TRIES: u32 = 25;
+
+#[derive(Debug, Clone)]
+pub(super) struct CriSandbox {
+    node: Arc<Node>,
+    /// As it was at first. What is read of it never changes.
+    pod: Arc<Pod>,
+    directory: PathBuf,
+    current: Arc<Mutex<Option<ReadySandbox>>>,
+    /// Held while a sandbox is created, stopped or removed.
+    changing: Arc<tokio::sync::Mutex<()>>,
+    /// What the last pull of each container has found.
+    images: Arc<Mutex<BTreeMap<String, api::Image>>>,
+}
+
+#[derive(Debug, Clone)]
+struct ReadySandbox {
+    id: String,
+    attempt: u32,
+    /// `None` in the host's network.
+    address: Option<Ipv4Addr>,
+    pid: Option<Pid>,
+}
+
+fn not_created(message: String) -> StartError {
+    StartError { reason: "ContainerCreating", message }
+}
+
+impl CriSandbox {
+    pub(super) fn new(node: &Arc<Node>, pod: &Pod, directory: &Path) -> Self {
+        lock(&node.known).insert(pod.uid.clone());
+        Self {
+            node: Arc::clone(node),
+            pod: Arc::new(pod.clone()),
+            directory: config::absolute(directory),
+            current: Arc::default(),
+            changing: Arc::default(),
+            images: Arc::default(),
+        }
+    }
+
+    fn current(&self) -> Option<ReadySandbox> {
+        lock(&self.current).clone()
+    }
+
+    fn warn(&self, reason: &'static str, message: &str) {
+        self.node.events.report(&self.pod, EventType::Warning, reason, message);
+    }
+
+    fn config(&self, attempt: u32) -> api::PodSandboxConfig {
+        config::of_sandbox(&self.node.settings, &self.pod, &self.directory, attempt)
+    }
+
+    async fn is_ready(&self, id: &str) -> Result<bool, Status> {
+        match self.node.client.inspect_sandbox(id, false).await {
+            Err(status) if status.code() == Code::NotFound => Ok(false),
+            answer => answer.map(|found| found.is_ready()),
+        }
+    }
+
+    async fn ensure_ready(&self) -> Result<ReadySandbox, Status> {
+        if let Some(current) = self.current()
+            && self.is_ready(&current.id).await?
+        {
+            return Ok(current);
+        }
+        let changing = Arc::clone(&self.changing).lock_owned().await;
+        let turn = Arc::clone(&self.node.sandbox_starts).acquire_owned().await;
+        let this = self.clone();
+        // A call that is cancelled half way may leave a sandbox after the next listing. So it is never dropped.
+        let task = tokio::spawn(async move {
+            let _held = (changing, turn);
+            let ready = client::settle(|| this.find_or_create()).await?;
+            this.apply_limits().await;
+            *lock(&this.current) = Some(ready.clone());
+            Ok(ready)
+        });
+        task.await.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
+    }
+
+    async fn find_or_create(&self) -> Result<ReadySandbox, Status> {
+        let (client, label) = (&self.node.client, Some((UID_LABEL, self.pod.uid.as_str())));
+        let attempt_of = |sandbox: &api::PodSandbox| sandbox.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
+        let existing = client.sandboxes(label).await?;
+        let newest = existing.iter().max_by_key(|sandbox| attempt_of(sandbox));
+        if let Some(newest) = newest {
+            if let Some(ready) = self.inspect(&newest.id, attempt_of(newest)).await? {
+                return Ok(ready);
+            }
+            self.node.network.remove_pod(&self.pod.uid).await;
+            let containers = client.containers(label).await?;
+            for sandbox in &existing {
+                // The exit codes of its containers may not have been read yet.
+                if containers.iter().any(|container| container.pod_sandbox_id == sandbox.id) {
+                    client.stop_sandbox(&sandbox.id).await?;
+                } else {
+                    client.remove_sandbox(&sandbox.id).await?;
+                }
+            }
+        }
+        let attempt = newest.map_or(0, |newest| attempt_of(newest) + 1);
+        let dns_config = Some(names::dns_config(&self.pod, self.node.network.dns_address()));
+        let request = api::RunPodSandboxRequest {
+            config: Some(api::PodSandboxConfig { dns_config, ..self.config(attempt) }),
+            runtime_handler: self.pod.spec.runtime_class_name.clone(),
+        };
+        let created = client::once(client.runtime().run_pod_sandbox(request)).await;
+        let id = created.inspect_err(|_| self.node.needs_sweep.notify_one())?.id;
+        if security::has_selinux_options(&self.pod) && self.node.has_own_containerd {
+            self.warn("Unsupported", "seLinuxOptions are ignored: the agent's containerd does not use SELinux");
+        }
+        let ready = self.inspect(&id, attempt).await?;
+        ready.ok_or_else(|| Status::internal("the sandbox has ended at once, or has no IPv4 address"))
+    }
+
+    async fn inspect(&self, id: &str, attempt: u32) -> Result<Option<ReadySandbox>, Status> {
+        let found = self.node.client.inspect_sandbox(id, true).await?;
+        let network = found.status.as_ref().and_then(|status| status.network.as_ref());
+        let address = network.filter(|_| !self.pod.spec.host_network).and_then(|network| network.ip.parse().ok());
+        let is_usable = found.is_ready() && (address.is_some() || self.pod.spec.host_network);
+        Ok(is_usable.then(|| ReadySandbox { id: id.to_owned(), attempt, address, pid: process::pid(&found.info) }))
+    }
+
+    /// The limits of its containers hold without them.
+    async fn apply_limits(&self) {
+        let cgroups = &self.node.settings.cgroups;
+        if let Err(error) = self.node.root_weighed.get_or_try_init(|| cgroups.weigh_root()).await {
+            warn!(%error, "cannot set the CPU weight of all pods");
+        }
+        if let Err(error) = cgroups.limit_pod(&self.pod.uid, resources::of_pod(&self.pod)).await {
+            self.warn("Failed", &format!("cannot apply the requests and limits of the Pod as a whole: {error}"));
+        }
+    }
+
+    /// In place, since containers have it mounted.
+    fn write_hosts_file(&self, address: IpAddr) -> io::Result<()> {
+        let (file, content) = (self.directory.join(HOSTS_FILE), names::hosts_file(&self.pod, address));
+        if std::fs::read_to_string(&file).ok().as_ref() != Some(&content) {
+            std::fs::write(&file, content)?;
+        }
+        std::fs::set_permissions(&file, Permissions::from_mode(0o644))
+    }
+
+    /// Stops the sandboxes of the pod, or removes them and its cgroup.
+    async fn end(&self, removes: bool) {
+        let _changing = self.changing.lock().await;
+        *lock(&self.current) = None;
+        self.node.network.remove_pod(&self.pod.uid).await;
+        for tries_left in (0..REMOVAL_TRIES).rev() {
+            let Err(error) = self.try_end(removes).await else { return };
+            self.node.needs_sweep.notify_one();
+            if tries_left == 0 || error.code() == Code::DeadlineExceeded {
+                warn!(pod = %self.pod.name, error = %error.message(), "cannot stop a sandbox");
+                return self.warn("FailedKillPod", &format!("error killing pod: {}", error.message()));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn try_end(&self, removes: bool) -> Result<(), Status> {
+        let (client, uid) = (&self.node.client, &self.pod.uid);
+        for sandbox in client.sandboxes(Some((UID_LABEL, uid))).await? {
+            if removes { client.remove_sandbox(&sandbox.id).await? } else { client.stop_sandbox(&sandbox.id).await? }
+        }
+        self.node.settings.cgroups.remove_pod(uid).await.map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+impl Sandbox for CriSandbox {
+    fn prepare(&self) -> BoxFuture<'_, Result<Option<IpAddr>, StartError>> {
+        Box::pin(async move {
+            security::admit(&self.pod, self.node.has_apparmor)?;
+            lock(&self.node.known).insert(self.pod.uid.clone());
+            let ready = self.ensure_ready().await.map_err(|status| not_created(status.message().to_owned()))?;
+            let written = self.write_hosts_file(ready.address.unwrap_or(Ipv4Addr::LOCALHOST).into());
+            written.map_err(|error| not_created(format!("cannot write /etc/hosts: {error}")))?;
+            if let Some(address) = ready.address {
+                let ports = config::host_ports(&self.pod);
+                self.node.network.add_pod(&self.pod.uid, address, &ports).await.map_err(not_created)?;
+            }
+            Ok(ready.address.map(IpAddr::from))
+        })
+    }
+
+    fn id(&self) -> Option<String> {
+        self.current().map(|current| current.id)
+    }
+
+    fn lost(&self) -> BoxFuture<'_, ()> {
+        let Some(current) = self.current() else { return pending().boxed() };
+        Box::pin(async move {
+            let mut watch = ExitWatch::new(current.pid);
+            watch.next_poll().await;
+            while self.is_ready(&current.id).await.unwrap_or(true) {
+                watch.next_poll().await;
+            }
+        })
+    }
+
+    fn pull<'a>(&'a self, container: &'a Container, materials: &'a Materials) -> BoxFuture<'a, Result<(), StartError>> {
+        Box::pin(async move {
+            let image = self.node.images.ensure(&self.pod, container, materials).await?;
+            lock(&self.images).insert(container.name.clone(), image);
+            Ok(())
+        })
+    }
+
+    fn stop(&self) -> BoxFuture<'_, ()> {
+        self.end(false).boxed()
+    }
+
+    fn remove(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.end(true).await;
+            lock(&self.node.known).remove(&self.pod.uid);
+        })
+    }
+
+    fn environment(&self, _container: &Container, _volumes: &VolumePaths) -> Environment {
+        config::api_variables(self.node.network.api_address())
+    }
+
+    fn mount(&self, _container: &Container, _config: &ContainerConfig) -> Result<(), StartError> {
+        Ok(())
+    }
+
+    fn start<'a>(
+        &'a self,
+        attempt: Attempt<'a>,
+        config: &'a ContainerConfig,
+    ) -> BoxFuture<'a, Result<Box<dyn ContainerRun>, StartError>> {
+        Box::pin(async move {
+            let image = lock(&self.images).get(&attempt.container.name).cloned();
+            let (Some(sandbox), Some(image)) = (self.current(), image) else {
+                return Err(not_created("the sandbox is not ready".to_owned()));
+            };
+            let Self { node, pod, directory, .. } = self;
+            let container = config::of_container(&node.settings, pod, directory, &attempt, config, &image)?;
+            let mut sandbox_config = self.config(sandbox.attempt);
+            if let Some(context) = sandbox_config.linux.as_mut().and_then(|linux| linux.security_context.as_mut()) {
+                // An ephemeral container was not known at first.
+                context.privileged |= attempt.container.security_context.privileged;
+            }
+            std::fs::create_dir_all(&attempt.log.directory)?;
+            let request = api::CreateContainerRequest {
+                pod_sandbox_id: sandbox.id,
+                config: Some(container),
+                sandbox_config: Some(sandbox_config),
+            };
+            let (id, found) = launch::start(&node.client, &pod.uid, &request).await?;
+            Ok(CriRun::boxed(node, &attempt, &id, found))
+        })
+    }
+
+    fn adopt<'a>(&'a self, attempt: Attempt<'a>, id: RunId) -> BoxFuture<'a, Adoption> {
+        Box::pin(async move { CriRun::adopt(&self.node, &attempt, config::bare_id(&id.container_id)).await })
+    }
+
+    fn dial(&self, running: Vec<RunId>, port: u16) -> BoxFuture<'_, io::Result<TcpStream>> {
+        Box::pin(async move {
+            // The runtime is asked each time, since a pid that was remembered may be another process's by now.
+            for run in running {
+                let found = Inspection::take(&self.node.client, config::bare_id(&run.container_id), true).await;
+                if let Some(pid) = found.map_err(|status| io::Error::other(status.message().to_owned()))?.pid {
+                    return process::dial(pid, port).await;
+                }
+            }
+            Err(io::Error::new(io::ErrorKind::ConnectionRefused, "no container of the pod is running"))
+        })
+    }
+}
