@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use quilt_types::network::{Endpoint, Service};
 use serde_json::json;
 use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, ResourceRecord, TYPE};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, ResourceRecord, TYPE, header_buffer};
 
 use super::*;
 
@@ -37,6 +37,9 @@ fn query(name: &str, wanted: TYPE) -> Vec<u8> {
 
 /// The data of the answers, or the code if there are none. `~` stands for the domain of the namespace `shop`.
 fn describe(response: &[u8]) -> String {
+    if header_buffer::answers(response) == Ok(0) {
+        return format!("{:?}", header_buffer::rcode(response).expect("a header"));
+    }
     let packet = Packet::parse(response).expect("a response");
     let answers = packet.answers.iter().map(|record| match &record.rdata {
         RData::A(address) => Ipv4Addr::from(address.address).to_string(),
@@ -46,8 +49,7 @@ fn describe(response: &[u8]) -> String {
         RData::TXT(text) => String::try_from(text.clone()).expect("text"),
         other => format!("{other:?}"),
     });
-    let answers = answers.collect::<Vec<_>>().join(", ").replace(".shop.svc.cluster.local", "~");
-    if answers.is_empty() { format!("{:?}", packet.rcode()) } else { answers }
+    answers.collect::<Vec<_>>().join(", ").replace(".shop.svc.cluster.local", "~")
 }
 
 fn ask(network: &ClusterNetwork, query: &[u8]) -> String {
