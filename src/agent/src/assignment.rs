@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use quilt_types::Strings;
 use quilt_types::agents::{self, ClaimLocation, RegistryLogin};
 use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::pod::{Pod, PodError};
@@ -77,7 +78,8 @@ impl Assignment {
 
 /// The data of the ConfigMaps and Secrets that a Pod refers to: environment variables by container, files by volume; and
 /// where the data of bound claims is, by volume.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct Materials {
     env: BTreeMap<String, Strings>,
     files: BTreeMap<String, BTreeMap<String, Vec<u8>>>,
@@ -86,10 +88,12 @@ pub(crate) struct Materials {
     token_key: String,
     pub(crate) registry_logins: Vec<RegistryLogin>,
     pub(crate) missing_pull_secrets: Vec<String>,
+    /// As `configmap/NAME` and `secret/NAME`.
+    pub(crate) missing_sources: Vec<String>,
 }
 
 /// Where the data of a claim is.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Claimed {
     /// In a directory that the agent of a node keeps.
     Directory { name: String, node: String },
@@ -101,7 +105,7 @@ pub(crate) enum Claimed {
 
 impl Materials {
     fn new(sent: agents::Materials) -> Self {
-        let agents::Materials { env, files, claims, token_key, registry_logins, missing_pull_secrets } = sent;
+        let agents::Materials { env, files, claims, token_key, registry_logins, missing_pull_secrets, missing_sources } = sent;
         let decode = |(path, content): (String, String)| Some((path, STANDARD.decode(content).ok()?));
         let files = files.into_iter().map(|(volume, files)| (volume, files.into_iter().filter_map(decode).collect()));
         let locate = |ClaimLocation { path, volume, node }| match volume {
@@ -116,6 +120,7 @@ impl Materials {
             token_key: token_key.unwrap_or_default(),
             registry_logins,
             missing_pull_secrets,
+            missing_sources,
         }
     }
 

@@ -7,6 +7,8 @@
 //! join ──► session ───┬─► heartbeat   every 10 s
 //!  (identity on disk) ├─► sync        long poll of the placements ──► pods (a task for each) ──► runtime, reports
 //!                     ├─► tokens      of service accounts, for the volumes of pods
+//!                     ├─► network     with real containers: routes, Services, policies and DNS
+//!                     ├─► eviction    with real containers: of pods, when the node is short of something
 //!                     ├─► gateway     the API, as containers reach it
 //!                     └─► kubelet     HTTPS endpoint, only for the control plane
 //!                          ├─► logs        of containers
@@ -14,15 +16,15 @@
 //! ```
 //!
 //! Failures:
-//! - *The agent restarts*: it resumes as the same node. Containers keep running, and the agent finds them by pid and
-//!   start time. The exit codes of those that have exited since are in files of their [`keeper`].
-//! - *The node is removed*, and its token refused: the agent stops its pods and exits with [`AgentError::NodeRemoved`].
-//!   If it is started again with a valid join token, it joins as a new node, like a kubelet.
+//! - *The agent restarts*: it resumes as the same node. Containers keep running, and the agent finds them, also while
+//!   the control plane is down. The exit codes of processes that have exited since are in files of their [`keeper`].
+//! - *The node is removed*, and its token refused: the agent removes its pods and their network, and exits with
+//!   [`AgentError::NodeRemoved`]. If it is started again with a valid join token, it joins as a new node.
 //! - *The control plane is unavailable*: pods keep running, and reports are sent later.
 //! - *It is restored from a backup*: the agent reports again what it has forgotten, and starts no pod that has finished.
 //!
 //! The `process` runtime runs containers as processes of the host: without images, namespaces or cgroups.
-//! `runtime/process/mod.rs` describes what a container sees.
+//! `runtime/process/mod.rs` describes what a container sees. The `cri` runtime runs them from images, with containerd.
 #![forbid(unsafe_code)]
 
 mod assignment;
@@ -31,19 +33,24 @@ mod client;
 mod clock;
 mod error;
 mod events;
+mod eviction;
 mod finished;
 pub mod gateway;
+mod gpus;
 mod heartbeat;
 mod host;
 mod identity;
 mod join;
 mod kubelet;
 mod logs;
+mod network;
 mod options;
 mod pod;
 mod pods;
 pub mod replicas;
 mod report;
+mod requirements;
+mod reset;
 mod runtime;
 mod session;
 mod streaming;
@@ -54,6 +61,9 @@ mod usage;
 
 pub use error::AgentError;
 pub use options::{AgentOptions, ContainerOptions, OnShutdown, RestartBackoff, RuntimeKind};
+pub use requirements::check_host;
+pub use reset::{Reset, remove_containers};
+pub use runtime::cri::images;
 pub use runtime::keeper;
 
 use std::future::Future;
@@ -62,16 +72,24 @@ use std::sync::{Arc, Mutex};
 
 use quilt_durable as durable;
 use tokio::net::TcpListener;
+use tokio::sync::RwLock;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::client::{ControlPlane, parse_server};
+use crate::events::EventReporter;
 use crate::finished::Finished;
 use crate::gateway::Gateway;
 use crate::identity::DataDirectory;
 use crate::join::NodeInfo;
 use crate::kubelet::KubeletServer;
+use crate::network::Network;
 use crate::pods::Pods;
-use crate::replicas::Refresh;
+use crate::replicas::{Refresh, Replicas};
+use crate::runtime::cri::CriRuntime;
+use crate::runtime::{ProcessRuntime, Runtime, SimulatedRuntime};
+use crate::session::Session;
 use crate::sync::Sync;
 use crate::trust::{Authority, Trust};
 
@@ -85,8 +103,63 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
     // This fails if the program has installed the same provider already.
     let _already_installed = crypto_provider().install_default();
     options.check()?;
+    let monitor = eviction::Monitor::new(&options)?;
     let data = Arc::new(DataDirectory::open(&options.data_dir)?);
-    let authority = Authority::read(&options.ca_file, &data)?;
+    requirements::prepare(&options, &data).await?;
+    let mut tasks = JoinSet::new();
+    let result = Box::pin(serve(&options, &data, monitor, &mut tasks, shutdown)).await;
+    tasks.shutdown().await;
+    if matches!(result, Err(AgentError::NodeRemoved { .. }))
+        && let Err(error) = remove_former_node(&options, &data).await
+    {
+        warn!(%error, "cannot remove the containers and the network of the node: run quiltd agent reset");
+    }
+    result
+}
+
+/// Removes the containers and the network of a node that is no longer in its cluster. Images and claims stay.
+async fn remove_former_node(options: &AgentOptions, data: &DataDirectory) -> Result<(), AgentError> {
+    if options.runtime != RuntimeKind::Cri {
+        return Ok(());
+    }
+    let (path, pods) = (data.join(""), data.join("pods"));
+    reset::remove_pods(&path, options.containers.socket.as_deref()).await?;
+    pods::volumes::delete(&pods).map_err(AgentError::file(pods))?;
+    runtime::cri::containerd::stop(&path).await?;
+    let removed = quilt_network::remove_all(&data.join("network")).await;
+    removed.map_err(|missing| AgentError::Host { problem: missing.what, cure: missing.cure })
+}
+
+/// `kubelet` is the address of the kubelet endpoint.
+async fn open_runtime(
+    options: &AgentOptions,
+    data: &DataDirectory,
+    kubelet: SocketAddr,
+    (session, replicas): (Session, Replicas),
+    events: EventReporter,
+    tasks: &mut JoinSet<()>,
+) -> Result<Arc<dyn Runtime>, AgentError> {
+    if options.runtime == RuntimeKind::Cri {
+        let network = Network::open(options, data, kubelet, session, replicas).await?;
+        return Ok(Arc::new(CriRuntime::open(options, network, events).await?));
+    }
+    let (gateway, api) = Gateway::open(data, replicas).await?;
+    tasks.spawn(gateway.serve());
+    if options.runtime == RuntimeKind::Simulated {
+        return Ok(Arc::new(SimulatedRuntime));
+    }
+    Ok(Arc::new(ProcessRuntime::new(options, api)))
+}
+
+/// Joins the cluster, and runs pods. What it leaves in `tasks` has to be ended.
+async fn serve(
+    options: &AgentOptions,
+    data: &Arc<DataDirectory>,
+    monitor: eviction::Monitor,
+    tasks: &mut JoinSet<()>,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), AgentError> {
+    let authority = Authority::read(&options.ca_file, data)?;
     let servers = options.servers.iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
     let control = ControlPlane::new(&servers, &authority.certificates, data.join("replicas.json"))?;
     let name = options.name.clone().map_or_else(host::name, Ok)?;
@@ -94,33 +167,35 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
         Some(address) => address,
         None => host::detect_address(&servers).await,
     };
-    let certificate = certificate::KubeletCertificate::load_or_create(&data, &name, address)?;
+    let certificate = certificate::KubeletCertificate::load_or_create(data, &name, address)?;
     let listen = SocketAddr::new(address, options.kubelet_port);
     let listener = TcpListener::bind(listen).await.map_err(|source| AgentError::Listen { address: listen, source })?;
     let kubelet_port = listener.local_addr().map_err(|source| AgentError::Listen { address: listen, source })?.port();
-    let node = NodeInfo {
-        name,
-        address,
-        kubelet_port,
-        kubelet_cert_sha256: certificate.sha256(),
-        version: options.version.clone(),
-        labels: options.labels.clone(),
-        capacity: host::capacity(&options.data_dir),
-    };
+    let node = NodeInfo::new(options, name, address, kubelet_port, certificate.sha256());
 
     tokio::pin!(shutdown);
+    let former = data.identity()?;
     let session = tokio::select! {
-        session = join::join(&options, &data, &control, &node) => session?,
+        session = join::join(options, data, &control, &node) => session?,
         () = &mut shutdown => return Ok(()),
     };
     info!(node = %session.node_name(), id = %session.node_id(), cluster = %options.cluster, "joined the cluster");
+    if former.is_some_and(|former| former.node_id != session.node_id()) {
+        // The new node has another subnet.
+        remove_former_node(options, data).await?;
+    }
 
-    let (events, queued_events) = events::EventReporter::new();
-    let events_task = tokio::spawn(events::run(session.clone(), queued_events));
+    let (events, queued_events) = EventReporter::new();
+    tasks.spawn(events::run(session.clone(), queued_events));
     let replicas = control.replicas.clone();
-    let (gateway, api) = Gateway::open(&data, replicas.clone()).await?;
+    let (kubelet, plane) = (SocketAddr::new(address, kubelet_port), (session.clone(), replicas.clone()));
+    tasks.spawn(async move { replicas.refresh(Refresh::InUse).await });
+    let runtime = tokio::select! {
+        runtime = open_runtime(options, data, kubelet, plane, events.clone(), tasks) => runtime?,
+        () = &mut shutdown => return Ok(()),
+    };
     let pods = Arc::new(Pods {
-        runtime: runtime::open(&options, api),
+        runtime,
         directory: data.join("pods"),
         volumes: data.join("volumes"),
         address,
@@ -128,17 +203,19 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
         backoff: options.restart_backoff,
         events,
         by_name: Mutex::default(),
+        started: Instant::now(),
+        cleaning: RwLock::new(()),
     });
-    let gateway_task = tokio::spawn(gateway.serve());
-    let refresh_task = tokio::spawn(async move { replicas.refresh(Refresh::InUse).await });
     let server = KubeletServer::new(&certificate, &authority.certificates, pods.clone())?;
-    let server_task = tokio::spawn(server.clone().serve(listener));
-    let mut trust = Trust::new(Arc::clone(&data), control, server, certificate, authority);
+    tasks.spawn(server.clone().serve(listener));
+    let mut trust = Trust::new(Arc::clone(data), control, server, certificate, authority);
     let mut sync = Sync::new(session.clone(), pods.clone(), Finished(data.join("finished")));
     sync.restore();
+    tasks.spawn(pods.clone().clean_up());
+    let health = monitor.start(pods.clone());
 
     let result = tokio::select! {
-        () = heartbeat::run(session.clone(), &node, &pods, &mut trust, options.heartbeat) => Ok(()),
+        () = heartbeat::run(session.clone(), &node, &pods, health, &mut trust, options.heartbeat) => Ok(()),
         result = sync.run() => result,
         () = &mut shutdown => Ok(()),
     };
@@ -159,10 +236,6 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
         }
         (_, OnShutdown::LeavePods) => sync.leave_all(),
     }
-    server_task.abort();
-    gateway_task.abort();
-    refresh_task.abort();
-    events_task.abort();
     result
 }
 

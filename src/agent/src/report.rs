@@ -87,8 +87,7 @@ pub(crate) async fn run(
 /// The last report of a pod that has run to its end by itself. `None` for others.
 pub(crate) fn of_finished(assignment: &Assignment, seen: &Observation, node: IpAddr) -> Option<PlacementReport> {
     let (pod, now) = (&assignment.pod, clock::to_seconds(clock::now()));
-    let has_finished = matches!(seen.progress, Progress::Done | Progress::DeadlineExceeded);
-    has_finished.then(|| body(&status::report(pod, seen, node, &Reported::of(pod), &now)))
+    seen.progress.has_finished().then(|| body(&status::report(pod, seen, node, &Reported::of(pod), &now)))
 }
 
 fn body(report: &Report) -> PlacementReport {

@@ -276,6 +276,7 @@ pub(crate) struct Volume {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ClaimSource {
     pub(crate) claim_name: String,
+    pub(crate) read_only: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -297,8 +298,19 @@ pub(crate) struct HostPath {
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct FileSource {
+    #[serde(alias = "secretName")]
+    pub(crate) name: String,
+    pub(crate) items: Vec<KeyItem>,
     pub(crate) optional: bool,
     pub(crate) default_mode: Option<u32>,
+}
+
+#[derive(Debug, Clone, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct KeyItem {
+    pub(crate) key: String,
+    pub(crate) path: String,
+    pub(crate) mode: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
@@ -312,12 +324,14 @@ pub(crate) struct Projected {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct DownwardApi {
     pub(crate) items: Vec<DownwardItem>,
+    pub(crate) default_mode: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct DownwardItem {
     pub(crate) path: String,
+    pub(crate) mode: Option<u32>,
     pub(crate) field_ref: Option<FieldRef>,
     pub(crate) resource_field_ref: Option<ResourceFieldRef>,
 }

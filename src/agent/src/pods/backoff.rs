@@ -1,8 +1,21 @@
-//! Delays between restarts of a container that keeps exiting.
+//! Delays between restarts of a container that keeps exiting, and between attempts to start one.
 
 use std::time::Duration;
 
 use crate::options::RestartBackoff;
+
+pub(super) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
+/// Delays between attempts, which double from half a second.
+#[derive(Debug, Default)]
+pub(super) struct Retry(Duration);
+
+impl Retry {
+    pub(super) fn next_delay(&mut self) -> Duration {
+        self.0 = (self.0 * 2).clamp(Duration::from_millis(500), RETRY_INTERVAL_MAX);
+        self.0
+    }
+}
 
 #[derive(Debug, Clone)]
 pub(super) struct Backoff {

@@ -1,5 +1,6 @@
 //! [`ContainerSupervisor`]: starts a container, runs its probes, restarts it according to its policy, and stops it.
 
+use std::future::pending;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -14,13 +15,15 @@ use crate::pod::{Container, RestartPolicy};
 use crate::pods::backoff::Backoff;
 use crate::pods::probe::{self, Unhealthy};
 use crate::pods::record::{PodState, Slot};
+use crate::pods::sandbox::SandboxState;
+use crate::pods::start::Start;
 use crate::pods::status::{ContainerState, Termination};
-use crate::pods::stop::{Stop, StopCause};
-use crate::pods::{RunningContainer, changed, config};
-use crate::runtime::{Adoption, Attempt, ContainerConfig, ContainerRun, Exit, RunId, Signal, StartError};
+use crate::pods::stop::{self, Stop, StopCause};
+use crate::pods::{RunningContainer, changed, config, listening, termination};
+use crate::runtime::{Adoption, Attempt, ContainerConfig, ContainerRun, Exit, Signal, StartError};
 
-/// How often to retry a container that cannot be started. Its program may have been installed since.
-const START_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The minimum between the deletion of a ready pod and its SIGTERM, in which all nodes stop sending requests to it.
+const DRAIN_TIME: Duration = Duration::from_secs(1);
 /// The minimum between SIGTERM and SIGKILL, even if the grace period is over. A kubelet has the same.
 const TERM_TO_KILL_MIN: Duration = Duration::from_secs(2);
 
@@ -42,9 +45,18 @@ pub(super) struct ContainerSupervisor {
 
 struct End {
     exit: Exit,
-    /// Whether there was a stop request.
-    stopped: bool,
-    message: Option<String>,
+    cause: EndCause,
+}
+
+#[derive(PartialEq, Eq)]
+enum EndCause {
+    Exited,
+    /// There was a stop request.
+    Stopped,
+    /// With the error of its probe or hook.
+    Unhealthy(String),
+    /// The Pod names another image.
+    Outdated,
 }
 
 impl ContainerSupervisor {
@@ -66,34 +78,70 @@ impl ContainerSupervisor {
         }
         loop {
             let is_new = adopted.is_none();
-            let running = if is_new { self.start().await } else { adopted.take() };
-            let Some(running) = running else { return Outcome::Stopped };
+            let start = match adopted.take() {
+                Some(running) => Start::Running(running),
+                None => self.start().await,
+            };
             let since = Instant::now();
-            let end = self.supervise(running, is_new).await;
-            let exit_code = self.record_end(end.exit, end.message, &clock::to_seconds(clock::now()));
-            if end.stopped {
-                return Outcome::Stopped;
-            }
+            let exit_code = match start {
+                Start::Stopped => return Outcome::Stopped,
+                Start::Failed => StartError::RUN_EXIT_CODE,
+                Start::Running(running) => {
+                    let end = self.supervise(running, is_new).await;
+                    self.record_end(&end, &clock::to_seconds(clock::now())).await;
+                    match end.cause {
+                        EndCause::Stopped => return Outcome::Stopped,
+                        EndCause::Unhealthy(_) if self.is_stopping() => return Outcome::Stopped,
+                        EndCause::Outdated => {
+                            backoff = Backoff::new(self.state.pods.backoff);
+                            continue;
+                        }
+                        EndCause::Exited | EndCause::Unhealthy(_) => end.exit.code(),
+                    }
+                }
+            };
             if !self.policy.restarts(exit_code) {
                 return Outcome::Exited { exit_code };
             }
-            let delay = backoff.after(since.elapsed());
-            if self.wait_to_restart(delay).await {
+            if self.wait_to_restart(backoff.after(since.elapsed())).await {
                 return Outcome::Stopped;
             }
         }
     }
 
-    fn is_stopping(&self) -> bool {
+    /// The image that the Pod names, if it is not that of the last start. Only a runtime that isolates has images.
+    pub(super) fn new_image(&self) -> Option<String> {
+        let pod = self.state.isolates().then(|| self.state.pod())?;
+        let named = pod.spec.all_containers().find(|container| container.name == self.container.name)?;
+        (named.image != self.container.image).then(|| named.image.clone())
+    }
+
+    pub(super) async fn image_changed(&self) {
+        if !self.state.isolates() {
+            return pending().await;
+        }
+        let mut assignment = self.state.assignment.clone();
+        while self.new_image().is_none() {
+            changed(&mut assignment).await;
+        }
+    }
+
+    /// The process and the ports, if the container is not ready before it listens.
+    pub(super) fn awaited_ports(&self, running: &RunningContainer) -> Option<(i32, Vec<u16>)> {
+        let ports = listening::ports(&self.container);
+        running.run.pid().filter(|_| matches!(self.slot, Slot::Main(_)) && !ports.is_empty()).map(|pid| (pid, ports))
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
         self.stop.borrow().is_some()
     }
 
-    fn attempt(&self, number: u32) -> Attempt<'_> {
+    pub(super) fn attempt(&self, number: u32) -> Attempt<'_> {
         Attempt { container: &self.container, number, log: self.state.logs.container(&self.container.name) }
     }
 
     /// Lets clients find the container.
-    fn publish(&self, run: Box<dyn ContainerRun>, config: OnceLock<ContainerConfig>) -> Arc<RunningContainer> {
+    pub(super) fn publish(&self, run: Box<dyn ContainerRun>, config: OnceLock<ContainerConfig>) -> Arc<RunningContainer> {
         let (state, container) = (self.state.clone(), self.container.clone());
         let running = Arc::new(RunningContainer { state, slot: self.slot, container, run, config });
         self.state.set_running(&self.container.name, Arc::downgrade(&running));
@@ -101,106 +149,77 @@ impl ContainerSupervisor {
     }
 
     /// Adopts the container that a previous run of the agent has left running. If it has exited since, records that.
-    async fn adopt(&self) -> Option<Arc<RunningContainer>> {
+    async fn adopt(&mut self) -> Option<Arc<RunningContainer>> {
         let record = self.state.container(self.slot);
-        match self.state.sandbox.adopt(self.attempt(record.restart_count), record.run_id()?).await {
+        let id = record.run_id()?;
+        self.container.image = record.image;
+        let (exit, finished_at) = match self.state.sandbox.adopt(self.attempt(record.restart_count), id).await {
             Adoption::Running(run) => {
                 info!(container = %self.container.name, id = %run.id().container_id, "adopted a running container");
-                return Some(self.publish(run, OnceLock::new()));
+                self.state.sandbox_state.send_modify(|known| {
+                    if *known == SandboxState::Unknown {
+                        *known = SandboxState::Adopted;
+                    }
+                });
+                // With its own environment, its probes and commands need nothing from the control plane.
+                let config = if self.state.isolates() { ContainerConfig::default().into() } else { OnceLock::new() };
+                return Some(self.publish(run, config));
             }
-            Adoption::Exited { exit, finished_at } => self.record_end(exit, None, &finished_at),
+            Adoption::Exited { exit, finished_at } => (exit, finished_at),
             Adoption::Lost => {
                 let message = "the container exited while no agent was running".to_owned();
-                self.record_end(Exit::Unknown, Some(message), &clock::to_seconds(clock::now()))
+                self.record_termination(Exit::Unknown, Some(message), &clock::to_seconds(clock::now()), false);
+                return None;
             }
         };
+        self.record_end(&End { exit, cause: EndCause::Exited }, &finished_at).await;
         None
     }
 
-    /// Retries until the container has started. Returns `None` if there is a stop request before that.
-    async fn start(&mut self) -> Option<Arc<RunningContainer>> {
-        let mut assignment = self.state.assignment.clone();
-        while !self.is_stopping() {
-            assignment.mark_unchanged();
-            match self.try_start().await {
-                Ok(running) => return Some(running),
-                Err(error) => self.record_start_error(error),
-            }
-            tokio::select! {
-                () = changed(&mut self.stop) => {}
-                () = changed(&mut assignment) => {}
-                () = sleep(START_RETRY_INTERVAL) => {}
-            }
-        }
-        None
-    }
-
-    async fn try_start(&self) -> Result<Arc<RunningContainer>, StartError> {
-        let record = self.state.container(self.slot);
-        let has_run = record.last.is_some() || matches!(record.state, ContainerState::Terminated(_));
-        let number = if has_run { record.restart_count + 1 } else { 0 };
-        let config = config::resolve(&self.state, &self.container)?;
-        let run = self.state.sandbox.start(self.attempt(number), &config).await?;
-        let RunId { container_id, process } = run.id();
-        let running = self.publish(run, config.into());
-        self.state.update(self.slot, |record| {
-            record.enter(ContainerState::Running { started_at: clock::to_seconds(clock::now()), process });
-            record.restart_count = number;
-            record.container_id = Some(container_id);
-            record.started = self.container.startup_probe.is_none() && self.container.lifecycle.post_start.is_none();
-            record.ready = record.started && self.container.readiness_probe.is_none();
-        });
-        let name = &self.container.name;
-        self.state.report_event(EventType::Normal, "Created", &format!("Created container: {name}"));
-        self.state.report_event(EventType::Normal, "Started", &format!("Started container {name}"));
-        Ok(running)
-    }
-
-    fn record_start_error(&self, StartError { reason, message }: StartError) {
-        let event = format!("Error: {reason}: {message}");
-        let waiting = ContainerState::Waiting { reason: reason.to_owned(), message: Some(message) };
-        // One Event for each new error, and none while the agent only waits for the control plane.
-        if self.state.container(self.slot).state != waiting && reason != config::CREATING {
-            self.state.report_event(EventType::Warning, "Failed", &event);
-        }
-        self.state.update(self.slot, |record| {
-            record.enter(waiting);
-            record.ready = false;
-            record.started = false;
-        });
-    }
-
-    /// Runs until the container has exited, by itself, after failed probes or after a stop request.
+    /// Runs until the container has exited: by itself, after failed probes, for another image or after a stop request.
     async fn supervise(&mut self, running: Arc<RunningContainer>, is_new: bool) -> End {
         let name = &running.container.name;
-        let mut probes = pin!(probe::run(&running, is_new));
-        let end = loop {
-            let stop = *self.stop.borrow();
-            if let Some(stop) = stop {
-                self.state.report_event(EventType::Normal, "Killing", &format!("Stopping container {name}"));
-                break End { exit: self.terminate(&running, stop).await, stopped: true, message: None };
+        let awaited = self.awaited_ports(&running).filter(|_| is_new);
+        let probes = async {
+            if let Some((pid, ports)) = awaited {
+                Box::pin(listening::wait(pid, ports)).await;
             }
-            tokio::select! {
-                // The exit of a container also fails its probes.
-                biased;
-                exit = running.run.wait() => break End { exit, stopped: false, message: None },
-                () = changed(&mut self.stop) => {}
-                Unhealthy { error, grace } = &mut probes => {
-                    self.state.report_event(EventType::Normal, "Killing", &format!("Stopping container {name}: {error}"));
-                    let stop = Stop::now(grace.unwrap_or_else(|| self.state.pod().grace()), StopCause::Removed);
-                    let exit = self.terminate(&running, stop).await;
-                    break End { exit, stopped: self.is_stopping(), message: Some(error) };
-                }
-            }
+            probe::run(&running, is_new).await
         };
+        // An init container that runs goes on with its image.
+        let is_replaceable = matches!(self.slot, Slot::Main(_)) || self.policy == RestartPolicy::Always;
+        let (cause, grace) = tokio::select! {
+            biased;
+            () = stop::requested(&self.stop) => (EndCause::Stopped, None),
+            // The exit of a container also fails its probes.
+            exit = running.run.wait() => {
+                self.state.set_running(name, Weak::new());
+                return End { exit, cause: EndCause::Exited };
+            }
+            Unhealthy { error, grace } = probes => (EndCause::Unhealthy(error), grace),
+            () = self.image_changed(), if is_replaceable => (EndCause::Outdated, None),
+        };
+        let event = match &cause {
+            EndCause::Unhealthy(error) => format!("Stopping container {name}: {error}"),
+            EndCause::Outdated => format!("Container {name} definition changed, will be restarted"),
+            EndCause::Exited | EndCause::Stopped => format!("Stopping container {name}"),
+        };
+        self.state.report_event(EventType::Normal, "Killing", &event);
+        let own = || Stop::now(grace.unwrap_or_else(|| self.state.pod().grace()), StopCause::Removed);
+        let stop = (*self.stop.borrow()).unwrap_or_else(own);
+        let exit = self.terminate(&running, stop).await;
         self.state.set_running(name, Weak::new());
-        end
+        End { exit, cause: if cause == EndCause::Outdated && self.is_stopping() { EndCause::Stopped } else { cause } }
     }
 
     /// Runs the preStop hook and sends SIGTERM, and SIGKILL after the grace period. A later stop request may shorten
     /// it.
     async fn terminate(&mut self, running: &RunningContainer, stop: Stop) -> Exit {
         let mut deadline = stop.deadline();
+        let gets_requests = self.state.isolates()
+            && self.is_stopping()
+            && stop.cause == StopCause::Removed
+            && self.state.container(self.slot).ready;
         self.state.update(self.slot, |record| record.ready = false);
         if let Some(hook) = &self.container.lifecycle.pre_stop
             && !stop.grace.is_zero()
@@ -226,6 +245,9 @@ impl ContainerSupervisor {
                 }
             }
         }
+        if gets_requests {
+            sleep_until(deadline.min(stop.since + DRAIN_TIME)).await;
+        }
         running.run.signal(Signal::Terminate);
         let earliest = Instant::now() + TERM_TO_KILL_MIN;
         loop {
@@ -240,13 +262,26 @@ impl ContainerSupervisor {
         }
     }
 
-    /// Returns the exit code.
-    fn record_end(&self, exit: Exit, message: Option<String>, finished_at: &str) -> i32 {
+    async fn record_end(&self, End { exit, cause }: &End, finished_at: &str) {
+        let message = match cause {
+            _ if self.state.isolates() => {
+                let run = self.state.container(self.slot).restart_count;
+                Box::pin(termination::message(&self.state, &self.container, run, exit.code() != 0)).await
+            }
+            EndCause::Unhealthy(error) => Some(error.clone()),
+            _ => None,
+        };
+        self.record_termination(*exit, message, finished_at, *cause == EndCause::Outdated);
+    }
+
+    /// A container that `is_replaced` waits at once. As terminated it could end its pod.
+    fn record_termination(&self, exit: Exit, message: Option<String>, finished_at: &str, is_replaced: bool) {
         let exit_code = exit.code();
         let (signal, reason) = match exit {
             Exit::Code(0) => (None, "Completed"),
             Exit::Code(_) => (None, "Error"),
             Exit::Signal(signal) => (Some(signal), "Error"),
+            Exit::OutOfMemory => (None, "OOMKilled"),
             Exit::Unknown => (None, "ContainerStatusUnknown"),
         };
         self.state.update(self.slot, |record| {
@@ -265,34 +300,31 @@ impl ContainerSupervisor {
                 finished_at: finished_at.to_owned(),
                 container_id: record.container_id.clone(),
             });
+            if is_replaced {
+                record.enter(ContainerState::Waiting { reason: config::CREATING.to_owned(), message: None });
+            }
         });
-        exit_code
     }
 
-    /// Waits for the delay. Returns whether there is a stop request.
-    async fn wait_to_restart(&mut self, delay: Duration) -> bool {
+    /// Waits for the delay, or for another image. Returns whether there is a stop request.
+    async fn wait_to_restart(&self, delay: Duration) -> bool {
         if !delay.is_zero() {
             let (name, pod) = (&self.container.name, self.state.pod());
-            let message = format!(
-                "Back-off restarting failed container {name} in pod {}_{}({})",
-                pod.name, pod.namespace, pod.uid
-            );
-            self.state.report_event(EventType::Warning, "BackOff", &message);
+            let pod = format!("{}_{}({})", pod.name, pod.namespace, pod.uid);
+            let event = format!("Back-off restarting failed container {name} in pod {pod}");
+            self.state.report_event(EventType::Warning, "BackOff", &event);
+            let message = match delay.as_secs() {
+                secs if !self.state.isolates() => format!("back-off {secs} s restarting failed container"),
+                secs @ ..60 => format!("back-off {secs}s restarting failed container={name} pod={pod}"),
+                secs => format!("back-off {}m{}s restarting failed container={name} pod={pod}", secs / 60, secs % 60),
+            };
             self.state.update(self.slot, |record| {
-                record.enter(ContainerState::Waiting {
-                    reason: "CrashLoopBackOff".to_owned(),
-                    message: Some(format!("back-off {} s restarting failed container", delay.as_secs())),
-                });
+                record.enter(ContainerState::Waiting { reason: "CrashLoopBackOff".to_owned(), message: Some(message) });
             });
-            let restart = Instant::now() + delay;
-            loop {
-                if self.is_stopping() {
-                    return true;
-                }
-                tokio::select! {
-                    () = sleep_until(restart) => break,
-                    () = changed(&mut self.stop) => {}
-                }
+            tokio::select! {
+                () = sleep(delay) => {}
+                () = stop::requested(&self.stop) => {}
+                () = self.image_changed() => {}
             }
         }
         self.is_stopping()

@@ -2,9 +2,9 @@
 //! their state. Nothing here uses the control plane.
 //!
 //! ```text
-//! supervisor   order of init containers, sidecars and main containers; the deadline
-//!  └─► container   start, restart with backoff, stop within the grace period
-//!       ├─► config   environment, resources, volumes
+//! supervisor   order of init containers, sidecars and main containers; the deadline, eviction, a lost sandbox
+//!  └─► container   restart with backoff, stop within the grace period
+//!       ├─► start    sandbox, image, and the config: environment, resources, volumes
 //!       ├─► probe    probes and hooks
 //!       └─► record   the state, in memory and on disk ──► status
 //! ```
@@ -13,29 +13,35 @@ mod backoff;
 mod config;
 mod container;
 mod environment;
+mod listening;
 mod probe;
 mod record;
 mod resources;
 mod running;
+mod sandbox;
+mod start;
 pub(crate) mod status;
 mod stop;
+mod stored;
 mod supervisor;
-mod volumes;
+mod termination;
+pub(crate) mod volumes;
 
 pub(crate) use record::PodState;
 pub(crate) use running::RunningContainer;
 pub(crate) use stop::StopCause;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use serde_json::Value;
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::assignment::Assignment;
@@ -43,11 +49,15 @@ use crate::durable;
 use crate::events::EventReporter;
 use crate::options::RestartBackoff;
 use crate::pod::Pod;
-use crate::pods::environment::NodeFields;
 use crate::pods::record::PodRecord;
-use crate::pods::status::Observation;
+use crate::pods::status::{Observation, Progress};
 use crate::pods::stop::Stop;
-use crate::runtime::Runtime;
+use crate::runtime::{Runtime, kill_and_wait};
+
+/// How often what a runtime has of unknown pods is removed. A sandbox may appear after its creation was given up.
+const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
+/// Limits how long a clean-up delays the start of pods.
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A supervised pod. The containers keep running when it is dropped.
 #[derive(Debug)]
@@ -56,13 +66,16 @@ pub(crate) struct PodHandle {
     pub(crate) stop: watch::Sender<Option<Stop>>,
     pub(crate) observed: watch::Receiver<Observation>,
     /// Clients find the pod as long as it has a handle, also after its task has ended.
-    _state: Arc<PodState>,
+    state: Arc<PodState>,
     pub(crate) task: JoinHandle<()>,
 }
 
 impl PodHandle {
     /// Stops the pod. Another call can shorten the grace period.
     pub(crate) fn stop(&self, grace: Duration, cause: StopCause) {
+        if cause == StopCause::Removed && self.state.isolates() {
+            self.state.change(|seen| seen.is_removed = true);
+        }
         self.stop.send_if_modified(|current| {
             let shortened = Stop::shortened(*current, grace, cause);
             *current = shortened.or(*current);
@@ -88,6 +101,9 @@ pub(crate) struct Pods {
     pub(crate) backoff: RestartBackoff,
     pub(crate) events: EventReporter,
     pub(crate) by_name: Mutex<BTreeMap<PodName, Weak<PodState>>>,
+    pub(crate) started: Instant,
+    /// Locked for writing while [`Runtime::remove_others`] runs.
+    pub(crate) cleaning: RwLock<()>,
 }
 
 impl Pods {
@@ -95,7 +111,7 @@ impl Pods {
         if self.runtime.runs_programs() {
             durable::private_directory(&self.directory.join(&assignment.pod.uid))?;
         }
-        let seen = record::not_started(&assignment.pod);
+        let seen = record::not_started(&assignment.pod, self.runtime.isolates());
         Ok(self.supervise(assignment, seen))
     }
 
@@ -109,17 +125,28 @@ impl Pods {
                 Ok(Some(pod)) => pods.push(pod),
                 // The pod was never started.
                 Ok(None) => self.delete(&entry.file_name().to_string_lossy()),
-                Err(error) => warn!(pod = %directory.display(), %error, "cannot resume a pod"),
+                Err(error) => {
+                    warn!(pod = %directory.display(), %error, "cannot resume a pod");
+                    if self.runtime.isolates() {
+                        // Its containers are cleaned up. If it is still assigned, it starts again with its volumes.
+                        let _tried_again_at_the_next_start = durable::remove_optional(&directory.join(record::FILE));
+                    }
+                }
             }
         }
         pods
     }
 
-    fn resume(self: &Arc<Self>, record: PodRecord) -> io::Result<PodHandle> {
+    fn resume(self: &Arc<Self>, mut record: PodRecord) -> io::Result<PodHandle> {
         let pod = Pod::parse(&record.pod).map_err(io::Error::other)?;
+        let seen = &mut record.seen;
+        if seen.is_isolated != self.runtime.isolates() && seen.progress == Progress::Active {
+            // The agent has another runtime now, and has ended the containers of the former one.
+            (seen.is_isolated, seen.address, seen.sandbox) = (self.runtime.isolates(), None, None);
+        }
         let assignment = Assignment {
             placement_id: record.placement_id,
-            terminating: false,
+            terminating: record.seen.is_removed,
             tokens: Assignment::first_tokens(&pod),
             pod: Arc::new(pod),
             materials: None,
@@ -128,12 +155,13 @@ impl Pods {
     }
 
     fn supervise(self: &Arc<Self>, assignment: Assignment, seen: Observation) -> PodHandle {
-        let (assignment, stop) = (watch::Sender::new(assignment), watch::Sender::new(None));
+        let stop = seen.is_removed.then(|| Stop::now(assignment.pod.grace(), StopCause::Removed));
+        let (assignment, stop) = (watch::Sender::new(assignment), watch::Sender::new(stop));
         let state = Arc::new(PodState::new(Arc::clone(self), assignment.subscribe(), seen));
         let pod = state.pod();
         self.by_name().insert((pod.namespace.clone(), pod.name.clone()), Arc::downgrade(&state));
         let task = tokio::spawn(supervisor::run(Arc::clone(&state), stop.subscribe()));
-        PodHandle { assignment, stop, observed: state.seen(), _state: state, task }
+        PodHandle { assignment, stop, observed: state.seen(), state, task }
     }
 
     pub(crate) fn find(&self, namespace: &str, name: &str) -> Option<Arc<PodState>> {
@@ -152,18 +180,35 @@ impl Pods {
     pub(crate) fn delete(&self, uid: &str) {
         self.by_name().retain(|_name, state| state.upgrade().is_some_and(|state| state.pod().uid != uid));
         let directory = self.directory.join(uid);
+        let delete = if self.runtime.isolates() { volumes::delete } else { durable::remove_dir };
         if self.runtime.runs_programs()
-            && let Err(error) = std::fs::remove_dir_all(&directory)
-            && error.kind() != io::ErrorKind::NotFound
+            && let Err(error) = delete(&directory)
         {
             warn!(pod = %directory.display(), %error, "cannot delete the directory of a pod");
         }
     }
 
-    fn node_fields<'a>(&'a self, pod: &'a Pod) -> NodeFields<'a> {
-        let Self { address, capacity, volumes, .. } = self;
-        NodeFields { name: &pod.spec.node_name, address: *address, capacity, volumes }
+    /// Removes what the runtime has of pods that are gone: at once, and then from time to time.
+    pub(crate) async fn clean_up(self: Arc<Self>) {
+        while self.runtime.isolates() {
+            let cleaning = self.cleaning.write().await;
+            let directories = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
+            let recorded = directories.filter(|entry| entry.path().join(record::FILE).exists());
+            let mut known: BTreeSet<String> = recorded.map(|entry| entry.file_name().to_string_lossy().into()).collect();
+            known.extend(self.all().iter().map(|state| state.pod().uid.clone()));
+            let _goes_on_next_time = timeout(CLEAN_UP_TIMEOUT, self.runtime.remove_others(known)).await;
+            drop(cleaning);
+            sleep(CLEAN_UP_INTERVAL).await;
+        }
     }
+}
+
+/// Kills the processes of the pods in `directory`, whose agent does not run. Returns how many containers ran.
+pub(crate) fn kill_processes(directory: &Path) -> usize {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let records = entries.filter_map(|entry| PodRecord::read(&entry.path()).ok().flatten());
+    let kill = |pod: PodRecord| pod.seen.records().filter_map(|it| it.run_id()?.process).filter(kill_and_wait).count();
+    records.map(kill).sum()
 }
 
 /// Waits for the next change. Never completes once the sender is dropped: the agent stops and leaves the pod running.

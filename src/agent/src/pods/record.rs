@@ -18,12 +18,14 @@ use crate::durable;
 use crate::events::EventType;
 use crate::logs::PodLogs;
 use crate::pod::{Container, Pod};
-use crate::pods::status::{ContainerRecord, Observation, Progress};
-use crate::pods::volumes::Volumes;
+use crate::pods::environment::NodeFields;
+use crate::pods::sandbox::SandboxState;
+use crate::pods::status::{ContainerRecord, EVICTED, Eviction, Observation, Progress};
+use crate::pods::volumes::{self, Volumes};
 use crate::pods::{Pods, RunningContainer};
 use crate::runtime::Sandbox;
 
-const FILE: &str = "pod.json";
+pub(super) const FILE: &str = "pod.json";
 
 /// The file `pod.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -43,7 +45,7 @@ impl PodRecord {
 }
 
 /// The state of a new pod.
-pub(super) fn not_started(pod: &Pod) -> Observation {
+pub(super) fn not_started(pod: &Pod, is_isolated: bool) -> Observation {
     let waiting = if pod.spec.init_containers.is_empty() { "ContainerCreating" } else { "PodInitializing" };
     let records = |containers: &[Container]| {
         containers.iter().map(|container| ContainerRecord::waiting(container, waiting)).collect()
@@ -53,6 +55,7 @@ pub(super) fn not_started(pod: &Pod) -> Observation {
         containers: records(&pod.spec.containers),
         ephemeral: Vec::new(),
         started_at: clock::to_seconds(clock::now()),
+        is_isolated,
         ..Observation::default()
     }
 }
@@ -69,6 +72,9 @@ pub(super) enum Slot {
 pub(crate) struct PodState {
     pub(super) pods: Arc<Pods>,
     pub(super) sandbox: Box<dyn Sandbox>,
+    pub(super) sandbox_state: watch::Sender<SandboxState>,
+    /// Held while the sandbox is prepared.
+    pub(super) preparing: tokio::sync::Mutex<()>,
     pub(super) volumes: Volumes,
     pub(super) assignment: watch::Receiver<Assignment>,
     pub(crate) logs: PodLogs,
@@ -85,7 +91,9 @@ impl PodState {
         let pod = assignment.borrow().pod.clone();
         let directory = pods.directory.join(&pod.uid);
         let state = Self {
-            sandbox: pods.runtime.sandbox(&pod, &directory),
+            sandbox: volumes::cleaner(&pod, &pods).unwrap_or_else(|| pods.runtime.sandbox(&pod, &directory)),
+            sandbox_state: watch::Sender::new(SandboxState::Unknown),
+            preparing: tokio::sync::Mutex::new(()),
             pods,
             volumes: Volumes::new(&directory),
             assignment,
@@ -112,6 +120,21 @@ impl PodState {
         self.pods.runtime.runs_programs()
     }
 
+    /// See [`crate::runtime::Runtime::isolates`].
+    pub(crate) fn isolates(&self) -> bool {
+        self.pods.runtime.isolates()
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    pub(super) fn node_fields<'a>(&'a self, pod: &'a Pod) -> NodeFields<'a> {
+        let Pods { address, capacity, volumes, .. } = &*self.pods;
+        let (pod_address, isolated) = (self.address(), self.isolates());
+        NodeFields { name: &pod.spec.node_name, address: *address, pod_address, isolated, capacity, volumes }
+    }
+
     /// The pod's own address, or else that of the node.
     pub(crate) fn address(&self) -> IpAddr {
         self.observed.borrow().address.unwrap_or(self.pods.address)
@@ -120,9 +143,13 @@ impl PodState {
     /// Kills the containers of an active pod, which then fails with the reason `Evicted` and loses its volumes. Reports
     /// the Event. Its progress is `Active` until then.
     pub(crate) fn evict(&self, message: String) {
+        self.fail(EVICTED, message);
+    }
+
+    pub(super) fn fail(&self, reason: &str, message: String) {
         self.change(|seen| {
             if seen.progress == Progress::Active {
-                seen.eviction.get_or_insert(message);
+                seen.eviction.get_or_insert(Eviction { reason: reason.to_owned(), message });
             }
         });
     }
@@ -182,7 +209,8 @@ impl PodState {
         self.change(|seen| seen.progress = progress);
     }
 
-    fn change(&self, change: impl FnOnce(&mut Observation)) {
+    /// Nothing is written or published unless it changes.
+    pub(super) fn change(&self, change: impl FnOnce(&mut Observation)) {
         let changed = self.observed.send_if_modified(|seen| {
             let before = seen.clone();
             change(seen);

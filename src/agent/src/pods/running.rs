@@ -15,7 +15,7 @@ pub(crate) struct RunningContainer {
     pub(super) slot: Slot,
     pub(super) container: Container,
     pub(super) run: Box<dyn ContainerRun>,
-    /// That of an adopted container is resolved again when it is needed.
+    /// That of an adopted process is resolved again when it is needed.
     pub(super) config: OnceLock<ContainerConfig>,
 }
 
@@ -25,7 +25,7 @@ impl RunningContainer {
         if let Some(config) = self.config.get() {
             return Ok(config);
         }
-        let config = config::resolve(&self.state, &self.container)?;
+        let config = config::resolve(&self.state, &self.container, &config::sources(&self.state)?)?;
         self.state.sandbox.mount(&self.container, &config)?;
         Ok(self.config.get_or_init(|| config))
     }
@@ -33,7 +33,7 @@ impl RunningContainer {
     /// See [`ContainerRun::exec`].
     pub(crate) async fn exec(&self, arguments: &[String], terminal: bool, streams: Streams) -> io::Result<Exit> {
         let config = self.config().map_err(|error| io::Error::other(error.message))?;
-        self.run.exec(Exec { arguments, environment: &config.environment, terminal }, streams).await
+        self.run.exec(Exec { arguments, environment: &config.environment, terminal, timeout: None }, streams).await
     }
 
     /// See [`ContainerRun::attach`].

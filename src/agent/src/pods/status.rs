@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use quilt_objects::condition::keep_transition_time;
 use quilt_objects::phase;
+use quilt_objects::well_known::FAILING_REASONS;
 use quilt_types::workloads::PlacementState;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -15,6 +16,8 @@ use crate::runtime::{ProcessRecord, RunId};
 pub(crate) struct ContainerRecord {
     pub(crate) name: String,
     pub(crate) image: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) image_id: String,
     pub(crate) state: ContainerState,
     /// The end of the previous run.
     pub(crate) last: Option<Termination>,
@@ -29,6 +32,7 @@ impl ContainerRecord {
         Self {
             name: container.name.clone(),
             image: container.image.clone(),
+            image_id: String::new(),
             state: ContainerState::Waiting { reason: reason.to_owned(), message: None },
             last: None,
             restart_count: 0,
@@ -40,6 +44,10 @@ impl ContainerRecord {
 
     pub(super) fn is_running(&self) -> bool {
         matches!(self.state, ContainerState::Running { .. })
+    }
+
+    fn has_succeeded(&self) -> bool {
+        matches!(&self.state, ContainerState::Terminated(end) if end.exit_code == 0)
     }
 
     /// The current run, if the container is running.
@@ -93,6 +101,15 @@ pub(crate) struct Termination {
 /// Message of a Pod that was stopped at its deadline.
 pub(crate) const DEADLINE_EXCEEDED: &str = "Pod was active on the node longer than the specified deadline";
 
+pub(super) const EVICTED: &str = "Evicted";
+
+/// Why the node ends a pod: with the reason [`EVICTED`], or because it cannot run it at all.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Eviction {
+    pub(crate) reason: String,
+    pub(crate) message: String,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) enum Progress {
     /// Its containers run, or will be started. The name on disk is from an earlier release.
@@ -107,6 +124,13 @@ pub(crate) enum Progress {
     Stopped,
 }
 
+impl Progress {
+    /// Whether the pod has ended without a stop request.
+    pub(crate) fn has_finished(self) -> bool {
+        matches!(self, Self::Done | Self::DeadlineExceeded)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(crate) struct Observation {
     pub(crate) init: Vec<ContainerRecord>,
@@ -116,12 +140,20 @@ pub(crate) struct Observation {
     pub(crate) ephemeral: Vec<ContainerRecord>,
     pub(crate) started_at: String,
     pub(crate) progress: Progress,
+    /// Whether its runtime isolates containers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_isolated: bool,
+    /// The id of the sandbox in which its containers run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sandbox: Option<String>,
     /// Its own address, if it has had one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) address: Option<IpAddr>,
-    /// Why it is evicted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) eviction: Option<String>,
+    pub(crate) eviction: Option<Eviction>,
+    /// Whether it was deleted or moved, so that the next run of the agent goes on stopping it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_removed: bool,
 }
 
 impl Observation {
@@ -169,40 +201,50 @@ impl Reported {
 /// succeeded or failed never changes its phase.
 pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Reported, now: &str) -> Report {
     let phase = reported.ended_phase.or_else(|| pod.ended_phase()).unwrap_or_else(|| phase(pod, seen));
-    let initialized = is_initialized(pod, seen);
-    let all_ready = seen.containers.iter().all(|container| container.ready);
-    let ready = phase == "Running" && initialized && all_ready && seen.progress == Progress::Active;
-    let not_ready_reason = match phase {
-        "Succeeded" => "PodCompleted",
-        "Failed" => "PodFailed",
-        _ => "ContainersNotReady",
-    };
-    let gates_pass = pod.readiness_gates_pass();
-    let gated_reason = if ready { "ReadinessGatesNotReady" } else { not_ready_reason };
-    let conditions = [
-        ("Initialized", initialized, "ContainersNotInitialized"),
-        ("ContainersReady", ready, not_ready_reason),
-        ("Ready", ready && gates_pass, gated_reason),
-    ]
-    .map(|(condition_type, is_true, reason)| condition(condition_type, is_true, reason, &reported.conditions, now));
     let mut status = json!({
         "phase": phase,
-        "conditions": conditions,
-        "hostIP": node.to_string(),
-        "podIP": node.to_string(),
-        "podIPs": [{"ip": node.to_string()}],
+        "conditions": conditions(pod, seen, phase, &reported.conditions, now),
+        "hostIP": node,
         "startTime": seen.started_at,
         "containerStatuses": seen.containers.iter().map(container_status).collect::<Vec<_>>(),
     });
-    let is_overdue = phase == "Failed" && seen.progress == Progress::DeadlineExceeded;
-    let message = if is_overdue { DEADLINE_EXCEEDED.to_owned() } else { message(pod, seen) };
+    if let Some(address) = seen.address.or((!seen.is_isolated || pod.spec.host_network).then_some(node)) {
+        status["podIP"] = json!(address);
+        status["podIPs"] = json!([{"ip": address}]);
+    }
+    if seen.is_isolated {
+        status["hostIPs"] = json!([{"ip": node}]);
+    }
+    let failure = match (&seen.eviction, seen.progress) {
+        _ if phase != "Failed" => None,
+        (Some(Eviction { reason, message }), _) => Some((reason.as_str(), message.as_str())),
+        (None, Progress::DeadlineExceeded) => Some(("DeadlineExceeded", DEADLINE_EXCEEDED)),
+        (None, _) => None,
+    };
+    let message = failure.map_or_else(|| message(pod, seen), |(_, message)| message.to_owned());
     // An empty message replaces an earlier one. An absent message would not.
     status["message"] = json!(message);
-    if is_overdue {
-        status["reason"] = json!("DeadlineExceeded");
+    if let Some((reason, _)) = failure {
+        status["reason"] = json!(reason);
     }
     if !seen.init.is_empty() {
-        status["initContainerStatuses"] = seen.init.iter().map(container_status).collect();
+        let statuses = init_containers(pod, seen).map(|(container, record)| {
+            let mut status = container_status(record);
+            // As on a kubelet, one that has done its work is ready.
+            if seen.is_isolated && !Pod::is_sidecar(container) {
+                status["ready"] = json!(record.has_succeeded());
+            }
+            status
+        });
+        status["initContainerStatuses"] = statuses.collect();
+    }
+    if seen.eviction.is_some() && phase == "Failed" {
+        // kubectl would show why a container waits, instead of why the Pod has failed.
+        for list in ["initContainerStatuses", "containerStatuses"] {
+            if let Some(statuses) = status.get_mut(list).and_then(Value::as_array_mut) {
+                statuses.retain(|status| status["state"]["waiting"].is_null());
+            }
+        }
     }
     if !seen.ephemeral.is_empty() {
         // As on a kubelet, these are never ready: nothing waits for them.
@@ -211,10 +253,43 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
     }
     Report {
         state: state(phase, seen),
-        container_id: seen.containers.first().and_then(|container| container.container_id.clone()),
+        container_id: status["containerStatuses"][0]["containerID"].as_str().map(str::to_owned),
         message,
         pod_status: status,
     }
+}
+
+fn conditions(pod: &Pod, seen: &Observation, phase: &str, reported: &[Value], now: &str) -> Vec<Value> {
+    let initialized = is_initialized(pod, seen);
+    let sidecars = init_containers(pod, seen).filter(|(container, _)| seen.is_isolated && Pod::is_sidecar(container));
+    let awaited = sidecars.map(|(_, record)| record).chain(&seen.containers);
+    let unready: Vec<&str> = awaited.filter(|record| !record.ready).map(|record| record.name.as_str()).collect();
+    let ready = phase == "Running" && initialized && unready.is_empty() && seen.progress == Progress::Active;
+    let not_ready_reason = match phase {
+        "Succeeded" => "PodCompleted",
+        "Failed" => "PodFailed",
+        _ => "ContainersNotReady",
+    };
+    let gated_reason = if ready { "ReadinessGatesNotReady" } else { not_ready_reason };
+    let mut conditions = vec![
+        condition("Initialized", initialized, "ContainersNotInitialized", reported, now),
+        condition("ContainersReady", ready, not_ready_reason, reported, now),
+        condition("Ready", ready && pod.readiness_gates_pass(), gated_reason, reported, now),
+    ];
+    if seen.is_isolated {
+        for condition in conditions.iter_mut().filter(|condition| condition["reason"] == "ContainersNotReady") {
+            condition["message"] = json!(format!("containers with unready status: [{}]", unready.join(" ")));
+        }
+        let has_sandbox = seen.sandbox.is_some() && seen.progress == Progress::Active;
+        conditions.push(condition("PodReadyToStartContainers", has_sandbox, "", reported, now));
+    }
+    if let Some(Eviction { message, .. }) = seen.eviction.as_ref().filter(|eviction| eviction.reason == EVICTED) {
+        let mut disruption = condition("DisruptionTarget", true, "", reported, now);
+        disruption["reason"] = json!("TerminationByKubelet");
+        disruption["message"] = json!(message);
+        conditions.push(disruption);
+    }
+    conditions
 }
 
 /// The parts of a Pod's status that the control plane stores as they are reported. If they differ there, it has lost a
@@ -235,7 +310,8 @@ pub(crate) fn summary(status: &Value) -> Value {
 /// matter.
 fn phase(pod: &Pod, seen: &Observation) -> &'static str {
     let failed = |record: &ContainerRecord| record.termination().is_none_or(|end| end.exit_code != 0);
-    if seen.progress == Progress::DeadlineExceeded {
+    let is_evicted = seen.eviction.is_some();
+    if seen.progress == Progress::DeadlineExceeded || (is_evicted && seen.progress != Progress::Active) {
         return "Failed";
     }
     if seen.progress == Progress::Stopped {
@@ -255,12 +331,13 @@ fn phase(pod: &Pod, seen: &Observation) -> &'static str {
         match record.state {
             ContainerState::Running { .. } => {}
             ContainerState::Terminated(_) => ended += 1,
-            ContainerState::Waiting { .. } if record.last.is_some() => ended += 1,
+            // It will be restarted.
+            ContainerState::Waiting { .. } if record.last.is_some() => {}
             ContainerState::Waiting { .. } => return "Pending",
         }
     }
     let sidecars_run = seen.init.iter().any(ContainerRecord::is_running);
-    if ended < seen.containers.len() || sidecars_run {
+    if ended < seen.containers.len() || sidecars_run || is_evicted {
         return "Running";
     }
     match pod.spec.restart_policy {
@@ -278,14 +355,11 @@ fn init_containers<'a>(
     pod.spec.init_containers.iter().zip(&seen.init)
 }
 
-/// Reasons of a waiting container that mean an error.
-const ERROR_REASONS: [&str; 3] = ["CrashLoopBackOff", "CreateContainerError", "CreateContainerConfigError"];
-
 /// The state of the placement. A container that waits for a restart is `failed` or `stopped`, depending on its last
 /// exit code. One that this host cannot run is `pending`.
 fn state(phase: &str, seen: &Observation) -> PlacementState {
     let containers = &seen.containers;
-    let waits_after_error = |record: &ContainerRecord| matches!(&record.state, ContainerState::Waiting { reason, .. } if ERROR_REASONS.contains(&reason.as_str()));
+    let waits_after_error = |record: &ContainerRecord| matches!(&record.state, ContainerState::Waiting { reason, .. } if FAILING_REASONS.contains(&reason.as_str()));
     let failed =
         |record: &ContainerRecord| matches!(&record.state, ContainerState::Terminated(end) if end.exit_code != 0);
     let succeeded = |record: &ContainerRecord| record.termination().is_some_and(|end| end.exit_code == 0);
@@ -317,18 +391,14 @@ fn is_initialized(pod: &Pod, seen: &Observation) -> bool {
         |record: &ContainerRecord| record.last.is_some() || !matches!(record.state, ContainerState::Waiting { .. });
     seen.containers.iter().any(has_started)
         || init_containers(pod, seen).all(|(container, record)| {
-            if Pod::is_sidecar(container) {
-                record.started
-            } else {
-                matches!(&record.state, ContainerState::Terminated(end) if end.exit_code == 0)
-            }
+            if Pod::is_sidecar(container) { record.started } else { record.has_succeeded() }
         })
 }
 
 fn condition(condition_type: &str, is_true: bool, reason: &str, reported: &[Value], now: &str) -> Value {
     let status = if is_true { "True" } else { "False" };
     let mut condition = json!({"type": condition_type, "status": status, "lastTransitionTime": now});
-    if !is_true {
+    if !is_true && !reason.is_empty() {
         condition["reason"] = json!(reason);
     }
     if let Some(previous) = reported.iter().find(|previous| previous["type"] == condition_type) {
@@ -354,7 +424,7 @@ fn container_status(record: &ContainerRecord) -> Value {
     let mut status = json!({
         "name": record.name,
         "image": record.image,
-        "imageID": "",
+        "imageID": record.image_id,
         "ready": record.ready,
         "started": record.started,
         "restartCount": record.restart_count,
@@ -422,7 +492,7 @@ mod tests {
 
     use serde_json::json;
 
-    use super::{ContainerRecord, ContainerState, Observation, Progress, Reported, Termination, report};
+    use super::{ContainerRecord, ContainerState, Eviction, Observation, Progress, Reported, Termination, report};
     use crate::pod::Pod;
 
     const NODE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -474,6 +544,42 @@ mod tests {
         check("Never", ContainerState::Terminated(exited(3)), None, ("Failed", "failed"));
         check("OnFailure", ContainerState::Terminated(exited(0)), None, ("Succeeded", "stopped"));
         check("OnFailure", waiting("CrashLoopBackOff"), Some(exited(3)), ("Running", "failed"));
+    }
+
+    /// A container that is replaced because its image has changed does not end its Pod.
+    #[test]
+    fn a_container_that_waits_for_its_next_run_keeps_the_pod_running() {
+        let waiting = |reason: &str| ContainerState::Waiting { reason: reason.into(), message: None };
+        check("Never", waiting("ContainerCreating"), Some(exited(143)), ("Running", "starting"));
+        check("OnFailure", waiting("ErrImagePull"), Some(exited(143)), ("Running", "failed"));
+    }
+
+    #[test]
+    fn an_isolated_pod_has_no_address_before_its_sandbox() {
+        let pod = pod("Always");
+        let mut seen = crate::pods::record::not_started(&pod, true);
+        let status = |seen: &Observation| {
+            let status = report(&pod, seen, NODE, &Reported::default(), "2026-01-08T10:00:00Z").pod_status;
+            json!([status["podIP"], status["podIPs"], status["conditions"][3]["status"]])
+        };
+        assert_eq!(status(&seen), json!([null, null, "False"]));
+        (seen.sandbox, seen.address) = (Some("s".into()), "10.42.0.2".parse().ok());
+        assert_eq!(status(&seen), json!(["10.42.0.2", [{"ip": "10.42.0.2"}], "True"]));
+    }
+
+    /// Also if its container exits with 0 at the signal.
+    #[test]
+    fn an_evicted_pod_fails() {
+        let pod = pod("Never");
+        let mut seen = crate::pods::record::not_started(&pod, true);
+        (seen.eviction, seen.containers[0].state) = (Some(Eviction { reason: "Evicted".into(), message: "low".into() }), ContainerState::Terminated(exited(0)));
+        let status = |seen: &Observation| {
+            let status = report(&pod, seen, NODE, &Reported::default(), "2026-01-08T10:00:00Z").pod_status;
+            json!([status["phase"], status["reason"], status["message"], status["conditions"][4]["type"]])
+        };
+        assert_eq!(status(&seen), json!(["Running", null, "", "DisruptionTarget"]));
+        seen.progress = Progress::Done;
+        assert_eq!(status(&seen), json!(["Failed", "Evicted", "low", "DisruptionTarget"]));
     }
 
     /// While a sidecar runs, the Pod stays Running. After that its phase depends only on the main container, and never

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
+
+use crate::pods::changed;
 
 /// The longest grace period. A clock cannot tell every time that a Pod can name.
 const GRACE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
@@ -12,7 +15,7 @@ pub(crate) struct Stop {
     pub(crate) grace: Duration,
     pub(crate) cause: StopCause,
     /// Time of the first request, when the grace period begins.
-    since: Instant,
+    pub(super) since: Instant,
 }
 
 impl Stop {
@@ -41,6 +44,16 @@ pub(crate) enum StopCause {
     Removed,
     /// The agent stops its pods at shutdown, and starts them again at its next start.
     AgentShutdown,
+    /// The containers start again in a new sandbox.
+    SandboxLost,
+}
+
+/// Completes once there is a stop request.
+pub(super) async fn requested(stop: &watch::Receiver<Option<Stop>>) {
+    let mut stop = stop.clone();
+    while stop.borrow_and_update().is_none() {
+        changed(&mut stop).await;
+    }
 }
 
 #[cfg(test)]

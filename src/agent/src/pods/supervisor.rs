@@ -7,56 +7,152 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::warn;
 
 use crate::clock;
 use crate::events::EventType;
 use crate::pod::{Container, Pod, RestartPolicy};
-use crate::pods::changed;
+use crate::pods::backoff::Backoff;
 use crate::pods::container::{ContainerSupervisor, Outcome};
 use crate::pods::record::{PodState, Slot};
-use crate::pods::status::{ContainerRecord, ContainerState, DEADLINE_EXCEEDED, Progress};
-use crate::pods::stop::{Stop, StopCause};
+use crate::pods::sandbox::{self, SandboxState};
+use crate::pods::status::{ContainerRecord, ContainerState, DEADLINE_EXCEEDED, EVICTED, Eviction, Progress};
+use crate::pods::stop::{self, Stop, StopCause};
+use crate::pods::{changed, stored};
 
 /// Runs until the pod was stopped and all of its processes have exited. If it is dropped, the processes keep running.
-pub(super) async fn run(state: Arc<PodState>, mut stop: watch::Receiver<Option<Stop>>) {
-    let refresh = tokio::spawn(refresh_volumes(state.clone()));
-    if run_until_deadline(&state, stop.clone()).await {
-        state.set_progress(Progress::DeadlineExceeded);
+pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>>) {
+    if state.seen().borrow().progress == Progress::Stopped {
+        return;
     }
-    let stop = match stop.wait_for(Option::is_some).await {
-        Ok(stop) => *stop,
-        Err(_agent_stops) => None,
-    };
-    refresh.abort();
-    if stop.is_some_and(|stop| stop.cause == StopCause::Removed) {
+    tokio::select! {
+        biased;
+        () = refresh_volumes(&state) => {}
+        () = run_containers(&state, &stop) => {}
+    }
+    if state.isolates() && state.seen().borrow().progress != Progress::Active {
+        // What an evicted pod has written must leave the disk.
+        let is_evicted = state.seen().borrow().eviction.is_some();
+        if is_evicted { state.sandbox.remove() } else { state.sandbox.stop() }.await;
+        state.change(|seen| seen.sandbox = None);
+        sandbox::release_volumes(&state).await;
+    }
+    stop::requested(&stop).await;
+    state.sandbox.remove().await;
+    if stop.borrow().is_some_and(|stop| stop.cause == StopCause::Removed) {
+        if state.isolates() {
+            sandbox::release_volumes(&state).await;
+        }
         state.set_progress(Progress::Stopped);
     }
 }
 
-/// Runs the containers until all have exited or were stopped. Returns whether that was because the pod has exceeded its
-/// `activeDeadlineSeconds`.
-async fn run_until_deadline(state: &Arc<PodState>, mut stop: watch::Receiver<Option<Stop>>) -> bool {
+/// Why the containers of a pod were stopped without a stop request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Interruption {
+    Deadline,
+    Eviction,
+    SandboxLost,
+}
+
+/// Runs the containers until all have exited or were stopped for good.
+async fn run_containers(state: &Arc<PodState>, stop: &watch::Receiver<Option<Stop>>) {
+    let mut backoff = Backoff::new(state.pods.backoff);
+    loop {
+        let since = Instant::now();
+        match run_in_sandbox(state, stop.clone()).await {
+            None => return,
+            Some(Interruption::Deadline) => return state.set_progress(Progress::DeadlineExceeded),
+            Some(Interruption::Eviction) => return state.set_progress(Progress::Done),
+            Some(Interruption::SandboxLost) => start_over(state),
+        }
+        tokio::select! {
+            biased;
+            () = stop::requested(stop) => return,
+            () = sleep(backoff.after(since.elapsed())) => {}
+        }
+    }
+}
+
+/// Runs the containers until all have exited or were stopped.
+async fn run_in_sandbox(state: &Arc<PodState>, mut stop: watch::Receiver<Option<Stop>>) -> Option<Interruption> {
     let is_active = state.seen().borrow().progress == Progress::Active;
     let (stopping, stop_containers) = watch::channel(*stop.borrow_and_update());
-    let mut deadline = std::pin::pin!(deadline(state));
+    let mut interrupted = std::pin::pin!(interruption(state, stop.clone()));
     let supervisor = PodSupervisor { state: state.clone(), stop: stop_containers };
     let mut running = std::pin::pin!(supervisor.run());
-    let mut is_overdue = false;
+    let mut cause = None;
     loop {
         tokio::select! {
             biased;
-            () = &mut running => return is_overdue,
             () = changed(&mut stop) => {
                 stopping.send_replace(*stop.borrow_and_update());
             }
-            () = &mut deadline, if is_active && !is_overdue => {
-                is_overdue = true;
-                state.report_event(EventType::Normal, "DeadlineExceeded", DEADLINE_EXCEEDED);
-                stopping.send_replace(Some(Stop::now(state.pod().grace(), StopCause::Removed)));
+            (interruption, stop) = &mut interrupted, if is_active && cause.is_none() => {
+                cause = Some(interruption);
+                stopping.send_replace(Some(stop));
             }
+            () = &mut running => return cause,
         }
     }
+}
+
+/// Completes, with an Event, when the containers have to be stopped.
+async fn interruption(state: &PodState, stop: watch::Receiver<Option<Stop>>) -> (Interruption, Stop) {
+    let eviction = async {
+        let mut seen = state.seen();
+        loop {
+            if let Some(eviction) = &seen.borrow_and_update().eviction {
+                return eviction.clone();
+            }
+            changed(&mut seen).await;
+        }
+    };
+    let lost = async {
+        sandbox::lost(state).await;
+        if stop.borrow().is_some() {
+            std::future::pending::<()>().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        Eviction { reason, message } = eviction => {
+            state.report_event(EventType::Warning, if reason == EVICTED { EVICTED } else { "Failed" }, &message);
+            (Interruption::Eviction, Stop::now(Duration::ZERO, StopCause::Removed))
+        }
+        () = deadline(state) => {
+            state.report_event(EventType::Normal, "DeadlineExceeded", DEADLINE_EXCEEDED);
+            (Interruption::Deadline, Stop::now(state.pod().grace(), StopCause::Removed))
+        }
+        () = lost => {
+            let message = "Pod sandbox changed, it will be killed and re-created.";
+            state.report_event(EventType::Normal, "SandboxChanged", message);
+            (Interruption::SandboxLost, Stop::now(state.pod().grace(), StopCause::SandboxLost))
+        }
+    }
+}
+
+/// Forgets a sandbox whose containers have exited. The init containers run again in the next, if anything restarts.
+fn start_over(state: &PodState) {
+    let pod = state.pod();
+    let restarts = pod.spec.restart_policy != RestartPolicy::Never && !is_done(state, &pod);
+    state.change(|seen| {
+        seen.sandbox = None;
+        for record in seen.init.iter_mut().filter(|_| restarts) {
+            record.enter(ContainerState::Waiting { reason: "PodInitializing".to_owned(), message: None });
+        }
+    });
+    state.sandbox_state.send_replace(SandboxState::Unknown);
+}
+
+/// Whether all main containers have exited and will not be restarted.
+fn is_done(state: &PodState, pod: &Pod) -> bool {
+    let seen = state.seen();
+    let seen = seen.borrow();
+    let policy = pod.spec.restart_policy;
+    let is_done = |record: &ContainerRecord| matches!(&record.state, ContainerState::Terminated(end) if !policy.restarts(end.exit_code));
+    seen.progress.has_finished() || seen.containers.iter().all(is_done)
 }
 
 /// Completes when the pod has been active for its `activeDeadlineSeconds`, which may be set or shortened while it runs.
@@ -85,29 +181,29 @@ struct PodSupervisor {
     stop: watch::Receiver<Option<Stop>>,
 }
 
+/// Sidecars are stopped after the main containers, and each after the later ones. So each has its own stop channel.
+struct Sidecar {
+    stop: watch::Sender<Option<Stop>>,
+    /// A set, so that the task ends with its owner.
+    task: JoinSet<Outcome>,
+}
+
 impl PodSupervisor {
     async fn run(&self) {
         let pod = self.state.pod();
-        // Sidecars are stopped after the main containers, so they have their own stop channel.
-        let (stop_sidecars, sidecar_stop) = watch::channel(None::<Stop>);
-        let mut sidecars = JoinSet::new();
+        let mut sidecars = Vec::new();
         let mut all_exited = true;
-        let is_done = self.is_done(&pod);
-        if is_done {
-            // The previous run of the agent may have left sidecars running. Adopt them to stop them.
-            stop_sidecars.send_replace(Some(Stop::now(pod.grace(), StopCause::Removed)));
-        }
+        let is_done = is_done(&self.state, &pod);
+        // The previous run of the agent may have left sidecars and ephemeral containers running. They are adopted to
+        // stop them.
+        let first_stop = is_done.then(|| Stop::now(pod.grace(), StopCause::Removed));
         // They help to find out why a pod does not start, so they wait for nothing.
-        let mut ephemeral = JoinSet::new();
-        ephemeral.spawn(self.clone().run_ephemeral(sidecar_stop.clone()));
+        let (stop_ephemeral, mut ephemeral) = (watch::Sender::new(first_stop), JoinSet::new());
+        ephemeral.spawn(self.clone().run_ephemeral(stop_ephemeral.subscribe()));
         if is_done {
-            for (index, container) in pod.spec.init_containers.iter().enumerate() {
-                if Pod::is_sidecar(container) {
-                    let sidecar = self.supervisor(Slot::Init(index), container, RestartPolicy::Always, &sidecar_stop);
-                    sidecars.spawn(sidecar.run());
-                }
-            }
-        } else if self.initialize(&pod, &mut sidecars, &sidecar_stop).await {
+            let init = pod.spec.init_containers.iter().enumerate().filter(|(_, container)| Pod::is_sidecar(container));
+            sidecars.extend(init.map(|(index, container)| self.sidecar(index, container, first_stop)));
+        } else if self.initialize(&pod, &mut sidecars).await {
             let mut containers = JoinSet::new();
             for (index, container) in pod.spec.containers.iter().enumerate() {
                 let policy = pod.spec.restart_policy;
@@ -118,12 +214,38 @@ impl PodSupervisor {
             }
         }
         let stop = (*self.stop.borrow()).unwrap_or_else(|| Stop::now(pod.grace(), StopCause::Removed));
-        stop_sidecars.send_replace(Some(stop));
-        while sidecars.join_next().await.is_some() {}
+        stop_ephemeral.send_replace(Some(stop));
+        self.stop_sidecars(sidecars, stop).await;
         while ephemeral.join_next().await.is_some() {}
         let was_overdue = self.state.seen().borrow().progress == Progress::DeadlineExceeded;
         if all_exited && !was_overdue && self.stop.borrow().is_none() {
             self.state.set_progress(Progress::Done);
+        }
+    }
+
+    fn sidecar(&self, index: usize, container: &Container, stop: Option<Stop>) -> Sidecar {
+        let (stop, mut task) = (watch::Sender::new(stop), JoinSet::new());
+        task.spawn(self.supervisor(Slot::Init(index), container, RestartPolicy::Always, &stop.subscribe()).run());
+        Sidecar { stop, task }
+    }
+
+    /// Stops the last one first, and all that are left at the end of the grace period. Processes of the host are stopped
+    /// together.
+    async fn stop_sidecars(&self, mut sidecars: Vec<Sidecar>, mut stop: Stop) {
+        let mut requests = self.stop.clone();
+        let mut is_in_order = self.state.isolates();
+        while let Some((last, earlier)) = sidecars.split_last_mut() {
+            let others = earlier.iter().filter(|_| !is_in_order).map(|sidecar| &sidecar.stop);
+            for sender in others.chain([&last.stop]) {
+                sender.send_replace(Some(stop));
+            }
+            tokio::select! {
+                _ = last.task.join_next() => drop(sidecars.pop()),
+                () = sleep_until(stop.deadline()), if is_in_order => is_in_order = false,
+                () = changed(&mut requests) => {
+                    stop = requests.borrow().filter(|new| new.deadline() < stop.deadline()).unwrap_or(stop);
+                }
+            }
         }
     }
 
@@ -147,29 +269,17 @@ impl PodSupervisor {
         while containers.join_next().await.is_some() {}
     }
 
-    /// Whether all main containers have exited and will not be restarted.
-    fn is_done(&self, pod: &Pod) -> bool {
-        let seen = self.state.seen();
-        let seen = seen.borrow();
-        let policy = pod.spec.restart_policy;
-        let is_done = |record: &ContainerRecord| matches!(&record.state, ContainerState::Terminated(end) if !policy.restarts(end.exit_code));
-        matches!(seen.progress, Progress::Done | Progress::DeadlineExceeded) || seen.containers.iter().all(is_done)
-    }
-
     /// Runs the init containers. Returns whether all have succeeded.
-    async fn initialize(
-        &self,
-        pod: &Pod,
-        sidecars: &mut JoinSet<Outcome>,
-        sidecar_stop: &watch::Receiver<Option<Stop>>,
-    ) -> bool {
+    async fn initialize(&self, pod: &Pod, sidecars: &mut Vec<Sidecar>) -> bool {
         let seen = self.state.seen().borrow().clone();
         for (index, container) in pod.spec.init_containers.iter().enumerate() {
             let slot = Slot::Init(index);
             // A later container that the previous run of the agent has left running must be adopted without waiting.
             let is_passed = seen.init.iter().skip(index + 1).chain(&seen.containers).any(ContainerRecord::is_running);
             if Pod::is_sidecar(container) {
-                sidecars.spawn(self.supervisor(slot, container, RestartPolicy::Always, sidecar_stop).run());
+                // One that does not run is not started for a pod that stops.
+                let stop = self.stop.borrow().filter(|_| !seen.init[index].is_running());
+                sidecars.push(self.sidecar(index, container, stop));
                 if !is_passed && !self.wait_until_started(index).await {
                     return false;
                 }
@@ -208,21 +318,35 @@ impl PodSupervisor {
             container.clone()
         } else {
             // No program would answer probes and hooks.
-            Container { name: container.name.clone(), ..Container::default() }
+            Container { name: container.name.clone(), image: container.image.clone(), ..Container::default() }
         };
         ContainerSupervisor { state: self.state.clone(), slot, container, policy, stop: stop.clone() }
     }
 }
 
-/// Updates the files of volumes when their ConfigMaps, Secrets or tokens change.
-async fn refresh_volumes(state: Arc<PodState>) {
+/// Updates the files of volumes when their ConfigMaps, Secrets or tokens change. Never completes.
+async fn refresh_volumes(state: &PodState) {
+    if !state.runs_programs() || state.seen().borrow().progress != Progress::Active {
+        return std::future::pending().await;
+    }
     let mut assignment = state.assignment.clone();
-    while state.runs_programs() && assignment.changed().await.is_ok() {
+    let mut is_first = !assignment.has_changed().unwrap_or(false);
+    loop {
         let now = assignment.borrow_and_update().clone();
         if let (Some(materials), Some(tokens)) = (&now.materials, &now.tokens) {
-            let node = state.pods.node_fields(&now.pod);
-            // An error is reported at the next start of a container. Running ones keep the old files.
-            let _ignored = state.volumes.create(&now.pod, materials, tokens, node);
+            if state.isolates()
+                && let Err(error) = stored::write(state.directory(), materials, tokens)
+            {
+                warn!(pod = %now.pod.name, %error, "cannot store what the pod needs while the control plane is down");
+            }
+            // The first start of a container creates them.
+            if !is_first {
+                // An error is reported at the next start of a container. Running ones keep the old files.
+                let _ignored = state.volumes.create(&now.pod, materials, tokens, state.node_fields(&now.pod));
+            }
         }
+        drop(now);
+        is_first = false;
+        changed(&mut assignment).await;
     }
 }

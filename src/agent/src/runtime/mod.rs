@@ -14,11 +14,13 @@ mod process;
 mod simulated;
 
 pub use process::keeper;
+pub(crate) use simulated::SimulatedRuntime;
+pub(crate) use process::{ProcessRuntime, kill_and_wait, listening_sockets};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,20 +32,11 @@ use tokio::net::TcpStream;
 
 use crate::assignment::Materials;
 use crate::logs::ContainerLog;
-use crate::options::{AgentOptions, RuntimeKind};
 use crate::pod::{Container, MountPropagation, Pod};
 
 pub(crate) type Environment = BTreeMap<String, String>;
 /// Directories and files of the host, by the name of their volume.
 pub(crate) type VolumePaths = BTreeMap<String, PathBuf>;
-
-/// The runtime that the options name. `api` is where containers reach the API of the control plane.
-pub(crate) fn open(options: &AgentOptions, api: SocketAddr) -> Arc<dyn Runtime> {
-    match options.runtime {
-        RuntimeKind::Process | RuntimeKind::Cri => Arc::new(process::ProcessRuntime::new(options, api)),
-        RuntimeKind::Simulated => Arc::new(simulated::SimulatedRuntime),
-    }
-}
 
 pub(crate) trait Runtime: Debug + Send + Sync {
     /// Whether containers run their programs. If not, a pod has no effect on the host, and no files, probes, hooks or
@@ -58,8 +51,18 @@ pub(crate) trait Runtime: Debug + Send + Sync {
     /// As the status of the Node shows it, such as `containerd://1.6.20`.
     fn version(&self) -> String;
 
+    /// Whether it responds.
+    fn is_up(&self) -> BoxFuture<'_, bool> {
+        ready(true).boxed()
+    }
+
     /// Removes what is left of pods with other uids. No other pod is prepared meanwhile.
     fn remove_others(&self, _known_uids: BTreeSet<String>) -> BoxFuture<'_, ()> {
+        ready(()).boxed()
+    }
+
+    /// Frees the disk space that no pod needs, such as that of unused images.
+    fn reclaim_disk(&self) -> BoxFuture<'_, ()> {
         ready(()).boxed()
     }
 
@@ -74,7 +77,8 @@ pub(crate) trait Runtime: Debug + Send + Sync {
 /// pod has to stop; [`Sandbox::stop`] follows.
 pub(crate) trait Sandbox: Debug + Send + Sync {
     /// Finds or creates the sandbox, and replaces one that is broken, which ends its containers. Called before each
-    /// start and after an adoption, one call at a time. Returns the pod's own address, if it has one.
+    /// start and after an adoption, one call at a time. Returns the pod's own address, if it has one. An error with
+    /// another reason than `ContainerCreating` rejects the pod for good.
     fn prepare(&self) -> BoxFuture<'_, Result<Option<IpAddr>, StartError>> {
         ok(None).boxed()
     }
@@ -89,7 +93,7 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
         pending().boxed()
     }
 
-    /// Makes sure that the image is there. After an error it is called again in 10 s, or when the Pod changes.
+    /// Makes sure that the image is there. After an error it is called again in 2 s, or when the Pod changes.
     fn pull<'a>(
         &'a self,
         _container: &'a Container,
@@ -111,8 +115,11 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
     /// The variables that a container has before those of its Pod, which may refer to them.
     fn environment(&self, container: &Container, volumes: &VolumePaths) -> Environment;
 
-    /// Renews the mounts of an adopted container: the data directory may have moved since its start.
-    fn mount(&self, container: &Container, config: &ContainerConfig) -> Result<(), StartError>;
+    /// Renews the mounts of an adopted container: the data directory may have moved since its start. Not called if the
+    /// runtime isolates.
+    fn mount(&self, _container: &Container, _config: &ContainerConfig) -> Result<(), StartError> {
+        Ok(())
+    }
 
     /// Starts a container. After an error other than [`StartError::run`], or after the agent was killed, it is called
     /// again with the same attempt, whose container may exist by then.
@@ -135,6 +142,11 @@ pub(crate) trait ContainerRun: Send + Sync {
     /// The `imageID` in the status of the Pod.
     fn image_id(&self) -> String {
         String::new()
+    }
+
+    /// Its first process, as the host sees it, if the container has the network of its pod.
+    fn pid(&self) -> Option<i32> {
+        None
     }
 
     /// Completes when no process of the container is left, and its log is complete. Cancel safe.
@@ -185,9 +197,11 @@ pub(crate) struct Mount {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Exec<'a> {
     pub(crate) arguments: &'a [String],
-    /// That of the container.
+    /// That of the container. Empty after an adoption if the runtime isolates, since that knows it.
     pub(crate) environment: &'a Environment,
     pub(crate) terminal: bool,
+    /// Only probes and hooks have one. They have no input, and get their output at the end.
+    pub(crate) timeout: Option<Duration>,
 }
 
 /// Reason and message of the `waiting` state of a container that cannot be started.
@@ -199,8 +213,9 @@ pub(crate) struct StartError {
 
 impl StartError {
     pub(crate) const RUN: &str = "RunContainerError";
+    pub(crate) const RUN_EXIT_CODE: i32 = 128;
 
-    /// The container was created, but its program cannot be started. This counts as a run with the exit code 128.
+    /// The container was created, but its program cannot be started. This counts as a run that has failed.
     pub(crate) fn run(message: String) -> Self {
         Self { reason: Self::RUN, message }
     }

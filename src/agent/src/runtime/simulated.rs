@@ -1,23 +1,30 @@
-//! A runtime that runs nothing, for scale tests: an init container succeeds at once, and any other one at its first
-//! signal.
+//! A runtime that runs nothing, for tests of scale and of controllers. An init container succeeds at once. So does a main
+//! container if its Pod is not restarted always, and annotations can give it a run time and an exit code. All others
+//! succeed at their first signal.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::str::FromStr;
+use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt, err, ok, ready};
+use futures::future::{BoxFuture, FutureExt, err, ready};
 use quilt_streams::Streams;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 
-use crate::pod::{Container, Pod};
+use crate::pod::{Container, Pod, RestartPolicy};
 use crate::runtime::{
     Adoption, Attempt, ContainerConfig, ContainerRun, Environment, Exec, Exit, RunId, Runtime, Sandbox, Signal,
     StartError, Usage, VolumePaths,
 };
 
+const RUN_SECONDS: &str = "quilt.sh/simulated-run-seconds";
+const EXIT_CODE: &str = "quilt.sh/simulated-exit-code";
+
 #[derive(Debug)]
-pub(super) struct SimulatedRuntime;
+pub(crate) struct SimulatedRuntime;
 
 impl Runtime for SimulatedRuntime {
     fn runs_programs(&self) -> bool {
@@ -30,7 +37,9 @@ impl Runtime for SimulatedRuntime {
 
     fn sandbox(&self, pod: &Pod, _directory: &Path) -> Box<dyn Sandbox> {
         let init = pod.spec.init_containers.iter().filter(|container| !Pod::is_sidecar(container));
-        Box::new(SimulatedSandbox { uid: pod.uid.clone(), init: init.map(|init| init.name.clone()).collect() })
+        let init = init.map(|container| (container.name.clone(), Ok(End::default())));
+        let main = pod.spec.containers.iter().filter_map(|it| Some((it.name.clone(), End::of(pod).transpose()?)));
+        Box::new(SimulatedSandbox { uid: pod.uid.clone(), ends: init.chain(main).collect() })
     }
 
     fn usage(&self, _running: Vec<RunId>) -> BoxFuture<'_, BTreeMap<String, Usage>> {
@@ -38,20 +47,38 @@ impl Runtime for SimulatedRuntime {
     }
 }
 
+/// How a container ends by itself.
+#[derive(Debug, Clone, Copy, Default)]
+struct End {
+    seconds: u32,
+    exit_code: u8,
+}
+
+impl End {
+    /// That of the main containers, if they end. The error is about an annotation.
+    fn of(pod: &Pod) -> Result<Option<Self>, String> {
+        let seconds = annotation(pod, RUN_SECONDS, "a whole number of seconds")?;
+        let exit_code = annotation(pod, EXIT_CODE, "a number from 0 to 255")?;
+        let ends = pod.spec.restart_policy != RestartPolicy::Always || seconds.is_some() || exit_code.is_some();
+        Ok(ends.then(|| Self { seconds: seconds.unwrap_or(0), exit_code: exit_code.unwrap_or(0) }))
+    }
+}
+
+fn annotation<T: FromStr>(pod: &Pod, name: &str, expected: &str) -> Result<Option<T>, String> {
+    let parse = |text: &String| text.parse().map_err(|_invalid| format!("annotation {name} is \"{text}\": expected {expected}"));
+    pod.metadata.annotations.get(name).map(parse).transpose()
+}
+
 #[derive(Debug)]
 struct SimulatedSandbox {
     uid: String,
     /// The containers that end by themselves.
-    init: Vec<String>,
+    ends: Vec<(String, Result<End, String>)>,
 }
 
 impl Sandbox for SimulatedSandbox {
     fn environment(&self, _container: &Container, _volumes: &VolumePaths) -> Environment {
         Environment::new()
-    }
-
-    fn mount(&self, _container: &Container, _config: &ContainerConfig) -> Result<(), StartError> {
-        Ok(())
     }
 
     fn start<'a>(
@@ -61,9 +88,12 @@ impl Sandbox for SimulatedSandbox {
     ) -> BoxFuture<'a, Result<Box<dyn ContainerRun>, StartError>> {
         let name = &attempt.container.name;
         let id = RunId { container_id: format!("simulated://{}-{name}", self.uid), process: None };
-        let run: Box<dyn ContainerRun> =
-            Box::new(SimulatedRun { id, has_exited: watch::Sender::new(self.init.contains(name)) });
-        ok(run).boxed()
+        let end = self.ends.iter().find(|(container, _)| container == name).map(|(_, end)| end.clone());
+        let run = end.transpose().map_err(StartError::configuration).map(|end| -> Box<dyn ContainerRun> {
+            let end = end.map(|end| (Instant::now() + Duration::from_secs(end.seconds.into()), end.exit_code));
+            Box::new(SimulatedRun { id, end, is_signalled: watch::Sender::new(false) })
+        });
+        ready(run).boxed()
     }
 
     fn adopt<'a>(&'a self, _attempt: Attempt<'a>, _id: RunId) -> BoxFuture<'a, Adoption> {
@@ -77,7 +107,9 @@ impl Sandbox for SimulatedSandbox {
 
 struct SimulatedRun {
     id: RunId,
-    has_exited: watch::Sender<bool>,
+    /// When it exits by itself, and with which code.
+    end: Option<(Instant, u8)>,
+    is_signalled: watch::Sender<bool>,
 }
 
 impl ContainerRun for SimulatedRun {
@@ -86,14 +118,19 @@ impl ContainerRun for SimulatedRun {
     }
 
     fn wait(&self) -> BoxFuture<'_, Exit> {
-        let mut has_exited = self.has_exited.subscribe();
-        Box::pin(
-            async move { has_exited.wait_for(|has_exited| *has_exited).await.map_or(Exit::Unknown, |_| Exit::Code(0)) },
-        )
+        let mut is_signalled = self.is_signalled.subscribe();
+        let (at, exit_code) = self.end.unwrap_or_else(|| (Instant::now(), 0));
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = sleep_until(at), if self.end.is_some() => Exit::Code(exit_code.into()),
+                _ = is_signalled.wait_for(|is_signalled| *is_signalled) => Exit::Code(0),
+            }
+        })
     }
 
     fn signal(&self, _signal: Signal) {
-        self.has_exited.send_replace(true);
+        self.is_signalled.send_replace(true);
     }
 
     fn exec<'a>(&'a self, _command: Exec<'a>, _streams: Streams) -> BoxFuture<'a, io::Result<Exit>> {

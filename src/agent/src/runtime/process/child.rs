@@ -22,6 +22,9 @@ use crate::runtime::{Exit, KeeperRecord, ProcessRecord, Signal};
 /// How long a keeper may take to report that the container has started.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
+const KILL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const KILL_POLLS_MAX: u32 = 200;
+
 impl From<ExitStatus> for Exit {
     fn from(status: ExitStatus) -> Self {
         status.code().map(Self::Code).or_else(|| status.signal().map(Self::Signal)).unwrap_or(Self::Unknown)
@@ -129,6 +132,21 @@ impl Process {
     pub(super) fn kill(&self) {
         signal_group(self.record.pid, Signal::Kill);
     }
+}
+
+/// Kills the container of an agent that does not run, and blocks until its keeper has exited. Returns whether it ran.
+pub(crate) fn kill_and_wait(record: &ProcessRecord) -> bool {
+    let runs = |pid, ticks| record.boot_id == boot_id() && start_ticks(pid) == Some(ticks);
+    let ran = runs(record.pid, record.start_ticks);
+    Process::kill_orphan(record);
+    let (pid, ticks) = record.keeper.as_ref().map_or((record.pid, record.start_ticks), |it| (it.pid, it.start_ticks));
+    for _ in 0..KILL_POLLS_MAX {
+        if !runs(pid, ticks) {
+            break;
+        }
+        std::thread::sleep(KILL_POLL_INTERVAL);
+    }
+    ran
 }
 
 pub(super) fn pid_of(child: &Child) -> io::Result<i32> {

@@ -38,6 +38,9 @@ mod run;
 mod table;
 mod terminal;
 
+pub(crate) use child::kill_and_wait;
+pub(crate) use ports::listening_sockets;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
@@ -62,7 +65,7 @@ use crate::runtime::{
 };
 
 #[derive(Debug, Clone)]
-pub(super) struct ProcessRuntime {
+pub(crate) struct ProcessRuntime {
     /// Where containers reach the API of the control plane.
     api: SocketAddr,
     search_path: String,
@@ -72,7 +75,7 @@ pub(super) struct ProcessRuntime {
 }
 
 impl ProcessRuntime {
-    pub(super) fn new(options: &AgentOptions, api: SocketAddr) -> Self {
+    pub(crate) fn new(options: &AgentOptions, api: SocketAddr) -> Self {
         let AgentOptions { search_path, log_bytes_max, keeper, .. } = options.clone();
         Self { api, search_path, log_bytes_max, keeper }
     }

@@ -47,11 +47,7 @@ pub(super) async fn connect(containers: Vec<FirstProcess>, port: u16) -> io::Res
 
 /// The addresses that lead to the containers at this port.
 fn addresses_of(containers: Vec<FirstProcess>, port: u16) -> Vec<IpAddr> {
-    let mut listeners = HashMap::new();
-    for table in ["/proc/self/net/tcp", "/proc/self/net/tcp6"] {
-        let table = std::fs::read_to_string(table).unwrap_or_default();
-        listeners.extend(table.lines().filter_map(listener).filter(|(_, address)| address.port() == port));
-    }
+    let mut listeners: HashMap<_, _> = listening_sockets("self").filter(|(_, address)| address.port() == port).collect();
     if listeners.is_empty() {
         return Vec::new();
     }
@@ -63,6 +59,14 @@ fn addresses_of(containers: Vec<FirstProcess>, port: u16) -> Vec<IpAddr> {
     }
     let others: Vec<IpAddr> = listeners.values().map(SocketAddr::ip).collect();
     reachable(&own, &others)
+}
+
+/// The inodes and addresses of the TCP sockets that listen in the network of a process, which is a pid or `self`.
+pub(crate) fn listening_sockets(process: &str) -> impl Iterator<Item = (u64, SocketAddr)> {
+    ["tcp", "tcp6"].into_iter().flat_map(move |table| {
+        let table = std::fs::read_to_string(format!("/proc/{process}/net/{table}")).unwrap_or_default();
+        table.lines().filter_map(listener).collect::<Vec<_>>()
+    })
 }
 
 /// Where to connect to sockets that listen on `own` addresses, without reaching one of the `others`.

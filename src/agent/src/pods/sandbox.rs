@@ -1,0 +1,81 @@
+//! The life of a pod's sandbox: it is prepared before each start, may be lost, and is released when the pod has ended.
+
+use std::future::pending;
+
+use tracing::warn;
+
+use crate::events::EventType;
+use crate::pods::backoff::Retry;
+use crate::pods::record::PodState;
+use crate::pods::{config, stored, volumes};
+use crate::runtime::StartError;
+
+/// What the supervisor knows about the sandbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SandboxState {
+    Unknown,
+    /// A container of the previous run of the agent runs in it.
+    Adopted,
+    Ready,
+    /// It is not the one in which the init containers have run.
+    Replaced,
+}
+
+/// Records the sandbox and its address. Returns whether a container may start in it. If not, a stop request follows.
+pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
+    let _only_one = state.preparing.lock().await;
+    if *state.sandbox_state.borrow() == SandboxState::Replaced {
+        return Ok(false);
+    }
+    // A clean-up that has begun before this pod existed would remove its sandbox.
+    drop(state.pods.cleaning.read().await);
+    let address = match state.sandbox.prepare().await {
+        Ok(address) => address,
+        Err(StartError { reason: config::CREATING, message }) => {
+            let message = format!("Failed to create pod sandbox: {message}");
+            state.report_event(EventType::Warning, "FailedCreatePodSandBox", &message);
+            return Err(StartError { reason: config::CREATING, message });
+        }
+        Err(StartError { reason, message }) => {
+            state.fail(reason, format!("Pod was rejected: {message}"));
+            return Ok(false);
+        }
+    };
+    let (id, mut is_same) = (state.sandbox.id(), true);
+    state.change(|seen| {
+        seen.address = address;
+        is_same = seen.sandbox.is_none() || seen.sandbox == id;
+        if is_same {
+            seen.sandbox = id;
+        }
+    });
+    state.sandbox_state.send_replace(if is_same { SandboxState::Ready } else { SandboxState::Replaced });
+    Ok(is_same)
+}
+
+/// Completes when the sandbox is broken, or another one has taken its place.
+pub(super) async fn lost(state: &PodState) {
+    if !state.isolates() {
+        return pending().await;
+    }
+    let mut known = state.sandbox_state.subscribe();
+    let _never_closed = known.wait_for(|known| *known != SandboxState::Unknown).await.is_ok();
+    let mut retry = Retry::default();
+    while *known.borrow() == SandboxState::Adopted && Box::pin(prepare(state)).await.is_err() {
+        tokio::time::sleep(retry.next_delay()).await;
+    }
+    tokio::select! {
+        biased;
+        _ = known.wait_for(|known| *known == SandboxState::Replaced) => {}
+        () = state.sandbox.lost() => {}
+    }
+}
+
+/// Deletes the volumes of a pod whose containers have ended for good, and its copy of their Secrets. Its logs stay.
+pub(super) async fn release_volumes(state: &PodState) {
+    let directory = state.directory().to_owned();
+    let release = move || stored::remove(&directory).and(volumes::delete(&directory.join(volumes::DIRECTORY)));
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(release).await {
+        warn!(pod = %state.pod().name, %error, "cannot delete the volumes of a pod");
+    }
+}

@@ -1,0 +1,205 @@
+//! How a [`ContainerSupervisor`] starts its container: volumes, sandbox, image and configuration, with retries.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::assignment::Assignment;
+use crate::clock;
+use crate::events::EventType;
+use crate::pods::backoff::{RETRY_INTERVAL_MAX, Retry};
+use crate::pods::config::{self, CREATING};
+use crate::pods::container::ContainerSupervisor;
+use crate::pods::status::{ContainerState, Termination};
+use crate::pods::{RunningContainer, changed, sandbox, stop, termination};
+use crate::runtime::{ContainerConfig, ContainerRun, RunId, StartError};
+
+/// The runtime has its own back-off for pulls. Asking often finds an image that was imported meanwhile.
+const PULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a start may take after a stop request. A container that has started by then is stopped gracefully.
+const LATE_START_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) enum Start {
+    Running(Arc<RunningContainer>),
+    /// Its program could not be started, which is recorded as a run.
+    Failed,
+    /// There was a stop request.
+    Stopped,
+}
+
+/// Why an attempt has started no container.
+enum Failure {
+    /// The pod stops or starts over, or the container has another image now.
+    Interrupted,
+    Pull(StartError),
+    Other(StartError),
+}
+
+impl From<StartError> for Failure {
+    fn from(error: StartError) -> Self {
+        Self::Other(error)
+    }
+}
+
+impl ContainerSupervisor {
+    /// Retries until the container has been started, or there is a stop request.
+    pub(super) async fn start(&mut self) -> Start {
+        let (mut assignment, mut retry) = (self.state.assignment.clone(), Retry::default());
+        while !self.is_stopping() {
+            let before = assignment.borrow_and_update().clone();
+            if let Some(image) = self.new_image() {
+                self.container.image = image;
+            }
+            let failure = tokio::select! {
+                biased;
+                result = Box::pin(self.try_start()) => match result {
+                    Ok(running) => return Start::Running(running),
+                    Err(failure) => failure,
+                },
+                () = self.give_up_start() => break,
+            };
+            let delay = match failure {
+                Failure::Interrupted => continue,
+                Failure::Other(error) if error.reason == StartError::RUN => {
+                    self.record_failed_run(error.message);
+                    return Start::Failed;
+                }
+                Failure::Pull(error) => {
+                    self.record_waiting(error);
+                    PULL_RETRY_INTERVAL
+                }
+                Failure::Other(error) => {
+                    self.record_start_error(error);
+                    // A program of the host may have been installed by then. A runtime may be back much sooner.
+                    if self.state.isolates() { retry.next_delay() } else { RETRY_INTERVAL_MAX }
+                }
+            };
+            let other_inputs = async {
+                while has_same_inputs(&before, &assignment.borrow_and_update()) {
+                    changed(&mut assignment).await;
+                }
+            };
+            tokio::select! {
+                () = changed(&mut self.stop) => {}
+                () = other_inputs => {}
+                () = sleep(delay) => {}
+            }
+        }
+        Start::Stopped
+    }
+
+    /// Completes when a start that hangs must not delay the end of the pod any longer.
+    async fn give_up_start(&self) {
+        if !self.state.isolates() {
+            // Nothing else would end a process that is started meanwhile.
+            return pending().await;
+        }
+        stop::requested(&self.stop).await;
+        sleep(LATE_START_TIMEOUT).await;
+    }
+
+    async fn try_start(&self) -> Result<Arc<RunningContainer>, Failure> {
+        let Self { state, container, .. } = self;
+        let number = self.next_run();
+        let sources = config::sources(state)?;
+        if state.isolates() {
+            if !sandbox::prepare(state).await? {
+                stop::requested(&self.stop).await;
+            }
+            tokio::select! {
+                biased;
+                () = stop::requested(&self.stop) => return Err(Failure::Interrupted),
+                () = self.image_changed() => return Err(Failure::Interrupted),
+                pulled = state.sandbox.pull(container, &sources.materials) => pulled.map_err(Failure::Pull)?,
+            }
+        }
+        let mut config = config::resolve(state, container, &sources)?;
+        if state.isolates() {
+            termination::mount(state, container, number, &mut config.mounts).map_err(StartError::from)?;
+        }
+        let run = state.sandbox.start(self.attempt(number), &config).await?;
+        Ok(self.record_start(run, config, number))
+    }
+
+    /// The restart count of the next run.
+    fn next_run(&self) -> u32 {
+        let record = self.state.container(self.slot);
+        let has_run = record.last.is_some() || matches!(record.state, ContainerState::Terminated(_));
+        if has_run { record.restart_count + 1 } else { 0 }
+    }
+
+    fn record_start(&self, run: Box<dyn ContainerRun>, config: ContainerConfig, number: u32) -> Arc<RunningContainer> {
+        let (RunId { container_id, process }, image_id) = (run.id(), run.image_id());
+        let running = self.publish(run, config.into());
+        let container = &self.container;
+        let is_awaited = self.awaited_ports(&running).is_some();
+        self.state.update(self.slot, |record| {
+            record.enter(ContainerState::Running { started_at: clock::to_seconds(clock::now()), process });
+            record.restart_count = number;
+            record.container_id = Some(container_id);
+            record.image.clone_from(&container.image);
+            record.image_id = image_id;
+            record.started =
+                container.startup_probe.is_none() && container.lifecycle.post_start.is_none() && !is_awaited;
+            record.ready = record.started && container.readiness_probe.is_none();
+        });
+        self.state.report_event(EventType::Normal, "Created", &format!("Created container: {}", container.name));
+        self.state.report_event(EventType::Normal, "Started", &format!("Started container {}", container.name));
+        running
+    }
+
+    fn record_failed_run(&self, message: String) {
+        self.state.report_event(EventType::Normal, "Created", &format!("Created container: {}", self.container.name));
+        self.state.report_event(EventType::Warning, "Failed", &format!("Error: {message}"));
+        let (number, now) = (self.next_run(), clock::to_seconds(clock::now()));
+        self.state.update(self.slot, |record| {
+            record.enter(ContainerState::Terminated(Termination {
+                exit_code: StartError::RUN_EXIT_CODE,
+                signal: None,
+                reason: "StartError".to_owned(),
+                message: Some(message),
+                started_at: now.clone(),
+                finished_at: now,
+                container_id: None,
+            }));
+            record.restart_count = number;
+            record.container_id = None;
+            record.image.clone_from(&self.container.image);
+        });
+    }
+
+    fn record_start_error(&self, error: StartError) {
+        let StartError { reason, message } = &error;
+        let event =
+            if self.state.isolates() { format!("Error: {message}") } else { format!("Error: {reason}: {message}") };
+        let is_error = *reason != CREATING;
+        // One Event for each new error.
+        if self.record_waiting(error) && is_error {
+            self.state.report_event(EventType::Warning, "Failed", &event);
+        }
+    }
+
+    /// Returns whether the reason or the message is new.
+    fn record_waiting(&self, StartError { mut reason, message }: StartError) -> bool {
+        if reason == CREATING && self.state.isolates() && !self.state.pod().spec.init_containers.is_empty() {
+            reason = "PodInitializing";
+        }
+        let waiting = ContainerState::Waiting { reason: reason.to_owned(), message: Some(message) };
+        let is_new = self.state.container(self.slot).state != waiting;
+        self.state.update(self.slot, |record| {
+            record.enter(waiting);
+            record.image.clone_from(&self.container.image);
+            record.ready = false;
+            record.started = false;
+        });
+        is_new
+    }
+}
+
+/// Whether a start would have the same result. The report of an error changes the Pod too, but only its status.
+fn has_same_inputs(before: &Assignment, now: &Assignment) -> bool {
+    (&before.pod.spec, &before.pod.metadata, &before.materials, &before.tokens)
+        == (&now.pod.spec, &now.pod.metadata, &now.materials, &now.tokens)
+}
