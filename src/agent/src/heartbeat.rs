@@ -1,43 +1,50 @@
 //! Sends heartbeats to the control plane, which marks the node as not ready without them.
 //!
-//! The first heartbeat also has the address, the capacity and the kubelet endpoint, which may have changed since the last
-//! run. So has the first one after an interruption, since a backup may have older ones. Others have only the state, and
-//! what was measured.
+//! The first heartbeat also describes the node, which may have changed since the last run. So does the first one after
+//! an interruption, since a backup may have an older description. Others have only the state, the pressure, and what
+//! was measured. A change of the first two is sent at once.
 
 use std::time::Duration;
 
 use quilt_types::agents::{Heartbeat, NodeReport};
 use quilt_types::nodes::NodeState;
+use tokio::sync::watch;
 use tracing::{debug, warn};
 
 use crate::client::RetryBackoff;
+use crate::eviction::Health;
 use crate::join::NodeInfo;
-use crate::pods::Pods;
+use crate::pods::{Pods, changed};
 use crate::session::{Session, SessionError};
 use crate::trust::Trust;
 use crate::usage::UsageMeter;
 
 /// Limits how much the last heartbeat delays the shutdown.
 const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limits how much a runtime that hangs delays a heartbeat.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the node is removed.
-pub(crate) async fn run(session: Session, node: &NodeInfo, pods: &Pods, trust: &mut Trust, interval: Duration) {
+pub(crate) async fn run(session: Session, node: &NodeInfo, pods: &Pods, mut health: watch::Receiver<Health>, trust: &mut Trust, interval: Duration) {
     let mut meter = UsageMeter::default();
     let mut described_at = None;
     let mut backoff = RetryBackoff::default();
     loop {
-        let interruptions = Some(session.interruptions());
-        let mut report = if described_at == interruptions { NodeReport::default() } else { node.report() };
-        report.metrics = meter.measure(pods).await;
-        match session.heartbeat(&Heartbeat { state: NodeState::Ready.to_string(), report }, trust.sha256()).await {
+        let now = (session.interruptions(), pods.runtime.version());
+        let mut report = if described_at.as_ref() == Some(&now) { NodeReport::default() } else { node.report(now.1.clone()) };
+        report.metrics = tokio::time::timeout(MEASURE_TIMEOUT, meter.measure(pods)).await.ok().flatten();
+        let Health { pressure, is_runtime_down } = health.borrow_and_update().clone();
+        report.pressure = pressure;
+        let state = if is_runtime_down { NodeState::NotReady } else { NodeState::Ready };
+        match session.heartbeat(&Heartbeat { state: state.to_string(), report }, trust.sha256()).await {
             Ok(ca) => {
-                described_at = interruptions;
+                described_at = Some(now);
                 meter.sent();
                 backoff.reset();
                 if let Some(ca) = ca {
                     trust.follow(&ca).await;
                 }
-                tokio::time::sleep(interval).await;
+                let _due = tokio::time::timeout(interval, changed(&mut health)).await;
             }
             Err(SessionError::Removed) => return,
             Err(SessionError::Unavailable(reason)) => {

@@ -1,10 +1,11 @@
-//! Name, address and capacity of this host. Reads `/proc`.
+//! Name, address, software and capacity of this host. Reads `/proc`.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
 
 use quilt_types::Strings;
+use quilt_types::agents::SystemInfo;
 use reqwest::Url;
 use tokio::net::UdpSocket;
 
@@ -67,6 +68,24 @@ pub(crate) fn capacity(data_dir: &Path) -> Strings {
         capacity.insert("ephemeral-storage".into(), format!("{kibibytes}Ki"));
     }
     capacity
+}
+
+/// The software of the host, without the version of the runtime.
+pub(crate) fn system() -> SystemInfo {
+    let release = read_text("/etc/os-release").or_else(|| read_text("/usr/lib/os-release")).unwrap_or_default();
+    let name = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    SystemInfo {
+        os_image: name.unwrap_or("Linux").trim_matches(['"', '\'']).to_owned(),
+        kernel_version: read_text("/proc/sys/kernel/osrelease").unwrap_or_default(),
+        container_runtime_version: String::new(),
+        machine_id: read_text("/etc/machine-id").unwrap_or_default(),
+        boot_id: read_text("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
+    }
+}
+
+/// The text of a file without white space at its ends.
+pub(crate) fn read_text(path: impl AsRef<Path>) -> Option<String> {
+    Some(std::fs::read_to_string(path).ok()?.trim().to_owned())
 }
 
 /// A field of `/proc/meminfo`, in KiB.

@@ -6,9 +6,10 @@
 
 use std::net::IpAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use quilt_objects::well_known;
-use quilt_types::agents::{self, NodeReport, Registered};
+use quilt_types::agents::{self, GpuReport, NodeNetwork, NodeReport, Registered, SystemInfo};
 use quilt_types::{Strings, request_body};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::Deserialize;
@@ -18,30 +19,62 @@ use tracing::{info, warn};
 use crate::client::{ApiRequest, ApiResponse, ControlPlane, RetryBackoff};
 use crate::error::AgentError;
 use crate::identity::{DataDirectory, Identity, Registration};
-use crate::options::AgentOptions;
+use crate::options::{AgentOptions, RuntimeKind};
 use crate::session::{Session, SessionError};
+use crate::{gpus, host};
 
-/// Required by the registration API. This agent creates no bridge.
-const BRIDGE_NAME: &str = "quilt0";
-/// Required by the registration API. This agent runs no DNS server.
-const DNS_PORT: i64 = 1053;
+/// How long a node that has joined before waits for the control plane at its start.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// This host as the control plane sees it.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeInfo {
-    pub(crate) name: String,
+    name: String,
     pub(crate) address: IpAddr,
-    pub(crate) kubelet_port: u16,
-    pub(crate) kubelet_cert_sha256: String,
-    pub(crate) version: String,
-    pub(crate) labels: Strings,
+    kubelet_port: u16,
+    kubelet_cert_sha256: String,
+    version: String,
+    labels: Strings,
     pub(crate) capacity: Strings,
+    system: SystemInfo,
+    network: NodeNetwork,
+    /// Whether it runs real containers. Only then it has a network for pods, and GPUs to give them.
+    isolates: bool,
 }
 
 impl NodeInfo {
-    /// The fields that registrations and heartbeats have in common.
-    pub(crate) fn report(&self) -> NodeReport {
+    pub(crate) fn new(
+        options: &AgentOptions,
+        name: String,
+        address: IpAddr,
+        kubelet_port: u16,
+        kubelet_cert_sha256: String,
+    ) -> Self {
+        let containers = &options.containers;
+        Self {
+            name,
+            address,
+            kubelet_port,
+            kubelet_cert_sha256,
+            version: options.version.clone(),
+            labels: options.labels.clone(),
+            capacity: host::capacity(&options.data_dir),
+            system: host::system(),
+            network: NodeNetwork {
+                bridge_name: containers.bridge_name.clone(),
+                dns_port: containers.dns_port.into(),
+                egress_limit_mbit: containers.egress_limit_mbit.into(),
+            },
+            isolates: options.runtime == RuntimeKind::Cri,
+        }
+    }
+
+    /// The fields that registrations and heartbeats have in common. Replicas ignore those that they do not know.
+    pub(crate) fn report(&self, container_runtime_version: String) -> NodeReport {
         NodeReport {
+            system: Some(SystemInfo { container_runtime_version, ..self.system.clone() }),
+            network: self.isolates.then(|| self.network.clone()),
+            gpu_devices: self.isolates.then(|| gpus::inventory().into_iter().map(|gpu| GpuReport { gpu }).collect()),
             private_ip: Some(self.address.to_string()),
             agent_version: Some(self.version.clone()),
             capacity: Some(self.capacity.clone()),
@@ -52,7 +85,7 @@ impl NodeInfo {
     }
 }
 
-/// Resumes as the node in the data directory, or joins as a new one. Retries while no server responds.
+/// Resumes as the node in the data directory, or joins as a new one, which retries while no server responds.
 pub(crate) async fn join(
     options: &AgentOptions,
     data: &DataDirectory,
@@ -87,20 +120,16 @@ pub(crate) async fn join(
     Ok(Session::new(control.clone(), &identity))
 }
 
-/// Whether the node still exists, so that its token is valid.
+/// Whether the node still exists, so that its token is valid. That is assumed while no server responds, because its
+/// pods need their agent.
 async fn is_registered(session: &Session) -> Result<bool, AgentError> {
-    let mut backoff = RetryBackoff::default();
-    loop {
-        match session.allocation().await {
-            Ok(_) => return Ok(true),
-            Err(SessionError::Removed) => return Ok(false),
-            Err(SessionError::Refused { status, message }) => {
-                return Err(AgentError::RegistrationRefused { status, message });
-            }
-            Err(SessionError::Unavailable(reason)) => {
-                warn!(%reason, "cannot reach the control plane: retrying");
-                backoff.wait().await;
-            }
+    match tokio::time::timeout(RESUME_TIMEOUT, session.allocation()).await {
+        Ok(Ok(_)) => Ok(true),
+        Ok(Err(SessionError::Removed)) => Ok(false),
+        Ok(Err(SessionError::Refused { status, message })) => Err(AgentError::RegistrationRefused { status, message }),
+        Ok(Err(SessionError::Unavailable(_))) | Err(_) => {
+            warn!("cannot reach the control plane: resuming as the stored node");
+            Ok(true)
         }
     }
 }
@@ -153,13 +182,17 @@ async fn register(
 fn body(node: &NodeInfo) -> agents::Registration {
     let mut labels = node.labels.clone();
     labels.entry(well_known::ARCH.to_owned()).or_insert_with(|| well_known::architecture().to_owned());
+    let NodeNetwork { bridge_name, dns_port, egress_limit_mbit } = node.network.clone();
+    // The runtime is opened later, since it needs the subnet of the node.
+    let mut report = node.report(String::new());
+    report.gpu_devices.get_or_insert_default();
     agents::Registration {
         name: node.name.clone(),
-        bridge_name: BRIDGE_NAME.to_owned(),
-        dns_port: DNS_PORT,
-        egress_limit_mbit: 0,
+        bridge_name,
+        dns_port,
+        egress_limit_mbit,
         pod_agent: Some(true),
-        report: NodeReport { labels: Some(labels), gpu_devices: Some(Vec::new()), ..node.report() },
+        report: NodeReport { labels: Some(labels), ..report },
     }
 }
 

@@ -18,10 +18,24 @@ pub(super) struct NodeFields<'a> {
     pub(super) capacity: &'a Value,
     /// The directory of its persistent volumes.
     pub(super) volumes: &'a Path,
+    /// The pod's own address, or else that of the node.
+    pub(super) pod_address: IpAddr,
+    /// See [`crate::runtime::Runtime::isolates`].
+    pub(super) isolated: bool,
 }
 
-/// Adds the container's variables to `variables`: as in Kubernetes, those of `env` override those of `envFrom`, and
-/// later ones override earlier ones. The error is the message for the reason `CreateContainerConfigError`.
+#[cfg(test)]
+impl NodeFields<'_> {
+    pub(super) fn example() -> Self {
+        static NOTHING: Value = Value::Null;
+        let (address, pod_address) = ([10, 0, 0, 1].into(), [10, 42, 0, 2].into());
+        Self { name: "node-a", address, capacity: &NOTHING, volumes: Path::new(""), pod_address, isolated: false }
+    }
+}
+
+/// Adds the container's variables to `variables`: as in Kubernetes, those of `env` override those of `envFrom` and
+/// of Services, and later ones override earlier ones.
+/// The error is the message for the reason `CreateContainerConfigError`.
 pub(super) fn build(
     mut variables: BTreeMap<String, String>,
     pod: &Pod,
@@ -30,15 +44,19 @@ pub(super) fn build(
     node: NodeFields<'_>,
 ) -> Result<BTreeMap<String, String>, String> {
     let resolved: BTreeMap<&str, &str> = materials.env(&container.name).collect();
-    if !container.env_from.is_empty() {
-        // Includes variables that `env` sets again, because `PATH=$(PATH):/x` refers to them. Excludes those that `env`
-        // takes from an object: `resolved` has their new value, which is set below.
-        let from_objects = container.env.iter().filter(|env| env.value_from.is_some());
-        let from_objects: Vec<&str> = from_objects.map(|env| env.name.as_str()).collect();
-        for (name, value) in &resolved {
-            if !from_objects.contains(name) {
-                variables.insert((*name).to_owned(), (*value).to_owned());
+    for source in container.env_from.iter().filter(|_| node.isolated) {
+        for (kind, reference) in [("configmap", &source["configMapRef"]), ("secret", &source["secretRef"])] {
+            let name = reference["name"].as_str().filter(|_| reference["optional"] != true);
+            if let Some(name) = name.filter(|name| materials.lacks(kind, name)) {
+                return Err(format!("{kind} \"{name}\" not found"));
             }
+        }
+    }
+    // Includes variables that `env` sets again, because `PATH=$(PATH):/x` refers to them. Excludes those that `env`
+    // takes from an object: `resolved` has their new value, which is set below.
+    for (name, value) in &resolved {
+        if !container.env.iter().any(|env| env.name == *name && env.value_from.is_some()) {
+            variables.insert((*name).to_owned(), (*value).to_owned());
         }
     }
     for env in &container.env {
@@ -89,7 +107,6 @@ fn resolve(
 
 /// The value of a field reference (`fieldRef`).
 pub(super) fn pod_field(pod: &Pod, path: &str, node: NodeFields<'_>) -> Option<String> {
-    let address = || node.address.to_string();
     Some(match path {
         "metadata.name" => pod.name.clone(),
         "metadata.namespace" => pod.namespace.clone(),
@@ -98,7 +115,8 @@ pub(super) fn pod_field(pod: &Pod, path: &str, node: NodeFields<'_>) -> Option<S
         "metadata.annotations" => lines(&pod.metadata.annotations),
         "spec.nodeName" => node.name.to_owned(),
         "spec.serviceAccountName" => pod.spec.service_account_name.clone().unwrap_or_default(),
-        "status.podIP" | "status.podIPs" | "status.hostIP" | "status.hostIPs" => address(),
+        "status.podIP" | "status.podIPs" => node.pod_address.to_string(),
+        "status.hostIP" | "status.hostIPs" => node.address.to_string(),
         _ => {
             let (map, key) = path.strip_suffix("']")?.split_once("['")?;
             let map = match map {
@@ -147,20 +165,11 @@ pub(super) fn expand(text: &str, variables: &BTreeMap<String, String>) -> String
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::net::{IpAddr, Ipv4Addr};
-    use std::path::Path;
 
     use serde_json::{Value, json};
 
     use super::{NodeFields, build, expand};
     use crate::assignment::Assignment;
-
-    static NOTHING: Value = Value::Null;
-
-    fn node() -> NodeFields<'static> {
-        let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        NodeFields { name: "node-a", address, capacity: &NOTHING, volumes: Path::new("") }
-    }
 
     fn environment(env: &Value, materials: &Value) -> Result<BTreeMap<String, String>, String> {
         let assignment = Assignment::parse(&json!({
@@ -174,7 +183,8 @@ mod tests {
         }))
         .expect("an assignment");
         let materials = assignment.materials.expect("known");
-        build(BTreeMap::new(), &assignment.pod, &assignment.pod.spec.containers[0], &materials, node())
+        let node = NodeFields { isolated: true, ..NodeFields::example() };
+        build(BTreeMap::new(), &assignment.pod, &assignment.pod.spec.containers[0], &materials, node)
     }
 
     /// Variables come from values, fields and references. Those of `env` override those of `envFrom`, and may refer to
@@ -186,6 +196,8 @@ mod tests {
                 {"name": "A", "value": "1"},
                 {"name": "B", "value": "$(A)-$(FROM)"},
                 {"name": "NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
+                {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}},
+                {"name": "HOST", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}},
                 {"name": "APP", "valueFrom": {"fieldRef": {"fieldPath": "metadata.labels['app']"}}},
                 {"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}},
                 {"name": "MEMORY", "valueFrom": {"resourceFieldRef": {"resource": "limits.memory"}}},
@@ -202,6 +214,8 @@ mod tests {
             ("KEY", "sealed"),
             ("MEMORY", "1024"),
             ("NAME", "web"),
+            ("POD", "10.42.0.2"),
+            ("HOST", "10.0.0.1"),
         ];
         let expected: BTreeMap<String, String> =
             expected.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
@@ -226,6 +240,8 @@ mod tests {
         )
         .expect_err("cannot resolve");
         assert!(error.contains("\"cfg\"") && error.contains("\"k\""), "{error}");
+        let without_source = environment(&json!([]), &json!({"missing_sources": ["configmap/all"]}));
+        assert_eq!(without_source, Err("configmap \"all\" not found".to_owned()));
     }
 
     #[test]

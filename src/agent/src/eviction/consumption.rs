@@ -1,0 +1,73 @@
+//! Measures what pods use of a resource. This reads directories, so it is done only for pods with limits and under
+//! pressure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::eviction::RUNTIME_TIMEOUT;
+use crate::eviction::thresholds::Resource;
+use crate::eviction::victims::Consumption;
+use crate::host::read_text;
+use crate::pods::volumes::{self, DiskUsage};
+use crate::pods::{PodState, Pods};
+use crate::runtime::{RunId, Usage};
+
+/// The names and runs of the containers that are running.
+fn running(state: &PodState) -> Vec<(String, RunId)> {
+    state.seen().borrow().records().filter_map(|record| Some((record.name.clone(), record.run_id()?))).collect()
+}
+
+pub(super) async fn measure(pods: &Pods, states: Vec<Arc<PodState>>, resource: Resource) -> Vec<(Arc<PodState>, Consumption)> {
+    if states.is_empty() {
+        return Vec::new();
+    }
+    let runs = states.iter().flat_map(|state| running(state)).map(|(_, run)| run).collect();
+    let usage = tokio::time::timeout(RUNTIME_TIMEOUT, pods.runtime.usage(runs)).await.unwrap_or_default();
+    let measured = tokio::task::spawn_blocking(move || {
+        let threads = if resource == Resource::Pids { threads_by_cgroup() } else { Vec::new() };
+        let consumptions = states.iter().map(|state| of_pod(state, resource, &usage, &threads));
+        states.iter().cloned().zip(consumptions).collect()
+    });
+    measured.await.unwrap_or_default()
+}
+
+fn of_pod(state: &PodState, resource: Resource, usage: &BTreeMap<String, Usage>, threads: &[(String, u64)]) -> Consumption {
+    let mut consumption = Consumption::default();
+    for (name, RunId { container_id, .. }) in running(state) {
+        let used = match resource {
+            Resource::Memory => usage.get(&container_id).map_or(0, |used| used.memory_kib * 1024),
+            Resource::Disk => usage.get(&container_id).map_or(0, |used| used.disk_bytes),
+            Resource::Inodes => 0,
+            Resource::Pids => {
+                let id = container_id.rsplit('/').next().unwrap_or_default();
+                threads.iter().filter(|(cgroup, _)| cgroup.contains(id)).map(|(_, count)| count).sum()
+            }
+        };
+        consumption.containers.insert(name, used);
+    }
+    let amount: fn(DiskUsage) -> u64 = match resource {
+        Resource::Disk => |used| used.bytes,
+        Resource::Inodes => |used| used.inodes,
+        Resource::Memory | Resource::Pids => return consumption,
+    };
+    let pod = state.pod();
+    for container in pod.spec.all_containers() {
+        let logs = volumes::measure(&state.logs.container(&container.name).directory);
+        *consumption.containers.entry(container.name.clone()).or_default() += amount(logs);
+    }
+    for volume in pod.spec.volumes.iter().filter(|volume| volumes::is_on_disk(volume)) {
+        let used = volumes::measure(&state.directory().join(volumes::DIRECTORY).join(&volume.name));
+        consumption.volumes.insert(volume.name.clone(), amount(used));
+    }
+    consumption
+}
+
+/// For each process its cgroups, which have the id of its container in their name, and the number of its threads.
+fn threads_by_cgroup() -> Vec<(String, u64)> {
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
+    let threads = processes.filter_map(|process| {
+        let count = std::fs::read_dir(process.join("task")).ok()?.count();
+        Some((read_text(process.join("cgroup"))?, u64::try_from(count).ok()?))
+    });
+    threads.collect()
+}

@@ -1,0 +1,287 @@
+//! The files of volumes with ConfigMaps, Secrets, tokens and fields of the Pod.
+//!
+//! Real containers get them as a kubelet lays them out, so that all change at once and programs can watch `..data`:
+//!
+//! ```text
+//! ..2026_01_08_10_00_00.123456789/name    the file
+//! ..data -> ..2026_01_08_10_00_00.123456789
+//! name -> ..data/name
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::FileType;
+use serde::Deserialize;
+
+use crate::assignment::Materials;
+use crate::pod::{DownwardItem, FileSource, Pod, Volume};
+use crate::pods::environment::{NodeFields, pod_field};
+use crate::pods::resources::resource_field;
+use crate::pods::volumes::tree::{self, SET_GROUP};
+use crate::runtime::inside;
+use crate::tokens::Tokens;
+use crate::{clock, durable};
+
+const DATA: &str = "..data";
+
+/// Contents by path.
+pub(super) type Files = BTreeMap<String, Vec<u8>>;
+
+/// Whether the agent writes the content of the volume.
+pub(super) fn has_files(volume: &Volume) -> bool {
+    volume.projected.is_some() || volume.downward_api.is_some() || object_of(volume).is_some()
+}
+
+/// The sources of a projected volume, which have the form of volumes, or else the volume itself.
+fn sources(volume: &Volume) -> Vec<Volume> {
+    let Some(projected) = &volume.projected else { return vec![volume.clone()] };
+    projected.sources.iter().filter_map(|source| Volume::deserialize(source).ok()).collect()
+}
+
+/// The ConfigMap or Secret of a source, with its kind.
+pub(super) fn object_of(source: &Volume) -> Option<(&'static str, &FileSource)> {
+    let config_map = source.config_map.as_ref().map(|object| ("configmap", object));
+    config_map.or_else(|| source.secret.as_ref().map(|object| ("secret", object)))
+}
+
+fn downward_items(source: &Volume) -> impl Iterator<Item = &DownwardItem> {
+    source.downward_api.iter().flat_map(|downward| &downward.items)
+}
+
+/// The files of all sources that exist.
+pub(super) fn collect(
+    volume: &Volume,
+    pod: &Pod,
+    (materials, tokens): (&Materials, &Tokens),
+    node: NodeFields<'_>,
+) -> Result<Files, String> {
+    let mut files = materials.files(&volume.name).cloned().unwrap_or_default();
+    files.extend(tokens.get(&volume.name).cloned().unwrap_or_default());
+    for item in sources(volume).iter().flat_map(downward_items) {
+        let field = item.field_ref.as_ref().map_or("", |field| &field.field_path);
+        let value = match &item.resource_field_ref {
+            Some(reference) => resource_field(pod, None, reference, node.capacity),
+            None => pod_field(pod, field, node).ok_or_else(|| format!("field \"{field}\" is not supported")),
+        };
+        let value = value.map_err(|reason| format!("volume \"{}\": {reason}", volume.name))?;
+        files.insert(item.path.clone(), value.into_bytes());
+    }
+    Ok(files)
+}
+
+/// Fails with the message of a kubelet if an object or a key is missing that is not optional.
+pub(super) fn check_complete(volume: &Volume, materials: &Materials) -> Result<(), String> {
+    let files = materials.files(&volume.name);
+    for (kind, object) in sources(volume).iter().filter_map(object_of).filter(|(_, object)| !object.optional) {
+        let Some(files) = files.filter(|_| !materials.lacks(kind, &object.name)) else {
+            return Err(format!("{kind} \"{}\" not found", object.name));
+        };
+        if let Some(item) = object.items.iter().find(|item| !files.contains_key(&item.path)) {
+            let prefix = if kind == "secret" { "references non-existent secret" } else { "configmap references non-existent config" };
+            return Err(format!("{prefix} key: {}", item.key));
+        }
+    }
+    Ok(())
+}
+
+/// The mode and the owner of a file for real containers.
+pub(super) fn access(volume: &Volume, pod: &Pod, path: &str) -> (u32, Option<u32>) {
+    let group = pod.spec.security_context.fs_group;
+    let mut mode = (volume.projected.as_ref().and_then(|projected| projected.default_mode))
+        .or_else(|| volume.downward_api.as_ref()?.default_mode)
+        .or_else(|| object_of(volume)?.1.default_mode);
+    let mut owner = None;
+    for source in &sources(volume) {
+        let keys = object_of(source).into_iter().flat_map(|(_, object)| &object.items);
+        let mut items = keys.map(|item| (&item.path, item.mode)).chain(downward_items(source).map(|item| (&item.path, item.mode)));
+        mode = items.find_map(|(item, mode)| mode.filter(|_| item == path)).or(mode);
+        // A token is private if it is known who needs it.
+        if source.others.get("serviceAccountToken").is_some_and(|token| token["path"] == path) {
+            owner = common_user(pod);
+            mode = owner.or(group).map(|_| 0o600).or(mode);
+        }
+    }
+    ((mode.unwrap_or(0o644) & 0o777) | group.map_or(0, |_| 0o440), owner)
+}
+
+/// The user that all containers run as, if the Pod names one.
+fn common_user(pod: &Pod) -> Option<u32> {
+    let containers = pod.spec.init_containers.iter().chain(&pod.spec.containers);
+    let mut users = containers.map(|it| it.security_context.run_as_user.or(pod.spec.security_context.run_as_user));
+    let first = users.next()??;
+    u32::try_from(first).ok().filter(|_| users.all(|user| user == Some(first)))
+}
+
+fn file_path(directory: &Path, name: &str) -> io::Result<PathBuf> {
+    inside(directory, name).ok_or_else(|| io::Error::other(format!("path \"{name}\" leads out of the volume")))
+}
+
+/// Replaces all files at once, if any differs. Containers cannot write to `directory`. The files get its group.
+pub(super) fn publish(directory: &Path, files: &Files, access: impl Fn(&str) -> (u32, Option<u32>)) -> io::Result<()> {
+    let data = directory.join(DATA);
+    if !data.canonicalize().is_ok_and(|current| has_exactly(&current, files)) {
+        let name = clock::now().strftime("..%Y_%m_%d_%H_%M_%S.%N").to_string();
+        write_version(directory, &directory.join(&name), files, access)?;
+        let link = directory.join("..data_tmp");
+        durable::remove_optional(&link)?;
+        symlink(name, &link)?;
+        fs::rename(link, &data)?;
+    }
+    let current = data.read_link()?;
+    let mut names = fs::read_dir(&data)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<BTreeSet<_>>>()?;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        if names.remove(&name) || name == DATA || name == current {
+            continue;
+        }
+        // What is neither a link nor a version is a mount point.
+        if entry.file_type()?.is_symlink() {
+            fs::remove_file(entry.path())?;
+        } else if name.as_encoded_bytes().starts_with(b"..") {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+    names.iter().try_for_each(|name| symlink(Path::new(DATA).join(name), directory.join(name)))
+}
+
+fn has_exactly(version: &Path, files: &Files) -> bool {
+    let mut count = 0;
+    let counted = tree::walk(version, |_, _, stat| {
+        count += usize::from(tree::file_type(stat) != FileType::Directory);
+        Ok(())
+    });
+    let is_there = |(name, bytes)| file_path(version, name).and_then(fs::read).is_ok_and(|found| found == bytes);
+    counted.is_ok() && count == files.len() && files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).all(is_there)
+}
+
+fn write_version(
+    directory: &Path,
+    version: &Path,
+    files: &Files,
+    access: impl Fn(&str) -> (u32, Option<u32>),
+) -> io::Result<()> {
+    let directory_mode = (directory.metadata()?.mode() & SET_GROUP) | 0o755;
+    fs::create_dir(version)?;
+    fs::set_permissions(version, Permissions::from_mode(directory_mode))?;
+    for (name, bytes) in files {
+        let path = file_path(version, name)?;
+        for parent in path.ancestors().skip(1).take_while(|parent| *parent != version && *parent != directory) {
+            fs::create_dir_all(parent)?;
+            fs::set_permissions(parent, Permissions::from_mode(directory_mode))?;
+        }
+        let (mode, owner) = access(name);
+        // Nobody may open it before it has its mode.
+        fs::File::options().write(true).create_new(true).mode(0o600).open(&path)?.write_all(bytes)?;
+        chown(&path, owner, None)?;
+        fs::set_permissions(&path, Permissions::from_mode(mode))?;
+    }
+    Ok(())
+}
+
+/// For processes: replaces each file atomically, and deletes all others in the directory.
+pub(super) fn write(directory: &Path, files: &Files, mode: Option<u32>) -> io::Result<()> {
+    for (name, bytes) in files {
+        let path = file_path(directory, name)?;
+        if let Some(parent) = path.parent() {
+            durable::private_directory(parent)?;
+        }
+        if durable::read_optional(&path)?.as_deref() != Some(bytes) {
+            durable::replace_unsynced(&path, bytes)?;
+        }
+        fs::set_permissions(&path, Permissions::from_mode(mode.unwrap_or(0o644) & 0o777))?;
+    }
+    remove_others(directory, directory, files)
+}
+
+fn remove_others(root: &Path, directory: &Path, files: &Files) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let path = entry.path();
+        if entry.file_type()?.is_dir() {
+            remove_others(root, &path, files)?;
+            continue;
+        }
+        let known = path.strip_prefix(root).ok().and_then(Path::to_str).is_some_and(|name| files.contains_key(name));
+        if !known {
+            fs::remove_file(&path)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::assignment::Assignment;
+
+    fn assignment(volume: &Value, context: &Value, materials: &Value) -> Assignment {
+        let spec = json!({"containers": [{"name": "a"}], "volumes": [volume], "securityContext": context});
+        let pod = json!({"metadata": {"namespace": "default", "name": "web", "uid": "u-1"}, "spec": spec});
+        Assignment::parse(&json!({"placement": {"id": "p"}, "pod": pod, "materials": materials})).unwrap()
+    }
+
+    #[test]
+    fn files_change_together_and_only_if_they_differ() {
+        let directory = tempfile::tempdir().unwrap();
+        let volume = directory.path();
+        fs::create_dir(volume.join("mount-point")).unwrap();
+        let version = |files: &[(&str, &str)]| {
+            let files = files.iter().map(|(name, text)| ((*name).to_owned(), text.as_bytes().to_vec())).collect();
+            publish(volume, &files, |_| (0o640, None)).unwrap();
+            volume.join(DATA).read_link().unwrap()
+        };
+        let first = version(&[("a", "1"), ("deep/b", "2")]);
+        assert_eq!(volume.join("deep").read_link().unwrap(), Path::new("..data/deep"));
+        assert_eq!(volume.join("deep/b").metadata().unwrap().mode() & 0o777, 0o640);
+        assert_eq!(version(&[("a", "1"), ("deep/b", "2")]), first);
+        let second = version(&[("a", "1")]);
+        let last = version(&[("a", "3")]);
+        assert!(first != second && second != last);
+        assert_eq!(fs::read(volume.join("a")).unwrap(), b"3");
+        let names: BTreeSet<PathBuf> = volume.read_dir().unwrap().map(|entry| entry.unwrap().file_name().into()).collect();
+        assert_eq!(names, [last, DATA.into(), "a".into(), "mount-point".into()].into());
+    }
+
+    #[test]
+    fn modes_are_those_of_a_kubelet() {
+        let volume = json!({"name": "v", "projected": {"defaultMode": 0o604, "sources": [
+            {"secret": {"name": "s", "items": [{"key": "k", "path": "key", "mode": 0o400}, {"key": "k", "path": "plain"}]}},
+            {"downwardAPI": {"items": [{"path": "name", "mode": 0o555}]}},
+            {"serviceAccountToken": {"path": "token"}},
+        ]}});
+        for (context, expected) in [
+            (json!({}), [(0o400, None), (0o604, None), (0o555, None), (0o604, None)]),
+            (json!({"fsGroup": 5}), [(0o440, None), (0o644, None), (0o555, None), (0o640, None)]),
+            (json!({"runAsUser": 7}), [(0o400, None), (0o604, None), (0o555, None), (0o600, Some(7))]),
+        ] {
+            let pod = assignment(&volume, &context, &json!({})).pod;
+            let found = ["key", "plain", "name", "token"].map(|path| access(&pod.spec.volumes[0], &pod, path));
+            assert_eq!(found, expected, "{context}");
+        }
+    }
+
+    #[test]
+    fn missing_objects_and_keys_are_named() {
+        let items = json!([{"key": "k", "path": "p"}]);
+        let projected = json!({"sources": [{"configMap": {"name": "c"}}, {"secret": {"name": "s"}}]});
+        let there = json!({"files": {"v": {}}});
+        for (source, value, materials, expected) in [
+            ("secret", json!({"secretName": "s"}), json!({}), Some("secret \"s\" not found")),
+            ("secret", json!({"secretName": "s", "optional": true, "items": items}), json!({}), None),
+            ("configMap", json!({"name": "c"}), there.clone(), None),
+            ("configMap", json!({"name": "c", "items": items}), there, Some("configmap references non-existent config key: k")),
+            ("projected", projected, json!({"files": {"v": {}}, "missing_sources": ["secret/s"]}), Some("secret \"s\" not found")),
+        ] {
+            let sent = assignment(&json!({"name": "v", source: value}), &json!({}), &materials);
+            let error = check_complete(&sent.pod.spec.volumes[0], &sent.materials.unwrap()).err();
+            assert_eq!(error.as_deref(), expected, "{value}");
+        }
+    }
+}

@@ -1,0 +1,402 @@
+//! Creates the volumes of a pod as directories of the host.
+//!
+//! For processes they are private directories, which need no root. Real containers get what a kubelet makes: modes
+//! for any user, `fsGroup`, tmpfs, read-only [`files`] that change atomically, and a [`mount`] for each `subPath`.
+
+mod cleaner;
+mod files;
+mod mount;
+mod tree;
+
+pub(super) use cleaner::cleaner;
+pub(crate) use mount::unmount_all;
+pub(crate) use tree::{DiskUsage, delete, measure};
+
+use std::fs::{FileType, Permissions};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use quilt_objects::amounts::List;
+use quilt_objects::quantity::Quantity;
+use quilt_objects::well_known::LOCAL_VOLUMES;
+
+use crate::assignment::{Claimed, Materials};
+use crate::durable;
+use crate::pod::{Container, HostPath, Pod, Volume};
+use crate::pods::environment::{NodeFields, expand};
+use crate::runtime::{Environment, Mount, VolumePaths, inside};
+use crate::tokens::Tokens;
+
+/// Pods of this namespace may use a persistent volume without a claim, to remove it.
+const CLEANERS: &str = "kube-system";
+/// In the directory of a pod. Names in it that begin with a dot are no volumes.
+pub(crate) const DIRECTORY: &str = "volumes";
+
+/// The volumes of one pod.
+#[derive(Debug)]
+pub(super) struct Volumes {
+    directory: PathBuf,
+    /// Containers that start at the same time, and updates, write the same files.
+    writing: Mutex<()>,
+}
+
+impl Volumes {
+    /// `pod` is the directory of the pod.
+    pub(super) fn new(pod: &Path) -> Self {
+        Self { directory: pod.join(DIRECTORY), writing: Mutex::new(()) }
+    }
+
+    /// Creates or updates the volumes, and returns their paths. One that fails does not keep the others from being
+    /// updated.
+    pub(super) fn create(
+        &self,
+        pod: &Pod,
+        materials: &Materials,
+        tokens: &Tokens,
+        node: NodeFields<'_>,
+    ) -> Result<VolumePaths, String> {
+        let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let create = |volume: &Volume| match self.create_volume(volume, pod, (materials, tokens), node) {
+            Ok(path) => Ok((volume.name.clone(), path)),
+            Err(reason) if node.isolated => {
+                Err(format!("MountVolume.SetUp failed for volume \"{}\" : {reason}", volume.name))
+            }
+            Err(reason) => Err(reason),
+        };
+        let results: Vec<_> = pod.spec.volumes.iter().map(create).collect();
+        results.into_iter().collect()
+    }
+
+    fn create_volume(
+        &self,
+        volume: &Volume,
+        pod: &Pod,
+        (materials, tokens): (&Materials, &Tokens),
+        node: NodeFields<'_>,
+    ) -> Result<PathBuf, String> {
+        let name = &volume.name;
+        let failed = |error: io::Error| format!("cannot create volume \"{name}\": {error}");
+        if let Some(host) = &volume.host_path {
+            return on_host(host);
+        }
+        if let Some(claim) = &volume.persistent_volume_claim {
+            let path = claimed(volume, materials, node)?;
+            if node.isolated && !claim.read_only && matches!(materials.claim(name), Some(Claimed::Directory { .. })) {
+                self.apply_fs_group(name, &path, pod).map_err(failed)?;
+            }
+            return Ok(path);
+        }
+        if let Some(name) = released(volume, pod) {
+            return persistent(name, node.volumes);
+        }
+        if volume.empty_dir.is_none() && !files::has_files(volume) {
+            let csi = volume.csi.as_ref().map(|_| "csi");
+            let kind = csi.or_else(|| volume.others.keys().next().map(String::as_str)).unwrap_or("no source");
+            return Err(format!("volume \"{name}\" ({kind}) is not supported by this agent"));
+        }
+        let path = self.directory.join(name);
+        if node.isolated { create_for_containers(volume, &path, pod) } else { durable::private_directory(&path) }
+            .map_err(failed)?;
+        if volume.empty_dir.is_some() {
+            return Ok(path);
+        }
+        let content = files::collect(volume, pod, (materials, tokens), node)?;
+        if node.isolated {
+            files::check_complete(volume, materials)?;
+            files::publish(&path, &content, |file| files::access(volume, pod, file)).map_err(failed)?;
+            return Ok(path);
+        }
+        let mode = match files::object_of(volume) {
+            Some((_, object)) if materials.files(name).is_some() => object.default_mode,
+            Some((_, object)) if object.optional => return Ok(path),
+            Some((kind, _)) => return Err(format!("{kind} of volume \"{name}\" not found")),
+            None => volume.projected.as_ref().and_then(|projected| projected.default_mode),
+        };
+        files::write(&path, &content, mode).map_err(failed)?;
+        Ok(path)
+    }
+
+    /// Gives the files of a claim to the pod's `fsGroup`, once for each pod: its containers may change modes later.
+    fn apply_fs_group(&self, volume: &str, path: &Path, pod: &Pod) -> io::Result<()> {
+        let context = &pod.spec.security_context;
+        let marker = self.directory.join(format!(".group-{volume}"));
+        let Some(group) = context.fs_group.filter(|_| !marker.exists()) else { return Ok(()) };
+        if context.fs_group_change_policy != "OnRootMismatch" || !tree::belongs_to_group(path, group) {
+            tree::give_to_group(path, group)?;
+        }
+        durable::private_directory(&marker)
+    }
+
+    /// What the container has at each of its mount paths. A `subPath` that does not exist is created.
+    pub(super) fn mounts(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        volumes: &VolumePaths,
+        environment: &Environment,
+        node: NodeFields<'_>,
+    ) -> Result<Vec<Mount>, String> {
+        let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let binds = self.directory.join(".subpaths").join(&container.name);
+        if binds.exists() {
+            delete(&binds).map_err(|error| format!("cannot remove the subPaths of the last run: {error}"))?;
+        }
+        let (mut mounts, mut with_files) = (Vec::new(), Vec::new());
+        for (index, wanted) in container.volume_mounts.iter().enumerate() {
+            let name = &wanted.name;
+            let (volume, root) = (pod.spec.volumes.iter().find(|volume| volume.name == *name).zip(volumes.get(name)))
+                .ok_or_else(|| format!("the pod has no volume \"{name}\" to mount"))?;
+            let sub_path = wanted.sub_path.clone() + &expand(&wanted.sub_path_expr, environment);
+            let mut host_path =
+                inside(root, &sub_path).ok_or_else(|| format!("subPath \"{sub_path}\" leads out of its volume"))?;
+            if node.isolated && !sub_path.is_empty() {
+                let source = std::mem::replace(&mut host_path, binds.join(index.to_string()));
+                mount::bind_beneath(root, &source, &host_path).map_err(|error| {
+                    let container = &container.name;
+                    format!("failed to prepare subPath for volumeMount \"{name}\" of container \"{container}\": {error}")
+                })?;
+            } else if !sub_path.is_empty() && !host_path.exists() {
+                durable::private_directory(&host_path)
+                    .map_err(|error| format!("cannot create subPath \"{sub_path}\": {error}"))?;
+            }
+            let has_files = node.isolated && files::has_files(volume);
+            with_files.extend(has_files.then_some(index));
+            let is_read_only_claim = volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only);
+            mounts.push(Mount {
+                host_path,
+                container_path: wanted.mount_path.clone(),
+                read_only: wanted.read_only || has_files || is_read_only_claim,
+                propagation: wanted.mount_propagation,
+            });
+        }
+        for index in with_files {
+            create_nested_mount_points(&mounts[index], &mounts)
+                .map_err(|error| format!("cannot create a mount point in {}: {error}", mounts[index].container_path))?;
+        }
+        Ok(mounts)
+    }
+}
+
+/// The runtime cannot create mount points in a volume that is read-only.
+fn create_nested_mount_points(outer: &Mount, mounts: &[Mount]) -> io::Result<()> {
+    for inner in mounts {
+        let below = Path::new(&inner.container_path).strip_prefix(&outer.container_path).ok().and_then(Path::to_str);
+        if let Some(point) = below.and_then(|below| inside(&outer.host_path, below)).filter(|point| !point.exists()) {
+            mount::create_mount_point(&point, inner.host_path.is_dir() || !inner.host_path.exists())?;
+        }
+    }
+    Ok(())
+}
+
+/// The `sizeLimit` of an `emptyDir`.
+pub(crate) fn size_limit(volume: &Volume) -> Option<Quantity> {
+    Quantity::from_value(volume.empty_dir.as_ref()?.get("sizeLimit")?).ok().filter(|limit| *limit > Quantity::ZERO)
+}
+
+/// Whether real containers get the volume on the node's disk, in the directory of their pod.
+pub(crate) fn is_on_disk(volume: &Volume) -> bool {
+    let has_no_medium = |source: &serde_json::Value| source["medium"].as_str().unwrap_or_default().is_empty();
+    volume.config_map.is_some() || volume.empty_dir.as_ref().is_some_and(has_no_medium)
+}
+
+/// Creates the directory of a volume that ends with its pod.
+fn create_for_containers(volume: &Volume, path: &Path, pod: &Pod) -> io::Result<()> {
+    let group = pod.spec.security_context.fs_group;
+    if is_on_disk(volume) {
+        return shared_directory(path, group);
+    }
+    if let Some(source) = volume.empty_dir.as_ref().filter(|source| source["medium"] != "Memory") {
+        return Err(io::Error::other(format!("the medium {} is not supported by this agent", source["medium"])));
+    }
+    // The limits of single containers say nothing about what the others may use.
+    let is_limited = pod.spec.containers.iter().all(|container| container.resources.limits.contains_key("memory"));
+    let memory = List::Limits.of_pod(&pod.object["spec"]).get("memory").filter(|_| is_limited);
+    let size = size_limit(volume).into_iter().chain(memory).map(Quantity::value).filter(|bytes| *bytes > 0).min();
+    mount::tmpfs(path, size, group)
+}
+
+/// Creates a directory that every user can write to, unless it exists. It appears with its mode, or not at all.
+fn shared_directory(path: &Path, group: Option<u32>) -> io::Result<()> {
+    let Some(name) = path.file_name().filter(|_| !path.exists()) else { return Ok(()) };
+    let new = path.with_file_name(format!(".new-{}", name.display()));
+    durable::private_directory(&new)?;
+    std::fs::set_permissions(&new, Permissions::from_mode(0o777))?;
+    group.map_or(Ok(()), |group| tree::give_to_group(&new, group))?;
+    std::fs::rename(new, path)
+}
+
+/// Checks or creates what a `hostPath` names.
+fn on_host(host: &HostPath) -> Result<PathBuf, String> {
+    let path = PathBuf::from(&host.path);
+    let failed = |error: io::Error| format!("cannot create {}: {error}", path.display());
+    match host.kind.as_str() {
+        "DirectoryOrCreate" if !path.exists() => std::fs::create_dir_all(&path).map_err(failed)?,
+        "FileOrCreate" if !path.exists() => std::fs::write(&path, "").map_err(failed)?,
+        _ => {}
+    }
+    let (expected, is_right): (_, fn(&FileType) -> bool) = match host.kind.as_str() {
+        "Directory" | "DirectoryOrCreate" => ("directory", FileType::is_dir),
+        "File" | "FileOrCreate" => ("file", FileType::is_file),
+        "Socket" => ("socket file", FileType::is_socket),
+        "CharDevice" => ("character device", FileType::is_char_device),
+        "BlockDevice" => ("block device", FileType::is_block_device),
+        _ => return Ok(path),
+    };
+    if path.metadata().is_ok_and(|found| is_right(&found.file_type())) {
+        return Ok(path);
+    }
+    Err(format!("hostPath type check failed: {} is not a {expected}", path.display()))
+}
+
+/// The claim of a pod that is not bound to a volume yet.
+pub(super) fn unbound_claim<'a>(pod: &'a Pod, materials: &Materials) -> Option<&'a str> {
+    pod.spec.volumes.iter().find_map(|volume| {
+        let claim = volume.persistent_volume_claim.as_ref()?;
+        materials.claim(&volume.name).is_none().then_some(claim.claim_name.as_str())
+    })
+}
+
+/// The directory with the data of a claim.
+fn claimed(volume: &Volume, materials: &Materials, node: NodeFields<'_>) -> Result<PathBuf, String> {
+    let name = &volume.name;
+    match materials.claim(name) {
+        Some(Claimed::Directory { name: directory, node: home }) if home == node.name => {
+            let path = persistent(directory, node.volumes)?;
+            let created = if node.isolated { shared_directory(&path, None) } else { durable::private_directory(&path) };
+            // Another pod of the claim may have been faster.
+            created.or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) }).map_err(|error| format!("cannot create volume \"{name}\": {error}"))?;
+            Ok(path)
+        }
+        Some(Claimed::Directory { node: home, .. }) => Err(format!("volume \"{name}\" is on node {home}")),
+        Some(Claimed::Path(path)) => Ok(PathBuf::from(path)),
+        Some(Claimed::Unsupported) => {
+            Err(format!("the PersistentVolume of volume \"{name}\" is not supported by this agent"))
+        }
+        None => Err(format!("the claim of volume \"{name}\" is not bound")),
+    }
+}
+
+/// The directory of a persistent volume, which outlives its pods.
+fn persistent(name: &str, volumes: &Path) -> Result<PathBuf, String> {
+    let path = inside(volumes, name).filter(|path| path.parent() == Some(volumes));
+    path.ok_or_else(|| format!("a volume cannot have the name \"{name}\""))
+}
+
+/// The persistent volume that a pod is there to remove.
+fn released<'a>(volume: &'a Volume, pod: &Pod) -> Option<&'a str> {
+    let source = volume.csi.as_ref().filter(|source| source.driver == LOCAL_VOLUMES && pod.namespace == CLEANERS)?;
+    source.volume_attributes.get("volume").map(String::as_str)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Barrier;
+
+    use serde::Deserialize;
+    use serde_json::json;
+
+    use super::*;
+    use crate::assignment::Assignment;
+
+    /// The data of a claim is found only on its own node, and below the directory for such volumes.
+    #[test]
+    fn claims_have_their_place() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let volume = Volume::deserialize(json!({"name": "data", "persistentVolumeClaim": {"claimName": "notes"}}));
+        let volume = volume.expect("a volume");
+        let node = NodeFields { volumes: directory.path(), ..NodeFields::example() };
+        let place = |claim: &serde_json::Value| {
+            let assignment = Assignment::parse(&json!({
+                "placement": {"id": "p"},
+                "pod": {"metadata": {"namespace": "default", "name": "web", "uid": "u-1"},
+                    "spec": {"containers": [{"name": "a"}]}},
+                "materials": {"claims": {"data": claim}},
+            }));
+            claimed(&volume, &assignment.expect("an assignment").materials.expect("known"), node)
+        };
+        let path = place(&json!({"volume": "pvc-1", "node": "node-a"})).expect("on this node");
+        assert_eq!(path, directory.path().join("pvc-1"));
+        assert!(path.is_dir());
+        assert_eq!(place(&json!({"path": "/srv/data"})), Ok(PathBuf::from("/srv/data")));
+        let elsewhere = place(&json!({"volume": "pvc-1", "node": "node-b"}));
+        assert_eq!(elsewhere, Err("volume \"data\" is on node node-b".to_owned()));
+        for refused in
+            [json!({"volume": "../pods", "node": "node-a"}), json!({"volume": "a/b", "node": "node-a"}), json!({})]
+        {
+            assert!(place(&refused).is_err(), "{refused}");
+        }
+    }
+
+    /// A mount has its volume, or the part of it that `subPath` or `subPathExpr` names.
+    #[test]
+    fn mounts_stay_inside_their_volumes() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let volumes = VolumePaths::from([("data".to_owned(), directory.path().to_owned())]);
+        let environment = Environment::from([("FILE".to_owned(), "a".to_owned())]);
+        for (mount, expected) in [
+            (json!({"name": "data"}), Some("")),
+            (json!({"name": "data", "subPath": "b"}), Some("b")),
+            (json!({"name": "data", "subPathExpr": "$(FILE)"}), Some("a")),
+            (json!({"name": "data", "subPath": "../b"}), None),
+            (json!({"name": "other"}), None),
+        ] {
+            let spec = json!({"containers": [{"name": "a", "volumeMounts": [mount]}], "volumes": [{"name": "data"}]});
+            let pod = Pod::parse(&json!({"metadata": {"namespace": "n", "name": "web", "uid": "u-1"}, "spec": spec}));
+            let (pod, node) = (pod.expect("a pod"), NodeFields::example());
+            let mounts = Volumes::new(directory.path()).mounts(&pod, &pod.spec.containers[0], &volumes, &environment, node);
+            let path = mounts.ok().map(|mounts| mounts[0].host_path.clone());
+            assert_eq!(path, expected.map(|part| directory.path().join(part)), "{mount}");
+            assert!(path.is_none_or(|path| path.is_dir()), "{mount}");
+        }
+    }
+
+    #[test]
+    fn the_type_of_a_host_path_is_checked() {
+        let check = |path: &str, kind: &str| on_host(&HostPath { path: path.into(), kind: kind.into() }).is_ok();
+        assert!(check("/dev/null", "CharDevice") && check("/dev", "Directory") && check("/dev/null/none", ""));
+        for kind in ["Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket", "BlockDevice"] {
+            assert!(!check("/dev/null", kind), "{kind}");
+        }
+    }
+
+    /// Containers that start at the same time create the same files, and none of them fails.
+    #[test]
+    fn containers_can_create_the_volumes_at_the_same_time() {
+        let files: BTreeMap<String, &str> = (0..20).map(|number| (format!("file-{number}"), "YQ==")).collect();
+        let assignment = Assignment::parse(&json!({
+            "placement": {"id": "p"},
+            "pod": {
+                "metadata": {"namespace": "default", "name": "web", "uid": "u-1"},
+                "spec": {
+                    "containers": [{"name": "a"}, {"name": "b"}],
+                    "volumes": [{"name": "settings", "configMap": {"name": "settings"}}],
+                },
+            },
+            "materials": {"files": {"settings": files}},
+        }))
+        .expect("an assignment");
+        let pod = &assignment.pod;
+        let materials = assignment.materials.as_ref().expect("known");
+        let (tokens, barrier) = (Tokens::new(), Barrier::new(2));
+        let node = NodeFields::example();
+        for _ in 0..20 {
+            let directory = tempfile::tempdir().expect("a directory");
+            let volumes = Volumes::new(directory.path());
+            let create = || {
+                barrier.wait();
+                volumes.create(pod, materials, &tokens, node)
+            };
+            let results = std::thread::scope(|scope| {
+                let other = scope.spawn(create);
+                [create(), other.join().expect("it ends")]
+            });
+            for result in results {
+                let paths = result.expect("created");
+                assert_eq!(std::fs::read(paths["settings"].join("file-19")).expect("a file"), b"a");
+            }
+        }
+    }
+}

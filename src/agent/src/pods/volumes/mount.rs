@@ -1,0 +1,155 @@
+//! The mounts in the directory of a pod: tmpfs for volumes, and a bind mount for each `subPath`.
+//!
+//! The kernel's table of mounts is their only record, so an agent that was killed leaves none that is unknown.
+
+use std::ffi::{CString, OsString};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{self, FileType, Mode};
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
+
+use crate::durable;
+use crate::pods::volumes::tree::{DIRECTORY, REFERENCE, SET_GROUP, descriptor_path, file_type};
+
+/// Mounts a tmpfs that everybody can write to, unless one is there. Without a size it gets half of the host's memory.
+pub(super) fn tmpfs(path: &Path, bytes: Option<i64>, group: Option<u32>) -> io::Result<()> {
+    durable::private_directory(path)?;
+    if path.metadata()?.dev() != path.join("..").metadata()?.dev() {
+        return Ok(());
+    }
+    let access = group.map_or_else(|| "mode=777".to_owned(), |group| format!("mode={:o},gid={group}", SET_GROUP | 0o777));
+    let size = bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
+    let options = CString::new(access + &size)?;
+    Ok(rustix::mount::mount("tmpfs", path, "tmpfs", MountFlags::empty(), options.as_c_str())?)
+}
+
+/// Opens `path`, which is in `volume`, and creates it as a directory if it is missing. Links may be on the way if they
+/// stay inside the volume.
+fn open_beneath(volume: &Path, path: &Path) -> io::Result<OwnedFd> {
+    let outside = || io::Error::other("it leads out of its volume");
+    let existing = path.ancestors().find(|path| path.symlink_metadata().is_ok()).ok_or_else(outside)?;
+    let resolved = existing.canonicalize()?.join(path.strip_prefix(existing).map_err(io::Error::other)?);
+    let volume = volume.canonicalize()?;
+    let names = resolved.strip_prefix(&volume).map_err(|_elsewhere| outside())?;
+    // A container may change the volume from here on, so no link is followed any more.
+    let mut current = fs::open(&volume, REFERENCE, Mode::empty())?;
+    let mode = Mode::from_raw_mode(fs::fstat(&current)?.st_mode);
+    for name in names {
+        current = match fs::openat(&current, name, REFERENCE, Mode::empty()) {
+            Err(Errno::NOENT) => {
+                // Another container may need the same one.
+                fs::mkdirat(&current, name, mode).or_else(|error| if error == Errno::EXIST { Ok(()) } else { Err(error) })?;
+                let created = fs::openat(&current, name, DIRECTORY, Mode::empty())?;
+                fs::fchmod(&created, mode)?;
+                created
+            }
+            opened => opened?,
+        };
+        if file_type(&fs::fstat(&current)?) == FileType::Symlink {
+            return Err(outside());
+        }
+    }
+    Ok(current)
+}
+
+/// Mounts a file or directory of a volume at `target`, where no container can replace it before the runtime uses it.
+pub(super) fn bind_beneath(volume: &Path, path: &Path, target: &Path) -> io::Result<()> {
+    let source = open_beneath(volume, path)?;
+    create_mount_point(target, file_type(&fs::fstat(&source)?) == FileType::Directory)?;
+    Ok(rustix::mount::mount_bind(descriptor_path(&source), target)?)
+}
+
+pub(super) fn create_mount_point(path: &Path, is_directory: bool) -> io::Result<()> {
+    match path.parent() {
+        Some(parent) if !is_directory => std::fs::create_dir_all(parent).and_then(|()| std::fs::write(path, "")),
+        _ => std::fs::create_dir_all(path),
+    }
+}
+
+/// Unmounts all that is below a directory, which need not exist.
+pub(crate) fn unmount_all(directory: &Path) -> io::Result<()> {
+    let directory = match directory.canonicalize() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        directory => directory?,
+    };
+    // Mounts may hide others.
+    loop {
+        let points = outermost_mount_points(&std::fs::read("/proc/self/mountinfo")?, &directory);
+        if points.is_empty() {
+            return Ok(());
+        }
+        for point in points {
+            // Otherwise the mounts inside a bind mount would be unmounted at their origin too.
+            rustix::mount::mount_change(&point, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+                .and_then(|()| rustix::mount::unmount(&point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW))
+                .map_err(|error| io::Error::other(format!("cannot unmount {}: {error}", point.display())))?;
+        }
+    }
+}
+
+/// The mount points below a directory that are not inside another one.
+fn outermost_mount_points(mountinfo: &[u8], directory: &Path) -> Vec<PathBuf> {
+    let points = mountinfo.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
+    let mut points: Vec<PathBuf> =
+        points.map(unescape).filter(|point| point.starts_with(directory) && point != directory).collect();
+    points.sort();
+    points.dedup_by(|inner, outer| inner.starts_with(outer));
+    points
+}
+
+/// The kernel writes white space and backslashes as a backslash with three octal digits.
+fn unescape(field: &[u8]) -> PathBuf {
+    let mut parts = field.split(|byte| *byte == b'\\');
+    let mut path = parts.next().unwrap_or_default().to_vec();
+    for (digits, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
+        path.push(digits.iter().fold(0, |byte, digit| (byte << 3) | (digit & 7)));
+        path.extend(rest);
+    }
+    OsString::from_vec(path).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn a_sub_path_stays_inside_its_volume() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let [volume, outside] = ["volume", "volume-2"].map(|name| root.join(name));
+        std::fs::create_dir_all(volume.join("real")).unwrap();
+        std::fs::create_dir(&outside).unwrap();
+        std::fs::write(volume.join("real/file"), "").unwrap();
+        std::fs::set_permissions(&volume, std::fs::Permissions::from_mode(0o777)).unwrap();
+        for (link, target) in [("in", "real"), ("up", ".."), ("dangling", "../volume-2/new"), ("loop", "loop")] {
+            symlink(target, volume.join(link)).unwrap();
+        }
+        symlink(&outside, volume.join("out")).unwrap();
+        let open = |path: &str| {
+            let file = open_beneath(&volume, &volume.join(path)).ok()?;
+            descriptor_path(&file).read_link().ok()
+        };
+        for (path, found) in [("real", "real"), ("in/file", "real/file"), ("in/a/b", "real/a/b")] {
+            assert_eq!(open(path), Some(volume.join(found)), "{path}");
+        }
+        assert_eq!(volume.join("real/a/b").metadata().unwrap().mode() & 0o777, 0o777);
+        for path in ["out", "out/new", "up", "up/volume-2", "dangling", "dangling/a", "loop", "real/file/a"] {
+            assert_eq!(open(path), None, "{path}");
+        }
+        assert_eq!(outside.read_dir().unwrap().count(), 0);
+    }
+
+    #[test]
+    fn only_mounts_below_the_directory_are_found() {
+        let points = [r"/a\040b", r"/a\040b/x/inner", r"/a\040b/x", r"/a\040b/x", r"/a\040b/x-\134", r"/a\040bc/y", "/"];
+        let table = points.map(|point| format!("36 35 0:40 / {point} rw shared:1 - tmpfs tmpfs rw\n")).concat();
+        assert_eq!(outermost_mount_points(table.as_bytes(), Path::new("/a b")), ["/a b/x", r"/a b/x-\"].map(Path::new));
+    }
+}

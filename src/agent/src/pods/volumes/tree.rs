@@ -1,0 +1,188 @@
+//! Measures, deletes and changes the group of directories that containers write to.
+//!
+//! A container can replace any file by a link at any time, and nest directories without limit. So names are opened
+//! one at a time, relative to their directory and without following links, and nothing here is recursive.
+
+use std::collections::HashSet;
+use std::ffi::{CStr, CString};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat};
+use rustix::io::Errno;
+
+use crate::pods::volumes::mount::unmount_all;
+
+/// Opens a directory, but no link to one.
+pub(super) const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+/// Refers to a file of any type, even a link, without opening it.
+pub(super) const REFERENCE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+/// New files of a directory with this bit get its group.
+pub(super) const SET_GROUP: u32 = 0o2000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct DiskUsage {
+    pub(crate) bytes: u64,
+    pub(crate) inodes: u64,
+}
+
+/// A directory on the way from the root of a walk to its position.
+struct Level {
+    name: CString,
+    stat: Stat,
+    unvisited: Vec<CString>,
+}
+
+impl Level {
+    fn read(name: CString, directory: &OwnedFd) -> io::Result<Self> {
+        let entries = Dir::read_from(directory)?.map(|entry| entry.map(|entry| entry.file_name().to_owned()));
+        let mut unvisited = entries.collect::<Result<Vec<_>, _>>()?;
+        unvisited.retain(|name| !matches!(name.to_bytes(), b"." | b".."));
+        Ok(Self { name, stat: fs::fstat(directory)?, unvisited })
+    }
+}
+
+pub(super) fn file_type(stat: &Stat) -> FileType {
+    FileType::from_raw_mode(stat.st_mode)
+}
+
+/// A path that leads to exactly the file of the descriptor, whatever has happened to its name.
+pub(super) fn descriptor_path(file: &OwnedFd) -> PathBuf {
+    PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
+}
+
+/// Visits all that is below `root`, a directory after its content. `visit` gets the parent and the name. Files that
+/// vanish meanwhile are skipped.
+pub(super) fn walk(root: &Path, mut visit: impl FnMut(&OwnedFd, &CStr, &Stat) -> Result<(), Errno>) -> io::Result<()> {
+    let mut current = fs::open(root, DIRECTORY, Mode::empty())?;
+    let mut levels = vec![Level::read(CString::default(), &current)?];
+    while let Some(level) = levels.last_mut() {
+        let visited = if let Some(name) = level.unvisited.pop() {
+            match fs::statat(&current, &name, AtFlags::SYMLINK_NOFOLLOW) {
+                Ok(stat) if file_type(&stat) != FileType::Directory => visit(&current, &name, &stat),
+                Ok(_) => match fs::openat(&current, &name, DIRECTORY, Mode::empty()) {
+                    Ok(directory) => {
+                        levels.push(Level::read(name, &directory)?);
+                        current = directory;
+                        Ok(())
+                    }
+                    Err(error) => Err(error),
+                },
+                Err(error) => Err(error),
+            }
+        } else {
+            let (Some(done), Some(parent)) = (levels.pop(), levels.last()) else { break };
+            current = fs::openat(&current, c"..", DIRECTORY, Mode::empty())?;
+            let reached = fs::fstat(&current)?;
+            if (reached.st_dev, reached.st_ino) != (parent.stat.st_dev, parent.stat.st_ino) {
+                return Err(io::Error::other("a directory was moved while it was read"));
+            }
+            visit(&current, &done.name, &done.stat)
+        };
+        match visited {
+            Ok(()) | Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+/// What is below a directory, as far as it can be read.
+pub(crate) fn measure(directory: &Path) -> DiskUsage {
+    let (mut usage, mut linked) = (DiskUsage::default(), HashSet::new());
+    let _incomplete = walk(directory, |_, _, stat| {
+        if stat.st_nlink == 1 || file_type(stat) == FileType::Directory || linked.insert(stat.st_ino) {
+            usage.bytes += u64::try_from(stat.st_blocks).unwrap_or(0) * 512;
+            usage.inodes += 1;
+        }
+        Ok(())
+    });
+    usage
+}
+
+/// Deletes a directory, if it exists. What is mounted in it is unmounted first, and keeps its files.
+pub(crate) fn delete(directory: &Path) -> io::Result<()> {
+    unmount_all(directory)?;
+    let emptied = walk(directory, |parent, name, stat| {
+        let flags = if file_type(stat) == FileType::Directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+        fs::unlinkat(parent, name, flags)
+    });
+    match emptied.and_then(|()| std::fs::remove_dir(directory)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Whether [`give_to_group`] has been completed for the directory.
+pub(super) fn belongs_to_group(directory: &Path, group: u32) -> bool {
+    let mode = SET_GROUP | 0o770;
+    fs::lstat(directory).is_ok_and(|stat| stat.st_gid == group && stat.st_mode & mode == mode)
+}
+
+/// Lets a group read and write a directory and all that is in it, as `fsGroup` demands.
+pub(super) fn give_to_group(directory: &Path, group: u32) -> io::Result<()> {
+    let give = |file: OwnedFd| {
+        let stat = fs::fstat(&file)?;
+        fs::chownat(&file, c"", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
+        let added = match file_type(&stat) {
+            FileType::Symlink => return Ok(()),
+            FileType::Directory => SET_GROUP | 0o770,
+            _ => 0o660,
+        };
+        fs::chmod(descriptor_path(&file), Mode::from_raw_mode(stat.st_mode | added))
+    };
+    walk(directory, |parent, name, _| give(fs::openat(parent, name, REFERENCE, Mode::empty())?))?;
+    Ok(give(fs::open(directory, DIRECTORY, Mode::empty())?)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn links_are_never_followed() {
+        let directory = tempfile::tempdir().unwrap();
+        let [volume, outside] = ["volume", "outside"].map(|name| directory.path().join(name));
+        for path in [volume.join("inner/file"), outside.join("file")] {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(&path, [1; 100_000]).unwrap();
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o400)).unwrap();
+        }
+        symlink(&outside, volume.join("to-directory")).unwrap();
+        symlink(outside.join("file"), volume.join("inner/to-file")).unwrap();
+        std::fs::hard_link(volume.join("inner/file"), volume.join("again")).unwrap();
+        let mode = |path: PathBuf| path.metadata().unwrap().mode() & 0o7777;
+
+        let usage = measure(&volume);
+        assert!(usage.inodes == 4 && (1..200_000).contains(&usage.bytes), "{usage:?}");
+
+        let group = rustix::process::getegid().as_raw();
+        assert!(!belongs_to_group(&volume, group));
+        give_to_group(&volume, group).unwrap();
+        assert!(belongs_to_group(&volume, group) && belongs_to_group(&volume.join("inner"), group));
+        assert_eq!((mode(volume.join("inner/file")), mode(outside.join("file"))), (0o660, 0o400));
+        assert!(!belongs_to_group(&outside, group));
+
+        delete(&volume).unwrap();
+        delete(&volume).expect("a second time");
+        assert!(!volume.exists() && outside.join("file").exists());
+    }
+
+    /// Deeper than a path can be long, and than most processes can have open files.
+    #[test]
+    fn depth_has_no_limit() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut current = fs::open(directory.path(), DIRECTORY, Mode::empty()).unwrap();
+        for _ in 0..2_500 {
+            fs::mkdirat(&current, "d", Mode::RWXU).unwrap();
+            current = fs::openat(&current, "d", DIRECTORY, Mode::empty()).unwrap();
+        }
+        drop(current);
+        assert_eq!(measure(directory.path()).inodes, 2_500);
+        delete(directory.path()).unwrap();
+        assert!(!directory.path().exists());
+    }
+}
