@@ -2,6 +2,7 @@
 //! object.
 
 pub(crate) mod labels;
+mod system;
 
 use std::net::IpAddr;
 
@@ -15,6 +16,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::labels::Reach;
+use self::system::SystemReport;
 use super::agent::usage;
 use super::fields::{Faults, clip, in_range};
 use super::refuse;
@@ -39,6 +41,7 @@ pub(crate) struct NodeReport {
     capacity: Option<Strings>,
     kubelet_port: Option<i64>,
     kubelet_cert_sha256: Option<String>,
+    system: SystemReport,
     /// What the node has measured. It does not change the Node.
     pub(crate) measured: Option<NodeUsage>,
 }
@@ -74,6 +77,7 @@ impl NodeReport {
             capacity: sent.capacity,
             kubelet_port: sent.kubelet_port,
             kubelet_cert_sha256: sent.kubelet_cert_sha256,
+            system: SystemReport { software: sent.system, pressure: sent.pressure, network: sent.network },
             measured: measured.flatten(),
         })
     }
@@ -101,6 +105,7 @@ impl NodeReport {
             let message = "kubelet_cert_sha256 must be 64 hexadecimal digits";
             return Err(refuse::invalid("kubelet_cert_sha256", message, &["64 hexadecimal digits"], clip(digest)));
         }
+        self.system.check()?;
         self.check_taints()?;
         self.check_devices()?;
         for (name, amount) in self.capacity.iter().flatten() {
@@ -175,7 +180,7 @@ impl NodeReport {
     }
 
     /// Applies the report to the Node.
-    pub(crate) fn apply(&self, node: &mut Value, reach: Reach) {
+    pub(crate) fn apply(&self, node: &mut Value, reach: Reach, now: &str) {
         self.apply_addresses(node);
         if let Some(sent) = &self.labels {
             labels::apply_labels(sent, node, reach);
@@ -184,6 +189,7 @@ impl NodeReport {
             labels::apply_taints(sent, node, reach);
         }
         self.apply_resources(node);
+        self.system.apply(node, now);
         let mut note = |name: &str, value: Option<String>| {
             if let Some(value) = value {
                 place::set(node, &["metadata", "annotations", name], value);
@@ -362,9 +368,9 @@ mod tests {
     fn reported_labels_are_replaced() {
         let mut node = json!({"metadata": {"labels": {"mine": "1", "quilt.sh/agent": "true"}}});
         read(&json!({"labels": {"zone": "a", "not a label": "x", "quilt.sh/agent": "false"}}))
-            .apply(&mut node, Reach::Own);
+            .apply(&mut node, Reach::Own, "t");
         assert_eq!(node["metadata"]["labels"], json!({"mine": "1", "quilt.sh/agent": "true", "zone": "a"}));
-        read(&json!({"labels": {}})).apply(&mut node, Reach::Own);
+        read(&json!({"labels": {}})).apply(&mut node, Reach::Own, "t");
         assert_eq!(node["metadata"]["labels"], json!({"mine": "1", "quilt.sh/agent": "true"}));
         assert_eq!(node["metadata"]["annotations"][well_known::LABELS], "{}");
     }
@@ -374,12 +380,14 @@ mod tests {
     fn an_unchanged_report_changes_nothing() {
         let mut node = json!({"metadata": {}, "spec": {}, "status": {}});
         let report = json!({"private_ip": "10.0.0.1", "labels": {"a": "b"}, "capacity": {"cpu": "4"}, "kubelet_port": 1,
-            "taints_json": "[{\"key\":\"k\",\"effect\":\"NoSchedule\"}]", "gpu_devices": [{"id": "g0"}]});
-        read(&report).apply(&mut node, Reach::Own);
+            "taints_json": "[{\"key\":\"k\",\"effect\":\"NoSchedule\"}]", "gpu_devices": [{"id": "g0"}],
+            "system": {"os_image": "Debian"}, "pressure": ["disk"],
+            "network": {"bridge_name": "b", "dns_port": 53, "egress_limit_mbit": 0}});
+        read(&report).apply(&mut node, Reach::Own, "t");
         apply_state(NodeState::Ready, &mut node, "2026-01-01T00:00:00Z");
         let before = node.clone();
-        read(&report).apply(&mut node, Reach::Own);
-        read(&json!({"labels": null, "private_ip": ""})).apply(&mut node, Reach::Own);
+        read(&report).apply(&mut node, Reach::Own, "later");
+        read(&json!({"labels": null, "private_ip": ""})).apply(&mut node, Reach::Own, "t");
         apply_state(NodeState::Ready, &mut node, "2026-01-01T00:00:10Z");
         assert_eq!(node, before);
         assert_eq!(node["status"]["capacity"], json!({"cpu": "4", "quilt.sh/gpu": "1"}));
@@ -424,6 +432,11 @@ mod tests {
             json!({"taints_json": "[{\"key\":\"k\",\"effect\":\"Never\"}]"}),
             json!({"capacity": {"cpu": "many"}}),
             json!({"capacity": {"gold": "1"}}),
+            json!({"system": {"os_image": "x".repeat(257)}}),
+            json!({"system": {"kernel_version": "6\u{1b}[2J"}}),
+            json!({"network": {"bridge_name": "", "dns_port": 53, "egress_limit_mbit": 0}}),
+            json!({"network": {"bridge_name": "b", "dns_port": 0, "egress_limit_mbit": 0}}),
+            json!({"network": {"bridge_name": "b", "dns_port": 53, "egress_limit_mbit": -1}}),
         ] {
             assert!(unchecked(&bad).check().is_err(), "{bad}");
         }

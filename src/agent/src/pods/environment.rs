@@ -47,7 +47,7 @@ pub(super) fn build(
     for source in container.env_from.iter().filter(|_| node.isolated) {
         for (kind, reference) in [("configmap", &source["configMapRef"]), ("secret", &source["secretRef"])] {
             let name = reference["name"].as_str().filter(|_| reference["optional"] != true);
-            if let Some(name) = name.filter(|name| materials.lacks(kind, name)) {
+            if let Some(name) = name.filter(|name| is_missing(materials, kind, name)) {
                 return Err(format!("{kind} \"{name}\" not found"));
             }
         }
@@ -73,6 +73,11 @@ pub(super) fn build(
         }
     }
     Ok(variables)
+}
+
+/// Whether a ConfigMap or Secret that the Pod refers to does not exist.
+pub(super) fn is_missing(materials: &Materials, kind: &str, name: &str) -> bool {
+    materials.missing_sources.contains(&format!("{kind}/{name}"))
 }
 
 fn resolve(

@@ -66,7 +66,7 @@ pub(crate) async fn heartbeat(
     let reach = if call.replica().is_active(Feature::NodeLabelRestriction) { Reach::Own } else { Reach::All };
     let change = |node: &mut Value| {
         let before = node.clone();
-        report.apply(node, reach);
+        report.apply(node, reach, &now);
         if let Some(ca) = ca {
             place::set(node, &["metadata", "annotations", well_known::CA_SHA256], ca);
         }

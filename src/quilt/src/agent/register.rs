@@ -93,7 +93,7 @@ impl Body {
                     "operatingSystem": "linux", "architecture": ""},
             },
         });
-        self.report.apply(&mut node, Reach::All);
+        self.report.apply(&mut node, Reach::All, &now);
         node
     }
 }

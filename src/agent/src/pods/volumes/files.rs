@@ -19,7 +19,7 @@ use serde::Deserialize;
 
 use crate::assignment::Materials;
 use crate::pod::{DownwardItem, FileSource, Pod, Volume};
-use crate::pods::environment::{NodeFields, pod_field};
+use crate::pods::environment::{NodeFields, is_missing, pod_field};
 use crate::pods::resources::resource_field;
 use crate::pods::volumes::tree::{self, SET_GROUP};
 use crate::runtime::inside;
@@ -77,7 +77,7 @@ pub(super) fn collect(
 pub(super) fn check_complete(volume: &Volume, materials: &Materials) -> Result<(), String> {
     let files = materials.files(&volume.name);
     for (kind, object) in sources(volume).iter().filter_map(object_of).filter(|(_, object)| !object.optional) {
-        let Some(files) = files.filter(|_| !materials.lacks(kind, &object.name)) else {
+        let Some(files) = files.filter(|_| !is_missing(materials, kind, &object.name)) else {
             return Err(format!("{kind} \"{}\" not found", object.name));
         };
         if let Some(item) = object.items.iter().find(|item| !files.contains_key(&item.path)) {
