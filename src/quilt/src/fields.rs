@@ -103,6 +103,13 @@ impl Faults {
             self.found.push(Fault { field: field.into(), expected: expected.into(), received: type_name(value) });
             return false;
         }
+        if let Some(words) = schema["items"]["enum"].as_array()
+            && let Some(unknown) = value.as_array().into_iter().flatten().find(|item| !words.contains(item))
+        {
+            let words: Vec<&str> = words.iter().filter_map(Value::as_str).collect();
+            self.add(field, format!("array of {}", words.join(" | ")), type_name(unknown));
+            return false;
+        }
         let object = referenced(&schema["items"]).and_then(|name| REQUESTS.get(name));
         let (Some(object), Some(items)) = (object, value.as_array()) else { return true };
         let before = self.found.len();
@@ -258,6 +265,14 @@ mod tests {
             "state: string, taints_json: taints, gpu_devices[0]: object, gpu_devices[2].id: string, \
              gpu_devices[2].vendor: string, gpu_devices[2].minor: integer, metrics: NodeUsage, usage: object of strings"
         );
+    }
+
+    #[test]
+    fn a_list_of_words_has_only_known_ones() {
+        let read = |pressure| read::<Heartbeat>(&object(json!({"state": "ready", "pressure": pressure})));
+        assert!(read(json!(["pid", "disk"])).is_ok());
+        let problem = read(json!(["disk", "cpu"])).expect_err("refused");
+        assert_eq!(refusal(&problem).2, ["pressure: array of memory | disk | pid"]);
     }
 
     /// Items beyond the limit are not looked at.

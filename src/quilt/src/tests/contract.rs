@@ -88,7 +88,9 @@ fn check_request(place: &str, operation: &Operation, reads: &Reads) {
     let documented = operation.request.map(reference).unwrap_or_default();
     assert_eq!(referenced(&documented), Some(name.as_str()), "{place}: type of the request");
     for (field, (min, max)) in &reads.ranges {
-        let schema = &REQUESTS[name]["properties"][field];
+        let schema = field.split('.').fold(&REQUESTS[name], |object, field| {
+            &referenced(object).map_or(object, |name| &REQUESTS[name])["properties"][field]
+        });
         let ends = if schema["minLength"].is_null() { ["minimum", "maximum"] } else { ["minLength", "maxLength"] };
         assert_eq!(ends.map(|end| schema[end].as_i64()), [Some(*min), Some(*max)], "{place}: range of {field}");
     }
@@ -225,7 +227,8 @@ async fn every_field_of_a_heartbeat_changes_the_node() {
         "state": "draining", "labels": {"a": "b"}, "labels_json": r#"{"a": "b"}"#, "public_ip": "192.0.2.7",
         "private_ip": "10.9.9.9", "agent_version": "9", "taints_json": r#"[{"key": "a", "effect": "NoSchedule"}]"#,
         "gpu_devices": [{"id": "a"}], "gpu_runtime": {"a": 1}, "vmm_runtime": {"a": 1}, "capacity": {"cpu": "77"},
-        "kubelet_port": 7, "kubelet_cert_sha256": "7".repeat(64),
+        "kubelet_port": 7, "kubelet_cert_sha256": "7".repeat(64), "system": {"os_image": "Debian"}, "pressure": ["pid"],
+        "network": {"bridge_name": "pods0", "dns_port": 53, "egress_limit_mbit": 50},
     });
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.0.0.0/16", 24).await;
