@@ -69,6 +69,7 @@ pub struct SystemInfo {
 /// A resource that a node is short of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(inline)]
 pub enum Pressure {
     Memory,
     Disk,
