@@ -143,8 +143,10 @@ mod tests {
     /// An NVIDIA card also has a render device, which is no second GPU.
     #[test]
     fn each_gpu_is_found_once() {
-        let found: Vec<Value> = find(host().path()).iter().map(|(gpu, _)| json!([gpu.id, gpu.vendor, gpu.model])).collect();
-        let expected = json!([["nvidia0", "nvidia", null], ["nvidia1", "nvidia", "NVIDIA L4"], ["renderD129", "amd", null]]);
+        let found: Vec<Value> =
+            find(host().path()).iter().map(|(gpu, _)| json!([gpu.id, gpu.vendor, gpu.model])).collect();
+        let expected =
+            json!([["nvidia0", "nvidia", null], ["nvidia1", "nvidia", "NVIDIA L4"], ["renderD129", "amd", null]]);
         assert_eq!(json!(found), expected);
     }
 

@@ -25,13 +25,21 @@ const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the node is removed.
-pub(crate) async fn run(session: Session, node: &NodeInfo, pods: &Pods, mut health: watch::Receiver<Health>, trust: &mut Trust, interval: Duration) {
+pub(crate) async fn run(
+    session: Session,
+    node: &NodeInfo,
+    pods: &Pods,
+    mut health: watch::Receiver<Health>,
+    trust: &mut Trust,
+    interval: Duration,
+) {
     let mut meter = UsageMeter::default();
     let mut described_at = None;
     let mut backoff = RetryBackoff::default();
     loop {
         let now = (session.interruptions(), pods.runtime.version());
-        let mut report = if described_at.as_ref() == Some(&now) { NodeReport::default() } else { node.report(now.1.clone()) };
+        let mut report =
+            if described_at.as_ref() == Some(&now) { NodeReport::default() } else { node.report(now.1.clone()) };
         report.metrics = tokio::time::timeout(MEASURE_TIMEOUT, meter.measure(pods)).await.ok().flatten();
         let Health { pressure, is_runtime_down } = health.borrow_and_update().clone();
         report.pressure = pressure;

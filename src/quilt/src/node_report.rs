@@ -367,8 +367,11 @@ mod tests {
     #[test]
     fn reported_labels_are_replaced() {
         let mut node = json!({"metadata": {"labels": {"mine": "1", "quilt.sh/agent": "true"}}});
-        read(&json!({"labels": {"zone": "a", "not a label": "x", "quilt.sh/agent": "false"}}))
-            .apply(&mut node, Reach::Own, "t");
+        read(&json!({"labels": {"zone": "a", "not a label": "x", "quilt.sh/agent": "false"}})).apply(
+            &mut node,
+            Reach::Own,
+            "t",
+        );
         assert_eq!(node["metadata"]["labels"], json!({"mine": "1", "quilt.sh/agent": "true", "zone": "a"}));
         read(&json!({"labels": {}})).apply(&mut node, Reach::Own, "t");
         assert_eq!(node["metadata"]["labels"], json!({"mine": "1", "quilt.sh/agent": "true"}));

@@ -113,7 +113,9 @@ async fn check_files(hosts: &Hosts) -> Result<()> {
     ] {
         expect(hosts, &in_pod(script), expected).await?;
     }
-    hosts.run(&format!(r#"{KUBECTL} patch configmap settings -p '{{"data": {{"mode": "new", "gone": null}}}}'"#)).await?;
+    hosts
+        .run(&format!(r#"{KUBECTL} patch configmap settings -p '{{"data": {{"mode": "new", "gone": null}}}}'"#))
+        .await?;
     let updated = "while [ -L /settings/gone ]; do sleep 0.1; done; cat /settings/mode /settings/..data/mode /etc/mode";
     expect(hosts, &in_pod(updated), "newnewold").await
 }

@@ -17,7 +17,11 @@ fn running(state: &PodState) -> Vec<(String, RunId)> {
     state.seen().borrow().records().filter_map(|record| Some((record.name.clone(), record.run_id()?))).collect()
 }
 
-pub(super) async fn measure(pods: &Pods, states: Vec<Arc<PodState>>, resource: Resource) -> Vec<(Arc<PodState>, Consumption)> {
+pub(super) async fn measure(
+    pods: &Pods,
+    states: Vec<Arc<PodState>>,
+    resource: Resource,
+) -> Vec<(Arc<PodState>, Consumption)> {
     if states.is_empty() {
         return Vec::new();
     }
@@ -31,7 +35,12 @@ pub(super) async fn measure(pods: &Pods, states: Vec<Arc<PodState>>, resource: R
     measured.await.unwrap_or_default()
 }
 
-fn of_pod(state: &PodState, resource: Resource, usage: &BTreeMap<String, Usage>, threads: &[(String, u64)]) -> Consumption {
+fn of_pod(
+    state: &PodState,
+    resource: Resource,
+    usage: &BTreeMap<String, Usage>,
+    threads: &[(String, u64)],
+) -> Consumption {
     let mut consumption = Consumption::default();
     for (name, RunId { container_id, .. }) in running(state) {
         let used = match resource {

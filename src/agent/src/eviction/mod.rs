@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::error::AgentError;
-use crate::eviction::thresholds::{Shortage, Threshold, Resource};
+use crate::eviction::thresholds::{Resource, Shortage, Threshold};
 use crate::options::AgentOptions;
 use crate::pods::status::Progress;
 use crate::pods::{PodState, Pods};
@@ -110,7 +110,8 @@ impl Monitor {
         if let Some((state, used)) = victim {
             evict(state, victims::pressure_message(&state.pod(), used, shortage));
             let mut seen = state.seen();
-            let _slow = timeout(EVICTION_TIMEOUT, seen.wait_for(|seen| seen.progress != Progress::Active)).await.is_err();
+            let _slow =
+                timeout(EVICTION_TIMEOUT, seen.wait_for(|seen| seen.progress != Progress::Active)).await.is_err();
         }
     }
 }
@@ -123,7 +124,10 @@ impl Conditions {
     fn update(&mut self, shortages: &[Shortage], now: Instant) -> Vec<Pressure> {
         for Shortage { resource, minimum, available } in shortages {
             if self.0.insert(resource.pressure(), now).is_none() {
-                warn!(resource = resource.name(), available, minimum, "the node is under pressure: see --eviction-hard");
+                warn!(
+                    resource = resource.name(),
+                    available, minimum, "the node is under pressure: see --eviction-hard"
+                );
             }
         }
         self.0.retain(|_, seen| now.duration_since(*seen) < TRANSITION_PERIOD);

@@ -111,9 +111,10 @@ pub(super) fn parse(text: &str) -> Result<Vec<Threshold>, String> {
     for rule in text.split(',').map(str::trim).filter(|rule| !rule.is_empty()) {
         let (signal, amount) = (rule.split_once('<').map(|(signal, amount)| (signal.trim(), amount.trim())))
             .ok_or_else(|| format!("\"{rule}\" must be a signal, < and an amount, such as memory.available<100Mi"))?;
-        let resource = SIGNALS.iter().find_map(|(name, resource)| (*name == signal).then_some(*resource)).ok_or_else(|| {
-            format!("\"{signal}\" is not a signal: use {}", SIGNALS.map(|(name, _)| name).join(", "))
-        })?;
+        let resource = SIGNALS
+            .iter()
+            .find_map(|(name, resource)| (*name == signal).then_some(*resource))
+            .ok_or_else(|| format!("\"{signal}\" is not a signal: use {}", SIGNALS.map(|(name, _)| name).join(", ")))?;
         let quantity = |text: &str| text.parse::<Quantity>().ok().filter(|quantity| !quantity.is_negative());
         let minimum = match amount.strip_suffix('%') {
             Some(percent) => quantity(percent)
@@ -142,7 +143,10 @@ mod tests {
             shortages.map(|shortage| (shortage.resource.name(), shortage.minimum)).collect()
         };
         assert_eq!(minimums(DEFAULT, 1000), [("memory", 100 << 20), ("ephemeral-storage", 50), ("inodes", 50)]);
-        assert_eq!(minimums("pid.available < 1k, imagefs.available<2.5%", 1000), [("ephemeral-storage", 25), ("pids", 1000)]);
+        assert_eq!(
+            minimums("pid.available < 1k, imagefs.available<2.5%", 1000),
+            [("ephemeral-storage", 25), ("pids", 1000)]
+        );
         assert_eq!(minimums("nodefs.inodesFree<1k", 0), []);
         for off in ["", "nodefs.available<0%", "nodefs.available<100%", "pid.available<1"] {
             assert_eq!(minimums(off, 1000), [], "{off}");

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::eviction::thresholds::{Resource, Shortage};
 use crate::pod::Pod;
-use crate::pods::volumes::size_limit;
+use crate::pods::volumes::{cleaned_volume, size_limit};
 
 /// That of the priority class `system-cluster-critical`.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
@@ -28,8 +28,9 @@ impl Consumption {
     }
 }
 
+/// The Pod that deletes the data of a claim frees the disk, and nothing would replace it.
 pub(super) fn is_evictable(pod: &Pod) -> bool {
-    pod.spec.priority < CRITICAL_PRIORITY
+    pod.spec.priority < CRITICAL_PRIORITY && cleaned_volume(pod).is_none()
 }
 
 fn amount(amounts: &BTreeMap<String, Value>, resource: Resource) -> Option<Quantity> {
@@ -51,12 +52,15 @@ pub(super) fn rank(pod: &Pod, used: &Consumption, resource: Resource) -> impl Or
 pub(super) fn pressure_message(pod: &Pod, used: &Consumption, shortage: Shortage) -> String {
     let Shortage { resource, minimum, available } = shortage;
     let (name, minimum, available) = (resource.name(), resource.quantity(minimum), resource.quantity(available));
-    let summary = format!("The node was low on resource: {name}. Threshold quantity: {minimum}, available: {available}. ");
+    let summary =
+        format!("The node was low on resource: {name}. Threshold quantity: {minimum}, available: {available}. ");
     let containers = pod.spec.all_containers().filter(|_| resource <= Resource::Disk).filter_map(|container| {
         let request = amount(&container.resources.requests, resource).unwrap_or(Quantity::ZERO);
         let using = resource.quantity(*used.containers.get(&container.name).filter(|used| exceeds(**used, request))?);
         let container = &container.name;
-        Some(format!("Container {container} was using {using}, request is {request}, has larger consumption of {name}. "))
+        Some(format!(
+            "Container {container} was using {using}, request is {request}, has larger consumption of {name}. "
+        ))
     });
     std::iter::once(summary).chain(containers).collect()
 }
@@ -99,7 +103,9 @@ mod tests {
     }
 
     fn requesting(memory: &str, priority: i32) -> Pod {
-        pod(&json!({"priority": priority, "containers": [{"name": "a", "resources": {"requests": {"memory": memory}}}]}))
+        pod(
+            &json!({"priority": priority, "containers": [{"name": "a", "resources": {"requests": {"memory": memory}}}]}),
+        )
     }
 
     fn using(a: u64, b: u64, volume: u64) -> Consumption {
@@ -110,7 +116,9 @@ mod tests {
     fn pods_are_ranked_by_excess_then_priority_then_amount() {
         // Request, priority and usage, the first victim first.
         let pods = [("0", -1, 1), ("0", 0, 50), ("100", 0, 120), ("0", 7, 900), ("100", -1, 100), ("500", 0, 400)];
-        let ranks = pods.map(|(request, priority, used)| rank(&requesting(request, priority), &using(used, 0, 0), Resource::Memory));
+        let ranks = pods.map(|(request, priority, used)| {
+            rank(&requesting(request, priority), &using(used, 0, 0), Resource::Memory)
+        });
         assert!(ranks.is_sorted_by(|first, second| first < second));
         assert!(is_evictable(&requesting("0", 1_000_000_000)) && !is_evictable(&requesting("0", 2_000_000_000)));
     }
@@ -134,7 +142,10 @@ mod tests {
         for (used, expected) in [
             (using(1000, 500, 500), None),
             (using(0, 0, 501), Some("Usage of EmptyDir volume \"v\" exceeds the limit \"500\". ")),
-            (using(900, 900, 201), Some("Pod ephemeral local storage usage exceeds the total limit of containers 2k. ")),
+            (
+                using(900, 900, 201),
+                Some("Pod ephemeral local storage usage exceeds the total limit of containers 2k. "),
+            ),
             (using(0, 1001, 0), Some("Container b exceeded its local ephemeral storage limit \"1k\". ")),
         ] {
             assert_eq!(limit_message(&limited, &used).as_deref(), expected);

@@ -26,7 +26,10 @@ const CONDITIONS: [(Pressure, &str, [(&str, &str); 2]); 3] = [
     (
         Pressure::Disk,
         "DiskPressure",
-        [("KubeletHasDiskPressure", "the node has disk pressure"), ("KubeletHasNoDiskPressure", "the node has no disk pressure")],
+        [
+            ("KubeletHasDiskPressure", "the node has disk pressure"),
+            ("KubeletHasNoDiskPressure", "the node has no disk pressure"),
+        ],
     ),
     (
         Pressure::Pid,

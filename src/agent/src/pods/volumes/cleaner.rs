@@ -19,12 +19,16 @@ use crate::runtime::{
     VolumePaths,
 };
 
+/// The persistent volume that the Pod is there to delete, if it is such a Pod.
+pub(crate) fn cleaned_volume(pod: &Pod) -> Option<&str> {
+    let [volume] = pod.spec.volumes.as_slice() else { return None };
+    released(volume, pod).filter(|_| pod.spec.containers.iter().all(|container| container.image == NO_IMAGE))
+}
+
 /// The sandbox of such a Pod; `None` for every other one.
 pub(in crate::pods) fn cleaner(pod: &Pod, pods: &Pods) -> Option<Box<dyn Sandbox>> {
-    let [volume] = pod.spec.volumes.as_slice() else { return None };
-    let directory = persistent(released(volume, pod)?, &pods.volumes).ok()?;
-    let has_no_image = pod.spec.containers.iter().all(|container| container.image == NO_IMAGE);
-    (pods.runtime.isolates() && has_no_image).then(|| Box::new(Cleaner { uid: pod.uid.clone(), directory }) as _)
+    let directory = persistent(cleaned_volume(pod)?, &pods.volumes).ok()?;
+    pods.runtime.isolates().then(|| Box::new(Cleaner { uid: pod.uid.clone(), directory }) as _)
 }
 
 #[derive(Debug, Clone)]

@@ -81,7 +81,11 @@ pub(super) fn check_complete(volume: &Volume, materials: &Materials) -> Result<(
             return Err(format!("{kind} \"{}\" not found", object.name));
         };
         if let Some(item) = object.items.iter().find(|item| !files.contains_key(&item.path)) {
-            let prefix = if kind == "secret" { "references non-existent secret" } else { "configmap references non-existent config" };
+            let prefix = if kind == "secret" {
+                "references non-existent secret"
+            } else {
+                "configmap references non-existent config"
+            };
             return Err(format!("{prefix} key: {}", item.key));
         }
     }
@@ -97,7 +101,8 @@ pub(super) fn access(volume: &Volume, pod: &Pod, path: &str) -> (u32, Option<u32
     let mut owner = None;
     for source in &sources(volume) {
         let keys = object_of(source).into_iter().flat_map(|(_, object)| &object.items);
-        let mut items = keys.map(|item| (&item.path, item.mode)).chain(downward_items(source).map(|item| (&item.path, item.mode)));
+        let mut items =
+            keys.map(|item| (&item.path, item.mode)).chain(downward_items(source).map(|item| (&item.path, item.mode)));
         mode = items.find_map(|(item, mode)| mode.filter(|_| item == path)).or(mode);
         // A token is private if it is known who needs it.
         if source.others.get("serviceAccountToken").is_some_and(|token| token["path"] == path) {
@@ -156,7 +161,9 @@ fn has_exactly(version: &Path, files: &Files) -> bool {
         Ok(())
     });
     let is_there = |(name, bytes)| file_path(version, name).and_then(fs::read).is_ok_and(|found| found == bytes);
-    counted.is_ok() && count == files.len() && files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).all(is_there)
+    counted.is_ok()
+        && count == files.len()
+        && files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).all(is_there)
 }
 
 fn write_version(
@@ -245,7 +252,8 @@ mod tests {
         let last = version(&[("a", "3")]);
         assert!(first != second && second != last);
         assert_eq!(fs::read(volume.join("a")).unwrap(), b"3");
-        let names: BTreeSet<PathBuf> = volume.read_dir().unwrap().map(|entry| entry.unwrap().file_name().into()).collect();
+        let names: BTreeSet<PathBuf> =
+            volume.read_dir().unwrap().map(|entry| entry.unwrap().file_name().into()).collect();
         assert_eq!(names, [last, DATA.into(), "a".into(), "mount-point".into()].into());
     }
 
@@ -276,8 +284,18 @@ mod tests {
             ("secret", json!({"secretName": "s"}), json!({}), Some("secret \"s\" not found")),
             ("secret", json!({"secretName": "s", "optional": true, "items": items}), json!({}), None),
             ("configMap", json!({"name": "c"}), there.clone(), None),
-            ("configMap", json!({"name": "c", "items": items}), there, Some("configmap references non-existent config key: k")),
-            ("projected", projected, json!({"files": {"v": {}}, "missing_sources": ["secret/s"]}), Some("secret \"s\" not found")),
+            (
+                "configMap",
+                json!({"name": "c", "items": items}),
+                there,
+                Some("configmap references non-existent config key: k"),
+            ),
+            (
+                "projected",
+                projected,
+                json!({"files": {"v": {}}, "missing_sources": ["secret/s"]}),
+                Some("secret \"s\" not found"),
+            ),
         ] {
             let sent = assignment(&json!({"name": "v", source: value}), &json!({}), &materials);
             let error = check_complete(&sent.pod.spec.volumes[0], &sent.materials.unwrap()).err();

@@ -8,6 +8,7 @@ mod files;
 mod mount;
 mod tree;
 
+pub(crate) use cleaner::cleaned_volume;
 pub(super) use cleaner::cleaner;
 pub(crate) use mount::unmount_all;
 pub(crate) use tree::{DiskUsage, delete, measure};
@@ -155,7 +156,9 @@ impl Volumes {
                 let source = std::mem::replace(&mut host_path, binds.join(index.to_string()));
                 mount::bind_beneath(root, &source, &host_path).map_err(|error| {
                     let container = &container.name;
-                    format!("failed to prepare subPath for volumeMount \"{name}\" of container \"{container}\": {error}")
+                    format!(
+                        "failed to prepare subPath for volumeMount \"{name}\" of container \"{container}\": {error}"
+                    )
                 })?;
             } else if !sub_path.is_empty() && !host_path.exists() {
                 durable::private_directory(&host_path)
@@ -266,7 +269,9 @@ fn claimed(volume: &Volume, materials: &Materials, node: NodeFields<'_>) -> Resu
             let path = persistent(directory, node.volumes)?;
             let created = if node.isolated { shared_directory(&path, None) } else { durable::private_directory(&path) };
             // Another pod of the claim may have been faster.
-            created.or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) }).map_err(|error| format!("cannot create volume \"{name}\": {error}"))?;
+            created
+                .or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })
+                .map_err(|error| format!("cannot create volume \"{name}\": {error}"))?;
             Ok(path)
         }
         Some(Claimed::Directory { node: home, .. }) => Err(format!("volume \"{name}\" is on node {home}")),
@@ -346,7 +351,8 @@ mod tests {
             let spec = json!({"containers": [{"name": "a", "volumeMounts": [mount]}], "volumes": [{"name": "data"}]});
             let pod = Pod::parse(&json!({"metadata": {"namespace": "n", "name": "web", "uid": "u-1"}, "spec": spec}));
             let (pod, node) = (pod.expect("a pod"), NodeFields::example());
-            let mounts = Volumes::new(directory.path()).mounts(&pod, &pod.spec.containers[0], &volumes, &environment, node);
+            let mounts =
+                Volumes::new(directory.path()).mounts(&pod, &pod.spec.containers[0], &volumes, &environment, node);
             let path = mounts.ok().map(|mounts| mounts[0].host_path.clone());
             assert_eq!(path, expected.map(|part| directory.path().join(part)), "{mount}");
             assert!(path.is_none_or(|path| path.is_dir()), "{mount}");

@@ -22,7 +22,8 @@ pub(super) fn tmpfs(path: &Path, bytes: Option<i64>, group: Option<u32>) -> io::
     if path.metadata()?.dev() != path.join("..").metadata()?.dev() {
         return Ok(());
     }
-    let access = group.map_or_else(|| "mode=777".to_owned(), |group| format!("mode={:o},gid={group}", SET_GROUP | 0o777));
+    let access =
+        group.map_or_else(|| "mode=777".to_owned(), |group| format!("mode={:o},gid={group}", SET_GROUP | 0o777));
     let size = bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
     let options = CString::new(access + &size)?;
     Ok(rustix::mount::mount("tmpfs", path, "tmpfs", MountFlags::empty(), options.as_c_str())?)
@@ -43,7 +44,8 @@ fn open_beneath(volume: &Path, path: &Path) -> io::Result<OwnedFd> {
         current = match fs::openat(&current, name, REFERENCE, Mode::empty()) {
             Err(Errno::NOENT) => {
                 // Another container may need the same one.
-                fs::mkdirat(&current, name, mode).or_else(|error| if error == Errno::EXIST { Ok(()) } else { Err(error) })?;
+                fs::mkdirat(&current, name, mode)
+                    .or_else(|error| if error == Errno::EXIST { Ok(()) } else { Err(error) })?;
                 let created = fs::openat(&current, name, DIRECTORY, Mode::empty())?;
                 fs::fchmod(&created, mode)?;
                 created
@@ -148,7 +150,8 @@ mod tests {
 
     #[test]
     fn only_mounts_below_the_directory_are_found() {
-        let points = [r"/a\040b", r"/a\040b/x/inner", r"/a\040b/x", r"/a\040b/x", r"/a\040b/x-\134", r"/a\040bc/y", "/"];
+        let points =
+            [r"/a\040b", r"/a\040b/x/inner", r"/a\040b/x", r"/a\040b/x", r"/a\040b/x-\134", r"/a\040bc/y", "/"];
         let table = points.map(|point| format!("36 35 0:40 / {point} rw shared:1 - tmpfs tmpfs rw\n")).concat();
         assert_eq!(outermost_mount_points(table.as_bytes(), Path::new("/a b")), ["/a b/x", r"/a b/x-\"].map(Path::new));
     }
