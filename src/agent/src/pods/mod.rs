@@ -48,7 +48,7 @@ use crate::assignment::Assignment;
 use crate::durable;
 use crate::events::EventReporter;
 use crate::options::RestartBackoff;
-use crate::pod::Pod;
+use crate::pod::{Pod, RestartPolicy};
 use crate::pods::record::PodRecord;
 use crate::pods::status::{Observation, Progress};
 use crate::pods::stop::Stop;
@@ -141,8 +141,14 @@ impl Pods {
         let pod = Pod::parse(&record.pod).map_err(io::Error::other)?;
         let seen = &mut record.seen;
         if seen.is_isolated != self.runtime.isolates() && seen.progress == Progress::Active {
-            // The agent has another runtime now, and has ended the containers of the former one.
+            // The agent has another runtime now, which has other files, and has ended the containers of the former one.
+            let directory = self.directory.join(&pod.uid);
+            volumes::delete(&directory.join(volumes::DIRECTORY))?;
             (seen.is_isolated, seen.address, seen.sandbox) = (self.runtime.isolates(), None, None);
+            if pod.spec.restart_policy != RestartPolicy::Never {
+                volumes::delete(&directory.join("containers"))?;
+                *seen = Observation { is_removed: seen.is_removed, ..record::not_started(&pod, seen.is_isolated) };
+            }
         }
         let assignment = Assignment {
             placement_id: record.placement_id,

@@ -76,6 +76,8 @@ pub(crate) struct PodState {
     /// Held while the sandbox is prepared.
     pub(super) preparing: tokio::sync::Mutex<()>,
     pub(super) volumes: Volumes,
+    /// See [`Self::change_files`].
+    changing_files: Arc<tokio::sync::Mutex<()>>,
     pub(super) assignment: watch::Receiver<Assignment>,
     pub(crate) logs: PodLogs,
     directory: PathBuf,
@@ -96,6 +98,7 @@ impl PodState {
             preparing: tokio::sync::Mutex::new(()),
             pods,
             volumes: Volumes::new(&directory),
+            changing_files: Arc::default(),
             assignment,
             logs: PodLogs::new(&directory),
             directory,
@@ -133,6 +136,23 @@ impl PodState {
         let Pods { address, capacity, volumes, .. } = &*self.pods;
         let (pod_address, isolated) = (self.address(), self.isolates());
         NodeFields { name: &pod.spec.node_name, address: *address, pod_address, isolated, capacity, volumes }
+    }
+
+    /// Changes the volumes, in the order of the calls, also if their futures are dropped. With real containers that may
+    /// take minutes, as for the `fsGroup` of a large claim.
+    pub(super) async fn change_files<T: Send + 'static>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        if !self.isolates() {
+            return Ok(change(self));
+        }
+        let (state, turn) = (Arc::clone(self), Arc::clone(&self.changing_files).lock_owned().await);
+        let change = move || {
+            let _turn = turn;
+            change(&state)
+        };
+        Ok(tokio::task::spawn_blocking(change).await?)
     }
 
     /// The pod's own address, or else that of the node.

@@ -1,6 +1,7 @@
 //! The life of a pod's sandbox: it is prepared before each start, may be lost, and is released when the pod has ended.
 
 use std::future::pending;
+use std::sync::Arc;
 
 use tracing::warn;
 
@@ -72,10 +73,11 @@ pub(super) async fn lost(state: &PodState) {
 }
 
 /// Deletes the volumes of a pod whose containers have ended for good, and its copy of their Secrets. Its logs stay.
-pub(super) async fn release_volumes(state: &PodState) {
-    let directory = state.directory().to_owned();
-    let release = move || stored::remove(&directory).and(volumes::delete(&directory.join(volumes::DIRECTORY)));
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(release).await {
+pub(super) async fn release_volumes(state: &Arc<PodState>) {
+    let release = |state: &PodState| {
+        stored::remove(state.directory()).and(volumes::delete(&state.directory().join(volumes::DIRECTORY)))
+    };
+    if let Err(error) = state.change_files(release).await.and_then(|released| released) {
         warn!(pod = %state.pod().name, %error, "cannot delete the volumes of a pod");
     }
 }

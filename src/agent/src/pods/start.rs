@@ -103,7 +103,7 @@ impl ContainerSupervisor {
     async fn try_start(&self) -> Result<Arc<RunningContainer>, Failure> {
         let Self { state, container, .. } = self;
         let number = self.next_run();
-        let sources = config::sources(state)?;
+        let sources = state.change_files(config::sources).await.map_err(StartError::from)??;
         if state.isolates() {
             if !sandbox::prepare(state).await? {
                 stop::requested(&self.stop).await;

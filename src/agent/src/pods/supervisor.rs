@@ -325,28 +325,28 @@ impl PodSupervisor {
 }
 
 /// Updates the files of volumes when their ConfigMaps, Secrets or tokens change. Never completes.
-async fn refresh_volumes(state: &PodState) {
+async fn refresh_volumes(state: &Arc<PodState>) {
     if !state.runs_programs() || state.seen().borrow().progress != Progress::Active {
         return std::future::pending().await;
     }
     let mut assignment = state.assignment.clone();
-    let mut is_first = !assignment.has_changed().unwrap_or(false);
+    // The first start of a container creates them.
+    let mut has_changed = assignment.has_changed().unwrap_or(false);
     loop {
-        let now = assignment.borrow_and_update().clone();
-        if let (Some(materials), Some(tokens)) = (&now.materials, &now.tokens) {
-            if state.isolates()
-                && let Err(error) = stored::write(state.directory(), materials, tokens)
-            {
-                warn!(pod = %now.pod.name, %error, "cannot store what the pod needs while the control plane is down");
-            }
-            // The first start of a container creates them.
-            if !is_first {
+        assignment.mark_unchanged();
+        let refresh = move |state: &PodState| {
+            let now = state.assignment.borrow().clone();
+            let (Some(materials), Some(tokens)) = (&now.materials, &now.tokens) else { return Ok(()) };
+            if has_changed {
                 // An error is reported at the next start of a container. Running ones keep the old files.
                 let _ignored = state.volumes.create(&now.pod, materials, tokens, state.node_fields(&now.pod));
             }
+            if state.isolates() { stored::write(state.directory(), materials, tokens) } else { Ok(()) }
+        };
+        if let Err(error) = state.change_files(refresh).await.and_then(|stored| stored) {
+            warn!(pod = %state.pod().name, %error, "cannot store what the pod needs while the control plane is down");
         }
-        drop(now);
-        is_first = false;
         changed(&mut assignment).await;
+        has_changed = true;
     }
 }
