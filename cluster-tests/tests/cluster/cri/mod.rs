@@ -2,7 +2,10 @@
 #![expect(clippy::print_stdout, reason = "a run shows its progress, and the logs if it fails")]
 
 mod crashes;
+mod life;
 mod specification;
+mod streams;
+mod volumes;
 
 use anyhow::Result;
 use cluster_tests::hosts::Hosts;
@@ -42,4 +45,23 @@ async fn killed_agents_and_runtimes_leak_nothing() -> Result<()> {
 async fn nothing_leaks_through_long_outages() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, "", crashes::check(&hosts, 100)).await
+}
+
+#[tokio::test]
+async fn pods_live_and_end() -> Result<()> {
+    let hosts = boot().await?;
+    with_agents(&hosts, "", life::check(&hosts)).await
+}
+
+#[tokio::test]
+async fn kubectl_reaches_containers() -> Result<()> {
+    let hosts = boot().await?;
+    with_agents(&hosts, "", streams::check(&hosts)).await
+}
+
+#[tokio::test]
+async fn volumes_are_mounted() -> Result<()> {
+    let hosts = boot().await?;
+    volumes::prepare(&hosts).await?;
+    with_agents(&hosts, "", volumes::check(&hosts)).await
 }
