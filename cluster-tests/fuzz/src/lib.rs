@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod backup;
+mod dns;
 mod documents;
 mod patches;
 mod schemas;
@@ -31,6 +32,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "backup", run: backup::check, seeds: backup::seeds },
     target!("cel", schemas::check_cel),
     target!("cron", texts::check_cron),
+    Target { name: "dns", run: dns::check, seeds: dns::seeds },
     target!("duration", texts::check_duration),
     target!("field-selector", texts::check_field_selector),
     target!("json", documents::check_json),

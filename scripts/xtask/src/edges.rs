@@ -48,7 +48,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
     // The sources of quilt-raft with a simulated host, and the simulation (decision 22).
     ("quilt-raft-simulated", &["quilt-proto", "quilt-state", "quilt-storage", TEST_SUPPORT]),
     ("simulation", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft-simulated", TEST_SUPPORT]),
-    ("quilt-fuzz", &["quilt-storage", "quilt-objects", "quilt-streams"]),
+    ("quilt-fuzz", &["quilt-storage", "quilt-network", "quilt-objects", "quilt-streams"]),
     // Wraps functions of the C library in any process.
     ("cluster-tests-shim", &[]),
     (TEST_SUPPORT, &[]),

@@ -1,6 +1,15 @@
 //! The DNS server of a node. It answers for the cluster from memory, and forwards other queries to the host's servers.
 
 mod message;
+/// The response to a datagram, unless it gets none or needs the host's name servers.
+#[must_use]
+pub fn answer_datagram(network: &ClusterNetwork, query: &[u8]) -> Option<Vec<u8>> {
+    match answer(network, query, Transport::Udp) {
+        Step::Respond(response) => Some(response),
+        Step::Ignore | Step::Forward | Step::Complete(..) => None,
+    }
+}
+
 #[cfg(test)]
 mod tests;
 mod upstream;

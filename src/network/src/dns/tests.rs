@@ -198,7 +198,7 @@ proptest! {
             *index.get_mut(&mut query) = byte;
         }
         query.truncate(cut);
-        if let Step::Respond(response) = answer(&cluster(), &query, Transport::Udp) {
+        if let Some(response) = answer_datagram(&cluster(), &query) {
             prop_assert!(response[..2] == query[..2] && message::is_response(&response) && response.len() <= 512);
         }
     }

@@ -1,0 +1,29 @@
+//! DNS queries, as a Pod sends them to its node.
+
+use serde_json::json;
+
+/// A response has the id of its query, and fits into a datagram.
+pub(crate) fn check(query: &[u8]) -> Option<()> {
+    let endpoints = json!([{"address": "10.42.0.2", "ports": [8080], "ready": true}]);
+    let services = json!({"a/web": {"ports": [{"name": "http", "port": 80}], "endpoints": endpoints},
+        "a/alias": {"external_name": "web.a.svc.cluster.local"}});
+    let network = serde_json::from_value(json!({"services": services})).expect("a network");
+    let response = quilt_network::dns::answer_datagram(&network, query)?;
+    assert!(response[..2] == query[..2] && response.len() <= 4096);
+    // The code of a response without an error is 0.
+    (response[3].trailing_zeros() >= 4).then_some(())
+}
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let names = [
+        ("alias.a.svc.cluster.local.", 1),
+        ("_http._tcp.web.a.svc.cluster.local.", 33),
+        ("2.0.42.10.in-addr.arpa.", 12),
+    ];
+    let query = |(name, wanted): (&str, u8)| {
+        let labels = name.split('.').flat_map(|label| [label.len() as u8].into_iter().chain(label.bytes()));
+        let edns = [0, 0, 41, 16, 0, 0, 0, 0, 0, 0, 0];
+        [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 1].into_iter().chain(labels).chain([0, wanted, 0, 1]).chain(edns).collect()
+    };
+    names.map(query).into()
+}
