@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quilt_objects::node_rules::Toleration;
-use quilt_objects::well_known::{AGENT, GPU, GPU_INVENTORY};
+use quilt_objects::well_known::{AGENT, GPU, GPU_INVENTORY, POD_NETWORK};
 use quilt_proto::{Key, Record, Revision};
 use serde::Deserialize;
 use serde_json::Value;
@@ -32,6 +32,8 @@ pub struct Node {
     pub unreported_is_unlimited: bool,
     /// Ids of its devices.
     pub gpus: Vec<String>,
+    /// Its agent runs containers, not processes of the host.
+    pub needs_images: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -80,7 +82,7 @@ impl Node {
     /// Whether the same Pods fit on both, as far as it depends on the nodes.
     #[must_use]
     pub fn offers_the_same(&self, other: &Self) -> bool {
-        let conditions = |node: &Self| (node.ready, node.cordoned, node.unreported_is_unlimited);
+        let conditions = |node: &Self| (node.ready, node.cordoned, node.unreported_is_unlimited, node.needs_images);
         conditions(self) == conditions(other)
             && self.allocatable == other.allocatable
             && self.taints == other.taints
@@ -98,7 +100,8 @@ impl Node {
         let spec = raw.spec.unwrap_or_default();
         let status = raw.status.unwrap_or_default();
         let labels = meta.labels.unwrap_or_default();
-        let inventory = meta.annotations.unwrap_or_default().remove(GPU_INVENTORY).unwrap_or_default();
+        let mut annotations = meta.annotations.unwrap_or_default();
+        let inventory = annotations.remove(GPU_INVENTORY).unwrap_or_default();
         let devices: Vec<Value> = serde_json::from_str(&inventory).unwrap_or_default();
         let gpus: Vec<String> =
             devices.iter().filter_map(|device| device.get("id")?.as_str().map(str::to_owned)).collect();
@@ -120,6 +123,7 @@ impl Node {
             ready: conditions.iter().any(|condition| condition.kind == "Ready" && condition.status == "True"),
             allocatable,
             gpus,
+            needs_images: annotations.get(POD_NETWORK).is_some_and(|value| value == "true"),
         })
     }
 }

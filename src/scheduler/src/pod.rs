@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quilt_objects::node_rules::{Term, Toleration};
 use quilt_objects::phase;
 use quilt_objects::timestamp::Timestamp;
-use quilt_objects::well_known::{GPU, GPU_IDS, REPLACES, REPLICA_INDEX, SPREAD};
+use quilt_objects::well_known::{GPU, GPU_IDS, NO_IMAGE, REPLACES, REPLICA_INDEX, SPREAD, WORKLOAD};
 use quilt_proto::{Key, Record, Revision};
 use serde::Deserialize;
 use serde_json::Value;
@@ -66,6 +66,8 @@ pub struct Pod {
     pub priority: i64,
     /// Pods of lower priority may be evicted for it: `spec.preemptionPolicy` is not `Never`.
     pub preempts: bool,
+    /// It is that of a Workload without an image.
+    pub runs_on_host: bool,
 }
 
 /// The managing controller of a Pod.
@@ -190,7 +192,10 @@ impl Pod {
         };
         let is_bound = spec.node_name.as_deref().is_some_and(|node| !node.is_empty());
         let has_class = spec.priority_class_name.as_deref().is_some_and(|class| !class.is_empty());
+        let runs_on_host = labels.contains_key(WORKLOAD)
+            && containers.iter().any(|container| container.image.as_deref() == Some(NO_IMAGE));
         Ok(Self {
+            runs_on_host,
             key: Some(key.clone()),
             revision: Revision::new(record.mod_revision),
             created: Revision::new(record.create_revision),

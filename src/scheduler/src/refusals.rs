@@ -29,6 +29,7 @@ fn need_the_same(a: &Pod, b: &Pod) -> bool {
         && a.node_selector == b.node_selector
         && a.node_terms == b.node_terms
         && a.host_ports == b.host_ports
+        && a.runs_on_host == b.runs_on_host
         && a.gpu_ids == b.gpu_ids
         && a.priority == b.priority
 }

@@ -91,6 +91,7 @@ impl Requests<'_> {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RawContainer {
+    pub(crate) image: Option<String>,
     resources: Option<RawResources>,
     pub(crate) ports: Option<Vec<RawPort>>,
     restart_policy: Option<String>,

@@ -4,6 +4,7 @@ pub(crate) mod affinity;
 mod cordon;
 mod fit;
 pub mod gpu;
+mod image;
 mod name;
 mod pod_affinity;
 mod pod_anti_affinity;
@@ -39,12 +40,13 @@ pub struct Filter {
 }
 
 /// All filters in their order; the first refusal is the node's reason.
-pub const FILTERS: [Filter; 13] = [
+pub const FILTERS: [Filter; 14] = [
     Filter { name: "Unschedulable", refuse: cordon::refuse, by_pods: false },
     Filter { name: "NodeName", refuse: name::refuse, by_pods: false },
     Filter { name: "TaintToleration", refuse: taints::refuse, by_pods: false },
     Filter { name: "NodeReady", refuse: ready::refuse, by_pods: false },
     Filter { name: "NodeAffinity", refuse: affinity::refuse, by_pods: false },
+    Filter { name: "Image", refuse: image::refuse, by_pods: false },
     Filter { name: "NodePorts", refuse: ports::refuse, by_pods: true },
     Filter { name: "ResourcesFit", refuse: fit::refuse, by_pods: true },
     Filter { name: "Gpu", refuse: gpu::refuse, by_pods: true },

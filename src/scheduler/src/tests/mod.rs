@@ -148,6 +148,11 @@ fn every_filter_gives_its_reason() {
             json!({"spec": {"containers": [{"resources": {"limits": {"example.com/fpga": 1}}}]}}),
             "1 Insufficient example.com/fpga",
         ),
+        (
+            json!({"metadata": {"annotations": {"quilt.sh/pod-network": "true"}}}),
+            json!({"metadata": {"labels": {"quilt.sh/workload": "w"}}, "spec": {"containers": [{"image": "quilt.sh/none"}]}}),
+            "1 node(s) run only workloads with an image",
+        ),
     ];
     for (extra_node, extra_pod, reason) in cases {
         let snapshot = cluster([node("n", 1, &extra_node)]);
@@ -162,6 +167,24 @@ fn every_filter_gives_its_reason() {
         "0/3 nodes are available: 1 node(s) were unschedulable, 2 node(s) had untolerated taint {k: }."
     );
     assert_eq!(chosen(decide(&cluster([]), &pod("p", &json!({})))), "no nodes available to schedule pods");
+}
+
+/// A port of a node has one Pod for each protocol and address.
+#[test]
+fn host_ports_are_kept_apart() {
+    let with = |name: &str, port: Value| pod(name, &json!({"spec": {"containers": [{"ports": [port]}]}}));
+    let mut snapshot = cluster([node("n", 1, &json!({}))]);
+    put(&mut snapshot, "first", with("first", json!({"hostPort": 80, "hostIP": "10.0.0.1"})), "n");
+    for (port, fits) in [
+        (json!({"hostPort": 80}), false),
+        (json!({"hostPort": 80, "hostIP": "10.0.0.1", "protocol": "TCP"}), false),
+        (json!({"hostPort": 80, "hostIP": "10.0.0.2"}), true),
+        (json!({"hostPort": 80, "protocol": "UDP"}), true),
+        (json!({"hostPort": 81}), true),
+        (json!({"containerPort": 80}), true),
+    ] {
+        assert_eq!(matches!(decide(&snapshot, &with("second", port.clone())), Decision::Bind { .. }), fits, "{port}");
+    }
 }
 
 /// Tolerations and matching affinity let a Pod pass, and so does a node whose agent reports no capacity.

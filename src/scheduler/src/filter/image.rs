@@ -1,0 +1,8 @@
+//! A Workload without an image runs a program of its host, which a node that runs containers does not allow.
+
+use super::Candidate;
+
+pub(super) fn refuse(candidate: &Candidate<'_>) -> Option<String> {
+    (candidate.pod.runs_on_host && candidate.node.needs_images)
+        .then(|| "node(s) run only workloads with an image".to_owned())
+}
