@@ -4,12 +4,14 @@
 mod read;
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use quilt_objects::admission::priority::Class;
 use quilt_objects::custom::approval;
 use quilt_objects::event::ObjectReference;
 use quilt_objects::node_rules::Toleration;
+use quilt_objects::place;
 use quilt_objects::select::LabelSelector;
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::well_known::{PLACEMENT_ID, POD_AGENT, POD_DELETION_COST, REPLACES, SPEC_HASH, SPREAD};
@@ -61,7 +63,8 @@ pub enum Facts {
     Plain,
     Pod(PodFacts),
     Node(NodeFacts),
-    /// The selector of a Service, a ReplicaSet, a StatefulSet, a DaemonSet, a Job or a disruption budget.
+    Service(ServiceFacts),
+    /// The selector of a ReplicaSet, a StatefulSet, a DaemonSet, a Job or a disruption budget.
     Selects(Option<LabelSelector>),
     Definition(Box<Definition>),
     Priority(Class),
@@ -76,6 +79,45 @@ pub enum Facts {
     Volume {
         is_free: bool,
     },
+}
+
+#[derive(Clone, Debug)]
+pub struct ServiceFacts {
+    pub selector: Option<LabelSelector>,
+    /// If it has the type `LoadBalancer`, and no class.
+    pub balancer: Option<Balancer>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Balancer {
+    /// `externalTrafficPolicy` is `Local`.
+    pub is_local: bool,
+    /// It has the condition of the controller of load balancers.
+    pub is_managed: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Port {
+    pub number: u16,
+    pub protocol: String,
+}
+
+impl Port {
+    /// `field` has its number.
+    pub(crate) fn read(port: &Value, field: &str) -> Option<Self> {
+        let number = u16::try_from(place::int(port, &[field])?).ok().filter(|number| *number > 0)?;
+        Some(Self { number, protocol: place::text(port, &["protocol"]).unwrap_or("TCP").to_owned() })
+    }
+
+    pub(crate) fn is(&self, protocol: &str, number: u16) -> bool {
+        self.number == number && self.protocol == protocol
+    }
+}
+
+impl std::fmt::Display for Port {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{}/{}", self.number, self.protocol)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,6 +151,8 @@ pub struct PodFacts {
     pub tolerations: Arc<[Toleration]>,
     /// Names of the PersistentVolumeClaims that it uses.
     pub claims: Box<[Box<str>]>,
+    /// The ports of its node that it takes.
+    pub host_ports: Box<[Port]>,
 }
 
 /// `status.phase` of a Pod.
@@ -138,6 +182,16 @@ pub struct NodeFacts {
     pub out_of_service: bool,
     /// When the `NoExecute` taint of a node that is not ready or unreachable was set.
     pub unavailable_since: Option<Timestamp>,
+    /// If its agent carries the traffic of Services.
+    pub network: Option<Box<NodeNetwork>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeNetwork {
+    /// The public ones first.
+    pub addresses: Vec<Ipv4Addr>,
+    /// Where the agent serves logs.
+    pub agent_port: Option<u16>,
 }
 
 /// A taint of effect `NoSchedule` or `NoExecute`.
@@ -181,6 +235,14 @@ impl Object {
     pub const fn node(&self) -> Option<&NodeFacts> {
         match &self.facts {
             Facts::Node(facts) => Some(facts),
+            _ => None,
+        }
+    }
+
+    #[must_use]
+    pub const fn service(&self) -> Option<&ServiceFacts> {
+        match &self.facts {
+            Facts::Service(facts) => Some(facts),
             _ => None,
         }
     }

@@ -10,7 +10,7 @@ use quilt_proto::Key;
 
 use crate::definition;
 use crate::object::{Facts, Labels, Object, Owner, Phase};
-use crate::reconcile::{Controller, aggregation, job, taint};
+use crate::reconcile::{Controller, aggregation, job, load_balancer, taint};
 use crate::view::{Change, Cluster};
 
 /// A controller, and the key it is to reconcile.
@@ -114,6 +114,9 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
     affected_by_rules(cluster, change, into);
     affected_by_limits(cluster, change, into);
     count_again(cluster, change, into);
+    if affects_load_balancers(change) {
+        queue_load_balancers(cluster, into);
+    }
     if change.after.is_none() {
         continue_definition_deletion(cluster, &change.key, into);
         continue_namespace_deletion(cluster, &change.key, into);
@@ -122,6 +125,25 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
         release_volumes(cluster, change, into);
     }
     wake_waiting_owners(cluster, change, into);
+}
+
+fn queue_load_balancers(cluster: &Cluster, into: &mut BTreeSet<Work>) {
+    into.extend(load_balancer::key(cluster).map(|key| (Controller::LoadBalancer, key)));
+}
+
+/// Whether it is a change of a load balancer, of a node that carries them, or of who takes ports of a node.
+fn affects_load_balancers(change: &Change) -> bool {
+    let is_affected = |object: &Arc<Object>| match &object.facts {
+        Facts::Service(service) => service.balancer.is_some(),
+        Facts::Node(node) => node.network.is_some(),
+        Facts::Pod(pod) => !pod.host_ports.is_empty(),
+        _ => false,
+    };
+    let place = |pod: &Object| pod.pod().map(|facts| (facts.node.clone(), pod.is_active_pod()));
+    let stays = || {
+        change.before.as_deref().and_then(place).is_some_and(|old| Some(old) == change.after.as_deref().and_then(place))
+    };
+    change.versions().any(is_affected) && !stays()
 }
 
 /// Whether the new version of a Pod affects everything that the old one did.
@@ -141,6 +163,9 @@ pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>)
         ("", "endpoints") => {
             let service = cluster.key("", "services", parts.namespace, parts.name);
             into.extend(service.filter(|key| cluster.get(key).is_some()).map(|key| (Controller::Endpoints, key)));
+            if (parts.namespace, parts.name) == system_objects::API_SERVICE {
+                queue_load_balancers(cluster, into);
+            }
         }
         ("", "serviceaccounts") => wake_owners(cluster, parts.namespace, into),
         _ => {}
@@ -374,14 +399,21 @@ fn affected_by_pod(cluster: &Cluster, pod: &Object, into: &mut BTreeSet<Work>) {
         let claim = cluster.key("", "persistentvolumeclaims", pod.namespace(), claim);
         into.extend(claim.map(|claim| (Controller::Claim, claim)));
     }
-    let selecting = [(Controller::Endpoints, "", "services"), (Controller::Budget, "policy", "poddisruptionbudgets")];
-    for (controller, group, resource) in selecting {
-        for object in cluster.resource(group, resource, pod.namespace()) {
-            if let Facts::Selects(Some(selector)) = &object.facts
-                && selector.matches_labels(&pod.labels)
-            {
-                into.insert((controller, object.key.clone()));
+    for service in cluster.resource("", "services", pod.namespace()) {
+        if let Some(facts) = service.service()
+            && facts.selector.as_ref().is_some_and(|selector| selector.matches_labels(&pod.labels))
+        {
+            into.insert((Controller::Endpoints, service.key.clone()));
+            if facts.balancer.is_some_and(|balancer| balancer.is_local) {
+                queue_load_balancers(cluster, into);
             }
+        }
+    }
+    for budget in cluster.resource("policy", "poddisruptionbudgets", pod.namespace()) {
+        if let Facts::Selects(Some(selector)) = &budget.facts
+            && selector.matches_labels(&pod.labels)
+        {
+            into.insert((Controller::Budget, budget.key.clone()));
         }
     }
     if pod.controller().is_none() {

@@ -402,6 +402,8 @@ pub struct Settings {
     pub quotas: bool,
     /// Whether every replica binds volumes to claims.
     pub volumes: bool,
+    /// Whether every replica gives load balancers the addresses of nodes.
+    pub node_load_balancers: bool,
     /// The Pod Security level that no namespace goes below; `None` until every replica enforces their labels.
     pub pod_security_floor: Option<Level>,
 }
@@ -425,6 +427,7 @@ impl Default for Settings {
             endpoint_mirroring: true,
             quotas: true,
             volumes: true,
+            node_load_balancers: true,
             pod_security_floor: Some(Level::Privileged),
         }
     }

@@ -1,10 +1,12 @@
 //! Reads an [`Object`] from its stored bytes.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use quilt_objects::admission::priority::Class;
 use quilt_objects::node_rules::{Term, Toleration};
+use quilt_objects::place;
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::well_known::{self, TAINT_DRAINING, TAINT_NOT_READY, TAINT_OUT_OF_SERVICE, TAINT_UNREACHABLE};
 use quilt_proto::{Key, Revision};
@@ -13,11 +15,11 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::{
-    Facts, Labels, NodeFacts, Object, Owner, Phase, PodFacts, QuotaFacts, Ready, Taint, is_cached_annotation,
-    label_selector, map_selector,
+    Balancer, Facts, Labels, NodeFacts, NodeNetwork, Object, Owner, Phase, PodFacts, Port, QuotaFacts, Ready,
+    ServiceFacts, Taint, is_cached_annotation, label_selector, map_selector,
 };
 use crate::definition::{self, Definition};
-use crate::reconcile::aggregation;
+use crate::reconcile::{aggregation, load_balancer};
 
 impl Object {
     /// Reads the cached part from stored bytes.
@@ -39,7 +41,8 @@ impl Object {
             ("scheduling.k8s.io", "priorityclasses") => {
                 Facts::Priority(Class { name: parts.name.to_owned(), ..serde_json::from_slice(bytes)? })
             }
-            ("", "services" | "replicationcontrollers") => Facts::Selects(map_selector(selector(&raw)?.as_ref())),
+            ("", "services") => Facts::Service(service_facts(&raw)?),
+            ("", "replicationcontrollers") => Facts::Selects(map_selector(selector(&raw)?.as_ref())),
             ("apps", "replicasets" | "statefulsets" | "daemonsets")
             | ("batch", "jobs")
             | ("policy", "poddisruptionbudgets") => Facts::Selects(label_selector(selector(&raw)?.as_ref())),
@@ -137,6 +140,9 @@ struct RawSpec {
     volumes: Option<Vec<RawVolume>>,
     volume_name: Option<String>,
     claim_ref: Option<RawClaimRef>,
+    r#type: Option<String>,
+    load_balancer_class: Option<String>,
+    external_traffic_policy: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -250,6 +256,40 @@ fn selector(raw: &Raw<'_>) -> Result<Option<Value>, serde_json::Error> {
     Ok(spec(raw)?.selector)
 }
 
+fn service_facts(raw: &Raw<'_>) -> Result<ServiceFacts, serde_json::Error> {
+    let spec = spec(raw)?;
+    let is_ours =
+        spec.r#type.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.unwrap_or_default().is_empty();
+    let balancer = is_ours.then(|| Balancer {
+        is_local: spec.external_traffic_policy.as_deref() == Some("Local"),
+        is_managed: raw.status.is_some_and(|status| status.get().contains(load_balancer::CONDITION)),
+    });
+    Ok(ServiceFacts { selector: map_selector(spec.selector.as_ref()), balancer })
+}
+
+/// Few Pods have any, and the containers of the others are not parsed.
+fn host_ports(raw: &Raw<'_>) -> Result<Box<[Port]>, serde_json::Error> {
+    let Some(spec) = raw.spec.filter(|spec| spec.get().contains("\"hostPort\"")) else { return Ok(Box::default()) };
+    let spec: Value = serde_json::from_str(spec.get())?;
+    let containers = ["containers", "initContainers"].into_iter().flat_map(|list| place::items(&spec, &[list]));
+    let ports = containers.flat_map(|container| place::items(container, &["ports"]));
+    Ok(ports.filter_map(|port| Port::read(port, "hostPort")).collect())
+}
+
+fn node_network(raw: &Raw<'_>) -> Result<Option<Box<NodeNetwork>>, serde_json::Error> {
+    let annotation = raw.metadata.as_ref().and_then(|meta| meta.annotations.as_ref()?.get(well_known::POD_NETWORK));
+    let Some(status) = raw.status.filter(|_| annotation.is_some_and(|value| value == "true")) else { return Ok(None) };
+    let status: Value = serde_json::from_str(status.get())?;
+    let listed = place::items(&status, &["addresses"]);
+    let addresses = ["ExternalIP", "InternalIP"]
+        .into_iter()
+        .flat_map(|kind| listed.iter().filter(move |entry| entry["type"] == kind))
+        .filter_map(|entry| place::text(entry, &["address"])?.parse::<Ipv4Addr>().ok());
+    let agent_port = place::int(&status, &["daemonEndpoints", "kubeletEndpoint", "Port"]);
+    let agent_port = agent_port.and_then(|port| u16::try_from(port).ok());
+    Ok(Some(Box::new(NodeNetwork { addresses: addresses.collect(), agent_port })))
+}
+
 fn pod_facts(raw: &Raw<'_>) -> Result<PodFacts, serde_json::Error> {
     let spec = spec(raw)?;
     let status = status(raw)?;
@@ -302,6 +342,7 @@ fn pod_facts(raw: &Raw<'_>) -> Result<PodFacts, serde_json::Error> {
         failing: containers.iter().any(failing),
         unschedulable,
         claims: claims.filter_map(|claim| claim.claim_name).collect(),
+        host_ports: host_ports(raw)?,
     })
 }
 
@@ -338,6 +379,7 @@ fn node_facts(raw: &Raw<'_>) -> Result<NodeFacts, serde_json::Error> {
         out_of_service: taints.iter().any(|taint| taint.key.as_deref() == Some(TAINT_OUT_OF_SERVICE)),
         unavailable_since: unavailable
             .map(|taint| taint.time_added.as_deref().and_then(Timestamp::parse).unwrap_or_default()),
+        network: node_network(raw)?,
     })
 }
 

@@ -13,6 +13,7 @@ pub mod disruption;
 pub mod endpoints;
 pub mod garbage;
 pub mod job;
+pub mod load_balancer;
 mod mirroring;
 pub mod namespace;
 pub mod namespace_defaults;
@@ -48,6 +49,8 @@ pub enum Controller {
     Job,
     /// Endpoints and `EndpointSlices` of Services.
     Endpoints,
+    /// Addresses of Services of type `LoadBalancer`.
+    LoadBalancer,
     /// Status of `PodDisruptionBudgets`.
     Budget,
     Node,
@@ -73,7 +76,7 @@ pub enum Controller {
 }
 
 impl Controller {
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::Definition,
         Self::Node,
         Self::Autoscaler,
@@ -90,6 +93,7 @@ impl Controller {
         Self::Namespace,
         Self::NamespaceDefaults,
         Self::Endpoints,
+        Self::LoadBalancer,
         Self::Budget,
         Self::Aggregation,
         Self::Quota,
@@ -110,6 +114,7 @@ impl Controller {
             Self::CronJob => "cronjob",
             Self::Job => "job",
             Self::Endpoints => "endpoints",
+            Self::LoadBalancer => "load_balancer",
             Self::Budget => "disruption",
             Self::Node => "node",
             Self::Termination => "termination",
@@ -139,6 +144,7 @@ impl Controller {
             Self::CronJob => "cronjob-controller",
             Self::Job => "job-controller",
             Self::Endpoints => "endpoint-slice-mirroring-controller",
+            Self::LoadBalancer => "service-controller",
             Self::Node if event.reason == taint::EVICTED => "taint-eviction-controller",
             Self::Node => "node-controller",
             Self::Termination => "pod-garbage-collector-controller",
@@ -176,6 +182,7 @@ impl Controller {
             Self::CronJob => cronjob::reconcile(view, key, context),
             Self::Job => job::reconcile(view, key, context),
             Self::Endpoints => endpoints::reconcile(view, key, context),
+            Self::LoadBalancer => load_balancer::reconcile(view, context),
             Self::Budget => budget::reconcile(view, key, context),
             Self::Node => node::reconcile(view, key, context),
             Self::Termination => termination::reconcile(view, key, context),

@@ -557,6 +557,7 @@ fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
         endpoint_mirroring: replica.is_active(Feature::EndpointMirroring),
         quotas: replica.is_active(Feature::Quotas),
         volumes: replica.is_active(Feature::Volumes),
+        node_load_balancers: replica.is_active(Feature::NodeLoadBalancers),
         pod_security_floor: replica
             .is_active(Feature::PodSecurity)
             .then(|| record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default()),
@@ -578,6 +579,7 @@ fn awaited(settings: &Settings) -> Option<Feature> {
         (settings.endpoint_mirroring, Feature::EndpointMirroring),
         (settings.quotas, Feature::Quotas),
         (settings.volumes, Feature::Volumes),
+        (settings.node_load_balancers, Feature::NodeLoadBalancers),
         (settings.pod_security_floor.is_some(), Feature::PodSecurity),
     ];
     let inactive = features.into_iter().filter(|(is_active, _)| !is_active).map(|(_, feature)| feature);
@@ -634,6 +636,7 @@ mod tests {
             (Settings { endpoint_mirroring: false, ..active }, Feature::EndpointMirroring),
             (Settings { quotas: false, ..active }, Feature::Quotas),
             (Settings { volumes: false, ..active }, Feature::Volumes),
+            (Settings { node_load_balancers: false, ..active }, Feature::NodeLoadBalancers),
             (Settings { pod_security_floor: None, ..active }, Feature::PodSecurity),
         ];
         for (settings, feature) in inactive {

@@ -13,6 +13,7 @@ mod garbage;
 mod job;
 mod job_history;
 mod lifecycle;
+mod load_balancer;
 mod mutants;
 mod node;
 mod outage;

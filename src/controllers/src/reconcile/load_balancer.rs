@@ -1,0 +1,255 @@
+//! Gives Services of type `LoadBalancer` the addresses of the nodes that carry their traffic. All Services of a cluster
+//! share the ports of its nodes, so they are reconciled together.
+//!
+//! The message of [`CONDITION`] names the addresses that this controller has written. Any other address is that of
+//! another controller, and the Service is left to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use quilt_objects::stored::StoredObject;
+use quilt_objects::system_objects::{API_PORT, API_SERVICE};
+use quilt_objects::timestamp::Timestamp;
+use quilt_objects::well_known::INTERNAL_GROUP;
+use quilt_objects::{condition, place};
+use quilt_proto::Key;
+use serde_json::{Value, json};
+
+use crate::object::{NodeNetwork, Object, Port, Ready};
+use crate::plan::{EventType, ObjectReference, Plan, Write};
+use crate::view::{Cluster, LoadError, ReconcileContext, View};
+
+pub(crate) const CONDITION: &str = "quilt.sh/NodeAddresses";
+/// Nodes with this label are left out.
+pub(crate) const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+const INGRESS: [&str; 3] = ["status", "loadBalancer", "ingress"];
+/// Every node gets the list with each change of an endpoint, so it must not grow with the cluster.
+const NODES_MAX: usize = 100;
+/// Without these ports, hosts could not be reached or not reach each other.
+const RESERVED: [(&str, u16, &str); 4] =
+    [("TCP", 22, "SSH"), ("TCP", API_PORT, "the API"), ("TCP", 7443, "Raft"), ("UDP", 4789, "the Pod network")];
+const NODE_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
+
+/// Reasons of the condition.
+const ASSIGNED: &str = "Assigned";
+const PORT_TAKEN: &str = "PortTaken";
+const NO_NODE: &str = "NoNode";
+const OTHER_CONTROLLER: &str = "OtherController";
+
+/// The one key of this controller.
+pub(crate) fn key(cluster: &Cluster) -> Option<Key> {
+    cluster.key("", "services", "", "load-balancers")
+}
+
+/// A node that carries the traffic of Services.
+struct Carrier<'a> {
+    node: &'a Object,
+    ready: Ready,
+    network: &'a NodeNetwork,
+}
+
+/// The addresses of a Service, or the reason and the message for why it has none.
+type Outcome = Result<Vec<Ipv4Addr>, (&'static str, String)>;
+
+pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, LoadError> {
+    let mut plan = Plan::nothing();
+    if !view.settings.node_load_balancers {
+        return Ok(plan);
+    }
+    let nodes = view.cluster.resource("", "nodes", "").filter(|node| node.deletion.is_none());
+    let carriers: Vec<Carrier<'_>> = nodes
+        .filter_map(|node| Some(Carrier { node, ready: node.node()?.ready, network: node.node()?.network.as_deref()? }))
+        .collect();
+    let mut services = Vec::new();
+    for object in view.cluster.resource("", "services", "") {
+        let balancer = object.service().and_then(|service| service.balancer);
+        if balancer.is_some_and(|balancer| balancer.is_managed || !carriers.is_empty()) {
+            let Some(service) = view.load_if_current(object)? else { return Ok(plan) };
+            services.push((object, service));
+        }
+    }
+    // Who has a port keeps it. Of the others, the oldest gets it.
+    services.sort_by_cached_key(|(object, service)| (!has_its_ports(&service.value), object.created));
+    let api = view.cluster.key("", "endpoints", API_SERVICE.0, API_SERVICE.1);
+    let api = api.map(|key| view.load(&key)).transpose()?.flatten().map(|api| api.value).unwrap_or_default();
+    let mut holders = BTreeMap::<Port, String>::new();
+    for (object, mut service) in services {
+        if plan.is_full() {
+            break;
+        }
+        let before = service.value["status"].clone();
+        let placeholder = placeholder(view, &service)?;
+        let is_foreign = placeholder.is_none() && has_foreign_address(&service.value);
+        if carriers.is_empty() {
+            condition::remove(&mut service.value, CONDITION);
+            if !is_foreign {
+                place::remove(&mut service.value, &INGRESS);
+            }
+        } else if is_foreign {
+            set_condition(&mut service.value, OTHER_CONTROLLER, "Another controller sets the addresses", context.now);
+        } else {
+            let ports = ports_of(&service.value);
+            let outcome = check_ports(&service.value, &ports, &holders).and_then(|()| {
+                // Also while it waits for a node, so that a rollout does not give its ports to another Service.
+                let name = format!("Service {}/{}", object.namespace(), object.name());
+                holders.extend(ports.iter().map(|port| (port.clone(), name.clone())));
+                choose_addresses(view, &carriers, (object, &service.value), &ports, &api)
+            });
+            write_status(&mut plan, &mut service.value, &ports, outcome, context.now);
+            plan.writes.extend(placeholder.map(|key| Write::Free { key }));
+        }
+        if service.value["status"] != before {
+            plan.update(service);
+        }
+    }
+    Ok(plan)
+}
+
+fn ports_of(service: &Value) -> BTreeSet<Port> {
+    place::items(service, &["spec", "ports"]).iter().filter_map(|port| Port::read(port, "port")).collect()
+}
+
+fn ingress_addresses(service: &Value) -> impl Iterator<Item = &str> {
+    place::items(service, &INGRESS).iter().map(|entry| place::text_or_empty(entry, &["ip"]))
+}
+
+/// Whether the last reconcile gave it the ports that it wants now.
+fn has_its_ports(service: &Value) -> bool {
+    let Some(entry) = place::items(service, &INGRESS).first() else {
+        return condition::get(service, CONDITION).is_some_and(|condition| condition["reason"] == NO_NODE);
+    };
+    let held = place::items(entry, &["ports"]).iter().filter_map(|port| Port::read(port, "port")).collect();
+    ports_of(service).is_subset(&held)
+}
+
+/// The record of the address that the API has given a Service before the cluster had such nodes. Nothing answers there.
+fn placeholder(view: &View<'_>, service: &StoredObject) -> Result<Option<Key>, LoadError> {
+    let ([entry], None) = (place::items(&service.value, &INGRESS), condition::get(&service.value, CONDITION)) else {
+        return Ok(None);
+    };
+    let address = place::text_or_empty(entry, &["ip"]);
+    let Some(key) = view.cluster.key(INTERNAL_GROUP, "loadbalancerips", "", address) else { return Ok(None) };
+    let holder = view.source.record(&key)?.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
+    Ok((holder == Some(json!({"namespace": service.namespace(), "name": service.name()}))).then_some(key))
+}
+
+fn has_foreign_address(service: &Value) -> bool {
+    let own = condition::get(service, CONDITION).filter(|condition| condition["reason"] == ASSIGNED);
+    let message = own.map_or("", |condition| place::text_or_empty(condition, &["message"]));
+    let written: BTreeSet<&str> = message.split([' ', ',']).filter(|word| !word.is_empty()).collect();
+    ingress_addresses(service).any(|address| !written.contains(address))
+}
+
+fn check_ports(
+    service: &Value,
+    ports: &BTreeSet<Port>,
+    holders: &BTreeMap<Port, String>,
+) -> Result<(), (&'static str, String)> {
+    let is_own_node_port = |number: u16| {
+        place::items(service, &["spec", "ports"])
+            .iter()
+            .any(|port| port["port"] == number && port["nodePort"] == number)
+    };
+    for port in ports {
+        let reserved = RESERVED.iter().find(|(protocol, number, _)| port.is(protocol, *number)).map(|(.., user)| *user);
+        let node_ports = (NODE_PORTS.contains(&port.number) && !is_own_node_port(port.number)).then_some("node ports");
+        if let Some(user) = reserved.or(node_ports).or_else(|| holders.get(port).map(String::as_str)) {
+            return Err((PORT_TAKEN, format!("Port {port} of the nodes is taken by {user}; choose another port")));
+        }
+    }
+    Ok(())
+}
+
+/// `api` are the Endpoints of the API.
+fn choose_addresses(
+    view: &View<'_>,
+    carriers: &[Carrier<'_>],
+    (object, service): (&Object, &Value),
+    ports: &BTreeSet<Port>,
+    api: &Value,
+) -> Outcome {
+    let allowed = carriers.iter().filter(|carrier| !carrier.node.labels.contains_key(EXCLUDED));
+    let is_free = |carrier: &&Carrier<'_>| !ports.iter().any(|port| uses_port(view, carrier, port, api));
+    let with_endpoints = nodes_with_endpoints(view, object, service);
+    let ready = allowed.clone().filter(|carrier| carrier.ready == Ready::Yes);
+    let serving =
+        ready.clone().filter(|carrier| with_endpoints.as_ref().is_none_or(|nodes| nodes.contains(carrier.node.name())));
+    let mut chosen: Vec<&Carrier<'_>> = serving.clone().filter(is_free).take(NODES_MAX).collect();
+    if chosen.is_empty() {
+        // Nodes that are silent may only be cut off from the control plane, and go on serving.
+        let listed: BTreeSet<Ipv4Addr> = ingress_addresses(service).filter_map(|ip| ip.parse().ok()).collect();
+        let is_listed = |carrier: &&Carrier<'_>| carrier.network.addresses.iter().any(|own| listed.contains(own));
+        chosen = allowed.filter(|carrier| carrier.ready == Ready::Unknown).filter(is_listed).filter(is_free).collect();
+    }
+    let mut seen = BTreeSet::new();
+    let addresses = chosen.iter().flat_map(|carrier| carrier.network.addresses.iter().copied());
+    let addresses: Vec<Ipv4Addr> = addresses.filter(|address| seen.insert(*address)).collect();
+    if !addresses.is_empty() {
+        return Ok(addresses);
+    }
+    let why = match (ready.count(), serving.count()) {
+        (0, _) => format!("No node that runs containers is ready and without the label {EXCLUDED}"),
+        (_, 0) => "No node has a ready endpoint, and externalTrafficPolicy is Local".to_owned(),
+        _ => "On every node, one of the ports is taken by the API, the agent, or the hostPort of a Pod".to_owned(),
+    };
+    Err((NO_NODE, why))
+}
+
+/// `None` if every node will do.
+fn nodes_with_endpoints<'a>(view: &View<'a>, object: &Object, service: &Value) -> Option<BTreeSet<&'a str>> {
+    let facts = object.service().filter(|facts| facts.balancer.is_some_and(|balancer| balancer.is_local))?;
+    let publishes_all = place::flag(service, &["spec", "publishNotReadyAddresses"]);
+    let pods = view.cluster.pods_matching(object.namespace(), facts.selector.as_ref()?).into_iter();
+    let serving = pods.filter(|pod| pod.is_active_pod() && (publishes_all || view.is_ready(pod)));
+    Some(serving.filter_map(|pod| Some(pod.pod()?.node.as_str())).collect())
+}
+
+/// Whether something else answers at this port of the node.
+fn uses_port(view: &View<'_>, carrier: &Carrier<'_>, port: &Port, api: &Value) -> bool {
+    let is_own = |entry: &Value| {
+        place::text_or_empty(entry, &["ip"]).parse().is_ok_and(|ip| carrier.network.addresses.contains(&ip))
+    };
+    let serves_api = place::items(api, &["subsets"]).iter().any(|subset| {
+        place::items(subset, &["ports"]).iter().any(|own| Port::read(own, "port").as_ref() == Some(port))
+            && place::items(subset, &["addresses"]).iter().any(is_own)
+    });
+    let mut pods = view.cluster.on_node(carrier.node.name()).filter(|pod| pod.is_active_pod());
+    serves_api
+        || carrier.network.agent_port.is_some_and(|number| port.is("TCP", number))
+        || pods.any(|pod| pod.pod().is_some_and(|pod| pod.host_ports.contains(port)))
+}
+
+/// Returns whether that changes it.
+fn set_condition(service: &mut Value, reason: &str, message: &str, now: Timestamp) -> bool {
+    let status = if reason == ASSIGNED { "True" } else { "False" };
+    let new =
+        json!({"type": CONDITION, "status": status, "reason": reason, "message": message, "lastTransitionTime": now});
+    condition::set(service, new)
+}
+
+fn write_status(plan: &mut Plan, service: &mut Value, ports: &BTreeSet<Port>, outcome: Outcome, now: Timestamp) {
+    let reference = ObjectReference::of("v1", "Service", service);
+    let addresses = match outcome {
+        Ok(addresses) => addresses,
+        Err((reason, message)) => {
+            place::remove(service, &INGRESS);
+            if set_condition(service, reason, &message, now) {
+                plan.record_event(reference, EventType::Warning, "SyncLoadBalancerFailed", message);
+            }
+            return;
+        }
+    };
+    // Nodes take an address only for the ports that are listed with it, so never for one that is not checked yet.
+    let ports: Vec<Value> = ports.iter().map(|port| json!({"port": port.number, "protocol": port.protocol})).collect();
+    let ingress = addresses.iter().map(|address| json!({"ip": address, "ipMode": "VIP", "ports": ports}));
+    place::set(service, &INGRESS, ingress.collect::<Vec<_>>());
+    let message = format!("Served at {}", addresses.iter().map(Ipv4Addr::to_string).collect::<Vec<_>>().join(", "));
+    if !condition::is_true(service, CONDITION) {
+        if !place::text_or_empty(service, &["spec", "loadBalancerIP"]).is_empty() {
+            let ignored = "spec.loadBalancerIP has no effect; use spec.externalIPs for another address".to_owned();
+            plan.record_event(reference.clone(), EventType::Warning, "LoadBalancerIPIgnored", ignored);
+        }
+        plan.record_event(reference, EventType::Normal, "EnsuredLoadBalancer", message.clone());
+    }
+    set_condition(service, ASSIGNED, &message, now);
+}
