@@ -18,6 +18,7 @@ use quilt_api::http::problem::{Code, Problem, Refusal};
 use quilt_api::http::query::DryRun;
 use quilt_api::store::commit::{WriteOutcome, WritePlan};
 use quilt_api::store::directory::{self, Entry};
+use quilt_api::store::index::{Index, Indexes};
 use quilt_api::write::Attempts;
 use quilt_proto::Compare;
 use quilt_raft::{Consistency, Feature, Replica, View};
@@ -224,6 +225,21 @@ impl Call<'_> {
             .ok_or_else(refuse::unauthorized)?;
         self.trail.sent_by_node(node);
         Ok(Agent { entry, token, node: stored })
+    }
+
+    /// Builds an index on other threads, if this is the first request of a node that needs it.
+    pub(crate) async fn build_index<I: Index + Send + 'static>(
+        &self,
+        indexes: &Arc<Indexes<I>>,
+        cluster: &str,
+        node: &str,
+    ) -> Result<(), Problem> {
+        if !indexes.is_built(cluster) {
+            self.check(|view| self.agent(view, cluster, node).map(drop)).await?;
+            let view = self.replica().read(Consistency::Stale, self.remaining()).await?;
+            indexes.build(self.api.store.parsers.place(Some(cluster), usize::MAX), &view, cluster).await;
+        }
+        Ok(())
     }
 }
 

@@ -66,6 +66,7 @@ use tokio::time::Instant;
 
 use self::admin::keys::Keys;
 use self::agent::known_lists::KnownLists;
+use self::agent::network::Network;
 use self::agent::peers::Peers;
 use self::agent::together::Registrations;
 use self::agent::unchanged::UnchangedHeartbeats;
@@ -94,6 +95,7 @@ pub struct Quilt {
     known_lists: KnownLists,
     bound: Arc<Indexes<PodsByNode>>,
     peers: Indexes<Peers>,
+    network: Arc<Indexes<Network>>,
     registrations: Registrations,
 }
 
@@ -133,6 +135,7 @@ impl Quilt {
             known_lists: KnownLists::default(),
             bound: Arc::default(),
             peers: Indexes::default(),
+            network: Arc::default(),
             registrations: Registrations::default(),
         }
     }
@@ -313,7 +316,7 @@ impl Quilt {
             Route::Agent { cluster, node, verb: AgentVerb::Peers } => {
                 agent::peers::list(self, call, cluster, node).await
             }
-            Route::Agent { cluster, node, verb: AgentVerb::Placements } => {
+            Route::Agent { cluster, node, verb: verb @ (AgentVerb::Placements | AgentVerb::Network) } => {
                 let wait_secs = match wait_secs(query) {
                     Ok(wait_secs) => wait_secs,
                     Err(problem) => {
@@ -321,7 +324,11 @@ impl Quilt {
                         return Err(problem);
                     }
                 };
-                agent::placements::list(self, call, cluster, node, wait_secs).await
+                if verb == AgentVerb::Network {
+                    agent::network::get(self, call, cluster, node, wait_secs).await
+                } else {
+                    agent::placements::list(self, call, cluster, node, wait_secs).await
+                }
             }
             _ => Err(refuse::not_found("route")),
         }
@@ -416,17 +423,6 @@ impl Quilt {
             Route::Export => manifests::serve(call, ManifestRequest::Export(body.clone())).await,
             _ => Err(refuse::not_found("route")),
         }
-    }
-
-    /// Builds the index of Pods, if this is the first request that needs it. For requests of nodes.
-    async fn index_pods(&self, call: &Call<'_>, cluster: &str, node: &str) -> Result<(), Problem> {
-        if !self.bound.is_built(cluster) {
-            call.check(|view| call.agent(view, cluster, node).map(drop)).await?;
-            let view = call.replica().read(quilt_raft::Consistency::Stale, call.remaining()).await?;
-            let place = self.api.store.parsers.place(Some(cluster), usize::MAX);
-            self.bound.build(place, &view, cluster).await;
-        }
-        Ok(())
     }
 }
 

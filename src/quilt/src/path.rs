@@ -82,6 +82,7 @@ pub(crate) enum AgentVerb<'a> {
     Events,
     Deregister,
     Peers,
+    Network,
 }
 
 impl<'a> Route<'a> {

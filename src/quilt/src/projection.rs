@@ -203,7 +203,9 @@ impl PodFacts {
             updated_at: placement::updated_at(pod),
             index: index.or_else(ordinal),
             container_id: placement::container_id(&pod.value).filter(|_| place.is_some()).map(str::to_owned),
-            pod_ip: Some(pod.text(&["status", "podIP"])).filter(|ip| place.is_some() && !ip.is_empty()).map(str::to_owned),
+            pod_ip: Some(pod.text(&["status", "podIP"]))
+                .filter(|ip| place.is_some() && !ip.is_empty())
+                .map(str::to_owned),
             gpu_ids: if place.is_some() { placement::gpu_ids(&pod.value) } else { Vec::new() },
             message: if removed { Some("the node was removed".into()) } else { placement::message(&pod.value) },
             place,

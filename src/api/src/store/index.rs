@@ -1,4 +1,4 @@
-//! [`Indexes`]: indexes in memory over the records of one kind, so that the cost of a request about one node does not
+//! [`Indexes`]: indexes in memory over the records of some kinds, so that the cost of a request about one node does not
 //! depend on the size of the cluster.
 //!
 //! Before each use, the history of the state brings an index up to date; if that history has been compacted, the index
@@ -25,7 +25,7 @@ const KEPT_FOR: Duration = Duration::from_secs(600);
 /// What one index knows of the records of a cluster.
 pub trait Index: Default {
     /// The records that it covers.
-    fn prefix(cluster: &str) -> Option<KeyPrefix>;
+    fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix>;
 
     /// Replaces what it knows of `key` by `record`, which is `None` if there is none any more.
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError>;
@@ -89,11 +89,16 @@ impl<I: Index> Indexes<I> {
 
     /// As [`Indexes::read`], for readers that need nothing else of the state: the index may be newer than `view`.
     pub fn newest<T>(&self, view: &View, cluster: &str, read: impl FnOnce(&I) -> T) -> Result<T, ReadError> {
+        self.update(view, cluster, |index| read(index))
+    }
+
+    /// As [`Indexes::newest`], for an index that computes some of its parts only when they are read.
+    pub fn update<T>(&self, view: &View, cluster: &str, read: impl FnOnce(&mut I) -> T) -> Result<T, ReadError> {
         let index = self.of(cluster);
         let mut index = index.lock();
         index.last_used = Instant::now();
         index.catch_up(view, cluster)?;
-        Ok(read(&index.index))
+        Ok(read(&mut index.index))
     }
 
     fn of(&self, cluster: &str) -> Arc<Mutex<Followed<I>>> {
@@ -122,7 +127,7 @@ impl<I: Index> Followed<I> {
     fn catch_up(&mut self, view: &View, cluster: &str) -> Result<(), ReadError> {
         match self.reached {
             Some(reached) if reached >= view.revision() => Ok(()),
-            Some(reached) if I::prefix(cluster).is_some_and(|prefix| view.is_unchanged(&prefix, reached)) => {
+            Some(reached) if I::prefixes(cluster).into_iter().all(|prefix| view.is_unchanged(&prefix, reached)) => {
                 self.reached = Some(view.revision());
                 Ok(())
             }
@@ -135,10 +140,13 @@ impl<I: Index> Followed<I> {
     }
 
     fn follow(&mut self, view: &View, cluster: &str, mut reached: Revision) -> Result<(), ReadError> {
-        let Some(prefix) = I::prefix(cluster) else { return Ok(()) };
+        let prefixes: Vec<KeyPrefix> = I::prefixes(cluster).into_iter().collect();
+        // The history is read once, whatever the number of kinds.
+        let common = if let [only] = prefixes.as_slice() { Ok(only.clone()) } else { KeyPrefix::cluster(cluster) };
+        let Ok(prefix) = common else { return Ok(()) };
         while reached < view.revision() {
             let (keys, upto) = view.changed_keys(&prefix, reached, CHANGES)?;
-            for key in keys {
+            for key in keys.into_iter().filter(|key| prefixes.iter().any(|prefix| prefix.contains(key))) {
                 let record = view.get(&key)?;
                 self.index.put(key, record.as_ref())?;
             }
@@ -150,11 +158,12 @@ impl<I: Index> Followed<I> {
 
     fn start_over(&mut self, view: &View, cluster: &str) -> Result<(), ReadError> {
         (self.reached, self.index) = (None, I::default());
-        let Some(prefix) = I::prefix(cluster) else { return Ok(()) };
-        visit(view, &prefix, |key, record| {
-            self.index.put(key.clone(), Some(record))?;
-            Ok(ControlFlow::Continue(()))
-        })?;
+        for prefix in I::prefixes(cluster) {
+            visit(view, &prefix, |key, record| {
+                self.index.put(key.clone(), Some(record))?;
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
         self.reached = Some(view.revision());
         Ok(())
     }

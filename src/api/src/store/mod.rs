@@ -1,5 +1,6 @@
 //! [`Store`]: the replicated state as objects and records. Reading, sealing, indexes, and the one way to commit a change.
 
+pub(crate) mod agent_networks;
 pub mod budget;
 pub mod cache;
 pub mod cidr;
@@ -22,6 +23,7 @@ use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Key;
 use quilt_raft::{Feature, Replica};
 
+use self::agent_networks::AgentNetworks;
 use self::cluster_kinds::ParsedDefinitions;
 use self::index::Indexes;
 pub use self::objects::*;
@@ -44,6 +46,7 @@ pub struct Store {
     pub parsers: Parsers,
     pub subnets: Indexes<Subnets>,
     pub by_uid: ByUid,
+    agent_networks: Indexes<AgentNetworks>,
     definitions: ParsedDefinitions,
 }
 
@@ -56,6 +59,7 @@ impl Store {
             parsers,
             subnets: Indexes::default(),
             by_uid: ByUid::default(),
+            agent_networks: Indexes::default(),
             definitions: ParsedDefinitions::default(),
         }
     }

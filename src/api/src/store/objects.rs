@@ -43,6 +43,7 @@ resource_kinds! {
     SERVICES = "" "services" "v1" "Service";
     ENDPOINTS = "" "endpoints" "v1" "Endpoints";
     ENDPOINT_SLICES = "discovery.k8s.io" "endpointslices" "discovery.k8s.io/v1" "EndpointSlice";
+    NETWORK_POLICIES = "networking.k8s.io" "networkpolicies" "networking.k8s.io/v1" "NetworkPolicy";
     SERVICE_ACCOUNTS = "" "serviceaccounts" "v1" "ServiceAccount";
     CONFIG_MAPS = "" "configmaps" "v1" "ConfigMap";
     SECRETS = "" "secrets" "v1" "Secret";

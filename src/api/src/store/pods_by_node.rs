@@ -35,7 +35,7 @@ impl PodsByNode {
 }
 
 impl Index for PodsByNode {
-    fn prefix(cluster: &str) -> Option<KeyPrefix> {
+    fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix> {
         PODS.prefix(cluster)
     }
 

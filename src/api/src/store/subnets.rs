@@ -38,6 +38,10 @@ pub struct Subnets {
 }
 
 impl Subnets {
+    pub(crate) fn prefix(cluster: &str) -> Option<KeyPrefix> {
+        KeyPrefix::resource(cluster, INTERNAL_GROUP, "subnets").ok()
+    }
+
     /// All free subnets, lowest first. There may be fewer in the cluster's range.
     pub fn free(&self) -> impl Iterator<Item = u64> {
         self.gaps.iter().copied().chain(self.end..)
@@ -60,8 +64,8 @@ impl Subnets {
 }
 
 impl Index for Subnets {
-    fn prefix(cluster: &str) -> Option<KeyPrefix> {
-        KeyPrefix::resource(cluster, INTERNAL_GROUP, "subnets").ok()
+    fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix> {
+        Self::prefix(cluster)
     }
 
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {

@@ -37,7 +37,7 @@ struct Uids<K> {
 }
 
 impl<K: Indexed> Index for Uids<K> {
-    fn prefix(cluster: &str) -> Option<KeyPrefix> {
+    fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix> {
         K::KIND.prefix(cluster)
     }
 

@@ -2,11 +2,11 @@
 //! runs them.
 //!
 //! The result has environment variables by container, files by volume with their contents in base64, and the places of
-//! claims by volume. References to missing objects are left out; the agent checks `optional` to decide whether the Pod
-//! can start. ConfigMaps and Secrets that several Pods refer to are read once.
+//! claims by volume, and the logins for pulling images. Missing objects are only named; the agent checks `optional` to
+//! decide whether the Pod can start. ConfigMaps and Secrets that several Pods refer to are read once.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use base64::Engine;
@@ -25,6 +25,7 @@ use quilt_types::Strings;
 use quilt_types::agents::{self, ClaimLocation};
 use serde_json::Value;
 
+use super::pull_secrets;
 use super::tokens::needs_tokens;
 use crate::refuse;
 
@@ -45,7 +46,7 @@ impl<'a> Materials<'a> {
     }
 
     pub(super) fn of(&self, pod: &StoredObject) -> Result<agents::Materials, Problem> {
-        let resolver = Resolver { all: self, namespace: pod.namespace() };
+        let resolver = Resolver { all: self, namespace: pod.namespace(), missing: RefCell::default() };
         let mut materials = agents::Materials::default();
         for field in ["initContainers", "containers", "ephemeralContainers"] {
             for container in items(&pod.value["spec"], field) {
@@ -63,6 +64,16 @@ impl<'a> Materials<'a> {
             if let Some(found) = resolver.claim(volume)? {
                 materials.claims.insert(name.into(), found);
             }
+        }
+        materials.missing_sources = resolver.missing.take().into_iter().collect();
+        // Admission has added those of the service account.
+        for reference in items(&pod.value["spec"], "imagePullSecrets") {
+            let Some(name) = place::text(reference, &["name"]).filter(|name| !name.is_empty()) else { continue };
+            let logins = resolver.secret(name)?.map(|data| pull_secrets::logins(&data)).unwrap_or_default();
+            if logins.is_empty() {
+                materials.missing_pull_secrets.push(name.to_owned());
+            }
+            materials.registry_logins.extend(logins);
         }
         if needs_tokens(&pod.value)
             && let Some((key, id)) = Issuer::service_accounts(self.cluster).key_in_use(self.view)?
@@ -101,6 +112,8 @@ impl<'a> Materials<'a> {
 struct Resolver<'a> {
     all: &'a Materials<'a>,
     namespace: &'a str,
+    /// `configmap/NAME` and `secret/NAME`.
+    missing: RefCell<BTreeSet<String>>,
 }
 
 fn items<'a>(parent: &'a Value, field: &str) -> &'a [Value] {
@@ -108,8 +121,21 @@ fn items<'a>(parent: &'a Value, field: &str) -> &'a [Value] {
 }
 
 impl Resolver<'_> {
+    fn read(
+        &self,
+        resource: ResourceKind,
+        name: &str,
+        read: impl FnOnce(&Key, &Record) -> Result<Contents, Problem>,
+    ) -> Result<Found, Problem> {
+        let found = self.all.read_once(resource, self.namespace, name, read)?;
+        if found.is_none() {
+            self.missing.borrow_mut().insert(format!("{}/{name}", resource.kind.to_lowercase()));
+        }
+        Ok(found)
+    }
+
     fn config_map(&self, name: &str) -> Result<Found, Problem> {
-        self.all.read_once(CONFIG_MAPS, self.namespace, name, |key, record| {
+        self.read(CONFIG_MAPS, name, |key, record| {
             let object = store::parse(key, record)?;
             let mut contents = Contents::new();
             for (key, value) in object.value["data"].as_object().into_iter().flatten() {
@@ -121,7 +147,7 @@ impl Resolver<'_> {
     }
 
     fn secret(&self, name: &str) -> Result<Found, Problem> {
-        self.all.read_once(SECRETS, self.namespace, name, |key, record| {
+        self.read(SECRETS, name, |key, record| {
             if record.sealed.is_empty() {
                 return Ok(Contents::new());
             }

@@ -71,7 +71,7 @@ impl Peers {
 }
 
 impl Index for Peers {
-    fn prefix(cluster: &str) -> Option<KeyPrefix> {
+    fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix> {
         NODES.prefix(cluster)
     }
 
@@ -97,7 +97,7 @@ impl Index for Peers {
 }
 
 /// The private address if it is IPv4, else the public one.
-fn reachable(node: &StoredObject) -> Option<&str> {
+pub(super) fn reachable(node: &StoredObject) -> Option<&str> {
     ["InternalIP", "ExternalIP"]
         .into_iter()
         .filter_map(|kind| view_of::address(&node.value, kind))

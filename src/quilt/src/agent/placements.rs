@@ -40,7 +40,7 @@ pub(crate) async fn list(
     wait_secs: u64,
 ) -> Result<Reply, Problem> {
     let until = Instant::now() + Duration::from_secs(wait_secs);
-    quilt.index_pods(call, cluster, node).await?;
+    call.build_index(&quilt.bound, cluster, node).await?;
     let build = |view: &View| {
         let agent = call.agent(view, cluster, node)?;
         quilt.known_lists.list(call, &quilt.bound, view, cluster, &agent.node)
@@ -102,7 +102,7 @@ async fn wait_for_change(replica: &Replica, cluster: &str, list: &Assignments) -
 }
 
 /// The events of a watch, and `None` when it ends.
-fn batches(watch: EventStream) -> BoxStream<'static, Option<Vec<std::sync::Arc<Event>>>> {
+pub(super) fn batches(watch: EventStream) -> BoxStream<'static, Option<Vec<std::sync::Arc<Event>>>> {
     unfold(watch, |mut watch| async move { Some((watch.next().await.ok().map(|batch| batch.events), watch)) }).boxed()
 }
 

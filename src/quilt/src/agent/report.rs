@@ -29,7 +29,7 @@ pub(crate) async fn report(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(|_| ())).await?;
-    quilt.index_pods(call, cluster, node).await?;
+    call.build_index(&quilt.bound, cluster, node).await?;
     let PlacementReport { state: word, container_id, message, pod_status, usage: _ } = fields::read(body)?;
 
     let now = call.attempts.now().rfc3339();

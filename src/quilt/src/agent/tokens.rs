@@ -31,7 +31,7 @@ pub(crate) async fn create(
     placement: &str,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(|_| ())).await?;
-    quilt.index_pods(call, cluster, node).await?;
+    call.build_index(&quilt.bound, cluster, node).await?;
     let is_active = call.replica().is_active(Feature::ServiceAccountTokens);
     let plan = |view: &View| {
         let agent = call.agent(view, cluster, node)?;

@@ -16,6 +16,7 @@ mod limits;
 mod manifests;
 mod moves;
 mod mutants;
+mod network;
 mod nodes;
 mod pod_tokens;
 mod races;

@@ -154,6 +154,7 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         ),
         case("GET", format!("{agents}/{node}/allocation"), Who::Agent, &[], Value::Null),
         case("GET", format!("{agents}/{node}/placements"), Who::Agent, &[], Value::Null),
+        case("GET", format!("{agents}/{node}/network"), Who::Agent, &[], Value::Null),
         case("GET", format!("{agents}/{node}/peers"), Who::Agent, &[], Value::Null),
         case(
             "POST",

@@ -142,11 +142,12 @@ pub(crate) struct Report<'a> {
 }
 
 /// The fields of a reported status that replace those of the Pod.
-const STATUS_FIELDS: [&str; 10] = [
+const STATUS_FIELDS: [&str; 11] = [
     "phase",
     "podIP",
     "podIPs",
     "hostIP",
+    "hostIPs",
     "startTime",
     "containerStatuses",
     "initContainerStatuses",
@@ -168,6 +169,7 @@ impl Report<'_> {
             ("podIP", Value::is_string),
             ("podIPs", Value::is_array),
             ("hostIP", Value::is_string),
+            ("hostIPs", Value::is_array),
             ("startTime", Value::is_string),
             ("containerStatuses", Value::is_array),
             ("initContainerStatuses", Value::is_array),

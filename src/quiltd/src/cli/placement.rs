@@ -184,7 +184,7 @@ impl Resource for Placements {
 
     const WATCHED: &'static [&'static str] = &["api/v1/pods", "apis/quilt.sh/v1/workloads"];
     const COLUMNS: &'static [&'static str] = &["PLACEMENT", "STATE", "NODE", "AGE", "MESSAGE"];
-    const WIDE: &'static [&'static str] = &["ID", "CONTAINER", "GPUS"];
+    const WIDE: &'static [&'static str] = &["ID", "CONTAINER", "GPUS", "IP"];
 
     fn row(&self, placement: &workloads::Placement, detail: Detail, now: i64) -> Vec<String> {
         let message = cell(placement.message.as_ref());
@@ -197,7 +197,12 @@ impl Resource for Placements {
         ];
         if detail == Detail::Wide {
             let gpus = cell(Some(placement.gpu_ids.join(",")));
-            row.extend([placement.id.clone(), cell(placement.container_id.as_ref()), gpus]);
+            row.extend([
+                placement.id.clone(),
+                cell(placement.container_id.as_ref()),
+                gpus,
+                cell(placement.pod_ip.as_ref()),
+            ]);
         }
         row
     }
@@ -237,12 +242,12 @@ mod tests {
         let message = "x".repeat(70);
         let placement =
             typed(json!({"id": "p", "workload_id": "w", "node_id": "n", "replica_index": 3, "state": "failed",
-            "message": message, "container_id": null, "gpu_ids": ["a", "b"], "created_at": 0}));
+            "message": message, "container_id": null, "pod_ip": "10.42.0.2", "gpu_ids": ["a", "b"], "created_at": 0}));
         let row = placements().row(&placement, Detail::Screen, 60);
         assert_eq!(row[..4], ["web/3", "failed", "node-1", "60s"]);
         assert_eq!(row[4], format!("{}…", "x".repeat(60)));
         let wide = placements().row(&placement, Detail::Wide, 60);
-        assert_eq!(wide[4..], [message.as_str(), "p", "-", "a,b"]);
+        assert_eq!(wide[4..], [message.as_str(), "p", "-", "a,b", "10.42.0.2"]);
         let pending =
             json!({"id": "p", "workload_id": "gone", "node_id": null, "replica_index": 0, "state": "pending"});
         assert_eq!(placements().row(&typed(pending), Detail::Screen, 0), ["gone/0", "pending", "-", "0s", "-"]);

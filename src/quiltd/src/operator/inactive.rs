@@ -36,7 +36,6 @@ const KINDS: &[(&str, &str, Option<Feature>)] = &[
     ("certificates.k8s.io", "certificatesigningrequests", Some(Feature::ClientCertificates)),
     ("flowcontrol.apiserver.k8s.io", "flowschemas", None),
     ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations", None),
-    ("networking.k8s.io", "networkpolicies", None),
     ("rbac.authorization.k8s.io", "clusterrolebindings", Some(Feature::ServiceAccountTokens)),
     ("rbac.authorization.k8s.io", "clusterroles", Some(Feature::ServiceAccountTokens)),
     ("rbac.authorization.k8s.io", "rolebindings", Some(Feature::ServiceAccountTokens)),
@@ -174,7 +173,7 @@ mod tests {
             (0..600).map(|n| key("a", FLOWS, "flowschemas", &format!("f{n}"))).collect(),
             vec![
                 key("b", FLOWS, "flowschemas", "f"),
-                key("b", "networking.k8s.io", "networkpolicies", "n"),
+                key("b", FLOWS, "prioritylevelconfigurations", "n"),
                 key("b", "", "pods", "p"),
             ],
             vec![key("elsewhere", "", "limitranges", "l")],
@@ -186,10 +185,13 @@ mod tests {
         let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
         let inactive = count(&replica, &view).expect("counted");
         let flows = json!({"kind": "FlowSchema", "group": FLOWS, "objects": 601, "active_from_level": null});
-        let policies =
-            json!({"kind": "NetworkPolicy", "group": "networking.k8s.io", "objects": 1, "active_from_level": null});
-        assert_eq!(json!(inactive), json!({"kinds": [flows, policies], "complete": true}));
-        assert_eq!(lines(&inactive)[1], "stored without effect: 1 NetworkPolicy, not supported by this release");
+        let levels =
+            json!({"kind": "PriorityLevelConfiguration", "group": FLOWS, "objects": 1, "active_from_level": null});
+        assert_eq!(json!(inactive), json!({"kinds": [flows, levels], "complete": true}));
+        assert_eq!(
+            lines(&inactive)[1],
+            "stored without effect: 1 PriorityLevelConfiguration, not supported by this release"
+        );
         replica.shutdown().await;
     }
 

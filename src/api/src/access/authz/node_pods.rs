@@ -58,7 +58,7 @@ impl NodePods {
 }
 
 impl Index for NodePods {
-    fn prefix(cluster: &str) -> Option<KeyPrefix> {
+    fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix> {
         PODS.prefix(cluster)
     }
 

@@ -123,7 +123,7 @@ impl Grant {
 }
 
 impl Index for Roles {
-    fn prefix(cluster: &str) -> Option<KeyPrefix> {
+    fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix> {
         KeyPrefix::group(cluster, GROUP).ok()
     }
 

@@ -23,7 +23,6 @@ use crate::access::authn::secret::fresh_id;
 use crate::http::problem::Problem;
 use crate::store::commit::WritePlan;
 use crate::store::directory::{self, Cluster};
-use crate::store::index::Index;
 use crate::store::records;
 use crate::store::subnets::Subnets;
 use crate::store::{CONFIG_MAPS, SECRETS, put};

@@ -13,7 +13,6 @@ use super::WRITE_DEADLINE;
 use crate::http::problem::Problem;
 use crate::store::commit::WritePlan;
 use crate::store::directory::Cluster;
-use crate::store::index::Index;
 use crate::store::subnets::Subnets;
 use crate::store::{Head, NODES, contains, corrupt, visit};
 use crate::write::Attempts;

@@ -3,6 +3,7 @@
 
 mod definitions;
 pub(crate) mod namespaces;
+mod network_policies;
 mod node_labels;
 pub mod nodes;
 pub(crate) mod pod_cidr;
@@ -108,7 +109,7 @@ const PLAIN: Lifecycle = Lifecycle {
 
 const NOTHING: Claims = Claims { compares: Vec::new(), ops: Vec::new() };
 
-static ENTRIES: [Lifecycle; 18] = [
+static ENTRIES: [Lifecycle; 19] = [
     Lifecycle {
         group: "apiextensions.k8s.io",
         resource: "customresourcedefinitions",
@@ -141,6 +142,7 @@ static ENTRIES: [Lifecycle; 18] = [
     Lifecycle { group: "scheduling.k8s.io", resource: "priorityclasses", allocate: priorities::allocate, ..PLAIN },
     Lifecycle { resource: "secrets", admit: secrets::admit, allocate: secrets::allocate, ..PLAIN },
     Lifecycle { resource: "services", allocate: services::allocate, ..PLAIN },
+    Lifecycle { group: "networking.k8s.io", resource: "networkpolicies", admit: network_policies::admit, ..PLAIN },
     Lifecycle { resource: "events", dependents: Dependents::None, ..PLAIN },
     Lifecycle { group: "events.k8s.io", resource: "events", dependents: Dependents::None, ..PLAIN },
     // Both are older than garbage collection: their clients delete the Pods themselves, or want to keep them.

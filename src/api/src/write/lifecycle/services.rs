@@ -6,15 +6,17 @@ use std::net::Ipv4Addr;
 
 use quilt_objects::place;
 use quilt_objects::status::{Resource, Status};
+use quilt_objects::system_objects::dns_address;
 use quilt_objects::validate::{FieldError, Path};
 use quilt_proto::{Compare, Key, Op};
+use quilt_raft::Feature;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
 
 use super::{AllocationContext, Claims};
 use crate::http::problem::Problem;
 use crate::store::cidr::Ipv4Block;
-use crate::store::{put_record, record};
+use crate::store::{agent_networks, put_record, record};
 use quilt_objects::well_known::INTERNAL_GROUP;
 
 const RESOURCE: Resource<'_> = Resource { group: "", plural: "services", kind: "Service" };
@@ -134,7 +136,9 @@ fn kind_of(service: &Value) -> &str {
 fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut Value) -> Result<(), Problem> {
     let kind = kind_of(service).to_owned();
     let range = network(&context.cluster.service_cidr)?;
-    let mut taken: BTreeSet<(&'static str, String)> = BTreeSet::new();
+    // Only a Service that asks for the address of the cluster's DNS gets it.
+    let dns = dns_address(&context.cluster.service_cidr).map(|address| ("serviceips", address.to_string()));
+    let mut taken: BTreeSet<(&'static str, String)> = dns.into_iter().collect();
     if kind != "ExternalName" {
         match place::text_or_empty(service, &["spec", "clusterIP"]).to_owned().as_str() {
             "None" => place::set(service, &["spec", "clusterIPs"], json!(["None"])),
@@ -165,7 +169,8 @@ fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut V
     }
     // Another controller is responsible for a Service with a class.
     let is_ours = place::text_or_empty(service, &["spec", "loadBalancerClass"]).is_empty();
-    if kind == "LoadBalancer" && is_ours && place::items(service, &["status", "loadBalancer", "ingress"]).is_empty() {
+    let is_pending = place::items(service, &["status", "loadBalancer", "ingress"]).is_empty();
+    if kind == "LoadBalancer" && is_ours && is_pending && !nodes_carry_load_balancers(context)? {
         let pool = network(&context.cluster.load_balancer_cidr)?;
         // If the pool is exhausted the address stays pending, as in a cloud: the Service works without it.
         if let Some(ip) =
@@ -181,6 +186,13 @@ fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut V
         }
     }
     Ok(())
+}
+
+/// Whether a controller gives load balancers the addresses of nodes.
+fn nodes_carry_load_balancers(context: &AllocationContext<'_>) -> Result<bool, Problem> {
+    let store = &context.writer.store;
+    Ok(store.replica.is_active(Feature::NodeLoadBalancers)
+        && agent_networks::count(store, context.view, &context.cluster.id)?.0 > 0)
 }
 
 fn fill_ports(

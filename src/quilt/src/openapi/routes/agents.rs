@@ -4,6 +4,7 @@ use quilt_api::http::problem::Code;
 use quilt_types::agents::{
     Assignments, Events, Heartbeat, Peers, PlacementReport, PodTokens, Registered, Registration, WAIT_SECS_MAX,
 };
+use quilt_types::network::ClusterNetwork;
 use quilt_types::nodes::Allocation;
 use serde_json::json;
 
@@ -36,6 +37,14 @@ pub(super) static GROUP: Group = Group {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/peers",
             route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Peers },
             operations: &[get::<Peers>("listPeers", "List the other nodes that have an IPv4 address").conditional()],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/network",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Network },
+            operations: &[get::<ClusterNetwork>("getNetwork", "Get routes, Services and policies, or their changes")
+                .query(&[WAIT])
+                .refuses(&[Code::UnprocessableEntity])
+                .conditional()],
         },
         Path {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/placements",
@@ -76,7 +85,7 @@ pub(super) static GROUP: Group = Group {
 
 const WAIT: Parameter = Parameter {
     name: "wait_secs",
-    about: "With `If-None-Match`: how many seconds the answer may wait for a change of the list.",
+    about: "With `If-None-Match`: how many seconds the answer may wait for a change.",
     is_required: false,
     schema: || json!({"type": "integer", "minimum": 0, "maximum": WAIT_SECS_MAX, "default": 0}),
 };

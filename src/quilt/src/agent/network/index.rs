@@ -1,0 +1,155 @@
+//! [`Network`]: the index from which the polls of all nodes of a cluster are answered.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use http::HeaderMap;
+use http::header::IF_NONE_MATCH;
+use quilt_api::store::index::Index;
+use quilt_api::store::{
+    self, ENDPOINT_SLICES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, ResourceKind, SERVICES, StoredObject,
+};
+use quilt_proto::{Key, KeyPrefix, Record};
+use quilt_raft::ReadError;
+use quilt_types::network::{NodeRoute, PodPolicy};
+use serde_json::json;
+use tokio::sync::{Mutex, watch};
+
+use super::addresses::{block, routable};
+use super::journal::{Journal, hash};
+use super::policies::{Affected, Policies};
+use super::services::Services;
+use crate::agent::peers::reachable;
+use crate::call::Agent;
+use crate::reply::is_known;
+
+/// In this order, building the index renders each Service once.
+const KINDS: [ResourceKind; 6] = [NODES, ENDPOINT_SLICES, SERVICES, NAMESPACES, PODS, NETWORK_POLICIES];
+
+#[derive(Debug, Default)]
+pub(crate) struct Network {
+    nodes: Journal,
+    services: Services,
+    policies: Policies,
+    /// Of the nodes that have polled here, by name.
+    pods: HashMap<String, NodePods>,
+    /// Of nodes and Services.
+    changed: watch::Sender<()>,
+    follower: Arc<Mutex<()>>,
+}
+
+#[derive(Debug, Default)]
+struct NodePods {
+    journal: Journal,
+    is_current: bool,
+    changed: watch::Sender<()>,
+}
+
+pub(super) struct Answer {
+    pub(super) tag: String,
+    /// `None` if the agent has it.
+    pub(super) document: Option<String>,
+    pub(super) changes: Changes,
+}
+
+/// Tells of changes after an answer, as long as somebody keeps the index up to date.
+pub(super) struct Changes {
+    pub(super) of_cluster: watch::Receiver<()>,
+    pub(super) of_node: watch::Receiver<()>,
+    /// Held by the one who does.
+    pub(super) follower: Arc<Mutex<()>>,
+}
+
+impl Network {
+    pub(super) fn answer(&mut self, agent: &Agent, headers: &HeaderMap) -> Answer {
+        let (node, cluster) = (agent.node.name(), &agent.entry.cluster);
+        let own = self.pods.entry(node.to_owned()).or_default();
+        if !std::mem::replace(&mut own.is_current, true) {
+            let pods = self.policies.of_node(node, &cluster.pod_cidr, &cluster.service_cidr);
+            let ended: Vec<String> = own.journal.names().filter(|uid| !pods.contains_key(*uid)).cloned().collect();
+            for uid in ended {
+                own.journal.set(&uid, None::<PodPolicy>);
+            }
+            for (uid, policy) in pods {
+                own.journal.set(&uid, Some(policy));
+            }
+        }
+        let follower = Arc::clone(&self.follower);
+        let changes = Changes { of_cluster: self.changed.subscribe(), of_node: own.changed.subscribe(), follower };
+        let maps = [("nodes", &self.nodes), ("services", &self.services.journal), ("pods", &own.journal)];
+        // The tag of another node, such as an earlier one of this agent, matches nothing.
+        let salt = hash(agent.node.uid());
+        let tag = format!("\"{}\"", maps.map(|(_, journal)| format!("{:x}", journal.digest() ^ salt)).join("-"));
+        if is_known(headers, &tag) {
+            return Answer { tag, document: None, changes };
+        }
+        let delta: Option<Vec<_>> = known_digests(headers).and_then(|digests| {
+            maps.iter().zip(digests).map(|((_, journal), digest)| journal.changed_since(digest ^ salt)).collect()
+        });
+        let (is_delta, pod_cidr, service_cidr) =
+            (delta.is_some(), json!(cluster.pod_cidr), json!(cluster.service_cidr));
+        let mut document = format!(r#"{{"is_delta":{is_delta},"pod_cidr":{pod_cidr},"service_cidr":{service_cidr}"#);
+        for (index, (field, journal)) in maps.into_iter().enumerate() {
+            document.push_str(&format!(r#","{field}":"#));
+            let is_shown = |name: &&String| field != "nodes" || *name != node;
+            match delta.as_ref().and_then(|delta| delta.get(index)) {
+                Some(changed) => journal.write(changed.iter().copied().filter(is_shown), &mut document),
+                None => journal.write(journal.names().filter(is_shown), &mut document),
+            }
+        }
+        document.push('}');
+        Answer { tag, document: Some(document), changes }
+    }
+
+    fn outdate_pods(&mut self, nodes: &Affected) {
+        for node in nodes {
+            if let Some(pods) = self.pods.get_mut(node) {
+                pods.is_current = false;
+                pods.changed.send_replace(());
+            }
+        }
+    }
+}
+
+fn known_digests(headers: &HeaderMap) -> Option<[u128; 3]> {
+    let tag = headers.get(IF_NONE_MATCH)?.to_str().ok()?.trim_start_matches("W/").trim_matches('"');
+    let digests: Option<Vec<u128>> = tag.split('-').map(|digest| u128::from_str_radix(digest, 16).ok()).collect();
+    digests?.try_into().ok()
+}
+
+impl Index for Network {
+    fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix> {
+        KINDS.iter().filter_map(|kind| kind.prefix(cluster))
+    }
+
+    fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
+        let object = record.map(|record| store::parse(&key, record)).transpose()?;
+        let (value, parts) = (object.as_ref().map(|object| &object.value), key.parts());
+        let (mut is_changed, mut affected) = (false, Affected::new());
+        match KINDS.into_iter().find(|kind| kind.resource == parts.resource) {
+            Some(NODES) => {
+                is_changed = self.nodes.set(parts.name, object.as_ref().and_then(route));
+                if object.is_none() {
+                    self.pods.remove(parts.name);
+                }
+            }
+            Some(SERVICES) => is_changed = self.services.put_service(&key, value),
+            Some(ENDPOINT_SLICES) => is_changed = self.services.put_slice(key.clone(), value),
+            Some(NAMESPACES) => affected = self.policies.put_namespace(parts.name, value),
+            Some(PODS) => affected = self.policies.put_pod(parts.namespace, parts.name, value),
+            Some(NETWORK_POLICIES) => affected = self.policies.put_policy(parts.namespace, parts.name, value),
+            _ => {}
+        }
+        if is_changed {
+            self.changed.send_replace(());
+        }
+        self.outdate_pods(&affected);
+        Ok(())
+    }
+}
+
+/// `None` for a node that is being deleted, since its subnet is free.
+fn route(node: &StoredObject) -> Option<NodeRoute> {
+    let address = routable(reachable(node)?).filter(|_| !node.is_terminating())?;
+    Some(NodeRoute { address, subnet: block(node.text(&["spec", "podCIDR"]))?.to_string() })
+}

@@ -1,0 +1,116 @@
+//! [`Journal`]: a map of the document as JSON text, which knows what has changed since its recent states.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use ring::digest::{SHA256, digest};
+use serde::Serialize;
+use serde_json::json;
+
+/// Changes that are remembered besides two for each entry. After more, a delta would save little.
+const CHANGES_MIN: usize = 64;
+
+#[derive(Debug, Default)]
+pub(super) struct Journal {
+    entries: BTreeMap<String, Member>,
+    /// The sum of the hashes of all entries.
+    digest: u128,
+    /// The digest before each change, and the name that has changed. The newest is last.
+    changes: VecDeque<(u128, String)>,
+}
+
+#[derive(Debug, PartialEq)]
+struct Member {
+    /// `"name":value`
+    text: String,
+    hash: u128,
+}
+
+pub(super) fn hash(text: &str) -> u128 {
+    digest(&SHA256, text.as_bytes()).as_ref().first_chunk().map_or(0, |first| u128::from_be_bytes(*first))
+}
+
+impl Journal {
+    /// Identifies the content, in whatever order it came about.
+    pub(super) const fn digest(&self) -> u128 {
+        self.digest
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &String> {
+        self.entries.keys()
+    }
+
+    /// Sets or removes an entry. Returns whether that is a change.
+    pub(super) fn set(&mut self, name: &str, value: Option<impl Serialize>) -> bool {
+        let text = value.and_then(|value| serde_json::to_string(&value).ok());
+        let new = text.map(|text| format!("{}:{text}", json!(name))).map(|text| Member { hash: hash(&text), text });
+        if self.entries.get(name) == new.as_ref() {
+            return false;
+        }
+        self.changes.push_back((self.digest, name.to_owned()));
+        let added = new.as_ref().map_or(0, |new| new.hash);
+        let old = match new {
+            Some(new) => self.entries.insert(name.to_owned(), new),
+            None => self.entries.remove(name),
+        };
+        self.digest = self.digest.wrapping_add(added).wrapping_sub(old.map_or(0, |old| old.hash));
+        self.changes.drain(..self.changes.len().saturating_sub(CHANGES_MIN + 2 * self.entries.len()));
+        true
+    }
+
+    /// The names that may have changed since the content had this digest; `None` if that is not remembered.
+    pub(super) fn changed_since(&self, digest: u128) -> Option<BTreeSet<&String>> {
+        if digest == self.digest {
+            return Some(BTreeSet::new());
+        }
+        let first = self.changes.iter().rposition(|(before, _)| *before == digest)?;
+        Some(self.changes.range(first..).map(|(_, name)| name).collect())
+    }
+
+    /// Appends a JSON object with these names, and null for those without an entry.
+    pub(super) fn write<'a>(&self, names: impl Iterator<Item = &'a String>, document: &mut String) {
+        document.push('{');
+        for (index, name) in names.enumerate() {
+            if index > 0 {
+                document.push(',');
+            }
+            match self.entries.get(name) {
+                Some(member) => document.push_str(&member.text),
+                None => document.push_str(&format!("{}:null", json!(name))),
+            }
+        }
+        document.push('}');
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_test_support::Rng;
+
+    use super::*;
+
+    /// The changes since any remembered state lead from it to the present one, and old states are forgotten.
+    #[test]
+    fn deltas_lead_to_the_present_content() {
+        let (mut rng, mut journal) = (Rng::new(1), Journal::default());
+        let (mut present, mut states) = (BTreeMap::<String, u64>::new(), Vec::new());
+        for _ in 0..200 {
+            states.push((journal.digest(), present.clone()));
+            let (name, value) = (format!("\"{}", rng.below(6)), rng.percent(70).then(|| rng.below(3)));
+            let before = match value {
+                Some(value) => present.insert(name.clone(), value),
+                None => present.remove(&name),
+            };
+            assert_eq!(journal.set(&name, value), before != value);
+            for (digest, state) in states.iter().rev().take(CHANGES_MIN) {
+                assert_eq!(*digest == journal.digest(), *state == present);
+                let mut text = String::new();
+                journal.write(journal.changed_since(*digest).expect("remembered").into_iter(), &mut text);
+                let delta: BTreeMap<String, Option<u64>> = serde_json::from_str(&text).expect("JSON");
+                let kept = state.clone().into_iter().filter(|(name, _)| !delta.contains_key(name));
+                let set = delta.iter().filter_map(|(name, value)| Some((name.clone(), (*value)?)));
+                assert_eq!(kept.chain(set).collect::<BTreeMap<_, _>>(), present);
+            }
+        }
+        assert!(states.iter().any(|(digest, _)| journal.changed_since(*digest).is_none()));
+    }
+}

@@ -1,0 +1,326 @@
+//! [`Policy`]: a NetworkPolicy, and how its rules become addresses and ports.
+//!
+//! Earlier releases have stored policies without validating them. A part that is invalid allows nothing.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use quilt_api::store::cidr::Ipv4Block;
+use quilt_objects::select::LabelSelector;
+use quilt_objects::{phase, place};
+use quilt_types::network::{PolicyRule, PortRange, Protocol};
+use serde_json::Value;
+
+use super::addresses::{NamedPort, block, port, protocol, routable};
+
+/// The namespace and the label by which policies name the Pods of the cluster's DNS.
+pub(super) const DNS_NAMESPACE: &str = "kube-system";
+const DNS_LABEL: (&str, &str) = ("k8s-app", "kube-dns");
+
+/// The first and the last address.
+type Range = [Ipv4Addr; 2];
+const EVERYWHERE: Range = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Labels(Vec<(String, String)>);
+
+impl Labels {
+    pub(super) fn read(object: &Value) -> Self {
+        let labels = place::map(object, &["metadata", "labels"]).into_iter().flatten();
+        Self(labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect())
+    }
+
+    fn satisfy(&self, selector: &LabelSelector) -> bool {
+        selector.matches_with(|wanted| self.0.iter().find(|(key, _)| key == wanted).map(|(_, value)| value.as_str()))
+    }
+}
+
+/// What policies need to know of a Pod.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Pod {
+    pub(super) uid: String,
+    pub(super) node: String,
+    /// Policies neither restrict such a Pod nor select it as a peer: its traffic is that of the node.
+    host_network: bool,
+    address: Option<Ipv4Addr>,
+    labels: Labels,
+    ports: Vec<NamedPort>,
+}
+
+impl Pod {
+    /// `None` if it has no node, or has ended: another Pod may have its address by now.
+    pub(super) fn read(pod: &Value) -> Option<Self> {
+        let node = place::text(pod, &["spec", "nodeName"]).filter(|node| !node.is_empty())?;
+        if phase::terminal(place::text_or_empty(pod, &["status", "phase"])).is_some() {
+            return None;
+        }
+        let sidecars = place::items(pod, &["spec", "initContainers"]).iter();
+        let sidecars = sidecars.filter(|container| container["restartPolicy"] == "Always");
+        let containers = place::items(pod, &["spec", "containers"]).iter().chain(sidecars);
+        let ports = containers.flat_map(|container| place::items(container, &["ports"]));
+        let ports = ports.filter_map(|port| NamedPort::read(port, "containerPort"));
+        let host_network = place::flag(pod, &["spec", "hostNetwork"]);
+        let further = place::items(pod, &["status", "podIPs"]).iter().map(|entry| &entry["ip"]);
+        let mut addresses = [&pod["status"]["podIP"]].into_iter().chain(further);
+        Some(Self {
+            uid: place::text_or_empty(pod, &["metadata", "uid"]).to_owned(),
+            node: node.to_owned(),
+            host_network,
+            address: addresses.find_map(|address| routable(address.as_str()?)).filter(|_| !host_network),
+            labels: Labels::read(pod),
+            ports: ports.filter(|port| !port.name.is_empty()).collect(),
+        })
+    }
+
+    /// The agents answer DNS queries themselves. For policies they are the usual Pod of CoreDNS, at this address.
+    pub(super) fn dns(address: Option<Ipv4Addr>) -> Self {
+        let ports = [("dns", Protocol::Udp), ("dns-tcp", Protocol::Tcp)];
+        Self {
+            address,
+            labels: Labels(vec![(DNS_LABEL.0.to_owned(), DNS_LABEL.1.to_owned())]),
+            ports: ports.map(|(name, protocol)| NamedPort { name: name.to_owned(), protocol, number: 53 }).into(),
+            ..Self::default()
+        }
+    }
+}
+
+/// The labels and the Pods of a namespace.
+#[derive(Debug, Default)]
+pub(super) struct Namespace {
+    pub(super) labels: Labels,
+    pub(super) pods: BTreeMap<String, Pod>,
+}
+
+/// What rules can select.
+pub(super) struct Candidates<'a> {
+    pub(super) namespaces: &'a BTreeMap<String, Namespace>,
+    pub(super) dns: &'a Pod,
+    pub(super) pod_cidr: Option<Ipv4Block>,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) struct Policy {
+    namespace: String,
+    pods: LabelSelector,
+    /// `None` if it says nothing about that direction.
+    ingress: Option<Vec<Rule>>,
+    egress: Option<Vec<Rule>>,
+}
+
+#[derive(Debug, PartialEq)]
+struct Rule {
+    blocks: Vec<Range>,
+    selectors: Vec<PeerSelector>,
+    ports: Ports,
+}
+
+#[derive(Debug, PartialEq)]
+struct PeerSelector {
+    /// `None` for the namespace of the policy.
+    namespaces: Option<LabelSelector>,
+    pods: LabelSelector,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Ports {
+    all: bool,
+    numbered: Vec<PortRange>,
+    /// They are ports of the Pod that receives the connection.
+    named: Vec<(String, Protocol)>,
+}
+
+/// A policy with the addresses of its peers.
+#[derive(Debug)]
+pub(super) struct Resolved {
+    ingress: Option<Vec<(Vec<Range>, Ports)>>,
+    pub(super) egress: Option<Vec<PolicyRule>>,
+}
+
+impl Resolved {
+    pub(super) fn ingress_of(&self, pod: &Pod) -> Option<Vec<PolicyRule>> {
+        let rule = |(peers, ports): &(Vec<Range>, Ports)| {
+            let ranges = ports.numbered.iter().copied().chain(ports.named_of(pod)).collect();
+            ports.allow(peers.clone(), ranges)
+        };
+        Some(self.ingress.as_ref()?.iter().filter_map(rule).collect())
+    }
+}
+
+impl Policy {
+    pub(super) fn read(namespace: &str, policy: &Value) -> Self {
+        let spec = &policy["spec"];
+        let direction = |name: &str, rules: &str, peers: &str| {
+            let rules = place::items(spec, &[rules]).iter().map(|rule| Rule::read(rule, peers));
+            place::items(spec, &["policyTypes"]).iter().any(|listed| listed == name).then(|| rules.collect())
+        };
+        Self {
+            namespace: namespace.to_owned(),
+            pods: selector(spec, "podSelector").unwrap_or_default(),
+            ingress: direction("Ingress", "ingress", "from"),
+            egress: direction("Egress", "egress", "to"),
+        }
+    }
+
+    /// Whether it restricts a Pod of its namespace.
+    pub(super) fn applies_to(&self, pod: &Pod) -> bool {
+        !pod.host_network && pod.labels.satisfy(&self.pods)
+    }
+
+    /// Whether [`Policy::resolve`] may depend on a Pod of this namespace.
+    pub(super) fn depends_on(&self, namespace: &str, labels: &Labels, pod: &Pod) -> bool {
+        let mut selectors = self.ingress.iter().chain(&self.egress).flatten().flat_map(|rule| &rule.selectors);
+        let is_selected = |peer: &PeerSelector| self.covers(peer, namespace, labels) && pod.labels.satisfy(&peer.pods);
+        let has_named_port = |rule: &Rule| rule.ports.named_of(pod).next().is_some();
+        pod.address.is_some() && (selectors.any(is_selected) || self.egress.iter().flatten().any(has_named_port))
+    }
+
+    fn covers(&self, peer: &PeerSelector, namespace: &str, labels: &Labels) -> bool {
+        peer.namespaces.as_ref().map_or(namespace == self.namespace, |selector| labels.satisfy(selector))
+    }
+
+    pub(super) fn resolve(&self, candidates: &Candidates<'_>) -> Resolved {
+        let ingress = |rule: &Rule| (self.peers(rule, candidates, None), rule.ports.clone());
+        let egress = |rule: &Rule| self.egress_rules(rule, candidates);
+        Resolved {
+            ingress: self.ingress.as_ref().map(|rules| rules.iter().map(ingress).collect()),
+            egress: self.egress.as_ref().map(|rules| rules.iter().flat_map(egress).collect()),
+        }
+    }
+
+    fn peers(&self, rule: &Rule, candidates: &Candidates<'_>, dns: Option<&Pod>) -> Vec<Range> {
+        let mut ranges = rule.blocks.clone();
+        for peer in &rule.selectors {
+            for (name, namespace) in candidates.namespaces {
+                if self.covers(peer, name, &namespace.labels) {
+                    let pods = namespace.pods.values().chain(dns.filter(|_| name == DNS_NAMESPACE));
+                    let addresses = pods.filter(|pod| pod.labels.satisfy(&peer.pods)).filter_map(|pod| pod.address);
+                    ranges.extend(addresses.map(|address| [address; 2]));
+                }
+            }
+        }
+        // A Pod of CoreDNS would be somewhere among the Pods.
+        if let Some((address, pods)) = dns.and_then(|dns| dns.address).zip(candidates.pod_cidr)
+            && includes(&rule.blocks, range_of(pods))
+        {
+            ranges.push([address; 2]);
+        }
+        merge(ranges)
+    }
+
+    /// One rule for the numbered ports, and one for each number that a named port has among the peers.
+    fn egress_rules(&self, rule: &Rule, candidates: &Candidates<'_>) -> Vec<PolicyRule> {
+        let peers = self.peers(rule, candidates, Some(candidates.dns));
+        let mut by_port = BTreeMap::<PortRange, Vec<Range>>::new();
+        if !rule.ports.named.is_empty() {
+            let pods = candidates.namespaces.values().flat_map(|namespace| namespace.pods.values());
+            for pod in pods.chain([candidates.dns]) {
+                if let Some(address) = pod.address.filter(|address| includes(&peers, [*address; 2])) {
+                    rule.ports.named_of(pod).for_each(|port| by_port.entry(port).or_default().push([address; 2]));
+                }
+            }
+        }
+        let named = by_port.into_iter().map(|(port, peers)| PolicyRule { peers: merge(peers), ports: vec![port] });
+        rule.ports.allow(peers, rule.ports.numbered.clone()).into_iter().chain(named).collect()
+    }
+}
+
+impl Rule {
+    /// `field` has its peers.
+    fn read(rule: &Value, field: &str) -> Self {
+        let peers = place::items(rule, &[field]);
+        let (mut blocks, mut selectors) = (Vec::from_iter(peers.is_empty().then_some(EVERYWHERE)), Vec::new());
+        for peer in peers {
+            match (place::get(peer, &["ipBlock"]), selector(peer, "namespaceSelector"), selector(peer, "podSelector")) {
+                (Some(block), None, None) => blocks.extend(read_block(block).into_iter().flatten()),
+                (Some(_), ..) | (None, None, None) => {}
+                (None, namespaces, pods) => selectors.push(PeerSelector { namespaces, pods: pods.unwrap_or_default() }),
+            }
+        }
+        Self { blocks: merge(blocks), selectors, ports: Ports::read(place::items(rule, &["ports"])) }
+    }
+}
+
+impl Ports {
+    fn read(listed: &[Value]) -> Self {
+        let mut ports = Self { all: listed.is_empty(), ..Self::default() };
+        for value in listed {
+            let Some(protocol) = protocol(value) else { continue };
+            let (first, last) = match (place::get(value, &["port"]), place::get(value, &["endPort"])) {
+                (None, None) => (Some(0), Some(u16::MAX)),
+                (Some(Value::String(name)), None) => {
+                    ports.named.push((name.clone(), protocol));
+                    continue;
+                }
+                (_, None) => (port(value, "port"), port(value, "port")),
+                (_, Some(_)) => (port(value, "port"), port(value, "endPort")),
+            };
+            let bounds = first.zip(last).filter(|(first, last)| first <= last);
+            ports.numbered.extend(bounds.map(|(first, last)| PortRange { protocol, first, last }));
+        }
+        ports
+    }
+
+    fn named_of(&self, pod: &Pod) -> impl Iterator<Item = PortRange> {
+        self.named.iter().filter_map(|(name, protocol)| {
+            let number = NamedPort::find(&pod.ports, name, *protocol)?;
+            Some(PortRange { protocol: *protocol, first: number, last: number })
+        })
+    }
+
+    /// `None` if it would allow nothing. In particular, a rule whose ports do not exist must not become one for all ports.
+    fn allow(&self, peers: Vec<Range>, mut ports: Vec<PortRange>) -> Option<PolicyRule> {
+        ports.sort_unstable();
+        ports.dedup_by(|next, kept| {
+            let overlaps = next.protocol == kept.protocol && next.first <= kept.last;
+            if overlaps {
+                kept.last = kept.last.max(next.last);
+            }
+            overlaps
+        });
+        (!peers.is_empty() && (self.all || !ports.is_empty())).then_some(PolicyRule { peers, ports })
+    }
+}
+
+/// `None` if it is absent.
+fn selector(parent: &Value, field: &str) -> Option<LabelSelector> {
+    let selector = place::get(parent, &[field])?;
+    Some(LabelSelector::from_object(Some(selector)).unwrap_or_else(|_| LabelSelector::nothing()))
+}
+
+/// The addresses of an `ipBlock`; `None` if it is invalid, or not for IPv4.
+fn read_block(value: &Value) -> Option<Vec<Range>> {
+    let read = |cidr: &Value| block(cidr.as_str()?).map(range_of);
+    let [first, last] = read(&value["cidr"])?;
+    let exceptions: Vec<Range> = place::items(value, &["except"]).iter().map(read).collect::<Option<_>>()?;
+    let (mut ranges, mut next) = (Vec::new(), Some(first));
+    for [from, to] in merge(exceptions) {
+        let before = from.to_bits().checked_sub(1).map(Ipv4Addr::from_bits);
+        ranges.extend(next.zip(before).map(|(next, before)| [next, before.min(last)]));
+        next = to.to_bits().checked_add(1).map(|after| Ipv4Addr::from_bits(after).max(first));
+    }
+    ranges.extend(next.map(|next| [next, last]));
+    ranges.retain(|[first, last]| first <= last);
+    Some(ranges)
+}
+
+fn range_of(block: Ipv4Block) -> Range {
+    [block.address(0), block.address(u32::MAX.checked_shr(block.prefix().into()).unwrap_or(0))]
+}
+
+/// Sorts ranges, and joins those that overlap or touch.
+fn merge(mut ranges: Vec<Range>) -> Vec<Range> {
+    ranges.sort_unstable();
+    ranges.dedup_by(|[first, last], [_, end]| {
+        let touches = first.to_bits() <= end.to_bits().saturating_add(1);
+        if touches {
+            *end = (*end).max(*last);
+        }
+        touches
+    });
+    ranges
+}
+
+/// `ranges` are merged.
+fn includes(ranges: &[Range], [first, last]: Range) -> bool {
+    ranges.get(ranges.partition_point(|[_, end]| *end < last)).is_some_and(|[start, _]| *start <= first)
+}

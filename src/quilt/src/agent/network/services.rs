@@ -1,0 +1,181 @@
+//! [`Services`]: joins Services with their EndpointSlices.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::Ipv4Addr;
+
+use quilt_objects::well_known::SERVICE_NAME;
+use quilt_objects::{names, place};
+use quilt_proto::Key;
+use quilt_types::network::{Endpoint, Service, ServicePort};
+use serde_json::Value;
+
+use super::addresses::{NamedPort, block, port, protocol, routable};
+use super::journal::Journal;
+
+/// What `spec.loadBalancerSourceRanges` has replaced.
+const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+/// A source range that no client is in.
+const NO_CLIENT: &str = "0.0.0.0/32";
+const AFFINITY_SECS_DEFAULT: u32 = 10_800;
+const AFFINITY_SECS_MAX: u32 = 86_400;
+
+/// Everything is by `NAMESPACE/NAME` of the Service.
+#[derive(Debug, Default)]
+pub(super) struct Services {
+    pub(super) journal: Journal,
+    /// Without endpoints.
+    specs: HashMap<String, Service>,
+    slices: HashMap<String, BTreeMap<Key, Slice>>,
+    service_of_slice: HashMap<Key, String>,
+}
+
+#[derive(Debug)]
+struct Slice {
+    ports: Vec<NamedPort>,
+    /// Without ports.
+    endpoints: Vec<Endpoint>,
+}
+
+impl Services {
+    /// Returns whether the journal has changed.
+    pub(super) fn put_service(&mut self, key: &Key, service: Option<&Value>) -> bool {
+        let name = format!("{}/{}", key.parts().namespace, key.parts().name);
+        match service {
+            Some(service) => self.specs.insert(name.clone(), read_service(service)),
+            None => self.specs.remove(&name),
+        };
+        self.render(&name)
+    }
+
+    /// Returns whether the journal has changed.
+    pub(super) fn put_slice(&mut self, key: Key, slice: Option<&Value>) -> bool {
+        let before = self.service_of_slice.remove(&key);
+        if let Some(name) = &before
+            && let Some(slices) = self.slices.get_mut(name)
+        {
+            slices.remove(&key);
+            if slices.is_empty() {
+                self.slices.remove(name);
+            }
+        }
+        let service = slice.and_then(|slice| place::text(slice, &["metadata", "labels", SERVICE_NAME]));
+        let now = service.map(|service| format!("{}/{service}", key.parts().namespace));
+        if let Some((name, slice)) = now.as_ref().zip(slice) {
+            self.slices.entry(name.clone()).or_default().insert(key.clone(), read_slice(slice));
+            self.service_of_slice.insert(key, name.clone());
+        }
+        let has_left = before.filter(|before| Some(before) != now.as_ref()).is_some_and(|name| self.render(&name));
+        now.is_some_and(|name| self.render(&name)) || has_left
+    }
+
+    fn render(&mut self, name: &str) -> bool {
+        let service = self.specs.get(name).map(|spec| {
+            let slices = self.slices.get(name).filter(|_| spec.external_name.is_none());
+            Service { endpoints: endpoints(spec, slices.into_iter().flat_map(BTreeMap::values)), ..spec.clone() }
+        });
+        self.journal.set(name, service)
+    }
+}
+
+fn endpoints<'a>(service: &Service, slices: impl Iterator<Item = &'a Slice>) -> Vec<Endpoint> {
+    let mut all = Vec::new();
+    for slice in slices {
+        let find = |port: &ServicePort| NamedPort::find(&slice.ports, &port.name, port.protocol);
+        let ports: Vec<Option<u16>> = service.ports.iter().map(find).collect();
+        all.extend(slice.endpoints.iter().map(|endpoint| Endpoint { ports: ports.clone(), ..endpoint.clone() }));
+    }
+    // An endpoint can be in two slices for a while, and a new Pod can have the address of a terminating one.
+    fn identity(endpoint: &Endpoint) -> (Ipv4Addr, &[Option<u16>], &Option<String>) {
+        (endpoint.address, &endpoint.ports, &endpoint.hostname)
+    }
+    all.sort_by(|one, two| (identity(one), !one.ready).cmp(&(identity(two), !two.ready)));
+    all.dedup_by(|next, first| identity(next) == identity(first));
+    all
+}
+
+fn read_slice(slice: &Value) -> Slice {
+    let ports = place::items(slice, &["ports"]).iter().filter_map(|port| NamedPort::read(port, "port"));
+    let is_ipv4 = place::text(slice, &["addressType"]) == Some("IPv4");
+    let endpoints = place::items(slice, &["endpoints"]).iter().filter(|_| is_ipv4).filter_map(read_endpoint);
+    Slice { ports: ports.collect(), endpoints: endpoints.collect() }
+}
+
+fn read_endpoint(endpoint: &Value) -> Option<Endpoint> {
+    let condition = |name| place::get(endpoint, &["conditions", name]).and_then(Value::as_bool);
+    let ready = condition("ready").unwrap_or(true);
+    let is_draining = condition("serving").unwrap_or(true) && condition("terminating").unwrap_or(false);
+    let hostname = place::text(endpoint, &["hostname"]).filter(|name| names::dns1123_label(name).is_empty());
+    (ready || is_draining).then_some(Endpoint {
+        // Further addresses are those of the same endpoint.
+        address: routable(place::items(endpoint, &["addresses"]).first()?.as_str()?)?,
+        ports: Vec::new(),
+        ready,
+        node: place::text(endpoint, &["nodeName"]).map(str::to_owned),
+        hostname: hostname.map(str::to_owned),
+    })
+}
+
+fn read_service(service: &Value) -> Service {
+    let spec = &service["spec"];
+    let text = |field| place::text_or_empty(spec, &[field]);
+    if text("type") == "ExternalName" {
+        return Service { external_name: Some(text("externalName").to_owned()), ..Service::default() };
+    }
+    let read_port = |value: &Value| {
+        let NamedPort { name, protocol, number } = NamedPort::read(value, "port")?;
+        Some(ServicePort { name, protocol, port: number, node_port: port(value, "nodePort") })
+    };
+    let is_balanced = text("type") == "LoadBalancer";
+    let external_local = text("externalTrafficPolicy") == "Local";
+    let ports: Vec<ServicePort> = place::items(spec, &["ports"]).iter().filter_map(read_port).collect();
+    // With `Proxy`, traffic has to pass the load balancer.
+    let ingress = place::items(service, &["status", "loadBalancer", "ingress"]).iter();
+    let ingress = ingress.filter(|entry| is_balanced && entry["ipMode"] != "Proxy" && is_granted(entry, &ports));
+    let load_balancer_ips = routable_addresses(ingress.map(|entry| &entry["ip"]));
+    let affinity_secs = place::int(spec, &["sessionAffinityConfig", "clientIP", "timeoutSeconds"])
+        .and_then(|secs| u32::try_from(secs).ok())
+        .map_or(AFFINITY_SECS_DEFAULT, |secs| secs.clamp(1, AFFINITY_SECS_MAX));
+    Service {
+        cluster_ip: routable(text("clusterIP")),
+        external_name: None,
+        external_ips: routable_addresses(place::items(spec, &["externalIPs"]).iter()),
+        load_balancer_ips,
+        source_ranges: if is_balanced { source_ranges(service) } else { Vec::new() },
+        internal_local: text("internalTrafficPolicy") == "Local",
+        external_local,
+        health_check_node_port: port(spec, "healthCheckNodePort").filter(|_| is_balanced && external_local),
+        affinity_secs: (text("sessionAffinity") == "ClientIP").then_some(affinity_secs),
+        ports,
+        endpoints: Vec::new(),
+    }
+}
+
+/// An address of a load balancer that lists ports is only for these. It may be that of a node, where a port that was
+/// just added to the Service belongs to something else.
+fn is_granted(entry: &Value, ports: &[ServicePort]) -> bool {
+    let listed = place::items(entry, &["ports"]);
+    let is_listed = |own: &ServicePort| {
+        listed.iter().any(|it| (port(it, "port"), protocol(it)) == (Some(own.port), Some(own.protocol)))
+    };
+    listed.is_empty() || ports.iter().all(is_listed)
+}
+
+/// In order, and each once.
+fn routable_addresses<'a>(values: impl Iterator<Item = &'a Value>) -> Vec<Ipv4Addr> {
+    let mut addresses: Vec<Ipv4Addr> = values.filter_map(|value| routable(value.as_str()?)).collect();
+    addresses.sort_unstable();
+    addresses.dedup();
+    addresses
+}
+
+/// A Service that has ranges, but no valid one for IPv4, admits nobody rather than everybody.
+fn source_ranges(service: &Value) -> Vec<String> {
+    let listed = place::items(service, &["spec", "loadBalancerSourceRanges"]);
+    let mut given: Vec<&str> = listed.iter().filter_map(Value::as_str).collect();
+    if given.is_empty() {
+        let annotation = place::text_or_empty(service, &["metadata", "annotations", SOURCE_RANGES]);
+        given.extend(annotation.split(',').filter(|range| !range.trim().is_empty()));
+    }
+    let valid: Vec<String> = given.iter().filter_map(|range| Some(block(range)?.to_string())).collect();
+    if valid.is_empty() && !given.is_empty() { vec![NO_CLIENT.to_owned()] } else { valid }
+}
