@@ -1,7 +1,7 @@
 //! Translates a Pod into the configurations of its sandbox and containers. Nothing here has an effect.
 
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use quilt_network::HostPort;
@@ -9,7 +9,7 @@ use quilt_network::HostPort;
 use crate::pod::{Container, MountPropagation, Pod, Port};
 use crate::runtime::cri::cgroups::Cgroups;
 use crate::runtime::cri::{api, names, resources, security};
-use crate::runtime::{Attempt, ContainerConfig, Environment, Mount, StartError};
+use crate::runtime::{Attempt, ContainerConfig, Mount, StartError};
 
 /// Its value is the data directory of the agent. Nothing without it is ever removed.
 pub(super) const AGENT_LABEL: &str = "quilt.sh/agent-directory";
@@ -93,23 +93,6 @@ pub(super) fn of_container(
             security_context: Some(security.map_err(StartError::configuration)?),
         }),
     })
-}
-
-/// The variables of the Service `kubernetes`.
-pub(super) fn api_variables(api: SocketAddr) -> Environment {
-    let (host, port, url) = (api.ip().to_string(), api.port().to_string(), format!("tcp://{api}"));
-    let link = format!("PORT_{port}_TCP");
-    let variables = [
-        ("SERVICE_HOST", host.as_str()),
-        ("SERVICE_PORT", &port),
-        ("SERVICE_PORT_HTTPS", &port),
-        ("PORT", &url),
-        (&link, &url),
-        (&format!("{link}_PROTO"), "tcp"),
-        (&format!("{link}_PORT"), &port),
-        (&format!("{link}_ADDR"), &host),
-    ];
-    variables.into_iter().map(|(name, value)| (format!("KUBERNETES_{name}"), value.to_owned())).collect()
 }
 
 pub(super) fn host_ports(pod: &Pod) -> Vec<HostPort> {

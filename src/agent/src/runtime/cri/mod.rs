@@ -17,6 +17,7 @@ pub(crate) mod containerd;
 pub mod images;
 mod inventory;
 mod launch;
+mod links;
 mod logs;
 mod names;
 mod process;

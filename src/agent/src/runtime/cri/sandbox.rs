@@ -22,7 +22,7 @@ use crate::runtime::cri::client::{self, RETRY_INTERVAL};
 use crate::runtime::cri::config::{self, HOSTS_FILE, UID_LABEL};
 use crate::runtime::cri::process::{self, ExitWatch};
 use crate::runtime::cri::run::{CriRun, Inspection};
-use crate::runtime::cri::{Node, api, launch, lock, names, resources, security};
+use crate::runtime::cri::{Node, api, launch, links, lock, names, resources, security};
 use crate::runtime::{
     Adoption, Attempt, ContainerConfig, ContainerRun, Environment, RunId, Sandbox, StartError, VolumePaths,
 };
@@ -247,11 +247,9 @@ impl Sandbox for CriSandbox {
     }
 
     fn environment(&self, _container: &Container, _volumes: &VolumePaths) -> Environment {
-        config::api_variables(self.node.network.api_address())
-    }
-
-    fn mount(&self, _container: &Container, _config: &ContainerConfig) -> Result<(), StartError> {
-        Ok(())
+        let (network, pod) = (&self.node.network, &self.pod);
+        let cluster = Arc::clone(&network.cluster().borrow());
+        links::variables(&cluster, network.api_address(), &pod.namespace, pod.spec.enable_service_links)
     }
 
     fn start<'a>(
