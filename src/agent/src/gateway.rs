@@ -2,8 +2,8 @@
 //! closed when that replica fails, so that the client connects again. Containers reach the API through the agent's
 //! gateway, and `quiltd proxy` is the same for all others.
 //!
-//! It passes on TLS as it is, and so sees no credential. A client verifies the replica by the name `127.0.0.1`, which is in
-//! the serving certificates that the control plane makes for itself.
+//! It passes on TLS as it is, and so sees no credential. A client verifies the replica by the name `127.0.0.1`, or a pod by the
+//! cluster IP of the API. Both are in the serving certificates that the control plane makes for itself.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

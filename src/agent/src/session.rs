@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quilt_types::agents::{Assignments, Events, Heartbeat, PlacementReport, PodTokens, WAIT_SECS_MAX};
+use quilt_types::network::ClusterNetwork;
 use quilt_types::nodes::Allocation;
 use quilt_types::service::Success;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -88,7 +89,20 @@ impl Session {
         &self,
         etag: Option<&str>,
     ) -> Result<ApiResponse<Assignments<IgnoredAny>>, SessionError> {
-        let mut request = ApiRequest::get(self.path(&format!("/placements?wait_secs={WAIT_SECS_MAX}")))
+        self.long_poll("placements", etag).await
+    }
+
+    /// Long-polls the network of the cluster. The response may be a delta against `etag`.
+    pub(crate) async fn network(&self, etag: Option<&str>) -> Result<ApiResponse<ClusterNetwork>, SessionError> {
+        self.long_poll("network", etag).await
+    }
+
+    async fn long_poll<T: DeserializeOwned + Default>(
+        &self,
+        route: &str,
+        etag: Option<&str>,
+    ) -> Result<ApiResponse<T>, SessionError> {
+        let mut request = ApiRequest::get(self.path(&format!("/{route}?wait_secs={WAIT_SECS_MAX}")))
             .long_poll(Duration::from_secs(WAIT_SECS_MAX));
         if let Some(etag) = etag {
             request = request.header("if-none-match", etag);

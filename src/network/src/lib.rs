@@ -1,4 +1,24 @@
 //! `quilt-network`: the network of a node's Pods: routes, Services, policies and DNS.
+//!
+//! ```text
+//! control plane ──► stored ──┬─► rules (pure) ──► nft          Services, masquerading, policies
+//! Pods of the node ──►       ├─► host::links ───► ip, bridge   routes to other nodes
+//!                            ├─► health                        health checks of load balancers
+//!                            └─► dns
+//! ```
+//!
+//! [`Node`] is the one task that changes the host. The kernel carries all traffic, so it flows while no agent runs.
 #![forbid(unsafe_code)]
 
 pub mod dns;
+mod health;
+mod host;
+mod layout;
+mod node;
+mod rules;
+mod stored;
+
+pub use host::{Missing, check_host, remove_all};
+pub use layout::{Layout, Settings};
+pub use node::Node;
+pub use stored::{HostPort, Stored};

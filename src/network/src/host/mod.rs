@@ -1,0 +1,160 @@
+//! The host's programs and kernel: what they must offer, and how to remove all that a node has made.
+
+pub(crate) mod firewall;
+pub(crate) mod links;
+pub(crate) mod netfilter;
+pub(crate) mod routes;
+
+use std::env::{split_paths, var_os};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use quilt_durable as durable;
+use serde::de::DeserializeOwned;
+use thiserror::Error;
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+
+use crate::rules::DELETE_TABLE;
+
+/// Searched after `PATH`, which often lacks them.
+const SYSTEM_DIRECTORIES: [&str; 5] = ["/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/bin", "/bin"];
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(120);
+/// `nft` repeats the line with the error, which can have every Service in it.
+const ERROR_CHARS_MAX: usize = 400;
+
+pub(crate) const FORWARDING: &str = "ipv4/ip_forward";
+const ROUTE_LOCALNET: &str = "ipv4/conf/all/route_localnet";
+/// This file exists if the agent has switched that on.
+const ROUTE_LOCALNET_FILE: &str = "route_localnet";
+
+/// Something that a host lacks or refuses.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[error("{what}: {cure}")]
+pub struct Missing {
+    pub what: String,
+    pub cure: String,
+    /// The packages of Debian and Ubuntu that cure it, if any do.
+    pub packages: &'static [&'static str],
+}
+
+impl Missing {
+    pub(crate) fn new(what: impl Into<String>, cure: impl Into<String>) -> Self {
+        Self { what: what.into(), cure: cure.into(), packages: &[] }
+    }
+}
+
+/// The programs that this host lacks. It changes nothing, and needs no privileges.
+#[must_use]
+pub fn check_host() -> Vec<Missing> {
+    let packages: [(&'static [&'static str], &[&str]); 2] =
+        [(&["nftables"], &["nft"]), (&["iproute2"], &["ip", "bridge", "tc"])];
+    let missing = packages.into_iter().filter_map(|(packages, programs)| {
+        let program = programs.iter().find(|program| find_program(program).is_none())?;
+        let cure = format!("install it: apt-get install {}", packages.join(" "));
+        Some(Missing { what: format!("the program {program} is not installed"), cure, packages })
+    });
+    missing.collect()
+}
+
+/// Removes the links, the routes and the table of the node that has its state in `directory`, and the directory. Those of
+/// another agent stay.
+///
+/// # Errors
+/// A program is missing, or fails.
+pub async fn remove_all(directory: &Path) -> Result<(), Missing> {
+    if !directory.exists() {
+        return Ok(());
+    }
+    let remove = async {
+        let links = links::list().await?;
+        let owner = links::owner(&links);
+        if owner.is_none_or(|owner| owner == links::alias(directory)) {
+            if owner.is_some() && directory.join(ROUTE_LOCALNET_FILE).exists() {
+                set_sysctl(ROUTE_LOCALNET, "0")?;
+            }
+            routes::remove().await?;
+            links::remove(&links).await?;
+            run("nft", &["-f", "-"], DELETE_TABLE).await?;
+        }
+        durable::remove_dir(directory).map_err(|error| format!("{}: {error}", directory.display()))
+    };
+    remove
+        .await
+        .map_err(|error| Missing::new(format!("cannot remove the network of pods: {error}"), "run this as root"))
+}
+
+/// Lets node ports and host ports answer at 127.0.0.1. The table must be there, to keep other hosts from that address.
+pub(crate) fn route_localnet(directory: &Path) -> Result<(), String> {
+    if sysctl(ROUTE_LOCALNET).as_deref() == Some("0") {
+        durable::replace(&directory.join(ROUTE_LOCALNET_FILE), b"").map_err(|error| error.to_string())?;
+    }
+    set_sysctl(ROUTE_LOCALNET, "1")
+}
+
+/// `name` is a path below `/proc/sys/net`.
+pub(crate) fn sysctl(name: &str) -> Option<String> {
+    Some(std::fs::read_to_string(format!("/proc/sys/net/{name}")).ok()?.trim().to_owned())
+}
+
+/// Does nothing if the kernel has no such setting.
+pub(crate) fn set_sysctl(name: &str, value: &str) -> Result<(), String> {
+    if sysctl(name).is_none_or(|current| current == value) {
+        return Ok(());
+    }
+    std::fs::write(format!("/proc/sys/net/{name}"), value)
+        .map_err(|error| format!("cannot set net.{} to {value}: {error}", name.replace('/', ".")))
+}
+
+fn find_program(name: &str) -> Option<PathBuf> {
+    let path = var_os("PATH").unwrap_or_default();
+    let directories = split_paths(&path).chain(SYSTEM_DIRECTORIES.map(PathBuf::from));
+    directories.map(|directory| directory.join(name)).find(|file| file.is_file())
+}
+
+/// Returns the standard output of a program, or why it has failed.
+pub(crate) async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, String> {
+    let running = async {
+        let mut child = Command::new(find_program(program).unwrap_or_else(|| program.into()))
+            .args(arguments)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let stdin = child.stdin.take();
+        let write = async move {
+            if let Some(mut stdin) = stdin {
+                let _its_status_says_why = stdin.write_all(input.as_bytes()).await;
+            }
+        };
+        tokio::join!(write, child.wait_with_output()).1
+    };
+    let output = tokio::time::timeout(PROGRAM_TIMEOUT, running).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    let errors = String::from_utf8_lossy(&output.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
+    Err(format!("{program} failed: {}", errors.chars().take(ERROR_CHARS_MAX).collect::<String>()))
+}
+
+async fn run_json<T: DeserializeOwned>(program: &str, arguments: &[&str]) -> Result<T, String> {
+    serde_json::from_str(&run(program, arguments, "").await?)
+        .map_err(|error| format!("{program} {} printed invalid JSON: {error}", arguments.join(" ")))
+}
+
+/// Runs commands of `ip`, `bridge` or `tc`, also those after one that fails.
+async fn run_batch(program: &str, commands: &[String]) -> Result<(), String> {
+    if commands.is_empty() {
+        return Ok(());
+    }
+    let input = commands.join("\n") + "\n";
+    let Err(error) = run(program, &["-force", "-batch", "-"], &input).await else { return Ok(()) };
+    let failed = error.split_once("Command failed -:").and_then(|(reason, rest)| {
+        let line: usize = rest.split(' ').next()?.parse().ok()?;
+        Some(format!("{reason}({})", commands.get(line.checked_sub(1)?)?))
+    });
+    Err(failed.unwrap_or(error))
+}

@@ -1,0 +1,135 @@
+//! [`Layout`]: the addresses, ports and names of a node's network that stay the same while its agent runs.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use ipnet::Ipv4Net;
+use quilt_types::network::ClusterNetwork;
+
+use crate::host::Missing;
+
+/// The host's end of the link of each Pod has such a name.
+pub(crate) const POD_LINK_PREFIX: &str = "veth";
+pub(crate) const VXLAN_LINK: &str = "quiltvx";
+/// The link at which what Pods send waits for the egress limit.
+pub(crate) const EGRESS_LINK: &str = "quiltout";
+pub(crate) const VXLAN_PORT: u16 = 4789;
+/// `qu` in ASCII. Other programs may use the port with other IDs.
+pub(crate) const VXLAN_ID: u32 = 0x7175;
+const DEFAULT_API_PORT: u16 = 6443;
+/// Replicas talk to each other at this port by default.
+pub(crate) const DEFAULT_PEER_PORT: u16 = 7443;
+
+/// What the agent knows about its node.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub name: String,
+    pub address: Ipv4Addr,
+    pub subnet: Ipv4Net,
+    pub kubelet_port: u16,
+    pub bridge_name: String,
+    pub dns_port: u16,
+    /// 0 means no limit.
+    pub egress_limit_mbit: u32,
+    pub force_vxlan: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct Layout {
+    pub node: Settings,
+    pub(crate) pod_cidr: Ipv4Net,
+    pub(crate) service_cidr: Ipv4Net,
+    /// Where the agent accepts the connections of Pods to the API.
+    pub(crate) gateway_port: u16,
+}
+
+impl Layout {
+    pub(crate) fn new(node: Settings, cluster: &ClusterNetwork) -> Result<Self, Missing> {
+        let name = node.bridge_name.as_str();
+        let is_valid = name.len() <= 15
+            && name.starts_with(|first: char| first.is_ascii_alphabetic())
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        if !is_valid || name.starts_with(POD_LINK_PREFIX) || [VXLAN_LINK, EGRESS_LINK].contains(&name) {
+            return Err(Missing::new(
+                format!("the bridge cannot have the name {name:?}"),
+                format!(
+                    "give --bridge-name a letter and up to 14 letters, digits, dashes, dots and underscores, \
+                     other than {VXLAN_LINK}, {EGRESS_LINK} and {POD_LINK_PREFIX}…"
+                ),
+            ));
+        }
+        let parse = |field: &str, cidr: &str| {
+            let what = || format!("the cluster's {field} is {cidr:?}, but the network of pods needs an IPv4 range");
+            parse_cidr(cidr).ok_or_else(|| Missing::new(what(), "join a cluster that has IPv4 ranges"))
+        };
+        let (pod_cidr, service_cidr) =
+            (parse("pod_cidr", &cluster.pod_cidr)?, parse("service_cidr", &cluster.service_cidr)?);
+        Ok(Self { node, pod_cidr, service_cidr, gateway_port: 0 })
+    }
+
+    /// The node's own address in its subnet.
+    pub(crate) fn bridge_address(&self) -> Ipv4Addr {
+        nth(self.node.subnet, 1)
+    }
+
+    /// Where Pods reach the API.
+    #[must_use]
+    pub fn api_address(&self) -> SocketAddrV4 {
+        SocketAddrV4::new(nth(self.service_cidr, 1), 443)
+    }
+
+    /// Where Pods send DNS queries.
+    #[must_use]
+    pub fn dns_address(&self) -> SocketAddrV4 {
+        SocketAddrV4::new(nth(self.service_cidr, 10), 53)
+    }
+
+    /// The TCP ports of the host that no Service and no Pod can take.
+    pub(crate) fn reserved_ports(&self) -> [u16; 3] {
+        [DEFAULT_API_PORT, DEFAULT_PEER_PORT, self.node.kubelet_port]
+    }
+}
+
+pub(crate) fn parse_cidr(cidr: &str) -> Option<Ipv4Net> {
+    Some(cidr.trim().parse::<Ipv4Net>().ok()?.trunc())
+}
+
+fn nth(range: Ipv4Net, n: u32) -> Ipv4Addr {
+    Ipv4Addr::from(u32::from(range.network()).saturating_add(n))
+}
+
+#[cfg(test)]
+impl Layout {
+    pub(crate) fn example() -> Self {
+        let cidr = |text| parse_cidr(text).expect("a range");
+        let node = Settings {
+            name: "here".to_owned(),
+            address: Ipv4Addr::new(10, 0, 0, 1),
+            subnet: cidr("10.42.0.0/24"),
+            kubelet_port: 10250,
+            bridge_name: "quilt0".to_owned(),
+            dns_port: 1053,
+            egress_limit_mbit: 0,
+            force_vxlan: false,
+        };
+        Self { node, pod_cidr: cidr("10.42.0.0/16"), service_cidr: cidr("10.96.0.0/12"), gateway_port: 4430 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The name is part of the input of `ip` and `nft`.
+    #[test]
+    fn only_plain_names_are_accepted_for_the_bridge() {
+        let (pod_cidr, service_cidr) = ("10.42.0.0/16".to_owned(), "10.96.0.0/12".to_owned());
+        let cluster = ClusterNetwork { pod_cidr, service_cidr, ..ClusterNetwork::default() };
+        let accepts = |name: &str| {
+            Layout::new(Settings { bridge_name: name.to_owned(), ..Layout::example().node }, &cluster).is_ok()
+        };
+        assert!(accepts("quilt0") && accepts("br-pods_1.a"));
+        for name in ["", "a b", "a\"b", "a\nb", "a*", "-a", "veth0", "quiltvx", "sixteen-letters0"] {
+            assert!(!accepts(name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! [`Node`]: the task that keeps the host's table and routes as the cluster and the node's Pods need them.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self, UnixDatagram};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quilt_types::network::{ClusterNetwork, Protocol};
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tracing::{info, warn};
+
+use crate::dns;
+use crate::health::HealthChecks;
+use crate::host::{self, FORWARDING, Missing, firewall, links, netfilter, routes};
+use crate::layout::{Layout, Settings};
+use crate::rules::Rules;
+use crate::stored::{HostPort, LocalPod, Stored};
+
+/// How often what has failed is tried again, and what others have removed is looked for.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const FIREWALL_INTERVAL: Duration = Duration::from_secs(60);
+/// For how long a new Pod waits for its policy.
+const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
+/// An abstract socket, which exists once in a network namespace.
+const LOCK_NAME: &str = "quiltd-network";
+
+type Reply = oneshot::Sender<Result<(), String>>;
+
+enum Request {
+    Update(ClusterNetwork),
+    SetReplicas(Vec<SocketAddrV4>),
+    AddPod(String, LocalPod, Reply),
+    RetainPods(Box<dyn Fn(&str) -> bool + Send>, Reply),
+}
+
+/// The task ends with the last clone, and leaves the host as it is.
+#[derive(Clone, Debug)]
+pub struct Node {
+    pub layout: Arc<Layout>,
+    /// Of the links of Pods.
+    pub mtu: u32,
+    /// Whole, and without `None`.
+    pub cluster: watch::Receiver<Arc<ClusterNetwork>>,
+    requests: mpsc::UnboundedSender<Request>,
+}
+
+impl Node {
+    /// Sets the host up for what is `stored`, which must not be empty, and serves DNS. The connections of Pods to the API
+    /// arrive at the listener. `replicas` are as for [`Self::set_replicas`].
+    ///
+    /// # Errors
+    /// The host lacks something, or would drop the packets of Pods.
+    pub async fn open(
+        settings: Settings,
+        stored: Stored,
+        replicas: &[SocketAddrV4],
+    ) -> Result<(Self, TcpListener), Missing> {
+        let lock = net::SocketAddr::from_abstract_name(LOCK_NAME).and_then(|name| UnixDatagram::bind_addr(&name));
+        let lock = lock.map_err(|error| {
+            let what = format!("another agent runs containers on this host ({error})");
+            Missing::new(what, "stop it, or give each agent a network namespace of its own")
+        })?;
+        let mut layout = Layout::new(settings, &stored.cluster.borrow())?;
+        let peers = routes::peers(&layout, &stored.cluster.borrow());
+        if let Err(missing) = routes::check_overlaps(&layout, &peers).await.and(firewall::check(layout.pod_cidr).await)
+        {
+            // Pods that run already are better off with an agent.
+            if routes::pod_links().keys().all(|address| !layout.node.subnet.contains(address)) {
+                return Err(missing);
+            }
+            warn!("{missing}");
+        }
+        host::set_sysctl(FORWARDING, "1").map_err(|error| {
+            Missing::new(error, "run the agent as root, or switch forwarding on: sysctl -w net.ipv4.ip_forward=1")
+        })?;
+        let mtu = links::create(&layout, &stored.directory).await?.pod_mtu;
+
+        let at = |port| SocketAddr::from((layout.bridge_address(), port));
+        let dns = dns::Server::bind(at(layout.node.dns_port)).await.map_err(|error| {
+            Missing::new(
+                format!("cannot serve DNS on {}: {error}", at(layout.node.dns_port)),
+                "choose another --dns-port",
+            )
+        })?;
+        let no_port = |error| Missing::new(format!("cannot listen on {}: {error}", at(0)), "start the agent again");
+        let listener = TcpListener::bind(at(0)).await.map_err(no_port)?;
+        layout.gateway_port = listener.local_addr().map_err(no_port)?.port();
+
+        let (sender, requests) = mpsc::unbounded_channel();
+        let (layout, cluster) = (Arc::new(layout), stored.cluster.subscribe());
+        let mut task = Task::new(Arc::clone(&layout), stored);
+        task.rules.set_replicas(replicas);
+        task.apply_table().await.map_err(|error| {
+            let cure = "run the agent as root, with nft 1.0.2 and Linux 5.13 or later and the modules nft_nat, nft_masq, \
+                        nft_ct, nft_fib_ipv4, nft_numgen and nft_reject_ipv4";
+            Missing::new(format!("cannot write the rules of the node: {error}"), cure)
+        })?;
+        task.apply().await;
+        let dns = tokio::spawn(dns.serve(cluster.clone()));
+        tokio::spawn(async move {
+            task.run(requests).await;
+            dns.abort();
+            drop(lock);
+        });
+        Ok((Self { layout, mtu, cluster, requests: sender }, listener))
+    }
+
+    /// Takes what the control plane has sent.
+    pub fn update(&self, update: ClusterNetwork) {
+        let _task_has_ended = self.requests.send(Request::Update(update));
+    }
+
+    /// No Service takes the ports of the replicas that have their API at these addresses.
+    pub fn set_replicas(&self, addresses: Vec<SocketAddrV4>) {
+        let _task_has_ended = self.requests.send(Request::SetReplicas(addresses));
+    }
+
+    /// Returns once the policy and the host ports of a Pod are in force.
+    ///
+    /// # Errors
+    /// They cannot be put in force now. No container of the Pod may start.
+    pub async fn add_pod(&self, uid: &str, address: Ipv4Addr, host_ports: &[HostPort]) -> Result<(), String> {
+        let subnet = self.layout.node.subnet;
+        if !subnet.contains(&address) {
+            return Err(format!(
+                "the pod has the address {address}, which is not in the node's subnet {subnet}: \
+                 the container runtime uses another CNI configuration than the agent's"
+            ));
+        }
+        let is_reserved =
+            |port: &&HostPort| port.protocol == Protocol::Tcp && self.layout.reserved_ports().contains(&port.host_port);
+        if let Some(port) = host_ports.iter().find(is_reserved) {
+            return Err(format!("hostPort {} is reserved for replicas and agents: choose another", port.host_port));
+        }
+        let pod = LocalPod { address, host_ports: host_ports.to_vec(), last_policy: None };
+        let added = timeout(POLICY_TIMEOUT, self.request(|reply| Request::AddPod(uid.to_owned(), pod, reply))).await;
+        added.unwrap_or_else(|_| Err("the control plane has not sent the network policy of the pod".to_owned()))
+    }
+
+    /// Removes the rules of the Pods whose uid `keep` refuses.
+    pub async fn retain_pods(&self, keep: impl Fn(&str) -> bool + Send + 'static) {
+        let _is_retried = self.request(|reply| Request::RetainPods(Box::new(keep), reply)).await;
+    }
+
+    async fn request(&self, request: impl FnOnce(Reply) -> Request) -> Result<(), String> {
+        let (reply, response) = oneshot::channel();
+        let _dropped_with_its_reply = self.requests.send(request(reply));
+        response.await.unwrap_or_else(|_| Err("the pod or the agent is stopping".to_owned()))
+    }
+}
+
+struct Task {
+    layout: Arc<Layout>,
+    stored: Stored,
+    rules: Rules,
+    health_checks: HealthChecks,
+    /// Of the table that was written last. `None` if it has to be written anew.
+    table_handle: Option<Vec<u8>>,
+    /// After the routes were written last. `None` if they have to be written anew.
+    routes: Option<String>,
+    /// Pods whose policy has not arrived yet.
+    waiting: Vec<(String, LocalPod, Reply)>,
+    /// Requests that wait for the next transaction, with the address of the Pod that they add.
+    replies: Vec<(Option<Ipv4Addr>, Reply)>,
+    /// The last error of each step that fails, so that it is logged once.
+    errors: BTreeMap<&'static str, String>,
+}
+
+impl Task {
+    fn new(layout: Arc<Layout>, stored: Stored) -> Self {
+        let mut health_checks = HealthChecks::default();
+        let cluster = Arc::clone(&stored.cluster.borrow());
+        health_checks.update(cluster.services.keys(), &cluster);
+        Self {
+            rules: Rules::new(Layout::clone(&layout)),
+            layout,
+            stored,
+            health_checks,
+            table_handle: None,
+            routes: None,
+            waiting: Vec::new(),
+            replies: Vec::new(),
+            errors: BTreeMap::new(),
+        }
+    }
+
+    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Request>) {
+        let (mut checks, mut firewall_checked) = (interval(CHECK_INTERVAL), Instant::now());
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                request = requests.recv() => match request {
+                    Some(request) => self.handle(request),
+                    None => return,
+                },
+                _ = checks.tick() => self.find_losses(),
+            }
+            while let Ok(request) = requests.try_recv() {
+                self.handle(request);
+            }
+            self.admit_pods();
+            self.apply().await;
+            if firewall_checked.elapsed() > FIREWALL_INTERVAL {
+                let result = firewall::check(self.layout.pod_cidr).await;
+                self.log("connect pods", &result);
+                firewall_checked = Instant::now();
+            }
+        }
+    }
+
+    fn handle(&mut self, request: Request) {
+        match request {
+            Request::Update(update) => {
+                let replaced = self.stored.update(update);
+                let cluster = self.stored.cluster.borrow();
+                self.rules.update(&replaced, &cluster, &self.stored.pods);
+                self.health_checks.update(replaced.services.keys(), &cluster);
+                if !replaced.nodes.is_empty() {
+                    self.routes = None;
+                }
+            }
+            Request::SetReplicas(addresses) => self.rules.set_replicas(&addresses),
+            Request::AddPod(uid, pod, reply) => self.waiting.push((uid, pod, reply)),
+            Request::RetainPods(keep, reply) => {
+                self.waiting.retain(|(uid, ..)| keep(uid));
+                self.retain_pods(|uid, _| keep(uid));
+                self.replies.push((None, reply));
+            }
+        }
+    }
+
+    fn retain_pods(&mut self, keep: impl Fn(&str, &LocalPod) -> bool) {
+        for (uid, _) in self.stored.pods.extract_if(.., |uid, pod| !keep(uid, pod)) {
+            self.rules.set_pod(&uid, None, &self.stored.cluster.borrow());
+        }
+    }
+
+    /// Adds the Pods whose policy is known.
+    fn admit_pods(&mut self) {
+        for (uid, mut pod, reply) in std::mem::take(&mut self.waiting) {
+            pod.last_policy = self.stored.pods.get(&uid).and_then(|known| known.last_policy.clone());
+            if pod.last_policy.is_some() || self.stored.cluster.borrow().pods.contains_key(&uid) {
+                // After a reboot, another Pod may have had the address.
+                self.retain_pods(|other, known| other == uid || known.address != pod.address);
+                self.rules.set_pod(&uid, Some(&pod), &self.stored.cluster.borrow());
+                self.replies.push((Some(pod.address), reply));
+                self.stored.pods.insert(uid, pod);
+            } else if !reply.is_closed() {
+                self.waiting.push((uid, pod, reply));
+            }
+        }
+    }
+
+    fn find_losses(&mut self) {
+        if self.table_handle.is_some() && netfilter::table_handle().is_ok_and(|handle| handle != self.table_handle) {
+            warn!("another program has removed or replaced the nftables table ip quilt: writing it again");
+            self.table_handle = None;
+        }
+        self.routes.take_if(|routes| *routes != routes::fingerprint());
+    }
+
+    /// Does all that is due, beginning with what traffic waits for.
+    async fn apply(&mut self) {
+        let table = self.apply_table().await;
+        self.log("write the rules of the node", &table);
+        if self.routes.is_none() {
+            let result = self.apply_routes().await;
+            self.log("write the routes of the node", &result);
+        }
+        if table.is_ok() && self.rules.may_have_stale_flows() {
+            let result = self.delete_stale_flows().await;
+            self.log("delete the UDP flows of endpoints that are gone", &result);
+        }
+        let result = self.stored.save().await;
+        self.log("store the network of the cluster", &result);
+        for (address, reply) in std::mem::take(&mut self.replies) {
+            let result = match address {
+                Some(address) if table.is_ok() => self.attach_pod(address).await,
+                _ => table.clone(),
+            };
+            let _has_given_up = reply.send(result);
+        }
+        let result = self.health_checks.listen(&self.layout.node.name, &self.stored.cluster).await;
+        self.log("answer health checks", &result);
+    }
+
+    async fn apply_table(&mut self) -> Result<(), String> {
+        if self.table_handle.is_some() {
+            let Err(error) = netfilter::apply(&self.rules.take_transaction()).await else { return Ok(()) };
+            warn!(%error, "cannot change the nftables table ip quilt: writing it again");
+            self.table_handle = None;
+        }
+        self.rules.rebuild(&self.stored.cluster.borrow(), &self.stored.pods);
+        netfilter::replace(self.rules.take_transaction()).await?;
+        self.table_handle = netfilter::table_handle().map_err(|error| format!("cannot read the table: {error}"))?;
+        Ok(())
+    }
+
+    async fn apply_routes(&mut self) -> Result<(), String> {
+        let uplink =
+            links::create(&self.layout, &self.stored.directory).await.map_err(|missing| missing.to_string())?;
+        let peers = routes::peers(&self.layout, &self.stored.cluster.borrow());
+        routes::apply(&self.layout, &uplink, &peers).await?;
+        host::set_sysctl(FORWARDING, "1")?;
+        host::route_localnet(&self.stored.directory)?;
+        self.routes = Some(routes::fingerprint());
+        Ok(())
+    }
+
+    async fn attach_pod(&mut self, address: Ipv4Addr) -> Result<(), String> {
+        let link = routes::pod_links().remove(&address).ok_or_else(|| format!("no veth link leads to {address}"))?;
+        links::attach(&self.layout, &link).await
+    }
+
+    async fn delete_stale_flows(&mut self) -> std::io::Result<()> {
+        let mut flows = spawn_blocking(netfilter::list_udp_flows).await??;
+        flows.retain(|flow| self.rules.is_stale_flow(flow.frontend, flow.endpoint));
+        spawn_blocking(move || netfilter::delete_flows(&flows)).await??;
+        self.rules.mark_flows_checked();
+        Ok(())
+    }
+
+    fn log(&mut self, step: &'static str, result: &Result<(), impl Display>) {
+        match result.as_ref().map_err(ToString::to_string) {
+            Ok(()) if self.errors.remove(step).is_some() => info!("the agent can {step} again"),
+            Err(error) if self.errors.insert(step, error.clone()).as_ref() != Some(&error) => {
+                warn!("cannot {step}: {error}");
+            }
+            _ => {}
+        }
+    }
+}

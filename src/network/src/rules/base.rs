@@ -1,0 +1,129 @@
+//! The sets and chains that every node has. Services and Pods add elements to them, and chains below them.
+
+use super::table::{Object, any_of};
+use crate::layout::{Layout, POD_LINK_PREFIX, VXLAN_ID, VXLAN_PORT};
+
+/// The chain by whose rules one can tell that the table was not flushed.
+pub(crate) const MAIN_CHAIN: &str = "prerouting";
+/// The keys of a frontend with an address, and of one on every address of the host.
+pub(super) const BY_ADDRESS: &str = "ip daddr . meta l4proto . th dport";
+pub(super) const BY_PORT: &str = "meta l4proto . th dport";
+/// `nft` accepts a port only after this.
+pub(super) const HAS_PORTS: &str = "meta l4proto { tcp, udp, sctp }";
+
+const SETS: [(&str, &str); 11] = [
+    ("services", "type ipv4_addr . inet_proto . inet_service : verdict"),
+    ("ports", "type inet_proto . inet_service : verdict"),
+    // What differs for clients that are not on this node.
+    ("outside_services", "type ipv4_addr . inet_proto . inet_service : verdict"),
+    ("outside_ports", "type inet_proto . inet_service : verdict"),
+    // Whether the address of such a client is replaced.
+    ("snat_services", "type ipv4_addr . inet_proto . inet_service : verdict"),
+    ("snat_ports", "type inet_proto . inet_service : verdict"),
+    // The address of each Pod, twice.
+    ("hairpin", "type ipv4_addr . ipv4_addr"),
+    ("ingress", "type ipv4_addr : verdict"),
+    ("egress", "type ipv4_addr : verdict"),
+    ("peers", "type ipv4_addr"),
+    ("replicas", "type ipv4_addr . inet_service"),
+];
+
+macro_rules! rules {
+    ($($rule:literal),* $(,)?) => { vec![$(format!($rule)),*] };
+}
+
+pub(super) fn objects(layout: &Layout) -> Vec<Object> {
+    let Layout { node, pod_cidr, service_cidr, gateway_port } = layout;
+    let (address, subnet, bridge, dns_port) = (node.address, node.subnet, &node.bridge_name, node.dns_port);
+    let (bridge_address, dns_address) = (layout.bridge_address(), *layout.dns_address().ip());
+    let reserved_ports = any_of(layout.reserved_ports());
+    let vxlan = format!("udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID}");
+    let base = |name: &str, kind: &str, hook: &str, priority: i32, rules| Object::Chain {
+        name: name.to_owned(),
+        hook: format!("type {kind} hook {hook} priority {priority}"),
+        rules,
+    };
+
+    let sources = rules![
+        "iifname \"lo\" accept",
+        // `route_localnet` is on, for node ports at 127.0.0.1.
+        "ip daddr 127.0.0.0/8 drop",
+        "ip saddr 127.0.0.0/8 drop",
+        "iifname \"{POD_LINK_PREFIX}*\" fib saddr . iif oif missing drop",
+        "iifname != \"{POD_LINK_PREFIX}*\" ip saddr {subnet} drop",
+    ];
+    let reserved = rules![
+        "ip daddr . tcp dport @replicas accept",
+        "tcp dport {reserved_ports} fib daddr type local accept",
+        "udp dport {VXLAN_PORT} fib daddr type local accept",
+    ];
+    let prerouting = rules![
+        "jump reserved",
+        "ip saddr != {subnet} {BY_ADDRESS} vmap @outside_services",
+        "{BY_ADDRESS} vmap @services",
+        "fib daddr type != local accept",
+        "ip saddr != {subnet} {BY_PORT} vmap @outside_ports",
+        "{BY_PORT} vmap @ports",
+    ];
+    let output = rules![
+        // Only that node knows which of its ports are reserved.
+        "ip daddr @peers accept",
+        "jump reserved",
+        "{BY_ADDRESS} vmap @services",
+        "fib daddr type local {BY_PORT} vmap @ports",
+        // The route of all cluster IPs leads there, so this one has no such port.
+        "oifname \"{bridge}\" goto refuse",
+    ];
+    let postrouting = rules![
+        "oifname \"lo\" accept",
+        "ip saddr {subnet} ip daddr != {pod_cidr} goto replace_source",
+        "ct status dnat goto translated",
+    ];
+    // The response has to pass this node again. Other tables translate too, so each rule names its connections.
+    let translated = rules![
+        "ip saddr . ip daddr @hairpin goto replace_source",
+        "ip saddr {subnet} accept",
+        "ip saddr 127.0.0.0/8 goto replace_source",
+        "ip daddr {pod_cidr} fib saddr type local goto replace_source",
+        "{HAS_PORTS} ct original ip daddr . meta l4proto . ct original proto-dst vmap @snat_services",
+        "ct original ip daddr {service_cidr} goto replace_source",
+        "{HAS_PORTS} meta l4proto . ct original proto-dst vmap @snat_ports",
+    ];
+    let forward = rules![
+        // Masqueraded, it would pass for a packet of this node.
+        "{vxlan} ip daddr @peers drop",
+        "ct state established,related accept",
+        "ip saddr {subnet} ct state invalid drop",
+        "oifname \"{bridge}\" goto refuse",
+        "ip saddr . ip daddr @hairpin accept",
+        "ip saddr vmap @egress",
+        "ip daddr vmap @ingress",
+    ];
+    let input = rules![
+        "{vxlan} ip saddr != @peers drop",
+        "{vxlan} ip daddr != {address} drop",
+        "ct state established,related accept",
+        "iifname \"lo\" accept",
+        "ip saddr {subnet} ip saddr vmap @egress",
+        "ip saddr {subnet} accept",
+        "ip daddr {bridge_address} tcp dport {{ {dns_port}, {gateway_port} }} drop",
+        "ip daddr {bridge_address} udp dport {dns_port} drop",
+    ];
+    // While the agent restarts, a resolver would give up at an error. Without one it asks again.
+    let errors = rules!["meta l4proto icmp ct original ip daddr {dns_address} ct reply ip saddr {bridge_address} drop"];
+
+    let chains = [
+        base("sources", "filter", "prerouting", -300, sources),
+        base(MAIN_CHAIN, "nat", "prerouting", -100, prerouting),
+        base("output", "nat", "output", -100, output),
+        base("postrouting", "nat", "postrouting", 100, postrouting),
+        base("forward", "filter", "forward", 0, forward),
+        base("input", "filter", "input", 0, input),
+        base("dns_errors", "filter", "output", 0, errors),
+        Object::chain("reserved", reserved),
+        Object::chain("translated", translated),
+        Object::chain("replace_source", rules!["masquerade fully-random"]),
+        Object::chain("refuse", rules!["meta l4proto tcp reject with tcp reset", "reject"]),
+    ];
+    SETS.into_iter().map(|(name, declaration)| Object::set(name, declaration)).chain(chains).collect()
+}

@@ -1,0 +1,184 @@
+//! [`Rules`]: the nftables table `ip quilt` as a function of the cluster's network and the node's Pods. No IO.
+//!
+//! A change costs as much as the Services and Pods that it touches. Only addresses, numbers and the checked name of the
+//! bridge become text for `nft`.
+
+mod base;
+mod policies;
+mod services;
+mod table;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use base::MAIN_CHAIN;
+pub(crate) use services::CLIENTS_PREFIX;
+pub(crate) use table::{DELETE_TABLE, TABLE_NAME};
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddrV4;
+
+use quilt_types::network::{ClusterNetwork, PodPolicy, Protocol};
+
+use self::services::{Claim, Frontend, Rank, Target};
+use self::table::{Object, Table};
+use crate::layout::{DEFAULT_PEER_PORT, Layout};
+use crate::stored::{LocalPod, LocalPods};
+
+#[derive(Debug)]
+pub(crate) struct Rules {
+    layout: Layout,
+    table: Table,
+    /// Whether the next transaction replaces the table.
+    is_new: bool,
+    /// By frontend, rank, and the name of the Service or the uid of the Pod. The first one of a frontend is in force.
+    claims: BTreeMap<(Frontend, Rank, String), Target>,
+    /// By uid.
+    pods: BTreeMap<String, (Vec<Claim>, Vec<Object>)>,
+    peers: Vec<Object>,
+    replicas: Vec<Object>,
+    /// The UDP frontends that have changed since their flows were last checked.
+    changed_udp: BTreeSet<Frontend>,
+}
+
+impl Rules {
+    /// Rules without Services and Pods.
+    pub(crate) fn new(layout: Layout) -> Self {
+        let mut rules = Self {
+            layout,
+            table: Table::default(),
+            is_new: true,
+            claims: BTreeMap::new(),
+            pods: BTreeMap::new(),
+            peers: Vec::new(),
+            replicas: Vec::new(),
+            changed_udp: BTreeSet::new(),
+        };
+        rules.table.replace(Vec::new(), base::objects(&rules.layout));
+        rules.replace_claims("", Vec::new(), services::claims_of_agent(&rules.layout));
+        rules
+    }
+
+    /// Starts again, so that the next transaction replaces whatever the kernel has.
+    pub(crate) fn rebuild(&mut self, cluster: &ClusterNetwork, pods: &LocalPods) {
+        let old = std::mem::replace(self, Self::new(self.layout.clone()));
+        self.changed_udp.extend(old.changed_udp);
+        self.replicas = old.replicas;
+        self.table.replace(Vec::new(), self.replicas.clone());
+        self.set_peers(cluster);
+        for (name, service) in &cluster.services {
+            let claims = service.iter().flat_map(|service| services::claims_of_service(service, &self.layout));
+            self.replace_claims(name, Vec::new(), claims.collect());
+        }
+        for (uid, pod) in pods {
+            self.set_pod(uid, Some(pod), cluster);
+        }
+    }
+
+    /// `replaced` has the previous values of the entries that have changed in `cluster`.
+    pub(crate) fn update(&mut self, replaced: &ClusterNetwork, cluster: &ClusterNetwork, pods: &LocalPods) {
+        for (name, old) in &replaced.services {
+            let [old, new] = [old.as_ref(), cluster.services.get(name).and_then(Option::as_ref)]
+                .map(|service| service.map(|service| services::claims_of_service(service, &self.layout)));
+            self.replace_claims(name, old.unwrap_or_default(), new.unwrap_or_default());
+        }
+        if !replaced.nodes.is_empty() {
+            self.set_peers(cluster);
+        }
+        let has_other_replicas = replaced.services.contains_key(policies::API_SERVICE);
+        for (uid, pod) in pods.iter().filter(|(uid, _)| has_other_replicas || replaced.pods.contains_key(*uid)) {
+            self.set_pod(uid, Some(pod), cluster);
+        }
+    }
+
+    /// No two Pods may have the same address. A Pod whose policy is unknown is cut off.
+    pub(crate) fn set_pod(&mut self, uid: &str, pod: Option<&LocalPod>, cluster: &ClusterNetwork) {
+        let (old_claims, old_objects) = self.pods.remove(uid).unwrap_or_default();
+        let (mut claims, mut objects) = (Vec::new(), Vec::new());
+        if let Some(pod) = pod {
+            let closed = PodPolicy { ingress: Some(Vec::new()), egress: Some(Vec::new()) };
+            let policy = cluster.pods.get(uid).and_then(Option::as_ref).or(pod.last_policy.as_ref()).unwrap_or(&closed);
+            claims = services::claims_of_pod(pod);
+            objects = policies::objects(pod.address, policy, &self.layout, cluster);
+            self.pods.insert(uid.to_owned(), (claims.clone(), objects.clone()));
+        }
+        self.replace_claims(uid, old_claims, claims);
+        self.table.replace(old_objects, objects);
+    }
+
+    /// No Service takes the ports of these replicas, which have their API at `addresses`.
+    pub(crate) fn set_replicas(&mut self, addresses: &[SocketAddrV4]) {
+        let keys =
+            addresses.iter().flat_map(|at| [at.port(), DEFAULT_PEER_PORT].map(|port| format!("{} . {port}", at.ip())));
+        replace_members(&mut self.table, &mut self.replicas, "replicas", keys.collect());
+    }
+
+    fn set_peers(&mut self, cluster: &ClusterNetwork) {
+        let addresses = cluster.nodes.values().flatten().map(|node| node.address);
+        let others = addresses.filter(|address| *address != self.layout.node.address && !address.is_loopback());
+        replace_members(&mut self.table, &mut self.peers, "peers", others.map(|address| address.to_string()).collect());
+    }
+
+    fn replace_claims(&mut self, owner: &str, old: Vec<Claim>, new: Vec<Claim>) {
+        let frontends = old.iter().chain(&new).map(|(frontend, ..)| *frontend);
+        let before: BTreeMap<_, _> = frontends.map(|frontend| (frontend, self.target(frontend).cloned())).collect();
+        for (frontend, rank, _) in old {
+            self.claims.remove(&(frontend, rank, owner.to_owned()));
+        }
+        for (frontend, rank, target) in new {
+            self.claims.entry((frontend, rank, owner.to_owned())).or_insert(target);
+        }
+        for (frontend, before) in before {
+            let after = self.target(frontend);
+            if before.as_ref() != after {
+                let [old, new] = [before.as_ref(), after]
+                    .map(|target| target.map(|target| target.objects(frontend, &self.layout)).unwrap_or_default());
+                self.table.replace(old, new);
+                self.changed_udp.extend(Some(frontend).filter(|frontend| frontend.protocol == Protocol::Udp));
+            }
+        }
+    }
+
+    fn target(&self, frontend: Frontend) -> Option<&Target> {
+        let ((first, ..), target) = self.claims.range((frontend, Rank::Api, String::new())..).next()?;
+        (*first == frontend).then_some(target)
+    }
+
+    /// The input for `nft -f` that makes the changes since the last call. Empty if there are none.
+    pub(crate) fn take_transaction(&mut self) -> String {
+        let changes = self.table.take_transaction();
+        if std::mem::take(&mut self.is_new) { format!("{DELETE_TABLE}add table ip quilt\n{changes}") } else { changes }
+    }
+
+    pub(crate) fn may_have_stale_flows(&self) -> bool {
+        !self.changed_udp.is_empty()
+    }
+
+    /// Whether the kernel sends a UDP flow for `frontend` to an `endpoint` that the rules would not choose any more. Such a
+    /// flow lasts for as long as its client sends.
+    pub(crate) fn is_stale_flow(&self, frontend: SocketAddrV4, endpoint: SocketAddrV4) -> bool {
+        let is_translated = frontend != endpoint;
+        let mut key = Frontend { address: Some(*frontend.ip()), protocol: Protocol::Udp, port: frontend.port() };
+        let is_known = self.changed_udp.contains(&key) || self.target(key).is_some();
+        if !is_known && (is_translated || *frontend.ip() == self.layout.node.address) {
+            key.address = None;
+        }
+        self.changed_udp.contains(&key) && self.target(key).map_or(is_translated, |target| !target.leads_to(endpoint))
+    }
+
+    pub(crate) fn mark_flows_checked(&mut self) {
+        self.changed_udp.clear();
+    }
+}
+
+fn replace_members(table: &mut Table, members: &mut Vec<Object>, set: &str, keys: BTreeSet<String>) {
+    let new: Vec<Object> = keys.iter().map(|key| Object::member(set, key)).collect();
+    table.replace(std::mem::replace(members, new.clone()), new);
+}
+
+fn protocol_name(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Tcp => "tcp",
+        Protocol::Udp => "udp",
+        Protocol::Sctp => "sctp",
+    }
+}

@@ -1,0 +1,79 @@
+//! The policy of a Pod as chains, which return what it allows and drop the rest.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use quilt_types::network::{ClusterNetwork, PodPolicy, PolicyRule, Protocol};
+
+use super::protocol_name;
+use super::table::{Object, any_of, push_chain};
+use crate::layout::Layout;
+
+/// Its endpoints are the replicas.
+pub(super) const API_SERVICE: &str = "default/kubernetes";
+
+pub(super) fn objects(address: Ipv4Addr, policy: &PodPolicy, layout: &Layout, cluster: &ClusterNetwork) -> Vec<Object> {
+    let mut objects = vec![Object::member("hairpin", format!("{address} . {address}"))];
+    let ingress = policy.ingress.as_ref().map(|allowed| compile(allowed, "saddr"));
+    let egress = policy.egress.as_ref().map(|allowed| {
+        let mut rules = rules_for_agent(allowed, layout, cluster);
+        rules.extend(compile(allowed, "daddr"));
+        rules
+    });
+    for (direction, rules) in [("ingress", ingress), ("egress", egress)] {
+        if let Some(rules) = rules {
+            let chain = push_chain(&mut objects, direction, rules);
+            objects.push(Object::entry(direction, address, format!("jump {chain}")));
+        }
+    }
+    objects
+}
+
+/// `peer` is the field that has the other side's address.
+fn compile(allowed: &[PolicyRule], peer: &str) -> Vec<String> {
+    let mut rules = Vec::new();
+    for rule in allowed {
+        let Some(peers) = ranges(rule.peers.iter().map(|[first, last]| (first, last))) else { continue };
+        if rule.ports.is_empty() {
+            rules.push(format!("ip {peer} {peers} return"));
+        }
+        for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
+            let ports = rule.ports.iter().filter(|ports| ports.protocol == protocol);
+            if let Some(ports) = ranges(ports.map(|ports| (ports.first, ports.last))) {
+                rules.push(format!("{} dport {ports} ip {peer} {peers} return", protocol_name(protocol)));
+            }
+        }
+    }
+    rules.push("drop".to_owned());
+    rules
+}
+
+/// `None` if they are all empty.
+fn ranges<T: Ord + std::fmt::Display>(ranges: impl Iterator<Item = (T, T)>) -> Option<String> {
+    let ranges = ranges.filter(|(first, last)| first <= last);
+    let text = |(first, last): (T, T)| if first == last { first.to_string() } else { format!("{first}-{last}") };
+    let ranges: Vec<String> = ranges.map(text).collect();
+    (!ranges.is_empty()).then(|| any_of(ranges))
+}
+
+/// No policy names the ports at which the agent serves DNS and the API. They count as the addresses that they stand for.
+fn rules_for_agent(allowed: &[PolicyRule], layout: &Layout, cluster: &ClusterNetwork) -> Vec<String> {
+    let replicas = cluster.services.get(API_SERVICE).into_iter().flatten().flat_map(|service| &service.endpoints);
+    let mut api = replicas
+        .flat_map(|replica| replica.ports.iter().flatten().map(|port| SocketAddrV4::new(replica.address, *port)))
+        .chain([layout.api_address()]);
+    let dns = |protocol| (protocol, layout.node.dns_port, allows(allowed, protocol, layout.dns_address()));
+    let api = (Protocol::Tcp, layout.gateway_port, api.any(|address| allows(allowed, Protocol::Tcp, address)));
+    let rule = |(protocol, port, is_allowed): (Protocol, u16, bool)| {
+        let verdict = if is_allowed { "return" } else { "drop" };
+        format!("ip daddr {} {} dport {port} {verdict}", layout.bridge_address(), protocol_name(protocol))
+    };
+    [dns(Protocol::Udp), dns(Protocol::Tcp), api].map(rule).into()
+}
+
+fn allows(allowed: &[PolicyRule], protocol: Protocol, to: SocketAddrV4) -> bool {
+    allowed.iter().any(|rule| {
+        let mut ports = rule.ports.iter().filter(|ports| ports.protocol == protocol);
+        rule.peers.iter().any(|[first, last]| (first..=last).contains(&to.ip()))
+            && (rule.ports.is_empty() || ports.any(|ports| (ports.first..=ports.last).contains(&to.port())))
+    })
+}

@@ -1,0 +1,220 @@
+//! Where the connections to each [`Frontend`] go, as a [`Target`] and as objects of the table.
+
+use std::fmt;
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use ipnet::Ipv4Net;
+use quilt_types::network::{Protocol, Service};
+
+use super::base::{BY_ADDRESS, BY_PORT, HAS_PORTS};
+use super::protocol_name;
+use super::table::{Object, any_of, push_chain};
+use crate::layout::{Layout, parse_cidr};
+use crate::stored::LocalPod;
+
+/// The names of the sets that remember which clients an endpoint has begin with this.
+pub(crate) const CLIENTS_PREFIX: &str = "clients_";
+
+/// What a client connects to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Frontend {
+    /// `None` for every address of the host.
+    pub(super) address: Option<Ipv4Addr>,
+    pub(super) protocol: Protocol,
+    pub(super) port: u16,
+}
+
+impl fmt::Display for Frontend {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(address) = self.address {
+            write!(formatter, "{address} . ")?;
+        }
+        write!(formatter, "{} . {}", protocol_name(self.protocol), self.port)
+    }
+}
+
+/// If several want the same frontend, the first of these gets it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    Api,
+    ClusterIp,
+    Dns,
+    HostPort,
+    NodePort,
+    LoadBalancer,
+    ExternalIp,
+}
+
+pub(super) type Claim = (Frontend, Rank, Target);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Target {
+    /// Without any, connections are refused. `None` drops them: other nodes have endpoints.
+    endpoints: Option<Vec<SocketAddrV4>>,
+    outside: Outside,
+    /// The only clients that may connect.
+    sources: Option<Vec<Ipv4Net>>,
+    /// The port of the Service, whose frontends share their clients, and for how many seconds one is remembered.
+    affinity: Option<(SocketAddrV4, u32)>,
+}
+
+/// What happens to clients that are not on this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+enum Outside {
+    #[default]
+    Masquerade,
+    KeepAddress,
+    /// They keep their address, and have these endpoints.
+    Local(Option<Vec<SocketAddrV4>>),
+}
+
+impl Target {
+    fn one(address: Ipv4Addr, port: u16) -> Self {
+        Self { endpoints: Some(vec![SocketAddrV4::new(address, port)]), ..Self::default() }
+    }
+
+    pub(super) fn leads_to(&self, endpoint: SocketAddrV4) -> bool {
+        let has = |endpoints: &Option<Vec<_>>| endpoints.as_ref().is_some_and(|all| all.contains(&endpoint));
+        has(&self.endpoints) || matches!(&self.outside, Outside::Local(local) if has(local))
+    }
+
+    pub(super) fn objects(&self, frontend: Frontend, layout: &Layout) -> Vec<Object> {
+        let mut objects = Vec::new();
+        let map = if frontend.address.is_some() { "services" } else { "ports" };
+        self.push_entry(&mut objects, map, frontend, self.endpoints.as_deref());
+        if let Outside::Local(local) = &self.outside {
+            self.push_entry(&mut objects, &format!("outside_{map}"), frontend, local.as_deref());
+        }
+        let snat = format!("snat_{map}");
+        if self.outside != Outside::Masquerade {
+            objects.push(Object::entry(snat, frontend, "accept"));
+        } else if !frontend.address.is_some_and(|address| layout.service_cidr.contains(&address)) {
+            objects.push(Object::entry(snat, frontend, "goto replace_source"));
+        }
+        objects
+    }
+
+    fn push_entry(&self, objects: &mut Vec<Object>, map: &str, frontend: Frontend, endpoints: Option<&[SocketAddrV4]>) {
+        let mut verdict = match (endpoints, self.affinity) {
+            (None, _) => "drop".to_owned(),
+            (Some([]), _) => "goto refuse".to_owned(),
+            (Some(endpoints), None) => format!("goto {}", push_random(objects, map, frontend, endpoints)),
+            (Some(endpoints), Some(affinity)) => {
+                format!("goto {}", push_affinity(objects, frontend.protocol, affinity, endpoints))
+            }
+        };
+        if let Some(sources) = &self.sources {
+            let allow = (!sources.is_empty()).then(|| format!("ip saddr {} {verdict}", any_of(sources)));
+            let rules = allow.into_iter().chain(["drop".to_owned()]).collect();
+            verdict = format!("goto {}", push_chain(objects, "source_ranges", rules));
+        }
+        objects.push(Object::entry(map, frontend, verdict));
+    }
+}
+
+/// All frontends with the same number of endpoints share a chain, because `nft` slows down with the number of chains.
+/// Each chain has a map of its own, because `nft` 1.0.6 cannot add a rule for such a map once that exists.
+fn push_random(objects: &mut Vec<Object>, map: &str, frontend: Frontend, endpoints: &[SocketAddrV4]) -> String {
+    let count = endpoints.len();
+    let (name, key) = (format!("{map}_with_{count}"), if frontend.address.is_some() { BY_ADDRESS } else { BY_PORT });
+    let rule = format!("{HAS_PORTS} dnat ip to {key} . numgen random mod {count} map @{name}");
+    objects.push(Object::set(&name, format!("typeof {key} . numgen random mod 1 : ip daddr . th dport")));
+    objects.push(Object::chain(&name, vec![rule]));
+    objects.extend(endpoints.iter().enumerate().map(|(index, endpoint)| {
+        Object::entry(&name, format!("{frontend} . {index}"), format!("{} . {}", endpoint.ip(), endpoint.port()))
+    }));
+    name
+}
+
+/// Each endpoint has a set of its clients, which ends with it.
+fn push_affinity(
+    objects: &mut Vec<Object>,
+    protocol: Protocol,
+    (service, secs): (SocketAddrV4, u32),
+    endpoints: &[SocketAddrV4],
+) -> String {
+    let protocol = protocol_name(protocol);
+    let (mut known, mut new) = (Vec::new(), Vec::new());
+    for (index, endpoint) in endpoints.iter().enumerate() {
+        let set = format!("{CLIENTS_PREFIX}{protocol}_{service}_{endpoint}_{secs}").replace(':', "_");
+        let send = format!("update @{set} {{ ip saddr }} meta l4proto {protocol} dnat to {endpoint}");
+        known.push(format!("ip saddr @{set} {send}"));
+        new.push(format!("numgen random mod {} 0 {send}", endpoints.len() - index));
+        objects.push(Object::set(set, format!("type ipv4_addr; flags dynamic,timeout; timeout {secs}s")));
+    }
+    // A rule ends at `update` if its set is full.
+    let last = endpoints.last().map(|endpoint| format!("meta l4proto {protocol} dnat to {endpoint}"));
+    push_chain(objects, "affinity", known.into_iter().chain(new).chain(last).collect())
+}
+
+/// The API and DNS, which the agent serves.
+pub(super) fn claims_of_agent(layout: &Layout) -> Vec<Claim> {
+    let claim = |at: SocketAddrV4, protocol, rank, port| {
+        let frontend = Frontend { address: Some(*at.ip()), protocol, port: at.port() };
+        (frontend, rank, Target::one(layout.bridge_address(), port))
+    };
+    vec![
+        claim(layout.api_address(), Protocol::Tcp, Rank::Api, layout.gateway_port),
+        claim(layout.dns_address(), Protocol::Udp, Rank::Dns, layout.node.dns_port),
+        claim(layout.dns_address(), Protocol::Tcp, Rank::Dns, layout.node.dns_port),
+    ]
+}
+
+pub(super) fn claims_of_pod(pod: &LocalPod) -> Vec<Claim> {
+    let claims = pod.host_ports.iter().map(|port| {
+        let address = port.address.filter(|address| !address.is_unspecified());
+        let target = Target { outside: Outside::KeepAddress, ..Target::one(pod.address, port.container_port) };
+        (Frontend { address, protocol: port.protocol, port: port.host_port }, Rank::HostPort, target)
+    });
+    claims.collect()
+}
+
+pub(super) fn claims_of_service(service: &Service, layout: &Layout) -> Vec<Claim> {
+    let Some(cluster_ip) = service.cluster_ip else { return Vec::new() };
+    let ranges = &service.source_ranges;
+    let sources = (!ranges.is_empty()).then(|| ranges.iter().filter_map(|range| parse_cidr(range)).collect::<Vec<_>>());
+    let mut claims = Vec::new();
+    for (index, port) in service.ports.iter().enumerate() {
+        let all = select_endpoints(service, index, None);
+        let local = Some(select_endpoints(service, index, Some(&layout.node.name)))
+            .filter(|local| !local.is_empty() || all.is_empty());
+        let affinity = service.affinity_secs.map(|secs| (SocketAddrV4::new(cluster_ip, port.port), secs.max(1)));
+        let internal = Target {
+            endpoints: if service.internal_local { local.clone() } else { Some(all.clone()) },
+            affinity,
+            ..Target::default()
+        };
+        let outside = if service.external_local { Outside::Local(local) } else { Outside::Masquerade };
+        let external = Target { endpoints: Some(all), outside, sources: None, affinity };
+        let at = |address| Frontend { address: Some(address), protocol: port.protocol, port: port.port };
+
+        claims.push((at(cluster_ip), Rank::ClusterIp, internal));
+        for address in &service.load_balancer_ips {
+            claims.push((at(*address), Rank::LoadBalancer, Target { sources: sources.clone(), ..external.clone() }));
+        }
+        claims.extend(service.external_ips.iter().map(|address| (at(*address), Rank::ExternalIp, external.clone())));
+        if let Some(node_port) = port.node_port {
+            claims.push((
+                Frontend { address: None, protocol: port.protocol, port: node_port },
+                Rank::NodePort,
+                external,
+            ));
+        }
+    }
+    claims
+}
+
+/// The endpoints of the port at `index`, on `node` or anywhere: those that are ready, or else those that terminate.
+fn select_endpoints(service: &Service, index: usize, node: Option<&str>) -> Vec<SocketAddrV4> {
+    let select = |ready: bool| -> Vec<_> {
+        let endpoints = service.endpoints.iter().filter(|endpoint| endpoint.ready == ready);
+        endpoints
+            .filter(|endpoint| node.is_none() || endpoint.node.as_deref() == node)
+            .filter_map(|endpoint| Some(SocketAddrV4::new(endpoint.address, (*endpoint.ports.get(index)?)?)))
+            .collect()
+    };
+    let mut endpoints = Some(select(true)).filter(|ready| !ready.is_empty()).unwrap_or_else(|| select(false));
+    endpoints.sort_unstable();
+    endpoints.dedup();
+    endpoints
+}
