@@ -2,6 +2,7 @@
 #![expect(clippy::print_stdout, reason = "a run shows its progress, and the logs if it fails")]
 
 mod crashes;
+mod isolation;
 mod life;
 mod specification;
 mod streams;
@@ -64,4 +65,10 @@ async fn volumes_are_mounted() -> Result<()> {
     let hosts = boot().await?;
     volumes::prepare(&hosts).await?;
     with_agents(&hosts, "", volumes::check(&hosts)).await
+}
+
+#[tokio::test]
+async fn containers_are_isolated() -> Result<()> {
+    let hosts = boot().await?;
+    with_agents(&hosts, "", isolation::check(&hosts)).await
 }
