@@ -34,8 +34,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt};
-use tokio::sync::{Notify, OnceCell, Semaphore};
-use tokio::task::JoinHandle;
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::time::Instant;
 use tonic::Status;
 use tracing::warn;
 
@@ -61,9 +61,9 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(crate) struct CriRuntime {
     node: Arc<Node>,
-    containerd: Containerd,
     version: String,
-    sweeper: JoinHandle<()>,
+    /// Restarts containerd while it exists.
+    _containerd: Containerd,
 }
 
 /// What all sandboxes share.
@@ -81,9 +81,7 @@ struct Node {
     log_bytes_max: u64,
     sandbox_starts: Arc<Semaphore>,
     root_weighed: OnceCell<()>,
-    /// The uids of the pods whose sandboxes the sweeper keeps.
-    known: Mutex<BTreeSet<String>>,
-    needs_sweep: Notify,
+    opened: Instant,
 }
 
 impl CriRuntime {
@@ -112,21 +110,13 @@ impl CriRuntime {
             log_bytes_max: options.log_bytes_max,
             sandbox_starts: Arc::new(Semaphore::new(SANDBOX_STARTS_MAX.into())),
             root_weighed: OnceCell::new(),
-            known: Mutex::default(),
-            needs_sweep: Notify::new(),
+            opened: Instant::now(),
         });
         Ok(Self {
             version: format!("{}://{}", node.runtime_name, version.runtime_version.trim_start_matches('v')),
-            sweeper: tokio::spawn(sweep::run(Arc::clone(&node))),
             node,
-            containerd,
+            _containerd: containerd,
         })
-    }
-}
-
-impl Drop for CriRuntime {
-    fn drop(&mut self) {
-        self.sweeper.abort();
     }
 }
 
@@ -149,13 +139,10 @@ impl Runtime for CriRuntime {
 
     fn remove_others(&self, known_uids: BTreeSet<String>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let node = &self.node;
-            lock(&node.known).extend(known_uids.iter().cloned());
-            node.network.retain_pods(known_uids).await;
-            if let Err(status) = sweep::remove_unknown_pods(node).await {
+            self.node.network.retain_pods(known_uids.clone()).await;
+            if let Err(status) = sweep::remove_others(&self.node, &known_uids).await {
                 warn!(error = %status.message(), "cannot remove what is left of pods: retrying");
             }
-            node.needs_sweep.notify_one();
         })
     }
 

@@ -1,7 +1,7 @@
 //! [`CriRun`]: a container that was started.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use futures::future::{BoxFuture, FutureExt, Shared, pending};
 use quilt_streams::Streams;
@@ -17,7 +17,7 @@ use crate::pod::Container;
 use crate::runtime::cri::api::{self, ContainerState};
 use crate::runtime::cri::client::{self, Client, RETRY_INTERVAL};
 use crate::runtime::cri::process::{self, ExitWatch};
-use crate::runtime::cri::{Node, logs, streams};
+use crate::runtime::cri::{Node, lock, logs, streams};
 use crate::runtime::{Adoption, Attempt, ContainerRun, Exec, Exit, RunId, Signal};
 
 /// The timeout of a stop that never kills: the supervisor does that.
@@ -146,7 +146,7 @@ impl ContainerRun for CriRun {
     fn signal(&self, signal: Signal) {
         let (client, id) = (self.node.client.clone(), self.id.clone());
         let timeout = if signal == Signal::Kill { 0 } else { NEVER_SECS };
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(async move {
+        lock(&self.tasks).spawn(async move {
             while let Err(status) = stop(&client, &id, timeout).await {
                 if !client::is_unavailable(&status) {
                     warn!(container = %id, error = %status.message(), "cannot stop a container: retrying");

@@ -27,7 +27,7 @@ use crate::runtime::{
     Adoption, Attempt, ContainerConfig, ContainerRun, Environment, RunId, Sandbox, StartError, VolumePaths,
 };
 
-/// How often a stop or a removal is tried before the sweeper takes over.
+/// How often a stop or a removal is tried before it is left to the sweep.
 const REMOVAL_TRIES: u32 = 25;
 
 #[derive(Debug, Clone)]
@@ -58,7 +58,6 @@ fn not_created(message: String) -> StartError {
 
 impl CriSandbox {
     pub(super) fn new(node: &Arc<Node>, pod: &Pod, directory: &Path) -> Self {
-        lock(&node.known).insert(pod.uid.clone());
         Self {
             node: Arc::clone(node),
             pod: Arc::new(pod.clone()),
@@ -134,8 +133,7 @@ impl CriSandbox {
             config: Some(api::PodSandboxConfig { dns_config, ..self.config(attempt) }),
             runtime_handler: self.pod.spec.runtime_class_name.clone(),
         };
-        let created = client::once(client.runtime().run_pod_sandbox(request)).await;
-        let id = created.inspect_err(|_| self.node.needs_sweep.notify_one())?.id;
+        let id = client::once(client.runtime().run_pod_sandbox(request)).await?.id;
         if security::has_selinux_options(&self.pod) && self.node.has_own_containerd {
             self.warn("Unsupported", "seLinuxOptions are ignored: the agent's containerd does not use SELinux");
         }
@@ -178,7 +176,6 @@ impl CriSandbox {
         self.node.network.remove_pod(&self.pod.uid).await;
         for tries_left in (0..REMOVAL_TRIES).rev() {
             let Err(error) = self.try_end(removes).await else { return };
-            self.node.needs_sweep.notify_one();
             if tries_left == 0 || error.code() == Code::DeadlineExceeded {
                 warn!(pod = %self.pod.name, error = %error.message(), "cannot stop a sandbox");
                 return self.warn("FailedKillPod", &format!("error killing pod: {}", error.message()));
@@ -200,7 +197,6 @@ impl Sandbox for CriSandbox {
     fn prepare(&self) -> BoxFuture<'_, Result<Option<IpAddr>, StartError>> {
         Box::pin(async move {
             security::admit(&self.pod, self.node.has_apparmor)?;
-            lock(&self.node.known).insert(self.pod.uid.clone());
             let ready = self.ensure_ready().await.map_err(|status| not_created(status.message().to_owned()))?;
             let written = self.write_hosts_file(ready.address.unwrap_or(Ipv4Addr::LOCALHOST).into());
             written.map_err(|error| not_created(format!("cannot write /etc/hosts: {error}")))?;
@@ -240,10 +236,7 @@ impl Sandbox for CriSandbox {
     }
 
     fn remove(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.end(true).await;
-            lock(&self.node.known).remove(&self.pod.uid);
-        })
+        self.end(true).boxed()
     }
 
     fn environment(&self, _container: &Container, _volumes: &VolumePaths) -> Environment {

@@ -1,45 +1,32 @@
-//! Removes what belongs to no pod: after a restart of the agent, and after a call has failed.
+//! Removes what belongs to no pod after a call has failed, or the agent or the runtime was killed.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::mount::{UnmountFlags, unmount};
-use tokio::time::sleep;
 use tonic::Status;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::runtime::cri::client::Client;
-use crate::runtime::cri::config::{self, AGENT_LABEL};
-use crate::runtime::cri::{Node, SANDBOX_STARTS_MAX, containerd, lock};
+use crate::runtime::cri::config::{self, AGENT_LABEL, NodeSettings};
+use crate::runtime::cri::{Node, SANDBOX_STARTS_MAX, containerd};
 
-/// By then, a call that was interrupted has had all its effects.
-const DELAY: Duration = Duration::from_secs(10);
+/// By then, a call of the previous run of the agent has had all its effects.
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(node: Arc<Node>) {
-    loop {
-        node.needs_sweep.notified().await;
-        sleep(DELAY).await;
-        if let Err(status) = sweep(&node).await {
-            warn!(error = %status.message(), "cannot remove what is left of pods: retrying");
-            node.needs_sweep.notify_one();
-        }
+/// Only pods with `known` uids may start meanwhile.
+pub(super) async fn remove_others(node: &Node, known: &BTreeSet<String>) -> Result<(), Status> {
+    let NodeSettings { data_dir, cgroups, .. } = &node.settings;
+    remove_sandboxes(&node.client, data_dir, known).await?;
+    // A sandbox that is being created has its network before it is listed.
+    if node.opened.elapsed() > SETTLED_AFTER
+        && let Ok(_no_starts) = node.sandbox_starts.try_acquire_many(SANDBOX_STARTS_MAX.into())
+    {
+        remove_unused_networks(&node.client, data_dir).await?;
     }
-}
-
-async fn sweep(node: &Node) -> Result<(), Status> {
-    let _no_starts = node.sandbox_starts.acquire_many(SANDBOX_STARTS_MAX.into()).await;
-    remove_unknown_pods(node).await?;
-    remove_unused_networks(&node.client, &node.settings.data_dir).await
-}
-
-/// No sandbox may start meanwhile.
-pub(super) async fn remove_unknown_pods(node: &Node) -> Result<(), Status> {
-    let known = lock(&node.known).clone();
-    remove_sandboxes(&node.client, &node.settings.data_dir, &known).await?;
-    let cgroups = &node.settings.cgroups;
-    for uid in cgroups.pods().difference(&known) {
+    for uid in cgroups.pods().difference(known) {
         cgroups.remove_pod(uid).await.map_err(|error| Status::internal(error.to_string()))?;
     }
     Ok(())
@@ -65,23 +52,29 @@ pub(super) async fn remove_sandboxes(client: &Client, data_dir: &Path, kept: &BT
 
 /// A containerd that is killed may have made a network namespace, or reserved an address, without having recorded it.
 async fn remove_unused_networks(client: &Client, data_dir: &Path) -> Result<(), Status> {
-    let (addresses, namespaces) = (files(&containerd::addresses(data_dir)), files(&containerd::namespaces(data_dir)));
-    let (mut ids, mut descriptions) = (BTreeSet::new(), Vec::new());
-    for sandbox in client.sandboxes(None).await? {
-        descriptions.extend(client.inspect_sandbox(&sandbox.id, true).await?.info.into_values());
-        ids.insert(sandbox.id);
-    }
+    let ids: BTreeSet<_> = client.sandboxes(None).await?.into_iter().map(|sandbox| sandbox.id).collect();
     let name = |file: &Path| file.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let mut addresses_in_use = 0;
     // The plugin `host-local` has a file for each address, whose first line is the id of the sandbox.
-    for file in addresses.iter().filter(|file| name(file).parse::<std::net::IpAddr>().is_ok()) {
+    for file in files(&containerd::addresses(data_dir)).iter().filter(|file| name(file).parse::<IpAddr>().is_ok()) {
         if std::fs::read_to_string(file).is_ok_and(|text| !ids.contains(text.lines().next().unwrap_or_default())) {
             info!(address = %name(file), "freeing an address that no sandbox has");
             let _gone = std::fs::remove_file(file);
+        } else {
+            addresses_in_use += 1;
         }
     }
-    for file in namespaces.iter().filter(|file| !descriptions.iter().any(|text| text.contains(&name(file)))) {
-        info!(namespace = %name(file), "removing a network namespace that no sandbox has");
-        let _not_mounted = unmount(file, UnmountFlags::DETACH);
+    let mut namespaces = files(&containerd::namespaces(data_dir));
+    if namespaces.len() <= addresses_in_use {
+        return Ok(());
+    }
+    for id in &ids {
+        let info = client.inspect_sandbox(id, true).await?.info;
+        namespaces.retain(|file| !info.values().any(|text| text.contains(&name(file))));
+    }
+    for file in namespaces {
+        info!(namespace = %name(&file), "removing a network namespace that no sandbox has");
+        let _not_mounted = unmount(&file, UnmountFlags::DETACH);
         let _gone = std::fs::remove_file(file);
     }
     Ok(())
