@@ -39,6 +39,7 @@ mod host;
 mod life;
 mod logs;
 mod probes;
+mod recovery;
 mod spdy;
 mod streaming;
 
