@@ -1,0 +1,225 @@
+//! [`Daemon`]: the process of the agent's containerd.
+//!
+//! Its standard input is a locked file, so there is never a second one, whenever an agent is killed. The socket tells
+//! its pid.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use quilt_durable as durable;
+use rustix::fs::FlockOperation;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use tokio::io::unix::AsyncFd;
+use tokio::net::UnixStream;
+use tokio::process::Command;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Code;
+use tracing::{info, warn};
+
+use super::{Paths, host};
+use crate::error::AgentError;
+use crate::runtime::cri::api::RuntimeStatusRequest;
+use crate::runtime::cri::client::Client;
+
+/// containerd loads all its containers before it answers.
+const START_TIMEOUT: Duration = Duration::from_secs(180);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const LOG_BYTES_MAX: u64 = 10 * 1024 * 1024;
+
+/// A pidfd.
+#[derive(Debug)]
+pub(super) struct Daemon(AsyncFd<OwnedFd>);
+
+impl Daemon {
+    fn open(pid: Option<i32>) -> io::Result<Self> {
+        let pid = pid.and_then(Pid::from_raw).ok_or_else(|| io::Error::other("it is in another PID namespace"))?;
+        AsyncFd::new(pidfd_open(pid, PidfdFlags::empty())?).map(Self)
+    }
+
+    async fn find(paths: &Paths) -> Result<Option<Self>, AgentError> {
+        let deadline = Instant::now() + START_TIMEOUT;
+        while paths.run.exists() && try_lock(paths)?.is_none() {
+            let connected = UnixStream::connect(paths.socket()).await;
+            match connected.and_then(|stream| Self::open(stream.peer_cred()?.pid())) {
+                Ok(daemon) => return Ok(Some(daemon)),
+                Err(error) if Instant::now() > deadline => {
+                    return Err(failure(paths, &format!("runs, but cannot be reached ({error})")));
+                }
+                Err(_starting_or_ending) => sleep(POLL_INTERVAL).await,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns when it serves CRI.
+    pub(super) async fn find_or_start(paths: &Paths) -> Result<Self, AgentError> {
+        durable::private_directory(&paths.run).map_err(AgentError::file(&paths.run))?;
+        let daemon = loop {
+            if let Some(daemon) = Self::find(paths).await? {
+                break daemon;
+            }
+            if let Some(lock) = try_lock(paths)? {
+                break Self::spawn(paths, lock).map_err(|error| failure(paths, &format!("cannot start ({error})")))?;
+            }
+        };
+        let problem = tokio::select! {
+            () = daemon.ended() => "has ended at its start",
+            serves = timeout(START_TIMEOUT, serves_cri(paths)) => match serves {
+                Ok(true) => "",
+                Ok(false) => "does not serve CRI v1, which needs version 1.6 or later",
+                Err(_elapsed) => "does not answer",
+            },
+        };
+        if problem.is_empty() {
+            return Ok(daemon);
+        }
+        let error = failure(paths, problem);
+        daemon.stop().await;
+        Err(error)
+    }
+
+    fn spawn(paths: &Paths, lock: File) -> io::Result<Self> {
+        rotate_log(paths);
+        let log = File::options().create(true).append(true).open(paths.log())?;
+        let mut child = Command::new(host::find_program("containerd").ok_or(io::ErrorKind::NotFound)?)
+            .arg("--config")
+            .arg(paths.config())
+            .env("PATH", std::env::join_paths(host::search_path()).map_err(io::Error::other)?)
+            // It would report its state as that of the agent's unit.
+            .env_remove("NOTIFY_SOCKET")
+            .current_dir("/")
+            .stdin(lock)
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .process_group(0)
+            .spawn()?;
+        let daemon = Self::open(child.id().map(u32::cast_signed))?;
+        info!(pid = child.id(), socket = %paths.socket().display(), "started containerd");
+        tokio::spawn(async move { child.wait().await });
+        Ok(daemon)
+    }
+
+    pub(super) async fn ended(&self) {
+        let _stays_readable = self.0.readable().await;
+    }
+
+    async fn stop(&self) {
+        for signal in [Signal::TERM, Signal::KILL] {
+            let _has_ended = pidfd_send_signal(self.0.get_ref(), signal);
+            if timeout(STOP_TIMEOUT, self.ended()).await.is_ok() {
+                return;
+            }
+        }
+    }
+}
+
+/// Ends containerd, if it runs. Its containers go on.
+pub(super) async fn stop(paths: &Paths) -> Result<(), AgentError> {
+    if let Some(daemon) = Daemon::find(paths).await? {
+        daemon.stop().await;
+        info!("stopped containerd");
+    }
+    Ok(())
+}
+
+/// `None` if a containerd has the lock.
+fn try_lock(paths: &Paths) -> Result<Option<File>, AgentError> {
+    let path = paths.run.join("containerd.lock");
+    let file = File::options().create(true).append(true).open(&path).map_err(AgentError::file(path))?;
+    Ok(rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).ok().map(|()| file))
+}
+
+/// Waits until it is known.
+async fn serves_cri(paths: &Paths) -> bool {
+    let client = Client::new(&paths.socket());
+    loop {
+        match client.runtime().status(RuntimeStatusRequest::default()).await {
+            Ok(_status) => return true,
+            Err(status) if status.code() == Code::Unimplemented => return false,
+            Err(_starting) => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+fn failure(paths: &Paths, problem: &str) -> AgentError {
+    let log = std::fs::read(paths.log()).unwrap_or_default();
+    let log = String::from_utf8_lossy(&log);
+    let last = log.lines().last().map(|line| format!(": {line}")).unwrap_or_default();
+    AgentError::Host { problem: format!("containerd {problem}{last}"), cure: format!("see {}", paths.log().display()) }
+}
+
+/// Copies a long log and empties it, since containerd keeps it open.
+pub(super) fn rotate_log(paths: &Paths) {
+    let log = paths.log();
+    if log.metadata().is_ok_and(|file| file.len() > LOG_BYTES_MAX) {
+        // A full disk must not keep the log from being emptied.
+        let copied = std::fs::copy(&log, log.with_added_extension("1"));
+        if let Err(error) = File::create(&log).and(copied) {
+            warn!(%error, "cannot rotate the log of containerd");
+        }
+    }
+}
+
+/// Kills the containers and shims that a stopped containerd has left.
+pub(super) async fn kill_containers(paths: &Paths) {
+    let Ok(run) = paths.run.metadata() else { return };
+    let root = paths.runc().join("k8s.io");
+    if let Some(runc) = host::find_program("runc") {
+        for container in root.read_dir().into_iter().flatten().flatten() {
+            let mut command = Command::new(&runc);
+            command.arg("--root").arg(&root).args(["delete", "--force"]).arg(container.file_name());
+            if !command.stdin(Stdio::null()).status().await.is_ok_and(|status| status.success()) {
+                warn!(id = ?container.file_name(), "cannot kill a container");
+            }
+        }
+    }
+    let socket = paths.socket();
+    for process in Path::new("/proc").read_dir().into_iter().flatten().flatten() {
+        let line = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
+        let mut words = line.split(|byte| *byte == 0);
+        let is_shim = words.next().is_some_and(|program| program.ends_with(b"containerd-shim-runc-v2"))
+            && words.any(|word| word == socket.as_os_str().as_bytes());
+        // In another mount namespace, the same path is that of another agent.
+        let is_ours = || {
+            let theirs = std::fs::metadata(format!("{}/root{}", process.path().display(), paths.run.display()));
+            theirs.is_ok_and(|theirs| (theirs.dev(), theirs.ino()) == (run.dev(), run.ino()))
+        };
+        if is_shim
+            && is_ours()
+            && let Ok(shim) = Daemon::open(process.file_name().to_string_lossy().parse().ok())
+        {
+            let _has_ended = pidfd_send_signal(shim.0.get_ref(), Signal::KILL);
+            let _is_stuck = timeout(STOP_TIMEOUT, shim.ended()).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn an_open_log_is_rotated_when_it_is_long() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let paths = Paths::new(directory.path());
+        std::fs::create_dir(&paths.data).expect("creates");
+        let mut log = File::options().create(true).append(true).open(paths.log()).expect("opens");
+        let length = |name: &str| paths.data.join(name).metadata().map(|file| file.len()).ok();
+        log.set_len(LOG_BYTES_MAX).expect("grows");
+        rotate_log(&paths);
+        assert_eq!(length("containerd.log.1"), None);
+        log.write_all(b"a").expect("writes");
+        rotate_log(&paths);
+        log.write_all(b"bc").expect("writes");
+        assert_eq!((length("containerd.log"), length("containerd.log.1")), (Some(2), Some(LOG_BYTES_MAX + 1)));
+    }
+}

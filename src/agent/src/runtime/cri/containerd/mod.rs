@@ -1,0 +1,173 @@
+//! [`Containerd`]: the runtime behind the CRI socket. Unless `--cri-socket` names one, the agent runs the host's
+//! containerd with directories and a configuration of its own. That containerd outlives the agent.
+
+mod config;
+mod daemon;
+mod external;
+mod host;
+mod paths;
+mod pause;
+mod registries;
+
+pub(crate) use config::uses_overlays;
+pub(crate) use host::{check_host, find_program};
+pub(crate) use paths::Paths;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ipnet::Ipv4Net;
+use quilt_durable as durable;
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use self::daemon::Daemon;
+use self::registries::Registries;
+use crate::error::AgentError;
+use crate::options::{AgentOptions, ContainerOptions};
+use crate::pods::volumes::unmount_all;
+
+const RESTART_DELAY_MIN: Duration = Duration::from_millis(200);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
+const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Dropping it leaves containerd running.
+#[derive(Debug)]
+pub(crate) struct Containerd {
+    socket: PathBuf,
+    uses_systemd: bool,
+    tasks: Vec<AbortHandle>,
+}
+
+impl Containerd {
+    /// Returns when the runtime is ready. A containerd that runs already is restarted only if its configuration differs.
+    pub(crate) async fn start(options: &AgentOptions, subnet: Ipv4Net, mtu: u32) -> Result<Self, AgentError> {
+        let paths = Paths::new(&options.data_dir);
+        let socket = match &options.containers.socket {
+            Some(socket) => std::path::absolute(socket).map_err(AgentError::file(socket))?,
+            None => paths.socket(),
+        };
+        paths.create(&socket)?;
+        write_changed(&paths.cni_file(), &config::cni(&paths, subnet, mtu))?;
+        if options.containers.socket.is_some() {
+            let uses_systemd = external::check(&socket, &paths.cni_file(), subnet).await?;
+            return Ok(Self { socket, uses_systemd, tasks: Vec::new() });
+        }
+
+        let registries = Registries::read(options.containers.registries_file.as_deref())?;
+        let (pause_address, pause_registry) = pause::bind().await?;
+        registries.write_hosts(&paths.registries(), pause_address)?;
+        let tasks = vec![tokio::spawn(pause_registry).abort_handle()];
+        let mut containerd = Self { socket, uses_systemd: host::uses_systemd(), tasks };
+
+        let config = config::containerd(&paths, &config::HostFacts::detect(&paths), &registries);
+        if std::fs::read_to_string(paths.config()).ok().as_ref() != Some(&config) {
+            // In this order, the file always describes the containerd that runs.
+            daemon::stop(&paths).await?;
+            write_changed(&paths.config(), &config)?;
+        }
+        let daemon = Daemon::find_or_start(&paths).await?;
+        containerd.tasks.push(tokio::spawn(supervise(paths, daemon)).abort_handle());
+        Ok(containerd)
+    }
+
+    pub(crate) fn socket(&self) -> &Path {
+        &self.socket
+    }
+
+    /// Whether systemd manages the cgroups of containers.
+    pub(crate) fn uses_systemd(&self) -> bool {
+        self.uses_systemd
+    }
+}
+
+impl Drop for Containerd {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(AbortHandle::abort);
+    }
+}
+
+/// Refuses invalid options before the node joins.
+pub(crate) fn check_options(options: &ContainerOptions) -> Result<(), AgentError> {
+    if options.socket.is_some() && options.registries_file.is_some() {
+        let reason = "it has no effect with --cri-socket: configure the registries in that runtime".to_owned();
+        return Err(AgentError::Option { option: "--registries-file", reason });
+    }
+    Registries::read(options.registries_file.as_deref()).map(drop)
+}
+
+/// The socket of the agent's own containerd.
+pub(crate) fn socket(data_dir: &Path) -> PathBuf {
+    Paths::new(data_dir).socket()
+}
+
+/// The directory with a file for each address that a pod has.
+pub(crate) fn addresses(data_dir: &Path) -> PathBuf {
+    Paths::new(data_dir).ipam().join(config::NETWORK)
+}
+
+/// The directory in which the network namespaces of pods are mounted.
+pub(crate) fn namespaces(data_dir: &Path) -> PathBuf {
+    Paths::new(data_dir).state().join("io.containerd.grpc.v1.cri/netns")
+}
+
+/// Starts the containerd of a stopped agent, so that its containers can be removed.
+pub(crate) async fn ensure_running(data_dir: &Path) -> Result<(), AgentError> {
+    let paths = Paths::new(data_dir);
+    if paths.config().exists() {
+        Daemon::find_or_start(&paths).await?;
+    }
+    Ok(())
+}
+
+/// Ends containerd and its containers, and deletes its files with all images.
+pub(crate) async fn remove_all(data_dir: &Path) -> Result<(), AgentError> {
+    stop(data_dir).await?;
+    remove_directory(&Paths::new(data_dir).data)
+}
+
+/// Ends containerd and its containers. The images stay. The data directory may have been deleted.
+pub(crate) async fn stop(data_dir: &Path) -> Result<(), AgentError> {
+    let paths = Paths::new(data_dir);
+    daemon::stop(&paths).await?;
+    daemon::kill_containers(&paths).await;
+    remove_directory(&paths.run)
+}
+
+fn remove_directory(directory: &Path) -> Result<(), AgentError> {
+    unmount_all(directory).and_then(|()| durable::remove_dir(directory)).map_err(AgentError::file(directory))
+}
+
+/// Restarts containerd whenever it ends, and limits its log.
+async fn supervise(paths: Paths, mut daemon: Daemon) {
+    loop {
+        while timeout(LOG_CHECK_INTERVAL, daemon.ended()).await.is_err() {
+            daemon::rotate_log(&paths);
+        }
+        warn!(log = %paths.log().display(), "containerd has ended: restarting it");
+        let mut delay = RESTART_DELAY_MIN;
+        daemon = loop {
+            sleep(delay).await;
+            match Daemon::find_or_start(&paths).await {
+                Ok(daemon) => break daemon,
+                Err(error) => warn!(%error, "cannot restart containerd: retrying"),
+            }
+            delay = (delay * 2).min(RESTART_DELAY_MAX);
+        };
+        info!("containerd runs again");
+    }
+}
+
+/// Leaves a file alone that has this content: containerd watches some.
+fn write_changed(path: &Path, content: &str) -> Result<(), AgentError> {
+    if std::fs::read(path).is_ok_and(|present| present == content.as_bytes()) {
+        return Ok(());
+    }
+    durable::replace(path, content.as_bytes()).map_err(AgentError::file(path))
+}
+
+/// A string in TOML, which has the escapes of JSON.
+fn quoted(text: impl AsRef<std::ffi::OsStr>) -> String {
+    serde_json::Value::from(text.as_ref().to_string_lossy()).to_string().replace('\x7f', r"\u007f")
+}

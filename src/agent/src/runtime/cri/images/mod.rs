@@ -1,0 +1,165 @@
+//! The images of a node. The agent pulls and removes them as a kubelet does, with its reasons and Events. The command
+//! line imports and lists them through an [`ImageStore`].
+
+mod archive;
+mod backoff;
+mod collect;
+mod demo;
+mod logins;
+pub(super) mod oci;
+mod pulls;
+mod reference;
+mod store;
+
+pub use demo::{DEMO_NAMES, import_demo};
+pub use store::{ImageStore, StoredImage, import};
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quilt_objects::well_known::NO_IMAGE;
+use tokio::time::Instant;
+
+use self::backoff::PullBackoff;
+use self::collect::Collector;
+use self::pulls::{PullRequest, Pulls};
+use self::reference::{Reference, is_digest};
+use crate::assignment::Materials;
+use crate::events::EventReporter;
+use crate::events::EventType::{Normal, Warning};
+use crate::options::AgentOptions;
+use crate::pod::{Container, Pod};
+use crate::runtime::StartError;
+use crate::runtime::cri::api;
+use crate::runtime::cri::client::{Client, repeated};
+use crate::runtime::cri::containerd::Paths;
+
+/// Cheap to clone. Unused images are removed until the last clone is dropped.
+#[derive(Debug, Clone)]
+pub(crate) struct Images {
+    client: Client,
+    events: EventReporter,
+    pulls: Arc<Pulls>,
+    backoff: Arc<Mutex<PullBackoff>>,
+    collector: Arc<Collector>,
+}
+
+impl Images {
+    pub(crate) fn new(client: Client, options: &AgentOptions, events: EventReporter) -> Self {
+        let collector = Arc::new(Collector::new(client.clone(), Paths::new(&options.data_dir)));
+        tokio::spawn(Collector::run(Arc::downgrade(&collector), options.containers.image_gc_threshold_percent));
+        Self { pulls: Pulls::new(client.clone()), client, events, backoff: Arc::default(), collector }
+    }
+
+    /// Frees disk space, before pods are evicted for it.
+    pub(crate) async fn remove_unused(&self) {
+        self.collector.collect(None).await;
+    }
+
+    /// The image of a container, pulled if its policy says so. Cancel safe, and cheap while the pull is delayed.
+    pub(crate) async fn ensure(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        materials: &Materials,
+    ) -> Result<api::Image, StartError> {
+        let name = &container.image;
+        if name == NO_IMAGE {
+            let message = "the workload names no image, and this node runs only containers from images: set image";
+            return Err(self.fail(pod, "InspectFailed", "InvalidImageName", message.to_owned()));
+        }
+        let reference = Reference::parse(name).map_err(|error| {
+            let message =
+                format!("Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: {error}");
+            self.fail(pod, "InspectFailed", "InvalidImageName", message)
+        })?;
+        let image = if is_digest(name) { name.clone() } else { reference.to_string() };
+        let policy = match container.image_pull_policy.as_str() {
+            "" if reference.is_latest() => "Always",
+            policy => policy,
+        };
+        let present = self.inspect(pod, name, &image).await?;
+        let is_present = present.is_some();
+        if let Some(present) = present.filter(|_| policy != "Always") {
+            self.events.report(pod, Normal, "Pulled", &format!("Container image {name:?} already present on machine"));
+            return Ok(present);
+        }
+        if policy == "Never" {
+            let message = format!("Container image {name:?} is not present with pull policy of Never");
+            return Err(self.fail(pod, "ErrImageNeverPull", "ErrImageNeverPull", message));
+        }
+        let request = PullRequest { image, logins: logins::matching(&materials.registry_logins, &reference) };
+        self.check_backoff(pod, name, &request)?;
+        if !materials.missing_pull_secrets.is_empty() {
+            let message = format!(
+                "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
+                materials.missing_pull_secrets.join(", ")
+            );
+            self.events.report(pod, Warning, "FailedToRetrieveImagePullSecret", &message);
+        }
+        self.pull(pod, name, request, is_present).await
+    }
+
+    fn backoff(&self) -> MutexGuard<'_, PullBackoff> {
+        self.backoff.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn check_backoff(&self, pod: &Pod, name: &str, request: &PullRequest) -> Result<(), StartError> {
+        let mut backoff = self.backoff();
+        let Some(failed) = backoff.delaying(&pod.uid, request, Instant::now()) else { return Ok(()) };
+        let message = format!("Back-off pulling image {name:?}");
+        if !std::mem::replace(&mut failed.is_reported, true) {
+            self.events.report(pod, Normal, "BackOff", &message);
+            self.events.report(pod, Warning, "Failed", "Error: ImagePullBackOff");
+        }
+        Err(StartError { reason: "ImagePullBackOff", message: format!("{message}: ErrImagePull: {}", failed.message) })
+    }
+
+    async fn pull(&self, pod: &Pod, name: &str, request: PullRequest, is_present: bool) -> Result<api::Image, StartError> {
+        self.events.report(pod, Normal, "Pulling", &format!("Pulling image {name:?}"));
+        let start = Instant::now();
+        let mut message = match self.pulls.pull(&request).await {
+            Ok(pulled) => {
+                let total = start.elapsed();
+                if let Some(image) = self.inspect(pod, name, &pulled.image_id).await? {
+                    self.backoff().reset(&pod.uid, &request);
+                    let message = format!(
+                        "Successfully pulled image {name:?} in {:.3?} ({total:.3?} including waiting). Image size: {} bytes.",
+                        pulled.duration.min(total),
+                        image.size
+                    );
+                    self.events.report(pod, Normal, "Pulled", &message);
+                    return Ok(image);
+                }
+                "the image was removed right after its pull".to_owned()
+            }
+            Err(error) if error.is_transient => return Err(StartError { reason: "ErrImagePull", message: error.message }),
+            Err(error) => error.message,
+        };
+        if is_present {
+            message += ". The node has this image: to use it, set imagePullPolicy to IfNotPresent";
+        }
+        self.events.report(pod, Warning, "Failed", &format!("Failed to pull image {name:?}: {message}"));
+        self.events.report(pod, Warning, "Failed", "Error: ErrImagePull");
+        self.backoff().record_failure(&pod.uid, request, message.clone(), Instant::now());
+        Err(StartError { reason: "ErrImagePull", message })
+    }
+
+    /// Looks an image up, and protects it from removal until its container exists.
+    async fn inspect(&self, pod: &Pod, name: &str, image: &str) -> Result<Option<api::Image>, StartError> {
+        let call = || {
+            let (mut images, request) = (self.client.images(), store::request(image));
+            async move { images.image_status(request).await }
+        };
+        let status = repeated(call).await.map_err(|status| {
+            let message = format!("Failed to inspect image {name:?}: {}", status.message());
+            self.fail(pod, "InspectFailed", "ImageInspectError", message)
+        })?;
+        Ok(status.image.inspect(|image| self.collector.record_use(image)))
+    }
+
+    fn fail(&self, pod: &Pod, event: &'static str, reason: &'static str, message: String) -> StartError {
+        self.events.report(pod, Warning, event, &message);
+        self.events.report(pod, Warning, "Failed", &format!("Error: {reason}"));
+        StartError { reason, message }
+    }
+}
