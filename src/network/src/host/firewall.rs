@@ -45,7 +45,10 @@ fn parse_nft(listing: &str) -> Chains<'_> {
     for line in listing.lines() {
         let words: Vec<&str> = line.split([' ', '\t', ',', ';']).filter(|word| !word.is_empty()).collect();
         match (&words[..], current) {
-            (["chain", name, ..], _) => current = Some(*name),
+            (["chain", name, ..], _) => {
+                chains.insert(name, Chain::default());
+                current = Some(*name);
+            }
             (["}"], _) => current = None,
             (["type", _, "hook", hook, ..], Some(name)) => {
                 let (hook, drops_by_default) = ((*hook).to_owned(), words.last() == Some(&"drop"));
@@ -66,6 +69,7 @@ fn parse_iptables(listing: &str) -> Chains<'_> {
                 let (hook, drops_by_default) = (name.to_lowercase(), *policy == "DROP");
                 chains.insert(name, Chain { hook, drops_by_default, rules: Vec::new() });
             }
+            ["-N", name] => drop(chains.insert(name, Chain::default())),
             ["-A", name, rule @ ..] => chains.entry(name).or_default().rules.push(rule.to_vec()),
             _ => {}
         }

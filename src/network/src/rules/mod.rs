@@ -109,13 +109,13 @@ impl Rules {
     pub(crate) fn set_replicas(&mut self, addresses: &[SocketAddrV4]) {
         let keys =
             addresses.iter().flat_map(|at| [at.port(), DEFAULT_PEER_PORT].map(|port| format!("{} . {port}", at.ip())));
-        replace_members(&mut self.table, &mut self.replicas, "replicas", keys.collect());
+        replace_members(&mut self.table, &mut self.replicas, "replicas", keys);
     }
 
     fn set_peers(&mut self, cluster: &ClusterNetwork) {
         let addresses = cluster.nodes.values().flatten().map(|node| node.address);
         let others = addresses.filter(|address| *address != self.layout.node.address && !address.is_loopback());
-        replace_members(&mut self.table, &mut self.peers, "peers", others.map(|address| address.to_string()).collect());
+        replace_members(&mut self.table, &mut self.peers, "peers", others.map(|address| address.to_string()));
     }
 
     fn replace_claims(&mut self, owner: &str, old: Vec<Claim>, new: Vec<Claim>) {
@@ -170,8 +170,8 @@ impl Rules {
     }
 }
 
-fn replace_members(table: &mut Table, members: &mut Vec<Object>, set: &str, keys: BTreeSet<String>) {
-    let new: Vec<Object> = keys.iter().map(|key| Object::member(set, key)).collect();
+fn replace_members(table: &mut Table, members: &mut Vec<Object>, set: &str, keys: impl Iterator<Item = String>) {
+    let new: Vec<Object> = keys.collect::<BTreeSet<_>>().iter().map(|key| Object::member(set, key)).collect();
     table.replace(std::mem::replace(members, new.clone()), new);
 }
 
