@@ -10,7 +10,6 @@ use std::time::Duration;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde::Deserialize;
-use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
@@ -40,8 +39,9 @@ pub(super) struct ExitWatch {
 }
 
 impl ExitWatch {
+    #[expect(deprecated, reason = "the safe constructor is sound for an owned descriptor")]
     pub(super) fn new(pid: Option<Pid>) -> Self {
-        let open = |pid| AsyncFd::with_interest(pidfd_open(pid, PidfdFlags::empty()).ok()?, Interest::READABLE).ok();
+        let open = |pid| AsyncFd::new(pidfd_open(pid, PidfdFlags::empty()).ok()?).ok();
         Self { pidfd: pid.and_then(open), interval: POLL_INTERVAL_MIN }
     }
 
