@@ -33,6 +33,14 @@ impl Ipv4Block {
         if base == u32::from(address) { Ok(block) } else { Err(CidrError::HostBits(block)) }
     }
 
+    /// As Kubernetes reads the CIDRs in objects: host bits and spaces around it are ignored.
+    pub fn parse_leniently(text: &str) -> Option<Self> {
+        match Self::parse(text.trim()) {
+            Ok(block) | Err(CidrError::HostBits(block)) => Some(block),
+            Err(CidrError::Malformed) => None,
+        }
+    }
+
     pub const fn prefix(self) -> u8 {
         self.prefix
     }
@@ -79,6 +87,14 @@ impl fmt::Display for Ipv4Block {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", Ipv4Addr::from(self.base), self.prefix)
     }
+}
+
+/// An IPv4 address to which traffic may be sent. Loopback and link-local ones would lead to the sender's own services, or
+/// to the metadata service of its cloud.
+pub fn routable(text: &str) -> Option<Ipv4Addr> {
+    let address: Ipv4Addr = text.parse().ok()?;
+    let is_special = address.is_loopback() || address.is_link_local() || address.is_multicast();
+    (!is_special && !address.is_broadcast() && address.octets()[0] != 0).then_some(address)
 }
 
 const fn mask(prefix: u8) -> u32 {

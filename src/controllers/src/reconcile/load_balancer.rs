@@ -86,7 +86,14 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
                 place::remove(&mut service.value, &INGRESS);
             }
         } else if is_foreign {
-            set_condition(&mut service.value, OTHER_CONTROLLER, "Another controller sets the addresses", context.now);
+            if condition::get(&service.value, CONDITION).is_some() {
+                set_condition(
+                    &mut service.value,
+                    OTHER_CONTROLLER,
+                    "Another controller sets the addresses",
+                    context.now,
+                );
+            }
         } else {
             let ports = ports_of(&service.value);
             let outcome = check_ports(&service.value, &ports, &holders).and_then(|()| {

@@ -14,7 +14,7 @@ use quilt_api::http::query::DryRun;
 use quilt_api::store::cluster_kinds::{self, CustomKind, kinds_of_group};
 use quilt_api::store::commit::{Change, Compares, WritePlan, op_bytes};
 use quilt_api::store::records;
-use quilt_api::store::{NAMESPACES, NETWORK_POLICIES, StoredObject};
+use quilt_api::store::{NAMESPACES, StoredObject};
 use quilt_api::write::admission::Part;
 use quilt_api::write::apply;
 use quilt_api::write::conversion::Hook;
@@ -299,7 +299,7 @@ impl Planner<'_> {
                 return Ok(());
             }
         };
-        let code = |text: &str| if text.starts_with(NETWORK_POLICIES.kind) { "NO_EFFECT" } else { "POD_SECURITY" };
+        let code = |text: &str| if text.contains(" has no effect ") { "NO_EFFECT" } else { "POD_SECURITY" };
         warnings.extend(self.attempts.take_warnings().iter().map(|text| subject.issue(code(text), "", text)));
         let mut change = match planned {
             WritePlan::Commit(change)

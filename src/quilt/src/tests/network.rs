@@ -302,6 +302,19 @@ async fn authors_of_policies_learn_where_they_have_no_effect() {
     );
 }
 
+#[tokio::test]
+async fn authors_of_endpoints_learn_which_are_left_out() {
+    let agent = Agent::start().await;
+    let create = async |name: &str| {
+        let endpoints = json!({"metadata": {"name": name}, "subsets": [{"addresses": [{"ip": "127.0.0.1"}]}]});
+        let (status, warning, _) = agent.create("api/v1", "endpoints", endpoints).await;
+        (status, warning.contains("127.0.0.1"))
+    };
+    assert_eq!(create("before").await, (201, false));
+    agent.add_node_with_network().await;
+    assert_eq!(create("after").await, (201, true));
+}
+
 /// The pull secret comes from the service account, and is created while the Pod waits.
 #[tokio::test]
 async fn pods_get_the_logins_of_their_pull_secrets() {

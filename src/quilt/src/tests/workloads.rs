@@ -360,6 +360,7 @@ async fn references_to_config_maps_are_resolved() {
         json!({
             "env": {"main": {"X_a": "1", "X_b": "2", "ONE": "1"}},
             "files": {"all": {"a": "MQ==", "b": "Mg==", "c": "/w=="}, "some": {"dir/b": "Mg=="}},
+            "missing_sources": ["configmap/none"],
         })
     );
 }

@@ -2,6 +2,7 @@
 //! name a kind themselves.
 
 mod definitions;
+mod ignored_addresses;
 pub(crate) mod namespaces;
 mod network_policies;
 mod node_labels;
@@ -109,7 +110,7 @@ const PLAIN: Lifecycle = Lifecycle {
 
 const NOTHING: Claims = Claims { compares: Vec::new(), ops: Vec::new() };
 
-static ENTRIES: [Lifecycle; 19] = [
+static ENTRIES: [Lifecycle; 21] = [
     Lifecycle {
         group: "apiextensions.k8s.io",
         resource: "customresourcedefinitions",
@@ -141,7 +142,9 @@ static ENTRIES: [Lifecycle; 19] = [
     Lifecycle { resource: "resourcequotas", allocate: quotas::allocate, ..PLAIN },
     Lifecycle { group: "scheduling.k8s.io", resource: "priorityclasses", allocate: priorities::allocate, ..PLAIN },
     Lifecycle { resource: "secrets", admit: secrets::admit, allocate: secrets::allocate, ..PLAIN },
-    Lifecycle { resource: "services", allocate: services::allocate, ..PLAIN },
+    Lifecycle { resource: "endpoints", admit: ignored_addresses::admit, ..PLAIN },
+    Lifecycle { group: "discovery.k8s.io", resource: "endpointslices", admit: ignored_addresses::admit, ..PLAIN },
+    Lifecycle { resource: "services", admit: ignored_addresses::admit, allocate: services::allocate, ..PLAIN },
     Lifecycle { group: "networking.k8s.io", resource: "networkpolicies", admit: network_policies::admit, ..PLAIN },
     Lifecycle { resource: "events", dependents: Dependents::None, ..PLAIN },
     Lifecycle { group: "events.k8s.io", resource: "events", dependents: Dependents::None, ..PLAIN },

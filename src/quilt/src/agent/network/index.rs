@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 use http::header::IF_NONE_MATCH;
+use quilt_api::store::cidr::{Ipv4Block, routable};
 use quilt_api::store::index::Index;
 use quilt_api::store::{
     self, ENDPOINT_SLICES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, ResourceKind, SERVICES, StoredObject,
@@ -15,7 +16,6 @@ use quilt_types::network::{NodeRoute, PodPolicy};
 use serde_json::json;
 use tokio::sync::{Mutex, watch};
 
-use super::addresses::{block, routable};
 use super::journal::{Journal, hash};
 use super::policies::{Affected, Policies};
 use super::services::Services;
@@ -151,5 +151,5 @@ impl Index for Network {
 /// `None` for a node that is being deleted, since its subnet is free.
 fn route(node: &StoredObject) -> Option<NodeRoute> {
     let address = routable(reachable(node)?).filter(|_| !node.is_terminating())?;
-    Some(NodeRoute { address, subnet: block(node.text(&["spec", "podCIDR"]))?.to_string() })
+    Some(NodeRoute { address, subnet: Ipv4Block::parse_leniently(node.text(&["spec", "podCIDR"]))?.to_string() })
 }

@@ -3,11 +3,11 @@
 //! The entity tag consists of digests of the content, so it means the same on every replica and after a restore. A
 //! replica that has recently had that content answers with the changes since then, and any other with the whole document.
 
-mod addresses;
 mod index;
 mod journal;
 mod policies;
 mod policy;
+mod ports;
 mod services;
 
 use std::pin::pin;

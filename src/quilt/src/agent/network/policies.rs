@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use quilt_api::store::cidr::Ipv4Block;
 use quilt_objects::system_objects::dns_address;
 use quilt_types::network::{PodPolicy, PolicyRule};
 use serde_json::Value;
 
-use super::addresses::block;
 use super::policy::{Candidates, Labels, Namespace, Pod, Policy, Resolved};
 
 /// Names of nodes for which [`Policies::of_node`] may have another result than when it was last called.
@@ -106,7 +106,8 @@ impl Policies {
     /// The policy of each Pod of `node` that has not ended, by uid. The ranges are the same in every call.
     pub(super) fn of_node(&mut self, node: &str, pod_cidr: &str, service_cidr: &str) -> BTreeMap<String, PodPolicy> {
         let dns = Pod::dns(dns_address(service_cidr));
-        let candidates = Candidates { namespaces: &self.namespaces, dns: &dns, pod_cidr: block(pod_cidr) };
+        let candidates =
+            Candidates { namespaces: &self.namespaces, dns: &dns, pod_cidr: Ipv4Block::parse_leniently(pod_cidr) };
         let mut all = BTreeMap::new();
         for (namespace, name) in self.nodes.get(node).into_iter().flatten() {
             let Some(pod) = self.namespaces.get(namespace).and_then(|known| known.pods.get(name)) else { continue };

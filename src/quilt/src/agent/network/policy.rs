@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use quilt_api::store::cidr::Ipv4Block;
+use quilt_api::store::cidr::{Ipv4Block, routable};
 use quilt_objects::select::LabelSelector;
 use quilt_objects::{phase, place};
 use quilt_types::network::{PolicyRule, PortRange, Protocol};
 use serde_json::Value;
 
-use super::addresses::{NamedPort, block, port, protocol, routable};
+use super::ports::{NamedPort, port, protocol};
 
 /// The namespace and the label by which policies name the Pods of the cluster's DNS.
 pub(super) const DNS_NAMESPACE: &str = "kube-system";
@@ -289,7 +289,7 @@ fn selector(parent: &Value, field: &str) -> Option<LabelSelector> {
 
 /// The addresses of an `ipBlock`; `None` if it is invalid, or not for IPv4.
 fn read_block(value: &Value) -> Option<Vec<Range>> {
-    let read = |cidr: &Value| block(cidr.as_str()?).map(range_of);
+    let read = |cidr: &Value| Ipv4Block::parse_leniently(cidr.as_str()?).map(range_of);
     let [first, last] = read(&value["cidr"])?;
     let exceptions: Vec<Range> = place::items(value, &["except"]).iter().map(read).collect::<Option<_>>()?;
     let (mut ranges, mut next) = (Vec::new(), Some(first));

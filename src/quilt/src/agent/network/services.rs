@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;
 
+use quilt_api::store::cidr::{Ipv4Block, routable};
 use quilt_objects::well_known::SERVICE_NAME;
 use quilt_objects::{names, place};
 use quilt_proto::Key;
 use quilt_types::network::{Endpoint, Service, ServicePort};
 use serde_json::Value;
 
-use super::addresses::{NamedPort, block, port, protocol, routable};
 use super::journal::Journal;
+use super::ports::{NamedPort, port, protocol};
 
 /// What `spec.loadBalancerSourceRanges` has replaced.
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
@@ -176,6 +177,7 @@ fn source_ranges(service: &Value) -> Vec<String> {
         let annotation = place::text_or_empty(service, &["metadata", "annotations", SOURCE_RANGES]);
         given.extend(annotation.split(',').filter(|range| !range.trim().is_empty()));
     }
-    let valid: Vec<String> = given.iter().filter_map(|range| Some(block(range)?.to_string())).collect();
+    let valid: Vec<String> =
+        given.iter().filter_map(|range| Some(Ipv4Block::parse_leniently(range)?.to_string())).collect();
     if valid.is_empty() && !given.is_empty() { vec![NO_CLIENT.to_owned()] } else { valid }
 }

@@ -48,7 +48,7 @@ fn selects(selector: &Value, object: &Value) -> bool {
 }
 
 fn is_in(cidr: &Value, address: Ipv4Addr) -> bool {
-    block(cidr.as_str().expect("text")).is_some_and(|block| block.contains(address))
+    Ipv4Block::parse_leniently(cidr.as_str().expect("text")).is_some_and(|block| block.contains(address))
 }
 
 fn has_ended(pod: &Value) -> bool {

@@ -1,28 +1,8 @@
-//! Addresses, ports and protocols of objects. The API does not validate all of them, and nodes write them into their
-//! firewalls, so only what can be parsed here is passed on.
+//! Ports and protocols of objects. The API does not validate all of them, so only what can be parsed is passed on.
 
-use std::net::Ipv4Addr;
-
-use quilt_api::store::cidr::{CidrError, Ipv4Block};
 use quilt_objects::place;
 use quilt_types::network::Protocol;
 use serde_json::Value;
-
-/// An IPv4 address to which traffic may be sent. Loopback and link-local ones would lead to the node's own services, or
-/// to the metadata service of its cloud.
-pub(super) fn routable(text: &str) -> Option<Ipv4Addr> {
-    let address: Ipv4Addr = text.parse().ok()?;
-    let is_special = address.is_loopback() || address.is_link_local() || address.is_multicast();
-    (!is_special && !address.is_broadcast() && address.octets()[0] != 0).then_some(address)
-}
-
-/// An IPv4 CIDR. As in Kubernetes, host bits are ignored.
-pub(super) fn block(text: &str) -> Option<Ipv4Block> {
-    match Ipv4Block::parse(text.trim()) {
-        Ok(block) | Err(CidrError::HostBits(block)) => Some(block),
-        Err(CidrError::Malformed) => None,
-    }
-}
 
 pub(super) fn port(parent: &Value, field: &str) -> Option<u16> {
     u16::try_from(place::int(parent, &[field])?).ok().filter(|port| *port > 0)
