@@ -116,7 +116,8 @@ pub(super) fn access(volume: &Volume, pod: &Pod, path: &str) -> (u32, Option<u32
 /// The user that all containers run as, if the Pod names one.
 fn common_user(pod: &Pod) -> Option<u32> {
     let containers = pod.spec.init_containers.iter().chain(&pod.spec.containers);
-    let mut users = containers.map(|it| it.security_context.run_as_user.or(pod.spec.security_context.run_as_user));
+    let mut users =
+        containers.map(|it| it.security_context.process.run_as_user.or(pod.spec.security_context.process.run_as_user));
     let first = users.next()??;
     u32::try_from(first).ok().filter(|_| users.all(|user| user == Some(first)))
 }
