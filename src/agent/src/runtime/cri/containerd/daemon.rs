@@ -38,6 +38,7 @@ const LOG_BYTES_MAX: u64 = 10 * 1024 * 1024;
 pub(super) struct Daemon(AsyncFd<OwnedFd>);
 
 impl Daemon {
+    #[expect(deprecated, reason = "the safe constructor is sound for an owned descriptor")]
     fn open(pid: Option<i32>) -> io::Result<Self> {
         let pid = pid.and_then(Pid::from_raw).ok_or_else(|| io::Error::other("it is in another PID namespace"))?;
         AsyncFd::new(pidfd_open(pid, PidfdFlags::empty())?).map(Self)
