@@ -32,3 +32,32 @@ async fn the_simulated_runtime_runs_nothing() {
     assert!(plane.state(|state| state.events.is_empty()));
     agent.stop().await.expect("stops");
 }
+
+/// A pod that is not restarted always succeeds, unless its annotations say otherwise.
+#[tokio::test]
+async fn simulated_pods_end() {
+    let plane = FakeControlPlane::start(1).await;
+    let pods = [
+        ("never", "Never", json!({}), "/state/terminated/exitCode", json!(0)),
+        ("again", "OnFailure", json!({}), "/state/terminated/reason", json!("Completed")),
+        ("fails", "Never", json!({"exit-code": "3", "run-seconds": "1"}), "/state/terminated/exitCode", json!(3)),
+        ("crashes", "Always", json!({"exit-code": "1"}), "/state/waiting/reason", json!("CrashLoopBackOff")),
+        ("wrong", "Never", json!({"exit-code": "256"}), "/state/waiting/reason", json!("CreateContainerConfigError")),
+        ("long", "Never", json!({"run-seconds": "1000"}), "/ready", json!(true)),
+    ];
+    for (id, policy, annotations, ..) in &pods {
+        plane.place(id, policy, &[]);
+        plane.change(|state| {
+            let metadata = &mut state.assignments.get_mut(*id).expect("placed")["pod"]["metadata"];
+            for (name, value) in annotations.as_object().expect("an object") {
+                metadata["annotations"][format!("quilt.sh/simulated-{name}")] = value.clone();
+            }
+        });
+    }
+    let agent = Agent::start(AgentOptions { runtime: RuntimeKind::Simulated, ..plane.options("data") });
+    for (id, _, _, field, expected) in &pods {
+        plane.report(id, field, |report| container(report).pointer(field) == Some(expected)).await;
+    }
+    assert!(plane.state(|state| state.reports["long"].iter().all(|report| report["state"] != "stopped")));
+    agent.stop().await.expect("stops");
+}
