@@ -37,7 +37,7 @@ struct Started {
 
 /// Starts a command, and waits for it and the rest of its output.
 pub(super) async fn run(container: &ProcessRun, command: Exec<'_>, streams: Streams) -> io::Result<Exit> {
-    let Exec { arguments, environment, terminal } = command;
+    let Exec { arguments, environment, terminal, .. } = command;
     let launch = Launch::find(arguments, environment, &container.directory).ok_or_else(|| not_found(arguments))?;
     let (runs, running) = watch::channel(());
     let Started { mut child, copying } = if terminal {
