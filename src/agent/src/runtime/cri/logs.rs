@@ -18,7 +18,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(10);
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// For the last lines of the old file, which the runtime writes after it has opened the new one.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until it is dropped, which is the end of the log for its followers. Costs nothing while the container is silent.
 pub(crate) async fn rotate(client: &Client, id: &str, log: &ContainerLog, run: u32, bytes_max: u64) {
@@ -39,7 +39,6 @@ pub(crate) async fn rotate(client: &Client, id: &str, log: &ContainerLog, run: u
             if let Err(error) = replaced {
                 warn!(file = %file.display(), %error, "cannot rotate the log of a container");
                 sleep(RETRY_INTERVAL).await;
-                modified.await;
             }
         } else {
             log.written.send_modify(|written| written.bytes = bytes.unwrap_or(0));
