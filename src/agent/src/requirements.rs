@@ -60,9 +60,9 @@ fn host_error(missing: &[Missing]) -> AgentError {
         cures.push(format!("run apt-get install --no-install-recommends {packages}"));
     }
     for one in missing {
-        problems.push(one.what.to_string());
-        if one.packages.is_empty() && !cures.contains(&one.cure.to_string()) {
-            cures.push(one.cure.to_string());
+        problems.push(one.what.as_str());
+        if one.packages.is_empty() && !cures.contains(&one.cure) {
+            cures.push(one.cure.clone());
         }
     }
     AgentError::Host {
@@ -90,7 +90,10 @@ pub(crate) async fn prepare(options: &AgentOptions, data: &DataDirectory) -> Res
     let directory = data.join("pods");
     let killed = tokio::task::spawn_blocking(move || pods::kill_processes(&directory)).await.unwrap_or_default();
     if killed > 0 {
-        warn!(containers = killed, "the runtime has changed: killed the processes of pods, which restart as containers");
+        warn!(
+            containers = killed,
+            "the runtime has changed: killed the processes of pods, which restart as containers"
+        );
     }
     wanted.write(&data_dir)
 }

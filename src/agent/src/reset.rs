@@ -67,7 +67,8 @@ impl Reset {
             if socket.is_none() {
                 done("removed the agent's containerd and its images");
             }
-            quilt_network::remove_all(path).await.map_err(|error| AgentError::file(path)(io::Error::other(error)))?;
+            let removed = quilt_network::remove_all(&path.join("network")).await;
+            removed.map_err(|missing| AgentError::Host { problem: missing.what, cure: missing.cure })?;
             done("removed the links, routes and firewall rules of the Pod network");
         } else {
             pods::kill_processes(&path.join("pods"));
@@ -100,7 +101,7 @@ pub async fn remove_containers(data_dir: &Path) -> Result<(), AgentError> {
     durable::remove_optional(&record).map_err(AgentError::file(record))
 }
 
-async fn remove_pods(data_dir: &Path, socket: Option<&Path>) -> Result<(), AgentError> {
+pub(crate) async fn remove_pods(data_dir: &Path, socket: Option<&Path>) -> Result<(), AgentError> {
     if socket.is_none() {
         containerd::ensure_running(data_dir).await?;
     }
@@ -114,7 +115,8 @@ fn delete_own_files(data_dir: &Path) -> Result<Vec<String>, AgentError> {
     let last = [CriRecord::FILE, LOCK].map(str::to_owned);
     let mut names = names_in(data_dir).map_err(AgentError::file(data_dir))?;
     names.retain(|name| !last.contains(name));
-    let (own, others): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| OWN_NAMES.split(' ').any(|own| own == name));
+    let (own, others): (Vec<_>, Vec<_>) =
+        names.into_iter().partition(|name| OWN_NAMES.split(' ').any(|own| own == name));
     for name in own.iter().chain(&last) {
         let path = data_dir.join(name);
         let deleted = if path.is_dir() { volumes::delete(&path) } else { durable::remove_optional(&path) };
