@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{self, UnixDatagram};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,8 +25,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const FIREWALL_INTERVAL: Duration = Duration::from_secs(60);
 /// For how long a new Pod waits for its policy.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
-/// An abstract socket, which exists once in a network namespace.
-const LOCK_NAME: &str = "quiltd-network";
 
 type Reply = oneshot::Sender<Result<(), String>>;
 
@@ -61,8 +57,7 @@ impl Node {
         stored: Stored,
         replicas: &[SocketAddrV4],
     ) -> Result<(Self, TcpListener), Missing> {
-        let lock = net::SocketAddr::from_abstract_name(LOCK_NAME).and_then(|name| UnixDatagram::bind_addr(&name));
-        let lock = lock.map_err(|error| {
+        let lock = host::lock().map_err(|error| {
             let what = format!("another agent runs containers on this host ({error})");
             Missing::new(what, "stop it, or give each agent a network namespace of its own")
         })?;

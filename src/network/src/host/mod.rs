@@ -6,6 +6,9 @@ pub(crate) mod netfilter;
 pub(crate) mod routes;
 
 use std::env::{split_paths, var_os};
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -15,12 +18,15 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::rules::DELETE_TABLE;
 
 /// Searched after `PATH`, which often lacks them.
 const SYSTEM_DIRECTORIES: [&str; 5] = ["/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/bin", "/bin"];
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(120);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// `nft` repeats the line with the error, which can have every Service in it.
 const ERROR_CHARS_MAX: usize = 400;
 
@@ -71,6 +77,7 @@ pub async fn remove_all(directory: &Path) -> Result<(), Missing> {
         let links = links::list().await?;
         let owner = links::owner(&links);
         if owner.is_none_or(|owner| owner == links::alias(directory)) {
+            let _lock = wait_for_lock().await?;
             if owner.is_some() && directory.join(ROUTE_LOCALNET_FILE).exists() {
                 set_sysctl(ROUTE_LOCALNET, "0")?;
             }
@@ -80,9 +87,25 @@ pub async fn remove_all(directory: &Path) -> Result<(), Missing> {
         }
         durable::remove_dir(directory).map_err(|error| format!("{}: {error}", directory.display()))
     };
-    remove
-        .await
-        .map_err(|error| Missing::new(format!("cannot remove the network of pods: {error}"), "run this as root"))
+    remove.await.map_err(|error| {
+        Missing::new(format!("cannot remove the network of pods: {error}"), "stop the agent, and run this as root")
+    })
+}
+
+/// Only its holder changes the table and the routes. It is an abstract socket, which exists once in a network namespace.
+pub(crate) fn lock() -> io::Result<UnixDatagram> {
+    UnixDatagram::bind_addr(&SocketAddr::from_abstract_name("quiltd-network")?)
+}
+
+/// The task of a node that has just been dropped may still be running, and would restore what is removed.
+async fn wait_for_lock() -> Result<UnixDatagram, String> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    loop {
+        match lock() {
+            Err(_) if Instant::now() < deadline => sleep(LOCK_RETRY_INTERVAL).await,
+            result => return result.map_err(|error| format!("an agent still uses it ({error})")),
+        }
+    }
 }
 
 /// Lets node ports and host ports answer at 127.0.0.1. The table must be there, to keep other hosts from that address.
@@ -131,7 +154,7 @@ pub(crate) async fn run(program: &str, arguments: &[&str], input: &str) -> Resul
         };
         tokio::join!(write, child.wait_with_output()).1
     };
-    let output = tokio::time::timeout(PROGRAM_TIMEOUT, running).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let output = timeout(PROGRAM_TIMEOUT, running).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
