@@ -13,8 +13,12 @@ use crate::fields::{clip, in_range, of_length};
 use crate::refuse;
 
 const SOFTWARE_CHARACTERS_MAX: usize = 256;
-/// The type of each condition, and its reason and message while it is true and while it is false.
-const CONDITIONS: [(Pressure, &str, [(&str, &str); 2]); 3] = [
+
+/// The reason and the message of a condition.
+type Explanation = (&'static str, &'static str);
+
+/// The type of each condition, and its explanation while it is true and while it is false.
+const CONDITIONS: [(Pressure, &str, [Explanation; 2]); 3] = [
     (
         Pressure::Memory,
         "MemoryPressure",
@@ -144,7 +148,7 @@ mod tests {
         );
 
         SystemReport { software: software(), ..SystemReport::default() }.apply(&mut node, "t4");
-        assert_eq!(node["status"]["conditions"], json!([]));
+        assert_eq!(node["status"]["conditions"], Value::Null);
         assert_eq!(node["metadata"]["annotations"][well_known::POD_NETWORK], Value::Null);
     }
 }
