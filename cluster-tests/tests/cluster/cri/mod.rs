@@ -4,6 +4,7 @@
 mod crashes;
 mod isolation;
 mod life;
+mod network;
 mod specification;
 mod streams;
 mod volumes;
@@ -71,4 +72,10 @@ async fn volumes_are_mounted() -> Result<()> {
 async fn containers_are_isolated() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, "", isolation::check(&hosts)).await
+}
+
+#[tokio::test]
+async fn the_network_carries_traffic() -> Result<()> {
+    let hosts = boot().await?;
+    with_agents(&hosts, "", network::check(&hosts)).await
 }
