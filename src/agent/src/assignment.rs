@@ -105,7 +105,8 @@ pub(crate) enum Claimed {
 
 impl Materials {
     fn new(sent: agents::Materials) -> Self {
-        let agents::Materials { env, files, claims, token_key, registry_logins, missing_pull_secrets, missing_sources } = sent;
+        let agents::Materials { env, files, claims, token_key, registry_logins, missing_pull_secrets, missing_sources } =
+            sent;
         let decode = |(path, content): (String, String)| Some((path, STANDARD.decode(content).ok()?));
         let files = files.into_iter().map(|(volume, files)| (volume, files.into_iter().filter_map(decode).collect()));
         let locate = |ClaimLocation { path, volume, node }| match volume {

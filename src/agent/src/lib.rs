@@ -123,11 +123,7 @@ async fn remove_former_node(options: &AgentOptions, data: &DataDirectory) -> Res
         return Ok(());
     }
     let (path, pods) = (data.join(""), data.join("pods"));
-    let socket = options.containers.socket.as_deref();
-    if socket.is_none() {
-        runtime::cri::containerd::ensure_running(&path).await?;
-    }
-    runtime::cri::remove_all(&path, socket).await?;
+    reset::remove_pods(&path, options.containers.socket.as_deref()).await?;
     pods::volumes::delete(&pods).map_err(AgentError::file(pods))?;
     runtime::cri::containerd::stop(&path).await?;
     let removed = quilt_network::remove_all(&data.join("network")).await;

@@ -68,9 +68,9 @@ pub(super) fn resolve(
     let pod = state.pod();
     let node = state.node_fields(&pod);
     let base = state.sandbox.environment(container, volumes);
-    let environment = environment::build(base, &pod, container, materials, node)
-        .map_err(StartError::configuration)?;
-    let mounts = state.volumes.mounts(&pod, container, volumes, &environment, node).map_err(StartError::configuration)?;
+    let environment = environment::build(base, &pod, container, materials, node).map_err(StartError::configuration)?;
+    let mounts =
+        state.volumes.mounts(&pod, container, volumes, &environment, node).map_err(StartError::configuration)?;
     let expand_all = |words: &[String]| words.iter().map(|word| expand(word, &environment)).collect();
     let mut config = ContainerConfig {
         command: expand_all(&container.command),

@@ -141,7 +141,11 @@ impl ContainerSupervisor {
     }
 
     /// Lets clients find the container.
-    pub(super) fn publish(&self, run: Box<dyn ContainerRun>, config: OnceLock<ContainerConfig>) -> Arc<RunningContainer> {
+    pub(super) fn publish(
+        &self,
+        run: Box<dyn ContainerRun>,
+        config: OnceLock<ContainerConfig>,
+    ) -> Arc<RunningContainer> {
         let (state, container) = (self.state.clone(), self.container.clone());
         let running = Arc::new(RunningContainer { state, slot: self.slot, container, run, config });
         self.state.set_running(&self.container.name, Arc::downgrade(&running));

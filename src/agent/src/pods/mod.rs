@@ -200,7 +200,8 @@ impl Pods {
             let cleaning = self.cleaning.write().await;
             let directories = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
             let recorded = directories.filter(|entry| entry.path().join(record::FILE).exists());
-            let mut known: BTreeSet<String> = recorded.map(|entry| entry.file_name().to_string_lossy().into()).collect();
+            let mut known: BTreeSet<String> =
+                recorded.map(|entry| entry.file_name().to_string_lossy().into()).collect();
             known.extend(self.all().iter().map(|state| state.pod().uid.clone()));
             let _goes_on_next_time = timeout(CLEAN_UP_TIMEOUT, self.runtime.remove_others(known)).await;
             drop(cleaning);

@@ -169,7 +169,7 @@ impl PodState {
     pub(super) fn fail(&self, reason: &str, message: String) {
         self.change(|seen| {
             if seen.progress == Progress::Active {
-                seen.eviction.get_or_insert(Eviction { reason: reason.to_owned(), message });
+                seen.eviction.get_or_insert_with(|| Eviction { reason: reason.to_owned(), message });
             }
         });
     }

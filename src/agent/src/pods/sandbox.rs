@@ -75,7 +75,8 @@ pub(super) async fn lost(state: &PodState) {
 /// Deletes the volumes of a pod whose containers have ended for good, and its copy of their Secrets. Its logs stay.
 pub(super) async fn release_volumes(state: &Arc<PodState>) {
     let release = |state: &PodState| {
-        stored::remove(state.directory()).and(volumes::delete(&state.directory().join(volumes::DIRECTORY)))
+        stored::remove(state.directory())?;
+        volumes::delete(&state.directory().join(volumes::DIRECTORY))
     };
     if let Err(error) = state.change_files(release).await.and_then(|released| released) {
         warn!(pod = %state.pod().name, %error, "cannot delete the volumes of a pod");

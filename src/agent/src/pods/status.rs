@@ -208,7 +208,7 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
         "startTime": seen.started_at,
         "containerStatuses": seen.containers.iter().map(container_status).collect::<Vec<_>>(),
     });
-    if let Some(address) = seen.address.or((!seen.is_isolated || pod.spec.host_network).then_some(node)) {
+    if let Some(address) = seen.address.or_else(|| (!seen.is_isolated || pod.spec.host_network).then_some(node)) {
         status["podIP"] = json!(address);
         status["podIPs"] = json!([{"ip": address}]);
     }
@@ -390,9 +390,8 @@ fn is_initialized(pod: &Pod, seen: &Observation) -> bool {
     let has_started =
         |record: &ContainerRecord| record.last.is_some() || !matches!(record.state, ContainerState::Waiting { .. });
     seen.containers.iter().any(has_started)
-        || init_containers(pod, seen).all(|(container, record)| {
-            if Pod::is_sidecar(container) { record.started } else { record.has_succeeded() }
-        })
+        || init_containers(pod, seen)
+            .all(|(container, record)| if Pod::is_sidecar(container) { record.started } else { record.has_succeeded() })
 }
 
 fn condition(condition_type: &str, is_true: bool, reason: &str, reported: &[Value], now: &str) -> Value {
@@ -572,7 +571,8 @@ mod tests {
     fn an_evicted_pod_fails() {
         let pod = pod("Never");
         let mut seen = crate::pods::record::not_started(&pod, true);
-        (seen.eviction, seen.containers[0].state) = (Some(Eviction { reason: "Evicted".into(), message: "low".into() }), ContainerState::Terminated(exited(0)));
+        (seen.eviction, seen.containers[0].state) =
+            (Some(Eviction { reason: "Evicted".into(), message: "low".into() }), ContainerState::Terminated(exited(0)));
         let status = |seen: &Observation| {
             let status = report(&pod, seen, NODE, &Reported::default(), "2026-01-08T10:00:00Z").pod_status;
             json!([status["phase"], status["reason"], status["message"], status["conditions"][4]["type"]])

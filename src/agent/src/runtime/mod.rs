@@ -14,8 +14,8 @@ mod process;
 mod simulated;
 
 pub use process::keeper;
-pub(crate) use simulated::SimulatedRuntime;
 pub(crate) use process::{ProcessRuntime, kill_and_wait, listening_sockets};
+pub(crate) use simulated::SimulatedRuntime;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

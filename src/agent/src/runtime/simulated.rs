@@ -65,7 +65,9 @@ impl End {
 }
 
 fn annotation<T: FromStr>(pod: &Pod, name: &str, expected: &str) -> Result<Option<T>, String> {
-    let parse = |text: &String| text.parse().map_err(|_invalid| format!("annotation {name} is \"{text}\": expected {expected}"));
+    let parse = |text: &String| {
+        text.parse().map_err(|_invalid| format!("annotation {name} is \"{text}\": expected {expected}"))
+    };
     pod.metadata.annotations.get(name).map(parse).transpose()
 }
 

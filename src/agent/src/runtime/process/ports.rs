@@ -47,7 +47,8 @@ pub(super) async fn connect(containers: Vec<FirstProcess>, port: u16) -> io::Res
 
 /// The addresses that lead to the containers at this port.
 fn addresses_of(containers: Vec<FirstProcess>, port: u16) -> Vec<IpAddr> {
-    let mut listeners: HashMap<_, _> = listening_sockets("self").filter(|(_, address)| address.port() == port).collect();
+    let mut listeners: HashMap<_, _> =
+        listening_sockets("self").filter(|(_, address)| address.port() == port).collect();
     if listeners.is_empty() {
         return Vec::new();
     }

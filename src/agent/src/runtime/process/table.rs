@@ -156,7 +156,11 @@ mod tests {
         let mut used = Used::default();
         used.add(rustix::param::clock_ticks_per_second(), (2, 1));
         used.add(0, (2, 1));
-        let expected = Usage { cpu_time: std::time::Duration::from_secs(1), memory_kib: 3 * page_size() as u64 / 1024, disk_bytes: 0 };
+        let expected = Usage {
+            cpu_time: std::time::Duration::from_secs(1),
+            memory_kib: 3 * page_size() as u64 / 1024,
+            disk_bytes: 0,
+        };
         assert_eq!(used.total(), expected);
     }
 
