@@ -2,6 +2,7 @@
 #![expect(clippy::print_stdout, reason = "a run shows its progress, and the logs if it fails")]
 
 mod crashes;
+mod images;
 mod isolation;
 mod life;
 mod network;
@@ -78,4 +79,10 @@ async fn containers_are_isolated() -> Result<()> {
 async fn the_network_carries_traffic() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, "", network::check(&hosts)).await
+}
+
+#[tokio::test]
+async fn images_are_pulled_and_imported() -> Result<()> {
+    let hosts = boot().await?;
+    with_agents(&hosts, &images::prepare(&hosts).await?, images::check(&hosts)).await
 }
