@@ -13,7 +13,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use quilt_agent::{AgentError, AgentOptions, RestartBackoff};
+use quilt_agent::{AgentError, AgentOptions, RestartBackoff, RuntimeKind};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType};
 use rustls::ServerConfig;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -308,10 +308,17 @@ pub(crate) struct Agent {
 impl Agent {
     pub(crate) fn start(options: AgentOptions) -> Self {
         let (stop, stopped) = oneshot::channel();
+        let has_containers = options.runtime == RuntimeKind::Cri;
         let run = quilt_agent::run(options, async move {
             let _dropped = stopped.await;
         });
-        let task = tokio::spawn(run.inspect_err(|error| eprintln!("the agent has ended: {error}")));
+        let run = run.inspect_err(|error| eprintln!("the agent has ended: {error}"));
+        let task = if has_containers {
+            // All its tasks end with it, as they do with its process. The next agent needs the ports that they hold.
+            tokio::task::spawn_blocking(|| tokio::runtime::Runtime::new().expect("threads").block_on(run))
+        } else {
+            tokio::spawn(run)
+        };
         Self { stop, task }
     }
 

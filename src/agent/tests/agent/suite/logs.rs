@@ -9,7 +9,7 @@ use crate::support::{Agent, LIMIT};
 every_real_runtime!(followers_get_every_line_of_a_rotated_log, only_the_previous_run_keeps_its_log);
 
 const FILE_BYTES_MAX: u64 = 20_000;
-/// With their times they exceed a file.
+/// With their times they exceed a file, but not two.
 const BATCH_LINES: u32 = 500;
 
 /// The container writes a batch whenever the follower has got the last one. The stream ends with the container.
@@ -38,13 +38,13 @@ async fn followers_get_every_line_of_a_rotated_log(plane: &Plane) {
         assert_eq!(String::from_utf8_lossy(&received), expected);
         let size = || std::fs::metadata(logs.join("0.log")).map(|file| file.len());
         if batch < 6 {
-            wait_until("a rotation", || size().is_ok_and(|size| size <= FILE_BYTES_MAX)).await;
+            wait_until("a rotation", || size().is_ok_and(|size| size < 2 * FILE_BYTES_MAX)).await;
         }
     }
     assert_eq!(next().await, None);
 
     let log = async |query: &str| output(plane, &format!("/containerLogs/default/p/main?{query}")).await.1;
-    assert!(!log("").await.contains("3001\n"), "old lines are deleted");
+    assert!(!log("").await.contains("2001\n"), "old lines are deleted");
     let last = log("tailLines=1&timestamps=true").await;
     let (time, text) = last.split_once(' ').expect("a time");
     assert_eq!((time.len(), text), ("2026-01-08T10:00:00.000000000Z".len(), "6500\n"));

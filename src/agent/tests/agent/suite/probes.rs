@@ -82,6 +82,19 @@ fn spec(port: u16, probes: &Value) -> Value {
     json!({"terminationGracePeriodSeconds": 1, "hostNetwork": true, "containers": [container]})
 }
 
+/// Why a kind of probe has ended the last run. Where the termination message is the container's own, only an Event says it.
+async fn failure(plane: &Plane, report: &Value, kind: &str) -> String {
+    let after =
+        |text: &Value, kind: &str| Some(text.as_str()?.strip_prefix(&format!("{kind} probe failed: "))?.to_owned());
+    if plane.isolates() {
+        return plane
+            .until(kind, |state| state.events.iter().rev().find_map(|event| after(&event["message"], kind)))
+            .await;
+    }
+    after(&container(report)["lastState"]["terminated"]["message"], &kind.to_lowercase())
+        .expect("a termination message")
+}
+
 async fn command_probes_set_readiness_and_restart_containers(plane: &Plane) {
     let agent = plane.start_agent();
     let gate = plane.directory.path().join("gate");
@@ -106,8 +119,7 @@ async fn command_probes_set_readiness_and_restart_containers(plane: &Plane) {
     }), json!({}));
     let report =
         plane.report("sick", "restarted", |report| container(report)["restartCount"].as_u64() >= Some(1)).await;
-    let last = &container(&report)["lastState"]["terminated"];
-    assert!(last["message"].as_str().is_some_and(|message| message.contains("liveness probe failed")), "{report}");
+    assert_eq!(failure(plane, &report, "Liveness").await, "the command exited with code 1");
     agent.stop().await.expect("stops");
 }
 
@@ -142,7 +154,7 @@ async fn http_readiness_probes_have_thresholds(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
-/// With a TCP liveness probe, a container is restarted once its port is closed. The termination message has the reason.
+/// With a TCP liveness probe, a container is restarted once its port is closed.
 async fn a_closed_port_restarts_a_container(plane: &Plane) {
     let agent = plane.start_agent();
     let web = Web::start(plane, 200).await;
@@ -159,9 +171,8 @@ async fn a_closed_port_restarts_a_container(plane: &Plane) {
     assert!(alive, "it was not restarted while the port was open");
     web.task.abort();
     let restarted = plane.report("p", "restarted", |report| container(report)["restartCount"] == 1).await;
-    let last = &container(&restarted)["lastState"]["terminated"];
-    let why = last["message"].as_str().unwrap_or_default();
-    assert!(why.contains("liveness probe failed") && why.contains(&port.to_string()), "{restarted}");
+    let refused = format!("dial tcp {}: connect: connection refused", web.address);
+    assert_eq!(failure(plane, &restarted, "Liveness").await, refused);
     plane.terminate("p");
     plane.report("p", "ended", |report| report["state"] == "failed").await;
     agent.stop().await.expect("stops");
@@ -188,8 +199,7 @@ async fn other_probes_wait_for_the_startup_probe(plane: &Plane) {
     let never = Web::start(plane, 500).await;
     plane.place_spec("never", spec(1, &json!({"startupProbe": by_http(never.address.port(), 2)})), json!({}));
     let report = plane.report("never", "restarted", |report| container(report)["restartCount"] == 1).await;
-    let why = container(&report)["lastState"]["terminated"]["message"].as_str().unwrap_or_default().to_owned();
-    assert!(why.contains("startup probe failed") && why.contains("500"), "{report}");
+    assert_eq!(failure(plane, &report, "Startup").await, "HTTP probe failed with statuscode: 500");
     assert!(never.requests() >= 2);
     for id in ["slow", "never"] {
         plane.terminate(id);
@@ -259,8 +269,9 @@ async fn the_hook_after_the_start_decides(plane: &Plane) {
     assert_eq!((&container(&running)["ready"], &container(&running)["started"]), (&json!(false), &json!(false)));
     std::fs::write(&go, "").expect("written");
     plane.report("good", "is ready", |report| container(report)["ready"] == true).await;
-    let failed = |report: &Value| container(report)["lastState"]["terminated"]["message"] == "PostStartHook failed";
-    plane.report("bad", "is restarted", failed).await;
+    let report = plane.report("bad", "is restarted", |report| container(report)["restartCount"] != 0).await;
+    wait_for_event(plane, "PostStartHook failed").await;
+    assert!(plane.isolates() || container(&report)["lastState"]["terminated"]["message"] == "PostStartHook failed");
     agent.stop().await.expect("stops");
 }
 
