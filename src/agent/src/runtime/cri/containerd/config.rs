@@ -50,10 +50,7 @@ impl HostFacts {
                 VARIABLES.map(std::env::var_os)
             )
         );
-        Self {
-            snapshotter,
-            environment: hex::encode(&digest(&SHA256, environment.as_bytes()).as_ref()[..8]),
-        }
+        Self { snapshotter, environment: hex::encode(&digest(&SHA256, environment.as_bytes()).as_ref()[..8]) }
     }
 }
 

@@ -36,7 +36,10 @@ pub(super) async fn check(socket: &Path, cni_file: &Path, subnet: Ipv4Net) -> Re
         match checked {
             Ok(uses_systemd) => return Ok(uses_systemd),
             Err((problem, cure)) if Instant::now() > deadline => {
-                return Err(AgentError::Host { problem: format!("the runtime at {} {problem}", socket.display()), cure });
+                return Err(AgentError::Host {
+                    problem: format!("the runtime at {} {problem}", socket.display()),
+                    cure,
+                });
             }
             Err(_not_yet) => sleep(POLL_INTERVAL).await,
         }

@@ -94,7 +94,10 @@ async fn serve(listener: TcpListener) {
             continue;
         };
         let service = service_fn(|request| std::future::ready(Ok::<_, Infallible>(respond(request.uri().path()))));
-        tokio::spawn(timeout(CONNECTION_TIMEOUT, http1::Builder::new().serve_connection(TokioIo::new(stream), service)));
+        tokio::spawn(timeout(
+            CONNECTION_TIMEOUT,
+            http1::Builder::new().serve_connection(TokioIo::new(stream), service),
+        ));
     }
 }
 

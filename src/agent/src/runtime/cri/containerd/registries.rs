@@ -157,7 +157,8 @@ impl Registries {
         if let Some(place) = document.duplicates.first() {
             return Err(format!("{place}: it is given twice"));
         }
-        let [mirrors, configs] = Field { place: String::new(), value: &document.value }.fields(["mirrors", "configs"])?;
+        let [mirrors, configs] =
+            Field { place: String::new(), value: &document.value }.fields(["mirrors", "configs"])?;
         let mut registries = Self::default();
         for (name, mirror) in mirrors.registries()? {
             let [endpoint] = mirror.fields(["endpoint"])?;

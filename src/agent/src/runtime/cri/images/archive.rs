@@ -79,7 +79,8 @@ fn names(docker: &Value, oci: &Value) -> Option<ArchiveNames> {
     let mut names = ArchiveNames { complete: Vec::new(), short: Vec::new(), image_count: manifests.len() };
     for annotations in manifests.iter().map(|manifest| &manifest["annotations"]) {
         // The standard annotation often has only a tag.
-        let standard = annotations["org.opencontainers.image.ref.name"].as_str().filter(|name| name.contains([':', '/']));
+        let standard =
+            annotations["org.opencontainers.image.ref.name"].as_str().filter(|name| name.contains([':', '/']));
         let Some(name) = annotations[NAME_ANNOTATION].as_str().or(standard) else { continue };
         match Reference::parse(name) {
             Ok(reference) if reference.to_string() == name => names.complete.push(reference),
@@ -132,6 +133,9 @@ mod tests {
         let manifests = ["1.0", "app:1", "localhost/app:1"]
             .map(|name| json!({"annotations": {"org.opencontainers.image.ref.name": name}}));
         let (complete, short) = (references(&["localhost/app:1"]), references(&["app:1"]));
-        assert_eq!(names(&docker, &json!({"manifests": manifests})), Some(ArchiveNames { complete, short, image_count: 3 }));
+        assert_eq!(
+            names(&docker, &json!({"manifests": manifests})),
+            Some(ArchiveNames { complete, short, image_count: 3 })
+        );
     }
 }

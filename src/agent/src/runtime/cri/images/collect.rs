@@ -58,7 +58,8 @@ impl Collector {
 
     async fn try_collect(&self, threshold_percent: Option<u8>) -> Result<(), Status> {
         let images = once(self.client.images().list_images(Empty {})).await?.images;
-        let containers = once(self.client.runtime().list_containers(ListContainersRequest::default())).await?.containers;
+        let containers =
+            once(self.client.runtime().list_containers(ListContainersRequest::default())).await?.containers;
         let imported = read_imported(&self.paths)?;
         let unused = find_unused(&images, &containers, &imported, &mut self.last_used(), Instant::now());
         let mut excess = match threshold_percent {
@@ -132,8 +133,11 @@ mod tests {
     #[test]
     fn only_old_unused_images_that_can_be_pulled_again_are_removed() {
         let ids = ["newer", "older", "running", "pulled", "imported", "pause", "unseen"];
-        let images =
-            ids.map(|id| Image { id: id.to_owned(), repo_tags: vec![format!("example.com/{id}:1")], ..Image::default() });
+        let images = ids.map(|id| Image {
+            id: id.to_owned(),
+            repo_tags: vec![format!("example.com/{id}:1")],
+            ..Image::default()
+        });
         let containers = [Container { image_ref: "running".to_owned(), ..Container::default() }];
         let imported = BTreeSet::from(["example.com/imported:1".to_owned()]);
         let start = Instant::now();

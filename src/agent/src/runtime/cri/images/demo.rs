@@ -102,7 +102,11 @@ fn build() -> Result<Image, AgentError> {
     })
 }
 
-fn build_layer<'a>(programs: impl Iterator<Item = &'a str>, applets: &BTreeSet<&str>, server: &str) -> io::Result<Layer> {
+fn build_layer<'a>(
+    programs: impl Iterator<Item = &'a str>,
+    applets: &BTreeSet<&str>,
+    server: &str,
+) -> io::Result<Layer> {
     let mut layer = Layer::new();
     layer.add_directory("tmp", 0o1777)?;
     layer.add_directory("root", 0o700)?;

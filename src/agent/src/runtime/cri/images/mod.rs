@@ -114,7 +114,13 @@ impl Images {
         Err(StartError { reason: "ImagePullBackOff", message: format!("{message}: ErrImagePull: {}", failed.message) })
     }
 
-    async fn pull(&self, pod: &Pod, name: &str, request: PullRequest, is_present: bool) -> Result<api::Image, StartError> {
+    async fn pull(
+        &self,
+        pod: &Pod,
+        name: &str,
+        request: PullRequest,
+        is_present: bool,
+    ) -> Result<api::Image, StartError> {
         self.events.report(pod, Normal, "Pulling", &format!("Pulling image {name:?}"));
         let start = Instant::now();
         let mut message = match self.pulls.pull(&request).await {
@@ -132,7 +138,9 @@ impl Images {
                 }
                 "the image was removed right after its pull".to_owned()
             }
-            Err(error) if error.is_transient => return Err(StartError { reason: "ErrImagePull", message: error.message }),
+            Err(error) if error.is_transient => {
+                return Err(StartError { reason: "ErrImagePull", message: error.message });
+            }
             Err(error) => error.message,
         };
         if is_present {

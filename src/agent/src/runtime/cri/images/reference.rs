@@ -21,7 +21,8 @@ impl Reference {
         let is_registry = |first: &str| {
             first == "localhost" || first.contains(|letter: char| ".:".contains(letter) || letter.is_ascii_uppercase())
         };
-        let (registry, path) = name.split_once('/').filter(|(first, _)| is_registry(first)).unwrap_or((DOCKER_HUB, name));
+        let (registry, path) =
+            name.split_once('/').filter(|(first, _)| is_registry(first)).unwrap_or((DOCKER_HUB, name));
         if path.contains(|letter: char| letter.is_ascii_uppercase()) {
             return Err("invalid reference format: repository name must be lowercase");
         }
@@ -109,8 +110,21 @@ mod tests {
             assert_eq!(Reference::parse(short).expect(short).to_string(), full);
         }
         for invalid in [
-            "", " nginx", "Nginx", "nginx:", "nginx:-1", "a//b", "a/", "a..b", "-a", "https://example.com/a", "a@sha256:0f",
-            "example.com:port/a", "example.com:/a", "ä", "a:1:2",
+            "",
+            " nginx",
+            "Nginx",
+            "nginx:",
+            "nginx:-1",
+            "a//b",
+            "a/",
+            "a..b",
+            "-a",
+            "https://example.com/a",
+            "a@sha256:0f",
+            "example.com:port/a",
+            "example.com:/a",
+            "ä",
+            "a:1:2",
         ] {
             assert!(Reference::parse(invalid).is_err_and(|error| error.starts_with(INVALID)), "{invalid}");
         }

@@ -137,9 +137,13 @@ impl ImageStore {
         command.args((!uses_overlays(&self.paths)).then_some("--no-unpack"));
         command.args(index_name.map(|name| format!("--index-name={name}")));
         let output = command.arg("-").stdin(input).kill_on_drop(true).output().await.map_err(AgentError::file(ctr))?;
-        let cure = "check that the archive is complete and has an image for this CPU architecture, and that the disk has room";
+        let cure =
+            "check that the archive is complete and has an image for this CPU architecture, and that the disk has room";
         if !output.status.success() {
-            return Err(host_error(format!("the import fails: {}", String::from_utf8_lossy(&output.stderr).trim()), cure));
+            return Err(host_error(
+                format!("the import fails: {}", String::from_utf8_lossy(&output.stderr).trim()),
+                cure,
+            ));
         }
         self.change_imported(|imported| imported.extend(names.iter().cloned()))?;
         let deadline = Instant::now() + VISIBLE_TIMEOUT;
@@ -193,7 +197,7 @@ pub async fn import(
         return Err(host_error(format!("{} has no image with a name", path.display()), "give it one with --name"));
     }
     for store in stores {
-        store.import(&file, &names, index_name.and(names.last())).await?;
+        store.import(&file, &names, names.last().filter(|_| index_name.is_some())).await?;
     }
     Ok(names)
 }
@@ -222,5 +226,7 @@ pub(super) fn has_name(image: &Image, is_wanted: impl Fn(&str) -> bool) -> bool 
 
 /// Runtimes differ in how a container refers to its image.
 pub(super) fn is_used(image: &Image, containers: &[Container]) -> bool {
-    containers.iter().any(|Container { image_ref, .. }| *image_ref == image.id || has_name(image, |name| name == image_ref))
+    containers
+        .iter()
+        .any(|Container { image_ref, .. }| *image_ref == image.id || has_name(image, |name| name == image_ref))
 }
