@@ -55,7 +55,7 @@ async fn try_start(
     }
     let id = match created {
         Some(id) => id,
-        None => client::once(client.runtime().create_container(request.clone())).await?.id,
+        None => client::once(Box::pin(client.runtime().create_container(request.clone()))).await?.id,
     };
     let started = client::once(client.runtime().start_container(api::ContainerId { id: id.clone() })).await;
     let found = Inspection::take(client, &id, true).await?;

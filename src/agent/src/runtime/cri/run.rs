@@ -108,12 +108,9 @@ async fn wait(client: &Client, id: &str, mut watch: ExitWatch) -> Exit {
     loop {
         match Inspection::take(client, id, false).await {
             Ok(found) if found.status.state() == ContainerState::ContainerExited => return found.exit(),
+            Ok(found) if found.status.state() == ContainerState::ContainerRunning => {}
             // The runtime has lost track of it. It must not run beside its successor.
-            Ok(found) if found.status.state() != ContainerState::ContainerRunning => {
-                if stop(client, id, 0).await.is_ok() {
-                    return Exit::Unknown;
-                }
-            }
+            Ok(_) if stop(client, id, 0).await.is_ok() => return Exit::Unknown,
             Err(status) if status.code() == Code::NotFound => return Exit::Unknown,
             _ => {}
         }
