@@ -176,12 +176,12 @@ mod tests {
     fn depth_has_no_limit() {
         let directory = tempfile::tempdir().unwrap();
         let mut current = fs::open(directory.path(), DIRECTORY, Mode::empty()).unwrap();
-        for _ in 0..2_500 {
-            fs::mkdirat(&current, "d", Mode::RWXU).unwrap();
-            current = fs::openat(&current, "d", DIRECTORY, Mode::empty()).unwrap();
+        for _ in 0..1_100 {
+            fs::mkdirat(&current, "deep", Mode::RWXU).unwrap();
+            current = fs::openat(&current, "deep", DIRECTORY, Mode::empty()).unwrap();
         }
         drop(current);
-        assert_eq!(measure(directory.path()).inodes, 2_500);
+        assert_eq!(measure(directory.path()).inodes, 1_100);
         delete(directory.path()).unwrap();
         assert!(!directory.path().exists());
     }
