@@ -147,7 +147,7 @@ fn candidates(pods: &Pods) -> Vec<Arc<PodState>> {
 
 fn evict(state: &PodState, message: String) {
     let pod = state.pod();
-    warn!(pod = %pod.name, namespace = %pod.namespace, %message, "evicting a pod");
+    warn!(pod = %pod.name, namespace = %pod.namespace, reason = %message, "evicting a pod");
     state.evict(message);
 }
 
