@@ -43,7 +43,9 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     hosts.run_on(leader, "systemctl kill --signal=KILL quiltd").await?;
     let context = format!("--context replica-{}", leader % 3 + 1);
     let version = format!(
-        "{ROLLOUT} {context} > /dev/null; kubectl {context} exec deployment/nginx-deployment -- sh -c 'echo $NGINX_VERSION'"
+        "{ROLLOUT} {context} > /dev/null
+        while [[ $(kubectl {context} get pods) = *Terminating* ]]; do sleep 0.2; done
+        kubectl {context} exec deployment/nginx-deployment -- sh -c 'echo $NGINX_VERSION'"
     );
     let version = hosts.run(&version).await?;
     ensure!(version.trim() == "1.22", "the Deployment runs {version}");
