@@ -130,7 +130,7 @@ fn objects(group: &Group, known: &mut BTreeSet<&'static str>) -> Vec<(&'static s
 fn add(field: &Value, known: &mut BTreeSet<&'static str>, found: &mut Vec<(&'static str, &'static Value)>) {
     let object = [field, &field["items"], &field["additionalProperties"]].into_iter().find_map(resolve);
     let Some((name, schema)) = object.filter(|(name, _)| known.insert(name)) else { return };
-    if schema["description"].is_string() {
+    if schema["description"].is_string() && schema["enum"].is_null() {
         found.push((name, schema));
     }
     for (_, field) in schemas::fields(schema) {
@@ -162,6 +162,7 @@ fn answer(operation: &Operation) -> String {
 /// The type of a field. An object is shown by its name, or by its fields if it only wraps others.
 fn kind(field: &Value) -> String {
     match (resolve(field), type_of(field)) {
+        (Some((_, schema)), _) if schema["enum"].is_array() => kind(schema),
         (Some((name, schema)), _) if schema["description"].is_string() => name.to_owned(),
         (Some((_, schema)), _) => {
             let fields = schemas::fields(schema).map(|(name, field)| format!("{name}: {}", kind(field)));

@@ -1,6 +1,6 @@
 //! [`Network`]: the index from which the polls of all nodes of a cluster are answered.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use http::HeaderMap;
@@ -13,10 +13,9 @@ use quilt_api::store::{
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::ReadError;
 use quilt_types::network::{NodeRoute, PodPolicy};
-use serde_json::json;
 use tokio::sync::{Mutex, watch};
 
-use super::journal::{Journal, hash};
+use super::journal::{Journal, hash, to_text};
 use super::policies::{Affected, Policies};
 use super::services::Services;
 use crate::agent::peers::reachable;
@@ -40,9 +39,23 @@ pub(crate) struct Network {
 
 #[derive(Debug, Default)]
 struct NodePods {
+    /// Only the hash of each policy: the rules of all nodes together can be very large.
     journal: Journal,
     is_current: bool,
     changed: watch::Sender<()>,
+}
+
+impl NodePods {
+    fn replace(&mut self, pods: &BTreeMap<String, PodPolicy>) {
+        let ended: Vec<String> = self.journal.names().filter(|uid| !pods.contains_key(*uid)).cloned().collect();
+        for uid in ended {
+            self.journal.set(&uid, None::<u128>);
+        }
+        for (uid, policy) in pods {
+            self.journal.set(uid, Some(hash(&to_text(policy))));
+        }
+        self.is_current = true;
+    }
 }
 
 pub(super) struct Answer {
@@ -64,40 +77,33 @@ impl Network {
     pub(super) fn answer(&mut self, agent: &Agent, headers: &HeaderMap) -> Answer {
         let (node, cluster) = (agent.node.name(), &agent.entry.cluster);
         let own = self.pods.entry(node.to_owned()).or_default();
-        if !std::mem::replace(&mut own.is_current, true) {
-            let pods = self.policies.of_node(node, &cluster.pod_cidr, &cluster.service_cidr);
-            let ended: Vec<String> = own.journal.names().filter(|uid| !pods.contains_key(*uid)).cloned().collect();
-            for uid in ended {
-                own.journal.set(&uid, None::<PodPolicy>);
-            }
-            for (uid, policy) in pods {
-                own.journal.set(&uid, Some(policy));
-            }
-        }
+        let mut compute = || self.policies.of_node(node, &cluster.pod_cidr, &cluster.service_cidr);
+        let computed = (!own.is_current).then(&mut compute).inspect(|pods| own.replace(pods));
         let follower = Arc::clone(&self.follower);
         let changes = Changes { of_cluster: self.changed.subscribe(), of_node: own.changed.subscribe(), follower };
-        let maps = [("nodes", &self.nodes), ("services", &self.services.journal), ("pods", &own.journal)];
+        let journals = [&self.nodes, &self.services.journal, &own.journal];
         // The tag of another node, such as an earlier one of this agent, matches nothing.
         let salt = hash(agent.node.uid());
-        let tag = format!("\"{}\"", maps.map(|(_, journal)| format!("{:x}", journal.digest() ^ salt)).join("-"));
+        let tag = format!("\"{}\"", journals.map(|journal| format!("{:x}", journal.digest() ^ salt)).join("-"));
         if is_known(headers, &tag) {
             return Answer { tag, document: None, changes };
         }
-        let delta: Option<Vec<_>> = known_digests(headers).and_then(|digests| {
-            maps.iter().zip(digests).map(|((_, journal), digest)| journal.changed_since(digest ^ salt)).collect()
+        let delta = known_digests(headers).and_then(|digests| {
+            let since = |index: usize| journals[index].changed_since(digests[index] ^ salt);
+            Some([since(0)?, since(1)?, since(2)?])
         });
-        let (is_delta, pod_cidr, service_cidr) =
-            (delta.is_some(), json!(cluster.pod_cidr), json!(cluster.service_cidr));
-        let mut document = format!(r#"{{"is_delta":{is_delta},"pod_cidr":{pod_cidr},"service_cidr":{service_cidr}"#);
-        for (index, (field, journal)) in maps.into_iter().enumerate() {
-            document.push_str(&format!(r#","{field}":"#));
-            let is_shown = |name: &&String| field != "nodes" || *name != node;
-            match delta.as_ref().and_then(|delta| delta.get(index)) {
-                Some(changed) => journal.write(changed.iter().copied().filter(is_shown), &mut document),
-                None => journal.write(journal.names().filter(is_shown), &mut document),
-            }
-        }
-        document.push('}');
+        let is_delta = delta.is_some();
+        let [nodes, services, uids] = delta.unwrap_or_else(|| journals.map(|journal| journal.names().collect()));
+        let policies = computed.or_else(|| (!uids.is_empty()).then(compute)).unwrap_or_default();
+        let pods: BTreeMap<_, _> = uids.into_iter().map(|uid| (uid, policies.get(uid))).collect();
+        let document = format!(
+            r#"{{"is_delta":{is_delta},"pod_cidr":{},"service_cidr":{},"nodes":{},"services":{},"pods":{}}}"#,
+            to_text(&cluster.pod_cidr),
+            to_text(&cluster.service_cidr),
+            self.nodes.render(nodes.into_iter().filter(|name| *name != node)),
+            self.services.journal.render(services.into_iter()),
+            to_text(&pods),
+        );
         Answer { tag, document: Some(document), changes }
     }
 

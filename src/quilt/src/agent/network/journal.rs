@@ -1,10 +1,10 @@
 //! [`Journal`]: a map of the document as JSON text, which knows what has changed since its recent states.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
-use serde_json::json;
 
 /// Changes that are remembered besides two for each entry. After more, a delta would save little.
 const CHANGES_MIN: usize = 64;
@@ -29,6 +29,11 @@ pub(super) fn hash(text: &str) -> u128 {
     digest(&SHA256, text.as_bytes()).as_ref().first_chunk().map_or(0, |first| u128::from_be_bytes(*first))
 }
 
+/// Serializing fails only for maps whose keys are not text, which the document does not have.
+pub(super) fn to_text(value: &impl Serialize) -> String {
+    serde_json::to_string(value).unwrap_or_default()
+}
+
 impl Journal {
     /// Identifies the content, in whatever order it came about.
     pub(super) const fn digest(&self) -> u128 {
@@ -41,8 +46,8 @@ impl Journal {
 
     /// Sets or removes an entry. Returns whether that is a change.
     pub(super) fn set(&mut self, name: &str, value: Option<impl Serialize>) -> bool {
-        let text = value.and_then(|value| serde_json::to_string(&value).ok());
-        let new = text.map(|text| format!("{}:{text}", json!(name))).map(|text| Member { hash: hash(&text), text });
+        let text = value.map(|value| format!("{}:{}", to_text(&name), to_text(&value)));
+        let new = text.map(|text| Member { hash: hash(&text), text });
         if self.entries.get(name) == new.as_ref() {
             return false;
         }
@@ -66,19 +71,13 @@ impl Journal {
         Some(self.changes.range(first..).map(|(_, name)| name).collect())
     }
 
-    /// Appends a JSON object with these names, and null for those without an entry.
-    pub(super) fn write<'a>(&self, names: impl Iterator<Item = &'a String>, document: &mut String) {
-        document.push('{');
-        for (index, name) in names.enumerate() {
-            if index > 0 {
-                document.push(',');
-            }
-            match self.entries.get(name) {
-                Some(member) => document.push_str(&member.text),
-                None => document.push_str(&format!("{}:null", json!(name))),
-            }
-        }
-        document.push('}');
+    /// A JSON object with these names, and null for those without an entry.
+    pub(super) fn render<'a>(&self, names: impl Iterator<Item = &'a String>) -> String {
+        let member = |name: &String| match self.entries.get(name) {
+            Some(member) => Cow::Borrowed(member.text.as_str()),
+            None => Cow::Owned(format!("{}:null", to_text(name))),
+        };
+        format!("{{{}}}", names.map(member).collect::<Vec<_>>().join(","))
     }
 }
 
@@ -103,8 +102,7 @@ mod tests {
             assert_eq!(journal.set(&name, value), before != value);
             for (digest, state) in states.iter().rev().take(CHANGES_MIN) {
                 assert_eq!(*digest == journal.digest(), *state == present);
-                let mut text = String::new();
-                journal.write(journal.changed_since(*digest).expect("remembered").into_iter(), &mut text);
+                let text = journal.render(journal.changed_since(*digest).expect("remembered").into_iter());
                 let delta: BTreeMap<String, Option<u64>> = serde_json::from_str(&text).expect("JSON");
                 let kept = state.clone().into_iter().filter(|(name, _)| !delta.contains_key(name));
                 let set = delta.iter().filter_map(|(name, value)| Some((name.clone(), (*value)?)));

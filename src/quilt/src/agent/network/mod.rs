@@ -11,20 +11,22 @@ mod ports;
 mod services;
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::select_all;
 use quilt_api::http::problem::Problem;
+use quilt_api::store::NETWORK_POLICIES;
 use quilt_api::store::index::Index;
-use quilt_raft::{Consistency, Replica, View};
+use quilt_raft::{Consistency, Limit, Replica, View};
 use tokio::time::Instant;
 
 pub(crate) use self::index::Network;
 use self::index::{Answer, Changes};
 use super::placements::batches;
 use crate::Quilt;
-use crate::call::Call;
+use crate::call::{Agent, Call};
 use crate::reply::Reply;
 
 /// How long a waiting poll may take to get a view of the local state.
@@ -39,12 +41,9 @@ pub(crate) async fn get(
 ) -> Result<Reply, Problem> {
     let mut timeout = pin!(tokio::time::sleep_until(Instant::now() + Duration::from_secs(wait_secs)));
     call.build_index(&quilt.network, cluster, node).await?;
-    let answer = |view: &View| -> Result<Answer, Problem> {
-        let agent = call.agent(view, cluster, node)?;
-        Ok(quilt.network.update(view, cluster, |network| network.answer(&agent, call.headers))?)
-    };
+    let authenticate = |view: &View| Ok((view.clone(), call.agent(view, cluster, node)?));
     // Linearizable, so that it is not older than what another replica has answered.
-    let mut current = call.read(answer).await?;
+    let mut current = answer(quilt, call, call.read(authenticate).await?).await?;
     // Respond early if this replica stops or is cut off, so that the agent can use another one.
     let mut unavailable = call.api.unavailable();
     while wait_secs > 0 && current.document.is_none() {
@@ -57,15 +56,36 @@ pub(crate) async fn get(
             break;
         }
         // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
-        match answer(&call.replica().read(Consistency::Stale, VIEW_TIMEOUT).await?) {
-            Ok(now) => current = now,
-            Err(_) => break,
-        }
+        let view = call.replica().read(Consistency::Stale, VIEW_TIMEOUT).await?;
+        let Ok(authenticated) = authenticate(&view) else { break };
+        current = answer(quilt, call, authenticated).await?;
     }
     Ok(match current.document {
         Some(document) => Reply::text(document.into()).with_etag(current.tag),
         None => Reply::not_modified(current.tag),
     })
+}
+
+async fn answer(quilt: &Quilt, call: &Call<'_>, (view, agent): (View, Agent)) -> Result<Answer, Problem> {
+    let (cluster, headers) = (agent.entry.cluster.id.clone(), call.headers.clone());
+    with_index(quilt, view, cluster, move |network| network.answer(&agent, &headers)).await
+}
+
+/// Updates the index and reads it. Resolving policies can take long, and whoever needs the index waits meanwhile, so in a
+/// cluster that has any this is not done on a thread that serves connections.
+async fn with_index<T: Send + 'static>(
+    quilt: &Quilt,
+    view: View,
+    cluster: String,
+    read: impl FnOnce(&mut Network) -> T + Send + 'static,
+) -> Result<T, Problem> {
+    let first =
+        NETWORK_POLICIES.prefix(&cluster).map(|prefix| view.scan(&prefix, None, Limit { records: 1, bytes: 1 }));
+    let has_policies = first.transpose()?.is_some_and(|page| !page.records.is_empty());
+    let place = quilt.api.store.parsers.place(Some(&cluster), if has_policies { usize::MAX } else { 0 });
+    let network = Arc::clone(&quilt.network);
+    let read = place.run(async move { network.update(&view, &cluster, read) }).await;
+    Ok(read.ok_or_else(|| Problem::unavailable("this replica is stopping"))??)
 }
 
 /// Waits until the answer may be another one. Returns `false` if changes may have been missed.
@@ -92,7 +112,7 @@ async fn follow(quilt: &Quilt, replica: &Replica, cluster: &str) -> Option<()> {
     let watches = Network::prefixes(cluster).into_iter().map(|prefix| batches(replica.watch(prefix, view.revision())));
     let mut changes = select_all(watches);
     loop {
-        quilt.network.newest(&view, cluster, |_| ()).ok()?;
+        with_index(quilt, view, cluster.to_owned(), |_| ()).await.ok()?;
         changes.next().await??;
         view = replica.read(Consistency::Stale, VIEW_TIMEOUT).await.ok()?;
     }

@@ -8,7 +8,12 @@ use quilt_objects::system_objects::dns_address;
 use quilt_types::network::{PodPolicy, PolicyRule};
 use serde_json::Value;
 
-use super::policy::{Candidates, Labels, Namespace, Pod, Policy, Resolved};
+use super::policy::{Candidates, Labels, Namespace, Pod, Policy, RANGES_MAX, Resolved, first_rules};
+
+/// Most ranges that the Pods of a node are allowed together in one direction. Each has the same share.
+const NODE_RANGES_MAX: usize = 400_000;
+/// Most address ranges of resolved policies that are kept. Further policies are resolved for each use.
+const CACHED_RANGES_MAX: usize = 4_000_000;
 
 /// Names of nodes for which [`Policies::of_node`] may have another result than when it was last called.
 pub(super) type Affected = BTreeSet<String>;
@@ -25,7 +30,8 @@ pub(super) struct Policies {
 #[derive(Debug)]
 struct Cached {
     policy: Policy,
-    /// While it is `None`, no node has a result that depends on it.
+    /// Whether a node has a result that depends on it.
+    is_used: bool,
     resolved: Option<Resolved>,
 }
 
@@ -41,9 +47,10 @@ impl Policies {
     pub(super) fn put_policy(&mut self, namespace: &str, name: &str, policy: Option<&Value>) -> Affected {
         let policies = self.policies.entry(namespace.to_owned()).or_default();
         let old = match policy {
-            Some(policy) => {
-                policies.insert(name.to_owned(), Cached { policy: Policy::read(namespace, policy), resolved: None })
-            }
+            Some(policy) => policies.insert(
+                name.to_owned(),
+                Cached { policy: Policy::read(namespace, policy), is_used: false, resolved: None },
+            ),
             None => policies.remove(name),
         };
         let versions = old.iter().chain(policies.get(name));
@@ -94,8 +101,9 @@ impl Policies {
     fn invalidate(&mut self, is_outdated: impl Fn(&Policy, &BTreeMap<String, Namespace>) -> bool) -> Affected {
         let mut affected = Affected::new();
         for (namespace, policies) in &mut self.policies {
-            for Cached { policy, resolved } in policies.values_mut() {
-                if resolved.take_if(|_| is_outdated(policy, &self.namespaces)).is_some() {
+            for Cached { policy, is_used, resolved } in policies.values_mut() {
+                if *is_used && is_outdated(policy, &self.namespaces) {
+                    (*is_used, *resolved) = (false, None);
                     affected.extend(nodes_of(policy, self.namespaces.get(namespace)));
                 }
             }
@@ -103,20 +111,36 @@ impl Policies {
         affected
     }
 
-    /// The policy of each Pod of `node` that has not ended, by uid. The ranges are the same in every call.
+    /// The policy of each Pod of `node` that has not ended, by uid. The CIDRs are the same in every call.
     pub(super) fn of_node(&mut self, node: &str, pod_cidr: &str, service_cidr: &str) -> BTreeMap<String, PodPolicy> {
         let dns = Pod::dns(dns_address(service_cidr));
         let candidates =
             Candidates { namespaces: &self.namespaces, dns: &dns, pod_cidr: Ipv4Block::parse_leniently(pod_cidr) };
+        let known = self.policies.values().flat_map(BTreeMap::values).filter_map(|cached| cached.resolved.as_ref());
+        let mut cached_ranges: usize = known.map(Resolved::size).sum();
+        let Some(places) = self.nodes.get(node) else { return BTreeMap::new() };
+        let share = RANGES_MAX.min(NODE_RANGES_MAX / places.len().max(1));
         let mut all = BTreeMap::new();
-        for (namespace, name) in self.nodes.get(node).into_iter().flatten() {
+        for (namespace, name) in places {
             let Some(pod) = self.namespaces.get(namespace).and_then(|known| known.pods.get(name)) else { continue };
-            let mut allowed = PodPolicy::default();
+            let (mut allowed, mut ingress_left, mut egress_left) = (PodPolicy::default(), share, share);
             let policies = self.policies.get_mut(namespace).into_iter().flat_map(BTreeMap::values_mut);
-            for Cached { policy, resolved } in policies.filter(|cached| cached.policy.applies_to(pod)) {
-                let resolved = resolved.get_or_insert_with(|| policy.resolve(&candidates));
-                add_rules(&mut allowed.ingress, resolved.ingress_of(pod));
-                add_rules(&mut allowed.egress, resolved.egress.clone());
+            for cached in policies.filter(|cached| cached.policy.applies_to(pod)) {
+                let is_new = cached.resolved.is_none();
+                let resolved = cached.resolved.take().unwrap_or_else(|| cached.policy.resolve(&candidates));
+                add_rules(&mut allowed.ingress, resolved.ingress_of(pod), &mut ingress_left);
+                add_rules(&mut allowed.egress, resolved.egress(), &mut egress_left);
+                cached_ranges += if is_new { resolved.size() } else { 0 };
+                cached.is_used = true;
+                cached.resolved = (!is_new || cached_ranges <= CACHED_RANGES_MAX).then_some(resolved);
+            }
+            if ingress_left.min(egress_left) == 0 {
+                tracing::warn!(
+                    namespace,
+                    pod = name,
+                    most = share,
+                    "network policies allow a Pod too many ranges: it gets only the first"
+                );
             }
             all.insert(pod.uid.clone(), allowed);
         }
@@ -130,9 +154,13 @@ fn nodes_of<'a>(policy: &'a Policy, namespace: Option<&'a Namespace>) -> impl It
     pods.filter(|pod| policy.applies_to(pod)).map(|pod| pod.node.clone())
 }
 
-fn add_rules(direction: &mut Option<Vec<PolicyRule>>, rules: Option<Vec<PolicyRule>>) {
+fn add_rules(
+    direction: &mut Option<Vec<PolicyRule>>,
+    rules: Option<impl Iterator<Item = PolicyRule>>,
+    left: &mut usize,
+) {
     if let Some(rules) = rules {
-        direction.get_or_insert_default().extend(rules);
+        direction.get_or_insert_default().extend(first_rules(rules, left));
     }
 }
 

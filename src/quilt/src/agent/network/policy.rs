@@ -17,6 +17,10 @@ use super::ports::{NamedPort, port, protocol};
 pub(super) const DNS_NAMESPACE: &str = "kube-system";
 const DNS_LABEL: (&str, &str) = ("k8s-app", "kube-dns");
 
+/// Most ranges of addresses and ports that a Pod is allowed in one direction. Rules and Pods multiply, so without a limit
+/// small objects could fill the memory of a replica.
+pub(super) const RANGES_MAX: usize = 20_000;
+
 /// The first and the last address.
 type Range = [Ipv4Addr; 2];
 const EVERYWHERE: Range = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
@@ -133,17 +137,40 @@ struct Ports {
 #[derive(Debug)]
 pub(super) struct Resolved {
     ingress: Option<Vec<(Vec<Range>, Ports)>>,
-    pub(super) egress: Option<Vec<PolicyRule>>,
+    egress: Option<Vec<PolicyRule>>,
 }
 
 impl Resolved {
-    pub(super) fn ingress_of(&self, pod: &Pod) -> Option<Vec<PolicyRule>> {
-        let rule = |(peers, ports): &(Vec<Range>, Ports)| {
+    pub(super) fn ingress_of(&self, pod: &Pod) -> Option<impl Iterator<Item = PolicyRule>> {
+        Some(self.ingress.as_ref()?.iter().filter_map(|(peers, ports)| {
             let ranges = ports.numbered.iter().copied().chain(ports.named_of(pod)).collect();
             ports.allow(peers.clone(), ranges)
-        };
-        Some(self.ingress.as_ref()?.iter().filter_map(rule).collect())
+        }))
     }
+
+    pub(super) fn egress(&self) -> Option<impl Iterator<Item = PolicyRule>> {
+        Some(self.egress.as_ref()?.iter().cloned())
+    }
+
+    /// The number of address ranges.
+    pub(super) fn size(&self) -> usize {
+        let ingress = self.ingress.iter().flatten().map(|(peers, _)| peers.len());
+        ingress.chain(self.egress.iter().flatten().map(|rule| rule.peers.len())).sum()
+    }
+}
+
+/// The first rules, with about as many ranges as are `left`. They allow a part of what all would.
+pub(super) fn first_rules(mut rules: impl Iterator<Item = PolicyRule>, left: &mut usize) -> Vec<PolicyRule> {
+    let mut first = Vec::new();
+    while *left > 0
+        && let Some(mut rule) = rules.next()
+    {
+        rule.peers.truncate(*left);
+        rule.ports.truncate(*left);
+        *left = left.saturating_sub(rule.peers.len() + rule.ports.len());
+        first.push(rule);
+    }
+    first
 }
 
 impl Policy {
@@ -179,23 +206,30 @@ impl Policy {
     }
 
     pub(super) fn resolve(&self, candidates: &Candidates<'_>) -> Resolved {
-        let ingress = |rule: &Rule| (self.peers(rule, candidates, None), rule.ports.clone());
-        let egress = |rule: &Rule| self.egress_rules(rule, candidates);
+        let mut left = RANGES_MAX;
+        let ingress = |rule: &Rule| {
+            let peers = (left > 0).then(|| self.peers(rule, candidates, None))?;
+            left = left.saturating_sub(peers.len());
+            Some((peers, rule.ports.clone()))
+        };
+        let egress = |rules: &Vec<Rule>| {
+            first_rules(rules.iter().flat_map(|rule| self.egress_rules(rule, candidates)), &mut { RANGES_MAX })
+        };
         Resolved {
-            ingress: self.ingress.as_ref().map(|rules| rules.iter().map(ingress).collect()),
-            egress: self.egress.as_ref().map(|rules| rules.iter().flat_map(egress).collect()),
+            ingress: self.ingress.as_ref().map(|rules| rules.iter().map_while(ingress).collect()),
+            egress: self.egress.as_ref().map(egress),
         }
     }
 
     fn peers(&self, rule: &Rule, candidates: &Candidates<'_>, dns: Option<&Pod>) -> Vec<Range> {
         let mut ranges = rule.blocks.clone();
-        for peer in &rule.selectors {
-            for (name, namespace) in candidates.namespaces {
-                if self.covers(peer, name, &namespace.labels) {
-                    let pods = namespace.pods.values().chain(dns.filter(|_| name == DNS_NAMESPACE));
-                    let addresses = pods.filter(|pod| pod.labels.satisfy(&peer.pods)).filter_map(|pod| pod.address);
-                    ranges.extend(addresses.map(|address| [address; 2]));
-                }
+        for (name, namespace) in candidates.namespaces {
+            let selectors: Vec<_> =
+                rule.selectors.iter().filter(|peer| self.covers(peer, name, &namespace.labels)).collect();
+            if !selectors.is_empty() {
+                let pods = namespace.pods.values().chain(dns.filter(|_| name == DNS_NAMESPACE));
+                let selected = pods.filter(|pod| selectors.iter().any(|peer| pod.labels.satisfy(&peer.pods)));
+                ranges.extend(selected.filter_map(|pod| Some([pod.address?; 2])));
             }
         }
         // A Pod of CoreDNS would be somewhere among the Pods.
@@ -257,6 +291,8 @@ impl Ports {
             let bounds = first.zip(last).filter(|(first, last)| first <= last);
             ports.numbered.extend(bounds.map(|(first, last)| PortRange { protocol, first, last }));
         }
+        ports.named.sort_unstable();
+        ports.named.dedup();
         ports
     }
 

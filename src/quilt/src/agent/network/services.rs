@@ -17,6 +17,8 @@ use super::ports::{NamedPort, port, protocol};
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// A source range that no client is in.
 const NO_CLIENT: &str = "0.0.0.0/32";
+/// Most endpoints of a Service, times its ports.
+const TARGETS_MAX: usize = 100_000;
 const AFFINITY_SECS_DEFAULT: u32 = 10_800;
 const AFFINITY_SECS_MAX: u32 = 86_400;
 
@@ -79,12 +81,14 @@ impl Services {
 }
 
 fn endpoints<'a>(service: &Service, slices: impl Iterator<Item = &'a Slice>) -> Vec<Endpoint> {
-    let mut all = Vec::new();
-    for slice in slices {
-        let find = |port: &ServicePort| NamedPort::find(&slice.ports, &port.name, port.protocol);
+    let with_ports = slices.filter(|slice| !slice.endpoints.is_empty()).flat_map(|slice| {
+        let numbers: HashMap<_, _> =
+            slice.ports.iter().map(|port| ((&port.name, port.protocol), port.number)).collect();
+        let find = |port: &ServicePort| numbers.get(&(&port.name, port.protocol)).copied();
         let ports: Vec<Option<u16>> = service.ports.iter().map(find).collect();
-        all.extend(slice.endpoints.iter().map(|endpoint| Endpoint { ports: ports.clone(), ..endpoint.clone() }));
-    }
+        slice.endpoints.iter().map(move |endpoint| Endpoint { ports: ports.clone(), ..endpoint.clone() })
+    });
+    let mut all: Vec<Endpoint> = with_ports.take(TARGETS_MAX / service.ports.len().max(1)).collect();
     // An endpoint can be in two slices for a while, and a new Pod can have the address of a terminating one.
     fn identity(endpoint: &Endpoint) -> (Ipv4Addr, &[Option<u16>], &Option<String>) {
         (endpoint.address, &endpoint.ports, &endpoint.hostname)

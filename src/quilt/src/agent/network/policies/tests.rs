@@ -283,6 +283,28 @@ fn rules_for_the_usual_dns_pods_allow_the_dns_address() {
     }
 }
 
+/// A thousand rules for a hundred Pods would be 100,000 ranges for each of them.
+#[test]
+fn the_rules_of_a_node_are_limited() {
+    let mut policies = Policies::default();
+    for number in 0..100 {
+        let pod = json!({"metadata": {"uid": number.to_string()}, "spec": {"nodeName": "n"},
+            "status": {"podIP": format!("10.42.{number}.2")}});
+        policies.put_pod("a", &number.to_string(), Some(&pod));
+    }
+    let peers = json!([{"podSelector": {}}]);
+    let rules = vec![json!({"from": peers, "to": peers, "ports": [{"port": 80}]}); 1_000];
+    let policy = json!({"spec": {"policyTypes": ["Ingress", "Egress"], "ingress": rules, "egress": rules}});
+    policies.put_policy("a", "p", Some(&policy));
+    for PodPolicy { ingress, egress } in policies.of_node("n", POD_CIDR, SERVICE_CIDR).into_values() {
+        for rules in [ingress, egress] {
+            let ranges: usize = rules.iter().flatten().map(|rule| rule.peers.len()).sum();
+            assert!((1..=NODE_RANGES_MAX / 100).contains(&ranges), "{ranges}");
+            assert!(!allows(rules.as_ref(), Ipv4Addr::new(10, 42, 0, 2), Protocol::Tcp, 81));
+        }
+    }
+}
+
 /// Earlier releases have stored such rules.
 #[test]
 fn invalid_rules_allow_nothing() {
