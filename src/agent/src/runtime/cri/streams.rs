@@ -2,7 +2,7 @@
 
 use std::future::pending;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use quilt_streams::{Input, Streams, Wanted, spdy};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use crate::pod::Container;
@@ -23,6 +23,8 @@ use crate::runtime::cri::client::Client;
 use crate::runtime::{Exec, Exit};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// For the last input of a client that has left its terminal.
+const LEAVE_DELAY: Duration = Duration::from_secs(10);
 /// The runtime cuts off each output of `ExecSync` at 16 MiB.
 const RESPONSE_BYTES_MAX: usize = 33 << 20;
 
@@ -37,8 +39,8 @@ pub(crate) async fn exec(client: &Client, id: &str, command: Exec<'_>, streams: 
     let request =
         ExecRequest { container_id: id.to_owned(), cmd: command.arguments.to_vec(), tty, stdin, stdout, stderr };
     let url = client.runtime().exec(request).await.map_err(|status| to_error(&status))?.into_inner().url;
-    // A command would block on output that nobody takes.
-    let leave = if tty { streams.client_left().boxed() } else { pending().boxed() };
+    // Without a terminal, a command would block on output that nobody takes.
+    let leave = if tty { streams.client_left().then(|()| sleep(LEAVE_DELAY)).boxed() } else { pending().boxed() };
     carry(&url, wanted, streams, leave).await
 }
 
@@ -49,7 +51,8 @@ pub(crate) async fn attach(client: &Client, id: &str, container: &Container, str
     let Wanted { stdin, stdout, stderr, terminal: tty } = wanted;
     let request = AttachRequest { container_id: id.to_owned(), stdin, tty, stdout, stderr };
     let url = client.runtime().attach(request).await.map_err(|status| to_error(&status))?.into_inner().url;
-    let leave = streams.client_left().boxed();
+    // After the last input the runtime ends the connection itself, at once or with the container.
+    let leave = if stdin { pending().boxed() } else { streams.client_left().boxed() };
     carry(&url, wanted, streams, leave).await.map(drop)
 }
 
@@ -92,18 +95,13 @@ async fn carry(url: &str, wanted: Wanted, mut streams: Streams, leave: BoxFuture
         let end = EndAfter(Some(streams.client_left().boxed()));
         streams.stdin = streams.stdin.map(|input| -> Input { Box::new(input.chain(end)) });
     }
-    let (finish, mut status) = oneshot::channel();
-    let mut run = pin!(spdy::run(connection, wanted, streams, finish));
+    let (finish, status) = oneshot::channel();
+    let run = spdy::run(connection, wanted, streams, finish).then(|()| pending());
     tokio::select! {
-        biased;
-        Ok(status) = &mut status => return read_status(&status),
-        () = &mut run => return read_status(&status.await.map_err(io::Error::other)?),
-        () = leave => drop(status),
+        status = status => read_status(&status.map_err(io::Error::other)?),
+        never = run => never,
+        () = leave => Ok(Exit::Unknown),
     }
-    if wanted.stdin {
-        run.await;
-    }
-    Ok(Exit::Unknown)
 }
 
 async fn connect(url: &str) -> io::Result<reqwest::Upgraded> {

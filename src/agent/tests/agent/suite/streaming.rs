@@ -157,7 +157,8 @@ async fn a_command_outlives_its_client(plane: &Plane) {
 async fn attached_clients_lose_nothing(plane: &Plane) {
     let agent = plane.start_agent();
     let result = plane.directory.path().join("result");
-    let count = format!("wc -c > {}", result.display());
+    // The shell stays, and keeps the output open: at its end containerd detaches every client.
+    let count = format!("wc -c > {}; exit", result.display());
     for (name, script) in [("writes", "read -r go; head -c 20000000 /dev/zero"), ("reads", &count)] {
         let container = json!({"name": "main", "command": ["/bin/sh", "-c", script], "stdin": true, "stdinOnce": true});
         plane.place_spec(name, json!({"restartPolicy": "Never", "containers": [container]}), json!({}));
