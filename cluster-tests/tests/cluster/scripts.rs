@@ -29,6 +29,14 @@ impl Machine {
         machine.with("uname", "echo Plan9 pdp11")?.with("id", "echo 1000")?.with("apt-get", APT_GET)
     }
 
+    /// A machine on which every build succeeds at once.
+    fn with_compilers() -> Result<Self> {
+        let toolchain = include_str!("../../../rust-toolchain.toml");
+        let channel = toolchain.lines().find_map(|line| line.strip_prefix("channel = ")).context("a channel is set")?;
+        let machine = Self::bare()?.with("g++", "exit 0")?.with("make", "exit 0")?.with("python3", "exit 0")?;
+        machine.with("cargo", "exit 0")?.with("rustc", &format!("echo rustc {channel} '(of today)'"))
+    }
+
     fn path(&self, name: &str) -> std::path::PathBuf {
         self.directory.path().join(name)
     }
@@ -139,6 +147,26 @@ fn announced_packages_are_installed() -> Result<()> {
     Ok(())
 }
 
+/// Only root is offered the packages of containers, and only for a runtime that uses them. Without them dev starts too.
+#[test]
+fn containers_are_installed_for_their_runtimes() -> Result<()> {
+    for (user, arguments, is_offered, is_installed) in [
+        (0, "--yes --runtime auto", true, true),
+        (0, "--runtime=cri --dir d --yes", true, true),
+        (0, "--runtime auto", true, false),
+        (0, "--yes --runtime process", false, false),
+        (0, "--yes", false, false),
+        (1000, "--yes --runtime auto", false, false),
+    ] {
+        let machine = Machine::with_compilers()?.with("id", &format!("echo {user}"))?.with("runc", "exit 0")?;
+        let output = machine.run("dev", &arguments.split(' ').collect::<Vec<_>>())?;
+        let install = "install --yes --no-install-recommends containerd nftables iproute2 ";
+        ensure!(output.status.success() && stderr(&output).contains(install) == is_offered, "{arguments}: {output:?}");
+        ensure!(machine.installed().contains(install) == is_installed, "{arguments}: {}", machine.installed());
+    }
+    Ok(())
+}
+
 /// On another system the script names the packages for whoever installs them.
 #[test]
 fn other_systems_get_a_list_of_packages() -> Result<()> {
@@ -153,11 +181,7 @@ fn other_systems_get_a_list_of_packages() -> Result<()> {
 #[test]
 fn results_of_another_clone_are_discarded() -> Result<()> {
     let clone = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?;
-    let toolchain = std::fs::read_to_string(clone.join("rust-toolchain.toml"))?;
-    let channel = toolchain.lines().find_map(|line| line.strip_prefix("channel = ")).context("a channel is set")?;
-    let rustc = format!("echo rustc {channel} '(of today)'");
-    let machine = Machine::bare()?.with("g++", "exit 0")?.with("make", "exit 0")?.with("python3", "exit 0")?;
-    let machine = machine.with("cargo", "exit 0")?.with("rustc", &rustc)?;
+    let machine = Machine::with_compilers()?;
     let target = machine.path("home/.cache/quiltd/target");
     let built = target.join("ci/.fingerprint");
     let names = ["quiltd-0123", "quilt-state-4567", "xtask-89ab", "serde-cdef"];

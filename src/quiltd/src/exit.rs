@@ -62,7 +62,7 @@ fn with_causes(error: &anyhow::Error) -> String {
 }
 
 /// The text of an error as it is printed.
-fn text(error: &anyhow::Error) -> String {
+pub(crate) fn text(error: &anyhow::Error) -> String {
     error.downcast_ref::<Rendered>().map_or_else(|| with_causes(error), ToString::to_string)
 }
 

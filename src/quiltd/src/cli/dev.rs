@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use crate::cli::logins::LoginFlags;
-use crate::dev::{self, Options};
+use crate::dev::{self, Options, RuntimeChoice};
 use crate::{log, signals};
 
 /// Run a development control plane on this host: several replicas and agents, with real TLS and Raft on loopback.
@@ -13,7 +13,9 @@ use crate::{log, signals};
 /// plane. Less strict than production: the keys of all replicas are in one directory, and plain HTTP is served on
 /// loopback.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  quiltd dev\n  quiltd dev --replicas 5 --agents 0 --dir ./cluster --restart")]
+#[command(
+    after_help = "Examples:\n  quiltd dev\n  quiltd dev --runtime auto\n  quiltd dev --replicas 5 --agents 0 --dir ./cluster --restart"
+)]
 pub(crate) struct Dev {
     /// Number of replicas.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9), value_name = "N")]
@@ -30,6 +32,16 @@ pub(crate) struct Dev {
     /// Restart a replica or an agent when it exits.
     #[arg(long)]
     restart: bool,
+    /// How Pods run: process, simulated, cri for containers, or auto for containers where this host allows them. By
+    /// default as in the last run in DIR, or process.
+    #[arg(long, value_enum)]
+    runtime: Option<RuntimeChoice>,
+    /// File with the mirrors, CAs and logins of registries, as for quiltd agent.
+    #[arg(long, value_name = "FILE")]
+    registries_file: Option<PathBuf>,
+    /// Only remove the containers, mounts, links and firewall rules that killed runs have left.
+    #[arg(long, conflicts_with_all = ["dir", "fresh", "runtime"])]
+    clean_up: bool,
     /// API port of replica 1; the other replicas use the ports after it. 0 picks free ports.
     #[arg(long, default_value_t = 6443, value_name = "PORT")]
     api_port: u16,
@@ -53,12 +65,17 @@ impl Dev {
     pub(crate) fn run(self, directives: &str) -> anyhow::Result<()> {
         signals::handle_sighup()?;
         log::start(directives)?;
+        if self.clean_up {
+            return dev::clean_up();
+        }
         dev::run(&Options {
             replicas: self.replicas,
             agents: self.agents,
             dir: self.dir,
             fresh: self.fresh,
             restart: self.restart,
+            runtime: self.runtime,
+            registries_file: self.registries_file.map(std::path::absolute).transpose()?,
             api_port: self.api_port,
             http_port: self.http_port,
             peer_port: self.peer_port,

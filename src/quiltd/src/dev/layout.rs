@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::net::Ipv4Addr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -12,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::dev::Options;
 use crate::dev::ports::{self, ReservedPorts};
+use crate::dev::runtime::Runtime;
 use crate::exit::{Failure, Hinted};
 use crate::identity;
 use crate::kubeconfig::{self, Credential};
@@ -35,6 +37,18 @@ pub(crate) struct ReplicaLayout {
 pub(crate) struct AgentLayout {
     pub(crate) name: String,
     pub(crate) data_dir: PathBuf,
+    pub(crate) address: Ipv4Addr,
+    /// The file of its network namespace, if it runs containers.
+    pub(crate) namespace: Option<PathBuf>,
+}
+
+/// The name of an agent, from 1.
+pub(crate) fn agent_name(number: u16) -> String {
+    format!("node-{number}")
+}
+
+pub(crate) fn agent_dir(dir: &Path, number: u16) -> PathBuf {
+    dir.join("agents").join(agent_name(number))
 }
 
 /// Credentials in plain text.
@@ -49,6 +63,8 @@ pub(crate) struct Layout {
     pub(crate) dir: PathBuf,
     pub(crate) replicas: Vec<ReplicaLayout>,
     pub(crate) agents: Vec<AgentLayout>,
+    /// As in `--runtime`.
+    pub(crate) runtime: &'static str,
     pub(crate) keys: Keys,
     pub(crate) ca: PathBuf,
     pub(crate) ca_pem: String,
@@ -118,7 +134,7 @@ struct Ports {
 
 impl Layout {
     /// Reads the files in the directory, and creates those that are missing.
-    pub(crate) fn prepare(dir: &Path, options: &Options) -> anyhow::Result<Self> {
+    pub(crate) fn prepare(dir: &Path, options: &Options, runtime: &Runtime) -> anyhow::Result<Self> {
         let ports = reserve_ports(dir, options)?;
         let [api, http, peers] = ports.each_ref().map(ReservedPorts::numbers);
         let path = |name: &str| dir.join(name);
@@ -148,11 +164,17 @@ impl Layout {
             create_data_dir(replica, &keys, &serving, &peer, &root_key)?;
         }
         let agents = (1..=options.agents)
-            .map(|n| AgentLayout { name: format!("node-{n}"), data_dir: path(&format!("agents/node-{n}")) })
+            .map(|n| AgentLayout {
+                name: agent_name(n),
+                data_dir: agent_dir(dir, n),
+                address: runtime.network().map_or(Ipv4Addr::LOCALHOST, |network| network.address(n)),
+                namespace: runtime.network().map(|network| network.namespace(n)),
+            })
             .collect();
         let layout = Self {
             dir: dir.to_path_buf(),
             agents,
+            runtime: runtime.name(),
             ca: path("ca.crt"),
             ca_pem: current_ca(&replicas)?,
             kubeconfig: path("admin.kubeconfig"),
@@ -185,6 +207,10 @@ impl Layout {
         let kubeconfig = files::read_private(&self.kubeconfig)?.replace(&before, &after);
         files::write_private(&self.kubeconfig, kubeconfig.as_bytes())?;
         files::write_public(&self.ca, current.as_bytes())
+    }
+
+    pub(crate) fn has_containers(&self) -> bool {
+        self.agents.iter().any(|agent| agent.namespace.is_some())
     }
 
     pub(crate) fn log_file(&self, child: &str) -> PathBuf {

@@ -20,6 +20,7 @@ pub(crate) struct Manifest {
     api_key: String,
     /// Address of the web UI; always null, since there is none yet.
     ui: Option<String>,
+    runtime: &'static str,
 }
 
 #[derive(Serialize)]
@@ -41,6 +42,10 @@ struct Agent {
     pid: Option<u32>,
     argv: Vec<String>,
     log: String,
+    data_dir: String,
+    address: String,
+    /// For `nsenter --net=`; null unless it runs containers.
+    network_namespace: Option<String>,
 }
 
 impl Manifest {
@@ -67,6 +72,9 @@ impl Manifest {
             pid: child(&agent.name).and_then(Child::pid),
             argv: argv(&agent.name),
             log: log(&agent.name),
+            data_dir: agent.data_dir.display().to_string(),
+            address: agent.address.to_string(),
+            network_namespace: agent.namespace.as_ref().map(|file| file.display().to_string()),
         });
         Self {
             replicas: replicas.collect(),
@@ -78,6 +86,7 @@ impl Manifest {
             tenant: "default",
             api_key: layout.keys.api_key.clone(),
             ui: None,
+            runtime: layout.runtime,
         }
     }
 

@@ -2,12 +2,19 @@
 //! date, and stops everything at the end. It uses only commands and routes that are open to any user.
 
 mod layout;
+mod leftovers;
 mod manifest;
+mod network;
 mod ports;
+mod relay;
+mod runtime;
 mod shell;
 mod supervise;
 
-use std::path::PathBuf;
+pub(crate) use runtime::RuntimeChoice;
+
+use std::path::{Path, PathBuf, absolute};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,8 +24,9 @@ use quilt_types::tenants::Token;
 use serde::de::DeserializeOwned;
 
 use crate::dev::layout::Layout;
+use crate::dev::runtime::Runtime;
 use crate::dev::supervise::{Child, Supervisor};
-use crate::exit::{Failure, Hinted};
+use crate::exit::{self, Failure, Hinted, agent_error};
 use crate::kv::KvApi;
 use crate::signals::termination;
 use crate::{http, output};
@@ -29,6 +37,9 @@ pub(crate) struct Options {
     pub(crate) dir: Option<PathBuf>,
     pub(crate) fresh: bool,
     pub(crate) restart: bool,
+    pub(crate) runtime: Option<RuntimeChoice>,
+    /// Absolute.
+    pub(crate) registries_file: Option<PathBuf>,
     pub(crate) api_port: u16,
     pub(crate) http_port: u16,
     pub(crate) peer_port: u16,
@@ -47,29 +58,80 @@ const CA_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until it is stopped by a signal.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let dir = layout::directory(options.dir.as_deref(), options.fresh)?;
-    let result = runtime.block_on(serve(options, &dir.path));
-    if dir.is_temporary {
-        let _ = std::fs::remove_dir_all(&dir.path);
-    }
-    result
+    let executor = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    executor.block_on(async {
+        // The first poll installs the handlers, so that Ctrl-C at any later moment leads to the clean-up.
+        let mut stop = pin!(termination());
+        if futures::poll!(&mut stop).is_ready() {
+            return Ok(());
+        }
+        clean_up_before(options).await?;
+        let dir = layout::directory(options.dir.as_deref(), options.fresh)?;
+        let result = match Runtime::prepare(options, &dir).await {
+            Ok(runtime) => {
+                let result = serve(options, &dir.path, &runtime, stop).await;
+                if let Some(network) = runtime.network()
+                    && let Err(error) = leftovers::remove(network).await
+                {
+                    // The directory stays: files of this host may be mounted in it.
+                    output::note(&format!("error: {}", exit::text(&error)));
+                    return result.and_then(|()| Err(anyhow::anyhow!("the clean-up is incomplete")));
+                }
+                result
+            }
+            Err(error) => Err(error),
+        };
+        if dir.is_temporary {
+            let _ = std::fs::remove_dir_all(&dir.path);
+        }
+        result
+    })
 }
 
-async fn serve(options: &Options, dir: &std::path::Path) -> anyhow::Result<()> {
+/// `quiltd dev --clean-up`.
+pub(crate) fn clean_up() -> anyhow::Result<()> {
+    let executor = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    if executor.block_on(leftovers::remove_abandoned(|_| true))? == 0 {
+        output::note("nothing to remove: no killed run has left containers");
+    }
+    Ok(())
+}
+
+/// Cleans up after a killed run in the same directory. A run with containers does so for all others too.
+async fn clean_up_before(options: &Options) -> anyhow::Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    if let Some(own) = options.dir.as_deref().and_then(|dir| dir.canonicalize().or_else(|_| absolute(dir)).ok()) {
+        leftovers::remove_abandoned(|dir| dir == own).await?;
+    }
+    if options.runtime.is_some_and(RuntimeChoice::wants_containers)
+        && let Err(error) = leftovers::remove_abandoned(|_| true).await
+    {
+        output::note(&format!("warning: {}", exit::text(&error)));
+    }
+    Ok(())
+}
+
+async fn serve(
+    options: &Options,
+    dir: &Path,
+    runtime: &Runtime,
+    mut stop: Pin<&mut impl Future<Output = ()>>,
+) -> anyhow::Result<()> {
     let started = Instant::now();
-    let layout = Arc::new(Layout::prepare(dir, options)?);
+    let layout = Arc::new(Layout::prepare(dir, options, runtime)?);
     let mut supervisor = Supervisor::new(Arc::clone(&layout), options.restart);
     let result = tokio::select! {
-        result = start(options, &layout, &mut supervisor, started) => result,
-        () = termination() => {
+        result = start(options, &layout, runtime, &mut supervisor, started) => result,
+        () = &mut stop => {
             supervisor.stop().await;
             return Ok(());
         }
     };
     let result = match result {
         Ok(()) => tokio::select! {
-            result = supervisor.run_until(termination()) => result,
+            result = supervisor.run_until(stop) => result,
             () = follow_ca(&layout) => Ok(()),
         },
         failed => failed,
@@ -94,6 +156,7 @@ async fn follow_ca(layout: &Layout) {
 async fn start(
     options: &Options,
     layout: &Layout,
+    runtime: &Runtime,
     supervisor: &mut Supervisor,
     started: Instant,
 ) -> anyhow::Result<()> {
@@ -107,11 +170,18 @@ async fn start(
     if options.agents > 0 {
         let token = join_token(&client, layout, options.agents).await?;
         layout.write_join_token(&token)?;
+        runtime.remember(&layout.dir)?;
+        if runtime.network().is_some() {
+            relay::start(layout, options.registries_file.as_deref())?;
+        }
         for agent in &layout.agents {
-            supervisor.start(Child::agent(agent, layout, &options.log))?;
+            supervisor.start(Child::agent(agent, layout, options))?;
         }
     }
     supervisor.write_manifest()?;
+    if runtime.network().is_some() {
+        import_demo(layout, supervisor).await?;
+    }
     shell::prepare(layout)?;
     output::line(&shell::greeting(layout, started.elapsed()));
     output::line("ready");
@@ -126,11 +196,7 @@ async fn wait_ready(client: &reqwest::Client, layout: &Layout, supervisor: &mut 
             if client.get(&url).send().await.is_ok_and(|answer| answer.status().is_success()) {
                 break;
             }
-            if let Some(exited) = supervisor.first_exited() {
-                let log = layout.log_file(&exited);
-                return Err(anyhow::anyhow!("{exited} exited before it was ready"))
-                    .hint(format!("see its log: {}", log.display()));
-            }
+            check_running(layout, supervisor)?;
             if Instant::now() > deadline {
                 let text = format!("replica {} was not ready within {} s", replica.id, READY_TIMEOUT.as_secs());
                 return Err(Failure::TimedOut(text))
@@ -140,6 +206,31 @@ async fn wait_ready(client: &reqwest::Client, layout: &Layout, supervisor: &mut 
         }
     }
     Ok(())
+}
+
+/// Gives each agent the image `demo:1`, as soon as its containerd runs.
+async fn import_demo(layout: &Layout, supervisor: &mut Supervisor) -> anyhow::Result<()> {
+    let data_dirs: Vec<PathBuf> = layout.agents.iter().map(|agent| agent.data_dir.clone()).collect();
+    let mut import = pin!(quilt_agent::images::import_demo(&data_dirs));
+    loop {
+        if let Ok(result) = tokio::time::timeout(READY_POLL_INTERVAL, &mut import).await {
+            if let Err(error) = result {
+                output::note(&format!("warning: there is no image demo:1: {}", exit::text(&agent_error(error))));
+            }
+            return Ok(());
+        }
+        check_running(layout, supervisor)?;
+    }
+}
+
+/// Fails if a child has exited, with the error at the end of its log.
+fn check_running(layout: &Layout, supervisor: &mut Supervisor) -> anyhow::Result<()> {
+    let Some(exited) = supervisor.first_exited() else { return Ok(()) };
+    let log = layout.log_file(&exited);
+    let text = std::fs::read_to_string(&log).unwrap_or_default();
+    let error = text.lines().rev().take(2).find_map(|line| line.strip_prefix("error"));
+    Err(anyhow::anyhow!("{exited} exited before it was ready{}", error.unwrap_or_default()))
+        .hint(format!("see its log: {}", log.display()))
 }
 
 /// Creates a join token. Every agent without an identity uses it once.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 
 use crate::dev::layout::Layout;
+use crate::dev::relay;
 use crate::tls::files;
 
 /// Optional absolute path of a kubectl that is not on the `PATH`.
@@ -16,6 +17,14 @@ const KUBECTL: &str = "QUILTD_KUBECTL";
 
 /// The smallest control plane that survives the loss of a replica.
 const REPLICAS_FOR_FAILOVER: usize = 3;
+
+const PROCESS_WORKLOAD: &str = "kubectl create deployment hello --image=none --replicas=3 -- /bin/sh -c 'while :; do date; sleep 1; done'\n  \
+    kubectl rollout status deployment hello";
+
+const CONTAINER_WORKLOAD: &str = "kubectl create deployment hello --image=demo:1 --replicas=3\n  \
+    kubectl expose deployment hello --port=8080 --type=LoadBalancer\n  \
+    kubectl rollout status deployment hello\n  \
+    curl \"http://$(kubectl get service hello -o jsonpath='{.status.loadBalancer.ingress[0].ip}'):8080\"";
 
 /// Writes `DIR/env` and fills `DIR/bin`.
 pub(crate) fn prepare(layout: &Layout) -> anyhow::Result<()> {
@@ -40,18 +49,27 @@ fn link(program: &Path, link: &Path) -> anyhow::Result<()> {
 
 fn environment(layout: &Layout, bin: &Path) -> String {
     let addresses: Vec<&str> = layout.replicas.iter().map(|replica| replica.api.as_str()).collect();
-    let variables = [
+    let data_dirs: Vec<String> = layout.agents.iter().map(|agent| agent.data_dir.display().to_string()).collect();
+    let mut variables = vec![
         ("KUBECONFIG", layout.kubeconfig.display().to_string()),
         ("QUILTD_ADDRESS", addresses.join(",")),
         ("QUILTD_CA", layout.ca.display().to_string()),
         ("QUILTD_TOKEN_FILE", layout.admin_key_file.display().to_string()),
         ("QUILTD_TENANT_KEY_FILE", layout.api_key_file.display().to_string()),
     ];
+    if !data_dirs.is_empty() {
+        variables.push(("QUILTD_AGENT_DIRS", data_dirs.join(":")));
+    }
     let mut text = "# Source this file to use kubectl and quiltd with this development control plane.\n".to_owned();
     for (name, value) in variables {
         let _infallible = writeln!(text, "export {name}={}", quoted(&value));
     }
     let _infallible = writeln!(text, "export PATH={}:$PATH", quoted(&bin.display().to_string()));
+    // The addresses of load balancers are those of the nodes, which no proxy reaches.
+    if layout.has_containers() && !relay::proxies().is_empty() {
+        let nodes: Vec<String> = layout.agents.iter().map(|agent| agent.address.to_string()).collect();
+        let _infallible = writeln!(text, "export no_proxy=\"{},${{no_proxy:-${{NO_PROXY:-}}}}\"", nodes.join(","));
+    }
     text
 }
 
@@ -67,14 +85,18 @@ pub(crate) fn greeting(layout: &Layout, elapsed: Duration) -> String {
     let count = layout.replicas.len();
     let several = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
     let (replicas, agents) = (several(count, "replica"), several(layout.agents.len(), "agent"));
+    let (pods, workload) = match layout.runtime {
+        "cri" => (" with containers", CONTAINER_WORKLOAD),
+        "simulated" => (" with simulated Pods", PROCESS_WORKLOAD),
+        _ => ("", PROCESS_WORKLOAD),
+    };
     let mut text = format!(
-        "Started {replicas} and {agents} in {seconds:.1} s; data in {dir}\n\n\
+        "Started {replicas} and {agents}{pods} in {seconds:.1} s; data in {dir}\n\n\
          In another terminal:\n  \
          . {env}\n  \
          quiltd status\n  \
          kubectl get nodes\n  \
-         kubectl create deployment hello --image=none --replicas=3 -- /bin/sh -c 'while :; do date; sleep 1; done'\n  \
-         kubectl rollout status deployment hello\n  \
+         {workload}\n  \
          kubectl get pods -o wide\n  \
          quiltd placement list\n\n",
         seconds = elapsed.as_secs_f32(),

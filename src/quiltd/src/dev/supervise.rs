@@ -57,7 +57,7 @@ impl Child {
         Self::new(format!("replica-{}", own.id), arguments, &options.log)
     }
 
-    pub(crate) fn agent(own: &AgentLayout, layout: &Layout, log: &str) -> Self {
+    pub(crate) fn agent(own: &AgentLayout, layout: &Layout, options: &Options) -> Self {
         let mut arguments = vec!["agent".to_owned()];
         arguments.extend(layout.replicas.iter().map(|replica| format!("--server={}", replica.api)));
         arguments.extend([
@@ -66,10 +66,20 @@ impl Child {
             format!("--ca={}", layout.ca.display()),
             format!("--name={}", own.name),
             format!("--data-dir={}", own.data_dir.display()),
-            "--address=127.0.0.1".to_owned(),
+            format!("--address={}", own.address),
+            format!("--runtime={}", layout.runtime),
             "--on-shutdown=stop".to_owned(),
         ]);
-        Self::new(own.name.clone(), arguments, log)
+        let mut child = Self::new(own.name.clone(), arguments, &options.log);
+        if let Some(namespace) = &own.namespace {
+            child
+                .arguments
+                .extend(options.registries_file.iter().map(|file| format!("--registries-file={}", file.display())));
+            // nsenter replaces itself by the agent, which thus has its pid.
+            child.arguments = std::iter::once(format!("--net={}", namespace.display())).chain(child.argv()).collect();
+            child.program = "nsenter".into();
+        }
+        child
     }
 
     fn new(name: String, arguments: Vec<String>, log: &str) -> Self {
