@@ -31,8 +31,8 @@ const BLOCK_LIMIT: Duration = Duration::from_secs(240);
 /// The longest time to stop a command in a terminal.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
-/// The cluster that the README starts, for pages that use it without starting one.
-const README_CLUSTER: &str = "./scripts/dev --dir /tmp/quilt --restart\n";
+/// The cluster of `one-machine.md`, for pages that use it without starting one.
+const DEV_CLUSTER: &str = "./scripts/dev --dir /tmp/quilt --restart\n";
 
 /// The page that sets up the control plane for pages that mention hosts without creating keys.
 const HOSTS_PAGE: &str = "docs/start/three-hosts.md";
@@ -197,7 +197,7 @@ impl Reader {
         self.stdin.write_all(STRICT.as_bytes()).await?;
         let starts_one = |block: &Block| block.text.contains("quiltd dev") || block.text.contains("scripts/dev");
         if mentions(page, "/tmp/quilt") && !page.blocks.iter().any(starts_one) {
-            self.block(&Block { line: 1, text: README_CLUSTER.into(), output: None }).await?;
+            self.block(&Block { line: 1, text: DEV_CLUSTER.into(), output: None }).await?;
         }
         let makes_hosts = |block: &Block| block.text.contains("quiltd init ");
         if mentions(page, "root@") && !page.blocks.iter().any(makes_hosts) {

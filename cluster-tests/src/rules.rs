@@ -13,13 +13,15 @@
 //! | hosts `10.0.0.N` | `127.x.y.N` with the test's own x.y |
 //! | `ssh`, `scp`, and `systemctl`, `journalctl` on a host | the programs in `cluster-tests/stand-ins`, for which a host is a directory |
 //! | a command that runs until it is stopped | in a terminal of its own |
+//!
+//! A page with containers runs on [`Hosts`](crate::hosts::Hosts), where only the scripts are replaced: see [`on_hosts`].
 
 use std::fmt::Write;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail, ensure};
 
-use crate::pages::Block;
+use crate::pages::{Block, Page};
 
 /// The first ports of `quiltd dev`, as in the pages.
 const API_PORT: u16 = 6443;
@@ -116,6 +118,24 @@ pub fn step(block: &Block, places: &Places) -> Result<Step> {
     Ok(Step::Typed(text))
 }
 
+/// Adapts a page to hosts, which have no clone. `./scripts/dev` becomes `quiltd dev` with their registry as the mirror. It
+/// runs in the background as the process `$dev`, and writes to `dev.log`.
+#[must_use]
+pub fn on_hosts(mut page: Page) -> Page {
+    page.blocks.retain(|block| block.text.trim() != GATE);
+    for block in &mut page.blocks {
+        if let Some(arguments) = block.text.trim().strip_prefix("./scripts/dev") {
+            block.text = format!(
+                r#"echo 'mirrors: {{docker.io: {{endpoint: ["http://10.0.0.254:5000"]}}}}' > registries.yaml
+                quiltd dev{arguments} --registries-file registries.yaml > dev.log 2>&1 & dev=$!
+                until grep -qsx ready dev.log; do kill -0 $dev; sleep 0.1; done
+                "#
+            );
+        }
+    }
+    page
+}
+
 fn stays(line: &str) -> bool {
     STAY.iter().any(|stay| begins(line, stay))
 }
@@ -126,6 +146,8 @@ fn begins(line: &str, command: &str) -> bool {
 
 fn terminal(line: &str, places: &Places) -> Result<Terminal> {
     ensure!(!line.contains([';', '|', '&']), "`{line}` is more than one command");
+    let has_containers = ["--runtime auto", "--runtime cri"].iter().any(|flag| line.replace('=', " ").contains(flag));
+    ensure!(!has_containers, "`{line}` would change the network of this machine: follow the page on `Hosts`");
     let dev = begins(line, "./scripts/dev") || begins(line, "quiltd dev");
     let (mut command, at) = match (line.strip_prefix("./scripts/dev"), &places.clone) {
         (Some(_), Some(clone)) => (places.substitute(line), Some(clone.clone())),
@@ -243,6 +265,13 @@ mod tests {
         let command = "./scripts/dev --yes --dir /t/tmp/quilt --api-port 7000".into();
         let terminal = Terminal { command, at: Some("/c".into()), awaits: Awaits::Ready };
         assert_eq!(step(&block, &places).expect("a step"), Step::Terminal(terminal));
+    }
+
+    #[test]
+    fn containers_do_not_run_on_this_machine() {
+        for wrong in ["./scripts/dev --runtime auto\n", "quiltd agent --runtime=cri\n"] {
+            assert!(step(&Block { line: 1, text: wrong.into(), output: None }, &places()).is_err(), "{wrong}");
+        }
     }
 
     /// The gate is only recognised, and a chore gets its arguments.

@@ -1,5 +1,7 @@
 //! Every command of the README and of the pages below `docs/` runs on a real control plane, as a reader would run it.
 
+mod containers;
+
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -46,7 +48,7 @@ async fn follow(name: &str) -> Result<()> {
 /// Makes a test for each page, which works on its own.
 macro_rules! page_tests {
     ($($test:ident: $page:literal,)*) => {
-        const TESTED: &[&str] = &[WALK, KUBELETS, $($page),*];
+        const TESTED: &[&str] = &[WALK, KUBELETS, containers::README, containers::NODES, $($page),*];
 
         mod page {
             $(#[tokio::test]
@@ -58,7 +60,6 @@ macro_rules! page_tests {
 }
 
 page_tests! {
-    readme: "README.md",
     extend_a_controller: "docs/extend/a-controller.md",
     extend_a_feature: "docs/extend/a-feature.md",
     extend_a_kind: "docs/extend/a-kind.md",
@@ -155,6 +156,8 @@ const QUOTED: &[(&str, &[&str])] = &[
             "the control plane refused the join token",
             "is already in use in this cluster",
             "was removed from its cluster",
+            "this host cannot run containers",
+            "whose containers may still run",
             "cannot register yet",
         ],
     ),

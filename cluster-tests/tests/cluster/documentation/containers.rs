@@ -1,0 +1,97 @@
+//! The pages that run containers, and `quiltd dev` with them. They change the network of their host, so they run on
+//! [`Hosts`].
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::hosts::Hosts;
+use cluster_tests::rules;
+
+pub(super) const README: &str = "README.md";
+pub(super) const NODES: &str = "docs/start/containers.md";
+
+/// Prints all of a host that containers change.
+const STATE: &str = "{ ip -brief link; ip -4 route; nft list ruleset; findmnt -rno TARGET; find /sys/fs/cgroup -type d
+    pgrep -l -r R,S,D 'containerd|nginx|pause|httpd' || true; } | sort";
+
+/// `start ARGUMENTS` runs `quiltd dev` until it is ready, with the output in `dev.log`.
+const START: &str = r#"start() {
+    rm -f dev.log
+    quiltd dev --replicas 1 "$@" > dev.log 2>&1 & dev=$!
+    until grep -qsx ready dev.log; do kill -0 $dev || { cat dev.log; exit 1; }; sleep 0.1; done
+}"#;
+
+/// Docker has closed the firewall, the resolver is on loopback, and the registry has no route to the agents.
+const LAPTOP: &str = r#"iptables-nft -P FORWARD DROP
+    echo nameserver 127.0.0.53 > /etc/resolv.conf
+    echo 'mirrors: {docker.io: {endpoint: ["http://mirror.test:5000"]}}' > registries.yaml
+    printf '.:53 {\n bind 127.0.0.53\n hosts {\n 10.0.0.254 mirror.test\n }\n}\n' > Corefile
+    coredns > /dev/null 2>&1 &"#;
+
+/// Types the commands that dev prints, pulls an image, and kills first the agent and then dev.
+const KILLED_RUN: &str = r#"start --runtime auto --agents 1 --dir /tmp/quilt --restart --registries-file registries.yaml
+    . /tmp/quilt/env
+    eval "$(grep -E '^  kubectl (create|expose)' dev.log | sed 's/--replicas=3//')"
+    kubectl run pulled --image nginx:1.21
+    kubectl wait --for=condition=Ready pod/pulled --timeout=2m
+    kubectl rollout status deployment hello --timeout=2m
+    kill -9 "$(cat /tmp/quilt/run/node-1.pid)"
+    until kubectl exec pulled -- curl -fsS http://mirror.test:5000/v2/library/nginx/manifests/1.21; do sleep 0.2; done
+    eval "$(grep '^  curl' dev.log)" | grep 'Hello from hello-'
+    kill -9 $dev
+    wait $dev || quiltd dev --clean-up"#;
+
+const DEV_LOGS: &str = "tail -n 25 dev.log /tmp/quilt/logs/node-*.log || true";
+
+/// Afterwards, Ctrl-C leaves nothing.
+#[tokio::test]
+async fn the_readme_serves_nginx() -> Result<()> {
+    let hosts = Hosts::start(0).await?;
+    let before = hosts.run(STATE).await?;
+    if let Err(error) = hosts.follow(&rules::on_hosts(super::page(README)?)).await {
+        return Err(error.context(hosts.run(DEV_LOGS).await?));
+    }
+    hosts.run("kill -INT $dev; while kill -0 $dev 2> /dev/null; do sleep 0.1; done").await?;
+    let after = hosts.run(STATE).await?;
+    ensure!(after == before, "before:\n{before}\nafter:\n{after}\n{}", hosts.run(DEV_LOGS).await?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn dev_passes_a_firewall_and_cleans_up_after_its_death() -> Result<()> {
+    let hosts = Hosts::start(1).await?;
+    hosts.run_on(1, LAPTOP).await?;
+    let before = hosts.run_on(1, STATE).await?;
+    if let Err(error) = hosts.run_on(1, &format!("{START}\n{KILLED_RUN}")).await {
+        return Err(error.context(hosts.run_on(1, DEV_LOGS).await?));
+    }
+    let after = hosts.run_on(1, STATE).await?;
+    ensure!(after == before, "before:\n{before}\nafter:\n{after}");
+
+    let without = "rm /usr/bin/containerd /usr/sbin/nft; start --runtime auto --api-port 0 --http-port 0 --peer-port 0
+        kill $dev; wait; cat dev.log";
+    let printed = hosts.run_on(1, &format!("{START}\n{without}")).await?;
+    let line = printed.lines().next().context("dev prints something")?;
+    let cure = "apt-get install --no-install-recommends containerd nftables";
+    ensure!(line.starts_with("Pods are processes") && line.ends_with(cure), "{printed}");
+    Ok(())
+}
+
+/// Afterwards, a reset leaves nothing, with or without a drain.
+#[tokio::test]
+async fn hosts_become_nodes_with_containers() -> Result<()> {
+    let hosts = Hosts::start(5).await?;
+    let before = [(4, hosts.run_on(4, STATE).await?), (5, hosts.run_on(5, STATE).await?)];
+    hosts.follow_page("docs/start/three-hosts.md").await?;
+    if let Err(error) = hosts.follow_page(NODES).await {
+        return Err(error.context(hosts.logs(25).await));
+    }
+    let refused = hosts.run_on(4, "quiltd agent reset --yes || echo $?").await?;
+    ensure!(refused == "5\n", "with a running agent: {refused}");
+    let twice = "pgrep nginx; systemctl stop quiltd-agent; quiltd agent reset --yes; quiltd agent reset";
+    let printed = hosts.run_on(4, twice).await?;
+    ensure!(printed.ends_with("has no data of an agent\n"), "{printed}");
+    for (n, before) in before {
+        let after = hosts.run_on(n, STATE).await?;
+        ensure!(after == before, "host-{n} before:\n{before}\nafter:\n{after}");
+    }
+    Ok(())
+}
