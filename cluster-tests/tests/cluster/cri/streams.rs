@@ -28,7 +28,9 @@ const CHECKS: [(&str, &str); 8] = [
         "private",
     ),
     (
-        "echo 'pidof httpd | wc -w; exit' | kubectl debug -qi web --profile general --image nginx:1.21 --target web -- sh",
+        "kubectl debug -q web -c debug --profile general --image nginx:1.21 --target web -- sh -c 'pidof httpd | wc -w'
+        kubectl wait pod/web --for=jsonpath={.status.ephemeralContainerStatuses[0].state.terminated} --timeout=3m >&2
+        kubectl logs web -c debug",
         "1",
     ),
     ("kubectl run -qi --rm once --image nginx:1.21 --restart Never -- sh -c 'wc -c; exit 4' < sent || echo $?", "3000000\n4"),

@@ -189,7 +189,11 @@ async fn containers_survive_a_restart_of_the_agent() {
     std::fs::write(&go, "").expect("writes");
     let written = plane.directory.path().join("data/pods/uid-ends/containers/main/0.exit");
     wait_until("the keeper writes the exit code", || written.exists()).await;
-    plane.change(|state| state.reports.clear());
+    plane.change(|state| {
+        state.reports.clear();
+        // They have the port of the old agent.
+        state.heartbeats.clear();
+    });
 
     let agent = Agent::start(plane.options("data"));
     let report = plane.report("kept", "running", |report| report["state"] == "running").await;

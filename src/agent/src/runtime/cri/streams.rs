@@ -19,7 +19,7 @@ use tonic::Code;
 
 use crate::pod::Container;
 use crate::runtime::cri::api::{AttachRequest, ExecRequest, ExecSyncRequest};
-use crate::runtime::cri::client::Client;
+use crate::runtime::cri::client::{Client, is_unavailable};
 use crate::runtime::{Exec, Exit};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,6 +83,9 @@ async fn exec_sync(
 }
 
 fn to_error(status: &tonic::Status) -> io::Error {
+    if is_unavailable(status) {
+        return io::Error::other(format!("the container runtime is unavailable: {}", status.message()));
+    }
     let kind = if status.code() == Code::DeadlineExceeded { io::ErrorKind::TimedOut } else { io::ErrorKind::Other };
     io::Error::new(kind, status.message())
 }
@@ -109,7 +112,8 @@ async fn connect(url: &str) -> io::Result<reqwest::Upgraded> {
         // The URL has a token in it.
         io::Error::other(format!("cannot connect to the streams of the container runtime: {}", error.without_url()))
     };
-    let client = reqwest::Client::builder().no_proxy().http1_only().build().map_err(failed)?;
+    // By default, a connection would end when its command has not read its input for 30 s.
+    let client = reqwest::Client::builder().no_proxy().http1_only().tcp_user_timeout(None).build().map_err(failed)?;
     let request = client.post(url).header(CONNECTION, "Upgrade").header(UPGRADE, spdy::SPDY);
     let response = request.header(spdy::PROTOCOL_HEADER, spdy::COMMANDS_V4).send().await.map_err(failed)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
