@@ -60,7 +60,8 @@ pub(crate) struct Sync {
     node: IpAddr,
     /// By uid.
     pods: BTreeMap<String, ManagedPod>,
-    desired: Vec<Assignment>,
+    /// `None` until the control plane has sent it.
+    desired: Option<Vec<Assignment>>,
     /// Placements without a pod on this host whose end was reported already, and the tasks that report it.
     reported_ended: BTreeMap<String, JoinHandle<()>>,
     finished: Finished,
@@ -78,7 +79,7 @@ impl Sync {
             node: supervisor.address,
             supervisor,
             pods: BTreeMap::new(),
-            desired: Vec::new(),
+            desired: None,
             reported_ended: BTreeMap::new(),
             finished,
             stopped,
@@ -126,12 +127,12 @@ impl Sync {
     }
 
     fn set_desired(&mut self, list: Assignments<IgnoredAny>) {
-        self.desired.clear();
+        let mut desired = Vec::new();
         let placements: BTreeSet<&str> = list.assignments.iter().map(|entry| entry.placement.id.as_str()).collect();
         self.reported_ended.retain(|id, _| placements.contains(id.as_str()));
         for entry in list.assignments {
             match Assignment::new(entry) {
-                Ok(assignment) => self.desired.push(assignment),
+                Ok(assignment) => desired.push(assignment),
                 Err(AssignmentError::NoPlacement) => {
                     warn!("ignoring an entry without placement.id in the list of placements");
                 }
@@ -140,11 +141,12 @@ impl Sync {
                 }
             }
         }
+        self.desired = Some(desired);
     }
 
     /// Lets the end of a pod be reported again if the control plane has received it but does not show it.
     fn forget_lost_reports(&mut self) {
-        for assignment in self.desired.iter().filter(|assignment| assignment.pod.ended_phase().is_none()) {
+        for assignment in self.desired.iter().flatten().filter(|assignment| assignment.pod.ended_phase().is_none()) {
             if self.reported_ended.get(&assignment.placement_id).is_some_and(JoinHandle::is_finished) {
                 self.reported_ended.remove(&assignment.placement_id);
             }
@@ -152,18 +154,18 @@ impl Sync {
     }
 
     fn reconcile(&mut self) {
-        let desired_uids: BTreeSet<&str> = self.desired.iter().map(|assignment| assignment.pod.uid.as_str()).collect();
+        let Some(desired) = self.desired.take() else { return };
+        let desired_uids: BTreeSet<&str> = desired.iter().map(|assignment| assignment.pod.uid.as_str()).collect();
         for (uid, managed) in &self.pods {
             if !desired_uids.contains(uid.as_str()) {
                 let grace = managed.handle.assignment.borrow().pod.grace();
                 managed.stop(grace, &self.finished, self.node);
             }
         }
-        let desired = std::mem::take(&mut self.desired);
         for assignment in &desired {
             self.apply(assignment);
         }
-        self.desired = desired;
+        self.desired = Some(desired);
     }
 
     fn apply(&mut self, assignment: &Assignment) {

@@ -15,7 +15,7 @@ use crate::runtime::{ContainerConfig, StartError, VolumePaths};
 pub(super) const CREATING: &str = "ContainerCreating";
 /// How long a restarted agent waits for the control plane before it starts containers from what it has stored. Their pod
 /// may have been deleted meanwhile.
-const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(5);
+const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What all containers of a pod are started from.
 #[derive(Debug, Default)]

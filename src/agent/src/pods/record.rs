@@ -84,8 +84,6 @@ pub(crate) struct PodState {
     /// By name. Their supervisors own them.
     running: Mutex<BTreeMap<String, Weak<RunningContainer>>>,
     observed: watch::Sender<Observation>,
-    /// Serializes writes of the file, so that an older state never replaces a newer one.
-    writing: Mutex<()>,
 }
 
 impl PodState {
@@ -104,9 +102,8 @@ impl PodState {
             directory,
             running: Mutex::default(),
             observed: watch::Sender::new(seen),
-            writing: Mutex::new(()),
         };
-        state.write();
+        state.write(&state.observed.borrow());
         state
     }
 
@@ -229,28 +226,28 @@ impl PodState {
         self.change(|seen| seen.progress = progress);
     }
 
-    /// Nothing is written or published unless it changes.
+    /// A change is written before anybody sees it, who might report it or delete the directory.
     pub(super) fn change(&self, change: impl FnOnce(&mut Observation)) {
-        let changed = self.observed.send_if_modified(|seen| {
+        self.observed.send_if_modified(|seen| {
             let before = seen.clone();
             change(seen);
-            *seen != before
+            let has_changed = *seen != before;
+            if has_changed {
+                self.write(seen);
+            }
+            has_changed
         });
-        if changed {
-            self.write();
-        }
     }
 
-    fn write(&self) {
+    fn write(&self, seen: &Observation) {
         if !self.runs_programs() {
             return;
         }
-        let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let (placement_id, pod) = {
             let assignment = self.assignment.borrow();
             (assignment.placement_id.clone(), assignment.pod.object.clone())
         };
-        let record = PodRecord { placement_id, pod, seen: self.observed.borrow().clone() };
+        let record = PodRecord { placement_id, pod, seen: seen.clone() };
         let written = serde_json::to_vec(&record)
             .map_err(io::Error::other)
             .and_then(|bytes| durable::replace_unsynced(&self.directory.join(FILE), &bytes));

@@ -1,12 +1,14 @@
-//! Pods whose agent restarts while the control plane is down, or in the middle of their termination.
+//! Pods whose agent restarts while the control plane is down, and pods that cannot start.
 
 use serde_json::json;
+use tokio::net::TcpListener;
 
 use crate::suite::{Plane, container, wait_until};
-use crate::support::{Fault, content};
+use crate::support::{Fault, LIMIT, content};
 
 on_runtimes!(a_container_restarts_while_the_control_plane_is_down:);
 on_runtimes!(a_deleted_pod_is_not_restarted_while_the_control_plane_is_down:);
+on_runtimes!(pods_that_cannot_start_end:);
 
 /// Its liveness probe fails after the restart of the agent. The next run has its Secret.
 async fn a_container_restarts_while_the_control_plane_is_down(plane: &Plane) {
@@ -29,6 +31,7 @@ async fn a_container_restarts_while_the_control_plane_is_down(plane: &Plane) {
     agent.stop().await.expect("stops");
 }
 
+/// Its end does not affect the other pod.
 async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &Plane) {
     let [signals, go] = ["signals", "go"].map(|name| plane.directory.path().join(name));
     let script = format!(
@@ -39,10 +42,12 @@ async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &
     let agent = plane.start_agent();
     let main = json!({"name": "main", "command": ["/bin/sh", "-c", script]});
     plane.place_spec("p", json!({"terminationGracePeriodSeconds": 1000, "containers": [main]}), json!({}));
+    plane.place("other", "Always", &["/bin/sleep", "1000"]);
+    let other = plane.report("other", "running", |report| report["state"] == "running").await;
     content(&signals).await;
     plane.report("p", "running", |report| container(report)["ready"] == true).await;
     // As after a deletion by force, nothing in the Pod says that it was deleted.
-    plane.change(|state| state.assignments.clear());
+    plane.change(|state| drop(state.assignments.remove("p")));
     wait_until("it gets the signal", || std::fs::read_to_string(&signals).is_ok_and(|all| all.contains("TERM"))).await;
     agent.stop().await.expect("stops");
 
@@ -51,5 +56,30 @@ async fn a_deleted_pod_is_not_restarted_while_the_control_plane_is_down(plane: &
     let (directory, agent) = (plane.agent_options().data_dir.join("pods/uid-p"), plane.start_agent());
     wait_until("the pod is deleted", || !directory.exists()).await;
     assert_eq!(content(&signals).await.matches("up").count(), 1);
+    plane.change(|state| state.reports.clear());
+    plane.servers[0].set(Fault::None);
+    let report = plane.report("other", "is reported", |_| true).await;
+    assert_eq!(container(&report), container(&other));
+    agent.stop().await.expect("stops");
+}
+
+/// One is rejected. The other is deleted while its registry does not answer.
+async fn pods_that_cannot_start_end(plane: &Plane) {
+    let registry = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let image = format!("{}/silent:1", registry.local_addr().expect("an address"));
+    plane.place("pulls", "Always", &["/bin/true"]);
+    plane.change(|state| {
+        state.assignments.get_mut("pulls").expect("placed")["pod"]["spec"]["containers"][0]["image"] = json!(image);
+    });
+    let context = json!({"sysctls": [{"name": "kernel.msgmax", "value": "65536"}]});
+    plane.place_spec("unsafe", json!({"securityContext": context, "containers": [{"name": "main"}]}), json!({}));
+    let agent = plane.start_agent();
+    let report = plane.report("unsafe", "rejected", |report| report["pod_status"]["phase"] == "Failed").await;
+    assert_eq!(report["pod_status"]["reason"], "SysctlForbidden");
+
+    let _pull = tokio::time::timeout(LIMIT, registry.accept()).await.expect("a pull").expect("accepts");
+    plane.terminate("pulls");
+    let report = plane.report("pulls", "ended", |report| report["pod_status"]["phase"] == "Failed").await;
+    assert_eq!(container(&report)["state"]["waiting"]["reason"], "ContainerCreating", "the pull has not ended");
     agent.stop().await.expect("stops");
 }
