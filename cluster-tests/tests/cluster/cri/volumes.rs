@@ -127,7 +127,14 @@ async fn check_removal(hosts: &Hosts) -> Result<()> {
     let (pod, data) = (format!("/var/lib/quilt-agent/pods/{uid}"), format!("/var/lib/quilt-agent/volumes/{volume}"));
     hosts.run_on(1, &format!("grep -q {pod} /proc/mounts")).await?;
     hosts.run(&format!("{KUBECTL} delete pods --all --timeout=2m")).await?;
-    hosts.run_on(1, &format!("while [ -e {pod} ]; do sleep 0.1; done; ls {data}/d; ! grep {uid} /proc/mounts")).await?;
+    hosts
+        .run_on(
+            1,
+            &format!(
+                "timeout 60 sh -c 'while [ -e {pod} ]; do sleep 0.1; done'; ls {data}/d; ! grep {uid} /proc/mounts"
+            ),
+        )
+        .await?;
     hosts.run(&format!("{KUBECTL} delete pvc notes; kubectl wait --for=delete pv/{volume} --timeout=2m")).await?;
     hosts.run_on(1, &format!("! ls {data}")).await.map(drop)
 }

@@ -24,7 +24,7 @@ use crate::error::AgentError;
 use crate::eviction::thresholds::{Resource, Shortage, Threshold};
 use crate::options::AgentOptions;
 use crate::pods::status::Progress;
-use crate::pods::{PodState, Pods};
+use crate::pods::{PodState, Pods, volumes};
 
 /// Of the signals of the node, and of the limits of pods.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -101,6 +101,10 @@ impl Monitor {
 
     /// Removes images or evicts one pod, if the node is still short of something.
     async fn relieve(&self, pods: &Pods) {
+        // Without the runtime the wrong pods would be chosen, one after the other, and none would end.
+        if !is_runtime_up(pods).await {
+            return;
+        }
         if self.shortages().first().is_some_and(|shortage| shortage.resource.pressure() == Pressure::Disk) {
             let _slow = timeout(EVICTION_TIMEOUT, pods.runtime.reclaim_disk()).await;
         }
@@ -109,9 +113,7 @@ impl Monitor {
         let victim = measured.iter().min_by_key(|(state, used)| victims::rank(&state.pod(), used, shortage.resource));
         if let Some((state, used)) = victim {
             evict(state, victims::pressure_message(&state.pod(), used, shortage));
-            let mut seen = state.seen();
-            let _slow =
-                timeout(EVICTION_TIMEOUT, seen.wait_for(|seen| seen.progress != Progress::Active)).await.is_err();
+            let _slow = timeout(EVICTION_TIMEOUT, wait_until_released(state)).await;
         }
     }
 }
@@ -151,6 +153,18 @@ fn evict(state: &PodState, message: String) {
     state.evict(message);
 }
 
+/// Completes when an evicted pod uses nothing any more. Its volumes are the last to go.
+async fn wait_until_released(state: &PodState) {
+    let _agent_stops = state.seen().wait_for(|seen| seen.progress != Progress::Active).await.is_err();
+    while state.directory().join(volumes::DIRECTORY).exists() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn is_runtime_up(pods: &Pods) -> bool {
+    timeout(RUNTIME_TIMEOUT, pods.runtime.is_up()).await == Ok(true)
+}
+
 async fn watch_limits(pods: &Pods) {
     loop {
         let (start, mut limited) = (Instant::now(), candidates(pods));
@@ -169,7 +183,7 @@ async fn watch_runtime(pods: &Pods, health: &watch::Sender<Health>) {
     let mut last_up = Instant::now();
     loop {
         sleep(RUNTIME_POLL_INTERVAL).await;
-        if timeout(RUNTIME_TIMEOUT, pods.runtime.is_up()).await == Ok(true) {
+        if is_runtime_up(pods).await {
             last_up = Instant::now();
         }
         let is_down = last_up.elapsed() >= RUNTIME_DOWN_MAX;
