@@ -1,6 +1,6 @@
 //! [`Node`]: the task that keeps the host's table and routes as the cluster and the node's Pods need them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
@@ -15,14 +15,15 @@ use tracing::{info, warn};
 
 use crate::dns;
 use crate::health::HealthChecks;
-use crate::host::{self, FORWARDING, Missing, firewall, links, netfilter, routes};
+use crate::host::{self, FORWARDING, Missing, firewall, links, listeners, netfilter, routes};
 use crate::layout::{Layout, Settings};
 use crate::rules::Rules;
 use crate::stored::{HostPort, LocalPod, Stored};
 
 /// How often what has failed is tried again, and what others have removed is looked for.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const FIREWALL_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the host is searched for a new firewall or replica.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// For how long a new Pod waits for its policy.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -90,7 +91,8 @@ impl Node {
         let (sender, requests) = mpsc::unbounded_channel();
         let (layout, cluster) = (Arc::new(layout), stored.cluster.subscribe());
         let mut task = Task::new(Arc::clone(&layout), stored);
-        task.rules.set_replicas(replicas);
+        task.replicas = replicas.to_vec();
+        task.find_local_replica().await;
         task.apply_table().await.map_err(|error| {
             let cure = "run the agent as root, with nft 1.0.2 and Linux 5.13 or later and the modules nft_nat, nft_masq, \
                         nft_ct, nft_fib_ipv4, nft_numgen and nft_reject_ipv4";
@@ -155,6 +157,9 @@ struct Task {
     stored: Stored,
     rules: Rules,
     health_checks: HealthChecks,
+    /// Those that the agent knows, and the ports of one on this host.
+    replicas: Vec<SocketAddrV4>,
+    local_ports: BTreeSet<u16>,
     /// Of the table that was written last. `None` if it has to be written anew.
     table_handle: Option<Vec<u8>>,
     /// After the routes were written last. `None` if they have to be written anew.
@@ -177,6 +182,8 @@ impl Task {
             layout,
             stored,
             health_checks,
+            replicas: Vec::new(),
+            local_ports: BTreeSet::new(),
             table_handle: None,
             routes: None,
             waiting: Vec::new(),
@@ -186,7 +193,7 @@ impl Task {
     }
 
     async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Request>) {
-        let (mut checks, mut firewall_checked) = (interval(CHECK_INTERVAL), Instant::now());
+        let (mut checks, mut searched) = (interval(CHECK_INTERVAL), Instant::now());
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -201,10 +208,11 @@ impl Task {
             }
             self.admit_pods();
             self.apply().await;
-            if firewall_checked.elapsed() > FIREWALL_INTERVAL {
+            if searched.elapsed() > SEARCH_INTERVAL {
                 let result = firewall::check(self.layout.pod_cidr).await;
                 self.log("connect pods", &result);
-                firewall_checked = Instant::now();
+                self.find_local_replica().await;
+                searched = Instant::now();
             }
         }
     }
@@ -220,7 +228,10 @@ impl Task {
                     self.routes = None;
                 }
             }
-            Request::SetReplicas(addresses) => self.rules.set_replicas(&addresses),
+            Request::SetReplicas(addresses) => {
+                self.replicas = addresses;
+                self.reserve_ports();
+            }
             Request::AddPod(uid, pod, reply) => self.waiting.push((uid, pod, reply)),
             Request::RetainPods(keep, reply) => {
                 self.waiting.retain(|(uid, ..)| keep(uid));
@@ -228,6 +239,16 @@ impl Task {
                 self.replies.push((None, reply));
             }
         }
+    }
+
+    async fn find_local_replica(&mut self) {
+        self.local_ports = spawn_blocking(listeners::ports_of_other_processes).await.unwrap_or_default();
+        self.reserve_ports();
+    }
+
+    fn reserve_ports(&mut self) {
+        let local = self.local_ports.iter().map(|port| SocketAddrV4::new(self.layout.node.address, *port));
+        self.rules.set_replicas(&local.chain(self.replicas.iter().copied()).collect::<Vec<_>>());
     }
 
     fn retain_pods(&mut self, keep: impl Fn(&str, &LocalPod) -> bool) {

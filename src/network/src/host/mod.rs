@@ -2,6 +2,7 @@
 
 pub(crate) mod firewall;
 pub(crate) mod links;
+pub(crate) mod listeners;
 pub(crate) mod netfilter;
 pub(crate) mod routes;
 

@@ -105,7 +105,7 @@ impl Rules {
         self.table.replace(old_objects, objects);
     }
 
-    /// No Service takes the ports of these replicas, which have their API at `addresses`.
+    /// No Service takes these addresses of replicas, nor the default peer port of their hosts.
     pub(crate) fn set_replicas(&mut self, addresses: &[SocketAddrV4]) {
         let keys =
             addresses.iter().flat_map(|at| [at.port(), DEFAULT_PEER_PORT].map(|port| format!("{} . {port}", at.ip())));
