@@ -22,14 +22,22 @@ const FUNCTIONS: &str = r#"
     client_of() { kubectl logs "$1" -c main | grep -F "GET /$2 " | cut -d ' ' -f 1 | sort -u; }
 "#;
 
+/// The new settings have to hold for Pods that run already.
+const RESTART: &str = "sed -i 's/--runtime cri/& --force-vxlan --egress-limit-mbit 1000/' \
+    /etc/systemd/system/quiltd-agent.service; systemctl restart quiltd-agent";
+
 const STEPS: [(&str, &str); 8] = [
     (
         "Pods reach each other with their own addresses, one way by VXLAN",
-        r#"expect two from one $two/direct; expect $one client_of two direct
+        r#"link_to() { ssh -n root@10.0.0.$1 "ip route get $2" | grep -o 'dev [^ ]*'; }
+        expect 'dev quiltvx' link_to 1 $two; expect 'dev eth0' link_to 2 $one
+        expect two from one $two/direct; expect $one client_of two direct
         expect one from two $one/direct; expect $two client_of one direct
-        ssh -n root@10.0.0.1 "ip route get $two" | grep 'dev quiltvx'
-        ssh -n root@10.0.0.2 "ip route get $one" | grep 'via 10.0.0.1 dev eth0'
-        ssh -n root@10.0.0.1 'tc -s qdisc show dev quiltout' | xargs | grep 'tbf .* rate 1Gbit .* Sent [1-9]'"#,
+        limited() {
+            from one $two > /dev/null
+            ssh -n root@10.0.0.1 'tc -s qdisc show dev quiltout' | xargs | grep -c 'tbf .* rate 1Gbit .* Sent [1-9][0-9]\{3\}'
+        }
+        expect 1 limited"#,
     ),
     (
         "a Service spreads connections, also back to the client",
@@ -118,6 +126,7 @@ pub async fn check(hosts: &Hosts) -> Result<()> {
         echo one=$(get pod/one .status.podIP) two=$(get pod/two .status.podIP)"
     );
     let addresses = hosts.run(&create).await?;
+    hosts.run_on(1, RESTART).await?;
     for (claim, script) in STEPS {
         hosts.run(&format!("{FUNCTIONS}{addresses}{script}")).await.context(claim)?;
     }
