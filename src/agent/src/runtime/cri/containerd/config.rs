@@ -11,7 +11,6 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use serde_json::json;
 use tracing::warn;
 
-use super::registries::Registries;
 use super::{Paths, host, pause, quoted};
 
 pub(super) const NETWORK: &str = "quilt";
@@ -79,7 +78,7 @@ pub(crate) fn uses_overlays(paths: &Paths) -> bool {
 }
 
 /// In version 2 of the format, which containerd 2 converts. Each release ignores the plugins that it does not have.
-pub(super) fn containerd(paths: &Paths, facts: &HostFacts, registries: &Registries) -> String {
+pub(super) fn containerd(paths: &Paths, facts: &HostFacts) -> String {
     let HostFacts { snapshotter, environment } = facts;
     let (may_lower_oom_score, uses_systemd) = (host::may_lower_oom_score(), host::uses_systemd());
     let cni_directory = host::cni_directory().unwrap_or_default();
@@ -129,7 +128,7 @@ SystemdCgroup = {uses_systemd}
 
 [plugins."io.containerd.grpc.v1.cri".registry]
 config_path = {hosts}
-{logins}"#,
+"#,
         root = quoted(paths.data.join("root")),
         state = quoted(paths.state()),
         oom_score = if may_lower_oom_score { -999 } else { 0 },
@@ -141,7 +140,6 @@ config_path = {hosts}
         cni = quoted(paths.cni()),
         runc = quoted(paths.runc()),
         hosts = quoted(paths.registries()),
-        logins = registries.logins(),
     )
 }
 

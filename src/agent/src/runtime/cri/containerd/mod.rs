@@ -12,6 +12,8 @@ mod registries;
 pub(crate) use config::uses_overlays;
 pub(crate) use host::{check_host, find_program};
 pub(crate) use paths::Paths;
+pub(crate) use pause::REGISTRY as PAUSE_REGISTRY;
+pub(crate) use registries::Registries;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,7 +25,6 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use self::daemon::Daemon;
-use self::registries::Registries;
 use crate::error::AgentError;
 use crate::options::{AgentOptions, ContainerOptions};
 use crate::pods::volumes::unmount_all;
@@ -61,7 +62,7 @@ impl Containerd {
         let tasks = vec![tokio::spawn(pause_registry).abort_handle()];
         let mut containerd = Self { socket, uses_systemd: host::uses_systemd(), tasks };
 
-        let config = config::containerd(&paths, &config::HostFacts::detect(&paths), &registries);
+        let config = config::containerd(&paths, &config::HostFacts::detect(&paths));
         if std::fs::read_to_string(paths.config()).ok().as_ref() != Some(&config) {
             // In this order, the file always describes the containerd that runs.
             daemon::stop(&paths).await?;

@@ -19,7 +19,7 @@ use crate::error::AgentError;
 use crate::runtime::cri::images::oci::{Image, Layer};
 
 /// A name that never resolves. Its `hosts.toml` has the port, which changes with each start of the agent.
-pub(super) const REGISTRY: &str = "quilt.invalid";
+pub(crate) const REGISTRY: &str = "quilt.invalid";
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 

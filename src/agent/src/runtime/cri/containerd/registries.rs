@@ -1,9 +1,12 @@
 //! [`Registries`]: the file of `--registries-file`, in the format of k3s, and what containerd needs in its place.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use quilt_durable as durable;
 use quilt_objects::decode::{self, DecodeError};
 use reqwest::Url;
@@ -13,16 +16,17 @@ use serde_json::Value;
 
 use super::{pause, quoted};
 use crate::error::AgentError;
+use crate::runtime::cri::api::AuthConfig;
 
 /// Stands for every registry without an entry of its own.
 const ANY: &str = "*";
 
-/// By the host of a registry, with its port. TLS and logins are lines of TOML.
+/// By the host of a registry, with its port. TLS is lines of TOML.
 #[derive(Default)]
-pub(super) struct Registries {
+pub(crate) struct Registries {
     mirrors: BTreeMap<String, Vec<Url>>,
     tls: BTreeMap<String, String>,
-    logins: BTreeMap<String, String>,
+    logins: BTreeMap<String, AuthConfig>,
 }
 
 /// A value of the file. Errors name its place and never quote it, since it may be a password.
@@ -121,21 +125,35 @@ impl<'a> Field<'a> {
         Ok(lines)
     }
 
-    fn login(&self) -> Result<String, String> {
-        let fields = self.fields(["username", "password", "auth", "identity_token"])?;
-        let mut lines = String::new();
-        for (name, field) in ["username", "password", "auth", "identitytoken"].into_iter().zip(&fields) {
-            lines.extend(field.text()?.map(|text| format!("{name} = {}\n", quoted(text))));
-        }
-        if fields[0].text()?.is_some() != fields[1].text()?.is_some() {
-            return Err(self.error("username and password need each other"));
-        }
-        Ok(lines)
+    fn login(&self) -> Result<AuthConfig, String> {
+        let [username, password, auth, token] = self.fields(["username", "password", "auth", "identity_token"])?;
+        let decoded = auth.text()?.map(|text| String::from_utf8(STANDARD.decode(text).ok()?).ok());
+        let (username, password) = match (username.text()?, password.text()?, &decoded) {
+            (Some(username), Some(password), _) => (username, password),
+            (None, None, None) => ("", ""),
+            (None, None, Some(decoded)) => {
+                let pair = decoded.as_ref().and_then(|pair| pair.split_once(':'));
+                pair.ok_or_else(|| auth.error("expected USERNAME:PASSWORD in base64"))?
+            }
+            _ => return Err(self.error("username and password need each other")),
+        };
+        Ok(AuthConfig {
+            username: username.to_owned(),
+            password: password.to_owned(),
+            identity_token: token.text()?.unwrap_or_default().to_owned(),
+            server_address: String::new(),
+        })
+    }
+}
+
+impl fmt::Debug for Registries {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Registries").field("mirrors", &self.mirrors).finish_non_exhaustive()
     }
 }
 
 impl Registries {
-    pub(super) fn read(file: Option<&Path>) -> Result<Self, AgentError> {
+    pub(crate) fn read(file: Option<&Path>) -> Result<Self, AgentError> {
         let Some(file) = file else { return Ok(Self::default()) };
         let path = std::path::absolute(file).map_err(AgentError::file(file))?;
         let content = std::fs::read(&path).map_err(AgentError::file(file))?;
@@ -166,14 +184,16 @@ impl Registries {
         }
         for (name, config) in configs.registries()? {
             let [auth, tls] = config.fields(["auth", "tls"])?;
-            match (auth.login()?, name.as_str()) {
-                (login, _) if login.is_empty() => None,
-                (_, ANY) => return Err(auth.error("a login is for one registry: name its host")),
-                (login, "docker.io" | "index.docker.io") => {
-                    registries.logins.insert("registry-1.docker.io".to_owned(), login)
+            let login = auth.login()?;
+            if login != AuthConfig::default() {
+                if name == ANY {
+                    return Err(auth.error("a login is for one registry: name its host"));
                 }
-                (login, _) => registries.logins.insert(name.clone(), login),
-            };
+                let host = api_host(&name);
+                // The runtime sends it to no other host.
+                let server_address = format!("https://{host}");
+                registries.logins.insert(host.to_owned(), AuthConfig { server_address, ..login });
+            }
             if !tls.value.is_null() {
                 registries.tls.insert(name, tls.tls(directory)?);
             }
@@ -181,18 +201,21 @@ impl Registries {
         Ok(registries)
     }
 
-    /// Tables for the configuration of containerd. It uses them for pulls without a pull secret.
-    pub(super) fn logins(&self) -> String {
-        let table = |(host, lines)| {
-            format!("\n[plugins.\"io.containerd.grpc.v1.cri\".registry.configs.{}.auth]\n{lines}", quoted(host))
-        };
-        self.logins.iter().map(table).collect()
+    fn mirrors(&self, registry: &str) -> &[Url] {
+        self.mirrors.get(registry).or_else(|| self.mirrors.get(ANY)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The logins of a registry's mirrors, and then its own.
+    pub(crate) fn logins(&self, registry: &str) -> Vec<AuthConfig> {
+        let hosts = self.mirrors(registry).iter().map(Url::authority).chain([api_host(registry)]);
+        let mut logins: Vec<_> = hosts.filter_map(|host| self.logins.get(host)).cloned().collect();
+        logins.dedup();
+        logins
     }
 
     /// The `hosts.toml` of a registry: its mirrors are tried in order, and then the registry itself.
     fn hosts(&self, registry: &str) -> String {
         let tls = |host: &str| self.tls.get(host).or_else(|| self.tls.get(ANY)).map_or("", String::as_str);
-        let mirrors = self.mirrors.get(registry).or_else(|| self.mirrors.get(ANY));
         let table = |url: &Url| {
             let path = url.path().trim_end_matches('/');
             format!(
@@ -202,7 +225,7 @@ impl Registries {
                 if url.scheme() == "https" { tls(url.authority()) } else { "" }
             )
         };
-        let tables: String = mirrors.into_iter().flatten().map(table).collect();
+        let tables: String = self.mirrors(registry).iter().map(table).collect();
         // containerd 1.6 ignores a file without any such table.
         format!("{}{}", tls(registry), if tables.is_empty() { "[host]\n" } else { &tables })
     }
@@ -222,12 +245,16 @@ impl Registries {
     }
 }
 
+fn api_host(registry: &str) -> &str {
+    if matches!(registry, "docker.io" | "index.docker.io") { "registry-1.docker.io" } else { registry }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn mirrors_get_the_tls_of_their_own_host() {
+    fn mirrors_get_the_tls_and_the_login_of_their_own_host() {
         let directory = tempfile::tempdir().expect("a directory");
         let pair = rcgen::generate_simple_self_signed(["example.com".to_owned()]).expect("a certificate");
         std::fs::write(directory.path().join("a.crt"), pair.cert.pem()).expect("writes");
@@ -240,7 +267,8 @@ mirrors:
 configs:
   a.example.com:5000: {tls: {ca_file: a.crt, cert_file: a.crt, key_file: a.key}}
   c.example.com: {tls: {insecure_skip_verify: true}}
-  docker.io: {auth: {username: me, password: 'a"b\'}}
+  docker.io: {auth: {username: me, password: word}}
+  b.example.com: {auth: {auth: 'YTpiOmM='}}
 "#;
         let registries = Registries::parse(file.as_bytes(), directory.path()).expect("valid");
         let hosts = |name| registries.hosts(name).replace(&*directory.path().to_string_lossy(), "");
@@ -257,8 +285,12 @@ configs:
             format!("skip_verify = true\n[host.\"http://localhost:5000\"]\n{pull}\noverride_path = false\n")
         );
         assert_eq!(hosts("direct.example.com"), "[host]\n");
-        let login = "configs.\"registry-1.docker.io\".auth]\nusername = \"me\"\npassword = \"a\\\"b\\\\\"\n";
-        assert!(registries.logins().ends_with(login), "{}", registries.logins());
+        let logins = |name| -> Vec<String> {
+            let text = |login: AuthConfig| format!("{} {}:{}", login.server_address, login.username, login.password);
+            registries.logins(name).into_iter().map(text).collect()
+        };
+        assert_eq!(logins("docker.io"), ["https://b.example.com a:b:c", "https://registry-1.docker.io me:word"]);
+        assert!(logins("c.example.com").is_empty());
     }
 
     #[test]
@@ -275,7 +307,8 @@ configs:
             ("configs: {a: {auth: {username: me, password: 4711}}}", "configs.a.auth.password: expected a string"),
             ("configs: {a: {auth: {password: '4711'}}}", "configs.a.auth: username and password need each other"),
             ("configs: {a: {auth: {password: *4711}}}", "line 1, column"),
-            ("configs: {'*': {auth: {auth: '4711'}}}", "configs.*.auth: a login is for one registry"),
+            ("configs: {a: {auth: {auth: '4711'}}}", "configs.a.auth.auth: expected USERNAME:PASSWORD"),
+            ("configs: {'*': {auth: {identity_token: '4711'}}}", "configs.*.auth: a login is for one registry"),
             ("configs: {a: {tls: {ca_file: no.crt}}}", "configs.a.tls.ca_file: /missing/no.crt: No such file"),
             ("configs: {a: {tls: {ca_file: /dev/null}}}", "configs.a.tls.ca_file: /dev/null has no certificate"),
             ("configs: {}\nconfigs: {}", "configs: it is given twice"),

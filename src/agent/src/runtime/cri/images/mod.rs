@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quilt_objects::well_known::NO_IMAGE;
 use tokio::time::Instant;
+use tracing::warn;
 
 use self::backoff::PullBackoff;
 use self::collect::Collector;
@@ -31,7 +32,7 @@ use crate::pod::{Container, Pod};
 use crate::runtime::StartError;
 use crate::runtime::cri::api;
 use crate::runtime::cri::client::{Client, repeated};
-use crate::runtime::cri::containerd::Paths;
+use crate::runtime::cri::containerd::{Paths, Registries};
 
 /// Cheap to clone. Unused images are removed until the last clone is dropped.
 #[derive(Debug, Clone)]
@@ -47,7 +48,15 @@ impl Images {
     pub(crate) fn new(client: Client, options: &AgentOptions, events: EventReporter) -> Self {
         let collector = Arc::new(Collector::new(client.clone(), Paths::new(&options.data_dir)));
         tokio::spawn(Collector::run(Arc::downgrade(&collector), options.containers.image_gc_threshold_percent));
-        Self { pulls: Pulls::new(client.clone()), client, events, backoff: Arc::default(), collector }
+        let registries = Registries::read(options.containers.registries_file.as_deref());
+        let registries = registries.inspect_err(|error| warn!(%error, "the file of registries has become invalid"));
+        Self {
+            pulls: Pulls::new(client.clone(), registries.unwrap_or_default()),
+            client,
+            events,
+            backoff: Arc::default(),
+            collector,
+        }
     }
 
     /// Frees disk space, before pods are evicted for it.
@@ -87,7 +96,8 @@ impl Images {
             let message = format!("Container image {name:?} is not present with pull policy of Never");
             return Err(self.fail(pod, "ErrImageNeverPull", "ErrImageNeverPull", message));
         }
-        let request = PullRequest { image, logins: logins::matching(&materials.registry_logins, &reference) };
+        let logins = logins::matching(&materials.registry_logins, &reference);
+        let request = PullRequest { image, registry: reference.registry, logins };
         self.check_backoff(pod, name, &request)?;
         if !materials.missing_pull_secrets.is_empty() {
             let message = format!(

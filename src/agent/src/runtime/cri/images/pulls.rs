@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::runtime::cri::api::{AuthConfig, ImageSpec, PullImageRequest};
 use crate::runtime::cri::client::{Client, is_unavailable};
+use crate::runtime::cri::containerd::Registries;
 
 const PARALLEL_MAX: usize = 4;
 /// containerd 1.6 would wait for ever for a download that has stalled.
@@ -19,7 +20,8 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PullRequest {
     pub(super) image: String,
-    /// Tried in turn.
+    pub(super) registry: String,
+    /// Those of the Pod. They are tried in turn, and then those of the node.
     pub(super) logins: Vec<RegistryLogin>,
 }
 
@@ -42,13 +44,14 @@ type Progress = watch::Sender<Option<Result<Pulled, PullError>>>;
 #[derive(Debug)]
 pub(super) struct Pulls {
     client: Client,
+    registries: Registries,
     running: Mutex<Vec<(PullRequest, Progress)>>,
     slots: Semaphore,
 }
 
 impl Pulls {
-    pub(super) fn new(client: Client) -> Arc<Self> {
-        Arc::new(Self { client, running: Mutex::default(), slots: Semaphore::new(PARALLEL_MAX) })
+    pub(super) fn new(client: Client, registries: Registries) -> Arc<Self> {
+        Arc::new(Self { client, registries, running: Mutex::default(), slots: Semaphore::new(PARALLEL_MAX) })
     }
 
     /// Cancel safe.
@@ -88,10 +91,15 @@ impl Pulls {
     async fn try_logins(&self, request: &PullRequest) -> Result<Pulled, PullError> {
         let _slot = self.slots.acquire().await;
         let start = Instant::now();
-        let logins = request.logins.iter().map(|RegistryLogin { username, password, .. }| {
-            Some(AuthConfig { username: username.clone(), password: password.clone(), ..AuthConfig::default() })
+        let logins = request.logins.iter().map(|RegistryLogin { username, password, .. }| AuthConfig {
+            username: username.clone(),
+            password: password.clone(),
+            ..AuthConfig::default()
         });
-        let logins: Vec<_> = logins.chain(request.logins.is_empty().then_some(None)).collect();
+        let mut logins: Vec<_> = logins.chain(self.registries.logins(&request.registry)).map(Some).collect();
+        if logins.is_empty() {
+            logins.push(None);
+        }
         let mut errors = Vec::new();
         for auth in logins {
             let pull = PullImageRequest { image: Some(ImageSpec { image: request.image.clone() }), auth };

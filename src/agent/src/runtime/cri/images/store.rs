@@ -18,7 +18,7 @@ use super::reference::{Reference, is_digest};
 use crate::error::AgentError;
 use crate::runtime::cri::api::{Container, Empty, Image, ImageRequest, ImageSpec, ListContainersRequest};
 use crate::runtime::cri::client::{Client, once};
-use crate::runtime::cri::containerd::{Paths, find_program, uses_overlays};
+use crate::runtime::cri::containerd::{PAUSE_REGISTRY, Paths, find_program, uses_overlays};
 
 /// CRI learns of an import by an event.
 const VISIBLE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -87,7 +87,7 @@ impl ImageStore {
         host_error(format!("the runtime at {} fails: {}", self.socket.display(), status.message()), "see its log")
     }
 
-    /// One entry for each tag, sorted by name.
+    /// One entry for each tag, sorted by name. The pause image is left out.
     ///
     /// # Errors
     /// The runtime fails.
@@ -106,6 +106,7 @@ impl ImageStore {
                 in_use: is_used(&image, &containers),
             }));
         }
+        list.retain(|image| !image.name.starts_with(PAUSE_REGISTRY));
         list.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(list)
     }
