@@ -49,7 +49,8 @@ const CHECKS: [(&str, &str); 7] = [
         "Imported demo:1 and demo:2\nHello from demo\nHello from demo",
     ),
     (
-        "ssh -n root@10.0.0.1 'ctr -a /var/lib/quilt-agent/containerd/cri.sock -n k8s.io images export - docker.io/library/demo:1' > app.tar
+        "ssh -n root@10.0.0.1 'ctr -a /var/lib/quilt-agent/containerd/cri.sock -n k8s.io images export app.tar docker.io/library/demo:1
+            cat app.tar' > app.tar
         delayed imported; busybox gzip -1 < app.tar | image import - --name app:1; ready imported",
         "Imported docker.io/library/demo:1\nImported docker.io/library/app:1",
     ),

@@ -129,7 +129,7 @@ SystemdCgroup = {uses_systemd}
 [plugins."io.containerd.grpc.v1.cri".registry]
 config_path = {hosts}
 "#,
-        root = quoted(paths.data.join("root")),
+        root = quoted(paths.root()),
         state = quoted(paths.state()),
         oom_score = if may_lower_oom_score { -999 } else { 0 },
         socket = quoted(paths.socket()),

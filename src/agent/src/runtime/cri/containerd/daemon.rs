@@ -3,6 +3,7 @@
 //! Its standard input is a locked file, so there is never a second one, whenever an agent is killed. The socket tells
 //! its pid.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -170,7 +171,6 @@ pub(super) fn rotate_log(paths: &Paths) {
 
 /// Kills the containers and shims that a stopped containerd has left.
 pub(super) async fn kill_containers(paths: &Paths) {
-    let Ok(run) = paths.run.metadata() else { return };
     let root = paths.runc().join("k8s.io");
     if let Some(runc) = host::find_program("runc") {
         for container in root.read_dir().into_iter().flatten().flatten() {
@@ -181,12 +181,18 @@ pub(super) async fn kill_containers(paths: &Paths) {
             }
         }
     }
+    kill_shims(paths, &BTreeSet::new()).await;
+}
+
+pub(super) async fn kill_shims(paths: &Paths, except: &BTreeSet<String>) {
+    let Ok(run) = paths.run.metadata() else { return };
     let socket = paths.socket();
     for process in Path::new("/proc").read_dir().into_iter().flatten().flatten() {
         let line = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
         let mut words = line.split(|byte| *byte == 0);
         let is_shim = words.next().is_some_and(|program| program.ends_with(b"containerd-shim-runc-v2"))
-            && words.any(|word| word == socket.as_os_str().as_bytes());
+            && words.clone().any(|word| word == socket.as_os_str().as_bytes())
+            && !words.any(|word| except.contains(&*String::from_utf8_lossy(word)));
         // In another mount namespace, the same path is that of another agent.
         let is_ours = || {
             let theirs = std::fs::metadata(format!("{}/root{}", process.path().display(), paths.run.display()));

@@ -15,6 +15,7 @@ pub(crate) use paths::Paths;
 pub(crate) use pause::REGISTRY as PAUSE_REGISTRY;
 pub(crate) use registries::Registries;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -49,6 +50,10 @@ impl Containerd {
             Some(socket) => std::path::absolute(socket).map_err(AgentError::file(socket))?,
             None => paths.socket(),
         };
+        if options.containers.socket.is_none() && !paths.root().exists() {
+            // If the directory was deleted, a new containerd would not know the containers that still run.
+            stop(&options.data_dir).await?;
+        }
         paths.create(&socket)?;
         write_changed(&paths.cni_file(), &config::cni(&paths, subnet, mtu))?;
         if options.containers.socket.is_some() {
@@ -134,6 +139,11 @@ pub(crate) async fn stop(data_dir: &Path) -> Result<(), AgentError> {
     daemon::stop(&paths).await?;
     daemon::kill_containers(&paths).await;
     remove_directory(&paths.run)
+}
+
+/// Kills the shims of the agent's own containerd, except those of these sandboxes.
+pub(crate) async fn kill_shims(data_dir: &Path, except: &BTreeSet<String>) {
+    daemon::kill_shims(&Paths::new(data_dir), except).await;
 }
 
 fn remove_directory(directory: &Path) -> Result<(), AgentError> {

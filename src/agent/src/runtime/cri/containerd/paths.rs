@@ -61,6 +61,10 @@ impl Paths {
         self.data.join("config.toml")
     }
 
+    pub(super) fn root(&self) -> PathBuf {
+        self.data.join("root")
+    }
+
     pub(super) fn log(&self) -> PathBuf {
         self.data.join("containerd.log")
     }
