@@ -1,6 +1,7 @@
 //! [`Client`]: the connection to a runtime's socket.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
@@ -23,12 +24,13 @@ const BUSY: [&str; 3] = ["is reserved", "in starting state", "in removing state"
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
     channel: Channel,
+    pub(super) socket: Arc<Path>,
 }
 
 impl Client {
     pub(crate) fn new(socket: &Path) -> Self {
         let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()));
-        Self { channel: endpoint.expect("the path of a socket is not parsed").connect_lazy() }
+        Self { channel: endpoint.expect("the path of a socket is not parsed").connect_lazy(), socket: socket.into() }
     }
 
     pub(crate) fn runtime(&self) -> RuntimeServiceClient<Channel> {

@@ -1,8 +1,22 @@
 //! Starts a container exactly once, wherever an earlier try was interrupted.
 
+use std::io;
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::process::Stdio;
+use std::task::{Context, Poll};
+
+use futures::future::{Ready, ready};
+use http::Uri;
+use hyper_util::rt::TokioIo;
+use tokio::net::UnixStream;
+use tokio::process::Command;
 use tonic::Status;
+use tonic::codegen::Service;
+use tonic::transport::Endpoint;
 
 use crate::runtime::StartError;
+use crate::runtime::cri::api::runtime_service_client::RuntimeServiceClient;
 use crate::runtime::cri::api::{self, ContainerState};
 use crate::runtime::cri::client::{self, Client};
 use crate::runtime::cri::config::UID_LABEL;
@@ -10,6 +24,8 @@ use crate::runtime::cri::run::Inspection;
 
 /// The reason of a container whose program has never run.
 const START_ERROR: &str = "StartError";
+/// For how long a start can go on after the end of the agent.
+const HOLD_SECS: &str = "20";
 
 /// Returns the id and the state of the container, which may have exited already. Its earlier attempts are removed.
 pub(super) async fn start(
@@ -46,7 +62,7 @@ async fn try_start(
                     continue;
                 }
                 ContainerState::ContainerCreated => {}
-                // An interrupted start ends like this too. If the cause is another, it comes again.
+                // A start that was cancelled ends like this too. If the cause is another, it comes again.
                 _ if found.status.reason == START_ERROR => {}
                 _ => return Ok((other.id, found)),
             }
@@ -57,12 +73,46 @@ async fn try_start(
         Some(id) => id,
         None => client::once(Box::pin(client.runtime().create_container(request.clone()))).await?.id,
     };
-    let started = client::once(client.runtime().start_container(api::ContainerId { id: id.clone() })).await;
+    let started = Box::pin(start_container(&client.socket, &id)).await;
     let found = Inspection::take(client, &id, true).await?;
     match started {
         Err(status) if client::is_unavailable(&status) || found.status.state() == ContainerState::ContainerCreated => {
             Err(status)
         }
         _ => Ok((id, found)),
+    }
+}
+
+/// When the connection of this call closes, containerd kills the program, which may have begun, and reports that it has
+/// never run. So the call has a connection of its own, which another process keeps open if the agent ends.
+async fn start_container(socket: &Path, id: &str) -> Result<(), Status> {
+    let stream = UnixStream::connect(socket).await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let holder = stream.as_fd().try_clone_to_owned().and_then(|copy| {
+        let mut command = Command::new("sleep");
+        command.arg(HOLD_SECS).stdin(copy).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn()
+    });
+    let channel = Endpoint::from_static("http://localhost").connect_with_connector_lazy(Connected(Some(stream)));
+    let request = api::ContainerId { id: id.to_owned() };
+    let started = client::once(RuntimeServiceClient::new(channel).start_container(request)).await;
+    if let Ok(mut holder) = holder {
+        let _has_ended = holder.kill().await;
+    }
+    started.map(drop)
+}
+
+/// Gives a channel its only connection.
+struct Connected(Option<UnixStream>);
+
+impl Service<Uri> for Connected {
+    type Response = TokioIo<UnixStream>;
+    type Error = io::Error;
+    type Future = Ready<io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _uri: Uri) -> Self::Future {
+        ready(self.0.take().map(TokioIo::new).ok_or_else(|| io::ErrorKind::NotConnected.into()))
     }
 }

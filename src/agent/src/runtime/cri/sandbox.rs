@@ -37,7 +37,7 @@ pub(super) struct CriSandbox {
     pod: Arc<Pod>,
     directory: PathBuf,
     current: Arc<Mutex<Option<ReadySandbox>>>,
-    /// Held while a sandbox is created, stopped or removed.
+    /// Held while a sandbox is created, stopped or removed, or a container is started in it.
     changing: Arc<tokio::sync::Mutex<()>>,
     /// What the last pull of each container has found.
     images: Arc<Mutex<BTreeMap<String, api::Image>>>,
@@ -268,7 +268,14 @@ impl Sandbox for CriSandbox {
                 config: Some(container),
                 sandbox_config: Some(sandbox_config),
             };
-            let (id, found) = launch::start(&node.client, &pod.uid, &request).await?;
+            let changing = Arc::clone(&self.changing).lock_owned().await;
+            let (client, uid) = (node.client.clone(), pod.uid.clone());
+            // Like the creation of a sandbox, it is never dropped half way.
+            let task = tokio::spawn(async move {
+                let _held = changing;
+                launch::start(&client, &uid, &request).await
+            });
+            let (id, found) = task.await.map_err(io::Error::other)??;
             Ok(CriRun::boxed(node, &attempt, &id, found))
         })
     }
