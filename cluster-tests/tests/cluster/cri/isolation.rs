@@ -34,7 +34,7 @@ fn pod(name: &str, script: &str, mut spec: Value, mut container: Value) -> Value
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
 }
 
-pub async fn check(hosts: &Hosts) -> Result<()> {
+pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     let limits = json!({"limits": {"cpu": "500m", "memory": "32Mi"}});
     let sysctls = |name| json!([{"name": name, "value": "20000 30000"}]);
     let user = json!({

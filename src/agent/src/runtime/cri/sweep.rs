@@ -24,7 +24,7 @@ pub(super) async fn remove_others(node: &Node, known: &BTreeSet<String>) -> Resu
     if node.opened.elapsed() > SETTLED_AFTER
         && let Ok(_no_starts) = node.sandbox_starts.try_acquire_many(SANDBOX_STARTS_MAX.into())
     {
-        remove_unused_networks(&node.client, data_dir).await?;
+        remove_unrecorded(&node.client, data_dir).await?;
     }
     for uid in cgroups.pods().difference(known) {
         cgroups.remove_pod(uid).await.map_err(|error| Status::internal(error.to_string()))?;
@@ -50,9 +50,10 @@ pub(super) async fn remove_sandboxes(client: &Client, data_dir: &Path, kept: &BT
     failure.map_or(Ok(removed), Err)
 }
 
-/// A containerd that is killed may have made a network namespace, or reserved an address, without having recorded it.
-async fn remove_unused_networks(client: &Client, data_dir: &Path) -> Result<(), Status> {
+/// A containerd that is killed may have started a shim, made a network namespace or reserved an address without a record.
+async fn remove_unrecorded(client: &Client, data_dir: &Path) -> Result<(), Status> {
     let ids: BTreeSet<_> = client.sandboxes(None).await?.into_iter().map(|sandbox| sandbox.id).collect();
+    containerd::kill_shims(data_dir, &ids).await;
     let name = |file: &Path| file.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut addresses_in_use = 0;
     // The plugin `host-local` has a file for each address, whose first line is the id of the sandbox.
