@@ -46,7 +46,12 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     });
     let pods = [
         pod("plain", PROBES, json!({}), json!({})),
-        pod("strict", PROBES, json!({"securityContext": user}), json!({"resources": limits, "securityContext": restricted})),
+        pod(
+            "strict",
+            PROBES,
+            json!({"securityContext": user}),
+            json!({"resources": limits, "securityContext": restricted}),
+        ),
         pod("host", PROBES, json!({"hostNetwork": true}), json!({})),
         // containerd misses an OOM kill that comes before it watches the cgroup.
         pod("greedy", "sleep 2; exec dd if=/dev/zero of=/dev/null bs=100M", json!({}), json!({"resources": limits})),

@@ -82,7 +82,11 @@ impl Cgroups {
         let memory = limits.memory_bytes.map(|bytes| bytes.to_string());
         let files = if self.is_v2 {
             let quota = limits.cpu_quota.map(|quota| format!("{quota} {CPU_PERIOD}"));
-            [(".", "cpu.weight", Some(limits.cpu_weight().to_string())), (".", "cpu.max", quota), (".", "memory.max", memory)]
+            [
+                (".", "cpu.weight", Some(limits.cpu_weight().to_string())),
+                (".", "cpu.max", quota),
+                (".", "memory.max", memory),
+            ]
         } else {
             [
                 ("cpu", "cpu.shares", Some(limits.cpu_shares.to_string())),
@@ -183,7 +187,11 @@ mod tests {
             let files = cgroups.files(&cgroups.parent("u"), LIMITS).into_iter();
             files.map(|(file, value)| format!("{}={value}", file.display())).collect::<Vec<_>>()
         };
-        let v1 = ["cpu/r/podu/cpu.shares=1024", "cpu/r/podu/cpu.cfs_quota_us=20500", "memory/r/podu/memory.limit_in_bytes=4096"];
+        let v1 = [
+            "cpu/r/podu/cpu.shares=1024",
+            "cpu/r/podu/cpu.cfs_quota_us=20500",
+            "memory/r/podu/memory.limit_in_bytes=4096",
+        ];
         assert_eq!(files(false), v1.map(|file| format!("/m/{file}")));
         let v2 = ["cpu.weight=39", "cpu.max=20500 100000", "memory.max=4096"];
         assert_eq!(files(true), v2.map(|file| format!("/m/./r/podu/{file}")));

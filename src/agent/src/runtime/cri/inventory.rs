@@ -37,7 +37,11 @@ impl Client {
         Ok(repeated(call).await?.containers)
     }
 
-    pub(super) async fn inspect_sandbox(&self, id: &str, verbose: bool) -> Result<api::PodSandboxStatusResponse, Status> {
+    pub(super) async fn inspect_sandbox(
+        &self,
+        id: &str,
+        verbose: bool,
+    ) -> Result<api::PodSandboxStatusResponse, Status> {
         let request = api::StatusRequest { id: id.to_owned(), verbose };
         repeated(|| async { self.runtime().pod_sandbox_status(request.clone()).await }).await
     }

@@ -85,7 +85,11 @@ struct Node {
 }
 
 impl CriRuntime {
-    pub(crate) async fn open(options: &AgentOptions, network: Network, events: EventReporter) -> Result<Self, AgentError> {
+    pub(crate) async fn open(
+        options: &AgentOptions,
+        network: Network,
+        events: EventReporter,
+    ) -> Result<Self, AgentError> {
         let data_dir = options.data_dir.canonicalize().map_err(AgentError::file(&options.data_dir))?;
         let containerd = Containerd::start(options, network.subnet(), network.mtu()).await?;
         let client = Client::new(containerd.socket());

@@ -33,7 +33,11 @@ pub(super) async fn remove_others(node: &Node, known: &BTreeSet<String>) -> Resu
 }
 
 /// Removes the sandboxes of this agent whose uids are not `kept`, and returns their number.
-pub(super) async fn remove_sandboxes(client: &Client, data_dir: &Path, kept: &BTreeSet<String>) -> Result<usize, Status> {
+pub(super) async fn remove_sandboxes(
+    client: &Client,
+    data_dir: &Path,
+    kept: &BTreeSet<String>,
+) -> Result<usize, Status> {
     let agent = config::text(data_dir);
     let label = Some((AGENT_LABEL, agent.as_str()));
     let (containers, sandboxes) = (client.containers(label).await?, client.sandboxes(label).await?);
