@@ -312,7 +312,7 @@ impl Agent {
         let run = quilt_agent::run(options, async move {
             let _dropped = stopped.await;
         });
-        let run = run.inspect_err(|error| eprintln!("the agent has ended: {error}"));
+        let run = run.inspect_err(|error| tracing::error!(%error, "the agent has ended"));
         let task = if has_containers {
             // All its tasks end with it, as they do with its process. The next agent needs the ports that they hold.
             tokio::task::spawn_blocking(|| tokio::runtime::Runtime::new().expect("threads").block_on(run))
