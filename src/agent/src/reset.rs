@@ -4,6 +4,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use tracing::warn;
+
 use crate::durable;
 use crate::error::AgentError;
 use crate::identity::DataDirectory;
@@ -92,18 +94,27 @@ impl Reset {
 /// # Errors
 /// The agent runs, or a step has failed.
 pub async fn remove_containers(data_dir: &Path) -> Result<(), AgentError> {
-    let _lock = data_dir.exists().then(|| DataDirectory::open(data_dir)).transpose()?;
-    if CriRecord::read(data_dir)?.is_some() {
-        remove_pods(data_dir, None).await?;
+    if !data_dir.exists() {
+        return containerd::stop(data_dir).await;
     }
-    containerd::stop(data_dir).await?;
+    let _lock = DataDirectory::open(data_dir)?;
+    remove_pods(data_dir, None).await?;
     let record = data_dir.join(CriRecord::FILE);
     durable::remove_optional(&record).map_err(AgentError::file(record))
 }
 
+/// Without `socket` it also ends the agent's own containerd, with all containers that this could not remove: it may be
+/// damaged, or no longer installed.
 pub(crate) async fn remove_pods(data_dir: &Path, socket: Option<&Path>) -> Result<(), AgentError> {
     if socket.is_none() {
-        containerd::ensure_running(data_dir).await?;
+        let by_containerd = async {
+            containerd::ensure_running(data_dir).await?;
+            cri::remove_all(data_dir, None).await
+        };
+        if let Err(error) = Box::pin(by_containerd).await {
+            warn!(%error, "containerd cannot remove the containers: killing them");
+        }
+        containerd::stop(data_dir).await?;
     }
     cri::remove_all(data_dir, socket).await?;
     let pods = data_dir.join("pods");
@@ -115,8 +126,9 @@ fn delete_own_files(data_dir: &Path) -> Result<Vec<String>, AgentError> {
     let last = [CriRecord::FILE, LOCK].map(str::to_owned);
     let mut names = names_in(data_dir).map_err(AgentError::file(data_dir))?;
     names.retain(|name| !last.contains(name));
-    let (own, others): (Vec<_>, Vec<_>) =
-        names.into_iter().partition(|name| OWN_NAMES.split(' ').any(|own| own == name));
+    // An interrupted write leaves `NAME.new`.
+    let is_own = |name: &String| OWN_NAMES.split(' ').any(|own| own == name.trim_end_matches(".new"));
+    let (own, others): (Vec<_>, Vec<_>) = names.into_iter().partition(is_own);
     for name in own.iter().chain(&last) {
         let path = data_dir.join(name);
         let deleted = if path.is_dir() { volumes::delete(&path) } else { durable::remove_optional(&path) };

@@ -12,10 +12,15 @@ const NOISY_AT_SHUTDOWN: [&str; 2] = ["openraft::raft::raft_inner", "openraft::c
 
 /// Starts logging at `directives` (`RUST_LOG` syntax).
 pub(crate) fn start(directives: &str) -> anyhow::Result<()> {
+    start_without(directives, &NOISY_AT_SHUTDOWN)
+}
+
+/// The `silent` targets log only if the directives name them.
+pub(crate) fn start_without(directives: &str, silent: &[&str]) -> anyhow::Result<()> {
     let mut filter = EnvFilter::try_new(directives).map_err(|error| {
         Failure::Usage(format!("invalid --log '{directives}': {error}; expected, for example, info,quilt_raft=debug"))
     })?;
-    for target in NOISY_AT_SHUTDOWN.into_iter().filter(|target| !directives.contains(target)) {
+    for target in silent.iter().filter(|target| !directives.contains(**target)) {
         filter = filter.add_directive(format!("{target}=off").parse()?);
     }
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);

@@ -64,7 +64,8 @@ pub(crate) struct Dev {
 impl Dev {
     pub(crate) fn run(self, directives: &str) -> anyhow::Result<()> {
         signals::handle_sighup()?;
-        log::start(directives)?;
+        // The clean-up runs code of the agent, whose log does not belong into this terminal.
+        log::start_without(directives, &["quilt_agent"])?;
         if self.clean_up {
             return dev::clean_up();
         }
