@@ -20,8 +20,9 @@ use crate::runtime::{
     StartError, Usage, VolumePaths,
 };
 
-const RUN_SECONDS: &str = "quilt.sh/simulated-run-seconds";
-const EXIT_CODE: &str = "quilt.sh/simulated-exit-code";
+// Only the control plane may write annotations that begin with `quilt.sh/`.
+const RUN_SECONDS: &str = "simulated.quilt.sh/run-seconds";
+const EXIT_CODE: &str = "simulated.quilt.sh/exit-code";
 
 #[derive(Debug)]
 pub(crate) struct SimulatedRuntime;

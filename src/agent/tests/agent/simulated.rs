@@ -50,7 +50,7 @@ async fn simulated_pods_end() {
         plane.change(|state| {
             let metadata = &mut state.assignments.get_mut(*id).expect("placed")["pod"]["metadata"];
             for (name, value) in annotations.as_object().expect("an object") {
-                metadata["annotations"][format!("quilt.sh/simulated-{name}")] = value.clone();
+                metadata["annotations"][format!("simulated.quilt.sh/{name}")] = value.clone();
             }
         });
     }
