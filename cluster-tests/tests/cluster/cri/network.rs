@@ -98,7 +98,7 @@ fn service(name: &str, mut spec: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec})
 }
 
-pub async fn check(hosts: &Hosts) -> Result<()> {
+pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     let dns_image = hosts.run("coredns -version | sed -n 's,^CoreDNS-,coredns/coredns:,p'").await?;
     let dns_image = Some(dns_image.trim());
     let servers = json!({"role": "server"});
