@@ -24,7 +24,8 @@ const INVENTORY: &str = r#"
     find /run /var/lib/quilt-agent -regex '.*/[0-9]+\.[0-9]+\.[0-9]+\.[0-9]+'
     find /sys/fs/cgroup -name '*pod*-*' -o -name '*pod*_*'
     ls /var/lib/quilt-agent/pods
-    nft list ruleset | sed 's/packets [0-9]* bytes [0-9]*//'"#;
+    # The agent's own ports change with each start.
+    nft list ruleset | sed -E 's/[0-9]{5}/PORT/g'"#;
 
 /// Each Pod has what takes a step to set up and to remove: a policy, a port of the host, and a volume in memory.
 fn manifest() -> String {

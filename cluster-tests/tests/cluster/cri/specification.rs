@@ -45,10 +45,12 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     let version = format!(
         "{ROLLOUT} {context} > /dev/null
         while [[ $(kubectl {context} get pods) = *Terminating* ]]; do sleep 0.2; done
-        kubectl {context} exec deployment/nginx-deployment -- sh -c 'echo $NGINX_VERSION'"
+        for pod in $(kubectl {context} get pods -l pod-template-hash -o name); do
+            kubectl {context} exec $pod -- sh -c 'echo $NGINX_VERSION'
+        done"
     );
     let version = hosts.run(&version).await?;
-    ensure!(version.trim() == "1.22", "the Deployment runs {version}");
+    ensure!(version == "1.22\n".repeat(3), "the Deployment runs {version}");
     let api = "curl -fsS --retry 5 --retry-all-errors --cacert /var/run/secrets/kubernetes.io/serviceaccount/ca.crt";
     hosts.run(&format!("kubectl {context} exec client -- {api} https://kubernetes.default.svc/readyz")).await?;
     hosts.run_on(leader, "systemctl restart quiltd").await?;
