@@ -313,7 +313,7 @@ configs:
             ("configs: {a: {tls: {ca_file: /dev/null}}}", "configs.a.tls.ca_file: /dev/null has no certificate"),
             ("configs: {}\nconfigs: {}", "configs: it is given twice"),
         ] {
-            let error = Registries::parse(file.as_bytes(), Path::new("/missing")).err().expect(file);
+            let error = Registries::parse(file.as_bytes(), Path::new("/missing")).expect_err(file);
             assert!(error.starts_with(expected) && !error.contains("4711"), "{file}: {error}");
         }
         assert!(Registries::parse(b"# nothing yet\n", Path::new("/")).is_ok());
