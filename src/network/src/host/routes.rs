@@ -106,7 +106,9 @@ pub(crate) async fn check_overlaps(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ip
 fn find_overlap(layout: &Layout, peers: &BTreeMap<Ipv4Net, Ipv4Addr>, routes: &[Route]) -> Result<(), Missing> {
     for route in routes.iter().filter(|route| route.protocol != PROTOCOL) {
         let Some(to) = route.destination().filter(|to| !peers.contains_key(to)) else { continue };
-        if route.dev.starts_with(POD_LINK_PREFIX) && to.prefix_len() == 32 {
+        // `ip` calls a link `ifN` that is deleted while it lists the routes.
+        let is_gone = route.dev.strip_prefix("if").is_some_and(|index| index.parse::<u32>().is_ok());
+        if is_gone || (route.dev.starts_with(POD_LINK_PREFIX) && to.prefix_len() == 32) {
             continue;
         }
         for (field, range) in [("pod_cidr", layout.pod_cidr), ("service_cidr", layout.service_cidr)] {
@@ -196,6 +198,7 @@ mod tests {
             ("10.0.0.0/8", "tun0", "", false),
             ("10.100.0.0/24", "eth1", "kernel", false),
             ("10.42.0.5", "veth1234", "", false),
+            ("10.42.0.5", "if31", "", false),
             ("10.42.1.0/24", "eth0", "static", false),
             ("10.42.5.0/24", "eth0", PROTOCOL, false),
         ] {
