@@ -28,6 +28,7 @@ use crate::error::AgentError;
 use crate::runtime::cri::api::RuntimeStatusRequest;
 use crate::runtime::cri::client::Client;
 
+const STARTS_MAX: usize = 3;
 /// containerd loads all its containers before it answers.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,9 +61,19 @@ impl Daemon {
         Ok(None)
     }
 
-    /// Returns when it serves CRI.
+    /// Returns when it serves CRI. One that ends before that may have been killed, and is started again.
     pub(super) async fn find_or_start(paths: &Paths) -> Result<Self, AgentError> {
         durable::private_directory(&paths.run).map_err(AgentError::file(&paths.run))?;
+        for _ in 0..STARTS_MAX {
+            if let Some(daemon) = Self::try_start(paths).await? {
+                return Ok(daemon);
+            }
+        }
+        Err(failure(paths, "has ended at its start"))
+    }
+
+    /// `None` if it has ended.
+    async fn try_start(paths: &Paths) -> Result<Option<Self>, AgentError> {
         let daemon = loop {
             if let Some(daemon) = Self::find(paths).await? {
                 break daemon;
@@ -72,16 +83,13 @@ impl Daemon {
             }
         };
         let problem = tokio::select! {
-            () = daemon.ended() => "has ended at its start",
+            () = daemon.ended() => return Ok(None),
             serves = timeout(START_TIMEOUT, serves_cri(paths)) => match serves {
-                Ok(true) => "",
+                Ok(true) => return Ok(Some(daemon)),
                 Ok(false) => "does not serve CRI v1, which needs version 1.6 or later",
                 Err(_elapsed) => "does not answer",
             },
         };
-        if problem.is_empty() {
-            return Ok(daemon);
-        }
         let error = failure(paths, problem);
         daemon.stop().await;
         Err(error)
