@@ -1,6 +1,6 @@
 //! The life of Pods: the order of their containers, hooks, a new image, a lost sandbox, and the ways to fail.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use cluster_tests::hosts::Hosts;
 
 /// `await OBJECT FIELD VALUE` waits for a field of the status, and `field OBJECT FIELD` prints one.
@@ -93,10 +93,5 @@ const CHECKS: [(&str, &str); 7] = [
 ];
 
 pub(super) async fn check(hosts: &Hosts) -> Result<()> {
-    hosts.run(&format!("{PRELUDE}\n{START}")).await?;
-    for (script, expected) in CHECKS {
-        let printed = hosts.run(&format!("{PRELUDE}\n{script}")).await?;
-        ensure!(printed.trim() == expected, "{script}\nprinted {printed:?} instead of {expected:?}");
-    }
-    Ok(())
+    super::run_checks(hosts, PRELUDE, START, &CHECKS).await
 }

@@ -10,7 +10,7 @@ mod specification;
 mod streams;
 mod volumes;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use cluster_tests::hosts::Hosts;
 
 const AGENTS: [u8; 2] = [1, 2];
@@ -29,6 +29,16 @@ async fn with_agents(hosts: &Hosts, registries: &str, test: impl Future<Output =
         println!("{}\n{}", hosts.logs(25).await, state.unwrap_or_default());
     }
     result
+}
+
+/// Runs `start`, and then each script, which has to print the text beside it. All begin with `prelude`.
+async fn run_checks(hosts: &Hosts, prelude: &str, start: &str, checks: &[(&str, &str)]) -> Result<()> {
+    hosts.run(&format!("{prelude}\n{start}")).await?;
+    for &(script, expected) in checks {
+        let printed = hosts.run(&format!("{prelude}\n{script}")).await?;
+        ensure!(printed.trim() == expected, "{script}\nprinted {printed:?} instead of {expected:?}");
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! The commands of kubectl that connect to a container.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use cluster_tests::hosts::Hosts;
 
 const PRELUDE: &str = r#"mkdir -p streams; cd streams; kubectl() { command kubectl -n streams "$@"; }"#;
@@ -38,10 +38,5 @@ const CHECKS: [(&str, &str); 8] = [
 ];
 
 pub(super) async fn check(hosts: &Hosts) -> Result<()> {
-    hosts.run(&format!("{PRELUDE}\n{START}")).await?;
-    for (script, expected) in CHECKS {
-        let printed = hosts.run(&format!("{PRELUDE}\n{script}")).await?;
-        ensure!(printed.trim() == expected, "{script}\nprinted {printed:?} instead of {expected:?}");
-    }
-    Ok(())
+    super::run_checks(hosts, PRELUDE, START, &CHECKS).await
 }
