@@ -69,7 +69,7 @@ pub(crate) async fn replace(mut transaction: String) -> Result<(), String> {
     apply(&transaction).await
 }
 
-/// Changes when somebody replaces the table, as the reload of a firewall does. `None` if it is gone, or was flushed.
+/// Changes when another program replaces the table, as a firewall does. `None` if it is gone, or was flushed.
 pub(crate) fn table_handle() -> io::Result<Option<Vec<u8>>> {
     let name = |kind, name: &str| attribute(kind, format!("{name}\0").as_bytes());
     let (mut socket, mut handle, mut has_rules) = (Socket::open()?, None, false);

@@ -65,7 +65,7 @@ pub(super) struct Answer {
     pub(super) changes: Changes,
 }
 
-/// Tells of changes after an answer, as long as somebody keeps the index up to date.
+/// Tells of changes after an answer, as long as a poll keeps the index up to date.
 pub(super) struct Changes {
     pub(super) of_cluster: watch::Receiver<()>,
     pub(super) of_node: watch::Receiver<()>,
