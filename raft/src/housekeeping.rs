@@ -8,8 +8,8 @@ use openraft::Instant as _;
 use openraft::type_config::TypeConfigExt;
 use quilt_proto::state::{Compact, Expire, Sweep};
 use quilt_proto::{KeyPrefix, Revision, command};
-use quilt_state::limits::{COMPACT_ROWS_MAX, EXPIRE_KEYS_MAX, SWEEP_ROWS_MAX};
-use quilt_state::{Family, Horizon, Step, Store, StoreError, row};
+use quilt_state::limits::{COMPACT_ROWS_MAX, EXPIRE_KEYS_MAX};
+use quilt_state::{Family, Horizon, Step, Store, StoreError, SweepCursors, row};
 
 use crate::applied::Applied;
 use crate::clock::{Clock, millis};
@@ -23,6 +23,8 @@ use crate::types::TypeConfig;
 const TICK: Duration = Duration::from_secs(1);
 /// Time limit for one command to be applied; the next round retries.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+/// About what one command reads of objects, however large they are. The writes of all tenants wait for it.
+const COMMAND_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct Housekeeping {
     pub(crate) applied: Arc<Applied>,
@@ -55,7 +57,7 @@ impl Housekeeping {
 
     async fn lead(&self, leader: LeaderId) {
         let mut window = Window::new(self.window, self.budget_bytes);
-        let mut expired = ExpiredKeys::default();
+        let (mut expired, mut swept) = (ExpiredKeys::default(), SweepCursors::default());
         // Measured by this process's own clock: cluster time may jump when this leader first stamps it, which would
         // shorten the window for a watch that lags.
         let began = TypeConfig::now();
@@ -63,7 +65,7 @@ impl Housekeeping {
             let led_ms = millis(TypeConfig::now().saturating_duration_since(began));
             let mut floors = window.look(led_ms, self.applied.mark().revision, &self.written);
             window.shorten(led_ms, self.applied.metering().clusters_short_of_room(), &mut floors);
-            if let Err(error) = self.round(leader, floors, &mut expired).await {
+            if let Err(error) = self.round(leader, floors, &mut expired, &mut swept).await {
                 // Apply hits the same error and stops the replica; here it is only logged.
                 tracing::error!(%error, "cannot read the state for housekeeping");
             }
@@ -71,9 +73,16 @@ impl Housekeeping {
         }
     }
 
-    async fn round(&self, leader: LeaderId, floors: Floors, expired: &mut ExpiredKeys) -> Result<(), StoreError> {
+    async fn round(
+        &self,
+        leader: LeaderId,
+        floors: Floors,
+        expired: &mut ExpiredKeys,
+        swept: &mut SweepCursors,
+    ) -> Result<(), StoreError> {
         while self.leads(leader) && expired.any(&*self.applied.state().0, self.clock.now_ms())? {
-            if !self.command(command::Kind::Expire(Expire { limit: EXPIRE_KEYS_MAX })).await {
+            let limit = expired.next_limit(&*self.applied.state().0, self.clock.now_ms())?;
+            if !self.command(command::Kind::Expire(Expire { limit })).await {
                 return Ok(());
             }
         }
@@ -94,9 +103,13 @@ impl Housekeeping {
                 }
             }
         }
-        while self.leads(leader) && self.sweepable()? {
-            if !self.command(command::Kind::Sweep(Sweep { limit: SWEEP_ROWS_MAX })).await {
-                return Ok(());
+        // For one tick at most, so that a large cluster does not hold up the other work.
+        let began = TypeConfig::now();
+        while self.leads(leader) && began.elapsed() < TICK {
+            let (store, horizon) = self.applied.state();
+            let limit = swept.next_limit(&*store, &horizon.dropped, COMMAND_BYTES_MAX)?;
+            if limit == 0 || !self.command(command::Kind::Sweep(Sweep { limit })).await {
+                break;
             }
         }
         Ok(())
@@ -112,25 +125,6 @@ impl Housekeeping {
             Ok(done) => matches!(TypeConfig::timeout(COMMAND_TIMEOUT, done).await, Ok(Ok(true))),
             Err(_) => false,
         }
-    }
-
-    /// Whether any rows of deleted clusters remain.
-    fn sweepable(&self) -> Result<bool, StoreError> {
-        let (store, horizon) = self.applied.state();
-        for cluster in horizon.dropped.iter() {
-            let Ok(prefix) = KeyPrefix::cluster(cluster) else { continue };
-            for family in [Family::Versions, Family::Changes] {
-                let mut any = false;
-                store.scan(family, prefix.bytes(), &prefix.end(), &mut |_, _| {
-                    any = true;
-                    Step::Stop
-                })?;
-                if any {
-                    return Ok(true);
-                }
-            }
-        }
-        Ok(false)
     }
 }
 
@@ -152,6 +146,22 @@ impl ExpiredKeys {
         })?;
         self.none_before_ms = next.unwrap_or(now_ms).min(now_ms);
         Ok(next.is_some_and(|at| at <= now_ms))
+    }
+
+    /// The limit with which the next `Expire` reads about [`COMMAND_BYTES_MAX`] at most.
+    fn next_limit(&self, store: &(impl Store + ?Sized), now_ms: u64) -> Result<u32, StoreError> {
+        let (from, to) = (row::expiry(self.none_before_ms, &[]), row::expiry(now_ms.saturating_add(1), &[]));
+        let mut due = Vec::new();
+        store.scan(Family::Expiry, &from, &to, &mut |key, _| {
+            due.extend(row::split_expiry(key).map(|(_, key)| row::newest_version(key)));
+            if due.len() < EXPIRE_KEYS_MAX as usize { Step::Next } else { Step::Stop }
+        })?;
+        let (mut keys, mut bytes) = (0, 0);
+        store.first_version(&due, &mut |_, value| {
+            (keys, bytes) = (keys + 1, bytes + value.len());
+            if bytes < COMMAND_BYTES_MAX { Step::Next } else { Step::Stop }
+        })?;
+        Ok(keys.max(1))
     }
 }
 
@@ -225,6 +235,30 @@ mod tests {
         let rows = store(Family::Expiry, keys(&[36, 50]));
         for (now_ms, any) in [(35, false), (36, true)] {
             assert_eq!(expired.any(&rows, now_ms).expect("read"), any, "at {now_ms}");
+        }
+    }
+
+    /// A command takes many small objects, or a few large ones.
+    #[test]
+    fn commands_are_limited_by_bytes() {
+        for (objects, bytes, sweep, expire) in
+            [(0, 1, 0, 1), (30, 100, 30, 30), (6_000, 100, 5_000, 1_000), (30, COMMAND_BYTES_MAX / 4, 4, 4)]
+        {
+            let (store, mut batch) = (MemoryStore::default(), Batch { writes: Vec::new() });
+            for name in 0..objects {
+                let key = quilt_proto::Key::new("c", "", "events", "n", &format!("e{name}")).expect("valid");
+                batch.put(Family::Versions, row::version(key.bytes(), Revision::new(1)), vec![0; bytes].into());
+                batch.put(Family::Expiry, row::expiry(20, key.bytes()), Bytes::new());
+            }
+            batch.put(Family::Meta, row::dropped("c"), Bytes::new());
+            store.write(&batch).expect("memory accepts it");
+            let limit = SweepCursors::default().next_limit(&store, &["c".to_owned()].into(), COMMAND_BYTES_MAX);
+            assert_eq!(limit.expect("read"), sweep, "{objects} of {bytes} bytes");
+            assert_eq!(
+                ExpiredKeys::default().next_limit(&store, 20).expect("read"),
+                expire,
+                "{objects} of {bytes} bytes"
+            );
         }
     }
 

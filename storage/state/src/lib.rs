@@ -59,7 +59,7 @@ mod session;
 pub mod store;
 pub mod view;
 
-pub use apply::record;
+pub use apply::{SweepCursors, record};
 pub use audit::{Audit, AuditReport, AuditStep};
 pub use feature::{Feature, Unsupported};
 pub use hash::StateHash;

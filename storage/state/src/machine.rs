@@ -107,6 +107,8 @@ pub(crate) struct Facts {
     pub(crate) sessions: Sessions,
     pub(crate) floors: Arc<BTreeMap<String, u64>>,
     pub(crate) dropped: Arc<BTreeSet<String>>,
+    /// In memory only.
+    pub(crate) sweep_cursors: apply::SweepCursors,
 }
 
 /// The replicated state machine over a store.
@@ -151,6 +153,7 @@ impl<S: Store + ?Sized> Machine<S> {
             sessions: Sessions::load(&*store)?,
             floors: Arc::new(floors),
             dropped: Arc::new(dropped),
+            sweep_cursors: apply::SweepCursors::default(),
         };
         let position = (row.applied_index != 0 || row.applied_term != 0 || !row.membership.is_empty())
             .then_some(Position { index: row.applied_index, term: row.applied_term, leader: row.applied_leader });

@@ -1,6 +1,6 @@
 //! Drops a whole cluster: a mark makes it unreadable at once, and sweeping frees the space later.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quilt_proto::KeyPrefix;
@@ -9,7 +9,57 @@ use crate::limits::SWEEP_ROWS_MAX;
 use crate::machine::{Applied, ApplyError, Facts};
 use crate::pending::Pending;
 use crate::row;
-use crate::store::{Family, Store};
+use crate::store::{Family, Step, Store, StoreError};
+
+/// The families with rows of a cluster, in the order in which they are swept.
+const FAMILIES: [Family; 2] = [Family::Versions, Family::Changes];
+
+/// Where the remaining rows of dropped clusters begin. Such a cluster gets no new rows, so this changes no result. Without
+/// it, each search would read all rows again that were removed, until RocksDB has compacted them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SweepCursors(BTreeMap<(Family, Bytes), Bytes>);
+
+impl SweepCursors {
+    fn of(&mut self, family: Family, prefix: &KeyPrefix) -> &mut Bytes {
+        self.0.entry((family, prefix.bytes().clone())).or_insert_with_key(|(_, start)| start.clone())
+    }
+
+    /// The limit with which the next `Sweep` reads about `bytes_max` at most. 0 if no rows remain.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub fn next_limit(
+        &mut self,
+        store: &(impl Store + ?Sized),
+        dropped: &BTreeSet<String>,
+        bytes_max: usize,
+    ) -> Result<u32, StoreError> {
+        let (mut rows, mut bytes) = (0, 0);
+        for cluster in dropped {
+            let Ok(prefix) = KeyPrefix::cluster(cluster) else { continue };
+            // A cluster is unreadable before its mark is written, and the same batch may have its last rows.
+            let is_new = *self.of(Family::Versions, &prefix) == *prefix.bytes();
+            if is_new && store.get(Family::Meta, &row::dropped(cluster))?.is_none() {
+                continue;
+            }
+            for family in FAMILIES {
+                let (cursor, end) = (self.of(family, &prefix), prefix.end());
+                let (mut first, mut is_full) = (None, false);
+                store.scan_uncached(family, cursor, &end, &mut |key, value| {
+                    first.get_or_insert_with(|| Bytes::copy_from_slice(key));
+                    (rows, bytes) = (rows + 1, bytes + value.len());
+                    is_full = rows >= SWEEP_ROWS_MAX || bytes >= bytes_max;
+                    if is_full { Step::Stop } else { Step::Next }
+                })?;
+                *cursor = first.unwrap_or(end);
+                if is_full {
+                    return Ok(rows);
+                }
+            }
+        }
+        Ok(rows)
+    }
+}
 
 pub(super) fn mark<S: Store + ?Sized>(
     facts: &mut Facts,
@@ -37,9 +87,9 @@ pub(super) fn sweep<S: Store + ?Sized>(
     let mut budget = usize::try_from(limit.clamp(2, SWEEP_ROWS_MAX)).unwrap_or(2);
     for cluster in facts.dropped.iter() {
         let Ok(prefix) = KeyPrefix::cluster(cluster) else { continue };
-        for family in [Family::Versions, Family::Changes] {
+        for family in FAMILIES {
             if budget > 0 {
-                budget -= remove(pending, family, prefix.bytes(), &prefix.end(), budget)?;
+                budget -= remove(pending, family, facts.sweep_cursors.of(family, &prefix), &prefix.end(), budget)?;
             }
         }
     }
@@ -51,11 +101,12 @@ pub(super) fn sweep<S: Store + ?Sized>(
 fn remove<S: Store + ?Sized>(
     pending: &mut Pending<'_, S>,
     family: Family,
-    from: &[u8],
+    cursor: &mut Bytes,
     to: &[u8],
     budget: usize,
 ) -> Result<usize, ApplyError> {
-    let (rows, more) = pending.rows(family, from, to, budget)?;
+    let (rows, more) = pending.rows(family, cursor, to, budget)?;
+    *cursor = rows.first().map_or_else(|| Bytes::copy_from_slice(to), |(row_key, _)| row_key.clone());
     // If there are more rows, the last key may have versions among them.
     let last = rows.last().filter(|_| more).and_then(|(row_key, _)| row::split_version(row_key));
     let incomplete = last.map(|(key, _)| key.to_vec());

@@ -6,6 +6,7 @@ mod expire;
 mod range;
 mod txn;
 
+pub use drop::SweepCursors;
 pub use txn::record;
 
 use quilt_proto::state::command::Kind;
