@@ -2,6 +2,7 @@
 //! receiver. The storage defines their content.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::type_config::TypeConfigExt;
@@ -13,6 +14,9 @@ use quilt_storage::{Manifest, Snapshot, Snapshots};
 
 use crate::in_memory_snapshot::InMemorySnapshot;
 use crate::types::TypeConfig;
+
+/// How much longer a snapshot may take, so that requests do not wait for its checksums.
+const BUILD_PAUSES: Duration = Duration::from_secs(15);
 
 #[derive(Debug, thiserror::Error)]
 #[error("snapshot: {0}")]
@@ -207,7 +211,7 @@ impl SnapshotSink for SnapshotReceiver {
 
 impl SnapshotHome for Snapshots {
     fn build(&self) -> Result<Arc<dyn SnapshotSource>, SnapshotFailed> {
-        Ok(Self::build(self).map_err(failed)?)
+        Ok(self.build_with_pauses(BUILD_PAUSES).map_err(failed)?)
     }
 
     fn replace_damaged(&self, position: Position, what: &str) -> Result<(), SnapshotFailed> {

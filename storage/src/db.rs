@@ -6,7 +6,7 @@ use quilt_state::Family;
 use quilt_state::store::stem;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType,
-    DBRecoveryMode, LogLevel, LruCacheOptions, Options, SliceTransform,
+    DBRecoveryMode, Env, LogLevel, LruCacheOptions, Options, SliceTransform,
 };
 use rustix::fs::{Mode, OFlags};
 
@@ -113,6 +113,8 @@ pub(crate) fn open_state(dir: &Path, memory: &Memory, cache: &Cache, presence: P
     // differences.
     options.set_atomic_flush(true);
     options.set_db_write_buffer_size(memory.state_memtable_bytes);
+    // Compactions get the CPU time that requests leave. Flushes, which writes wait for, have a thread of their own.
+    Env::new()?.lower_thread_pool_cpu_priority();
     options.set_use_direct_io_for_flush_and_compaction(supports_direct_io(dir));
     DB::open_cf_descriptors(&options, dir, families(memory, cache))
 }

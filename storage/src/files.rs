@@ -5,6 +5,7 @@ use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 pub(crate) use quilt_durable::{read_optional, remove_dir, replace, sync_dir};
 use ring::digest::{Context, SHA256};
@@ -38,16 +39,28 @@ const READ_BYTES: usize = 256 << 10;
 
 /// SHA-256 and length of a file.
 pub(crate) fn checksum(path: &Path) -> io::Result<(Vec<u8>, u64)> {
+    checksum_with_pauses(path, &mut Duration::default())
+}
+
+/// The same, with a quarter of a core and of the disk's time, until `pauses` are used up.
+pub(crate) fn checksum_with_pauses(path: &Path, pauses: &mut Duration) -> io::Result<(Vec<u8>, u64)> {
     let mut sum = Context::new(&SHA256);
     let mut file = File::open(path)?;
     let mut buffer = vec![0; READ_BYTES];
     let mut length = 0;
     loop {
+        let began = Instant::now();
         let read = file.read(&mut buffer)?;
         if read == 0 {
             return Ok((sum.finish().as_ref().to_vec(), length));
         }
         sum.update(buffer.get(..read).unwrap_or_default());
         length += read as u64;
+        // Small files cost too little to wait for.
+        if read == READ_BYTES {
+            let pause = (began.elapsed() * 3).min(*pauses);
+            *pauses -= pause;
+            std::thread::sleep(pause);
+        }
     }
 }

@@ -16,6 +16,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -227,6 +228,14 @@ impl Snapshots {
     /// # Errors
     /// Nothing has been applied yet, or a file or the store failed. The previous snapshot is kept.
     pub fn build(&self) -> Result<Arc<Snapshot>, SnapshotError> {
+        self.build_with_pauses(Duration::ZERO)
+    }
+
+    /// The same for a replica that serves: it leaves most of the CPU and disk to requests, and takes up to `pauses` longer.
+    ///
+    /// # Errors
+    /// As [`Snapshots::build`].
+    pub fn build_with_pauses(&self, mut pauses: Duration) -> Result<Arc<Snapshot>, SnapshotError> {
         let _building = self.shared.building.lock();
         let newest = self.newest();
         let kept = kept(&self.shared.home);
@@ -243,7 +252,7 @@ impl Snapshots {
         }
         for name in files::names(&data).map_err(io_error(&data))? {
             if Manifest::is_snapshot_file(&name) {
-                manifest.files.push(self.describe(&data, name)?);
+                manifest.files.push(self.describe(&data, name, &mut pauses)?);
             }
         }
         self.keep(manifest, &unfinished)
@@ -282,7 +291,7 @@ impl Snapshots {
     }
 
     /// Name, size and checksum of a file. Reuses the checksum if the newest snapshot shares the file.
-    fn describe(&self, data: &Path, name: String) -> Result<ManifestFile, SnapshotError> {
+    fn describe(&self, data: &Path, name: String, pauses: &mut Duration) -> Result<ManifestFile, SnapshotError> {
         let path = data.join(&name);
         let found = std::fs::metadata(&path).map_err(io_error(&path))?;
         if let Some(newest) = self.newest()
@@ -295,7 +304,7 @@ impl Snapshots {
                 return Ok(known.clone());
             }
         }
-        let (sha256, size) = files::checksum(&path).map_err(io_error(&path))?;
+        let (sha256, size) = files::checksum_with_pauses(&path, pauses).map_err(io_error(&path))?;
         Ok(ManifestFile { name, size, sha256: sha256.into() })
     }
 
