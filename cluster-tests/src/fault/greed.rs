@@ -1,7 +1,9 @@
 //! A tenant asks for a million large Pods, beside a quiet one. Every replica must stay within its caps on memory and
 //! disk, the greedy tenant must be told why it gets no more, and the quiet one must be served as before.
 
+use std::collections::HashMap;
 use std::fmt::{self, Display, Formatter};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -125,7 +127,9 @@ async fn observe(quiet: Arc<Tenant>, replicas: Vec<(u32, PathBuf)>, stop: impl F
         for (pid, directory) in replicas.iter().filter(|_| writes.len() % WRITES_PER_SAMPLE == 0) {
             // Files come and go meanwhile.
             let files = crate::files::walk(directory).unwrap_or_default();
-            let bytes: u64 = files.iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+            // By inode, since a snapshot has hard links to the tables of the state.
+            let files = files.iter().filter_map(|file| file.metadata().ok());
+            let bytes: u64 = files.map(|file| (file.ino(), file.len())).collect::<HashMap<_, _>>().values().sum();
             observed.disk_mib = observed.disk_mib.max(bytes >> 20);
             observed.memory_mib = observed.memory_mib.max(anonymous_mib(*pid).unwrap_or(0));
         }
