@@ -100,7 +100,9 @@ impl ContainerSupervisor {
                     }
                 }
             };
-            if !self.policy.restarts(exit_code) {
+            // One that was interrupted waits already.
+            let has_ended = matches!(self.state.container(self.slot).state, ContainerState::Terminated(_));
+            if has_ended && !self.policy.restarts(exit_code) {
                 return Outcome::Exited { exit_code };
             }
             if self.wait_to_restart(backoff.after(since.elapsed())).await {
@@ -275,7 +277,12 @@ impl ContainerSupervisor {
             EndCause::Unhealthy(error) => Some(error.clone()),
             _ => None,
         };
-        self.record_termination(*exit, message, finished_at, *cause == EndCause::Outdated);
+        // A program may exit with 0 at SIGTERM, although it has not done its work.
+        let is_interrupted = self.policy == RestartPolicy::OnFailure
+            && exit.code() == 0
+            && *cause != EndCause::Exited
+            && self.stop.borrow().is_none_or(|stop| stop.cause != StopCause::Removed);
+        self.record_termination(*exit, message, finished_at, is_interrupted || *cause == EndCause::Outdated);
     }
 
     /// A container that `is_replaced` waits at once. As terminated it could end its pod.

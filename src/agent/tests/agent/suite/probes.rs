@@ -24,6 +24,7 @@ every_real_runtime!(
     command_probes_set_readiness_and_restart_containers,
     http_readiness_probes_have_thresholds,
     a_closed_port_restarts_a_container,
+    an_unhealthy_container_does_not_succeed,
     other_probes_wait_for_the_startup_probe,
     readiness_depends_on_readiness_gates,
     the_hook_after_the_start_decides,
@@ -175,6 +176,24 @@ async fn a_closed_port_restarts_a_container(plane: &Plane) {
     assert_eq!(failure(plane, &restarted, "Liveness").await, refused);
     plane.terminate("p");
     plane.report("p", "ended", |report| report["state"] == "failed").await;
+    agent.stop().await.expect("stops");
+}
+
+/// With the policy `OnFailure`, it is restarted even if it exits with 0 when it is stopped.
+async fn an_unhealthy_container_does_not_succeed(plane: &Plane) {
+    let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.agent_options() });
+    let [hangs, again] = ["hangs", "again"].map(|name| plane.directory.path().join(name));
+    let script = format!(
+        "[ -e {1} ] && exit 0; trap 'rm {0}; exit 0' TERM; touch {1} {0}; while :; do sleep 0.05; done",
+        hangs.display(),
+        again.display()
+    );
+    let probe = json!({"exec": {"command": ["test", "!", "-e", hangs]}, "initialDelaySeconds": 1, "periodSeconds": 1,
+        "timeoutSeconds": 30, "failureThreshold": 1});
+    let main = json!({"name": "main", "command": ["/bin/sh", "-c", script], "livenessProbe": probe});
+    plane.place_spec("p", json!({"restartPolicy": "OnFailure", "containers": [main]}), json!({}));
+    let report = plane.report("p", "succeeded", |report| report["pod_status"]["phase"] == "Succeeded").await;
+    assert_ne!(container(&report)["restartCount"], 0, "{report}");
     agent.stop().await.expect("stops");
 }
 
