@@ -26,7 +26,7 @@ use crate::runtime::inside;
 use crate::tokens::Tokens;
 use crate::{clock, durable};
 
-const DATA: &str = "..data";
+pub(super) const DATA: &str = "..data";
 
 /// Contents by path.
 pub(super) type Files = BTreeMap<String, Vec<u8>>;

@@ -105,7 +105,10 @@ impl Volumes {
         }
         let content = files::collect(volume, pod, (materials, tokens), node)?;
         if node.isolated {
-            files::check_complete(volume, materials)?;
+            if let Err(missing) = files::check_complete(volume, materials) {
+                // As with a kubelet, a volume that was set up keeps its files, and containers restart with them.
+                return if path.join(files::DATA).exists() { Ok(path) } else { Err(missing) };
+            }
             files::publish(&path, &content, |file| files::access(volume, pod, file)).map_err(failed)?;
             return Ok(path);
         }
@@ -357,6 +360,23 @@ mod tests {
             assert_eq!(path, expected.map(|part| directory.path().join(part)), "{mount}");
             assert!(path.is_none_or(|path| path.is_dir()), "{mount}");
         }
+    }
+
+    #[test]
+    fn a_volume_outlives_its_config_map() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (volumes, node) = (Volumes::new(directory.path()), NodeFields { isolated: true, ..NodeFields::example() });
+        let create = |files: &serde_json::Value| {
+            let spec = json!({"containers": [{"name": "a"}], "volumes": [{"name": "v", "configMap": {"name": "c"}}]});
+            let pod = json!({"metadata": {"namespace": "n", "name": "web", "uid": "u-1"}, "spec": spec});
+            let sent = Assignment::parse(&json!({"placement": {"id": "p"}, "pod": pod, "materials": {"files": files}}));
+            let sent = sent.expect("an assignment");
+            volumes.create(&sent.pod, sent.materials.as_ref().expect("known"), &Tokens::new(), node)
+        };
+        assert!(create(&json!({})).is_err());
+        create(&json!({"v": {"key": "YQ=="}})).expect("created");
+        let paths = create(&json!({})).expect("kept");
+        assert_eq!(std::fs::read(paths["v"].join("key")).expect("a file"), b"a");
     }
 
     #[test]
