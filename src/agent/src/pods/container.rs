@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
@@ -41,6 +41,8 @@ pub(super) struct ContainerSupervisor {
     pub(super) container: Container,
     pub(super) policy: RestartPolicy,
     pub(super) stop: watch::Receiver<Option<Stop>>,
+    /// Dropped when the next container may start: after the first postStart hook, or a failure to start.
+    pub(super) turn: Option<oneshot::Sender<()>>,
 }
 
 struct End {
@@ -186,11 +188,12 @@ impl ContainerSupervisor {
     async fn supervise(&mut self, running: Arc<RunningContainer>, is_new: bool) -> End {
         let name = &running.container.name;
         let awaited = self.awaited_ports(&running).filter(|_| is_new);
+        let turn = self.turn.take();
         let probes = async {
             if let Some((pid, ports)) = awaited {
                 Box::pin(listening::wait(pid, ports)).await;
             }
-            probe::run(&running, is_new).await
+            probe::run(&running, is_new, turn).await
         };
         // An init container that runs goes on with its image.
         let is_replaceable = matches!(self.slot, Slot::Main(_)) || self.policy == RestartPolicy::Always;

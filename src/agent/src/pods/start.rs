@@ -60,6 +60,10 @@ impl ContainerSupervisor {
                 },
                 () = self.give_up_start() => break,
             };
+            // The later containers need the same volumes and sandbox, so they go on waiting for those.
+            if !matches!(&failure, Failure::Other(error) if error.reason == CREATING) {
+                self.turn = None;
+            }
             let delay = match failure {
                 Failure::Interrupted => continue,
                 Failure::Other(error) if error.reason == StartError::RUN => {

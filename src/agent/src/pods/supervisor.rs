@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
@@ -205,9 +205,18 @@ impl PodSupervisor {
             sidecars.extend(init.map(|(index, container)| self.sidecar(index, container, first_stop)));
         } else if self.initialize(&pod, &mut sidecars).await {
             let mut containers = JoinSet::new();
+            // Containers that run are adopted without waiting.
+            let has_running = self.state.seen().borrow().containers.iter().any(ContainerRecord::is_running);
             for (index, container) in pod.spec.containers.iter().enumerate() {
-                let policy = pod.spec.restart_policy;
-                containers.spawn(self.supervisor(Slot::Main(index), container, policy, &self.stop).run());
+                let (slot, policy) = (Slot::Main(index), pod.spec.restart_policy);
+                let (turn, turn_ended) = oneshot::channel();
+                let turn = Some(turn);
+                containers
+                    .spawn(ContainerSupervisor { turn, ..self.supervisor(slot, container, policy, &self.stop) }.run());
+                // As with a kubelet, the hook holds the later containers back. Proxies of service meshes rely on it.
+                if self.state.isolates() && !has_running && container.lifecycle.post_start.is_some() {
+                    let _dropped = turn_ended.await;
+                }
             }
             while let Some(outcome) = containers.join_next().await {
                 all_exited &= matches!(outcome, Ok(Outcome::Exited { .. }));
@@ -320,7 +329,7 @@ impl PodSupervisor {
             // No program would answer probes and hooks.
             Container { name: container.name.clone(), image: container.image.clone(), ..Container::default() }
         };
-        ContainerSupervisor { state: self.state.clone(), slot, container, policy, stop: stop.clone() }
+        ContainerSupervisor { state: self.state.clone(), slot, container, policy, stop: stop.clone(), turn: None }
     }
 }
 

@@ -7,6 +7,7 @@ mod http;
 use std::future::pending;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
@@ -30,7 +31,8 @@ pub(super) struct Unhealthy {
 
 /// Runs the postStart hook of a container that is new, then its startup probe, and then the other probes. Records whether
 /// it has started and is ready. Completes only if the hook, the startup probe or the liveness probe fails.
-pub(super) async fn run(running: &RunningContainer, is_new: bool) -> Unhealthy {
+/// Drops `turn` after the hook.
+pub(super) async fn run(running: &RunningContainer, is_new: bool, turn: Option<oneshot::Sender<()>>) -> Unhealthy {
     let RunningContainer { state, slot, container, .. } = running;
     // After a restart of the agent, commands would fail until the control plane has sent their environment.
     let mut assignment = state.assignment.clone();
@@ -49,6 +51,7 @@ pub(super) async fn run(running: &RunningContainer, is_new: bool) -> Unhealthy {
         state.report_event(EventType::Warning, "FailedPostStartHook", &error);
         return Unhealthy { error, grace: None };
     }
+    drop(turn);
     // The initial delay of each probe counts from here, however long the startup probe takes.
     let begun = Instant::now();
     if !state.container(*slot).started {

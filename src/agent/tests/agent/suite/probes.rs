@@ -32,6 +32,7 @@ every_real_runtime!(
     grpc_probes_ask_for_their_service
 );
 on_runtimes!(probes_reach_the_address_of_the_pod:);
+on_runtimes!(later_containers_wait_for_the_hook_after_the_start:);
 
 /// An HTTP server that responds to every request with the given status.
 struct Web {
@@ -366,5 +367,19 @@ async fn probes_reach_the_address_of_the_pod(plane: &Plane) {
     wait_for_event(plane, &format!("Liveness probe failed: {refused}")).await;
     plane.terminate("p");
     plane.report("p", "killed", |report| container(report)["state"]["terminated"]["exitCode"] == 137).await;
+    agent.stop().await.expect("stops");
+}
+
+async fn later_containers_wait_for_the_hook_after_the_start(plane: &Plane) {
+    let agent = Agent::start(AgentOptions { on_shutdown: OnShutdown::StopPods, ..plane.agent_options() });
+    let file = plane.directory.path().join("order");
+    let hook = json!({"exec": {"command": ["/bin/sh", "-c", format!("sleep 1; echo hook >> {}", file.display())]}});
+    let proxy = json!({"name": "proxy", "command": ["/bin/sleep", "1000"], "lifecycle": {"postStart": hook}});
+    let script = format!("echo main >> {}; exec sleep 1000", file.display());
+    let main = json!({"name": "main", "command": ["/bin/sh", "-c", script]});
+    plane.place_spec("p", json!({"terminationGracePeriodSeconds": 1, "containers": [proxy, main]}), json!({}));
+    let order = || std::fs::read_to_string(&file).unwrap_or_default();
+    wait_until("both have written", || order().lines().count() == 2).await;
+    assert_eq!(order(), "hook\nmain\n");
     agent.stop().await.expect("stops");
 }
