@@ -161,6 +161,8 @@ pub(crate) struct Container {
     pub(crate) env_from: Vec<Value>,
     pub(crate) ports: Vec<Port>,
     pub(crate) volume_mounts: Vec<VolumeMount>,
+    /// Real containers that have any are refused.
+    pub(crate) volume_devices: Vec<Value>,
     pub(crate) resources: Resources,
     pub(crate) restart_policy: Option<RestartPolicy>,
     pub(crate) readiness_probe: Option<Probe>,
@@ -243,6 +245,7 @@ pub(crate) struct VolumeMount {
     /// The same with references to variables. At most one of the two is set.
     pub(crate) sub_path_expr: String,
     pub(crate) read_only: bool,
+    pub(crate) recursive_read_only: String,
     pub(crate) mount_propagation: MountPropagation,
 }
 

@@ -143,6 +143,9 @@ impl Volumes {
         node: NodeFields<'_>,
     ) -> Result<Vec<Mount>, String> {
         let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        if node.isolated {
+            check_supported(container)?;
+        }
         let binds = self.directory.join(".subpaths").join(&container.name);
         if binds.exists() {
             delete(&binds).map_err(|error| format!("cannot remove the subPaths of the last run: {error}"))?;
@@ -182,6 +185,21 @@ impl Volumes {
                 .map_err(|error| format!("cannot create a mount point in {}: {error}", mounts[index].container_path))?;
         }
         Ok(mounts)
+    }
+}
+
+/// Refuses a container that would run without a device or a protection that it asks for.
+fn check_supported(container: &Container) -> Result<(), String> {
+    if !container.volume_devices.is_empty() {
+        return Err("volumeDevices are not supported by this agent".to_owned());
+    }
+    match container.volume_mounts.iter().find(|mount| mount.recursive_read_only == "Enabled") {
+        Some(mount) => Err(format!(
+            "failed to resolve recursive read-only mode: volume \"{}\" requested recursive read-only mode, but it is \
+             not supported by the runtime",
+            mount.name
+        )),
+        None => Ok(()),
     }
 }
 
@@ -377,6 +395,18 @@ mod tests {
         create(&json!({"v": {"key": "YQ=="}})).expect("created");
         let paths = create(&json!({})).expect("kept");
         assert_eq!(std::fs::read(paths["v"].join("key")).expect("a file"), b"a");
+    }
+
+    #[test]
+    fn devices_and_recursive_read_only_mounts_are_refused() {
+        for (container, is_supported) in [
+            (json!({"volumeMounts": [{"name": "v", "recursiveReadOnly": "IfPossible"}]}), true),
+            (json!({"volumeMounts": [{"name": "v", "recursiveReadOnly": "Enabled"}]}), false),
+            (json!({"volumeDevices": [{"name": "v", "devicePath": "/dev/v"}]}), false),
+        ] {
+            let parsed = Container::deserialize(&container).expect("a container");
+            assert_eq!(check_supported(&parsed).is_ok(), is_supported, "{container}");
+        }
     }
 
     #[test]
