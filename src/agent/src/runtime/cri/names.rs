@@ -57,7 +57,8 @@ fn merge_dns_config(pod: &Pod, server: Ipv4Addr, host: ResolvConf) -> DnsConfig 
     let mut options = base.options;
     for option in &added.options {
         options.retain(|other| other.split(':').next() != Some(&option.name));
-        options.push(option.value.as_ref().map_or_else(|| option.name.clone(), |it| format!("{}:{it}", option.name)));
+        let value = option.value.as_ref().filter(|value| !value.is_empty());
+        options.push(value.map_or_else(|| option.name.clone(), |it| format!("{}:{it}", option.name)));
     }
     let servers = base.servers.iter().map(IpAddr::to_string).chain(added.nameservers.clone());
     let searches = base.searches.into_iter().chain(added.searches.clone());
