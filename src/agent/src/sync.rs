@@ -216,7 +216,7 @@ impl Sync {
     }
 
     /// Starts to report a pod, and to watch for its end.
-    fn manage(&mut self, assignment: &Assignment, mut handle: PodHandle) {
+    fn manage(&mut self, assignment: &Assignment, handle: PodHandle) {
         let reporter = tokio::spawn(report::run(
             self.session.clone(),
             handle.assignment.subscribe(),
@@ -235,7 +235,6 @@ impl Sync {
                 let _agent_stops = sender.send(stopped_uid);
             }
         });
-        handle.observed.mark_unchanged();
         self.pods.insert(uid, ManagedPod { handle, reporter });
     }
 

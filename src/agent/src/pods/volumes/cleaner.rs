@@ -42,10 +42,6 @@ impl Sandbox for Cleaner {
         Environment::new()
     }
 
-    fn mount(&self, _container: &Container, _config: &ContainerConfig) -> Result<(), StartError> {
-        Ok(())
-    }
-
     fn start<'a>(
         &'a self,
         _attempt: Attempt<'a>,
