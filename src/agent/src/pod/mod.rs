@@ -80,6 +80,8 @@ pub(crate) struct PodSpec {
     pub(crate) share_process_namespace: bool,
     pub(crate) hostname: String,
     pub(crate) subdomain: String,
+    /// Replaces both, as the Pod sees itself.
+    pub(crate) hostname_override: Option<String>,
     #[serde(rename = "setHostnameAsFQDN")]
     pub(crate) set_hostname_as_fqdn: bool,
     pub(crate) host_aliases: Vec<HostAlias>,

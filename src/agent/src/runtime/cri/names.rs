@@ -25,12 +25,14 @@ pub(super) fn hostname(pod: &Pod) -> String {
 
 fn short_name(pod: &Pod) -> &str {
     let name = if pod.spec.hostname.is_empty() { &pod.name } else { &pod.spec.hostname };
+    let name = pod.spec.hostname_override.as_ref().unwrap_or(name);
     name.get(..LABEL_BYTES_MAX).unwrap_or(name).trim_end_matches(['-', '.'])
 }
 
 fn full_name(pod: &Pod) -> Option<String> {
     let (subdomain, namespace) = (&pod.spec.subdomain, &pod.namespace);
-    (!subdomain.is_empty()).then(|| format!("{}.{subdomain}.{namespace}.svc.{DOMAIN}", short_name(pod)))
+    let has_domain = !subdomain.is_empty() && pod.spec.hostname_override.is_none();
+    has_domain.then(|| format!("{}.{subdomain}.{namespace}.svc.{DOMAIN}", short_name(pod)))
 }
 
 /// `server` is the name server of the cluster.
@@ -126,6 +128,7 @@ mod tests {
 
     #[test]
     fn a_pod_knows_its_own_names() {
+        assert_eq!(hostname(&pod("web", json!({"hostname": "a", "hostnameOverride": "b.example"}))), "b.example");
         assert_eq!(hostname(&pod(&format!("{}-long", "a".repeat(62)), json!({}))), "a".repeat(62));
         let aliases = json!([{"ip": "192.0.2.1", "hostnames": ["a", "b"]}]);
         let spec = json!({"hostname": "db-0", "subdomain": "db", "setHostnameAsFQDN": true, "hostAliases": aliases});
