@@ -10,6 +10,9 @@ use crate::layout::Layout;
 
 /// Its endpoints are the replicas.
 pub(super) const API_SERVICE: &str = "default/kubernetes";
+/// Up to this many pairs of a peer and a port get a rule each, instead of one rule with sets. The time to load sets grows
+/// with the square of their number, and each one slows down every later run of `nft`.
+const PLAIN_RULES_MAX: usize = 32;
 
 pub(super) fn objects(address: Ipv4Addr, policy: &PodPolicy, layout: &Layout, cluster: &ClusterNetwork) -> Vec<Object> {
     let mut objects = vec![Object::member("hairpin", format!("{address} . {address}"))];
@@ -32,14 +35,18 @@ pub(super) fn objects(address: Ipv4Addr, policy: &PodPolicy, layout: &Layout, cl
 fn compile(allowed: &[PolicyRule], peer: &str) -> Vec<String> {
     let mut rules = Vec::new();
     for rule in allowed {
-        let Some(peers) = ranges(rule.peers.iter().map(|[first, last]| (first, last))) else { continue };
+        let peers = ranges(rule.peers.iter().map(|[first, last]| (first, last)));
         if rule.ports.is_empty() {
-            rules.push(format!("ip {peer} {peers} return"));
+            rules.extend(patterns(&peers, peers.len()).iter().map(|peers| format!("ip {peer} {peers} return")));
         }
         for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
             let ports = rule.ports.iter().filter(|ports| ports.protocol == protocol);
-            if let Some(ports) = ranges(ports.map(|ports| (ports.first, ports.last))) {
-                rules.push(format!("{} dport {ports} ip {peer} {peers} return", protocol_name(protocol)));
+            let ports = ranges(ports.map(|ports| (ports.first, ports.last)));
+            let pairs = peers.len() * ports.len();
+            for ports in patterns(&ports, pairs) {
+                for peers in patterns(&peers, pairs) {
+                    rules.push(format!("{} dport {ports} ip {peer} {peers} return", protocol_name(protocol)));
+                }
             }
         }
     }
@@ -47,12 +54,16 @@ fn compile(allowed: &[PolicyRule], peer: &str) -> Vec<String> {
     rules
 }
 
-/// `None` if they are all empty.
-fn ranges<T: Ord + std::fmt::Display>(ranges: impl Iterator<Item = (T, T)>) -> Option<String> {
+/// Without those that are empty.
+fn ranges<T: Ord + std::fmt::Display>(ranges: impl Iterator<Item = (T, T)>) -> Vec<String> {
     let ranges = ranges.filter(|(first, last)| first <= last);
     let text = |(first, last): (T, T)| if first == last { first.to_string() } else { format!("{first}-{last}") };
-    let ranges: Vec<String> = ranges.map(text).collect();
-    (!ranges.is_empty()).then(|| any_of(ranges))
+    ranges.map(text).collect()
+}
+
+/// The ranges one by one, or as one set if they are part of too many `pairs`.
+fn patterns(ranges: &[String], pairs: usize) -> Vec<String> {
+    if pairs <= PLAIN_RULES_MAX { ranges.to_vec() } else { vec![any_of(ranges)] }
 }
 
 /// No policy names the ports at which the agent serves DNS and the API. They count as the addresses that they stand for.

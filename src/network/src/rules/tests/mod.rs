@@ -233,6 +233,26 @@ fn a_changed_endpoint_costs_its_elements() {
 }
 
 #[test]
+fn only_large_rules_of_a_policy_have_sets() {
+    for (count, has_sets) in [(16_u8, false), (17, true)] {
+        let mut node = TestNode::new();
+        let peers = (1..=count).map(|n| [Ipv4Addr::new(10, 42, 1, 2 * n); 2]).collect();
+        let ports = [80, 90].map(|port| PortRange { protocol: Protocol::Tcp, first: port, last: port }).to_vec();
+        let policy = PodPolicy { ingress: Some(vec![PolicyRule { peers, ports }]), egress: None };
+        let transaction = node.apply([Change::Policy(0, Some(policy))]);
+        assert_eq!(transaction.contains("saddr {"), has_sets, "{transaction}");
+        for (from, to, is_dropped) in [
+            ("10.42.1.2", "10.42.0.2:80", false),
+            ("10.42.1.32", "10.42.0.2:90", false),
+            ("10.42.1.3", "10.42.0.2:80", true),
+            ("10.42.1.2", "10.42.0.2:81", true),
+        ] {
+            assert_eq!(node.send("eth0", from, "tcp", to, 0) == Outcome::Dropped, is_dropped, "{from} → {to}");
+        }
+    }
+}
+
+#[test]
 fn a_client_keeps_its_endpoint_until_that_is_gone() {
     let mut node = TestNode::new();
     for (endpoints, expected) in [
