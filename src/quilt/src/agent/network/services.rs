@@ -17,7 +17,7 @@ use super::ports::{NamedPort, port, protocol};
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// A source range that no client is in.
 const NO_CLIENT: &str = "0.0.0.0/32";
-/// Most endpoints of a Service, times its ports.
+/// Most endpoints of a Service, times its ports, times its external IPs.
 const TARGETS_MAX: usize = 100_000;
 const AFFINITY_SECS_DEFAULT: u32 = 10_800;
 const AFFINITY_SECS_MAX: u32 = 86_400;
@@ -74,10 +74,21 @@ impl Services {
     fn render(&mut self, name: &str) -> bool {
         let service = self.specs.get(name).map(|spec| {
             let slices = self.slices.get(name).filter(|_| spec.external_name.is_none());
-            Service { endpoints: endpoints(spec, slices.into_iter().flat_map(BTreeMap::values)), ..spec.clone() }
+            let endpoints = endpoints(spec, slices.into_iter().flat_map(BTreeMap::values));
+            limit_external_ips(name, Service { endpoints, ..spec.clone() })
         });
         self.journal.set(name, service)
     }
+}
+
+/// Every node has a rule for each external IP, port and endpoint, so without a limit one Service could fill its memory.
+fn limit_external_ips(name: &str, mut service: Service) -> Service {
+    let most = (TARGETS_MAX / service.ports.len().max(1) / service.endpoints.len().max(1)).max(1);
+    if service.external_ips.len() > most {
+        tracing::warn!(service = name, most, "a Service has too many external IPs: only the lowest get traffic");
+        service.external_ips.truncate(most);
+    }
+    service
 }
 
 fn endpoints<'a>(service: &Service, slices: impl Iterator<Item = &'a Slice>) -> Vec<Endpoint> {
@@ -184,4 +195,18 @@ fn source_ranges(service: &Value) -> Vec<String> {
     let valid: Vec<String> =
         given.iter().filter_map(|range| Some(Ipv4Block::parse_leniently(range)?.to_string())).collect();
     if valid.is_empty() && !given.is_empty() { vec![NO_CLIENT.to_owned()] } else { valid }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn external_ips_count_towards_the_limit_of_a_service() {
+        for (ports, expected) in [(1, 1_000), (1_000, 100), (TARGETS_MAX + 1, 1)] {
+            let external_ips = (0..1_000).map(Ipv4Addr::from_bits).collect();
+            let service = Service { external_ips, ports: vec![ServicePort::default(); ports], ..Service::default() };
+            assert_eq!(limit_external_ips("a/b", service).external_ips.len(), expected);
+        }
+    }
 }
