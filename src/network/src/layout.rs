@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use ipnet::Ipv4Net;
-use quilt_types::network::ClusterNetwork;
+use quilt_types::network::{ClusterNetwork, Protocol};
 
 use crate::host::Missing;
 
@@ -15,6 +15,7 @@ pub(crate) const EGRESS_LINK: &str = "quiltout";
 pub(crate) const VXLAN_PORT: u16 = 4789;
 /// `qu` in ASCII. Other programs may use the port with other IDs.
 pub(crate) const VXLAN_ID: u32 = 0x7175;
+const SSH_PORT: u16 = 22;
 const DEFAULT_API_PORT: u16 = 6443;
 /// Replicas talk to each other at this port by default.
 pub(crate) const DEFAULT_PEER_PORT: u16 = 7443;
@@ -84,8 +85,17 @@ impl Layout {
     }
 
     /// The TCP ports of the host that no Service and no Pod can take.
-    pub(crate) fn reserved_ports(&self) -> [u16; 3] {
-        [DEFAULT_API_PORT, DEFAULT_PEER_PORT, self.node.kubelet_port]
+    pub(crate) fn reserved_ports(&self) -> [u16; 4] {
+        [SSH_PORT, DEFAULT_API_PORT, DEFAULT_PEER_PORT, self.node.kubelet_port]
+    }
+
+    /// Whether the table keeps this port of the host from Services and Pods.
+    pub(crate) fn is_reserved(&self, protocol: Protocol, port: u16) -> bool {
+        match protocol {
+            Protocol::Tcp => self.reserved_ports().contains(&port),
+            Protocol::Udp => port == VXLAN_PORT,
+            Protocol::Sctp => false,
+        }
     }
 }
 
@@ -118,6 +128,13 @@ impl Layout {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_ports_of_ssh_and_vxlan_are_reserved() {
+        let layout = Layout::example();
+        assert!(layout.is_reserved(Protocol::Tcp, 22) && layout.is_reserved(Protocol::Udp, VXLAN_PORT));
+        assert!(!layout.is_reserved(Protocol::Udp, 22) && !layout.is_reserved(Protocol::Tcp, VXLAN_PORT));
+    }
 
     /// The name is part of the input of `ip` and `nft`.
     #[test]

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quilt_types::network::{ClusterNetwork, Protocol};
+use quilt_types::network::ClusterNetwork;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
@@ -130,10 +130,11 @@ impl Node {
                  the container runtime uses another CNI configuration than the agent's"
             ));
         }
-        let is_reserved =
-            |port: &&HostPort| port.protocol == Protocol::Tcp && self.layout.reserved_ports().contains(&port.host_port);
-        if let Some(port) = host_ports.iter().find(is_reserved) {
-            return Err(format!("hostPort {} is reserved for replicas and agents: choose another", port.host_port));
+        if let Some(port) = host_ports.iter().find(|port| self.layout.is_reserved(port.protocol, port.host_port)) {
+            return Err(format!(
+                "hostPort {} is reserved for SSH, replicas and agents: choose another",
+                port.host_port
+            ));
         }
         let pod = LocalPod { address, host_ports: host_ports.to_vec(), last_policy: None };
         let added = timeout(POLICY_TIMEOUT, self.request(|reply| Request::AddPod(uid.to_owned(), pod, reply))).await;
