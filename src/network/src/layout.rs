@@ -81,7 +81,12 @@ impl Layout {
     /// Where Pods send DNS queries.
     #[must_use]
     pub fn dns_address(&self) -> SocketAddrV4 {
-        SocketAddrV4::new(nth(self.service_cidr, 10), 53)
+        SocketAddrV4::new(Self::dns_ip(self.service_cidr), 53)
+    }
+
+    /// The address of the name server among the cluster IPs.
+    pub(crate) fn dns_ip(service_cidr: Ipv4Net) -> Ipv4Addr {
+        nth(service_cidr, 10)
     }
 
     /// The TCP ports of the host that no Service and no Pod can take.

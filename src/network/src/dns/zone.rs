@@ -5,6 +5,8 @@ use std::net::Ipv4Addr;
 use ipnet::Ipv4Net;
 use quilt_types::network::{ClusterNetwork, Endpoint, Protocol, Service, ServicePort};
 
+use crate::layout::{Layout, parse_cidr};
+
 /// The domain of every cluster.
 pub const DOMAIN: &str = "cluster.local";
 const SPECIFICATION: &str = "1.1.0";
@@ -68,7 +70,7 @@ fn look_up_in_domain(network: &ClusterNetwork, labels: &[&str]) -> Option<Vec<Re
 
 /// The address at which Pods reach the name server.
 pub(super) fn server_address(network: &ClusterNetwork) -> Option<Ipv4Addr> {
-    network.service_cidr.parse::<Ipv4Net>().ok()?.hosts().nth(9)
+    parse_cidr(&network.service_cidr).map(Layout::dns_ip)
 }
 
 /// `domain` is the name of the Service, and `labels` stand before it.
