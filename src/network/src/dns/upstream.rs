@@ -3,7 +3,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
@@ -14,6 +15,8 @@ use super::message::{DATAGRAM_BYTES_MAX, Transport, is_response};
 
 /// For each server. Clients wait 5 s.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// For how long the servers of the host are used before its `resolv.conf` is read again.
+const REREAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The content of a `resolv.conf`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,15 +56,23 @@ impl ResolvConf {
 pub(super) struct Upstream {
     /// Instead of those of the host.
     pub(super) servers: Option<Vec<SocketAddr>>,
+    /// Those of the host, and when they were read.
+    of_host: Mutex<Option<(Instant, Vec<IpAddr>)>>,
     /// The index of the server that has responded last.
     preferred: AtomicUsize,
 }
 
 impl Upstream {
+    fn servers_of_host(&self) -> Vec<IpAddr> {
+        let mut known = self.of_host.lock().unwrap_or_else(PoisonError::into_inner);
+        known.take_if(|(read_at, _)| read_at.elapsed() > REREAD_INTERVAL);
+        known.get_or_insert_with(|| (Instant::now(), ResolvConf::read().servers)).1.clone()
+    }
+
     /// The first response of a server. `own` would send the query back.
     pub(super) async fn ask(&self, query: &[u8], transport: Transport, own: Option<Ipv4Addr>) -> Option<Vec<u8>> {
         let servers = self.servers.clone().unwrap_or_else(|| {
-            let others = ResolvConf::read().servers.into_iter().filter(|server| Some(*server) != own.map(IpAddr::V4));
+            let others = self.servers_of_host().into_iter().filter(|server| Some(*server) != own.map(IpAddr::V4));
             others.map(|server| SocketAddr::new(server, 53)).collect()
         });
         let first = self.preferred.load(Ordering::Relaxed);
