@@ -51,7 +51,10 @@ pub(super) fn answer(network: &ClusterNetwork, query: &[u8], transport: Transpor
         return Step::Forward;
     }
     // The library does not know the type, so the name has no such record.
-    let Some(question) = question else { return Step::Respond(refuse(query, RCODE::NoError)) };
+    let Some(question) = question else {
+        let code = if lookup == Lookup::Missing { RCODE::NameError } else { RCODE::NoError };
+        return Step::Respond(refuse(query, code));
+    };
     let (wanted, mut owner) = (question.qtype, question.qname.clone());
     let mut response = Response::new(query, question, edns_bytes, transport);
     for _ in 0..ALIASES_MAX {

@@ -66,6 +66,7 @@ fn names_follow_the_specification() {
         ("WEB.Shop.svc.CLUSTER.local", TYPE::A, "10.96.0.50"),
         ("web~", TYPE::AAAA, "NoError"),
         ("web~", TYPE::Unknown(60_000), "NoError"),
+        ("example.com~", TYPE::Unknown(60_000), "NameError"),
         ("web~", TYPE::SRV, "web~:80"),
         ("_http._tcp.web~", TYPE::SRV, "web~:80"),
         ("_http._udp.web~", TYPE::SRV, "NameError"),
