@@ -5,18 +5,19 @@ use cluster_tests::hosts::Hosts;
 
 const PRELUDE: &str = r#"mkdir -p streams; cd streams; kubectl() { command kubectl -n streams "$@"; }"#;
 
-/// The Pod `web` has a server on its loopback address, and answers each line of its input.
+/// The Pod `web` has a server on its loopback address, and answers each line of its input, which outlasts a client.
 const START: &str = r#"kubectl create namespace streams
-    kubectl run web --image nginx:1.21 --stdin -o name --attach=false -- sh -c 'echo private > /tmp/index.html
+    kubectl run web --image nginx:1.21 --stdin --leave-stdin-open -o name --attach=false -- sh -c 'echo private > /tmp/index.html
         httpd -p 127.0.0.1:81 -h /tmp; echo up; while read -r line; do echo "got $line"; done'
     kubectl wait --for=condition=Ready pod/web --timeout=3m
     head -c 3000000 /dev/urandom > sent"#;
 
 /// Scripts, with what they print.
-const CHECKS: [(&str, &str); 8] = [
+const CHECKS: [(&str, &str); 9] = [
+    // The input stays open until the answer: containerd never detaches a client whose input ends before its output is set up.
     (
-        "exec 3< <(exec kubectl -n streams logs -f web); read -r first <&3; echo hello | kubectl attach -qi web > /dev/null
-        read -r second <&3; kill $!; echo $first, $second",
+        "exec 3< <(exec kubectl -n streams logs -f web) 4>&1; read -r first <&3
+        { echo hello; read -r second <&3; echo $first, $second >&4; } | kubectl attach -qi web > /dev/null; kill $!",
         "up, got hello",
     ),
     ("kubectl exec -i web -- sh -c 'wc -c; exit 3' < sent || echo $?", "3000000\n3"),
@@ -33,8 +34,12 @@ const CHECKS: [(&str, &str); 8] = [
         kubectl logs web -c debug",
         "1",
     ),
-    ("kubectl run -qi --rm once --image nginx:1.21 --restart Never -- sh -c 'wc -c; exit 4' < sent || echo $?", "3000000\n4"),
+    (
+        "kubectl run -qi --rm once --image nginx:1.21 --restart Never -- sh -c 'wc -c; exit 4' < sent || echo $?",
+        "3000000\n4",
+    ),
     ("until kubectl top pod web --no-headers > top; do sleep 0.5; done; cut -d ' ' -f 1 top", "web"),
+    ("kubectl get pod web -o jsonpath={.status.containerStatuses[0].restartCount}", "0"),
 ];
 
 pub(super) async fn check(hosts: &Hosts) -> Result<()> {
