@@ -42,9 +42,10 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     send(hosts, "PATCH", &format!("{DEPLOYMENTS}/nginx-deployment"), &update).await?;
     hosts.run_on(leader, "systemctl kill --signal=KILL quiltd").await?;
     let context = format!("--context replica-{}", leader % 3 + 1);
+    // In the table, a deleted Pod whose containers have ended is no longer Terminating.
     let version = format!(
         "{ROLLOUT} {context} > /dev/null
-        while [[ $(kubectl {context} get pods) = *Terminating* ]]; do sleep 0.2; done
+        while [[ $(kubectl {context} get pods -o json) = *deletionTimestamp* ]]; do sleep 0.2; done
         for pod in $(kubectl {context} get pods -l pod-template-hash -o name); do
             kubectl {context} exec $pod -- sh -c 'echo $NGINX_VERSION'
         done"
