@@ -53,8 +53,12 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
             json!({"resources": limits, "securityContext": restricted}),
         ),
         pod("host", PROBES, json!({"hostNetwork": true}), json!({})),
-        // containerd misses an OOM kill that comes before it watches the cgroup.
-        pod("greedy", "sleep 2; exec dd if=/dev/zero of=/dev/null bs=100M", json!({}), json!({"resources": limits})),
+        pod(
+            "greedy",
+            "until [ -e /gate/open ]; do sleep 0.1; done; exec dd if=/dev/zero of=/dev/null bs=100M",
+            json!({"volumes": [{"name": "gate", "hostPath": {"path": "/tmp/gate", "type": "DirectoryOrCreate"}}]}),
+            json!({"resources": limits, "volumeMounts": [{"name": "gate", "mountPath": "/gate"}]}),
+        ),
         pod("root", "true", json!({"securityContext": {"runAsNonRoot": true}}), json!({})),
         pod("unsafe", "true", json!({"securityContext": {"sysctls": sysctls("net.ipv4.tcp_mem")}}), json!({})),
     ];
@@ -77,6 +81,9 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
             ensure!(log.lines().any(|printed| printed == line), "{pod} does not print {line}:\n{log}");
         }
     }
+    // containerd misses an OOM kill that comes before it watches the cgroup.
+    hosts.run(&wait("greedy", "phase", "Running")).await?;
+    hosts.run_on(1, "touch /tmp/gate/open").await?;
     hosts.run(&wait("greedy", "containerStatuses[0].state.terminated.reason", "OOMKilled")).await?;
     hosts.run(&wait("root", "containerStatuses[0].state.waiting.reason", "CreateContainerConfigError")).await?;
     hosts.run(&wait("unsafe", "reason", "SysctlForbidden")).await?;

@@ -8,7 +8,8 @@ const PRELUDE: &str = r#"kubectl() { command kubectl -n life "$@"; }
     await() { kubectl wait "$1" --for="jsonpath={.status.$2}=$3" --timeout=3m > /dev/null; }
     field() { kubectl get "$1" -o "jsonpath={.status.$2}{'\n'}"; }"#;
 
-/// The containers of `order` write what happens to them into a file of their host.
+/// The containers of `order` write what happens to them into a file of their host. `a-memory` waits until it is reported as
+/// running: containerd misses an OOM kill that comes before it watches the cgroup.
 const START: &str = r#"kubectl create namespace life; kubectl create -f - <<'END'
 apiVersion: v1
 kind: Pod
@@ -37,9 +38,15 @@ apiVersion: v1
 kind: Pod
 metadata: {name: ends}
 spec:
+  nodeName: host-1
   restartPolicy: Never
+  volumes: [{name: out, hostPath: {path: /tmp/life, type: DirectoryOrCreate}}]
   containers:
-  - {name: a-memory, image: "nginx:1.21", command: [sh, -c, "sleep 1; exec tail /dev/zero"], resources: {limits: {memory: 32Mi}}}
+  - name: a-memory
+    image: nginx:1.21
+    command: [sh, -c, "until [ -e /out/go ]; do sleep 0.1; done; exec tail /dev/zero"]
+    resources: {limits: {memory: 32Mi}}
+    volumeMounts: [{name: out, mountPath: /out}]
   - {name: b-program, image: "nginx:1.21", command: [missing]}
   - {name: c-file, image: "nginx:1.21", command: [sh, -c, "printf written > /dev/termination-log"]}
   - {name: d-log, image: "nginx:1.21", command: [sh, -c, "echo logged; exit 3"], terminationMessagePolicy: FallbackToLogsOnError}
@@ -56,7 +63,8 @@ END
 const CHECKS: [(&str, &str); 7] = [
     ("await job/job succeeded 1", ""),
     (
-        "await pod/ends phase Failed; field pod/ends 'containerStatuses[*].state.terminated.reason'
+        "await pod/ends 'containerStatuses[0].ready' true; ssh -n root@10.0.0.1 touch /tmp/life/go
+        await pod/ends phase Failed; field pod/ends 'containerStatuses[*].state.terminated.reason'
         field pod/ends 'containerStatuses[*].state.terminated.exitCode'
         field pod/ends 'containerStatuses[2:].state.terminated.message'",
         "OOMKilled StartError Completed Error\n137 128 0 3\nwritten logged",
