@@ -9,7 +9,7 @@ const FUNCTIONS: &str = r#"
     kubectl() { command kubectl --namespace network "$@"; }
     get() { kubectl get "$1" -o "jsonpath={$2}"; }
     node_port() { get "service/$1" '.spec.ports[0].nodePort'; }
-    answer() { "$@" -s --connect-timeout 1 2> /dev/null | sed 's/.* //' || case $? in 7) echo refused;; 28) echo dropped;; esac; }
+    answer() { "$@" -s --connect-timeout ${patience:-1} 2> /dev/null | sed 's/.* //' || case $? in 7) echo refused;; 28) echo dropped;; esac; }
     outside() { answer curl "$@"; }
     from() { answer kubectl exec "$1" -- curl "${@:2}"; }
     # The Pods that answer 30 connections.
@@ -46,7 +46,11 @@ const STEPS: [(&str, &str); 8] = [
         expect 'one two' spread answer ssh -n root@10.0.0.2 curl 127.0.0.1:$(node_port both)"#,
     ),
     ("a Service without endpoints refuses", "expect refused from one empty"),
-    ("a client keeps its endpoint", r#"[[ $(spread from client sticky) =~ ^(one|two)$ ]]"#),
+    (
+        "a client keeps its endpoint",
+        "answers() { from client sticky | grep -cxE 'one|two'; }
+        expect 1 answers; patience=30; [[ $(spread from client sticky) =~ ^(one|two)$ ]]",
+    ),
     (
         "the traffic policy Local keeps the client's address",
         r#"expect two outside 10.0.0.2:8089/local; expect 10.0.0.254 client_of two local
