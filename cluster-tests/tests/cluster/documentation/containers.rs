@@ -33,9 +33,11 @@ const KILLED_RUN: &str = r#"start --runtime auto --agents 1 --dir /tmp/quilt --r
     kubectl run pulled --image nginx:1.21
     kubectl wait --for=condition=Ready pod/pulled --timeout=2m
     kubectl rollout status deployment hello --timeout=2m
+    hello() { eval "$(grep '^  curl' dev.log)" | grep 'Hello from hello-'; }
+    until hello; do sleep 0.2; done
     kill -9 "$(cat /tmp/quilt/run/node-1.pid)"
     until kubectl exec pulled -- curl -fsS http://mirror.test:5000/v2/library/nginx/manifests/1.21; do sleep 0.2; done
-    eval "$(grep '^  curl' dev.log)" | grep 'Hello from hello-'
+    hello
     kill -9 $dev
     wait $dev || quiltd dev --clean-up"#;
 
@@ -45,6 +47,8 @@ const DEV_LOGS: &str = "tail -n 25 dev.log /tmp/quilt/logs/node-*.log || true";
 #[tokio::test]
 async fn the_readme_serves_nginx() -> Result<()> {
     let hosts = Hosts::start(0).await?;
+    // The registry's worker is among the processes of the state, and starts in the background.
+    hosts.run("curl -fsS 10.0.0.254:5000/v2/library/nginx/manifests/1.21").await?;
     let before = hosts.run(STATE).await?;
     if let Err(error) = hosts.follow(&rules::on_hosts(super::page(README)?)).await {
         return Err(error.context(hosts.run(DEV_LOGS).await?));
@@ -84,6 +88,8 @@ async fn hosts_become_nodes_with_containers() -> Result<()> {
     if let Err(error) = hosts.follow_page(NODES).await {
         return Err(error.context(hosts.logs(25).await));
     }
+    // The drain has not waited for the Pods that replace those of host-5.
+    hosts.run("kubectl rollout status deployment nginx --timeout=3m").await?;
     let refused = hosts.run_on(4, "quiltd agent reset --yes || echo $?").await?;
     ensure!(refused == "5\n", "with a running agent: {refused}");
     let twice = "pgrep nginx; systemctl stop quiltd-agent; quiltd agent reset --yes; quiltd agent reset";
