@@ -9,7 +9,7 @@ const FUNCTIONS: &str = r#"
     kubectl() { command kubectl --namespace network "$@"; }
     get() { kubectl get "$1" -o "jsonpath={$2}"; }
     node_port() { get "service/$1" '.spec.ports[0].nodePort'; }
-    answer() { "$@" -s --connect-timeout ${patience:-1} 2> /dev/null | sed 's/.* //' || case $? in 7) echo refused;; 28) echo dropped;; esac; }
+    answer() { "$@" -s --connect-timeout ${connect_timeout:-1} 2> /dev/null | sed 's/.* //' || case $? in 7) echo refused;; 28) echo dropped;; esac; }
     outside() { answer curl "$@"; }
     from() { answer kubectl exec "$1" -- curl "${@:2}"; }
     # The Pods that answer 30 connections.
@@ -49,7 +49,7 @@ const STEPS: [(&str, &str); 8] = [
     (
         "a client keeps its endpoint",
         "answers() { from client sticky | grep -cxE 'one|two'; }
-        expect 1 answers; patience=30; [[ $(spread from client sticky) =~ ^(one|two)$ ]]",
+        expect 1 answers; connect_timeout=30; [[ $(spread from client sticky) =~ ^(one|two)$ ]]",
     ),
     (
         "the traffic policy Local keeps the client's address",

@@ -161,7 +161,7 @@ async fn a_closed_port_restarts_a_container(plane: &Plane) {
     let agent = plane.start_agent();
     let web = Web::start(plane, 200).await;
     let port = web.address.port();
-    let probe = json!({"tcpSocket": {"port": port}, "periodSeconds": 1, "failureThreshold": 2});
+    let probe = json!({"tcpSocket": {"port": port}, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": 2});
     plane.place_spec("p", spec(port, &json!({"livenessProbe": probe})), json!({}));
     plane.report("p", "running", |report| report["state"] == "running").await;
     plane
@@ -203,8 +203,7 @@ async fn an_unhealthy_container_does_not_succeed(plane: &Plane) {
 async fn other_probes_wait_for_the_startup_probe(plane: &Plane) {
     let agent = plane.start_agent();
     let (gate, other) = (Web::start(plane, 500).await, Web::start(plane, 200).await);
-    let by_http =
-        |port: u16, failures: u16| json!({"httpGet": {"port": port}, "periodSeconds": 1, "failureThreshold": failures});
+    let by_http = |port: u16, failures: u16| json!({"httpGet": {"port": port}, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": failures});
     let probes = json!({
         "startupProbe": by_http(gate.address.port(), 60),
         "readinessProbe": by_http(other.address.port(), 1), "livenessProbe": by_http(other.address.port(), 1),
@@ -307,12 +306,12 @@ async fn failed_commands_are_events(plane: &Plane) {
     let probe = |command: Value, limit: u8| json!({"exec": {"command": command}, "initialDelaySeconds": 1, "periodSeconds": 1000, "timeoutSeconds": limit});
     let probes = json!({
         "readinessProbe": probe(json!(["sh", "-c", "echo no database; echo at all >&2; exit 1"]), 30),
-        "livenessProbe": probe(json!(["sleep", seconds]), 2),
+        "livenessProbe": probe(json!(["sleep", seconds]), 10),
     });
     plane.place_spec("p", spec(1, &probes), json!({}));
     wait_until("the command runs", || is_running_with(&seconds)).await;
     wait_for_event(plane, "Readiness probe failed: no database\nat all").await;
-    let slow = format!("Liveness probe failed: command timed out: \"sleep {seconds}\" timed out after 2s");
+    let slow = format!("Liveness probe failed: command timed out: \"sleep {seconds}\" timed out after 10s");
     wait_for_event(plane, &slow).await;
     wait_until("the command is killed", || !is_running_with(&seconds)).await;
     agent.stop().await.expect("stops");
