@@ -5,8 +5,9 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tracing::{info, warn};
 
 use crate::clock;
@@ -22,8 +23,10 @@ use crate::pods::stop::{self, Stop, StopCause};
 use crate::pods::{RunningContainer, changed, config, listening, termination};
 use crate::runtime::{Adoption, Attempt, ContainerConfig, ContainerRun, Exit, Signal, StartError};
 
-/// The minimum between the deletion of a ready pod and its SIGTERM, in which all nodes stop sending requests to it.
+/// Between the removal of a deleted pod from this node's Services and its SIGTERM. Other nodes remove it meanwhile.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
+/// For that removal, which waits for a new leader if the last one has failed.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum between SIGTERM and SIGKILL, even if the grace period is over. A kubelet has the same.
 const TERM_TO_KILL_MIN: Duration = Duration::from_secs(2);
 
@@ -255,7 +258,13 @@ impl ContainerSupervisor {
             }
         }
         if gets_requests {
-            sleep_until(deadline.min(stop.since + DRAIN_TIME)).await;
+            let mut since = stop.since;
+            if self.state.sandbox.withdrawn().now_or_never().is_none() {
+                let limit = deadline.min(since + WITHDRAWAL_TIMEOUT);
+                let _still_an_endpoint = timeout_at(limit, self.state.sandbox.withdrawn()).await;
+                since = Instant::now();
+            }
+            sleep_until(deadline.min(since + DRAIN_TIME)).await;
         }
         running.run.signal(Signal::Terminate);
         let earliest = Instant::now() + TERM_TO_KILL_MIN;

@@ -93,6 +93,11 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
         pending().boxed()
     }
 
+    /// Completes when no Service of this node has the pod as a ready endpoint. Cancel safe.
+    fn withdrawn(&self) -> BoxFuture<'_, ()> {
+        ready(()).boxed()
+    }
+
     /// Makes sure that the image is there. After an error it is called again in 2 s, or when the Pod changes.
     fn pull<'a>(
         &'a self,

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use futures::future::{BoxFuture, FutureExt, pending};
+use quilt_types::network::ClusterNetwork;
 use rustix::process::Pid;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
@@ -54,6 +55,12 @@ struct ReadySandbox {
 
 fn not_created(message: String) -> StartError {
     StartError { reason: "ContainerCreating", message }
+}
+
+/// Whether a Service sends new connections to the address.
+fn is_endpoint(cluster: &ClusterNetwork, address: Ipv4Addr) -> bool {
+    let services = cluster.services.values().flatten().filter(|service| service.cluster_ip.is_some());
+    services.flat_map(|service| &service.endpoints).any(|endpoint| endpoint.ready && endpoint.address == address)
 }
 
 impl CriSandbox {
@@ -210,6 +217,14 @@ impl Sandbox for CriSandbox {
 
     fn id(&self) -> Option<String> {
         self.current().map(|current| current.id)
+    }
+
+    fn withdrawn(&self) -> BoxFuture<'_, ()> {
+        let address = self.current().and_then(|current| current.address);
+        let mut cluster = self.node.network.cluster();
+        Box::pin(async move {
+            let _agent_stops = cluster.wait_for(|cluster| address.is_none_or(|own| !is_endpoint(cluster, own))).await;
+        })
     }
 
     fn lost(&self) -> BoxFuture<'_, ()> {
