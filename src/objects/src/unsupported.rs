@@ -42,7 +42,8 @@ pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
 }
 
 /// Whether `path` is set, in any item of the lists on the way.
-fn is_set(place: &Value, path: &[&str]) -> bool {
+#[must_use]
+pub fn is_set(place: &Value, path: &[&str]) -> bool {
     match (place, path) {
         (Value::Null, _) => false,
         (Value::Array(items), _) => items.iter().any(|item| is_set(item, path)),

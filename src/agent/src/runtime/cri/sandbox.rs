@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use futures::future::{BoxFuture, FutureExt, pending};
+use quilt_objects::unsupported::is_set;
 use quilt_types::network::ClusterNetwork;
 use rustix::process::Pid;
+use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tonic::{Code, Status};
@@ -55,6 +57,20 @@ struct ReadySandbox {
 
 fn not_created(message: String) -> StartError {
     StartError { reason: "ContainerCreating", message }
+}
+
+/// The fields of a Pod's spec that are set and have no effect.
+fn ignored_fields(spec: &Value) -> impl Iterator<Item = String> {
+    const PATHS: [&[&str]; 7] = [
+        &["containers", "restartPolicy"],
+        &["containers", "restartPolicyRules"],
+        &["containers", "lifecycle", "stopSignal"],
+        &["initContainers", "restartPolicyRules"],
+        &["initContainers", "lifecycle", "stopSignal"],
+        &["volumes", "projected", "sources", "clusterTrustBundle"],
+        &["volumes", "projected", "sources", "podCertificate"],
+    ];
+    PATHS.into_iter().filter(|path| is_set(spec, path)).map(|path| format!("spec.{}", path.join(".")))
 }
 
 /// Whether a Service sends new connections to the address.
@@ -143,6 +159,9 @@ impl CriSandbox {
         let id = client::once(client.runtime().run_pod_sandbox(request)).await?.id;
         if security::has_selinux_options(&self.pod) && self.node.has_own_containerd {
             self.warn("Unsupported", "seLinuxOptions are ignored: the agent's containerd does not use SELinux");
+        }
+        for field in ignored_fields(&self.pod.object["spec"]) {
+            self.warn("Unsupported", &format!("{field} is ignored: only a kubelet supports it"));
         }
         let ready = self.inspect(&id, attempt).await?;
         ready.ok_or_else(|| Status::internal("the sandbox has ended at once, or has no IPv4 address"))
@@ -310,5 +329,21 @@ impl Sandbox for CriSandbox {
             }
             Err(io::Error::new(io::ErrorKind::ConnectionRefused, "no container of the pod is running"))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn fields_without_an_effect_are_named() {
+        let spec = json!({
+            "initContainers": [{"name": "sidecar", "restartPolicy": "Always"}],
+            "containers": [{"name": "a"}, {"name": "b", "lifecycle": {"stopSignal": "SIGINT"}}]
+        });
+        assert_eq!(ignored_fields(&spec).collect::<Vec<_>>(), ["spec.containers.lifecycle.stopSignal"]);
     }
 }
