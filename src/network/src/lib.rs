@@ -18,7 +18,7 @@ mod node;
 mod rules;
 mod stored;
 
-pub use host::{Missing, check_host, remove_all};
+pub use host::{Missing, check_host, find_program, is_program, remove_all, search_path};
 pub use layout::{Layout, Settings};
 pub use node::Node;
 pub use stored::{HostPort, Stored};

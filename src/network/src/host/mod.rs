@@ -9,6 +9,7 @@ pub(crate) mod routes;
 use std::env::{split_paths, var_os};
 use std::io;
 use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -24,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::rules::DELETE_TABLE;
 
 /// Searched after `PATH`, which often lacks them.
-const SYSTEM_DIRECTORIES: [&str; 5] = ["/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/bin", "/bin"];
+const PROGRAM_DIRECTORIES: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(120);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -131,10 +132,22 @@ pub(crate) fn set_sysctl(name: &str, value: &str) -> Result<(), String> {
         .map_err(|error| format!("cannot set net.{} to {value}: {error}", name.replace('/', ".")))
 }
 
-fn find_program(name: &str) -> Option<PathBuf> {
+/// The `PATH`, and the usual directories after it.
+#[must_use]
+pub fn search_path() -> Vec<PathBuf> {
     let path = var_os("PATH").unwrap_or_default();
-    let directories = split_paths(&path).chain(SYSTEM_DIRECTORIES.map(PathBuf::from));
-    directories.map(|directory| directory.join(name)).find(|file| file.is_file())
+    let directories = split_paths(&path).chain(split_paths(PROGRAM_DIRECTORIES));
+    directories.filter(|directory| directory.is_absolute()).collect()
+}
+
+#[must_use]
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    search_path().into_iter().map(|directory| directory.join(name)).find(|path| is_program(path))
+}
+
+#[must_use]
+pub fn is_program(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
 /// Returns the standard output of a program, or why it has failed.

@@ -11,7 +11,7 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use serde_json::json;
 use tracing::warn;
 
-use super::{Paths, host, pause, quoted};
+use super::{Paths, find_program, host, pause, quoted};
 
 pub(super) const NETWORK: &str = "quilt";
 
@@ -40,7 +40,7 @@ impl HostFacts {
                 "native"
             }
         };
-        let program = host::find_program("containerd").and_then(|path| path.metadata().ok());
+        let program = find_program("containerd").and_then(|path| path.metadata().ok());
         let environment = format!(
             "{:?}",
             (
@@ -136,7 +136,7 @@ config_path = {hosts}
         pause = pause::name(),
         restrict = !may_lower_oom_score,
         icmp = !host::is_in_user_namespace(),
-        no_apparmor = host::find_program("apparmor_parser").is_none(),
+        no_apparmor = find_program("apparmor_parser").is_none(),
         cni = quoted(paths.cni()),
         runc = quoted(paths.runc()),
         hosts = quoted(paths.registries()),

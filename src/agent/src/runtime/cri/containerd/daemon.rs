@@ -14,6 +14,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use quilt_durable as durable;
+use quilt_network::{find_program, search_path};
 use rustix::fs::FlockOperation;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::io::unix::AsyncFd;
@@ -23,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use tracing::{info, warn};
 
-use super::{Paths, host};
+use super::Paths;
 use crate::error::AgentError;
 use crate::runtime::cri::api::RuntimeStatusRequest;
 use crate::runtime::cri::client::Client;
@@ -98,10 +99,10 @@ impl Daemon {
     fn spawn(paths: &Paths, lock: File) -> io::Result<Self> {
         rotate_log(paths);
         let log = File::options().create(true).append(true).open(paths.log())?;
-        let mut child = Command::new(host::find_program("containerd").ok_or(io::ErrorKind::NotFound)?)
+        let mut child = Command::new(find_program("containerd").ok_or(io::ErrorKind::NotFound)?)
             .arg("--config")
             .arg(paths.config())
-            .env("PATH", std::env::join_paths(host::search_path()).map_err(io::Error::other)?)
+            .env("PATH", std::env::join_paths(search_path()).map_err(io::Error::other)?)
             // It would report its state as that of the agent's unit.
             .env_remove("NOTIFY_SOCKET")
             .current_dir("/")
@@ -180,7 +181,7 @@ pub(super) fn rotate_log(paths: &Paths) {
 /// Kills the containers and shims that a stopped containerd has left.
 pub(super) async fn kill_containers(paths: &Paths) {
     let root = paths.runc().join("k8s.io");
-    if let Some(runc) = host::find_program("runc") {
+    if let Some(runc) = find_program("runc") {
         for container in root.read_dir().into_iter().flatten().flatten() {
             let mut command = Command::new(&runc);
             command.arg("--root").arg(&root).args(["delete", "--force"]).arg(container.file_name());

@@ -1,16 +1,13 @@
 //! What containerd needs of the host.
 
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use quilt_network::Missing;
+use quilt_network::{Missing, find_program, is_program};
 use rustix::fs::Access;
 use rustix::thread::CapabilitySet;
 
 use super::pause;
 
-/// Searched after the `PATH`, which often lacks them.
-const PROGRAM_DIRECTORIES: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Those of Debian, of the plugins' own releases, and of Fedora, SUSE and Alpine.
 const CNI_DIRECTORIES: [&str; 3] = ["/usr/lib/cni", "/opt/cni/bin", "/usr/libexec/cni"];
 const CNI_PLUGINS: [&str; 3] = ["ptp", "host-local", "loopback"];
@@ -60,21 +57,6 @@ fn check_privileges() -> Option<Missing> {
         return None;
     };
     Some(Missing { what: what.to_owned(), cure: cure.to_owned(), packages: &[] })
-}
-
-/// The agent's `PATH`, and the usual directories after it.
-pub(super) fn search_path() -> Vec<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories = std::env::split_paths(&path).chain(std::env::split_paths(PROGRAM_DIRECTORIES));
-    directories.filter(|directory| directory.is_absolute()).collect()
-}
-
-pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
-    search_path().into_iter().map(|directory| directory.join(name)).find(|path| is_program(path))
-}
-
-fn is_program(path: &Path) -> bool {
-    path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
 pub(super) fn cni_directory() -> Option<&'static str> {

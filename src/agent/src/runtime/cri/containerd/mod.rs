@@ -10,9 +10,10 @@ mod pause;
 mod registries;
 
 pub(crate) use config::uses_overlays;
-pub(crate) use host::{check_host, find_program};
+pub(crate) use host::check_host;
 pub(crate) use paths::Paths;
 pub(crate) use pause::REGISTRY as PAUSE_REGISTRY;
+pub(crate) use quilt_network::find_program;
 pub(crate) use registries::Registries;
 
 use std::collections::BTreeSet;
