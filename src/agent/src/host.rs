@@ -59,8 +59,7 @@ pub(crate) async fn detect_address(servers: &[Url]) -> IpAddr {
 pub(crate) fn capacity(data_dir: &Path) -> Strings {
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let mut capacity = Strings::from([("cpu".into(), cpus.to_string()), ("pods".into(), PODS_MAX.to_string())]);
-    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    if let Some(kibibytes) = memory_line(&meminfo, "MemTotal:") {
+    if let Some(kibibytes) = memory_kib() {
         capacity.insert("memory".into(), format!("{kibibytes}Ki"));
     }
     if let Ok(disk) = rustix::fs::statvfs(data_dir) {
@@ -68,6 +67,10 @@ pub(crate) fn capacity(data_dir: &Path) -> Strings {
         capacity.insert("ephemeral-storage".into(), format!("{kibibytes}Ki"));
     }
     capacity
+}
+
+pub(crate) fn memory_kib() -> Option<u64> {
+    memory_line(&read_text("/proc/meminfo")?, "MemTotal:")
 }
 
 /// The software of the host, without the version of the runtime.

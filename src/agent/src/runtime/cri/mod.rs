@@ -95,8 +95,7 @@ impl CriRuntime {
         let client = Client::new(containerd.socket());
         let version = client::repeated(|| async { client.runtime().version(api::VersionRequest::default()).await });
         let version = version.await.map_err(|status| runtime_error(containerd.socket(), &status))?;
-        let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        let memory_kib = host::memory_line(&meminfo, "MemTotal:").unwrap_or(0);
+        let memory_kib = host::memory_kib().unwrap_or(0);
         let apparmor = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled").unwrap_or_default();
         let node = Arc::new(Node {
             images: Images::new(client.clone(), options, events.clone()),
