@@ -61,6 +61,7 @@ mod usage;
 
 pub use error::AgentError;
 pub use options::{AgentOptions, ContainerOptions, OnShutdown, RestartBackoff, RuntimeKind};
+pub use quilt_network::dns::ResolvConf;
 pub use requirements::check_host;
 pub use reset::{Reset, remove_containers};
 pub use runtime::cri::images;

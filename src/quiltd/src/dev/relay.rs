@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use quilt_agent::ResolvConf;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
@@ -34,7 +35,7 @@ pub(crate) fn start(layout: &Layout, registries_file: Option<&Path>) -> anyhow::
     let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
     let replicas: Vec<SocketAddr> =
         layout.replicas.iter().map(|replica| (Ipv4Addr::LOCALHOST, replica.api_port).into()).collect();
-    let resolvers = loopback_resolvers(&read(Path::new("/etc/resolv.conf")));
+    let resolvers = loopback_resolvers(ResolvConf::read());
     let mut servers =
         loopback_servers(&format!("{} {}", proxies().join(" "), registries_file.map(read).unwrap_or_default()));
     servers.extend(replicas.iter().chain(&resolvers));
@@ -69,10 +70,8 @@ fn in_namespace<T: Send>(namespace: &Path, make: impl FnOnce() -> io::Result<T> 
     std::thread::scope(|scope| scope.spawn(enter).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn loopback_resolvers(resolv_conf: &str) -> BTreeSet<SocketAddr> {
-    let addresses = resolv_conf.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next());
-    let addresses = addresses.filter_map(|address| address.parse::<IpAddr>().ok());
-    addresses.filter(IpAddr::is_loopback).map(|address| (address, DNS_PORT).into()).collect()
+fn loopback_resolvers(resolv_conf: ResolvConf) -> BTreeSet<SocketAddr> {
+    resolv_conf.servers.into_iter().filter(IpAddr::is_loopback).map(|address| (address, DNS_PORT).into()).collect()
 }
 
 /// Each `HOST:PORT` in a text whose host is on loopback.
@@ -126,7 +125,7 @@ mod tests {
     fn only_servers_on_loopback_are_relayed() {
         let texts = |servers: BTreeSet<SocketAddr>| servers.iter().map(ToString::to_string).collect::<Vec<_>>();
         let resolv_conf = "#nameserver 127.0.0.9\nnameserver 10.0.0.1\nnameserver\t127.0.0.53 # stub\nsearch a\n";
-        assert_eq!(texts(loopback_resolvers(resolv_conf)), ["127.0.0.53:53"]);
+        assert_eq!(texts(loopback_resolvers(ResolvConf::parse(resolv_conf))), ["127.0.0.53:53"]);
         let text = "http://me:word@127.0.0.2:3128/ http://10.0.0.1:3128 mylocalhost:1\n\
             mirrors:\n  localhost:5000:\n    endpoint: [\"http://localhost:5001\"]";
         assert_eq!(texts(loopback_servers(text)), ["127.0.0.1:5000", "127.0.0.1:5001", "127.0.0.2:3128"]);
