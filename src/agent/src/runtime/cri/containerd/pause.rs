@@ -25,7 +25,8 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 const IS_ARM: bool = cfg!(target_arch = "aarch64");
 
-/// Ignores SIGCHLD, so that the kernel reaps the orphans of a shared PID namespace, and sleeps for ever.
+/// Ignores SIGCHLD, so that the kernel reaps the orphans of a shared PID namespace, and exits at SIGINT or SIGTERM. As
+/// process 1 it would not get them by default, and a host that shuts down would wait for it.
 pub(super) const CODE: &[&[u8]] = if cfg!(target_arch = "x86_64") {
     &[
         b"\x6a\x00\x6a\x00\x6a\x00\x6a\x01", // push a sigaction with SIG_IGN
@@ -34,8 +35,14 @@ pub(super) const CODE: &[&[u8]] = if cfg!(target_arch = "x86_64") {
         b"\x31\xd2",                         // xor edx, edx
         b"\x41\xba\x08\x00\x00\x00",         // mov r10d, 8
         b"\xb8\x0d\x00\x00\x00\x0f\x05",     // rt_sigaction
-        b"\xb8\x22\x00\x00\x00\x0f\x05",     // pause
-        b"\xeb\xf7",                         // jmp to pause
+        b"\x68\x02\x40\x00\x00\x48\x89\xe6", // push the set of SIGINT and SIGTERM; mov rsi, rsp
+        b"\x31\xff",                         // xor edi, edi: SIG_BLOCK
+        b"\xb8\x0e\x00\x00\x00\x0f\x05",     // rt_sigprocmask
+        b"\x48\x89\xe7\x31\xf6",             // mov rdi, rsp; xor esi, esi
+        b"\xb8\x80\x00\x00\x00\x0f\x05",     // rt_sigtimedwait, without a timeout
+        b"\x85\xc0\x78\xf5",                 // again if it was interrupted
+        b"\x31\xff",                         // xor edi, edi
+        b"\xb8\x3c\x00\x00\x00\x0f\x05",     // exit
     ]
 } else if IS_ARM {
     &[
@@ -46,9 +53,14 @@ pub(super) const CODE: &[&[u8]] = if cfg!(target_arch = "x86_64") {
         b"\x02\x00\x80\xd2",                 // mov x2, 0
         b"\x03\x01\x80\xd2",                 // mov x3, 8
         b"\xc8\x10\x80\xd2\x01\x00\x00\xd4", // rt_sigaction
-        b"\x01\x00\x80\xd2\x03\x00\x80\xd2", // mov x1, 0; mov x3, 0
-        b"\x28\x09\x80\xd2\x01\x00\x00\xd4", // ppoll of no files, without a timeout
-        b"\xfe\xff\xff\x17",                 // b to ppoll
+        b"\x40\x00\x88\xd2\xe0\x03\x00\xf9", // store the set of SIGINT and SIGTERM at sp
+        b"\x00\x00\x80\xd2",                 // mov x0, SIG_BLOCK
+        b"\xe8\x10\x80\xd2\x01\x00\x00\xd4", // rt_sigprocmask
+        b"\x01\x00\x80\xd2\xe0\x03\x00\x91", // mov x1, 0; mov x0, sp
+        b"\x28\x11\x80\xd2\x01\x00\x00\xd4", // rt_sigtimedwait, without a timeout
+        b"\xa0\xff\xff\xb7",                 // to mov x0, sp if it was interrupted
+        b"\x00\x00\x80\xd2",                 // mov x0, 0
+        b"\xa8\x0b\x80\xd2\x01\x00\x00\xd4", // exit
     ]
 } else {
     &[]
