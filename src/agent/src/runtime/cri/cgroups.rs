@@ -54,6 +54,11 @@ impl Cgroups {
         }
         if self.is_v2 {
             resources.unified.insert("memory.oom.group".to_owned(), "1".to_owned());
+            // Only in this form does runc tell systemd, which would allow swap again at its next reload. The kernel may
+            // lack the file.
+            if resources.memory_limit_in_bytes > 0 && self.mount.join("system.slice/memory.swap.max").exists() {
+                resources.unified.insert("memory.swap.max".to_owned(), "0".to_owned());
+            }
         }
     }
 
@@ -196,6 +201,20 @@ mod tests {
         let v2 = ["cpu.weight=39", "cpu.max=20500 100000", "memory.max=4096"];
         assert_eq!(files(true), v2.map(|file| format!("/m/./r/podu/{file}")));
         assert_eq!(properties(LIMITS), ["CPUWeight=39", "CPUQuota=21%", "MemoryMax=4096"]);
+    }
+
+    #[test]
+    fn systemd_learns_that_a_limited_container_gets_no_swap() {
+        let mount = tempfile::tempdir().expect("a directory");
+        let cgroups = Cgroups { mount: mount.path().into(), root: "r".into(), is_v2: true, uses_systemd: true };
+        let swap = |memory_limit_in_bytes| {
+            let mut resources = api::LinuxContainerResources { memory_limit_in_bytes, ..Default::default() };
+            cgroups.complete(&mut resources);
+            resources.unified.remove("memory.swap.max")
+        };
+        assert_eq!(swap(4096), None);
+        std::fs::create_dir_all(mount.path().join("system.slice/memory.swap.max")).expect("creates");
+        assert_eq!((swap(0), swap(4096)), (None, Some("0".to_owned())));
     }
 
     #[test]
