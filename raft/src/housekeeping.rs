@@ -247,7 +247,7 @@ mod tests {
             let (store, mut batch) = (MemoryStore::default(), Batch { writes: Vec::new() });
             for name in 0..objects {
                 let key = quilt_proto::Key::new("c", "", "events", "n", &format!("e{name}")).expect("valid");
-                batch.put(Family::Versions, row::version(key.bytes(), Revision::new(1)), vec![0; bytes].into());
+                batch.put(Family::Versions, row::version(key.bytes(), Revision::new(1)), vec![0_u8; bytes]);
                 batch.put(Family::Expiry, row::expiry(20, key.bytes()), Bytes::new());
             }
             batch.put(Family::Meta, row::dropped("c"), Bytes::new());
