@@ -36,6 +36,20 @@ impl Default for Memory {
     }
 }
 
+impl Memory {
+    /// The default, with memtables of 84 to 116 % of its size. All replicas get the same writes, so with equal memtables
+    /// they would flush and compact at the same time, and no majority would be fast meanwhile.
+    pub(crate) fn of_replica(replica: u64) -> Self {
+        let percent = 84 + 8 * usize::try_from(replica % 5).unwrap_or(0);
+        let usual = Self::default();
+        Self {
+            log_memtable_bytes: usual.log_memtable_bytes / 100 * percent,
+            state_memtable_bytes: usual.state_memtable_bytes / 100 * percent,
+            ..usual
+        }
+    }
+}
+
 /// Open files of each database: well below the usual limit of 1,024 for a process.
 const OPEN_FILES_MAX: i32 = 256;
 

@@ -95,7 +95,8 @@ impl Home {
     /// # Errors
     /// See [`HomeError`]. A directory that belongs to another replica is not changed.
     pub fn open(dir: &Path, identity: Identity) -> Result<Self, HomeError> {
-        Self::open_with(dir, identity, Memory::default())
+        let memory = Memory::of_replica(identity.replica);
+        Self::open_with(dir, identity, memory)
     }
 
     /// As [`Home::open`], with other memory budgets.
