@@ -196,6 +196,7 @@ impl Admin {
                 "nothing has been applied here yet, so there is no state to snapshot".into(),
             ));
         }
+        self.replica.retention().snapshots.allow_pauses(Duration::ZERO);
         self.run(async move { take_snapshot(&raft, index, TIMEOUT).await }).await?
     }
 

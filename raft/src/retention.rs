@@ -13,6 +13,7 @@ use quilt_state::{Store, persisted_position};
 use quilt_storage::LogEngine;
 
 use crate::admin::take_snapshot;
+use crate::snapshot::SnapshotHome;
 use crate::space::{Room, Space};
 use crate::state_machine::Raft;
 use crate::types::TypeConfig;
@@ -23,6 +24,8 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for taking a snapshot, which flushes the state and checksums new files.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
+/// How much longer it may take if nobody waits for it.
+const SNAPSHOT_PAUSES: Duration = Duration::from_secs(20);
 /// With snapshots under way, the log may grow to this many times its usual size.
 const FOR_SNAPSHOTS_MAX: u64 = 8;
 /// How long entries are kept after a snapshot was sent, until its receiver reads the log or the snapshot is resent.
@@ -77,6 +80,7 @@ pub(crate) struct Retention {
     pub(crate) raft: Raft,
     pub(crate) log: Arc<dyn LogEngine>,
     pub(crate) store: Arc<dyn Store>,
+    pub(crate) snapshots: Arc<dyn SnapshotHome>,
     /// Log size that is kept, unless the disk is too small for it.
     pub(crate) keep_bytes: u64,
     /// With little room on the disk, a quarter of `keep_bytes` is kept, and nothing for outgoing snapshots.
@@ -106,13 +110,19 @@ impl Retention {
         };
         // Wait until a quarter more than that has gathered, so that a snapshot is worth its cost.
         if bytes > keep_bytes.saturating_add(keep_bytes / 4) {
-            return self.purge_up_to(keep_bytes, needed.unwrap_or(u64::MAX)).await;
+            if self.space.room() == Room::Enough && bytes < keep_bytes.saturating_mul(2) {
+                self.snapshots.allow_pauses(SNAPSHOT_PAUSES);
+            }
+            let purged = self.purge_up_to(keep_bytes, needed.unwrap_or(u64::MAX)).await;
+            self.snapshots.allow_pauses(Duration::ZERO);
+            return purged;
         }
         Ok(None)
     }
 
     /// Purges the log down to about `keep_bytes`, as far as that is safe. Returns the last index purged, if any.
     pub(crate) async fn purge(&self, keep_bytes: u64) -> Result<Option<u64>, String> {
+        self.snapshots.allow_pauses(Duration::ZERO);
         self.purge_up_to(keep_bytes, u64::MAX).await
     }
 

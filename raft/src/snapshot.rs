@@ -15,9 +15,6 @@ use quilt_storage::{Manifest, Snapshot, Snapshots};
 use crate::in_memory_snapshot::InMemorySnapshot;
 use crate::types::TypeConfig;
 
-/// How much longer a snapshot may take, so that requests do not wait for its checksums.
-const BUILD_PAUSES: Duration = Duration::from_secs(15);
-
 #[derive(Debug, thiserror::Error)]
 #[error("snapshot: {0}")]
 pub struct SnapshotFailed(pub String);
@@ -102,6 +99,8 @@ pub trait SnapshotHome: Send + Sync + 'static {
     /// # Errors
     /// The store failed, or nothing has been applied yet.
     fn build(&self) -> Result<Arc<dyn SnapshotSource>, SnapshotFailed>;
+    /// Lets a build take this much longer, and leave CPU and disk to requests. Also acts on one that runs.
+    fn allow_pauses(&self, _total: Duration) {}
     /// Discards the newest snapshot because it is damaged, if it is still the one at `position`, and takes another.
     ///
     /// # Errors
@@ -211,7 +210,11 @@ impl SnapshotSink for SnapshotReceiver {
 
 impl SnapshotHome for Snapshots {
     fn build(&self) -> Result<Arc<dyn SnapshotSource>, SnapshotFailed> {
-        Ok(self.build_with_pauses(BUILD_PAUSES).map_err(failed)?)
+        Ok(Self::build(self).map_err(failed)?)
+    }
+
+    fn allow_pauses(&self, total: Duration) {
+        Self::allow_pauses(self, total);
     }
 
     fn replace_damaged(&self, position: Position, what: &str) -> Result<(), SnapshotFailed> {

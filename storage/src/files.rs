@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 pub(crate) use quilt_durable::{read_optional, remove_dir, replace, sync_dir};
 use ring::digest::{Context, SHA256};
 
@@ -39,11 +40,11 @@ const READ_BYTES: usize = 256 << 10;
 
 /// SHA-256 and length of a file.
 pub(crate) fn checksum(path: &Path) -> io::Result<(Vec<u8>, u64)> {
-    checksum_with_pauses(path, &mut Duration::default())
+    checksum_with_pauses(path, &Mutex::default())
 }
 
-/// The same, with a quarter of a core and of the disk's time, until `pauses` are used up.
-pub(crate) fn checksum_with_pauses(path: &Path, pauses: &mut Duration) -> io::Result<(Vec<u8>, u64)> {
+/// The same, with a sixteenth of a core and of the disk's time, until `pauses` are used up.
+pub(crate) fn checksum_with_pauses(path: &Path, pauses: &Mutex<Duration>) -> io::Result<(Vec<u8>, u64)> {
     let mut sum = Context::new(&SHA256);
     let mut file = File::open(path)?;
     let mut buffer = vec![0; READ_BYTES];
@@ -58,8 +59,10 @@ pub(crate) fn checksum_with_pauses(path: &Path, pauses: &mut Duration) -> io::Re
         length += read as u64;
         // Small files cost too little to wait for.
         if read == READ_BYTES {
-            let pause = (began.elapsed() * 3).min(*pauses);
-            *pauses -= pause;
+            let mut left = pauses.lock();
+            let pause = (began.elapsed() * 15).min(*left);
+            *left -= pause;
+            drop(left);
             std::thread::sleep(pause);
         }
     }

@@ -156,6 +156,8 @@ pub(crate) struct Shared {
     pub(crate) missing: Mutex<Option<String>>,
     /// Held while a snapshot is built.
     building: Mutex<()>,
+    /// What is left of [`Snapshots::allow_pauses`].
+    pauses: Mutex<Duration>,
     /// Held while the staging directory is used.
     pub(crate) transfer: Mutex<()>,
     /// Number of transfers so far. Only the newest one may use the staging directory.
@@ -211,6 +213,7 @@ impl Snapshots {
                 newest: Mutex::new(newest.map(Arc::new)),
                 missing: Mutex::new(missing),
                 building: Mutex::new(()),
+                pauses: Mutex::default(),
                 transfer: Mutex::new(()),
                 transfers: AtomicU64::new(0),
             }),
@@ -222,20 +225,17 @@ impl Snapshots {
         self.shared.newest.lock().clone()
     }
 
+    /// Lets [`Snapshots::build`] take this much longer, and leave CPU and disk to requests. Also acts on one that runs.
+    pub fn allow_pauses(&self, total: Duration) {
+        *self.shared.pauses.lock() = total;
+    }
+
     /// Makes a snapshot of the current state, or returns the newest one if nothing was applied since. Blocks while the
     /// state is flushed, and while new tables are read for their checksums.
     ///
     /// # Errors
     /// Nothing has been applied yet, or a file or the store failed. The previous snapshot is kept.
     pub fn build(&self) -> Result<Arc<Snapshot>, SnapshotError> {
-        self.build_with_pauses(Duration::ZERO)
-    }
-
-    /// The same for a replica that serves: it leaves most of the CPU and disk to requests, and takes up to `pauses` longer.
-    ///
-    /// # Errors
-    /// As [`Snapshots::build`].
-    pub fn build_with_pauses(&self, mut pauses: Duration) -> Result<Arc<Snapshot>, SnapshotError> {
         let _building = self.shared.building.lock();
         let newest = self.newest();
         let kept = kept(&self.shared.home);
@@ -252,7 +252,7 @@ impl Snapshots {
         }
         for name in files::names(&data).map_err(io_error(&data))? {
             if Manifest::is_snapshot_file(&name) {
-                manifest.files.push(self.describe(&data, name, &mut pauses)?);
+                manifest.files.push(self.describe(&data, name)?);
             }
         }
         self.keep(manifest, &unfinished)
@@ -291,7 +291,7 @@ impl Snapshots {
     }
 
     /// Name, size and checksum of a file. Reuses the checksum if the newest snapshot shares the file.
-    fn describe(&self, data: &Path, name: String, pauses: &mut Duration) -> Result<ManifestFile, SnapshotError> {
+    fn describe(&self, data: &Path, name: String) -> Result<ManifestFile, SnapshotError> {
         let path = data.join(&name);
         let found = std::fs::metadata(&path).map_err(io_error(&path))?;
         if let Some(newest) = self.newest()
@@ -304,7 +304,7 @@ impl Snapshots {
                 return Ok(known.clone());
             }
         }
-        let (sha256, size) = files::checksum_with_pauses(&path, pauses).map_err(io_error(&path))?;
+        let (sha256, size) = files::checksum_with_pauses(&path, &self.shared.pauses).map_err(io_error(&path))?;
         Ok(ManifestFile { name, size, sha256: sha256.into() })
     }
 

@@ -110,6 +110,7 @@ pub(super) async fn assemble(
         raft: raft.clone(),
         log: Arc::clone(&log),
         store: Arc::clone(&store),
+        snapshots: Arc::clone(&snapshots),
         keep_bytes: options.log_keep_bytes,
         space: disk.space.clone(),
         outgoing,

@@ -200,6 +200,7 @@ async fn send_state(
     };
     let source = {
         let home = Arc::clone(&home);
+        home.allow_pauses(Duration::ZERO);
         blocking(move || home.build()).await?
     };
     let covered = source.position().index;
