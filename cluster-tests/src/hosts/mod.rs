@@ -154,15 +154,13 @@ fn check_machine() -> Result<PathBuf> {
     let root = root.context(
         "this test needs containerd and a kubelet: set QUILTD_NODE_PROGRAMS to what `cargo xtask nodes` prints",
     )?;
-    // With cgroup v2, the root has to hand these down.
-    if let Ok(enabled) = std::fs::read_to_string("/sys/fs/cgroup/cgroup.subtree_control") {
-        let lacks = |name: &&str| !enabled.split_whitespace().any(|enabled| enabled == *name);
-        let missing: Vec<&str> = ["cpu", "cpuset", "memory", "pids"].into_iter().filter(lacks).collect();
-        ensure!(
-            missing.is_empty(),
-            "a kubelet needs more cgroup controllers: run `echo +{} > /sys/fs/cgroup/cgroup.subtree_control`",
-            missing.join(" +")
-        );
+    // With cgroup v2, the root has to hand these down. systemd enables only those that a unit uses; runc adds the others too.
+    let control = Path::new("/sys/fs/cgroup/cgroup.subtree_control");
+    if control.exists() {
+        std::fs::write(control, "+cpu +cpuset +memory +pids").context(
+            "cannot enable the cgroup controllers cpu, cpuset, memory and pids. In a container, first move its processes: \
+             mkdir /sys/fs/cgroup/init; xargs -n 1 < /sys/fs/cgroup/cgroup.procs > /sys/fs/cgroup/init/cgroup.procs",
+        )?;
     }
     Ok(root.canonicalize()?)
 }
