@@ -224,9 +224,9 @@ impl Supervisor {
     /// Stops the agents, then the replicas. Those that do not stop in time are killed.
     pub(crate) async fn stop(&mut self) {
         self.children.reverse();
-        let deadline = Instant::now() + STOP_GRACE;
         let is_replica = |child: &Child| child.name.starts_with("replica-");
         for replicas in [false, true] {
+            let deadline = Instant::now() + STOP_GRACE;
             for child in self.children.iter().filter(|child| is_replica(child) == replicas) {
                 if let Some(pid) = child.pid().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) {
                     let _ = kill_process(pid, Signal::TERM);
