@@ -13,6 +13,8 @@ use crate::runtime::{ContainerConfig, StartError, VolumePaths};
 
 /// The reason of a container that waits for the control plane, its volumes or its sandbox.
 pub(super) const CREATING: &str = "ContainerCreating";
+/// Its message until the control plane has sent the pod's files and tokens.
+pub(super) const NO_SOURCES: &str = "waiting for the control plane";
 /// How long a restarted agent waits for the control plane before it starts containers from what it has stored. Their pod
 /// may have been deleted meanwhile.
 const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,7 +40,7 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, StartError> {
         (materials, _) => stored().map(|(stored, tokens)| (materials.unwrap_or(stored), tokens)),
     };
     let Some((materials, tokens)) = known else {
-        return Err(StartError { reason: CREATING, message: "waiting for the control plane".to_owned() });
+        return Err(StartError { reason: CREATING, message: NO_SOURCES.to_owned() });
     };
     if let Some(claim) = volumes::unbound_claim(pod, &materials) {
         return Err(StartError {

@@ -10,7 +10,7 @@ use crate::assignment::Assignment;
 use crate::clock;
 use crate::events::EventType;
 use crate::pods::backoff::{RETRY_INTERVAL_MAX, Retry};
-use crate::pods::config::{self, CREATING};
+use crate::pods::config::{self, CREATING, NO_SOURCES};
 use crate::pods::container::ContainerSupervisor;
 use crate::pods::status::{ContainerState, Termination};
 use crate::pods::{RunningContainer, changed, sandbox, stop, termination};
@@ -109,6 +109,12 @@ impl ContainerSupervisor {
         let number = self.next_run();
         let sources = state.change_files(config::sources).await.map_err(StartError::from)??;
         if state.isolates() {
+            // A pull may take minutes.
+            state.update(self.slot, |record| {
+                if let ContainerState::Waiting { message, .. } = &mut record.state {
+                    message.take_if(|message| message == NO_SOURCES);
+                }
+            });
             if !sandbox::prepare(state).await? {
                 stop::requested(&self.stop).await;
             }
