@@ -14,14 +14,26 @@ use crate::store::{Family, Step, Store, StoreError};
 /// The families with rows of a cluster, in the order in which they are swept.
 const FAMILIES: [Family; 2] = [Family::Versions, Family::Changes];
 
-/// Where the remaining rows of dropped clusters begin. Such a cluster gets no new rows, so this changes no result. Without
-/// it, each search would read all rows again that were removed, until RocksDB has compacted them.
+/// Where the remaining rows of dropped clusters begin. Without it, each search would read all rows again that were removed,
+/// until RocksDB has compacted them. Such a cluster gets new rows only when one of its keys expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SweepCursors(BTreeMap<(Family, Bytes), Bytes>);
+pub struct SweepCursors {
+    starts: BTreeMap<(Family, Bytes), Bytes>,
+    /// Whether the last [`SweepCursors::next_limit`] has found rows.
+    is_sweeping: bool,
+}
 
 impl SweepCursors {
     fn of(&mut self, family: Family, prefix: &KeyPrefix) -> &mut Bytes {
-        self.0.entry((family, prefix.bytes().clone())).or_insert_with_key(|(_, start)| start.clone())
+        self.starts.entry((family, prefix.bytes().clone())).or_insert_with_key(|(_, start)| start.clone())
+    }
+
+    /// The next search of the cluster begins at its start.
+    pub(super) fn forget(&mut self, cluster: &str) {
+        let Ok(prefix) = KeyPrefix::cluster(cluster) else { return };
+        for family in FAMILIES {
+            self.starts.remove(&(family, prefix.bytes().clone()));
+        }
     }
 
     /// The limit with which the next `Sweep` reads about `bytes_max` at most. 0 if no rows remain.
@@ -29,6 +41,22 @@ impl SweepCursors {
     /// # Errors
     /// The store cannot be read.
     pub fn next_limit(
+        &mut self,
+        store: &(impl Store + ?Sized),
+        dropped: &BTreeSet<String>,
+        bytes_max: usize,
+    ) -> Result<u32, StoreError> {
+        let mut rows = self.count_rows(store, dropped, bytes_max)?;
+        if rows == 0 && self.is_sweeping {
+            // Keys may have expired behind the cursors.
+            self.starts.clear();
+            rows = self.count_rows(store, dropped, bytes_max)?;
+        }
+        self.is_sweeping = rows > 0;
+        Ok(rows)
+    }
+
+    fn count_rows(
         &mut self,
         store: &(impl Store + ?Sized),
         dropped: &BTreeSet<String>,

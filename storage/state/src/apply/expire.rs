@@ -24,6 +24,9 @@ pub(super) fn apply<S: Store + ?Sized>(
         let head = pending.head(&bytes)?.filter(|head| head.record.expires_at_ms == at);
         let head = head.ok_or(ApplyError::Broken("an expiry row refers to a version that is not the latest"))?;
         let key = Key::from_bytes(bytes).map_err(|_| ApplyError::Broken("an expiry row has a malformed key"))?;
+        if facts.dropped.contains(key.cluster()) {
+            facts.sweep_cursors.forget(key.cluster());
+        }
         facts.revision = facts.revision.next();
         change(pending, &key, facts.revision, facts.revision, Some(head), None)?;
     }

@@ -1,0 +1,69 @@
+//! Sweeps of a dropped cluster whose keys expire meanwhile. What a replica remembers of earlier sweeps changes no result.
+
+use std::sync::Arc;
+
+use quilt_proto::state::{Compact, DropCluster, Expire, Sweep, command};
+use quilt_proto::{Command, Entry, Key, Put, Txn};
+use quilt_state::{Family, Input, Machine, MemoryStore, Payload, Position, SweepCursors};
+
+/// Two replicas. The second restarts before each entry.
+struct Replicas {
+    stores: [Arc<MemoryStore>; 2],
+    running: Machine<MemoryStore>,
+    index: u64,
+}
+
+impl Replicas {
+    fn new() -> Self {
+        let stores = [Arc::new(MemoryStore::new()), Arc::new(MemoryStore::new())];
+        Self { running: Machine::open(Arc::clone(&stores[0])).expect("opens"), stores, index: 0 }
+    }
+
+    fn apply(&mut self, kind: command::Kind) {
+        self.index += 1;
+        let entry = Entry { at_ms: self.index * 10, wall_ms: 0, commands: vec![Command { kind: Some(kind) }] };
+        let position = Position { index: self.index, term: 1, leader: 1 };
+        let inputs = [Input { position, payload: Payload::Entry(entry) }];
+        self.running.apply(&inputs).expect("applies");
+        Machine::open(Arc::clone(&self.stores[1])).expect("opens").apply(&inputs).expect("applies");
+        assert_eq!(self.stores[0].dump(), self.stores[1].dump(), "after entry {}", self.index);
+    }
+
+    fn has_rows(&self) -> bool {
+        let dump = self.stores[0].dump();
+        [Family::Versions, Family::Changes].iter().filter_map(|family| dump.get(family)).any(|rows| !rows.is_empty())
+    }
+}
+
+#[test]
+fn keys_expire_during_a_sweep() {
+    for (sweeps_before, is_compacted) in (0..8).flat_map(|sweeps| [(sweeps, false), (sweeps, true)]) {
+        let mut replicas = Replicas::new();
+        for name in ["a", "a", "a", "b", "c", "c", "d"] {
+            let key = Key::new("gone", "", "things", "", name).expect("valid").bytes().clone();
+            let value = r#"{"metadata":{"resourceVersion":""}}"#.into();
+            let put = Put { key, value, splice_at: 32, ttl_ms: 1_000, ..Put::default() };
+            replicas.apply(command::Kind::Txn(Txn::new(vec![], vec![put.into()])));
+        }
+        if is_compacted {
+            replicas.apply(command::Kind::Compact(Compact { cluster: "gone".into(), floor: 2, limit: 100 }));
+        }
+        replicas.apply(command::Kind::DropCluster(DropCluster { cluster: "gone".into() }));
+        assert!(replicas.has_rows());
+
+        let (mut leader, dropped) = (SweepCursors::default(), replicas.running.horizon().dropped);
+        for sweep in 0..100 {
+            let limit = leader.next_limit(&*replicas.stores[0], &dropped, 1).expect("readable");
+            if limit == 0 {
+                break;
+            }
+            replicas.apply(command::Kind::Sweep(Sweep { limit }));
+            if sweep == sweeps_before {
+                // All keys are due.
+                replicas.index += 1_000;
+                replicas.apply(command::Kind::Expire(Expire { limit: 100 }));
+            }
+        }
+        assert!(!replicas.has_rows(), "keys have expired after sweep {sweeps_before}");
+    }
+}
