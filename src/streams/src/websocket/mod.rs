@@ -21,7 +21,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, interval_at};
+use tokio::time::{Instant, interval_at, sleep};
 use tokio_tungstenite::tungstenite::{self, Message};
 use tracing::debug;
 
@@ -50,6 +50,9 @@ const CLOSE: u8 = 255;
 
 /// Finds clients that have vanished without closing their connection.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
+/// Before the first message. `kubectl` reads from the connection while it still sets up its streams, and discards what
+/// arrives for them until then.
+const FIRST_MESSAGE_DELAY: Duration = Duration::from_millis(100);
 /// The longest message of a client to a command on an agent. Some clients send a whole file as one.
 const COMMAND_MESSAGE_MAX: usize = 32 << 20;
 /// The longest one in a tunnel, or that a replica translates: all tenants share its memory. `kubectl` sends 32 KiB.
@@ -223,6 +226,7 @@ async fn send(
     mut status: oneshot::Receiver<Value>,
 ) -> tungstenite::Result<()> {
     let message = |channel: u8, payload: &[u8]| Message::binary([&[channel], payload].concat());
+    sleep(FIRST_MESSAGE_DELAY).await;
     // Some clients wait for a first message.
     let first = if stdout.is_some() { STDOUT } else { ERROR };
     to.send(message(first, &[])).await?;
