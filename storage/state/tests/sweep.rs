@@ -11,17 +11,18 @@ struct Replicas {
     stores: [Arc<MemoryStore>; 2],
     running: Machine<MemoryStore>,
     index: u64,
+    now_ms: u64,
 }
 
 impl Replicas {
     fn new() -> Self {
         let stores = [Arc::new(MemoryStore::new()), Arc::new(MemoryStore::new())];
-        Self { running: Machine::open(Arc::clone(&stores[0])).expect("opens"), stores, index: 0 }
+        Self { running: Machine::open(Arc::clone(&stores[0])).expect("opens"), stores, index: 0, now_ms: 1 }
     }
 
     fn apply(&mut self, kind: command::Kind) {
         self.index += 1;
-        let entry = Entry { at_ms: self.index * 10, wall_ms: 0, commands: vec![Command { kind: Some(kind) }] };
+        let entry = Entry { at_ms: self.now_ms, wall_ms: 0, commands: vec![Command { kind: Some(kind) }] };
         let position = Position { index: self.index, term: 1, leader: 1 };
         let inputs = [Input { position, payload: Payload::Entry(entry) }];
         self.running.apply(&inputs).expect("applies");
@@ -60,7 +61,7 @@ fn keys_expire_during_a_sweep() {
             replicas.apply(command::Kind::Sweep(Sweep { limit }));
             if sweep == sweeps_before {
                 // All keys are due.
-                replicas.index += 1_000;
+                replicas.now_ms += 10_000;
                 replicas.apply(command::Kind::Expire(Expire { limit: 100 }));
             }
         }
