@@ -9,6 +9,7 @@ use quilt_objects::registry::registry;
 use quilt_objects::status::Status;
 use quilt_objects::stored::StoredObject;
 use quilt_objects::timestamp::Timestamp;
+use quilt_objects::validate::Rules;
 use quilt_proto::Key;
 use serde_json::Value;
 
@@ -125,6 +126,7 @@ impl Plan {
                 service_account_tokens: view.settings.service_account_tokens,
                 toleration_secs: Some(view.settings.pod_toleration_secs),
                 pod_security_floor: view.settings.pod_security_floor,
+                rules: Rules::new(view.settings.upstream_rules),
             },
             reviews: view.reviews,
         };

@@ -404,6 +404,12 @@ pub struct Settings {
     pub volumes: bool,
     /// Whether every replica gives load balancers the addresses of nodes.
     pub node_load_balancers: bool,
+    /// Whether every replica has all of upstream's defaults and validation.
+    pub upstream_rules: bool,
+    /// Whether every replica attaches volumes, and leaves claims to their provisioners.
+    pub storage_protocol: bool,
+    /// Whether every replica updates upstream's built-in objects, and the zones of slices.
+    pub upstream_objects: bool,
     /// The Pod Security level that no namespace goes below; `None` until every replica enforces their labels.
     pub pod_security_floor: Option<Level>,
 }
@@ -428,6 +434,9 @@ impl Default for Settings {
             quotas: true,
             volumes: true,
             node_load_balancers: true,
+            upstream_rules: true,
+            storage_protocol: true,
+            upstream_objects: true,
             pod_security_floor: Some(Level::Privileged),
         }
     }

@@ -1,22 +1,30 @@
 //! Validation: whether an object may be stored, and if not, which fields are invalid.
 //!
-//! This module checks the metadata, which every kind has. The rules of single kinds are in its submodules, which the hooks
+//! This module checks the metadata, which every kind has. Single kinds have [tables](rules), and code that their hooks
 //! call. Objects are decoded and have their defaults, so types are correct and enums are set.
 
 pub(crate) mod apps;
 pub(crate) mod autoscaling;
 pub(crate) mod batch;
+mod cluster;
 pub(crate) mod core;
 mod declared;
 mod field_error;
 mod job_policy;
+mod network;
 pub(crate) mod pod;
 pub(crate) mod policy;
+mod rules;
 mod scheduling;
 pub(crate) mod service;
+mod storage;
 pub(crate) mod workload;
 
+use std::collections::BTreeMap;
+
 pub use field_error::{FieldError, FieldErrorReason, Path};
+use rules::Section;
+pub use rules::{Findings, Rules, set_defaults};
 use serde_json::Value;
 
 use crate::custom::WrittenPart;
@@ -27,61 +35,82 @@ use crate::place;
 pub(crate) const IMMUTABLE: &str = "field is immutable";
 pub(crate) const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
 
-/// Checks a new object.
+/// The errors of a new object, by all rules.
 #[must_use]
 pub fn create(kind: &Kind, object: &Value) -> Vec<FieldError> {
-    let mut errors = object_errors(kind, object);
-    if let Some(version) = &kind.custom {
-        version.check(object, None, WrittenPart::All, &mut errors);
-    }
-    errors
+    check(kind, object, None, Rules::All).errors
 }
 
-/// All errors except those of the schema of a custom kind.
-fn object_errors(kind: &Kind, object: &Value) -> Vec<FieldError> {
-    let mut errors = Vec::new();
-    metadata(kind, object, &mut errors);
-    let hooks = crate::hooks::of(kind);
-    (hooks.validate)(object, &mut errors);
-    if kind.custom.is_none() {
-        declared::check(kind, object, &mut errors);
-    }
-    errors
+/// The errors of a changed object, by all rules.
+#[must_use]
+pub fn update(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
+    check(kind, new, Some(old), Rules::All).errors
 }
 
-/// Checks a changed object. `new` went through [`crate::hooks::prepare_for_update`].
+/// Checks a new object, or a changed one that went through [`crate::hooks::prepare_for_update`].
 ///
 /// Errors that `old` has too are ignored: an object may be older than a rule, and other changes must remain possible.
 #[must_use]
-pub fn update(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
-    let mut errors = object_errors(kind, new);
-    metadata_update(new, old, &mut errors);
-    (crate::hooks::of(kind).validate_update)(new, old, &mut errors);
-    if kind.custom.is_none() {
-        declared::check_update(kind, new, old, &mut errors);
-    }
-    if !errors.is_empty() {
-        let before = object_errors(kind, old);
-        errors.retain(|error| !before.contains(error));
+pub fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> Findings {
+    let mut findings = check_object(kind, new, old, rules);
+    if let (Some(old), false) = (old, findings.errors.is_empty()) {
+        drop_known(&mut findings.errors, &check_object(kind, old, Some(old), rules).errors);
     }
     if let Some(version) = &kind.custom {
-        version.check(new, Some(old), WrittenPart::All, &mut errors);
+        version.check(new, old, WrittenPart::All, &mut findings.errors);
     }
-    errors
+    findings
+}
+
+/// Checks everything except the schema of a custom kind.
+fn check_object(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> Findings {
+    let mut findings = Findings::default();
+    let hooks = crate::hooks::of(kind);
+    metadata(kind, new, &mut findings.errors);
+    (hooks.validate)(new, &mut findings.errors);
+    if let Some(old) = old {
+        metadata_update(new, old, &mut findings.errors);
+        (hooks.validate_update)(new, old, &mut findings.errors);
+    }
+    if kind.custom.is_none() {
+        rules::check(Section::Kind, kind, new, old, rules, &mut findings);
+        declared::check(kind, new, old, &mut findings);
+    }
+    findings
 }
 
 /// Checks a change through `/status`, which may include metadata.
 #[must_use]
-pub fn update_status(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
-    let mut errors = Vec::new();
-    if place::get(new, &["metadata"]) != place::get(old, &["metadata"]) {
-        metadata(kind, new, &mut errors);
-        metadata_update(new, old, &mut errors);
+pub fn check_status(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Findings {
+    let check = |new: &Value, has_metadata: bool| {
+        let mut findings = Findings::default();
+        if has_metadata {
+            metadata(kind, new, &mut findings.errors);
+            metadata_update(new, old, &mut findings.errors);
+        }
+        rules::check(Section::Status, kind, new, Some(old), rules, &mut findings);
+        findings
+    };
+    let has_metadata = place::get(new, &["metadata"]) != place::get(old, &["metadata"]);
+    let mut findings = check(new, has_metadata);
+    if !findings.errors.is_empty() {
+        drop_known(&mut findings.errors, &check(old, has_metadata).errors);
     }
     if let Some(version) = &kind.custom {
-        version.check(new, Some(old), WrittenPart::Status, &mut errors);
+        version.check(new, Some(old), WrittenPart::Status, &mut findings.errors);
     }
-    errors
+    findings
+}
+
+/// Removes one error for each that the stored object has. An item may have moved within its list.
+pub(crate) fn drop_known(errors: &mut Vec<FieldError>, known: &[FieldError]) {
+    let identify = |error: &FieldError| {
+        let parts = error.field.split(['[', ']']).filter(|part| part.parse::<usize>().is_err());
+        (parts.collect::<String>(), error.body.clone())
+    };
+    let mut counts = BTreeMap::<_, usize>::new();
+    known.iter().for_each(|error| *counts.entry(identify(error)).or_default() += 1);
+    errors.retain(|error| counts.get_mut(&identify(error)).filter(|left| **left > 0).map(|left| *left -= 1).is_none());
 }
 
 fn metadata(kind: &Kind, object: &Value, errors: &mut Vec<FieldError>) {

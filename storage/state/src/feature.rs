@@ -103,10 +103,22 @@ pub enum Feature {
     SinglePodClaims,
     /// Load balancers get the addresses of nodes that carry their traffic. Earlier releases would not update them.
     NodeLoadBalancers,
+    /// Objects get all of upstream's defaults, validation and default admission. Earlier releases would accept more, and
+    /// store other values.
+    UpstreamRules,
+    /// Admission webhooks and policies apply. Earlier releases would admit every write.
+    AdmissionWebhooks,
+    /// `APIServices` get requests and a status. Earlier releases would answer 404.
+    Aggregation,
+    /// Volumes follow upstream's protocol with provisioners and attachers. Earlier releases would not remove attachments,
+    /// or make the claims of ephemeral volumes.
+    StorageProtocol,
+    /// Clusters have upstream's built-in objects, and slices have zones. Earlier releases would not update them.
+    UpstreamObjects,
 }
 
 impl Feature {
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 41] = [
         Self::LevelInData,
         Self::CustomResources,
         Self::PressureTaints,
@@ -143,6 +155,11 @@ impl Feature {
         Self::NodeLabelRestriction,
         Self::SinglePodClaims,
         Self::NodeLoadBalancers,
+        Self::UpstreamRules,
+        Self::AdmissionWebhooks,
+        Self::Aggregation,
+        Self::StorageProtocol,
+        Self::UpstreamObjects,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -184,7 +201,12 @@ impl Feature {
             | Self::BoundCredentials
             | Self::NodeLabelRestriction
             | Self::SinglePodClaims
-            | Self::NodeLoadBalancers => 2,
+            | Self::NodeLoadBalancers
+            | Self::UpstreamRules
+            | Self::AdmissionWebhooks
+            | Self::Aggregation
+            | Self::StorageProtocol
+            | Self::UpstreamObjects => 2,
         }
     }
 

@@ -558,6 +558,9 @@ fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
         quotas: replica.is_active(Feature::Quotas),
         volumes: replica.is_active(Feature::Volumes),
         node_load_balancers: replica.is_active(Feature::NodeLoadBalancers),
+        upstream_rules: replica.is_active(Feature::UpstreamRules),
+        storage_protocol: replica.is_active(Feature::StorageProtocol),
+        upstream_objects: replica.is_active(Feature::UpstreamObjects),
         pod_security_floor: replica
             .is_active(Feature::PodSecurity)
             .then(|| record.pod_security_floor.as_deref().and_then(Level::parse).unwrap_or_default()),
@@ -580,6 +583,9 @@ fn awaited(settings: &Settings) -> Option<Feature> {
         (settings.quotas, Feature::Quotas),
         (settings.volumes, Feature::Volumes),
         (settings.node_load_balancers, Feature::NodeLoadBalancers),
+        (settings.upstream_rules, Feature::UpstreamRules),
+        (settings.storage_protocol, Feature::StorageProtocol),
+        (settings.upstream_objects, Feature::UpstreamObjects),
         (settings.pod_security_floor.is_some(), Feature::PodSecurity),
     ];
     let inactive = features.into_iter().filter(|(is_active, _)| !is_active).map(|(_, feature)| feature);
@@ -637,6 +643,9 @@ mod tests {
             (Settings { quotas: false, ..active }, Feature::Quotas),
             (Settings { volumes: false, ..active }, Feature::Volumes),
             (Settings { node_load_balancers: false, ..active }, Feature::NodeLoadBalancers),
+            (Settings { upstream_rules: false, ..active }, Feature::UpstreamRules),
+            (Settings { storage_protocol: false, ..active }, Feature::StorageProtocol),
+            (Settings { upstream_objects: false, ..active }, Feature::UpstreamObjects),
             (Settings { pod_security_floor: None, ..active }, Feature::PodSecurity),
         ];
         for (settings, feature) in inactive {

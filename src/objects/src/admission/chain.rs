@@ -12,7 +12,7 @@ use crate::kind::Kind;
 use crate::status::Status;
 use crate::stored::StoredObject;
 use crate::timestamp::Timestamp;
-use crate::validate::{self, FieldError};
+use crate::validate::{self, Rules};
 use crate::{hooks, place};
 
 /// Completes `object` and decides whether it may be written. Returns the quotas that are charged for it: the transaction
@@ -34,7 +34,11 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
 
     // Validate.
     if is_mutated || request.author.is_unchecked(request.part) {
-        validate(request.kind, request.part, old, object)?;
+        let is_client = request.author.is_unchecked(request.part);
+        // The template of a controller may be older than a rule.
+        let rules = if is_client { request.settings.rules } else { Rules::Released };
+        let warnings = validate(request.kind, request.part, old, object, rules)?;
+        warnings.into_iter().filter(|_| is_client).for_each(|warning| host.warn(warning));
     }
 
     // Check.
@@ -120,6 +124,8 @@ pub struct Settings {
     pub toleration_secs: Option<u64>,
     /// The Pod Security level that no namespace goes below; `None` if not even their labels apply.
     pub pod_security_floor: Option<Level>,
+    /// Which defaults and validation apply.
+    pub rules: Rules,
 }
 
 /// What becomes of an admitted object.
@@ -207,39 +213,46 @@ pub trait Host {
 /// # Errors
 /// The object is invalid.
 pub fn check_alone(kind: &Kind, object: &mut Value) -> Result<(), Status> {
-    complete_new(kind, object)?;
-    validate(kind, Part::Main, None, object)
+    complete_new(kind, object, Rules::Released)?;
+    validate(kind, Part::Main, None, object, Rules::Released).map(drop)
 }
 
-fn complete_new(kind: &Kind, object: &mut Value) -> Result<(), Status> {
+fn complete(kind: &Kind, object: &mut Value, rules: Rules) {
+    hooks::complete(kind, object);
+    if rules == Rules::All {
+        validate::set_defaults(kind, object);
+    }
+}
+
+fn complete_new(kind: &Kind, object: &mut Value, rules: Rules) -> Result<(), Status> {
     if kind.custom.as_ref().is_some_and(|version| version.is_terminating) {
         let name = place::text_or_empty(object, &["metadata", "name"]);
         let why = "create not allowed while custom resource definition is terminating";
         return Err(Status::forbidden(kind.into(), name, why));
     }
-    hooks::complete(kind, object);
+    complete(kind, object, rules);
     hooks::prepare_for_create(kind, object);
     Ok(())
 }
 
 /// Also restores what the request may not change. Returns the stored object with the same defaults.
 fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Value>, Status> {
-    let Request { kind, part, .. } = *request;
+    let Request { kind, part, settings: Settings { rules, .. }, .. } = *request;
     let is_own = matches!(request.author, Author::Controller);
     let Some(old) = request.old else {
         if is_own {
-            hooks::complete(kind, object);
+            complete(kind, object, rules);
         } else {
-            complete_new(kind, object)?;
+            complete_new(kind, object, rules)?;
         }
         return Ok(None);
     };
     let mut old = old.clone();
     if request.author.is_unchecked(part) {
-        hooks::complete(kind, object);
+        complete(kind, object, rules);
         // It may have been stored before a default was introduced. Without the default it would seem that the client
         // sets the field now, and many fields are immutable.
-        hooks::complete(kind, &mut old);
+        complete(kind, &mut old, rules);
         let status = (part == Part::Whole).then(|| place::get(object, &["status"]).cloned()).flatten();
         let prepared = match part {
             Part::EphemeralContainers => hooks::UpdatedPart::EphemeralContainers,
@@ -280,16 +293,19 @@ fn mutate_by_reviewer<H: Host>(request: &Request<'_>, object: &mut Value) -> Res
     Ok(true)
 }
 
-fn validate(kind: &Kind, part: Part, old: Option<&Value>, object: &Value) -> Result<(), Status> {
-    let errors: Vec<FieldError> = match (old, part) {
-        (None, _) => validate::create(kind, object).into_iter().chain(pod::validate_new(kind, object)).collect(),
-        (Some(old), Part::Status | Part::Approval) => validate::update_status(kind, object, old),
-        (Some(old), _) => validate::update(kind, object, old),
+/// Returns the warnings about a valid object.
+fn validate(kind: &Kind, part: Part, old: Option<&Value>, object: &Value, rules: Rules) -> Result<Vec<String>, Status> {
+    let mut findings = match (old, part) {
+        (Some(old), Part::Status | Part::Approval) => validate::check_status(kind, object, old, rules),
+        _ => validate::check(kind, object, old, rules),
     };
-    if errors.is_empty() {
-        return Ok(());
+    if old.is_none() {
+        findings.errors.extend(pod::validate_new(kind, object));
     }
-    Err(Status::invalid(kind.into(), place::text_or_empty(object, &["metadata", "name"]), &errors))
+    if findings.errors.is_empty() {
+        return Ok(findings.warnings);
+    }
+    Err(Status::invalid(kind.into(), place::text_or_empty(object, &["metadata", "name"]), &findings.errors))
 }
 
 fn check_limits(request: &Request<'_>, ranges: &[StoredObject], object: &Value) -> Result<(), Status> {

@@ -2,9 +2,11 @@
 //!
 //! They run after the hand-written checks and skip the fields for which those have found an error.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
-use super::{FieldError, IMMUTABLE, Path};
+use super::{FieldError, Findings, IMMUTABLE, Path};
 use crate::custom::place::Place;
 use crate::kind::Kind;
 use crate::schema::{Field, Node};
@@ -12,32 +14,21 @@ use crate::schema::{Field, Node};
 /// Limits the walk through recursive types. No other type is nested as deeply.
 const DEPTH_MAX: usize = 64;
 
-/// Checks allowed values and bounds, except in the status: controllers of another version may write other values.
-pub(super) fn check(kind: &Kind, object: &Value, errors: &mut Vec<FieldError>) {
+/// Leaves out the status: controllers of another version may write other values.
+pub(super) fn check(kind: &Kind, new: &Value, old: Option<&Value>, findings: &mut Findings) {
     let mut found = Vec::new();
-    walk(kind.node(), object, None, &Place::Root(&Path::new("")), 0, &mut |field, value, _, at| {
+    walk(kind.node(), new, old, &Place::Root(&Path::new("")), 0, &mut |field, value, before, at| {
         rules(field, value, at, &mut found);
-    });
-    merge(errors, found);
-}
-
-/// Checks fields declared immutable.
-pub(super) fn check_update(kind: &Kind, new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    let mut found = Vec::new();
-    walk(kind.node(), new, Some(old), &Place::Root(&Path::new("")), 0, &mut |field, value, before, at| {
         if field.immutable && before.is_some_and(|before| before != value && !before.is_null()) {
             found.push(FieldError::invalid(&at.path(), value, IMMUTABLE));
         }
     });
-    merge(errors, found);
-}
-
-fn merge(errors: &mut Vec<FieldError>, found: Vec<FieldError>) {
-    for error in found {
-        if errors.iter().all(|known| known.field != error.field) {
-            errors.push(error);
-        }
+    if found.is_empty() {
+        return;
     }
+    let judged = findings.errors.iter().map(|error| &error.field).chain(&findings.unchecked);
+    let mut judged: BTreeSet<String> = judged.cloned().collect();
+    findings.errors.extend(found.into_iter().filter(|error| judged.insert(error.field.clone())));
 }
 
 type Visit<'v> = dyn FnMut(&Field, &Value, Option<&Value>, &Place<'_>) + 'v;

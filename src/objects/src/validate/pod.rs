@@ -10,6 +10,9 @@ use crate::names;
 use crate::place;
 use crate::quantity::Quantity;
 
+pub(super) const RULES: super::rules::Module =
+    super::rules::Module { tables: &[], formats: &[], checks: &[], setters: &[] };
+
 const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 
 pub(crate) fn pod(object: &Value, errors: &mut Vec<FieldError>) {

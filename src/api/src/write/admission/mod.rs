@@ -12,6 +12,7 @@ use quilt_objects::admission::priority::Class;
 use quilt_objects::admission::{self as chain, Author, Host, Outcome, Request, Resource, Settings};
 use quilt_objects::kind::Kind;
 use quilt_objects::status::Status;
+use quilt_objects::validate::Rules;
 use quilt_objects::{apply, place};
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Record, Revision};
 use quilt_raft::{Feature, Limit, View};
@@ -64,6 +65,7 @@ pub(super) fn plan(
             service_account_tokens: checks_pods && replica.is_active(Feature::ServiceAccountTokens),
             toleration_secs: checks_pods.then(|| write.cluster.toleration_secs().into()),
             pod_security_floor: replica.is_active(Feature::PodSecurity).then(|| pod_security_floor(write.cluster)),
+            rules: Rules::new(replica.is_active(Feature::UpstreamRules)),
         },
         reviews: write.attempts.reviews(),
     };

@@ -136,6 +136,7 @@ impl Namespace {
                 service_account_tokens: true,
                 toleration_secs: None,
                 pod_security_floor: Some(self.floor),
+                rules: crate::validate::Rules::All,
             },
             reviews: &Reviews::default(),
         };

@@ -250,5 +250,8 @@ fn values_for_the_scale_subresource_are_checked() {
     let (old, new) = (object(1, 1), object(-1, 1 << 31));
     assert_eq!(texts(crate::validate::create(&kinds[0], &new)), [spec, status]);
     assert_eq!(texts(crate::validate::update(&kinds[0], &new, &old)), [spec, status]);
-    assert_eq!(texts(crate::validate::update_status(&kinds[0], &new, &old)), [status]);
+    assert_eq!(
+        texts(crate::validate::check_status(&kinds[0], &new, &old, crate::validate::Rules::All).errors),
+        [status]
+    );
 }
