@@ -24,7 +24,7 @@ use crate::kubernetes::metrics::MetricSource;
 use crate::store::Store;
 use crate::store::budget::Budgets;
 use crate::store::seal::RootKey;
-use crate::write::webhook::WebhookAllow;
+use crate::write::reach::{Reach, WebhookAllow};
 use crate::write::{ServingCa, Writer};
 
 #[derive(Debug)]
@@ -102,9 +102,19 @@ impl Api {
     pub fn new(options: ApiOptions, replica: Replica) -> Arc<Self> {
         let parsers = Parsers::new(options.parsers.clone());
         let store = Arc::new(Store::new(replica.clone(), options.root_key.clone(), options.deadline, parsers));
-        let (serving_ca, webhook_allow) = (options.serving_ca.clone(), options.webhook_allow.clone());
-        let writer =
-            Writer::new(Arc::clone(&store), serving_ca, options.advertise, webhook_allow, options.reviewer.clone());
+        let reach = Reach::new(
+            options.webhook_allow.clone(),
+            options.node_allow.clone(),
+            options.agent_credential.clone(),
+            options.advertise,
+        );
+        let writer = Writer::new(
+            Arc::clone(&store),
+            options.serving_ca.clone(),
+            options.advertise,
+            reach,
+            options.reviewer.clone(),
+        );
         Arc::new(Self {
             limits: Arc::new(Limits::new(replica.clone())),
             budgets: replica.meter(),

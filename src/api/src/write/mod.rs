@@ -15,6 +15,7 @@ pub mod field_manager;
 pub mod joining;
 pub mod lifecycle;
 pub mod metadata;
+pub(crate) mod reach;
 mod serving_ca;
 pub mod update;
 pub mod webhook;
@@ -32,8 +33,9 @@ use serde_json::Value;
 use self::admission::turns::Turns;
 pub use self::attempts::Attempts;
 use self::conversion::ConversionCache;
+use self::reach::Reach;
 pub use self::serving_ca::ServingCa;
-use self::webhook::{WebhookAllow, Webhooks};
+use self::webhook::Webhooks;
 use crate::access::authz::{self, Attributes, Authorizer};
 use crate::access::identity::Identity;
 use crate::http::problem::Problem;
@@ -54,6 +56,7 @@ pub struct Writer {
     /// The address of this replica's API, for the Endpoints of the Service `kubernetes`.
     advertise: Option<SocketAddr>,
     reviewer: Option<Arc<dyn Reviewer>>,
+    reach: Reach,
     webhooks: Webhooks,
     conversions: ConversionCache,
     pub(crate) turns: Turns,
@@ -64,7 +67,7 @@ impl Writer {
         store: Arc<Store>,
         serving_ca: ServingCa,
         advertise: Option<SocketAddr>,
-        webhook_allow: Vec<WebhookAllow>,
+        reach: Reach,
         reviewer: Option<Arc<dyn Reviewer>>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -73,7 +76,8 @@ impl Writer {
             serving_ca,
             advertise,
             reviewer,
-            webhooks: Webhooks::new(webhook_allow),
+            reach,
+            webhooks: Webhooks::default(),
             conversions: ConversionCache::default(),
             turns: Turns::default(),
         })

@@ -8,6 +8,7 @@
 mod client;
 mod commands;
 mod connection;
+mod dial;
 pub(crate) mod frame;
 mod handshake;
 mod headers;
@@ -18,6 +19,7 @@ mod tests;
 pub use client::run;
 pub use commands::{COMMANDS, COMMANDS_V4, serve};
 pub use connection::{Closed, Connection, Gone, Stream, StreamReader, StreamWriter};
+pub use dial::{Forwarded, POD_ADDRESS, dial};
 pub use handshake::{PROTOCOL_HEADER, SPDY, handshake};
 pub use headers::Headers;
 pub use io::forward;

@@ -356,7 +356,7 @@ mod tests {
     }
 
     fn writer_at(store: Arc<Store>, address: &str) -> Arc<Writer> {
-        Writer::new(store, ServingCa::default(), Some(address.parse().expect("an address")), Vec::new(), None)
+        Writer::new(store, ServingCa::default(), Some(address.parse().expect("an address")), Default::default(), None)
     }
 
     /// The replica's address appears in the Endpoints and the slice, and a second check writes nothing. A changed

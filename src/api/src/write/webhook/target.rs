@@ -1,12 +1,14 @@
 //! [`Target`]: where a webhook is, from the `clientConfig` of a definition.
 
+use std::time::Duration;
+
 use http::Uri;
 use quilt_objects::custom::ca_bundle;
 use quilt_objects::place;
 use serde_json::Value;
 
-use super::allow::{HTTPS, authority, normal};
-use super::pods::ServicePort;
+use crate::write::reach::allow::{HTTPS, authority, normal};
+use crate::write::reach::{Place, ServicePort};
 
 #[derive(Debug)]
 pub(crate) struct Target {
@@ -14,12 +16,8 @@ pub(crate) struct Target {
     pub(super) path: String,
     /// DER-encoded certificates. One of them has signed that of the webhook, or is its own.
     pub(super) authorities: Vec<Vec<u8>>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Place {
-    Service(ServicePort),
-    Url { host: String, port: u16 },
+    /// What the webhook is told about how long the call may take.
+    timeout: Duration,
 }
 
 impl Target {
@@ -32,14 +30,19 @@ impl Target {
                 let service =
                     ServicePort { namespace: text("namespace"), name: text("name"), port: port.unwrap_or(HTTPS) };
                 let path = text("path");
-                (Place::Service(service), if path.starts_with('/') { path } else { format!("/{path}") })
+                (Place::Service(service), format!("/{}", path.trim_start_matches('/')))
             }
         };
         let bundle = place::text_or_empty(client_config, &["caBundle"]);
         if bundle.is_empty() {
             return Err("clientConfig.caBundle is required: no other authorities are trusted".to_owned());
         }
-        Ok(Self { place, path, authorities: ca_bundle::certificates(bundle)? })
+        Ok(Self { place, path, authorities: ca_bundle::certificates(bundle)?, timeout: super::TIMEOUT })
+    }
+
+    pub(crate) const fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
     }
 
     /// The name in the certificate of the webhook.
@@ -60,7 +63,7 @@ impl Target {
 
     /// What follows the host. As from kube-apiserver, the parameter `timeout` says how long the call may take.
     pub(super) fn path_and_query(&self) -> String {
-        format!("{}?timeout={}s", self.path, super::TIMEOUT.as_secs())
+        format!("{}?timeout={}s", self.path, self.timeout.as_secs())
     }
 
     pub(super) fn url(&self) -> String {

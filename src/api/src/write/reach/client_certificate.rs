@@ -13,15 +13,15 @@ use x509_parser::parse_x509_certificate;
 
 use crate::access::authz::kubelet_rights::{CLUSTER_USER, CONTROL_PLANE};
 use crate::access::roster::Roster;
-use crate::kubernetes::context::Api;
+use crate::write::Writer;
 
 /// Issues one for a single connection, from the serving CA, which nodes already trust. If an operator has installed a
 /// serving certificate of another CA, nodes trust that CA, and the serving certificate is all that the replica can show.
-pub(super) fn issue(api: &Api, cluster: &str) -> Result<Arc<dyn ResolvesClientCert>, Box<dyn Error>> {
-    let serving = api.options.agent_credential.as_ref().ok_or("this control plane has no client certificate")?;
+pub(super) fn issue(writer: &Writer, cluster: &str) -> Result<Arc<dyn ResolvesClientCert>, Box<dyn Error>> {
+    let serving = writer.reach.agent_credential.as_ref().ok_or("this control plane has no client certificate")?;
     let provider = quilt_raft::crypto_provider();
     let own = serving.resolve(&[], &provider.signature_verification_algorithms.supported_schemes());
-    let authorities = Roster::authorities(&api.replica.own_view(), &api.options.root_key)?;
+    let authorities = Roster::authorities(&writer.store.replica.own_view(), &writer.store.root_key)?;
     let (Some(own), Some(ca)) = (own, authorities.map(|both| both.serving)) else { return Ok(Arc::clone(serving)) };
     let (_, own) = parse_x509_certificate(own.end_entity_cert()?)?;
     // The CA is followed by those that it has replaced, and by the certificates that lead to them.

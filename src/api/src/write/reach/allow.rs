@@ -9,7 +9,7 @@ use crate::store::cidr::Ipv4Block;
 use crate::store::directory::Cluster;
 
 /// The port of `https` URLs without one.
-pub(super) const HTTPS: u16 = 443;
+pub(crate) const HTTPS: u16 = 443;
 
 /// One value of `--webhook-allow`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,13 +53,13 @@ impl FromStr for WebhookAllow {
 }
 
 /// A host as it is compared: lower case, without the brackets of IPv6 and the dot of a complete name.
-pub(super) fn normal(host: &str) -> String {
+pub(crate) fn normal(host: &str) -> String {
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     bare.strip_suffix('.').unwrap_or(bare).to_ascii_lowercase()
 }
 
 /// A host and port as in a URL.
-pub(super) fn authority(host: &str, port: u16) -> String {
+pub(crate) fn authority(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 

@@ -1,0 +1,334 @@
+//! [`Route`]: a way from a replica to a Service, a Pod or a host.
+//!
+//! Tenants can write every object that is read here. So a Pod of an agent is reached through that agent, by its uid, and
+//! an address only counts if the operator has allowed its network.
+
+use std::error::Error;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+
+use quilt_objects::place;
+use quilt_proto::{ClusterId, KeyPrefix};
+use quilt_raft::{ReadError, View};
+use serde_json::Value;
+
+use super::allow::{self, authority, normal};
+use super::{KubeletEndpoint, Reach, may_connect};
+use crate::store::directory::{self, Cluster};
+use crate::store::{self, ENDPOINT_SLICES, ENDPOINTS, NODES, PODS, SERVICES, StoredObject};
+
+/// Further endpoints are not tried.
+const ENDPOINTS_MAX: usize = 3;
+/// Further endpoints are not looked at.
+const CANDIDATES_MAX: usize = 64;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ServicePort {
+    pub namespace: String,
+    pub name: String,
+    pub port: u16,
+}
+
+/// Where a server is, as a user names it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Place {
+    Service(ServicePort),
+    Url { host: String, port: u16 },
+}
+
+#[derive(Debug)]
+pub(super) enum Route {
+    /// `pod` is `namespace/name/uid`.
+    Agent { node: Box<KubeletEndpoint>, pod: String, port: u16 },
+    /// An address in a network that the operator has allowed.
+    Address(SocketAddr),
+    /// Such an address of a Pod whose agent is tried first.
+    Fallback(SocketAddr),
+    /// A host that the operator has allowed.
+    Host(String, u16),
+}
+
+impl fmt::Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Agent { pod, port, .. } => write!(f, "{pod}:{port}"),
+            Self::Address(address) | Self::Fallback(address) => write!(f, "{address}"),
+            Self::Host(host, port) => f.write_str(&authority(host, *port)),
+        }
+    }
+}
+
+/// A ready address of a Service.
+struct Endpoint {
+    ip: String,
+    port: u16,
+    /// Empty unless it is the address of a Pod.
+    pod: String,
+}
+
+impl Endpoint {
+    /// `entry` has the `targetRef`.
+    fn new(ip: &str, port: u16, entry: &Value) -> Self {
+        let is_pod = place::text_or_empty(entry, &["targetRef", "kind"]) == "Pod";
+        let pod = if is_pod { place::text_or_empty(entry, &["targetRef", "name"]) } else { "" };
+        Self { ip: ip.to_owned(), port, pod: pod.to_owned() }
+    }
+}
+
+impl Place {
+    /// In the order in which they are tried. There is at least one.
+    pub(super) fn routes(&self, reach: &Reach, view: &View, cluster: &str) -> Result<Vec<Route>, String> {
+        let found = || -> Result<Vec<Route>, Box<dyn Error>> {
+            let cluster = directory::find(view, cluster)?.ok_or("the cluster was deleted")?.cluster;
+            let finder = Finder { reach, view, cluster: &cluster };
+            match self {
+                Self::Service(service) => finder.service(service),
+                Self::Url { host, port } => finder.host(host, *port),
+            }
+        };
+        found().map_err(|error| error.to_string())
+    }
+}
+
+struct Finder<'a> {
+    reach: &'a Reach,
+    view: &'a View,
+    cluster: &'a Cluster,
+}
+
+impl Finder<'_> {
+    fn host(&self, host: &str, port: u16) -> Result<Vec<Route>, Box<dyn Error>> {
+        allow::check_host(&self.reach.webhook_allow, host, port)?;
+        Ok(vec![Route::Host(host.to_owned(), port)])
+    }
+
+    /// Routes to a few ready endpoints, which are chosen at random.
+    fn service(&self, service: &ServicePort) -> Result<Vec<Route>, Box<dyn Error>> {
+        let ServicePort { namespace, name, port } = service;
+        let found = SERVICES.get(self.view, &self.cluster.id, namespace, name)?;
+        let found = found.ok_or_else(|| format!("service {name:?} not found"))?;
+        if found.text(&["spec", "type"]) == "ExternalName" {
+            return self.host(&normal(found.text(&["spec", "externalName"])), *port);
+        }
+        let port_name = service.port_name(&found.value);
+        let port_name = port_name.ok_or_else(|| format!("no service port {port} found for service {name:?}"))?;
+        let mut ready = service.ready(self.view, &self.cluster.id, port_name)?;
+        if ready.is_empty() {
+            return Err(format!("no endpoints available for service {name:?}").into());
+        }
+        let start = usize::try_from(uuid::Uuid::new_v4().as_fields().0)? % ready.len();
+        ready.rotate_left(start);
+        let (mut routes, mut reached, mut refusal) = (Vec::new(), 0, String::new());
+        for endpoint in ready.iter().take(CANDIDATES_MAX) {
+            match self.endpoint(namespace, endpoint) {
+                Ok(more) => {
+                    routes.extend(more);
+                    reached += 1;
+                }
+                Err(why) => refusal = why.to_string(),
+            }
+            if reached == ENDPOINTS_MAX {
+                break;
+            }
+        }
+        if routes.is_empty() {
+            return Err(format!("service {name:?} has no endpoint that this control plane may call: {refusal}").into());
+        }
+        routes.sort_by_key(|route| matches!(route, Route::Fallback(_)));
+        Ok(routes)
+    }
+
+    fn endpoint(&self, namespace: &str, endpoint: &Endpoint) -> Result<Vec<Route>, Box<dyn Error>> {
+        let (view, cluster) = (self.view, self.cluster.id.as_str());
+        let Endpoint { ip, port, pod } = endpoint;
+        let pod = if pod.is_empty() { None } else { PODS.get(view, cluster, namespace, pod)? };
+        let pod = pod.filter(|pod| pod.text(&["status", "podIP"]) == ip);
+        let node = pod.as_ref().map(|pod| pod.text(&["spec", "nodeName"])).filter(|name| !name.is_empty());
+        let node = node.map(|name| NODES.get(view, cluster, "", name)).transpose()?.flatten();
+        let address = self.address(ip, pod.as_ref(), node.as_ref()).map(|address| SocketAddr::new(address, *port));
+        let agent = node.and_then(|node| KubeletEndpoint::of(view, &ClusterId(cluster.to_owned()), &node.value).ok());
+        let Some((agent, pod)) = agent.filter(|agent| !agent.is_kubelet()).zip(pod) else {
+            return Ok(vec![Route::Address(address?)]);
+        };
+        let pod = format!("{namespace}/{}/{}", pod.name(), pod.uid());
+        let mut routes = vec![Route::Agent { node: Box::new(agent), pod, port: *port }];
+        // Processes share the address of their node, and only the agent knows whose a port is.
+        routes.extend(address.ok().filter(|address| !self.reach.lists(address.ip())).map(Route::Fallback));
+        Ok(routes)
+    }
+
+    /// The address `ip`, or why no replica connects to it. `pod` has that address, and is on `node`.
+    fn address(&self, ip: &str, pod: Option<&StoredObject>, node: Option<&StoredObject>) -> Result<IpAddr, String> {
+        let is_built_in = self.cluster.id == ClusterId::built_in().as_str();
+        let may_be_local = is_built_in || self.reach.is_on_one_host;
+        let address = ip.parse::<IpAddr>().ok().filter(|address| may_connect(*address, may_be_local));
+        let address = address.ok_or_else(|| format!("{ip:?} is not an address of a host"))?;
+        if self.reach.lists(address) {
+            return Ok(address);
+        }
+        let refusal = |why: &str| format!("{ip} is in no network of --node-allow, and {why}");
+        let network = allow::pod_network(&self.reach.webhook_allow, self.cluster).map_err(|why| refusal(&why))?;
+        if !matches!(address, IpAddr::V4(address) if network.contains(address) && !address.is_loopback()) {
+            return Err(refusal(&format!("is not in the Pod network {network} of the cluster")));
+        }
+        let pod = pod.ok_or_else(|| refusal("is not the address of a Pod"))?;
+        let of_node = node.map(|node| place::items(&node.value, &["status", "addresses"])).unwrap_or_default();
+        let is_node = of_node.iter().any(|own| place::text_or_empty(own, &["address"]) == ip);
+        if is_node || pod.text(&["status", "hostIP"]) == ip || place::flag(&pod.value, &["spec", "hostNetwork"]) {
+            return Err(refusal("is the address of a node"));
+        }
+        Ok(address)
+    }
+}
+
+impl ServicePort {
+    /// The name that the port has in this Service, and so in its endpoints.
+    pub(crate) fn port_name<'a>(&self, service: &'a Value) -> Option<&'a str> {
+        let is_it = |own: &&Value| place::int(own, &["port"]) == Some(i64::from(self.port)) && is_tcp(own);
+        let port = place::items(service, &["spec", "ports"]).iter().find(is_it);
+        port.map(|own| place::text_or_empty(own, &["name"]))
+    }
+
+    /// From the Endpoints of the Service, or else from its slices, which are all that some Services without a selector have.
+    fn ready(&self, view: &View, cluster: &str, port_name: &str) -> Result<Vec<Endpoint>, ReadError> {
+        let number = |group: &Value| {
+            let is_it = |port: &&Value| place::text_or_empty(port, &["name"]) == port_name && is_tcp(port);
+            u16::try_from(place::int(place::items(group, &["ports"]).iter().find(is_it)?, &["port"])?).ok()
+        };
+        let mut ready = Vec::new();
+        let endpoints = ENDPOINTS.get(view, cluster, &self.namespace, &self.name)?;
+        for subset in endpoints.iter().flat_map(|endpoints| place::items(&endpoints.value, &["subsets"])) {
+            let Some(port) = number(subset) else { continue };
+            let addresses = place::items(subset, &["addresses"]).iter();
+            ready.extend(addresses.map(|entry| Endpoint::new(place::text_or_empty(entry, &["ip"]), port, entry)));
+        }
+        if !ready.is_empty() {
+            return Ok(ready);
+        }
+        let slices = KeyPrefix::namespace(cluster, ENDPOINT_SLICES.group, ENDPOINT_SLICES.resource, &self.namespace);
+        for slice in store::list(view, slices.ok(), |record| store::contains(&record.value, self.name.as_bytes()))? {
+            let is_own = slice.text(&["metadata", "labels", "kubernetes.io/service-name"]) == self.name;
+            let Some(port) = number(&slice.value).filter(|_| is_own) else { continue };
+            for entry in place::items(&slice.value, &["endpoints"]) {
+                let is_ready = place::get(entry, &["conditions", "ready"]) != Some(&Value::Bool(false));
+                let ip = place::items(entry, &["addresses"]).first().and_then(Value::as_str).filter(|_| is_ready);
+                ready.extend(ip.map(|ip| Endpoint::new(ip, port, entry)));
+            }
+        }
+        Ok(ready)
+    }
+}
+
+fn is_tcp(port: &Value) -> bool {
+    matches!(place::text_or_empty(port, &["protocol"]), "" | "TCP")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use quilt_objects::stored;
+    use quilt_objects::well_known::AGENT;
+    use quilt_proto::{Op, ReplicaId, Txn};
+    use quilt_raft::{Consistency, Replica};
+    use serde_json::json;
+
+    use super::*;
+    use crate::store::ResourceKind;
+
+    fn cluster(pod_cidr: &str) -> Cluster {
+        serde_json::from_value(json!({
+            "id": "c", "tenant_id": "t", "name": "c", "pod_cidr": pod_cidr, "node_cidr_prefix": 24, "node_timeout_secs": 40,
+            "placement_grace_secs": 30, "service_cidr": "10.96.0.0/12", "load_balancer_cidr": "203.0.113.0/24", "created_at": 0,
+        }))
+        .expect("a cluster")
+    }
+
+    /// The Services `hook` and `sliced`, whose endpoint is `pod` with the address `ip`. The nodes `kubelet` and `agent` have
+    /// the address `10.9.9.9`.
+    async fn view(ip: &str, pod: &Value) -> View {
+        let put = |kind: ResourceKind, namespace: &str, name: &str, value: Value| -> Op {
+            let key = kind.key("c", namespace, name).expect("a key");
+            stored::put(&key, &value, bytes::Bytes::new()).into()
+        };
+        let target = json!({"kind": "Pod", "name": "p"});
+        let service = json!({"metadata": {}, "spec": {"ports": [{"port": 443, "name": "https"}]}});
+        let ports = json!([{"name": "metrics", "port": 1}, {"name": "https", "port": 9443}]);
+        let node = |is_agent: &str| {
+            json!({"metadata": {"labels": {AGENT: is_agent}}, "status": {
+                "addresses": [{"type": "InternalIP", "address": "10.9.9.9"}],
+                "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}}})
+        };
+        let endpoints =
+            json!({"metadata": {}, "subsets": [{"addresses": [{"ip": ip, "targetRef": target}], "ports": ports}]});
+        let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": "sliced"}}, "ports": ports,
+            "endpoints": [{"addresses": [ip]}, {"addresses": ["10.1.0.9"], "conditions": {"ready": false}}]});
+        let ops = vec![
+            put(SERVICES, "n", "hook", service.clone()),
+            put(SERVICES, "n", "sliced", service),
+            put(ENDPOINTS, "n", "hook", endpoints),
+            put(ENDPOINT_SLICES, "n", "slice", slice),
+            put(PODS, "n", "p", pod.clone()),
+            put(NODES, "", "kubelet", node("false")),
+            put(NODES, "", "agent", node("true")),
+        ];
+        let replica = Replica::memory(ReplicaId(1)).await;
+        replica.propose(Txn::new(Vec::new(), ops), Duration::from_secs(10)).await.expect("stored");
+        replica.read(Consistency::Linearizable, Duration::from_secs(10)).await.expect("a view")
+    }
+
+    fn pod(node: &str, ip: &str) -> Value {
+        json!({"metadata": {"name": "p", "uid": "u"}, "spec": {"nodeName": node}, "status": {"podIP": ip, "hostIP": "10.9.9.9"}})
+    }
+
+    /// The routes to a Service, or the refusal, as text. `network` is the allowed Pod network; `--node-allow` has 10.1.0.0/24.
+    async fn resolve(network: &str, name: &str, port: u16, ip: &str, pod: &Value) -> String {
+        let (pods, nodes) = (network.parse().expect("a network"), "10.1.0.0/24".parse().expect("a network"));
+        let reach = Reach::new(vec![pods], vec![nodes], None, None);
+        let (view, cluster) = (view(ip, pod).await, cluster(network));
+        let service = ServicePort { namespace: "n".into(), name: name.into(), port };
+        match (Finder { reach: &reach, view: &view, cluster: &cluster }).service(&service) {
+            Ok(routes) => routes.iter().map(Route::to_string).collect::<Vec<_>>().join(" "),
+            Err(why) => why.to_string(),
+        }
+    }
+
+    /// The port is that of the Pod.
+    #[tokio::test]
+    async fn services_lead_to_agents_and_allowed_addresses() {
+        for (name, port, node, ip, expected) in [
+            ("hook", 443, "agent", "192.168.0.1", "n/p/u:9443"),
+            ("hook", 443, "agent", "10.244.1.2", "n/p/u:9443 10.244.1.2:9443"),
+            ("hook", 443, "kubelet", "10.244.1.2", "10.244.1.2:9443"),
+            ("hook", 443, "kubelet", "10.1.0.2", "10.1.0.2:9443"),
+            ("sliced", 443, "", "10.1.0.2", "10.1.0.2:9443"),
+            ("hook", 80, "agent", "10.244.1.2", "no service port 80 found for service \"hook\""),
+        ] {
+            assert_eq!(resolve("10.244.0.0/16", name, port, ip, &pod(node, ip)).await, expected);
+        }
+    }
+
+    /// Whatever objects say, only Pods in the Pod network are called, even if the network has other hosts too.
+    #[tokio::test]
+    async fn other_addresses_are_refused() {
+        let everything = "0.0.0.0/0";
+        let pod = |ip| pod("kubelet", ip);
+        let mut shares_host = pod("10.1.2.3");
+        shares_host["spec"]["hostNetwork"] = json!(true);
+        let table = [
+            ("10.244.0.0/16", "10.245.0.1", pod("10.245.0.1"), "is not in the Pod network"),
+            (everything, "127.0.0.1", pod("127.0.0.1"), "is not an address of a host"),
+            (everything, "169.254.169.254", pod("169.254.169.254"), "is not an address of a host"),
+            (everything, "100.100.100.200", pod("100.100.100.200"), "is not an address of a host"),
+            (everything, "0.0.0.0", pod("0.0.0.0"), "is not an address of a host"),
+            (everything, "::1", pod("::1"), "is not an address of a host"),
+            (everything, "10.1.2.3", pod("10.1.2.4"), "is not the address of a Pod"),
+            (everything, "10.9.9.9", pod("10.9.9.9"), "is the address of a node"),
+            (everything, "10.1.2.3", shares_host, "is the address of a node"),
+        ];
+        for (network, ip, pod, why) in table {
+            let refused = resolve(network, "hook", 443, ip, &pod).await;
+            assert!(refused.contains(why) && refused.contains("may call"), "{ip}: {refused}");
+        }
+    }
+}
