@@ -29,6 +29,9 @@ pub enum PatchError {
     /// The patch does not fit the object.
     #[error("the patch cannot be applied: {0}")]
     Unprocessable(String),
+    /// A `test` operation does not hold.
+    #[error("the patch cannot be applied: {0}")]
+    TestFailed(String),
     /// The patch exceeds a limit on operations, copied values or depth.
     #[error("the patch is too large: {0}")]
     TooLarge(String),
@@ -41,7 +44,7 @@ impl PatchError {
     pub fn status(&self) -> Status {
         match self {
             Self::Malformed(_) => Status::bad_request(self.to_string()),
-            Self::Unprocessable(_) => Status::unprocessable(self.to_string()),
+            Self::Unprocessable(_) | Self::TestFailed(_) => Status::unprocessable(self.to_string()),
             Self::TooLarge(_) => Status::too_large(&self.to_string()),
             Self::Decode(error) => error.status(),
         }

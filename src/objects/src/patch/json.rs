@@ -1,5 +1,7 @@
 //! JSON patches (RFC 6902), with limits on operations, on copied values and on depth.
 //!
+//! As in Kubernetes, `replace` also sets a key that is absent, and a negative index counts from the end.
+//!
 //! A short patch can copy a document into itself again and again; the limits stop that before memory or stack run out.
 
 use json_patch::{PatchErrorKind, PatchOperation};
@@ -7,6 +9,7 @@ use serde_json::Value;
 
 use super::PatchError;
 use crate::decode::{MAX_DEPTH, MAX_VALUES};
+use crate::place;
 
 /// Most operations in one patch, as upstream.
 pub const MAX_OPERATIONS: usize = 10_000;
@@ -24,7 +27,8 @@ pub fn apply(current: &Value, patch: Value) -> Result<Value, PatchError> {
     }
     let mut patched = current.clone();
     let mut budget = Budget { touched: 0, copied: 0 };
-    for (index, operation) in operations.into_iter().enumerate() {
+    for (index, mut operation) in operations.into_iter().enumerate() {
+        standardize(&patched, &mut operation);
         let operation: PatchOperation = serde_json::from_value(operation)
             .map_err(|error| PatchError::Malformed(format!("operation {index}: {error}")))?;
         budget.charge(&patched, &operation, index)?;
@@ -35,6 +39,33 @@ pub fn apply(current: &Value, patch: Value) -> Result<Value, PatchError> {
             .map_err(|error| refused(&operation, index, &error.kind))?;
     }
     Ok(patched)
+}
+
+/// Rewrites what Kubernetes allows beyond the RFC.
+fn standardize(document: &Value, operation: &mut Value) {
+    let is_insertion = matches!(place::text(operation, &["op"]), Some("add" | "move" | "copy"));
+    for field in ["path", "from"] {
+        let Some(path) = place::text(operation, &[field]).filter(|path| path.starts_with('/') && path.contains("/-")) else { continue };
+        if path.split('/').count() > MAX_DEPTH {
+            continue;
+        }
+        let mut resolved = String::new();
+        let mut parts = path.split('/').skip(1).peekable();
+        while let Some(part) = parts.next() {
+            // An item that is inserted at -1 becomes the last one.
+            let extra = usize::from(is_insertion && field == "path" && parts.peek().is_none());
+            let index = part.strip_prefix('-').and_then(|back| back.parse::<usize>().ok()).and_then(|back| {
+                (document.pointer(&resolved)?.as_array()?.len() + extra).checked_sub(back)
+            });
+            resolved.push('/');
+            resolved.push_str(&index.map_or_else(|| part.to_owned(), |index| index.to_string()));
+        }
+        place::set(operation, &[field], resolved);
+    }
+    let parent = place::text(operation, &["path"]).and_then(|path| document.pointer(path.rsplit_once('/')?.0));
+    if place::text(operation, &["op"]) == Some("replace") && parent.is_some_and(Value::is_object) {
+        place::set(operation, &["op"], "add");
+    }
 }
 
 /// Whether the operation tests that a field is null, and the field is absent. Kubernetes treats both alike, and clients
@@ -101,7 +132,9 @@ fn measure(value: &Value) -> Size {
 
 fn refused(operation: &PatchOperation, index: usize, kind: &PatchErrorKind) -> PatchError {
     let path = operation.path();
-    PatchError::Unprocessable(match kind {
+    let is_test = matches!(operation, PatchOperation::Test(_));
+    let error = if is_test { PatchError::TestFailed } else { PatchError::Unprocessable };
+    error(match kind {
         PatchErrorKind::TestFailed => format!("operation {index}: testing value {path} failed"),
         PatchErrorKind::InvalidFromPointer => format!("operation {index}: the source of {path} does not exist"),
         PatchErrorKind::InvalidPointer => format!("operation {index}: {path} does not exist"),

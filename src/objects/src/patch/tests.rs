@@ -208,7 +208,11 @@ fn json_patches() {
         {"op": "replace", "path": "/spec/containers/0/name", "value": "c"},
         {"op": "copy", "from": "/metadata/name", "path": "/spec/hostname"},
         {"op": "move", "from": "/spec/hostname", "path": "/spec/subdomain"},
-        {"op": "remove", "path": "/spec/containers/1"}
+        {"op": "remove", "path": "/spec/containers/1"},
+        {"op": "add", "path": "/spec/containers/-1", "value": {"name": "d"}},
+        {"op": "replace", "path": "/spec/containers/-1/image", "value": "absent before"},
+        {"op": "test", "path": "/spec/containers/1/image", "value": "absent before"},
+        {"op": "remove", "path": "/spec/containers/-1"}
     ]);
     let result = patched(PatchType::Json, &object, &patch).expect("applies");
     assert_eq!(result["spec"], json!({"containers": [{"name": "c"}], "subdomain": "p"}));
@@ -222,7 +226,8 @@ fn json_patches() {
     check(json!([{"op": "remove", "path": "/spec/x"}]), 422, "/spec/x does not exist");
     check(json!([{"op": "turn", "path": "/spec/x"}]), 400, "operation 0");
     check(json!({"op": "remove"}), 400, "is a list of operations");
-    check(json!([{"op": "replace", "path": "/spec/hostNetwork", "value": 1}]), 422, "does not exist");
+    check(json!([{"op": "replace", "path": "/spec/os/name", "value": "linux"}]), 422, "does not exist");
+    check(json!([{"op": "remove", "path": "/spec/containers/-2"}]), 422, "does not exist");
     check(json!([{"op": "add", "path": "/spec/hostNetwork", "value": 1}]), 400, "expected a boolean");
 }
 
