@@ -28,8 +28,11 @@ pub(super) fn time(text: &str, precision: Precision) -> Result<String, String> {
     if !is_date_time {
         return Err(fail());
     }
-    let time: Timestamp = text.parse().map_err(|_| fail())?;
-    render(time, precision).ok_or_else(fail)
+    let rendered = match text.strip_prefix("9999-") {
+        Some(rest) => format!("9599-{rest}").parse().ok().and_then(|time| render_later(time, precision)),
+        None => text.parse().ok().and_then(|time| render(time, precision)),
+    };
+    rendered.ok_or_else(fail)
 }
 
 /// Seconds and nanoseconds since 1970 to the canonical form.
@@ -40,8 +43,22 @@ pub(super) fn time_of(seconds: i64, nanos: i64, precision: Precision) -> Result<
         Precision::Seconds => 0,
         Precision::Micros => nanos,
     };
-    let time = Timestamp::new(seconds, nanos).map_err(|_| fail())?;
-    render(time, precision).ok_or_else(fail)
+    let rendered = match Timestamp::new(seconds, nanos) {
+        Ok(time) => render(time, precision),
+        Err(_) => Timestamp::new(seconds.saturating_sub(CYCLE_SECONDS), nanos).ok().and_then(|time| render_later(time, precision)),
+    };
+    rendered.ok_or_else(fail)
+}
+
+/// The calendar repeats after 400 years.
+const CYCLE_SECONDS: i64 = 146_097 * 86_400;
+
+/// Renders the time 400 years later: a `Timestamp` lacks the last day of the year 9999.
+fn render_later(time: Timestamp, precision: Precision) -> Option<String> {
+    let text = render(time, precision)?;
+    let (year, rest) = text.split_once('-')?;
+    let year = year.parse::<u32>().ok()? + 400;
+    (year <= 9999).then(|| format!("{year}-{rest}"))
 }
 
 /// `None` before the year 0, which RFC 3339 cannot express.
@@ -82,4 +99,17 @@ pub(super) fn base64(raw: &[u8]) -> String {
 /// Go duration text (`1h2m3.5s`) to its canonical form.
 pub(super) fn duration(text: &str) -> Result<String, String> {
     duration::parse(text).map(duration::format).ok_or_else(|| format!("{text:?} is not a duration"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_day_is_a_time() {
+        let last = Ok("9999-12-31T23:59:59Z".to_owned());
+        assert_eq!(time("9999-12-31T22:59:59-01:00", Precision::Seconds), last);
+        assert_eq!(time_of(253_402_300_799, 0, Precision::Seconds), last);
+        assert!(time_of(253_402_300_800, 0, Precision::Seconds).is_err());
+    }
 }
