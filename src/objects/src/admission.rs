@@ -2,6 +2,7 @@
 
 mod chain;
 pub mod limits;
+pub mod mutation;
 mod pod;
 pub mod pod_security;
 pub mod priority;

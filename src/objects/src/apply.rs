@@ -116,6 +116,17 @@ fn conflict_text(conflicts: &[Conflict]) -> String {
     format!("Apply failed with {} conflicts: {}", conflicts.len(), lines.join("\n"))
 }
 
+/// Merges `parts` into `object` without recording owners, for a mutating policy. It may not set a list, map or object that
+/// is owned as a whole, since that would drop the rest of it.
+pub(crate) fn merge_parts(kind: &Kind, object: &Value, parts: &Value) -> Result<Value, String> {
+    let root = Type::root(kind.node());
+    check::check(root, parts)?;
+    match check::find_atomic(root, parts) {
+        Some(path) => Err(format!("invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {path}")),
+        None => Ok(root.merged(object, parts)),
+    }
+}
+
 /// Merges `applied`, a result of [`decode()`], into `current`, or creates an object from it.
 ///
 /// The result has its `managedFields`. It equals `current` if nothing changes.

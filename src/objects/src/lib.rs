@@ -6,6 +6,7 @@
 #![deny(clippy::float_arithmetic, clippy::cast_possible_truncation, clippy::indexing_slicing)]
 
 pub mod admission;
+mod alphabet;
 pub mod always_written;
 pub mod amounts;
 pub mod apply;

@@ -21,6 +21,21 @@ pub(super) fn check(ty: Type<'_>, value: &Value) -> Result<(), String> {
     }
 }
 
+/// The path of a list or map in `value` that is owned as a whole.
+pub(super) fn find_atomic(ty: Type<'_>, value: &Value) -> Option<String> {
+    match (ty.topology(value), value) {
+        (Topology::Whole, Value::Object(_) | Value::Array(_)) => Some(String::new()),
+        (_, Value::Object(map)) => {
+            map.iter().find_map(|(key, value)| Some(format!(".{key}{}", find_atomic(ty.member(key), value)?)))
+        }
+        (_, Value::Array(items)) => {
+            let mut items = items.iter().enumerate();
+            items.find_map(|(index, item)| Some(format!("[{index}]{}", find_atomic(ty.item(), item)?)))
+        }
+        _ => None,
+    }
+}
+
 #[derive(Default)]
 struct Walk {
     path: String,

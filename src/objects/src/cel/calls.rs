@@ -9,7 +9,7 @@ use super::evaluation::{Evaluation, Outcome};
 use super::functions::Call;
 use super::meter::{Failure, Meter};
 use super::program::CallPattern;
-use super::special::{Cidr, Format, Semver, Special};
+use super::special::{Amount, Cidr, Format, Semver, Special};
 use super::time::{Time, duration_part, parse_timestamp};
 use super::url::Url;
 use super::value::Val;
@@ -24,8 +24,20 @@ pub(super) fn call<'a>(
     arguments: &[Val<'a>],
     pattern: Option<&'a CallPattern>,
 ) -> Outcome<'a> {
+    if let [Val::Special(special), rest @ ..] = arguments
+        && let Special::AccessCheck(check) = &**special
+        && !rest.is_empty()
+    {
+        return check.call(evaluation, call, rest);
+    }
     let meter = &mut evaluation.meter;
     match (call, arguments) {
+        (Call::EscapeKey, [key]) => {
+            let key = key.text().ok_or(Failure::NO_OVERLOAD)?;
+            meter.scan(key.len())?;
+            meter.allocate(2 * key.len())?;
+            Ok(Val::Made(key.replace('~', "~0").replace('/', "~1").into()))
+        }
         (Call::Matches | Call::Find | Call::FindAll, _) => search(evaluation, call, arguments, pattern),
         (Call::Size, [value]) => size(value, meter),
         (Call::OptionalNone, []) => {
@@ -95,6 +107,8 @@ pub(super) fn call<'a>(
             [time, zone @ ..],
         ) => {
             meter.charge(1)?;
+            // Looking up a zone takes longer than Kubernetes charges.
+            meter.work(if zone.is_empty() { 0 } else { 100 })?;
             part(call, time, zone.first())
         }
         (_, [value, rest @ ..]) => {
@@ -285,6 +299,8 @@ fn special_call<'a>(call: Call, value: &Val<'a>, rest: &[Val<'a>], meter: &mut M
         Special::Url(url) => url_call(call, url, meter),
         Special::Ip(address) => ip_call(call, *address),
         Special::Cidr(cidr) => cidr_call(call, *cidr, rest, meter),
+        Special::AccessCheck(_) => Err(Failure::NO_OVERLOAD),
+        Special::Decision(decision) => decision.call(call),
         Special::Format(format) => {
             let text = rest.first().and_then(Val::text).ok_or(Failure::NO_OVERLOAD)?;
             meter.charge(search::cost(text.len(), format.pattern_length()))?;
@@ -297,10 +313,6 @@ fn special_call<'a>(call: Call, value: &Val<'a>, rest: &[Val<'a>], meter: &mut M
     }
 }
 
-fn wrap<'a>(special: Special) -> Val<'a> {
-    Val::Special(Rc::new(special))
-}
-
 /// Parses a string as a special type, or returns whether it is valid as one.
 fn parse<'a>(call: Call, text: &str, option: Option<&Val<'a>>, meter: &mut Meter) -> Outcome<'a> {
     meter.scan(text.len())?;
@@ -311,23 +323,25 @@ fn parse<'a>(call: Call, text: &str, option: Option<&Val<'a>>, meter: &mut Meter
         Some(Val::Bool(true)) => Semver::parse_tolerant(text),
         _ => Semver::parse(text),
     };
-    let quantity = || text.parse::<Quantity>();
+    let quantity = || Amount::parse(text);
     Ok(match call {
-        Call::ToQuantity => wrap(Special::Quantity(quantity().map_err(|error| error.to_string())?)),
+        Call::ToQuantity => Val::from(Special::Quantity(quantity().map_err(|error| error.to_string())?)),
         Call::IsQuantity => Val::Bool(quantity().is_ok()),
-        Call::ToSemver => wrap(Special::Semver(semver().map_err(Failure::text)?)),
+        Call::ToSemver => Val::from(Special::Semver(semver().map_err(Failure::text)?)),
         Call::IsSemver => Val::Bool(semver().is_ok()),
         Call::ToUrl => {
             let url = Url::parse(text);
-            wrap(Special::Url(url.map_err(|error| format!("URL parse error during conversion from string: {error}"))?))
+            Val::from(Special::Url(
+                url.map_err(|error| format!("URL parse error during conversion from string: {error}"))?,
+            ))
         }
         Call::IsUrl => Val::Bool(Url::parse(text).is_ok()),
-        Call::ToIp => wrap(Special::Ip(special::parse_ip(text)?)),
+        Call::ToIp => Val::from(Special::Ip(special::parse_ip(text)?)),
         Call::IsIp => Val::Bool(special::parse_ip(text).is_ok()),
         Call::IsCanonicalIp => Val::Bool(special::parse_ip(text)?.to_string() == text),
-        Call::ToCidr => wrap(Special::Cidr(Cidr::parse(text)?)),
+        Call::ToCidr => Val::from(Special::Cidr(Cidr::parse(text)?)),
         Call::IsCidr => Val::Bool(Cidr::parse(text).is_ok()),
-        Call::NamedFormat => Val::optional(Format::named(text).map(|format| wrap(Special::Format(format)))),
+        Call::NamedFormat => Val::optional(Format::named(text).map(|format| Val::from(Special::Format(format)))),
         _ => return Err(Failure::NO_OVERLOAD),
     })
 }
@@ -341,27 +355,32 @@ fn order<'a>(call: Call, order: std::cmp::Ordering) -> Outcome<'a> {
     })
 }
 
-fn quantity_call<'a>(call: Call, quantity: Quantity, rest: &[Val<'a>]) -> Outcome<'a> {
+fn quantity_call<'a>(call: Call, amount: Amount, rest: &[Val<'a>]) -> Outcome<'a> {
     let other = match rest {
         [Val::Special(other)] => match &**other {
             Special::Quantity(other) => Some(*other),
             _ => None,
         },
-        [Val::Int(number)] => Some(Quantity::whole(*number, quantity::Format::DecimalExponent)),
+        [Val::Int(number)] => {
+            Some(Amount { quantity: Quantity::whole(*number, quantity::Format::DecimalExponent), is_integer: true })
+        }
         _ => None,
     };
-    let whole = || Some(quantity.value()).filter(|_| quantity.is_whole());
+    let Amount { quantity, is_integer } = amount;
     Ok(match (call, other) {
         (Call::Sign, _) => Val::Int(quantity.nano().signum() as i64),
-        (Call::IsInteger, _) => Val::Bool(whole().is_some()),
-        (Call::AsInteger, _) => Val::Int(whole().ok_or(Failure::text("cannot convert value to integer"))?),
+        (Call::IsInteger, _) => Val::Bool(amount.integer().is_some()),
+        (Call::AsInteger, _) => Val::Int(amount.integer().ok_or(Failure::text("cannot convert value to integer"))?),
         // Parsing rounds correctly, which division might not.
         (Call::AsApproximateFloat, _) => {
             Val::Double(format!("{}e-9", quantity.nano()).parse().map_err(|_| Failure::NO_OVERLOAD)?)
         }
-        (Call::AddQuantity, Some(other)) => wrap(Special::Quantity(quantity.plus(other))),
-        (Call::SubtractQuantity, Some(other)) => wrap(Special::Quantity(quantity.minus(other))),
-        (_, Some(other)) => return order(call, quantity.cmp(&other)),
+        (Call::AddQuantity | Call::SubtractQuantity, Some(other)) => {
+            let combine = if call == Call::AddQuantity { Quantity::plus } else { Quantity::minus };
+            let is_integer = is_integer && other.is_integer;
+            Special::Quantity(Amount { quantity: combine(quantity, other.quantity), is_integer }).into()
+        }
+        (_, Some(other)) => return order(call, quantity.cmp(&other.quantity)),
         _ => return Err(Failure::NO_OVERLOAD),
     })
 }
@@ -430,9 +449,9 @@ fn cidr_call<'a>(call: Call, cidr: Cidr, rest: &[Val<'a>], meter: &mut Meter) ->
         _ => None,
     };
     Ok(match (call, special, text) {
-        (Call::ToIp, ..) => wrap(Special::Ip(cidr.address)),
+        (Call::ToIp, ..) => Val::from(Special::Ip(cidr.address)),
         (Call::PrefixLength, ..) => Val::Int(cidr.prefix.into()),
-        (Call::Masked, ..) => wrap(Special::Cidr(cidr.masked())),
+        (Call::Masked, ..) => Val::from(Special::Cidr(cidr.masked())),
         (Call::ContainsIp, Some(Special::Ip(address)), _) => Val::Bool(cidr.contains(*address)),
         (Call::ContainsIp, _, Some(text)) => Val::Bool(cidr.contains(special::parse_ip(text)?)),
         (Call::ContainsCidr, Some(Special::Cidr(other)), _) => Val::Bool(cidr.contains_cidr(*other)),

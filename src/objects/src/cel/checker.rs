@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::declared::{Declared, Shape};
 use super::functions::{COMPARABLE, Call, SUMMABLE, Signature, signatures};
+use super::parser::dotted_name;
 use super::pattern::{PROGRAM_BYTES_MAX, Pattern};
-use super::program::{CallPattern, Loop, Node, NodeKind, Program, Selected};
+use super::program::{CallPattern, Dialect, Loop, Node, NodeKind, Program, Selected};
 use super::syntax::{Expr, ExprKind, Fold, Literal, Macro, SyntaxError};
 use super::time;
 use super::types::{Type, Unknowns};
@@ -17,8 +17,9 @@ const ERRORS_MAX: usize = 20;
 const PATTERN_BYTES_MAX: usize = 4 << 20;
 
 /// Checks an expression over variables with these names and types.
-pub(super) fn check(expr: &Expr, variables: &[(&str, Type)]) -> Result<Program, Vec<SyntaxError>> {
+pub(super) fn check(expr: &Expr, dialect: Dialect, variables: &[(&str, Type)]) -> Result<Program, Vec<SyntaxError>> {
     let mut checker = Checker {
+        dialect,
         unknowns: Unknowns::default(),
         variables: variables.iter().map(|(name, ty)| ((*name).to_owned(), ty.clone())).collect(),
         errors: Vec::new(),
@@ -37,6 +38,7 @@ pub(super) fn check(expr: &Expr, variables: &[(&str, Type)]) -> Result<Program, 
 }
 
 struct Checker {
+    dialect: Dialect,
     unknowns: Unknowns,
     /// The innermost ones are last. Programs refer to them by number.
     variables: Vec<(String, Type)>,
@@ -74,14 +76,8 @@ fn type_named(name: &str) -> Option<Type> {
 
 /// The dotted name, if the expression is one, such as `google.protobuf.Duration`.
 fn qualified(expr: &Expr) -> Option<String> {
-    match &expr.kind {
-        ExprKind::Name(name) => Some(name.clone()),
-        // No known name has more parts.
-        ExprKind::Select { operand, field, optional: false } if expr.depth <= 3 => {
-            Some(format!("{}.{field}", qualified(operand)?))
-        }
-        _ => None,
-    }
+    // No known name has more parts.
+    (expr.depth <= 3).then(|| dotted_name(expr)).flatten()
 }
 
 fn no_overload(function: &str, is_member: bool, arguments: &[Type]) -> String {
@@ -132,6 +128,7 @@ impl Checker {
             }
             ExprKind::List(items) => self.list(items),
             ExprKind::Map(entries) => self.map(entries),
+            ExprKind::Struct(name, fields) => self.structure(expr.at, name, fields),
             ExprKind::And(terms) => Node { ty: Type::Bool, kind: NodeKind::And(self.terms(expr.at, "_&&_", terms)) },
             ExprKind::Or(terms) => Node { ty: Type::Bool, kind: NodeKind::Or(self.terms(expr.at, "_||_", terms)) },
             ExprKind::Fold(fold) => self.fold(expr.at, fold),
@@ -153,6 +150,18 @@ impl Checker {
     }
 
     fn select(&mut self, expr: &Expr, operand: &Expr, field: &str, optional: bool) -> Node {
+        // Some variables have a dot in their name. That of a macro hides them.
+        if let (ExprKind::Name(first), false) = (&operand.kind, optional) {
+            let name = format!("{first}.{field}");
+            let last = self
+                .variables
+                .iter()
+                .enumerate()
+                .rfind(|(number, (own, _))| *own == name || (own == first && *number >= self.used.len()));
+            if last.is_some_and(|(_, (own, _))| *own == name) {
+                return self.name(expr.at, &name);
+            }
+        }
         let is_variable = |name: &str| self.variables.iter().any(|(variable, _)| variable == name);
         if !optional
             && let Some(name) = qualified(expr)
@@ -178,7 +187,7 @@ impl Checker {
         }
         let unknown = |name: &str| Selected { name: name.into(), field: None };
         match &operand {
-            Type::Object(declared) => match visible(declared, name) {
+            Type::Object(declared) => match declared.field(name).map(|field| (&*field.key, &field.value)) {
                 Some((key, value)) => {
                     let ty = Type::of(value);
                     (Selected { name: name.into(), field: Some((key.into(), Arc::clone(value))) }, ty)
@@ -204,7 +213,8 @@ impl Checker {
     fn call(&mut self, at: usize, function: &str, target: Option<&Expr>, arguments: &[Expr]) -> Node {
         // `ip.isCanonical(x)` calls a function with a dot in its name.
         let full = target.and_then(qualified).map(|target| format!("{target}.{function}"));
-        let full = full.filter(|name| !signatures(name).is_empty());
+        let is_known = |name: &String| self.dialect == Dialect::Mutation || !name.starts_with("jsonpatch.");
+        let full = full.filter(|name| is_known(name) && !signatures(name).is_empty());
         let (function, target) = full.as_deref().map_or((function, target), |name| (name, None));
         let is_format = function == "format";
         self.mixed += usize::from(is_format);
@@ -357,6 +367,26 @@ impl Checker {
         Node { ty: self.unknowns.resolve(&Type::map(keys, values)), kind: NodeKind::Map(nodes) }
     }
 
+    /// It becomes a map. The fields of an `Object` are checked when it is merged into an object of some kind.
+    fn structure(&mut self, at: usize, name: &str, fields: &[(Expr, Expr, bool)]) -> Node {
+        let is_patch = name == "JSONPatch";
+        if self.dialect != Dialect::Mutation || !(is_patch || name.split('.').next() == Some("Object")) {
+            return self.failed(at, format!("undeclared reference to '{name}' (in container '')"));
+        }
+        let mut nodes = Vec::with_capacity(fields.len());
+        for (key, value, optional) in fields {
+            if let (ExprKind::Literal(Literal::Text(field)), true) = (&key.kind, is_patch)
+                && !["op", "path", "from", "value"].contains(&&**field)
+            {
+                self.fail(key.at, format!("undefined field '{field}'"));
+            }
+            let node = self.expr(value);
+            self.present(&node.ty, *optional, value.at);
+            nodes.push((self.expr(key), node, *optional));
+        }
+        Node { ty: Type::Dyn, kind: NodeKind::Map(nodes) }
+    }
+
     fn terms(&mut self, at: usize, operator: &str, terms: &[Expr]) -> Vec<Node> {
         let nodes: Vec<Node> = terms.iter().map(|term| self.expr(term)).collect();
         for (number, node) in nodes.iter().enumerate() {
@@ -459,13 +489,6 @@ impl Checker {
         let filter = filter.map(|(_, node)| node);
         let variables = fold.variables.len();
         Node { ty, kind: NodeKind::Fold(Box::new(Loop { kind: fold.kind, range, first, variables, filter, body })) }
-    }
-}
-
-fn visible<'a>(declared: &'a Declared, name: &str) -> Option<(&'a str, &'a Arc<Declared>)> {
-    match &declared.shape {
-        Shape::Object(fields) => fields.get(name).map(|field| (&*field.key, &field.value)),
-        _ => None,
     }
 }
 

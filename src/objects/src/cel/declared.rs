@@ -130,8 +130,14 @@ impl Declared {
         Self::unlimited(Shape::object(fields))
     }
 
-    fn unlimited(shape: Shape) -> Arc<Self> {
+    pub(super) fn unlimited(shape: Shape) -> Arc<Self> {
         Arc::new(Self { shape, nullable: false, size_max: u64::MAX, bytes_min: 2 })
+    }
+
+    /// A field by its name in an expression. Reserved words such as `namespace` need no escaping there.
+    pub(super) fn field(&self, name: &str) -> Option<&Field> {
+        let Shape::Object(fields) = &self.shape else { return None };
+        fields.get(name).or_else(|| fields.get(&escape(name).filter(|_| RESERVED.contains(&name))?))
     }
 
     /// The value of a property, by its name in JSON.

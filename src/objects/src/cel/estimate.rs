@@ -3,7 +3,7 @@
 //! Expressions are refused if an estimate is too high, so estimates have to equal those of Kubernetes, including its
 //! quirks.
 
-use super::declared::{Declared, Shape};
+use super::declared::Declared;
 use super::estimate_call::call;
 use super::functions::Call;
 use super::program::{Loop, Node, NodeKind};
@@ -118,15 +118,13 @@ impl<'a> Estimator<'a> {
                 let known = self.variables.get(*number).copied().unwrap_or_else(|| made(0));
                 Known { cost: 1, ..known }
             }
-            NodeKind::Type(_) => made(1),
+            // Kubernetes sizes every name like the first variable.
+            NodeKind::Type(_) => Known { place: self.root, ..made(1) },
             NodeKind::Select { operand, field, optional } => {
                 let inner = self.node(operand);
                 let counts = *optional || matches!(operand.ty, Type::Map(..) | Type::Object(_) | Type::Unknown(_));
-                let place = self.below(inner.place, |declared| match (&declared.shape, &field.field) {
-                    (Shape::Object(fields), _) => {
-                        fields.get(&*field.name).map_or(Place::Unknown, |field| Place::At(&field.value))
-                    }
-                    _ => Place::Unknown,
+                let place = self.below(inner.place, |declared| {
+                    declared.field(&field.name).map_or(Place::Unknown, |field| Place::At(&field.value))
                 });
                 let place = if *optional { Place::None } else { place };
                 Known { place, ..made(inner.cost.saturating_add(counts.into())) }

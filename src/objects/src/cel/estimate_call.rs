@@ -79,6 +79,8 @@ pub(super) fn call<'a>(
         Call::ToText if matches!(ty(0), Type::Bytes) => {
             sized(tenth(first.max), Some(Size { min: first.min / 4, max: first.max }))
         }
+        // It may be bytes, whose size is known.
+        Call::ToText if matches!(ty(0), Type::Dyn) => sized(1, Some(Size { min: 0, ..first })),
         Call::StartsWith | Call::EndsWith => plain(tenth(second.max)),
         Call::Contains => plain(tenth(first.max).saturating_mul(tenth(second.max))),
         // Kubernetes does not estimate the form `matches(text, pattern)`.

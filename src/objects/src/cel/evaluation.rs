@@ -1,10 +1,12 @@
 //! [`Evaluation`] runs programs and charges for every step.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
+use super::authorizer::{AccessCheck, Decision};
 use super::declared::unescape;
 use super::functions::Call;
 use super::meter::{Failure, Meter};
@@ -25,6 +27,9 @@ pub(crate) struct Evaluation<'a> {
     pub(crate) meter: Meter,
     /// Those of the program, then those of macros.
     variables: Vec<Val<'a>>,
+    /// Variables whose own expression has failed. Only reading them is an error.
+    failed: BTreeMap<usize, Failure>,
+    pub(super) authorize: Option<&'a dyn Fn(&AccessCheck) -> Decision>,
     pub(crate) searches: Searches<'a>,
     /// Whether `map.a__dot__b` also finds the key `a.b`.
     pub(super) unescapes_keys: bool,
@@ -39,10 +44,19 @@ impl<'a> Evaluation<'a> {
         Self {
             meter: Meter::new(limit),
             variables,
+            failed: BTreeMap::new(),
+            authorize: None,
             searches: Searches::default(),
             unescapes_keys: false,
             #[cfg(test)]
             steps: 0,
+        }
+    }
+
+    pub(super) fn set_variable(&mut self, number: usize, outcome: Outcome<'a>) {
+        match (outcome, self.variables.get_mut(number)) {
+            (Ok(value), Some(variable)) => *variable = value,
+            (outcome, _) => self.failed.extend(outcome.err().map(|failure| (number, failure))),
         }
     }
 
@@ -60,6 +74,9 @@ impl<'a> Evaluation<'a> {
             }
             NodeKind::Variable(number) => {
                 self.meter.charge(1)?;
+                if let Some(failure) = self.failed.get(number) {
+                    return Err(failure.clone());
+                }
                 self.variables.get(*number).cloned().ok_or(Failure::NO_OVERLOAD)
             }
             NodeKind::Type(ty) => {
@@ -311,7 +328,7 @@ impl<'a> Evaluation<'a> {
         self.iterate(fold, range, |this, _| {
             let Val::Bool(found) = this.run(&fold.body)? else { return Err(Failure::NO_OVERLOAD) };
             count += usize::from(found);
-            this.meter.charge(if found { 2 } else { 1 })?;
+            this.meter.charge(if found { 2 } else { 0 })?;
             Ok(false)
         })?;
         self.meter.charge(1)?;

@@ -42,7 +42,7 @@ impl Variable {
 
 /// The type of whole numbers that no schema declares.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Numbers {
+pub(super) enum Numbers {
     Integers,
     Doubles,
 }
@@ -119,7 +119,7 @@ impl Expression {
 }
 
 /// A JSON value whose type is not declared. Its depth is limited where it was parsed.
-fn any(value: &Value, numbers: Numbers) -> Val<'_> {
+pub(super) fn any(value: &Value, numbers: Numbers) -> Val<'_> {
     match value {
         Value::Null => Val::Null,
         Value::Bool(value) => Val::Bool(*value),

@@ -133,7 +133,7 @@ pub(super) fn show(value: &Val<'_>, out: &mut String, meter: &mut Meter) -> Resu
                     out.push_str(", ");
                 }
                 if let Some(item) = value.item(number).transpose()? {
-                    show(&item, out, meter)?;
+                    show_literal(&item, out, meter)?;
                 }
             }
             out.push(']');
@@ -145,10 +145,10 @@ pub(super) fn show(value: &Val<'_>, out: &mut String, meter: &mut Meter) -> Resu
                 if number > 0 {
                     out.push_str(", ");
                 }
-                show(&key, out, meter)?;
-                out.push_str(": ");
+                show_literal(&key, out, meter)?;
+                out.push(':');
                 if let Some(value) = value.entry(&key)? {
-                    show(&value, out, meter)?;
+                    show_literal(&value, out, meter)?;
                 }
             }
             out.push('}');
@@ -156,4 +156,22 @@ pub(super) fn show(value: &Val<'_>, out: &mut String, meter: &mut Meter) -> Resu
         }
         other => Err(format!("no formatting function for {}", other.type_name()).into()),
     }
+}
+
+/// Appends a part of a list or map as it would be written in an expression.
+fn show_literal(value: &Val<'_>, out: &mut String, meter: &mut Meter) -> Result<(), Failure> {
+    let (before, after) = match value {
+        Val::Text(_) | Val::Made(_) => ("", ""),
+        Val::Bytes(_) => ("b", ""),
+        Val::Timestamp(_) => ("timestamp(", ")"),
+        Val::Duration(_) => ("duration(", ")"),
+        Val::Double(_) => return clause_text('f', 6, value, out, meter),
+        _ => return show(value, out, meter),
+    };
+    let mut plain = String::new();
+    show(value, &mut plain, meter)?;
+    let quoted = serde_json::Value::from(plain).to_string();
+    meter.allocate(2 * quoted.len())?;
+    out.extend([before, &quoted, after]);
+    Ok(())
 }

@@ -106,7 +106,7 @@ functions! {
 
     ToQuantity: "quantity" => "(string) quantity";
     IsQuantity: "isQuantity" => "(string) bool";
-    Sign: "sign" => "quantity.() int";
+    Sign: "sign" => "(quantity) int|quantity.() int";
     IsGreaterThan: "isGreaterThan" => "quantity.(quantity) bool|semver.(semver) bool";
     IsLessThan: "isLessThan" => "quantity.(quantity) bool|semver.(semver) bool";
     CompareTo: "compareTo" => "quantity.(quantity) int|semver.(semver) int";
@@ -151,6 +151,23 @@ functions! {
     // Each format has its own function too, such as `format.dns1123Label()`.
     KnownFormat: "format.dns1123Label" "format.dns1123Subdomain" "format.dns1035Label" "format.qualifiedName" "format.dns1123LabelPrefix" "format.dns1123SubdomainPrefix" "format.dns1035LabelPrefix" "format.labelValue" "format.uri" "format.uuid" "format.byte" "format.date" "format.datetime" => "() format";
     Validate: "validate" => "format.(string) opt<list<string>>";
+
+    Path: "path" => "Authorizer.(string) PathCheck";
+    Group: "group" => "Authorizer.(string) GroupCheck";
+    ServiceAccount: "serviceAccount" => "Authorizer.(string,string) Authorizer";
+    Resource: "resource" => "GroupCheck.(string) ResourceCheck";
+    Subresource: "subresource" => "ResourceCheck.(string) ResourceCheck";
+    Namespace: "namespace" => "ResourceCheck.(string) ResourceCheck";
+    Name: "name" => "ResourceCheck.(string) ResourceCheck";
+    FieldSelector: "fieldSelector" => "ResourceCheck.(string) ResourceCheck";
+    LabelSelector: "labelSelector" => "ResourceCheck.(string) ResourceCheck";
+    Check: "check" => "PathCheck.(string) Decision|ResourceCheck.(string) Decision";
+    Allowed: "allowed" => "Decision.() bool";
+    Reason: "reason" => "Decision.() string";
+    Errored: "errored" => "Decision.() bool";
+    Error: "error" => "Decision.() string";
+
+    EscapeKey: "jsonpatch.escapeKey" => "(string) string";
 }
 
 impl Call {
@@ -238,7 +255,10 @@ fn ty(text: &str) -> Option<Type> {
         "cidr" => Type::Cidr,
         "semver" => Type::Semver,
         "format" => Type::Format,
-        _ => return None,
+        _ => {
+            let names = ["Authorizer", "PathCheck", "GroupCheck", "ResourceCheck", "Decision"];
+            Type::Authorization(names.into_iter().find(|name| *name == text)?)
+        }
     })
 }
 

@@ -4,6 +4,7 @@
 //! [`parser`] → [`checker`] → [`evaluation`], where every step is charged to a [`meter`]. [`estimate`] calculates in
 //! advance what a program may cost. [`Expression`] is all of that over JSON values, for other crates.
 
+mod authorizer;
 mod calls;
 mod checker;
 pub(crate) mod declared;
@@ -21,6 +22,7 @@ mod number;
 mod operators;
 pub(crate) mod parser;
 pub(crate) mod pattern;
+pub mod policy;
 pub(crate) mod program;
 mod search;
 mod special;

@@ -36,7 +36,11 @@ pub(super) fn binary<'a>(call: Call, a: &Val<'a>, b: &Val<'a>, meter: &mut Meter
     Ok(match call {
         Call::Equal | Call::NotEqual => {
             meter.scan(smaller())?;
-            Val::Bool(equal(a, b, meter)? == (call == Call::Equal))
+            let is_equal = match (a.text(), b.text()) {
+                (Some(a), Some(b)) => a == b,
+                _ => equal(a, b, meter)?,
+            };
+            Val::Bool(is_equal == (call == Call::Equal))
         }
         Call::Less => Val::Bool(ordering(meter)? == Ordering::Less),
         Call::LessOrEqual => Val::Bool(ordering(meter)? != Ordering::Greater),

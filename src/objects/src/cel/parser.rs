@@ -1,6 +1,7 @@
 //! The parser turns text into a syntax tree and expands macros. It limits the depth and the size of the tree, so that
 //! code that works on it can use recursion.
 
+use super::declared::unescape;
 use super::lexer::{Lexer, Token};
 use super::macros;
 use super::number;
@@ -75,7 +76,9 @@ pub(crate) fn node(at: usize, kind: ExprKind) -> Result<Expr, SyntaxError> {
             deepest(arguments).max(target.as_ref().map_or(0, |target| target.depth))
         }
         ExprKind::List(items) => items.iter().map(|(item, _)| item.depth).max().unwrap_or(0),
-        ExprKind::Map(entries) => entries.iter().map(|(key, value, _)| key.depth.max(value.depth)).max().unwrap_or(0),
+        ExprKind::Map(entries) | ExprKind::Struct(_, entries) => {
+            entries.iter().map(|(key, value, _)| key.depth.max(value.depth)).max().unwrap_or(0)
+        }
         ExprKind::And(terms) | ExprKind::Or(terms) => deepest(terms),
         ExprKind::Fold(fold) => {
             fold.range.depth.max(fold.body.depth).max(fold.filter.as_ref().map_or(0, |filter| filter.depth))
@@ -89,6 +92,15 @@ pub(crate) fn node(at: usize, kind: ExprKind) -> Result<Expr, SyntaxError> {
 
 fn call(at: usize, function: &str, arguments: Vec<Expr>) -> Result<Expr, SyntaxError> {
     node(at, ExprKind::Call { function: function.to_owned(), target: None, arguments })
+}
+
+/// The text of an expression such as `a.b.c`.
+pub(super) fn dotted_name(expr: &Expr) -> Option<String> {
+    match &expr.kind {
+        ExprKind::Name(name) => Some(name.clone()),
+        ExprKind::Select { operand, field, optional: false } => Some(format!("{}.{field}", dotted_name(operand)?)),
+        _ => None,
+    }
 }
 
 impl Parser<'_> {
@@ -272,6 +284,11 @@ impl Parser<'_> {
                 let index = self.expression()?;
                 self.expect("]")?;
                 operand = call(at, name, vec![operand, index])?;
+            } else if self.token == Token::Mark("{")
+                && let Some(name) = dotted_name(&operand)
+            {
+                self.advance()?;
+                operand = node(at, ExprKind::Struct(name, self.entries(Self::field_name)?))?;
             } else {
                 return Ok(operand);
             }
@@ -318,7 +335,7 @@ impl Parser<'_> {
             }
             Token::Mark("{") => {
                 self.advance()?;
-                self.map(at)
+                node(at, ExprKind::Map(self.entries(Self::expression)?))
             }
             // A leading dot makes a name absolute. It has no effect, because there are no containers.
             Token::Mark(".") => {
@@ -369,11 +386,21 @@ impl Parser<'_> {
         node(at, ExprKind::List(items))
     }
 
-    fn map(&mut self, at: usize) -> Result<Expr, SyntaxError> {
+    fn field_name(&mut self) -> Result<Expr, SyntaxError> {
+        let Token::Name(name) = &self.token else { return Err(self.unexpected("IDENTIFIER")) };
+        let name = node(self.at, ExprKind::Literal(Literal::Text(unescape(name).into())))?;
+        self.advance()?;
+        Ok(name)
+    }
+
+    fn entries(
+        &mut self,
+        key: fn(&mut Self) -> Result<Expr, SyntaxError>,
+    ) -> Result<Vec<(Expr, Expr, bool)>, SyntaxError> {
         let mut entries = Vec::new();
         while !self.eat("}")? {
             let optional = self.eat("?")?;
-            let key = self.expression()?;
+            let key = key(self)?;
             self.expect(":")?;
             entries.push((key, self.expression()?, optional));
             if !self.eat(",")? {
@@ -381,6 +408,6 @@ impl Parser<'_> {
                 break;
             }
         }
-        node(at, ExprKind::Map(entries))
+        Ok(entries)
     }
 }

@@ -11,6 +11,7 @@ use regex_automata::nfa::thompson::{self, NFA};
 use regex_automata::util::syntax;
 use regex_automata::{Input, MatchKind};
 
+use crate::alphabet::Alphabet;
 use crate::go_regex;
 
 /// Bytes of a pattern's automaton without any search.
@@ -42,6 +43,7 @@ pub(crate) struct Pattern {
     forward: hybrid::dfa::DFA,
     /// Finds the start of a match from its end.
     reverse: hybrid::dfa::DFA,
+    alphabet: Alphabet,
     bytes: usize,
 }
 
@@ -80,7 +82,7 @@ impl Pattern {
     /// # Errors
     /// As for [`Self::new`].
     pub(crate) fn for_few(pattern: &str) -> Result<Self, PatternError> {
-        let translated = go_regex::translate(pattern).map_err(PatternError)?;
+        let (translated, alphabet) = Alphabet::reduce(go_regex::translate(pattern).map_err(PatternError)?);
         let program = |reverse: bool| -> Result<NFA, PatternError> {
             thompson::Compiler::new()
                 .syntax(syntax::Config::new().utf8(false).nest_limit(NESTING_MAX))
@@ -103,11 +105,12 @@ impl Pattern {
             built.map_err(|_| PatternError(format!("expression too large: `{pattern}`")))
         };
         let (forward, reverse) = (program(false)?, program(true)?);
-        let bytes = forward.memory_usage() + reverse.memory_usage();
+        let bytes = forward.memory_usage() + reverse.memory_usage() + alphabet.bytes;
         Ok(Self {
             complete: None,
             forward: automaton(forward, MatchKind::LeftmostFirst)?,
             reverse: automaton(reverse, MatchKind::All)?,
+            alphabet,
             bytes,
         })
     }
@@ -122,6 +125,7 @@ impl Pattern {
     /// # Errors
     /// [`TooComplex`]
     pub(crate) fn is_match(&self, text: &str, scratch: &mut Scratch) -> Result<bool, TooComplex> {
+        let text = &*self.alphabet.map(text);
         let input = Input::new(text).earliest(true);
         if let Some(complete) = &self.complete {
             return complete.try_search_fwd(&input).map(|end| end.is_some()).map_err(|_| TooComplex);
@@ -140,6 +144,7 @@ impl Pattern {
         from: usize,
         scratch: &mut Scratch,
     ) -> Result<Option<(usize, usize)>, TooComplex> {
+        let text = &*self.alphabet.map(text);
         let cache = scratch.forward.get_or_insert_with(|| self.forward.create_cache());
         let input = Input::new(text).range(from..);
         let Some(end) = self.forward.try_search_fwd(cache, &input).map_err(|_| TooComplex)? else { return Ok(None) };
@@ -175,6 +180,8 @@ mod tests {
             (r"o\Bo", "foo", true),
             (r"(?i)^HeLLo$", "hello", true),
             (r"^\p{L}+$", "éa", true),
+            (r"^\pL{1,1000}$", "中éa", true),
+            (r"^\pL{1,1000}$", "中é١", false),
             ("^.$", "é", true),
             ("^.$", "\n", false),
             ("", "anything", true),

@@ -10,6 +10,13 @@ use super::pattern::Pattern;
 use super::syntax::{Literal, Macro};
 use super::types::Type;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Dialect {
+    Validation,
+    /// Also has `Object{…}`, `JSONPatch{…}` and `jsonpatch.escapeKey`.
+    Mutation,
+}
+
 #[derive(Debug)]
 pub(crate) struct Program {
     pub(crate) root: Node,
@@ -23,7 +30,11 @@ impl Program {
     /// Compiles an expression over variables with these names and types. They are numbered from 0, and evaluations and
     /// estimates take them in this order. The error has all problems, in the words of Kubernetes.
     pub(crate) fn compile(text: &str, variables: &[(&str, Type)]) -> Result<Self, String> {
-        let program = parse(text).map_err(|error| vec![error]).and_then(|expr| check(&expr, variables));
+        Self::compile_in(Dialect::Validation, text, variables)
+    }
+
+    pub(super) fn compile_in(dialect: Dialect, text: &str, variables: &[(&str, Type)]) -> Result<Self, String> {
+        let program = parse(text).map_err(|error| vec![error]).and_then(|expr| check(&expr, dialect, variables));
         program.map_err(|errors| errors.iter().map(|error| error.display(text)).collect::<Vec<_>>().join("\n"))
     }
 

@@ -3,18 +3,60 @@
 use std::cmp::Ordering;
 use std::net::IpAddr;
 
+use super::authorizer::{AccessCheck, Decision};
 use super::url::Url;
 use crate::names;
-use crate::quantity::Quantity;
+use crate::quantity::{Quantity, QuantityError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Special {
-    Quantity(Quantity),
+    Quantity(Amount),
     Url(Url),
     Ip(IpAddr),
     Cidr(Cidr),
     Semver(Semver),
     Format(Format),
+    AccessCheck(Box<AccessCheck>),
+    Decision(Decision),
+}
+
+#[derive(Clone, Copy, Debug, Eq)]
+pub(crate) struct Amount {
+    pub(super) quantity: Quantity,
+    /// Whether Kubernetes holds it as an integer. That depends on how it was written: `1.5Gi` and `1000m` are none.
+    pub(super) is_integer: bool,
+}
+
+impl PartialEq for Amount {
+    fn eq(&self, other: &Self) -> bool {
+        self.quantity == other.quantity
+    }
+}
+
+impl Amount {
+    pub(super) fn parse(text: &str) -> Result<Self, QuantityError> {
+        let quantity: Quantity = text.parse()?;
+        let unsigned = text.trim_start_matches(['+', '-']);
+        let (number, suffix) =
+            unsigned.split_at(unsigned.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(unsigned.len()));
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let digits = whole.trim_start_matches('0').len().max(1) + fraction.len();
+        let is_integer = match ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"].iter().position(|own| *own == suffix) {
+            Some(step) => fraction.is_empty() && digits + 3 * (step + 1) < 15,
+            // The last digit must count whole units.
+            None => {
+                let last =
+                    if fraction.is_empty() { "1".to_owned() } else { format!("0.{:0>1$}", 1, fraction.len().min(99)) };
+                digits <= 18 && format!("{last}{suffix}").parse().is_ok_and(Quantity::is_whole)
+            }
+        };
+        Ok(Self { quantity, is_integer })
+    }
+
+    /// `None` also for an amount that was capped.
+    pub(super) fn integer(self) -> Option<i64> {
+        Some(self.quantity.value()).filter(|value| self.is_integer && value.unsigned_abs() < i64::MAX.unsigned_abs())
+    }
 }
 
 impl Special {
@@ -26,6 +68,8 @@ impl Special {
             Self::Cidr(_) => "net.CIDR",
             Self::Semver(_) => "kubernetes.Semver",
             Self::Format(_) => "kubernetes.NamedFormat",
+            Self::AccessCheck(_) => "kubernetes.authorization.ResourceCheck",
+            Self::Decision(_) => "kubernetes.authorization.Decision",
         }
     }
 }

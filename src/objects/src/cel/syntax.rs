@@ -47,6 +47,8 @@ pub(crate) enum ExprKind {
     /// The flag marks items such as `?item`.
     List(Vec<(Expr, bool)>),
     Map(Vec<(Expr, Expr, bool)>),
+    /// `Object.spec{field: value}`. The keys are literals.
+    Struct(String, Vec<(Expr, Expr, bool)>),
     And(Vec<Expr>),
     Or(Vec<Expr>),
     Fold(Box<Fold>),

@@ -3,14 +3,16 @@
 use std::cmp::Ordering;
 use std::fmt::Write as _;
 
+use jiff::SignedDuration;
 use jiff::civil::DateTime;
-use jiff::tz::Offset;
 
 use super::functions::Call;
 use super::meter::Failure;
-use crate::duration;
+use crate::{duration, time_zone};
 
 const NANOS: i64 = 1_000_000_000;
+/// Times are counted from here, since the `Timestamp` of jiff lacks the last day of the year 9999.
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 /// The seconds of the years 1 to 9999.
 const SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
 
@@ -67,15 +69,15 @@ impl Time {
         i64::try_from(self.total() - other.total()).ok()
     }
 
-    fn civil(self, offset_minutes: i16) -> Option<DateTime> {
-        let offset = Offset::from_seconds(i32::from(offset_minutes) * 60).ok()?;
-        let nanos = i32::try_from(self.nanos).ok()?;
-        Some(offset.to_datetime(jiff::Timestamp::new(self.seconds, nanos).ok()?))
+    fn civil(self, offset_seconds: i64) -> Option<DateTime> {
+        let since =
+            SignedDuration::from_secs(self.seconds + offset_seconds) + SignedDuration::from_nanos(self.nanos.into());
+        EPOCH.checked_add(since).ok()
     }
 
     /// Formats like Go's `time.RFC3339Nano`.
     pub(super) fn text(self) -> String {
-        let Some(civil) = self.civil(self.offset_minutes) else { return String::new() };
+        let Some(civil) = self.civil(i64::from(self.offset_minutes) * 60) else { return String::new() };
         let (date, time) = (civil.date(), civil.time());
         let mut text = format!(
             "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}",
@@ -99,13 +101,18 @@ impl Time {
         text
     }
 
-    /// A part of the date or time, in a zone such as `+01:00`. The default is UTC.
+    /// A part of the date or time, in a zone such as `+01:00` or `Europe/Berlin`. The default is UTC.
     pub(super) fn part(self, call: Call, zone: Option<&str>) -> Result<i64, Failure> {
         let offset = match zone {
             None | Some("UTC" | "") => 0,
             Some(zone) => {
                 let signed = if zone.starts_with(['+', '-']) { zone.to_owned() } else { format!("+{zone}") };
-                offset(&signed).ok_or_else(|| format!("unknown time zone {zone}"))?
+                let named = || {
+                    let time = jiff::Timestamp::from_second(self.seconds).unwrap_or(jiff::Timestamp::MAX);
+                    Some(i64::from(time_zone::find(zone)?.to_offset(time).seconds()))
+                };
+                let fixed = offset(&signed).map(|minutes| i64::from(minutes) * 60);
+                fixed.or_else(named).ok_or_else(|| format!("unknown time zone {zone}"))?
             }
         };
         let civil = self.civil(offset).ok_or(Failure::text("timestamp overflow"))?;
@@ -157,8 +164,7 @@ pub(super) fn parse_timestamp(text: &str) -> Option<Time> {
     }
     let nanos = format!("{fraction:0<9}").get(..9)?.parse().ok()?;
     let time = jiff::civil::Time::new(part(clock, 0..2)?, part(clock, 3..5)?, part(clock, 6..8)?, 0).ok()?;
-    let local = Offset::UTC.to_timestamp(date_of(date)?.to_datetime(time)).ok()?;
-    let seconds = local.as_second() - i64::from(offset_minutes) * 60;
+    let seconds = date_of(date)?.to_datetime(time).duration_since(EPOCH).as_secs() - i64::from(offset_minutes) * 60;
     SECONDS.contains(&seconds).then_some(Time { seconds, nanos, offset_minutes })
 }
 
@@ -215,7 +221,9 @@ mod tests {
 
     #[test]
     fn times_keep_their_offset() {
-        for text in ["2011-08-18T19:03:37.01+01:00", "0001-01-01T00:00:00Z", "1969-12-31T23:59:59.5Z"] {
+        for text in
+            ["2011-08-18T19:03:37.01+01:00", "0001-01-01T00:00:00Z", "9999-12-31T23:59:59Z", "1969-12-31T23:59:59.5Z"]
+        {
             assert_eq!(parse_timestamp(text).expect(text).text(), text);
         }
         let time = parse_timestamp("2011-08-18T00:30:00+01:00").expect("valid");

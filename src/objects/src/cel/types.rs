@@ -24,6 +24,8 @@ pub(crate) enum Type {
     Cidr,
     Semver,
     Format,
+    /// One of the types of the `authorizer`, by its name.
+    Authorization(&'static str),
     List(Arc<Type>),
     /// Keys are scalars.
     Map(Arc<Type>, Arc<Type>),
@@ -138,6 +140,7 @@ impl fmt::Display for Type {
             Self::Semver => "kubernetes.Semver",
             Self::Format => "kubernetes.NamedFormat",
             Self::Object(_) => "object",
+            Self::Authorization(name) => return write!(f, "kubernetes.authorization.{name}"),
             Self::List(items) => return write!(f, "list({items})"),
             Self::Map(keys, values) => return write!(f, "map({keys}, {values})"),
             Self::Optional(value) => return write!(f, "optional_type({value})"),
@@ -261,6 +264,7 @@ impl Unknowns {
                 self.try_accept(&keys, &from_keys) && self.try_accept(&values, &from_values)
             }
             (Type::Object(to), Type::Object(from)) => Arc::ptr_eq(&to, &from),
+            (Type::Authorization(to), Type::Authorization(from)) => to == from,
             // All types are values of the same type.
             (Type::Meta(_), Type::Meta(_)) => true,
             (to, from) => std::mem::discriminant(&to) == std::mem::discriminant(&from),

@@ -43,6 +43,12 @@ pub(crate) enum Val<'a> {
     Special(Rc<Special>),
 }
 
+impl From<Special> for Val<'_> {
+    fn from(special: Special) -> Self {
+        Self::Special(Rc::new(special))
+    }
+}
+
 /// Reads a variable, or a part of one.
 pub(crate) fn read<'a>(json: &'a Value, declared: &'a Declared) -> Result<Val<'a>, Failure> {
     let wrong = |expected: &str| Failure::from(format!("invalid data, expected {expected}"));
@@ -141,8 +147,8 @@ impl<'a> Val<'a> {
                 let Some(key) = key.text() else { return Err(Failure::NO_OVERLOAD) };
                 match &declared.shape {
                     Shape::Map(values) => map.get(key).map(|value| read(value, values)).transpose(),
-                    Shape::Object(fields) => {
-                        let Some(field) = fields.get(key) else { return Ok(None) };
+                    Shape::Object(_) => {
+                        let Some(field) = declared.field(key) else { return Ok(None) };
                         let value = map.get(&*field.key).filter(|value| !value.is_null());
                         value.map(|value| read(value, &field.value)).transpose()
                     }
@@ -212,6 +218,7 @@ impl<'a> Val<'a> {
                 Type::Cidr => "net.CIDR",
                 Type::Semver => "kubernetes.Semver",
                 Type::Format => "kubernetes.NamedFormat",
+                Type::Authorization(name) => *name,
                 Type::List(_) => "list",
                 Type::Map(..) | Type::Object(_) => "map",
                 Type::Optional(_) => "optional_type",

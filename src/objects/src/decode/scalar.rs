@@ -45,7 +45,9 @@ pub(super) fn time_of(seconds: i64, nanos: i64, precision: Precision) -> Result<
     };
     let rendered = match Timestamp::new(seconds, nanos) {
         Ok(time) => render(time, precision),
-        Err(_) => Timestamp::new(seconds.saturating_sub(CYCLE_SECONDS), nanos).ok().and_then(|time| render_later(time, precision)),
+        Err(_) => Timestamp::new(seconds.saturating_sub(CYCLE_SECONDS), nanos)
+            .ok()
+            .and_then(|time| render_later(time, precision)),
     };
     rendered.ok_or_else(fail)
 }

@@ -45,7 +45,10 @@ pub fn apply(current: &Value, patch: Value) -> Result<Value, PatchError> {
 fn standardize(document: &Value, operation: &mut Value) {
     let is_insertion = matches!(place::text(operation, &["op"]), Some("add" | "move" | "copy"));
     for field in ["path", "from"] {
-        let Some(path) = place::text(operation, &[field]).filter(|path| path.starts_with('/') && path.contains("/-")) else { continue };
+        let Some(path) = place::text(operation, &[field]).filter(|path| path.starts_with('/') && path.contains("/-"))
+        else {
+            continue;
+        };
         if path.split('/').count() > MAX_DEPTH {
             continue;
         }
@@ -54,9 +57,10 @@ fn standardize(document: &Value, operation: &mut Value) {
         while let Some(part) = parts.next() {
             // An item that is inserted at -1 becomes the last one.
             let extra = usize::from(is_insertion && field == "path" && parts.peek().is_none());
-            let index = part.strip_prefix('-').and_then(|back| back.parse::<usize>().ok()).and_then(|back| {
-                (document.pointer(&resolved)?.as_array()?.len() + extra).checked_sub(back)
-            });
+            let index = part
+                .strip_prefix('-')
+                .and_then(|back| back.parse::<usize>().ok())
+                .and_then(|back| (document.pointer(&resolved)?.as_array()?.len() + extra).checked_sub(back));
             resolved.push('/');
             resolved.push_str(&index.map_or_else(|| part.to_owned(), |index| index.to_string()));
         }

@@ -10,6 +10,7 @@ use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use regex::{Error, Regex, RegexBuilder};
 
+use crate::alphabet::Alphabet;
 use crate::go_regex;
 
 /// The sizes that are tried for a compiled pattern, in bytes. The time to match one character grows with the size.
@@ -34,7 +35,7 @@ struct Memory;
 
 impl Weighter<String, Arc<Pattern>> for Memory {
     fn weight(&self, text: &String, pattern: &Arc<Pattern>) -> u64 {
-        (pattern.size + text.len()) as u64
+        (pattern.size + pattern.alphabet.bytes + text.len()) as u64
     }
 }
 
@@ -43,6 +44,7 @@ impl Weighter<String, Arc<Pattern>> for Memory {
 pub(super) struct Pattern {
     /// The error if the pattern is invalid.
     pub(super) regex: Result<Regex, String>,
+    alphabet: Alphabet,
     size: usize,
 }
 
@@ -58,7 +60,7 @@ impl Pattern {
         }
         let pattern = Arc::new(Self::compile(text));
         cache.insert(text.to_owned(), Arc::clone(&pattern));
-        let cost = (pattern.size + text.len()) / 16;
+        let cost = (pattern.size + pattern.alphabet.bytes + text.len()) / 16;
         (pattern, cost)
     }
 
@@ -68,18 +70,22 @@ impl Pattern {
     }
 
     pub(super) fn is_match(&self, text: &str) -> bool {
-        self.regex.as_ref().is_ok_and(|regex| regex.is_match(text))
+        self.regex.as_ref().is_ok_and(|regex| regex.is_match(&self.alphabet.map(text)))
     }
 
     fn compile(pattern: &str) -> Self {
-        let failed = |error: String| Self { regex: Err(format!("error parsing regexp: {error}")), size: SIZES[0] };
-        let translated = match go_regex::translate(pattern) {
-            Ok(translated) => translated,
+        let failed = |error: String| Self {
+            regex: Err(format!("error parsing regexp: {error}")),
+            alphabet: Alphabet::default(),
+            size: SIZES[0],
+        };
+        let (translated, alphabet) = match go_regex::translate(pattern) {
+            Ok(translated) => Alphabet::reduce(translated),
             Err(error) => return failed(error),
         };
         for size in SIZES {
             match RegexBuilder::new(&translated).size_limit(size).dfa_size_limit(MATCH_BYTES_MAX).build() {
-                Ok(regex) => return Self { regex: Ok(regex), size },
+                Ok(regex) => return Self { regex: Ok(regex), alphabet, size },
                 Err(Error::CompiledTooBig(_)) => {}
                 Err(_) => return failed(format!("invalid character class range: `{pattern}`")),
             }
@@ -117,6 +123,7 @@ mod tests {
             (r"^\Qa.b\E$", &["a.b"], &["axb"]),
             (r"^\x41\x{e9}\101\_\<$", &["AéA_<"], &["A"]),
             (r"^\pL\p{Greek}\P{Greek}\p{^Greek}$", &["aαaa"], &["aaaa"]),
+            (r"^[\p{L}\p{Z}\p{N}_.:/=+\-@]{1,128}$", &["Größe 中:١"], &["a😀", ""]),
             ("^[[:alpha:][:^word:]]+$", &["a-é"], &["1"]),
             ("(?i)^abc$", &["aBc"], &["abd"]),
             ("^(?P<x>a)(?<y>b)(?:c)(?i:d)$", &["abcD"], &["abCd"]),
@@ -179,14 +186,14 @@ mod tests {
     fn costs() {
         let text = "a".repeat(100);
         assert_eq!(Pattern::get("^[a-z]$").0.cost(&text), 100);
-        assert!(Pattern::get(r"^\pL{1,20}$").0.cost(&text) > 1000);
+        assert!(Pattern::get("^(a{1,100}){1,20}$").0.cost(&text) > 1000);
         assert_eq!(Pattern::get("^[a-z]$").1, 0);
     }
 
     /// Patterns that are used once leave the cache at its limit. One that is used between them stays, however large.
     #[test]
     fn the_cache_is_limited() {
-        let (cache, large) = (new_cache(), r"^\pL{1,40}$");
+        let (cache, large) = (new_cache(), "^(a{1,1000}){1,30}$");
         assert_eq!(Pattern::get_in(&cache, large).0.size, 4 << 20);
         for number in 0..40 {
             Pattern::get_in(&cache, &format!("*{number}{}", "a".repeat(1 << 20)));

@@ -103,3 +103,19 @@ fn rules_that_may_be_too_expensive_are_refused() {
         [format!("{at}: Forbidden: estimated rule cost exceeds budget by factor of 1.037040x {ADVICE}")]
     );
 }
+
+/// Rules of real operators that Kubernetes accepts.
+#[test]
+fn usual_rules_are_accepted() {
+    let size = json!({"x-kubernetes-int-or-string": true});
+    let named = json!({"type": "object", "properties": {"namespace": {"type": "string"}}});
+    for (mut schema, rule) in [
+        (size.clone(), "type(self) == int ? self < 5 : self.endsWith('%')"),
+        (size, "isQuantity(string(self)) && string(self).matches('a')"),
+        (named, "has(self.namespace) && self.namespace == self.__namespace__"),
+        (json!({"type": "string", "maxLength": 100}), r"self.matches('^\\p{L}{1,255}$')"),
+    ] {
+        schema["x-kubernetes-validations"] = json!([{"rule": rule}]);
+        assert_eq!(errors(&object(&json!({"a": schema}), &json!([]))), Vec::<String>::new(), "{rule}");
+    }
+}

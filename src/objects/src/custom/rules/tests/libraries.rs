@@ -68,8 +68,12 @@ fn times() {
 fn kubernetes_types() {
     all_hold(&[
         "quantity('1Gi').isGreaterThan(quantity('1G')) && quantity('1k').compareTo(quantity('1000')) == 0 && quantity('1k') == quantity('1000')",
-        "quantity('1.5').add(quantity('500m')).asInteger() == 2 && quantity('5').sub(2).asInteger() == 3 && quantity('-1').sign() == -1",
+        "quantity('1.5').add(quantity('500m')) == quantity('2') && sign(quantity('-1')) == -1 && quantity('5').sub(2).asInteger() == 3 && quantity('-1').sign() == -1",
         "isQuantity('10Mi') && !isQuantity('10 Mi') && !quantity('1500m').isInteger() && quantity('1500m').asApproximateFloat() == 1.5",
+        "['1.5k', '10Ti', '9e18', '99999Gi'].all(q, quantity(q).isInteger())",
+        "['1.5Gi', '1000m', '1.0', '100Ti', '1e19', '1234567890123456789'].all(q, !quantity(q).isInteger())",
+        "timestamp('2026-07-01T23:30:00Z').getHours('Europe/Berlin') == 1",
+        r#"'%s %s'.format([['a, b', 'c'], {'a': [1.5]}]) == '["a, b", "c"] {"a":[1.500000]}'"#,
         "ip('10.0.0.1').family() == 4 && ip('::1').isLoopback() && isIP('fe80::1') && !isIP('10.0.0.300') && !isIP('::ffff:1.2.3.4')",
         "ip.isCanonical('::1') && !ip.isCanonical('0:0::1') && string(ip('::1')) == '::1' && ip('10.0.0.1').isGlobalUnicast()",
         "cidr('10.0.0.0/8').containsIP('10.1.1.1') && cidr('10.0.0.0/8').containsIP(ip('10.1.1.1')) && isCIDR('::/0')",

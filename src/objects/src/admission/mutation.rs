@@ -1,0 +1,124 @@
+//! [`Mutation`]: one change that a `MutatingAdmissionPolicy` makes to an object.
+
+use serde_json::Value;
+
+use crate::cel::policy::{Compiled, Environment, Inputs, Output, POLICY_BUDGET};
+use crate::decode::{self, FieldValidation};
+use crate::kind::Kind;
+use crate::patch::{self, PatchError};
+use crate::{apply, place};
+
+#[derive(Debug)]
+pub struct Mutation {
+    is_json_patch: bool,
+    expression: Compiled,
+}
+
+impl Mutation {
+    /// Compiles an item of `spec.mutations`.
+    ///
+    /// # Errors
+    /// Its expression is invalid.
+    pub fn compile(environment: &Environment, mutation: &Value) -> Result<Self, String> {
+        let is_json_patch = place::text(mutation, &["patchType"]) == Some("JSONPatch");
+        let (field, output) = if is_json_patch {
+            ("jsonPatch", Output::JsonPatch)
+        } else {
+            ("applyConfiguration", Output::ApplyConfiguration)
+        };
+        let expression = environment.compile(place::text_or_empty(mutation, &[field, "expression"]), output)?;
+        Ok(Self { is_json_patch, expression })
+    }
+
+    /// The changed `inputs.object`, without new defaults.
+    ///
+    /// # Errors
+    /// The expression fails, or its result does not fit the object.
+    pub fn apply(&self, environment: &Environment, kind: &Kind, inputs: Inputs<'_>) -> Result<Value, String> {
+        let result = environment.evaluator(inputs, POLICY_BUDGET).evaluate(&self.expression);
+        let result = result.map_err(|error| error.to_string())?;
+        let changed = if self.is_json_patch {
+            match patch::json::apply(inputs.object, result) {
+                // A test is how a patch says when it applies.
+                Err(PatchError::TestFailed(_)) => return Ok(inputs.object.clone()),
+                patched => patched.map_err(|error| format!("JSON Patch: {error}"))?,
+            }
+        } else {
+            apply::merge_parts(kind, inputs.object, &result).map_err(|why| format!("error applying patch: {why}"))?
+        };
+        let decoded = decode::value(kind, changed, FieldValidation::Strict);
+        decoded.map(|decoded| decoded.object).map_err(|error| format!("error applying patch: {error}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::cel::policy::{AccessCheck, Decision};
+    use crate::registry::registry;
+
+    fn mutate(patch_type: &str, expression: &str) -> Result<Value, String> {
+        let environment = Environment::new(false, true);
+        let expression = json!({"expression": expression});
+        let mutation = json!({"patchType": patch_type, "jsonPatch": expression, "applyConfiguration": expression});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a", "labels": {"a": "b"}},
+            "spec": {"containers": [{"name": "app", "image": "app"}]}});
+        let authorize = &|_: &AccessCheck| Decision { is_allowed: false, reason: String::new(), error: None };
+        let none = &Value::Null;
+        let inputs = Inputs { object: &pod, old_object: none, params: none, request: none, namespace: none, authorize };
+        let kind = registry().kind("", "v1", "Pod").expect("a kind");
+        Mutation::compile(&environment, &mutation)?.apply(&environment, kind, inputs)
+    }
+
+    #[test]
+    fn mutations_change_the_object() {
+        for (patch_type, expression, pointer, expected) in [
+            (
+                "ApplyConfiguration",
+                "Object{spec: Object.spec{containers: [Object.spec.containers{name: 'proxy', image: object.metadata.name}]}}",
+                "/spec/containers/1/image",
+                json!("a"),
+            ),
+            (
+                "ApplyConfiguration",
+                "Object{metadata: Object.metadata{labels: {'c': 'd'}, ?generateName: optional.none()}}",
+                "/metadata/labels",
+                json!({"a": "b", "c": "d"}),
+            ),
+            (
+                "JSONPatch",
+                "[JSONPatch{op: 'add', path: '/metadata/labels/' + jsonpatch.escapeKey('x/y'), value: 'z'}]",
+                "/metadata/labels",
+                json!({"a": "b", "x/y": "z"}),
+            ),
+            (
+                "JSONPatch",
+                "[JSONPatch{op: 'test', path: '/metadata/name', value: 'b'}, JSONPatch{op: 'remove', path: '/metadata/labels'}]",
+                "/metadata/labels",
+                json!({"a": "b"}),
+            ),
+        ] {
+            assert_eq!(mutate(patch_type, expression).expect(expression).pointer(pointer), Some(&expected));
+        }
+    }
+
+    #[test]
+    fn bad_mutations_are_refused() {
+        for (patch_type, expression, expected) in [
+            ("JSONPatch", "JSONPatch{op: 'add'}", "must evaluate to list(JSONPatch)"),
+            ("JSONPatch", "[JSONPatch{operation: 'add'}]", "undefined field 'operation'"),
+            ("JSONPatch", "[JSONPatch{op: 'add', path: '/a/b', value: 1}]", "JSON Patch: "),
+            ("ApplyConfiguration", "Object{spec: Object.spec{color: 'red'}}", "spec.color"),
+            (
+                "ApplyConfiguration",
+                "Object{spec: Object.spec{tolerations: [Object.spec.tolerations{key: 'a'}]}}",
+                "may not mutate atomic arrays, maps or structs: .spec.tolerations",
+            ),
+        ] {
+            let error = mutate(patch_type, expression).expect_err(expression);
+            assert!(error.contains(expected), "{expression}: {error}");
+        }
+    }
+}
