@@ -27,7 +27,7 @@ fn is_word(text: &str, alphanumeric: fn(u8) -> bool, inner: &[u8]) -> bool {
 }
 
 fn too_long(bytes_max: usize) -> String {
-    format!("must be no more than {bytes_max} bytes")
+    format!("must be no more than {bytes_max} characters")
 }
 
 /// Checks `text` as a DNS-1123 label: names of namespaces and containers.

@@ -17,6 +17,7 @@ pub(crate) mod policy;
 mod rules;
 mod scheduling;
 pub(crate) mod service;
+mod shared;
 mod storage;
 pub(crate) mod workload;
 

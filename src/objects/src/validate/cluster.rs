@@ -1,5 +1,6 @@
-//! Rules of the kinds that configure a cluster, and what all tables share.
+//! Rules of the kinds that configure a cluster.
 
 use super::rules::Module;
 
-pub(super) const RULES: Module = Module { tables: &[], formats: &[], checks: &[], setters: &[] };
+pub(super) const RULES: Module =
+    Module { tables: &[include_str!("../../kinds/rules/cluster.rules")], formats: &[], checks: &[], setters: &[] };

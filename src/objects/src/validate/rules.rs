@@ -16,10 +16,15 @@ use super::{FieldError, FieldErrorReason, Path};
 use crate::custom::place::Place;
 use crate::kind::Kind;
 
-const MODULES: [&Module; 4] =
-    [&super::pod::RULES, &super::storage::RULES, &super::network::RULES, &super::cluster::RULES];
+const MODULES: &[&Module] = &[
+    &super::shared::RULES,
+    &super::pod::RULES,
+    &super::storage::RULES,
+    &super::network::RULES,
+    &super::cluster::RULES,
+];
 
-static TABLES: LazyLock<Tables> = LazyLock::new(|| parse::parse(&MODULES).expect("a test parses the tables"));
+static TABLES: LazyLock<Tables> = LazyLock::new(|| parse::parse(MODULES).expect("a test parses the tables"));
 
 /// Tables, and the functions that they name. All modules share one set of names.
 pub(super) struct Module {

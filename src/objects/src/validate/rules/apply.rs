@@ -137,6 +137,7 @@ impl Rule {
             Test::Forbidden if value.as_array().is_none_or(|items| !items.is_empty()) => {
                 report(at, Forbidden, value, "")
             }
+            Test::Invalid if value.is_null() => report(at, Invalid, &text.into(), ""),
             Test::Invalid => report(at, Invalid, value, ""),
             Test::OneOf(values) if !values.contains(&text) => {
                 let quoted: Vec<String> = values.iter().map(|value| format!("\"{value}\"")).collect();
