@@ -27,5 +27,6 @@ pub use self::server::{Abandoned, HEADER_BYTES_MAX, Mount, Server};
 pub use self::store::seal::RootKey;
 pub use self::store::{directory, seal};
 pub use self::write::ServingCa;
+pub use self::write::api_only;
 pub use self::write::webhook::WebhookAllow;
 pub use self::write::{bootstrap, endpoints, joining};

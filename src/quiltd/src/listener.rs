@@ -121,8 +121,11 @@ pub(crate) async fn serve(
             let Ok(Ok(stream)) = handshake else { return };
             let session = stream.get_ref().1;
             let http2 = session.alpn_protocol() == Some(b"h2");
-            let certificate = session.peer_certificates().and_then(|chain| chain.first()).cloned();
-            let client = Client { address: peer, certificate: PeerCertificate::new(certificate), http2 };
+            let certificate = PeerCertificate::of_chain(
+                session.peer_certificates().unwrap_or_default(),
+                services.server.api().options.client_ca.as_deref(),
+            );
+            let client = Client { address: peer, certificate, http2 };
             serve_stream(&builder, stream, services, client, connection, stop).await;
         });
     }

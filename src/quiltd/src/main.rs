@@ -45,10 +45,10 @@ fn main() -> ExitCode {
     if arguments.next().is_some_and(|first| first == cli::CONTAINER_KEEPER) {
         return quilt_agent::keeper::run(arguments);
     }
-    let command = cli::Cli::parse();
     // One TLS backend for the whole process. It fails only if one is installed already.
     let _ = quilt_raft::crypto_provider().install_default();
-    let result = cli::run(command).and_then(|()| match output::write_error() {
+    let result = cli::StandIn::called().map_or_else(|| cli::run(cli::Cli::parse()), cli::StandIn::run);
+    let result = result.and_then(|()| match output::write_error() {
         None => Ok(()),
         Some(error) => Err(anyhow::anyhow!("cannot write to standard output: {error}")),
     });

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quilt_proto::Compare;
+use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::CertificateDer;
 
 use crate::access::authn::{Bound, ClientCertificate};
@@ -138,5 +139,14 @@ impl PeerCertificate {
     #[must_use]
     pub fn new(certificate: Option<CertificateDer<'static>>) -> Self {
         Self(certificate.and_then(ClientCertificate::parse).map(Arc::new))
+    }
+
+    /// The same for the whole chain of a peer, which `authorities` other than those of the clusters may have issued.
+    #[must_use]
+    pub fn of_chain(chain: &[CertificateDer<'static>], authorities: Option<&dyn ClientCertVerifier>) -> Self {
+        match authorities.and_then(|authorities| ClientCertificate::verify(authorities, chain)) {
+            Some(verified) => Self(Some(Arc::new(verified))),
+            None => Self::new(chain.first().cloned()),
+        }
     }
 }

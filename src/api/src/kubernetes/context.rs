@@ -10,6 +10,7 @@ use parking_lot::RwLock;
 use quilt_objects::admission::review::Reviewer;
 use quilt_raft::Replica;
 use rustls::client::ResolvesClientCert;
+use rustls::server::danger::ClientCertVerifier;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -22,6 +23,7 @@ use crate::http::request_body::{BodyError, BodyLimits, BodyReader};
 use crate::kubernetes::documents::Documents;
 use crate::kubernetes::metrics::MetricSource;
 use crate::store::Store;
+use crate::store::api_only::ApiOnly;
 use crate::store::budget::Budgets;
 use crate::store::seal::RootKey;
 use crate::write::reach::{Reach, WebhookAllow};
@@ -32,6 +34,10 @@ pub struct ApiOptions {
     /// The version of quiltd. `/version` appends it to the Kubernetes version.
     pub version: String,
     pub root_key: RootKey,
+    /// Set if the control plane stands in for a kube-apiserver without controllers.
+    pub api_only: Option<ApiOnly>,
+    /// Verifies client certificates of the built-in cluster that the control plane has not issued.
+    pub client_ca: Option<Arc<dyn ClientCertVerifier>>,
     /// The client certificate for the kubelet-compatible endpoints of nodes. Without it requests for logs get a 503.
     pub agent_credential: Option<Arc<dyn ResolvesClientCert>>,
     /// How long a request may wait for a leader.
@@ -65,6 +71,8 @@ impl ApiOptions {
         Self {
             version: version.into(),
             root_key,
+            api_only: None,
+            client_ca: None,
             agent_credential: None,
             deadline: Duration::from_secs(10),
             built_in_pod_cidr: "10.244.0.0/16".into(),
@@ -101,7 +109,9 @@ impl Api {
     #[must_use]
     pub fn new(options: ApiOptions, replica: Replica) -> Arc<Self> {
         let parsers = Parsers::new(options.parsers.clone());
-        let store = Arc::new(Store::new(replica.clone(), options.root_key.clone(), options.deadline, parsers));
+        let mut store = Store::new(replica.clone(), options.root_key.clone(), options.deadline, parsers);
+        store.api_only.clone_from(&options.api_only);
+        let store = Arc::new(store);
         let reach = Reach::new(
             options.webhook_allow.clone(),
             options.node_allow.clone(),

@@ -1,6 +1,7 @@
 //! [`Store`]: the replicated state as objects and records. Reading, sealing, indexes, and the one way to commit a change.
 
 pub(crate) mod agent_networks;
+pub mod api_only;
 pub mod budget;
 pub mod cache;
 pub mod cidr;
@@ -24,6 +25,7 @@ use quilt_proto::Key;
 use quilt_raft::{Feature, Replica};
 
 use self::agent_networks::AgentNetworks;
+use self::api_only::ApiOnly;
 use self::cluster_kinds::ParsedDefinitions;
 use self::index::Indexes;
 pub use self::objects::*;
@@ -46,6 +48,8 @@ pub struct Store {
     pub parsers: Parsers,
     pub subnets: Indexes<Subnets>,
     pub by_uid: ByUid,
+    /// Set if the control plane stands in for a kube-apiserver without controllers.
+    pub api_only: Option<ApiOnly>,
     agent_networks: Indexes<AgentNetworks>,
     definitions: ParsedDefinitions,
 }
@@ -59,6 +63,7 @@ impl Store {
             parsers,
             subnets: Indexes::default(),
             by_uid: ByUid::default(),
+            api_only: None,
             agent_networks: Indexes::default(),
             definitions: ParsedDefinitions::default(),
         }

@@ -89,6 +89,16 @@ pub struct ControlPlane {
 /// # Errors
 /// See [`BootstrapError`]. Another call continues where this one stopped.
 pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Duration) -> Result<(), BootstrapError> {
+    control_plane_with(replica, first, SERVICE_CIDR, deadline).await
+}
+
+/// The same with this range for the addresses of Services.
+pub(super) async fn control_plane_with(
+    replica: &Replica,
+    first: &ControlPlane,
+    service_cidr: &str,
+    deadline: Duration,
+) -> Result<(), BootstrapError> {
     let block = Ipv4Block::parse(&first.pod_cidr);
     let fits = block.as_ref().is_ok_and(|block| (8..=NODE_CIDR_PREFIX).contains(&block.prefix()));
     if !fits {
@@ -106,7 +116,7 @@ pub async fn control_plane(replica: &Replica, first: &ControlPlane, deadline: Du
         placement_grace_secs: PLACEMENT_GRACE_SECS,
         pod_toleration_secs: Some(POD_TOLERATION_SECS),
         pod_security_floor: PodSecurityLevel::Privileged,
-        service_cidr: SERVICE_CIDR.into(),
+        service_cidr: service_cidr.into(),
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
         created_at,
     };

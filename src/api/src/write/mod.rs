@@ -2,6 +2,7 @@
 //! object, and who writes it. [`create`], [`update`], [`apply`] and [`delete`] plan a transaction from it.
 
 pub mod admission;
+pub mod api_only;
 pub mod apply;
 mod attempts;
 pub mod bootstrap;
@@ -164,7 +165,7 @@ impl<'a> ObjectWrite<'a> {
             now_ms: replica.wall_ms(),
             pod_admission: replica.is_active(Feature::PodAdmission),
             optional_command: replica.is_active(Feature::OptionalCommand),
-            service_account_tokens: replica.is_active(Feature::ServiceAccountTokens),
+            service_account_tokens: replica.is_active(Feature::ServiceAccountTokens) && self.store().api_only.is_none(),
         }
     }
 }

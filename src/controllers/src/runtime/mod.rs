@@ -28,6 +28,7 @@ use quilt_objects::admission::review::Reviewer;
 use runner::{Runner, Shared};
 
 use crate::heartbeats::Heartbeats;
+use crate::reconcile::Controller;
 
 /// How long a caller waits for the run it requested. The run is finished in any case.
 const RUN_DEADLINE: Duration = Duration::from_secs(3);
@@ -39,6 +40,7 @@ const CONFIRMED_FOR_MS: u64 = 2_000;
 #[derive(Clone)]
 pub struct Controllers {
     replica: Replica,
+    enabled: &'static [Controller],
     heartbeats: Arc<Heartbeats>,
     metrics: Arc<Metrics>,
     reviewer: Option<Arc<dyn Reviewer>>,
@@ -53,6 +55,7 @@ impl Controllers {
     pub fn new(replica: Replica, memory: Arc<ClusterMemory>) -> Self {
         let controllers = Self {
             replica,
+            enabled: &Controller::ALL,
             heartbeats: Arc::default(),
             metrics: Arc::default(),
             reviewer: None,
@@ -76,6 +79,12 @@ impl Controllers {
     #[must_use]
     pub fn reviewed_by(self, reviewer: Option<Arc<dyn Reviewer>>) -> Self {
         Self { reviewer, ..self }
+    }
+
+    /// Runs no other controllers than these.
+    #[must_use]
+    pub fn only(self, enabled: &'static [Controller]) -> Self {
+        Self { enabled, ..self }
     }
 
     #[must_use]
@@ -127,6 +136,7 @@ impl Controllers {
         let shared = Shared {
             replica: self.replica.clone(),
             leader,
+            enabled: self.enabled,
             heartbeats: Arc::clone(&self.heartbeats),
             metrics: Arc::clone(&self.metrics),
             reviewer: self.reviewer.clone(),

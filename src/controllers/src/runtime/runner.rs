@@ -58,6 +58,7 @@ const READ_DEADLINE: Duration = Duration::from_secs(5);
 pub(super) struct Shared {
     pub(super) replica: Replica,
     pub(super) leader: LeaderId,
+    pub(super) enabled: &'static [Controller],
     pub(super) heartbeats: Arc<Heartbeats>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) reviewer: Option<Arc<dyn Reviewer>>,
@@ -306,6 +307,10 @@ impl Runner {
                 break;
             }
             let Some(work) = self.queue.pop(Instant::now(), self.cluster.revision()) else { break };
+            if !self.shared.enabled.contains(&work.0) {
+                self.queue.done(&work);
+                continue;
+            }
             let (begun, done) = (Instant::now(), work.clone());
             if self.step(work, &source) && !self.inbox.run_requests.is_waiting() {
                 self.queue.rest(done, begun.elapsed(), Instant::now());

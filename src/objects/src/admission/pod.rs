@@ -49,7 +49,8 @@ pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value
 fn service_account<H: Host>(host: &H, request: &Request<'_>, pod: &Value) -> Result<Option<Value>, H::Error> {
     let (namespace, name) = (request.namespace, place::text_or_empty(pod, &["spec", "serviceAccountName"]));
     let account = host.get(Resource::new("", "serviceaccounts"), namespace, name)?;
-    if account.is_some() || name.is_empty() || name == SERVICE_ACCOUNT || !request.settings.pod_checks {
+    let is_checked = request.settings.pod_checks && request.settings.service_account_tokens;
+    if account.is_some() || name.is_empty() || name == SERVICE_ACCOUNT || !is_checked {
         return Ok(account.map(|account| account.value));
     }
     let why = format!("error looking up service account {namespace}/{name}: serviceaccount \"{name}\" not found");

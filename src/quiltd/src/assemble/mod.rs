@@ -3,6 +3,7 @@
 
 mod about;
 mod advertise;
+pub(crate) mod api_only;
 #[cfg(test)]
 mod at_rest;
 mod memory;

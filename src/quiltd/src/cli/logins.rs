@@ -33,6 +33,7 @@ impl LoginFlags {
             webhook: self.authentication_token_webhook_config_file,
             webhook_cache_ttl: self.authentication_token_webhook_cache_ttl,
             webhook_version: self.authentication_token_webhook_version,
+            ..ExternalFiles::default()
         };
         let is_configured = files.authentication.is_some() || files.webhook.is_some();
         is_configured.then(|| ExternalLogins::open(files)).transpose()

@@ -9,6 +9,7 @@ mod completions;
 mod confirm;
 mod dev;
 mod discovery;
+mod envtest;
 mod exec_credential;
 mod find;
 mod follow;
@@ -37,6 +38,7 @@ mod wait;
 mod workload;
 
 pub(crate) use agent::CONTAINER_KEEPER;
+pub(crate) use envtest::StandIn;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
@@ -66,6 +68,7 @@ const AFTER_HELP: &str = "Examples:\n  quiltd dev\n  quiltd status\n  quiltd wor
 #[derive(Debug, Subcommand)]
 enum Command {
     Dev(dev::Dev),
+    Envtest(envtest::Envtest),
     Init(init::Init),
     Server(server::Server),
     Agent(agent::Agent),
@@ -91,6 +94,7 @@ enum Command {
 pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
     match cli.command {
         Command::Dev(command) => command.run(&cli.log),
+        Command::Envtest(command) => command.run(),
         Command::Init(command) => command.run(),
         Command::Server(command) => command.run(&cli.log),
         Command::Agent(command) => command.run(&cli.log),

@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use quilt_proto::{ClusterId, Compare};
 use quilt_raft::{ReadError, View};
 use rustls::RootCertStore;
 use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use x509_parser::extensions::GeneralName;
 
@@ -26,8 +28,7 @@ pub struct ClientCertificate {
     der: CertificateDer<'static>,
     user: String,
     groups: Vec<String>,
-    /// Who has issued it, as it says.
-    issuer: AuthorityName,
+    issuer: Issuer,
     /// In seconds since the Unix epoch; both are included.
     valid: std::ops::RangeInclusive<i64>,
     /// That of the short-lived credential that has approved it.
@@ -36,13 +37,33 @@ pub struct ClientCertificate {
     verified_by: OnceLock<CertificateDer<'static>>,
 }
 
+#[derive(Debug)]
+enum Issuer {
+    /// An authority of a cluster, as the certificate says.
+    Own(AuthorityName),
+    /// An authority that the operator trusts for this cluster. Its signature is verified.
+    Trusted(ClusterId),
+}
+
 impl ClientCertificate {
+    /// The first certificate of `chain` as a user of the built-in cluster; `None` unless `authorities` accept it now.
+    #[must_use]
+    pub fn verify(authorities: &dyn ClientCertVerifier, chain: &[CertificateDer<'static>]) -> Option<Self> {
+        let (der, intermediates) = chain.split_first()?;
+        authorities.verify_client_cert(der, intermediates, UnixTime::now()).ok()?;
+        Self::read(der.clone(), Some(Issuer::Trusted(ClusterId::built_in())))
+    }
+
     /// `None` if it names no user, or if no client authority of a cluster can have issued it.
     #[must_use]
     pub fn parse(der: CertificateDer<'static>) -> Option<Self> {
+        Self::read(der, None)
+    }
+
+    fn read(der: CertificateDer<'static>, issuer: Option<Issuer>) -> Option<Self> {
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
         let (user, groups) = user_and_groups(parsed.subject())?;
-        let issuer = AuthorityName::of(parsed.issuer())?;
+        let issuer = issuer.or_else(|| AuthorityName::of(parsed.issuer()).map(Issuer::Own))?;
         let validity = parsed.validity();
         let valid = validity.not_before.timestamp()..=validity.not_after.timestamp();
         if user.is_empty() {
@@ -86,7 +107,10 @@ pub(super) struct PresentedCertificate {
 impl PresentedCertificate {
     /// The cluster whose authority has issued it, as it says.
     pub(super) fn cluster(&self) -> &str {
-        &self.certificate.issuer.cluster
+        match &self.certificate.issuer {
+            Issuer::Own(name) => &name.cluster,
+            Issuer::Trusted(cluster) => cluster.as_str(),
+        }
     }
 
     pub(super) fn authenticate(&self, view: &View) -> Result<Option<Authenticated>, ReadError> {
@@ -95,12 +119,17 @@ impl PresentedCertificate {
             return Ok(None);
         }
         let Some(tenant) = active_tenant_of(view, self.cluster())? else { return Ok(None) };
-        let Some(authority) = certificate.issuer.find(view)? else { return Ok(None) };
-        if !certificate.is_issued_by(&authority.certificate, *now_secs) {
-            return Ok(None);
-        }
+        let unchanged: Option<Compare> = match &certificate.issuer {
+            Issuer::Own(name) => match name.find(view)? {
+                Some(authority) if certificate.is_issued_by(&authority.certificate, *now_secs) => {
+                    Some(authority.unchanged)
+                }
+                _ => return Ok(None),
+            },
+            Issuer::Trusted(_) => None,
+        };
         let Some(mut compares) = bound::guards(certificate.bound.as_deref(), view, tenant)? else { return Ok(None) };
-        compares.push(authority.unchanged);
+        compares.extend(unchanged);
         let fingerprint = format!("X509SHA256={}", sha256_hex(&certificate.der));
         let identity = Identity {
             user: certificate.user.clone(),

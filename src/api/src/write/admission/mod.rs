@@ -10,6 +10,7 @@ pub use quilt_objects::admission::Part;
 use quilt_objects::admission::pod_security::{self, Level, Policy};
 use quilt_objects::admission::priority::Class;
 use quilt_objects::admission::{self as chain, Author, Host, Outcome, Request, Resource, Settings};
+use quilt_objects::hooks::default_service_account;
 use quilt_objects::kind::Kind;
 use quilt_objects::status::Status;
 use quilt_objects::validate::Rules;
@@ -20,7 +21,7 @@ use quilt_types::tenants::PodSecurityLevel;
 use serde_json::Value;
 
 use super::lifecycle::{self, Claims, priorities};
-use super::{ObjectWrite, metadata};
+use super::{ObjectWrite, api_only, metadata};
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::store::commit::WritePlan;
@@ -69,9 +70,12 @@ pub(super) fn plan(
         },
         reviews: write.attempts.reviews(),
     };
+    let request = Request { settings: api_only::adjust(write, request.settings), ..request };
+    let has_no_account = api_only::stays_without_account(write, &object);
     // They are about an earlier plan.
     write.attempts.take_warnings();
-    let mut host = ApiHost { write, view, part, key, stored, claims: Claims::default(), outcome: Outcome::Stored };
+    let mut host =
+        ApiHost { write, view, part, key, stored, has_no_account, claims: Claims::default(), outcome: Outcome::Stored };
     let charged = chain::admit(&mut host, &request, &mut object)?;
     let mut ops = vec![match (host.outcome, stored) {
         (Outcome::Unchanged, Some((old, _))) => return Ok(WritePlan::Unchanged(old.clone())),
@@ -105,6 +109,8 @@ struct ApiHost<'a> {
     part: Part,
     key: &'a Key,
     stored: Option<(&'a Value, &'a Record)>,
+    /// Whether the object is a Pod that is stored without the default service account.
+    has_no_account: bool,
     /// What the steps add to the transaction.
     claims: Claims,
     outcome: Outcome,
@@ -172,11 +178,24 @@ impl Host for ApiHost<'_> {
         if self.stored.is_none() {
             reserved::forget_placement(self.write.identity, self.write.kind, object);
         }
+        if self.has_no_account {
+            api_only::remove_default_account(object);
+        }
         self.write.track(self.part, self.old(), object);
+        // Validation compares it with the stored Pod, which has got the default too.
+        if self.has_no_account
+            && let Some(spec) = place::get_mut(object, &["spec"])
+        {
+            default_service_account(spec);
+        }
     }
 
     fn check(&mut self, object: &mut Value) -> Result<(), Problem> {
         let ObjectWrite { identity, kind, .. } = *self.write;
+        if self.has_no_account {
+            api_only::remove_default_account(object);
+        }
+        api_only::check(self.write, self.view, self.stored.is_none(), object)?;
         reserved::check(identity, kind, self.old(), object)?;
         node_restriction::restrict(identity, kind, self.part, self.old(), object)?;
         self.claims = (lifecycle::of(kind).admit)(self.write, self.view, self.part, self.old(), object)?;

@@ -63,6 +63,11 @@ pub(crate) fn admit(
     }
 }
 
+/// The signer that a request names, if the control plane runs it.
+fn own_signer(write: &ObjectWrite<'_>, request: &Value) -> Option<Signer> {
+    Signer::of(signer_name(request)).filter(|_| write.store().api_only.is_none())
+}
+
 /// A new request. It is on behalf of its sender, and those of kubelets may be approved at once.
 fn submit(write: &ObjectWrite<'_>, view: &View, request: &mut Value) -> Result<Claims, Problem> {
     let identity = write.identity;
@@ -77,7 +82,7 @@ fn submit(write: &ObjectWrite<'_>, view: &View, request: &mut Value) -> Result<C
     let (Ok(parsed), true) = (parsed, errors.is_empty()) else {
         return Err(Problem::invalid(write.kind, &name, &errors));
     };
-    let Some(signer) = Signer::of(signer_name(request)) else { return Ok(Claims::default()) };
+    let Some(signer) = own_signer(write, request) else { return Ok(Claims::default()) };
     signer
         .check_groups(&parsed)
         .and_then(|()| check_own_names(write, &parsed))
@@ -112,7 +117,7 @@ fn decide(write: &ObjectWrite<'_>, view: &View, part: Part, old: &Value, new: &m
     set_times(&write.attempts.now().rfc3339(), old, new);
     let is_signed = place::get(new, &CERTIFICATE).is_some() || condition::get(new, FAILED).is_some();
     let is_ready = !is_signed && condition::get(new, APPROVED).is_some();
-    let mut claims = match (Signer::of(signer_name(new)), parse(new)) {
+    let mut claims = match (own_signer(write, new), parse(new)) {
         (Some(signer), Ok(parsed)) if is_ready => sign(write, view, signer, &parsed, new)?,
         _ => Claims::default(),
     };

@@ -45,6 +45,7 @@ pub(super) fn allocate(
             claims.ops.extend(node_labels::release(context, old)?);
             Ok(claims)
         }
+        (_, Some(_)) if context.writer.store.api_only.is_some() => Ok(Claims::default()),
         (_, Some(new)) => {
             end_draining(new);
             pod_cidr::allocate(context, old, new)

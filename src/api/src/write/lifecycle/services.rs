@@ -168,7 +168,8 @@ fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut V
         fill_ports(context, service, &kind, &mut taken)?;
     }
     // Another controller is responsible for a Service with a class.
-    let is_ours = place::text_or_empty(service, &["spec", "loadBalancerClass"]).is_empty();
+    let is_ours = place::text_or_empty(service, &["spec", "loadBalancerClass"]).is_empty()
+        && context.writer.store.api_only.is_none();
     let is_pending = place::items(service, &["status", "loadBalancer", "ingress"]).is_empty();
     if kind == "LoadBalancer" && is_ours && is_pending && !nodes_carry_load_balancers(context)? {
         let pool = network(&context.cluster.load_balancer_cidr)?;

@@ -1,6 +1,7 @@
 //! [`WebhookAllow`]: what an operator lets the control plane connect to.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use quilt_proto::ClusterId;
@@ -21,6 +22,12 @@ enum Allowed {
     Host(String, u16),
     /// A network that may have the Pods of tenants' clusters.
     Pods(Ipv4Block),
+    Loopback,
+}
+
+impl WebhookAllow {
+    /// URLs may name this host by a loopback address or as `localhost`, with any port. No value of the flag means this.
+    pub const LOOPBACK: Self = Self(Allowed::Loopback);
 }
 
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
@@ -66,7 +73,8 @@ pub(crate) fn authority(host: &str, port: u16) -> String {
 /// Refuses a URL unless the operator has allowed its host and port.
 pub(super) fn check_host(allowed: &[WebhookAllow], host: &str, port: u16) -> Result<(), String> {
     let is_it = |allowed: &WebhookAllow| matches!(&allowed.0, Allowed::Host(own, at) if own == host && *at == port);
-    if allowed.iter().any(is_it) {
+    let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    if allowed.iter().any(is_it) || is_loopback && allowed.contains(&WebhookAllow::LOOPBACK) {
         return Ok(());
     }
     let place = authority(host, port);
@@ -92,6 +100,7 @@ impl fmt::Display for WebhookAllow {
         match &self.0 {
             Allowed::Host(host, port) => f.write_str(&authority(host, *port)),
             Allowed::Pods(network) => network.fmt(f),
+            Allowed::Loopback => f.write_str("loopback"),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::{ExternalLogins, Refusals, ReviewVersion};
+use super::{ExternalLogins, Refusals, ReviewVersion, TokenFile};
 use crate::access::authn::oidc::{self, Issuer};
 use crate::access::authn::webhook_review::Webhook;
 use crate::access::settings::{FileError, Files, Settings, SettingsError};
@@ -25,6 +25,8 @@ pub struct ExternalFiles {
     pub webhook_cache_ttl: Duration,
     /// `--authentication-token-webhook-version`.
     pub webhook_version: ReviewVersion,
+    /// The content of `--token-auth-file`, which is read only once.
+    pub tokens: TokenFile,
 }
 
 /// A configuration of logins cannot be used.

@@ -6,6 +6,7 @@
 mod calls;
 mod files;
 pub(in crate::access::authn) mod http;
+mod token_file;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use ::http::HeaderMap;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
+use quilt_proto::ClusterId;
 use quilt_raft::{Consistency, Feature};
 use tokio::time::Instant;
 
@@ -30,6 +32,7 @@ use crate::store::Store;
 pub use super::webhook_review::ReviewVersion;
 pub(super) use calls::Calls;
 pub use files::{ExternalError, ExternalFiles};
+pub use token_file::TokenFile;
 
 /// Whom a token belongs to, in the words of another service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +74,7 @@ pub struct ExternalLogins {
 
 impl ExternalLogins {
     fn is_configured(&self) -> bool {
-        self.webhook.read().is_some() || !self.issuers.read().is_empty()
+        self.webhook.read().is_some() || !self.issuers.read().is_empty() || !self.files.tokens.is_empty()
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
@@ -94,6 +97,9 @@ impl ExternalLogins {
 
     /// Whom a token belongs to, if another service says so.
     pub(crate) async fn identify_text(&self, store: &Store, text: &str) -> Option<Identity> {
+        if let Some(user) = self.files.tokens.user(text) {
+            return Some(user.identity(Scope::Cluster(ClusterId::built_in().0)));
+        }
         let is_own = SecretKind::of(text).is_some()
             || bootstrap_token::is_one(text)
             || tenant_token::is_one(text)

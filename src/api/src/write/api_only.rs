@@ -1,0 +1,128 @@
+//! The first objects and the admission of a control plane that is [only an API](ApiOnly).
+
+use std::time::Duration;
+
+use quilt_objects::admission::Settings;
+use quilt_objects::place;
+use quilt_objects::system_objects::SERVICE_ACCOUNT;
+use quilt_objects::validate::{FieldError, Path};
+use quilt_proto::{ClusterId, Op};
+use quilt_raft::{Replica, View};
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::access::authn::Digest;
+use crate::access::authn::secret::fresh_id;
+use crate::access::limits;
+use crate::http::problem::Problem;
+use crate::http::query::DryRun;
+pub use crate::store::api_only::ApiOnly;
+use crate::store::commit::{WritePlan, plan_and_commit};
+use crate::store::{CONFIG_MAPS, SERVICE_ACCOUNTS, directory};
+use crate::write::ObjectWrite;
+use crate::write::bootstrap::{self, BootstrapError, ControlPlane, NAMESPACE_NAMES};
+use crate::write::joining::config_maps;
+
+/// For how long Pods tolerate an unavailable node in Kubernetes.
+const TOLERATION_SECS: u64 = 300;
+const ACCOUNT_FIELDS: [[&str; 2]; 2] = [["spec", "serviceAccountName"], ["spec", "serviceAccount"]];
+/// Where built-in kinds have the spec of a Pod.
+const POD_SPECS: [&[&str]; 4] = [
+    &["spec"],
+    &["template", "spec"],
+    &["spec", "template", "spec"],
+    &["spec", "jobTemplate", "spec", "template", "spec"],
+];
+
+/// Creates the built-in cluster with the objects that kube-apiserver creates. No key opens it, and no request is limited.
+///
+/// # Errors
+/// See [`BootstrapError`].
+pub async fn bootstrap(replica: &Replica, service_cidr: &str, deadline: Duration) -> Result<(), BootstrapError> {
+    let first = ControlPlane {
+        admin_key: Digest::of(&fresh_id()),
+        tenant_key: None,
+        pod_cidr: "10.244.0.0/16".into(),
+        serving_ca_pem: String::new(),
+        limits: limits::Settings::default(),
+    };
+    bootstrap::control_plane_with(replica, &first, service_cidr, deadline).await?;
+    let until = Instant::now() + deadline;
+    plan_and_commit(replica, until, DryRun::Off, plan_removal, || BootstrapError::Deadline).await.map(drop)
+}
+
+/// Removes the first objects that controllers and kubeadm create in Kubernetes.
+fn plan_removal(view: &View) -> Result<WritePlan<()>, BootstrapError> {
+    let id = ClusterId::built_in().0;
+    let Some(entry) = directory::find(view, &id)? else { return Ok(WritePlan::Unchanged(())) };
+    let accounts = NAMESPACE_NAMES.map(|namespace| SERVICE_ACCOUNTS.key(&id, namespace, SERVICE_ACCOUNT));
+    let maps = config_maps::initial(&entry.cluster, "").map(|((within, name), _)| CONFIG_MAPS.key(&id, within, name));
+    let ops = accounts.iter().chain(&maps).flatten().map(Op::delete).collect();
+    Ok(WritePlan::commit(Vec::new(), ops, ()))
+}
+
+/// Takes the steps of disabled plugins out of `settings`.
+pub(super) fn adjust(write: &ObjectWrite<'_>, settings: Settings) -> Settings {
+    let Some(own) = &write.store().api_only else { return settings };
+    Settings {
+        pod_checks: own.runs("Priority"),
+        service_account_tokens: own.runs("ServiceAccount"),
+        toleration_secs: own.runs("DefaultTolerationSeconds").then_some(TOLERATION_SECS),
+        pod_security_floor: settings.pod_security_floor.filter(|_| own.runs("PodSecurity")),
+        ..settings
+    }
+}
+
+fn is_pod(write: &ObjectWrite<'_>) -> bool {
+    write.kind.group.is_empty() && write.kind.plural == "pods"
+}
+
+/// Whether this is a Pod that names no service account and is to get none. In Kubernetes a plugin sets the default one.
+pub(super) fn stays_without_account(write: &ObjectWrite<'_>, object: &Value) -> bool {
+    write.store().api_only.as_ref().is_some_and(|own| !own.runs("ServiceAccount"))
+        && is_pod(write)
+        && ACCOUNT_FIELDS.iter().all(|field| place::text_or_empty(object, field).is_empty())
+}
+
+pub(super) fn remove_default_account(pod: &mut Value) {
+    for field in ACCOUNT_FIELDS {
+        if place::text(pod, &field) == Some(SERVICE_ACCOUNT) {
+            place::remove(pod, &field);
+        }
+    }
+}
+
+/// Refuses what only kube-apiserver refuses: a new Pod whose account is missing even if it is the default one, and
+/// privileged containers without `--allow-privileged`.
+pub(super) fn check(write: &ObjectWrite<'_>, view: &View, is_new: bool, object: &Value) -> Result<(), Problem> {
+    let Some(own) = write.store().api_only.as_ref().filter(|_| write.kind.custom.is_none()) else { return Ok(()) };
+    let (namespace, name) = (write.namespace, place::text_or_empty(object, &["metadata", "name"]));
+    let account = place::text_or_empty(object, &["spec", "serviceAccountName"]);
+    if is_new
+        && is_pod(write)
+        && own.runs("ServiceAccount")
+        && SERVICE_ACCOUNTS.get(view, &write.cluster.id, namespace, account)?.is_none()
+    {
+        let why =
+            format!("error looking up service account {namespace}/{account}: serviceaccount \"{account}\" not found");
+        return Err(Problem::forbidden(write.kind, name, &why));
+    }
+    let errors = if own.allow_privileged { Vec::new() } else { privileged_containers(object) };
+    if errors.is_empty() { Ok(()) } else { Err(Problem::invalid(write.kind, name, &errors)) }
+}
+
+fn privileged_containers(object: &Value) -> Vec<FieldError> {
+    let mut errors = Vec::new();
+    for at in POD_SPECS {
+        let Some(spec) = place::get(object, at) else { continue };
+        for list in ["containers", "initContainers", "ephemeralContainers"] {
+            for (index, container) in place::items(spec, &[list]).iter().enumerate() {
+                if place::flag(container, &["securityContext", "privileged"]) {
+                    let field = Path::new(&at.join(".")).child(list).index(index).child("securityContext.privileged");
+                    errors.push(FieldError::forbidden(&field, "disallowed by cluster policy"));
+                }
+            }
+        }
+    }
+    errors
+}
