@@ -12,6 +12,7 @@ pub mod chaos;
 pub mod cli;
 pub mod client;
 pub mod cluster;
+pub mod compare;
 pub mod fault;
 pub mod files;
 pub mod history;

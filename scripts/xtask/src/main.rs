@@ -11,6 +11,7 @@ mod chaos;
 mod ci;
 mod citations;
 mod clients;
+mod compare;
 mod debian;
 mod dev;
 mod edges;
@@ -61,6 +62,8 @@ enum Command {
     Bench(bench::Bench),
     /// Build quiltd and inject faults while clients use it.
     Chaos(chaos::Args),
+    /// Send the same requests to kube-apiserver and to quiltd, and print where the answers differ.
+    Compare(compare::Args),
     /// Run the fuzz targets, and the property tests with a new seed.
     Fuzz(fuzz::Args),
     /// Test a rolling upgrade from an earlier release.
@@ -110,6 +113,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Dev(args) => dev::run(&Workspace::load()?, &args),
         Command::Bench(bench) => bench::run(&Workspace::load()?, &bench),
         Command::Chaos(args) => chaos::run(&Workspace::load()?, &args),
+        Command::Compare(args) => compare::run(&Workspace::load()?, &args),
         Command::Fuzz(args) => fuzz::run(&Workspace::load()?, &args),
         Command::Upgrade(args) => upgrade::run(&Workspace::load()?, &args),
         Command::Rocksdb => {

@@ -47,7 +47,8 @@ pub(crate) fn ensure() -> Result<PathBuf> {
     eprintln!("   Installing the programs of test hosts into {}: about a minute, only once", dir.display());
     debian::fetch_system(&DEBIAN.split_whitespace().collect::<Vec<_>>(), &dir)?;
     let work = dir.join("conda");
-    install_conda_packages(&work).with_context(|| format!("cannot get {} from conda-forge", CONDA.join(", ")))?;
+    install_conda_packages(&work, &CONDA)
+        .with_context(|| format!("cannot get {} from conda-forge", CONDA.join(", ")))?;
     for name in ["mnt", "usr/local/bin"] {
         std::fs::create_dir_all(root.join(name)).with_context(|| format!("cannot create {name} in the hosts"))?;
     }
@@ -61,16 +62,16 @@ pub(crate) fn ensure() -> Result<PathBuf> {
 }
 
 /// Installs the packages into `work/prefix`, and keeps all downloads in `work`.
-fn install_conda_packages(work: &Path) -> Result<()> {
+pub(crate) fn install_conda_packages(work: &Path, packages: &[&str]) -> Result<()> {
     if run(Command::new("micromamba").arg("--version")).is_ok() {
         let mut micromamba = Command::new("micromamba");
         micromamba.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]);
         micromamba.arg("--root-prefix").arg(work.join("mamba")).arg("--prefix").arg(work.join("prefix"));
-        return run(micromamba.args(CONDA));
+        return run(micromamba.args(packages));
     }
     run(Command::new("python3").args(["-m", "venv"]).arg(work.join("python")))
         .context("install micromamba, or the package python3-venv")?;
     let python = work.join("python/bin/python");
     run(Command::new(&python).args(["-m", "pip", "install", "--quiet", "--only-binary", ":all:", RATTLER]))?;
-    run(Command::new(&python).args(["-c", RATTLER_SCRIPT]).arg(work).args(CONDA))
+    run(Command::new(&python).args(["-c", RATTLER_SCRIPT]).arg(work).args(packages))
 }

@@ -1,0 +1,64 @@
+//! Compares the answers of quiltd with those of kube-apiserver. `cargo xtask compare` builds and runs it.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Parser;
+use cluster_tests::binary;
+use cluster_tests::compare::{Comparison, RECORDED, Selection};
+
+/// Send the same requests to kube-apiserver and to quiltd, and print where the answers differ. The exit code is 1 if
+/// any difference is not deliberate.
+#[derive(Debug, Parser)]
+#[command(bin_name = "cargo xtask compare")]
+struct Arguments {
+    #[command(flatten)]
+    selection: Selection,
+    /// Send the cases of the recording that the tests replay.
+    #[arg(long, conflicts_with_all = ["seed", "cases"])]
+    recorded: bool,
+    /// Write that recording. The differences that remain are listed in it as known.
+    #[arg(long, conflicts_with_all = ["seed", "cases", "kinds"])]
+    record: bool,
+    /// Print the request and both answers of each case that differs.
+    #[arg(long)]
+    verbose: bool,
+    /// Write the differences to DIR/KIND.txt instead of printing them.
+    #[arg(long, value_name = "DIR")]
+    output: Option<PathBuf>,
+    /// A directory with etcd and kube-apiserver. By default they are installed from conda-forge.
+    #[arg(long, value_name = "DIR")]
+    upstream: PathBuf,
+    /// Keep upstream's answers here, and start it only for cases that are new.
+    #[arg(long, value_name = "DIR")]
+    cache: Option<PathBuf>,
+    /// The repository with the objects and the deliberate differences.
+    #[arg(long, value_name = "DIR", default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/.."))]
+    root: PathBuf,
+}
+
+#[tokio::main(flavor = "current_thread")]
+#[expect(clippy::print_stdout, reason = "it is a command")]
+async fn main() -> Result<ExitCode> {
+    let Arguments { mut selection, recorded, record, verbose, output, upstream, cache, root } = Arguments::parse();
+    if recorded || record {
+        selection = Selection { kinds: selection.kinds, ..RECORDED };
+    }
+    let comparison =
+        Comparison { root, quiltd: binary::quiltd()?, upstream, cache, selection, writes_recording: record };
+    let report = Box::pin(comparison.run()).await?;
+    if verbose {
+        println!("{}", report.answers);
+    }
+    for (kind, differences) in report.list_differences() {
+        if let Some(directory) = &output {
+            std::fs::create_dir_all(directory)?;
+            std::fs::write(directory.join(format!("{kind}.txt")), differences)?;
+        } else if !differences.is_empty() {
+            println!("# {kind}\n{differences}");
+        }
+    }
+    print!("{}", report.format_tables());
+    Ok(if report.has_unwanted_differences() && !record { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}

@@ -1,0 +1,303 @@
+//! [`Answer`]: a reply without what has to differ between two servers, and the ways in which two answers differ.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+
+use regex::{Captures, Regex};
+use serde_json::{Value, json};
+
+use super::hash;
+use super::server::Reply;
+use super::suite::{Base, Case, Group};
+use super::types::text;
+
+/// What a server draws or reads from its clock. The times in the objects are before 2025, and their uids are words.
+const VARYING: [(&str, &str); 10] = [
+    ("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "<uid>"),
+    ("20(2[5-9]|[3-9][0-9])-[0-9-]{5}T[0-9:]{8}", "<time>"),
+    (r"<time>\.[0-9]+", "<time>.<fraction>"),
+    (r#"(esourceVersion\\?": ?\\?"|ResourceVersion in record \()[0-9]+"#, "$1<version>"),
+    ("(kube-api-access|generated)-[a-z0-9]{5}", "$1-<random>"),
+    ("0xc[0-9a-f]{9}", "<pointer>"),
+    ("X509SHA256=[0-9a-f]+", "X509SHA256=<hash>"),
+    (r#""(token|continue|serverAddress)":"[^"]+""#, r#""$1":"<$1>""#),
+    (r#"([" (])[0-9]+y([0-9]+d)?([" ])"#, "$1<years>$3"),
+    (r#"([" (])<years>","[0-9]+y([0-9]+d)?""#, r#"$1<years>","<years>""#),
+];
+
+static PATTERNS: LazyLock<Vec<Regex>> = LazyLock::new(|| VARYING.iter().map(|(pattern, _)| compile(pattern)).collect());
+static ALLOCATED: LazyLock<Regex> = LazyLock::new(|| compile(r#""10\.96\.[0-9]+\.[0-9]+"|odePort":(3[0-9]{4})"#));
+static AGE: LazyLock<Regex> = LazyLock::new(|| compile("^([0-9]+m)?[0-9]+[sm]$"));
+
+fn compile(pattern: &str) -> Regex {
+    Regex::new(pattern).expect("the pattern is valid")
+}
+
+/// How an answer differs, from the worst to the least.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Class {
+    Acceptance,
+    Refusal,
+    Value,
+    Code,
+    Fields,
+    Owners,
+    Wording,
+    Warnings,
+}
+
+impl Class {
+    pub(super) const ALL: [Self; 8] = [
+        Self::Acceptance,
+        Self::Refusal,
+        Self::Value,
+        Self::Code,
+        Self::Fields,
+        Self::Owners,
+        Self::Wording,
+        Self::Warnings,
+    ];
+
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Acceptance => "accepted",
+            Self::Refusal => "refused",
+            Self::Value => "value",
+            Self::Code => "code",
+            Self::Fields => "fields",
+            Self::Owners => "owners",
+            Self::Wording => "wording",
+            Self::Warnings => "warnings",
+        }
+    }
+
+    /// The class of each part of an answer with this status code.
+    const fn of_parts(code: u16) -> [Self; 3] {
+        if code < 300 {
+            [Self::Value, Self::Owners, Self::Warnings]
+        } else {
+            [Self::Fields, Self::Wording, Self::Warnings]
+        }
+    }
+
+    const fn of_codes(upstream: u16, ours: u16) -> Option<Self> {
+        match (upstream < 300, ours < 300) {
+            (false, true) => Some(Self::Acceptance),
+            (true, false) => Some(Self::Refusal),
+            _ if upstream != ours => Some(Self::Code),
+            _ => None,
+        }
+    }
+}
+
+/// One difference between two answers.
+#[derive(Debug, Clone)]
+pub(super) struct Finding {
+    pub class: Class,
+    pub place: String,
+    pub upstream: String,
+    pub ours: String,
+}
+
+/// Texts by their place.
+type Part = BTreeMap<String, String>;
+
+#[derive(Debug)]
+pub(super) struct Answer {
+    code: u16,
+    /// Of a success: the values, their owners, the warnings. Of a refusal: the fields, the words, the warnings.
+    parts: [Part; 3],
+    pub message: String,
+}
+
+/// Enough of an answer to tell in which classes another one differs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Digest {
+    pub code: u16,
+    pub parts: [u32; 3],
+}
+
+impl Answer {
+    pub(super) fn new(reply: &Reply, group: &Group, case: &Case) -> Self {
+        let mut body = hide_varying(&reply.body);
+        if group.kind() == "Service" {
+            // An address that the request has chosen, or that the object has, must be the same.
+            let stored = if case.from == Some(Base::Object) { &Value::Null } else { &group.object };
+            let mut sent = group.object.clone();
+            for (pointer, value) in &case.set {
+                super::mutation::set(&mut sent, pointer, value);
+            }
+            let given = json!([sent, stored, case.body]).to_string();
+            let hide = |found: &Captures<'_>| match found.get(1) {
+                _ if given.contains(&found[0]) => found[0].to_owned(),
+                Some(_port) => r#"odePort":"<allocated>""#.to_owned(),
+                None => r#""<allocated>""#.to_owned(),
+            };
+            body = ALLOCATED.replace_all(&body, hide).into_owned();
+        }
+        let body = serde_json::from_str::<Value>(&body).unwrap_or_else(|_| json!({"message": body}));
+        let message = text(&body["message"]).to_owned();
+        let (first, second) = if reply.code < 300 { split_success(body) } else { split_refusal(body) };
+        let warnings = reply.warnings.iter().map(|warning| (hide_varying(warning), "sent".to_owned())).collect();
+        Self { code: reply.code, parts: [first, second, warnings], message }
+    }
+
+    pub(super) fn digest(&self) -> Digest {
+        let hash_part = |part: &Part| if part.is_empty() { 0 } else { (hash(&json!(part).to_string()) >> 40) as u32 };
+        Digest { code: self.code, parts: self.parts.each_ref().map(hash_part) }
+    }
+
+    /// How `ours` differs from this answer of upstream, the worst first.
+    pub(super) fn compare(&self, ours: &Self) -> Vec<Finding> {
+        if let Some(class) = Class::of_codes(self.code, ours.code) {
+            let refusal = if class == Class::Refusal { ours } else { self };
+            let place = refusal.parts[0].keys().next().cloned().unwrap_or_default();
+            let show = |answer: &Self| format!("{} {}", answer.code, answer.message);
+            return vec![Finding { class, place, upstream: show(self), ours: show(ours) }];
+        }
+        let mut findings = Vec::new();
+        for (class, (left, right)) in Class::of_parts(self.code).into_iter().zip(self.parts.iter().zip(&ours.parts)) {
+            if left == right {
+                continue;
+            }
+            let places: BTreeSet<&String> = left.keys().chain(right.keys()).collect();
+            for place in places.into_iter().filter(|place| left.get(*place) != right.get(*place)) {
+                // The words of a cause that only one has, and their number in the message, are no further difference.
+                let is_in_both = left.contains_key(place) && right.contains_key(place);
+                if class == Class::Wording && self.parts[0] != ours.parts[0] && (!is_in_both || place == "message") {
+                    continue;
+                }
+                let words = |answer: &Self, part: &Part| {
+                    let part = if class == Class::Fields { answer.parts[1].get(place) } else { part.get(place) };
+                    part.map_or("absent", String::as_str).to_owned()
+                };
+                findings.push(Finding {
+                    class,
+                    place: place.clone(),
+                    upstream: words(self, left),
+                    ours: words(ours, right),
+                });
+            }
+        }
+        findings
+    }
+}
+
+impl Digest {
+    /// The classes in which `ours` differs from this answer of upstream.
+    pub(super) fn compare(&self, ours: &Self) -> Vec<Class> {
+        let parts = Class::of_parts(self.code).into_iter().zip(self.parts.iter().zip(&ours.parts));
+        let differing = parts.filter(|(_, (left, right))| left != right).map(|(class, _)| class);
+        Class::of_codes(self.code, ours.code).map_or_else(|| differing.collect(), |class| vec![class])
+    }
+}
+
+fn hide_varying(text: &str) -> String {
+    let mut text = text.to_owned();
+    for (pattern, (_, replacement)) in PATTERNS.iter().zip(VARYING) {
+        text = pattern.replace_all(&text, replacement).into_owned();
+    }
+    text
+}
+
+fn split_success(mut body: Value) -> (Part, Part) {
+    let (mut values, mut owners) = (Part::new(), Part::new());
+    let columns = body["columnDefinitions"].as_array().into_iter().flatten();
+    if let Some(age) = columns.map(|column| text(&column["name"])).position(|name| name == "Age") {
+        for row in body.get_mut("rows").and_then(Value::as_array_mut).into_iter().flatten() {
+            if let Some(cell) = row.pointer_mut(&format!("/cells/{age}")).filter(|cell| AGE.is_match(text(cell))) {
+                *cell = json!("<age>");
+            }
+        }
+    }
+    flatten(&body, &mut String::new(), &mut values, &mut owners);
+    (values, owners)
+}
+
+fn split_refusal(mut body: Value) -> (Part, Part) {
+    let causes = body.pointer_mut("/details/causes").map(Value::take).unwrap_or_default();
+    let mut causes: Vec<[&str; 3]> = (causes.as_array().into_iter().flatten())
+        .map(|cause| ["field", "reason", "message"].map(|key| text(&cause[key])))
+        .collect();
+    // Upstream finds causes in the order of Go's maps. The longest come first, since they may contain others.
+    causes.sort_by_key(|cause| (std::cmp::Reverse(cause[0].len() + cause[2].len()), *cause));
+    let (mut fields, mut words) = (Part::new(), Part::new());
+    flatten(&body, &mut String::new(), &mut words, &mut Part::new());
+    words.remove("details.causes");
+    let mut message = text(&body["message"]).to_owned();
+    for [field, reason, said] in causes {
+        message = message.replace(&format!("{field}: {said}"), "<cause>");
+        fields.insert(format!("cause {field}"), String::new());
+        words.entry(format!("cause {field}")).or_default().push_str(&format!("{said} ({reason}) "));
+    }
+    words.insert("message".to_owned(), message);
+    (fields, words)
+}
+
+/// Adds each scalar, empty list and empty object under its path. What is in `managedFields` goes to `owners`.
+fn flatten(value: &Value, path: &mut String, values: &mut Part, owners: &mut Part) {
+    let length = path.len();
+    match value {
+        // They are sorted by the second of the write.
+        Value::Array(entries) if path.ends_with("managedFields") => {
+            for entry in entries {
+                let [manager, operation, subresource] =
+                    ["manager", "operation", "subresource"].map(|key| text(&entry[key]));
+                flatten(entry, &mut format!("{path}[{manager} {operation} {subresource}]"), owners, &mut Part::new());
+            }
+        }
+        Value::Array(items) if !items.is_empty() => {
+            for (index, item) in items.iter().enumerate() {
+                path.push_str(&format!("[{index}]"));
+                flatten(item, path, values, owners);
+                path.truncate(length);
+            }
+        }
+        Value::Object(fields) if !fields.is_empty() => {
+            for (name, field) in fields {
+                path.push_str(if length == 0 { "" } else { "." });
+                path.push_str(name);
+                flatten(field, path, values, owners);
+                path.truncate(length);
+            }
+        }
+        _ => drop(values.insert(path.clone(), value.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(code: u16, body: &Value) -> Answer {
+        let reply = Reply { code, warnings: Vec::new(), body: body.to_string() };
+        Answer::new(&reply, &Group::default(), &Case::default())
+    }
+
+    fn refusal(causes: &[(&str, &str)]) -> Answer {
+        let message: Vec<String> = causes.iter().map(|(field, said)| format!("{field}: {said}")).collect();
+        let causes: Vec<Value> = causes.iter().map(|(field, said)| json!({"field": field, "message": said})).collect();
+        answer(422, &json!({"message": message.join(", "), "details": {"causes": causes}}))
+    }
+
+    #[test]
+    fn only_what_must_differ_is_ignored() {
+        let at = |time: &str| answer(201, &json!({"time": time}));
+        let owned = |manager: &str| answer(201, &json!({"managedFields": [{"manager": manager}]}));
+        for (upstream, ours, expected) in [
+            (at("2026-01-01T00:00:00Z"), at("2027-02-03T04:05:06Z"), None),
+            (at("2020-01-01T00:00:00Z"), at("2020-01-01T00:00:01Z"), Some(Class::Value)),
+            (answer(201, &json!({"a": 1, "b": {}})), answer(201, &json!({"a": 1})), Some(Class::Value)),
+            (owned("a"), owned("b"), Some(Class::Owners)),
+            (refusal(&[("a", "x"), ("b", "y")]), refusal(&[("b", "y"), ("a", "x")]), None),
+            (refusal(&[("a", "x")]), refusal(&[("a", "y")]), Some(Class::Wording)),
+            (refusal(&[("a", "x")]), refusal(&[("b", "x")]), Some(Class::Fields)),
+            (refusal(&[("a", "x")]), answer(400, &json!({})), Some(Class::Code)),
+            (refusal(&[("a", "x")]), owned("a"), Some(Class::Acceptance)),
+            (owned("a"), refusal(&[("a", "x")]), Some(Class::Refusal)),
+        ] {
+            assert_eq!(upstream.compare(&ours).first().map(|finding| finding.class), expected, "{upstream:?}");
+            assert_eq!(upstream.digest().compare(&ours.digest()).first().copied(), expected, "{upstream:?}");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Sends the same requests to kube-apiserver and to quiltd, and compares the answers. `docs/reference/differences.md`
+//! says what is sent, and lists the deliberate differences.
+
+mod answer;
+mod exceptions;
+mod mutation;
+mod recording;
+mod report;
+mod server;
+mod suite;
+mod types;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use serde_json::json;
+
+use self::answer::Answer;
+use self::exceptions::Exceptions;
+pub use self::recording::{RECORDED, replay};
+pub use self::report::Report;
+use self::server::{Reply, Server};
+pub use self::suite::Selection;
+use self::suite::{Group, Suite};
+
+/// The directory with the objects, the other requests and the recording.
+const FILES: &str = "cluster-tests/compare";
+
+#[derive(Debug)]
+pub struct Comparison {
+    /// Of the repository.
+    pub root: PathBuf,
+    pub quiltd: PathBuf,
+    /// The directory with `etcd` and `kube-apiserver`.
+    pub upstream: PathBuf,
+    /// Keeps upstream's answers, which is then started only for new cases.
+    pub cache: Option<PathBuf>,
+    pub selection: Selection,
+    pub writes_recording: bool,
+}
+
+impl Comparison {
+    pub async fn run(&self) -> Result<Report> {
+        let (suite, exceptions) = (Suite::load(&self.root, &self.selection)?, Exceptions::load(&self.root)?);
+        let (quiltd, mut upstream) = (Server::start_quiltd(&self.quiltd, &suite.setup).await?, None);
+        let (mut report, mut recorded) = (Report::default(), String::new());
+        for group in &suite.groups {
+            let (theirs, ours) = tokio::try_join!(self.ask_upstream(&mut upstream, &suite, group), quiltd.ask(group))?;
+            recorded += &format!("# {}\n", group.name);
+            for (case, (their_reply, our_reply)) in group.cases.iter().zip(theirs.iter().zip(&ours)) {
+                let name = format!("{} {}", group.name, case.name);
+                let [theirs, ours] = [their_reply, our_reply].map(|reply| Answer::new(reply, group, case));
+                let (mut unwanted, mut deliberate) = (theirs.compare(&ours), BTreeSet::new());
+                unwanted
+                    .retain(|finding| exceptions.explain(&name, finding).map(|row| deliberate.insert(row)).is_none());
+                report.add(group.kind(), &name, &unwanted, &deliberate);
+                if !unwanted.is_empty() {
+                    report.answers += &format!("{name}\n  request:  {}\n", json!(case));
+                    for (server, Reply { code, warnings, body }) in
+                        [("upstream:", their_reply), ("quiltd:  ", our_reply)]
+                    {
+                        report.answers += &format!("  {server} {code} {warnings:?} {}\n", body.trim_end());
+                    }
+                }
+                if self.writes_recording {
+                    recorded += &recording::format_line(group.key(case), &theirs.digest(), &ours.digest(), &unwanted);
+                }
+            }
+        }
+        if self.writes_recording {
+            recording::write(&self.root, &recorded)?;
+        }
+        Ok(report)
+    }
+
+    /// Starts upstream when it is first needed.
+    async fn ask_upstream(&self, running: &mut Option<Server>, suite: &Suite, group: &Group) -> Result<Vec<Reply>> {
+        let key = hash(&json!([self.upstream, suite.setup, group.name, group.object, group.cases]).to_string());
+        let file = self.cache.as_ref().map(|cache| cache.join(format!("{key:016x}.json")));
+        // A file that another run is just writing is no JSON yet.
+        let cached = file.as_ref().and_then(|file| serde_json::from_slice(&std::fs::read(file).ok()?).ok());
+        if let Some(replies) = cached {
+            return Ok(replies);
+        }
+        let server = match running.take() {
+            Some(server) => server,
+            None => Box::pin(Server::start_upstream(&self.upstream, &suite.setup)).await?,
+        };
+        let replies = running.insert(server).ask(group).await?;
+        if let (Some(cache), Some(file)) = (&self.cache, file) {
+            std::fs::create_dir_all(cache)?;
+            std::fs::write(file, serde_json::to_vec(&replies)?)?;
+        }
+        Ok(replies)
+    }
+}
+
+fn read(file: &Path) -> Result<String> {
+    std::fs::read_to_string(file).with_context(|| format!("{} cannot be read", file.display()))
+}
+
+fn hash(text: &str) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(text.as_bytes())
+}
+
+/// Whether the whole text matches a pattern in which `*` stands for any text.
+fn matches(pattern: &str, text: &str) -> bool {
+    let mut pieces = pattern.split('*');
+    let Some(rest) = text.strip_prefix(pieces.next().unwrap_or_default()) else { return false };
+    let Some(last) = pieces.next_back() else { return rest.is_empty() };
+    pieces.try_fold(rest, |rest, piece| Some(rest.split_once(piece)?.1)).is_some_and(|rest| rest.ends_with(last))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_pattern_matches_the_whole_text() {
+        for (pattern, expected) in
+            [("abc", true), ("ab", false), ("a*", true), ("*b", false), ("*b*c", true), ("ab*bc", false)]
+        {
+            assert_eq!(super::matches(pattern, "abc"), expected, "{pattern}");
+        }
+    }
+}

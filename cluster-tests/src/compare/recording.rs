@@ -1,0 +1,78 @@
+//! The recording of upstream's answers, and its replay against quiltd.
+//!
+//! A line is a hash of the case, upstream's status code, and a hash of each part of its answer. Then come the classes
+//! in which quiltd differed when it was recorded: `deliberate:CLASS` or `known:CLASS`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+use super::answer::{Answer, Digest, Finding};
+use super::exceptions::Exceptions;
+use super::server::Server;
+use super::suite::{Selection, Suite};
+use super::{FILES, read};
+
+const FILE: &str = "recording.txt";
+const ADVICE: &str = "`cargo xtask compare --recorded` shows both answers, and `--record` writes a new recording";
+const FAILURES_SHOWN: usize = 30;
+
+/// The cases of the recording: as many as the tests have time for.
+pub const RECORDED: Selection = Selection { seed: 1, cases: 8, kinds: Vec::new() };
+
+pub(super) fn format_line(key: u64, upstream: &Digest, ours: &Digest, unwanted: &[Finding]) -> String {
+    let [first, second, third] = upstream.parts;
+    let mut line = format!("{} {} {first:x} {second:x} {third:x}", format_key(key), upstream.code);
+    for class in upstream.compare(ours) {
+        let is_known = unwanted.iter().any(|finding| finding.class <= class);
+        line += &format!(" {}:{}", if is_known { "known" } else { "deliberate" }, class.name());
+    }
+    line + "\n"
+}
+
+fn format_key(key: u64) -> String {
+    format!("{:010x}", key >> 24)
+}
+
+pub(super) fn write(root: &Path, lines: &str) -> Result<()> {
+    let header = "# Written by `cargo xtask compare --record`; the form is described in src/compare/recording.rs.\n";
+    Ok(std::fs::write(root.join(FILES).join(FILE), format!("{header}{lines}"))?)
+}
+
+fn parse_line(line: &str) -> Option<(&str, (Digest, Vec<&str>))> {
+    let mut words = line.split(' ');
+    let (key, code) = (words.next()?, words.next()?.parse().ok()?);
+    let mut part = || u32::from_str_radix(words.next()?, 16).ok();
+    let parts = [part()?, part()?, part()?];
+    Some((key, (Digest { code, parts }, words.collect())))
+}
+
+/// Sends the recorded cases to quiltd. Fails if an answer differs from upstream's in a class that is neither
+/// deliberate nor recorded as known.
+pub async fn replay(root: &Path, quiltd: &Path) -> Result<()> {
+    let file = read(&root.join(FILES).join(FILE))?;
+    let lines = file.lines().filter(|line| !line.starts_with('#'));
+    let recorded: BTreeMap<_, _> = lines.map(parse_line).collect::<Option<_>>().context("the recording is damaged")?;
+    let (suite, exceptions) = (Suite::load(root, &RECORDED)?, Exceptions::load(root)?);
+    let (server, mut failures) = (Server::start_quiltd(quiltd, &suite.setup).await?, Vec::new());
+    for group in &suite.groups {
+        for (case, reply) in group.cases.iter().zip(server.ask(group).await?) {
+            let name = format!("{} {}", group.name, case.name);
+            let found = recorded.get(format_key(group.key(case)).as_str());
+            let (upstream, listed) = found.with_context(|| format!("{name} is not recorded: {ADVICE}"))?;
+            let ours = Answer::new(&reply, group, case);
+            for class in upstream.compare(&ours.digest()) {
+                let is_listed = |label: &str| listed.contains(&format!("{label}:{}", class.name()).as_str());
+                if !(is_listed("known") || is_listed("deliberate") && exceptions.covers(&name, class)) {
+                    let (class, code) = (class.name(), upstream.code);
+                    failures.push(format!("{class}: {name}: upstream {code}, quiltd {} {}", reply.code, ours.message));
+                }
+            }
+        }
+    }
+    let count = failures.len();
+    failures.truncate(FAILURES_SHOWN);
+    ensure!(count == 0, "{count} new differences from Kubernetes. {ADVICE}.\n{}", failures.join("\n"));
+    Ok(())
+}

@@ -1,0 +1,208 @@
+//! [`Server`]: kube-apiserver with etcd, or quiltd in their place, started with the same flags and without controllers.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::mutation::set;
+use super::suite::{Base, Case, Group};
+use crate::client::{Client, Credential};
+use crate::cluster::free_address;
+use crate::process::Process;
+use crate::wait::{LIMIT, until};
+
+/// Conditions that kube-apiserver itself sets soon after a create, and whether quiltd does.
+const CONDITIONS: [(&str, &str, bool); 3] = [
+    ("CustomResourceDefinition", "Established", true),
+    ("APIService", "Available", false),
+    ("FlowSchema", "Dangling", false),
+];
+
+/// Upstream's admission reads caches, and nothing shows when they have a write.
+const CACHE_DELAY: Duration = Duration::from_millis(300);
+
+/// An answer as it was received.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Reply {
+    pub code: u16,
+    pub warnings: Vec<String>,
+    pub body: String,
+}
+
+/// Its processes are killed when it is dropped.
+#[derive(Debug)]
+pub(super) struct Server {
+    client: Client,
+    is_upstream: bool,
+    _processes: Vec<Process>,
+    _directory: TempDir,
+}
+
+impl Server {
+    /// Starts `etcd` and `kube-apiserver` from a directory.
+    pub(super) async fn start_upstream(programs: &Path, setup: &[(String, Value)]) -> Result<Self> {
+        let (directory, url) = (tempfile::tempdir()?, format!("http://{}", free_address(1)?));
+        let flags = vec![
+            format!("--data-dir={}", directory.path().join("etcd").display()),
+            format!("--listen-client-urls={url}"),
+            format!("--advertise-client-urls={url}"),
+            format!("--listen-peer-urls=http://{}", free_address(1)?),
+        ];
+        let mut etcd = Process::new(programs.join("etcd"), flags, directory.path().join("etcd.log"));
+        etcd.start()?;
+        let flags = vec![
+            format!("--etcd-servers={url}"),
+            // Loopback is refused as its own address, and a host may have no other. Nothing connects to this one.
+            "--advertise-address=192.0.2.1".to_owned(),
+            "--endpoint-reconciler-type=none".to_owned(),
+        ];
+        Self::start(&programs.join("kube-apiserver"), flags, directory, Some(etcd), setup).await
+    }
+
+    pub(super) async fn start_quiltd(quiltd: &Path, setup: &[(String, Value)]) -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let link = directory.path().join("kube-apiserver");
+        std::os::unix::fs::symlink(std::path::absolute(quiltd)?, &link)?;
+        Self::start(&link, Vec::new(), directory, None, setup).await
+    }
+
+    async fn start(
+        program: &Path,
+        mut flags: Vec<String>,
+        directory: TempDir,
+        etcd: Option<Process>,
+        setup: &[(String, Value)],
+    ) -> Result<Self> {
+        let (address, files) = (free_address(1)?, directory.path().display());
+        let port = address.rsplit(':').next().unwrap_or_default();
+        let (ca, admin) = write_certificates(directory.path())?;
+        flags.extend([
+            "--bind-address=127.0.0.1".to_owned(),
+            format!("--secure-port={port}"),
+            format!("--cert-dir={files}"),
+            format!("--client-ca-file={files}/ca.crt"),
+            "--authorization-mode=RBAC".to_owned(),
+            "--service-cluster-ip-range=10.96.0.0/16".to_owned(),
+            "--allow-privileged=true".to_owned(),
+            "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
+            format!("--service-account-key-file={files}/accounts.key"),
+            format!("--service-account-signing-key-file={files}/accounts.key"),
+        ]);
+        let mut process = Process::new(program.to_owned(), flags, directory.path().join("apiserver.log"));
+        process.start()?;
+        let client = Client::new(&format!("https://{address}"), &ca, Credential::Certificate(admin))?;
+        for path in ["/readyz", "/api/v1/namespaces/default"] {
+            until(path, || async {
+                if process.is_alive() { client.get(path).await?.expect(200) } else { Ok(Value::Null) }
+            })
+            .await?;
+        }
+        ensure!(process.is_alive(), "{} has ended: {}", program.display(), process.last_words());
+        for (collection, object) in setup {
+            client.post(collection, object).await?.expect(201)?;
+        }
+        let is_upstream = etcd.is_some();
+        let processes = [process].into_iter().chain(etcd).collect();
+        let server = Self { client, is_upstream, _processes: processes, _directory: directory };
+        server.wait_for_caches().await;
+        Ok(server)
+    }
+
+    /// Returns a reply for each case.
+    pub(super) async fn ask(&self, group: &Group) -> Result<Vec<Reply>> {
+        let named = |name: &str| json!({"metadata": {"name": name}});
+        self.client.post("/api/v1/namespaces", &named(&group.namespace)).await?.expect(201)?;
+        let accounts = format!("/api/v1/namespaces/{}/serviceaccounts", group.namespace);
+        self.client.post(&accounts, &named("default")).await?.expect(201)?;
+        let mut object = group.object.clone();
+        set(&mut object, "/status", &Value::Null);
+        let (mut stored, mut replies) = (object.clone(), Vec::new());
+        for case in &group.cases {
+            let base = case.from.map(|base| if base == Base::Stored { &stored } else { &object });
+            let reply = self.send(case, base).await.with_context(|| format!("{} {}", group.name, case.name))?;
+            if case.is_write() && group.object.is_null() {
+                self.wait_for_caches().await;
+            } else if case.is_write() && reply.code < 300 {
+                stored = self.read_stored(group).await?;
+            }
+            replies.push(reply);
+        }
+        Ok(replies)
+    }
+
+    async fn wait_for_caches(&self) {
+        if self.is_upstream {
+            tokio::time::sleep(CACHE_DELAY).await;
+        }
+    }
+
+    async fn read_stored(&self, group: &Group) -> Result<Value> {
+        let awaited =
+            CONDITIONS.iter().find(|(kind, _, by_both)| *kind == group.kind() && (*by_both || self.is_upstream));
+        until(&group.name, || async {
+            let reply = self.client.get(&group.path).await?;
+            let mut conditions = reply.body["status"]["conditions"].as_array().into_iter().flatten();
+            let is_settled = awaited.is_none_or(|(_, name, _)| {
+                conditions.any(|condition| condition["type"] == *name && condition["reason"] != "Installing")
+            });
+            ensure!(is_settled || !reply.status.is_success(), "a condition is missing: {}", reply.body["status"]);
+            Ok(reply.body)
+        })
+        .await
+    }
+
+    async fn send(&self, case: &Case, base: Option<&Value>) -> Result<Reply> {
+        let (method, path) = case.send.split_once(' ').context("`send` is a method and a path")?;
+        let mut request = self.client.request(Method::from_bytes(method.as_bytes())?, path);
+        for (name, value) in &case.headers {
+            request = request.header(name.as_str(), value.as_str());
+        }
+        if let Some(mut body) = base.or(case.body.as_ref()).cloned() {
+            for (pointer, value) in &case.set {
+                set(&mut body, pointer, value);
+            }
+            if !case.headers.contains_key("content-type") {
+                let media = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
+                request = request.header("content-type", media);
+            }
+            request = request.body(body.as_str().map_or_else(|| body.to_string(), str::to_owned));
+        }
+        let response = request.header("user-agent", "compare").timeout(LIMIT).send().await?;
+        let warnings = response.headers().get_all("warning").iter();
+        let warnings = warnings.map(|warning| String::from_utf8_lossy(warning.as_bytes()).into_owned()).collect();
+        let code = response.status().as_u16();
+        Ok(Reply { code, warnings, body: String::from_utf8_lossy(&response.bytes().await?).into_owned() })
+    }
+}
+
+/// Writes the files of a server. Returns the CA, and the certificate and key of an administrator.
+fn write_certificates(directory: &Path) -> Result<(String, String)> {
+    let describe = |name: &str, hosts: Vec<String>| -> Result<CertificateParams> {
+        let mut params = CertificateParams::new(hosts)?;
+        params.distinguished_name.push(DnType::CommonName, name);
+        Ok(params)
+    };
+    let (mut authority, ca_key) = (describe("compare", Vec::new())?, KeyPair::generate()?);
+    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let ca = authority.self_signed(&ca_key)?.pem();
+    let issuer = Issuer::new(authority, ca_key);
+    let (server_key, admin_key) = (KeyPair::generate()?, KeyPair::generate()?);
+    let server = describe("server", vec!["127.0.0.1".to_owned()])?.signed_by(&server_key, &issuer)?;
+    let mut admin = describe("admin", Vec::new())?;
+    admin.distinguished_name.push(DnType::OrganizationName, "system:masters");
+    for (name, content) in
+        [("ca.crt", ca.clone()), ("apiserver.crt", server.pem()), ("apiserver.key", server_key.serialize_pem())]
+    {
+        std::fs::write(directory.join(name), content)?;
+    }
+    // Upstream cannot derive the public key from this form of the private one.
+    let accounts = KeyPair::generate()?;
+    std::fs::write(directory.join("accounts.key"), accounts.serialize_pem() + &accounts.public_key_pem())?;
+    Ok((ca, admin.signed_by(&admin_key, &issuer)?.pem() + &admin_key.serialize_pem()))
+}
