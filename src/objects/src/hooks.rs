@@ -194,7 +194,7 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
     (
         "",
         "LimitRange",
-        Hooks::plain(&table::cluster::LIMIT_RANGES)
+        Hooks::plain(&table::cluster::CREATED)
             .defaults(core::limit_range_defaults)
             .validate(validate::policy::limit_range),
     ),
@@ -271,7 +271,12 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         "EndpointSlice",
         Hooks::plain(&table::core::ENDPOINT_SLICES).defaults(service::slice_defaults),
     ),
-    ("networking.k8s.io", "Ingress", Hooks::plain(&table::core::INGRESSES).validate(validate::service::ingress)),
+    (
+        "networking.k8s.io",
+        "Ingress",
+        Hooks::plain(&table::core::INGRESSES).status(InitialStatus::Computed(service::initial_status)),
+    ),
+    ("networking.k8s.io", "IPAddress", Hooks::plain(&table::settings::IP_ADDRESSES).named(crate::names::path_segment)),
     ("networking.k8s.io", "IngressClass", Hooks::plain(&table::core::INGRESS_CLASSES)),
     (
         "networking.k8s.io",
@@ -300,12 +305,16 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
     (
         "flowcontrol.apiserver.k8s.io",
         "FlowSchema",
-        Hooks::plain(&table::PLAIN).defaults(cluster::flow_schema_defaults).status_leaves(&STATUS_METADATA),
+        Hooks::plain(&table::settings::FLOW_SCHEMAS)
+            .defaults(cluster::flow_schema_defaults)
+            .status_leaves(&STATUS_METADATA),
     ),
     (
         "flowcontrol.apiserver.k8s.io",
         "PriorityLevelConfiguration",
-        Hooks::plain(&table::PLAIN).defaults(cluster::priority_level_defaults).status_leaves(&STATUS_METADATA),
+        Hooks::plain(&table::settings::PRIORITY_LEVELS)
+            .defaults(cluster::priority_level_defaults)
+            .status_leaves(&STATUS_METADATA),
     ),
     ("policy", "PodDisruptionBudget", Hooks::plain(&table::cluster::POD_DISRUPTION_BUDGETS)),
     ("coordination.k8s.io", "Lease", Hooks::plain(&table::cluster::LEASES).validate(validate::core::lease)),
@@ -318,11 +327,11 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
             .on_update(validate::policy::priority_class_update),
     ),
     ("node.k8s.io", "RuntimeClass", Hooks::plain(&table::cluster::RUNTIME_CLASSES)),
-    ("rbac.authorization.k8s.io", "Role", Hooks::plain(&table::cluster::ROLES).named(crate::names::path_segment)),
+    ("rbac.authorization.k8s.io", "Role", Hooks::plain(&table::cluster::CREATED).named(crate::names::path_segment)),
     (
         "rbac.authorization.k8s.io",
         "ClusterRole",
-        Hooks::plain(&table::cluster::ROLES).named(crate::names::path_segment),
+        Hooks::plain(&table::cluster::CREATED).named(crate::names::path_segment),
     ),
     (
         "rbac.authorization.k8s.io",
@@ -353,7 +362,7 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
     (
         "apiextensions.k8s.io",
         "CustomResourceDefinition",
-        Hooks::plain(&table::cluster::CUSTOM_RESOURCE_DEFINITIONS)
+        Hooks::plain(&table::cluster::CREATED)
             .defaults(cluster::definition_defaults)
             .prepare(cluster::definition_prepare)
             .validate(crate::custom::definition::validate)
@@ -378,6 +387,27 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
             .status(InitialStatus::Empty)
             .status_leaves(&STATUS_METADATA),
     ),
+    ("networking.k8s.io", "ServiceCIDR", Hooks::plain(&table::settings::SERVICE_CIDRS).status_leaves(&STATUS_METADATA)),
+    (
+        "admissionregistration.k8s.io",
+        "ValidatingAdmissionPolicy",
+        Hooks::plain(&table::settings::VALIDATING_POLICIES).status_leaves(&STATUS_METADATA),
+    ),
+    ("admissionregistration.k8s.io", "MutatingAdmissionPolicy", Hooks::plain(&table::settings::MUTATING_POLICIES)),
+    (
+        "admissionregistration.k8s.io",
+        "ValidatingAdmissionPolicyBinding",
+        Hooks::plain(&table::settings::POLICY_BINDINGS),
+    ),
+    ("admissionregistration.k8s.io", "MutatingAdmissionPolicyBinding", Hooks::plain(&table::settings::POLICY_BINDINGS)),
+    (
+        "resource.k8s.io",
+        "ResourceClaim",
+        Hooks::plain(&table::settings::RESOURCE_CLAIMS).status_leaves(&STATUS_METADATA),
+    ),
+    ("resource.k8s.io", "ResourceSlice", Hooks::plain(&table::settings::RESOURCE_SLICES)),
+    ("storage.k8s.io", "VolumeAttributesClass", Hooks::plain(&table::settings::ATTRIBUTES_CLASSES)),
+    ("storage.k8s.io", "CSIStorageCapacity", Hooks::plain(&table::cluster::CREATED)),
     ("metrics.k8s.io", "NodeMetrics", Hooks::plain(&table::cluster::NODE_METRICS)),
     ("metrics.k8s.io", "PodMetrics", Hooks::plain(&table::cluster::POD_METRICS)),
 ];

@@ -7,6 +7,7 @@ pub(crate) mod apps;
 pub(crate) mod cluster;
 pub(crate) mod core;
 pub(crate) mod pods;
+pub(crate) mod settings;
 pub(crate) mod storage;
 
 pub use age::{duration_text, unix_seconds};

@@ -45,8 +45,8 @@ pub(crate) static DEPLOYMENTS: Printer = Printer {
     columns: &[
         NAME,
         text("Ready", "Ready pods of desired pods."),
-        integer("Up-to-date", "Pods of the newest template."),
-        integer("Available", "Pods ready for long enough."),
+        text("Up-to-date", "Pods of the newest template."),
+        text("Available", "Pods ready for long enough."),
         AGE,
         CONTAINERS,
         IMAGES,
@@ -235,7 +235,7 @@ pub(crate) static POD_TEMPLATES: Printer = Printer {
 };
 
 pub(crate) static CONTROLLER_REVISIONS: Printer = Printer {
-    columns: &[NAME, text("Controller", "Owner of the revision."), integer("Revision", "Number of the revision."), AGE],
+    columns: &[NAME, text("Controller", "Owner of the revision."), text("Revision", "Number of the revision."), AGE],
     cells: |object, now| {
         let owners = place::items(object, &["metadata", "ownerReferences"]);
         let owner = owners.iter().find(|owner| place::flag(owner, &["controller"]));

@@ -4,17 +4,12 @@ use serde_json::Value;
 
 use super::{
     AGE, CREATED_AT, Cell, NAME, Printer, age, cell, cell_or, column, count, created_at, duration_text, integer,
-    joined, name, text, wide,
+    name, text, wide,
 };
 use crate::{condition, place};
 
-pub(crate) static LIMIT_RANGES: Printer =
-    Printer { columns: &[NAME, CREATED_AT], cells: |object, _| vec![name(object), created_at(object)] };
-
-pub(crate) static ROLES: Printer =
-    Printer { columns: &[NAME, CREATED_AT], cells: |object, _| vec![name(object), created_at(object)] };
-
-pub(crate) static CUSTOM_RESOURCE_DEFINITIONS: Printer =
+/// Of the kinds for which Kubernetes has no columns.
+pub(crate) static CREATED: Printer =
     Printer { columns: &[NAME, CREATED_AT], cells: |object, _| vec![name(object), created_at(object)] };
 
 pub(crate) static RESOURCE_QUOTAS: Printer = Printer {
@@ -108,8 +103,8 @@ pub(crate) static HORIZONTAL_POD_AUTOSCALERS: Printer = Printer {
         text("Reference", "What is scaled."),
         text("Targets", "Current and target values."),
         text("MinPods", "Lower limit of pods."),
-        integer("MaxPods", "Upper limit of pods."),
-        integer("Replicas", "Existing pods."),
+        text("MaxPods", "Upper limit of pods."),
+        text("Replicas", "Existing pods."),
         AGE,
     ],
     cells: |object, now| {
@@ -132,22 +127,41 @@ pub(crate) static HORIZONTAL_POD_AUTOSCALERS: Printer = Printer {
     },
 };
 
+/// The first two metrics.
 fn autoscaler_targets(object: &Value) -> String {
-    let percent = |number: Option<i64>| number.map_or_else(|| "<unknown>".to_owned(), |number| format!("{number}%"));
     if let Some(target) = place::int(object, &["spec", "targetCPUUtilizationPercentage"]) {
         let now = place::int(object, &["status", "currentCPUUtilizationPercentage"]);
-        return format!("cpu: {}/{target}%", percent(now));
+        return format!("cpu: {}/{target}%", now.map_or_else(|| "<unknown>".to_owned(), |now| format!("{now}%")));
     }
-    let current = place::items(object, &["status", "currentMetrics"]);
-    joined(place::items(object, &["spec", "metrics"]).iter().enumerate().map(|(index, metric)| {
-        let resource = place::text_or_empty(metric, &["resource", "name"]);
-        let target = place::int(metric, &["resource", "target", "averageUtilization"]);
-        let now = current.get(index).and_then(|now| place::int(now, &["resource", "current", "averageUtilization"]));
-        if resource.is_empty() {
-            return "<unknown>".to_owned();
-        }
-        format!("{resource}: {}/{}", percent(now), percent(target))
-    }))
+    let (metrics, current) = (place::items(object, &["spec", "metrics"]), place::items(object, &["status", "currentMetrics"]));
+    let shown = metrics.iter().take(2).enumerate().map(|(index, metric)| describe_metric(metric, current.get(index)));
+    let shown = shown.collect::<Vec<_>>().join(", ");
+    match metrics.len() {
+        0 => "<none>".to_owned(),
+        1 | 2 => shown,
+        count => format!("{shown} + {} more...", count - 2),
+    }
+}
+
+fn describe_metric(metric: &Value, current: Option<&Value>) -> String {
+    let sources = ["resource", "containerResource", "pods", "object", "external"];
+    let Some(source) = sources.into_iter().find(|source| metric.get(source).is_some()) else {
+        return "<unknown type>".to_owned();
+    };
+    let fields = ["averageValue", "averageUtilization", "value"];
+    let field = fields.into_iter().find(|field| place::get(metric, &[source, "target", field]).is_some()).unwrap_or("value");
+    let show = |value: Option<&Value>| match value {
+        Some(Value::String(quantity)) => quantity.clone(),
+        Some(percent) => format!("{percent}%"),
+        None => "<unknown>".to_owned(),
+    };
+    let now = show(current.and_then(|current| place::get(current, &[source, "current", field])));
+    let amounts = format!("{now}/{}", show(place::get(metric, &[source, "target", field])));
+    match (place::text(metric, &[source, "name"]), source, field) {
+        (Some(resource), ..) => format!("{resource}: {amounts}"),
+        (None, "object" | "external", "averageValue") => format!("{amounts} (avg)"),
+        _ => amounts,
+    }
 }
 
 pub(crate) static LEASES: Printer = Printer {

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::apps::entries;
 use super::{
-    AGE, Column, NAME, Printer, Shown, age, cell, cell_or, integer, joined, labels_text, name, since, text, wide,
+    AGE, Column, NAME, Printer, Shown, age, cell, cell_or, joined, labels_text, name, since, text, wide,
 };
 use crate::{condition, place};
 
@@ -238,7 +238,7 @@ fn node_address(node: &Value, address_type: &str) -> String {
 }
 
 pub(crate) static CONFIG_MAPS: Printer = Printer {
-    columns: &[NAME, integer("Data", "Number of entries."), AGE],
+    columns: &[NAME, text("Data", "Number of entries."), AGE],
     cells: |object, now| {
         let data = entries(object, &["data"]) + entries(object, &["binaryData"]);
         vec![name(object), data.into(), age(object, now)]
@@ -246,14 +246,14 @@ pub(crate) static CONFIG_MAPS: Printer = Printer {
 };
 
 pub(crate) static SECRETS: Printer = Printer {
-    columns: &[NAME, text("Type", "Type of the secret."), integer("Data", "Number of entries."), AGE],
+    columns: &[NAME, text("Type", "Type of the secret."), text("Data", "Number of entries."), AGE],
     cells: |object, now| {
         vec![name(object), cell(object, &["type"]), entries(object, &["data"]).into(), age(object, now)]
     },
 };
 
 pub(crate) static SERVICE_ACCOUNTS: Printer = Printer {
-    columns: &[NAME, integer("Secrets", "Number of listed secrets."), AGE],
+    columns: &[NAME, text("Secrets", "Number of listed secrets."), AGE],
     cells: |object, now| vec![name(object), place::items(object, &["secrets"]).len().into(), age(object, now)],
 };
 
@@ -303,7 +303,7 @@ fn event_cells(event: &Value, now: i64) -> Vec<Value> {
         source.into(),
         either(&[&["message"], &["note"]]).unwrap_or_default().trim().into(),
         since(first.as_deref(), now).into(),
-        times.to_string().into(),
+        times.into(),
         name(event),
     ]
 }
