@@ -36,6 +36,7 @@ pub mod patch;
 pub mod phase;
 pub mod place;
 mod pod_spec;
+pub mod protobuf;
 pub mod quantity;
 pub mod rebalance;
 pub mod registry;

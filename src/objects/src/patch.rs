@@ -9,7 +9,8 @@ use thiserror::Error;
 
 use crate::decode::{self, DecodeError, Decoded, FieldValidation, Parsed};
 use crate::kind::Target;
-use crate::status::Status;
+use crate::status::{Resource, Status};
+use crate::validate::{FieldError, FieldErrorReason, Path};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PatchType {
@@ -46,6 +47,11 @@ impl PatchError {
             Self::Malformed(_) => Status::bad_request(self.to_string()),
             Self::Unprocessable(_) | Self::TestFailed(_) => Status::unprocessable(self.to_string()),
             Self::TooLarge(_) => Status::too_large(&self.to_string()),
+            Self::Decode(error @ (DecodeError::Field { .. } | DecodeError::Strict { .. })) => {
+                // Kubernetes quotes the whole patched object here, which may be a Secret.
+                let error = FieldError::new(FieldErrorReason::Invalid, &Path::new("patch"), None, &error.to_string());
+                Status::invalid(Resource { group: "", plural: "", kind: "" }, "", &[error])
+            }
             Self::Decode(error) => error.status(),
         }
     }

@@ -1,7 +1,6 @@
 //! Who a request writes as: its field manager.
 
 use http::header::USER_AGENT;
-use quilt_objects::status::{Resource, Status};
 use quilt_objects::validate::{FieldError, Path};
 use serde_json::Value;
 
@@ -31,14 +30,7 @@ pub(super) fn of(request: &KubeRequest) -> Result<FieldManager<'_>, Problem> {
     if verb == "patch" && !is_apply && request.query.has("force") {
         errors.push(FieldError::forbidden(&Path::new("force"), "may not be specified for non-apply patch"));
     }
-    if !errors.is_empty() {
-        let (plural, kind) = match verb {
-            "create" => ("createoptions", "CreateOptions"),
-            "update" => ("updateoptions", "UpdateOptions"),
-            _ => ("patchoptions", "PatchOptions"),
-        };
-        return Err(Status::invalid(Resource { group: "meta.k8s.io", plural, kind }, "", &errors).into());
-    }
+    super::options::refuse_invalid(verb, &errors)?;
     let agent = request.headers.get(USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let agent = agent.split('/').next().unwrap_or_default();
     let name = if name.is_empty() { agent.get(..NAME_BYTES_MAX).unwrap_or(agent) } else { name };

@@ -13,8 +13,10 @@ mod limited;
 mod metrics;
 mod metrics_api;
 mod node_lease;
+mod options;
 mod permission;
 mod pod_location;
+mod protobuf;
 mod render;
 mod request;
 mod selection;
@@ -70,7 +72,8 @@ pub fn serves(kind: &Kind) -> bool {
     kind.allows(Verb::Get) || is_answered()
 }
 
-pub async fn serve(api: &Arc<Api>, request: Request<Body>) -> Response<Body> {
+pub async fn serve(api: &Arc<Api>, mut request: Request<Body>) -> Response<Body> {
+    let conversion = protobuf::negotiate(&mut request);
     let gzip = accepts_gzip(request.headers());
     let trail = Trail::of(request.extensions());
     let mut login = None;
@@ -80,7 +83,10 @@ pub async fn serve(api: &Arc<Api>, request: Request<Body>) -> Response<Body> {
     if let Some(method) = login {
         api.logins.note(method, response.status());
     }
-    let response = trail.keep(response);
+    let mut response = trail.keep(response);
+    if let Some(conversion) = conversion {
+        response = Box::pin(protobuf::convert(response, conversion)).await;
+    }
     if gzip { compress(response) } else { response }
 }
 
@@ -295,6 +301,9 @@ async fn run(
     method: Method,
     body: Bytes,
 ) -> Result<Response<Body>, Problem> {
+    if matches!(verb, "create" | "update" | "patch") {
+        options::check(&request, verb)?;
+    }
     let weight = weight(&request, &method, &body);
     let place = request.api.store.parsers.place(Some(request.cluster.id.as_str()), weight);
     let response = place.run(Box::pin(async move {

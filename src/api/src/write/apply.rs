@@ -1,11 +1,9 @@
 //! Plans a server-side apply.
 
 use quilt_objects::apply::{self, Force};
-use quilt_objects::place;
 use quilt_raft::View;
 use serde_json::Value;
 
-use crate::access::authz::{self, Attributes};
 use crate::http::problem::Problem;
 use crate::store::commit::WritePlan;
 use crate::write::ObjectWrite;
@@ -28,17 +26,7 @@ pub fn plan(
         let plan = update::plan(&tracked, view, part, &|old| applied(write, Some(old), wanted, force))?;
         return Ok((plan, exists));
     }
-    if !place::text_or_empty(wanted, &["metadata", "uid"]).is_empty() {
-        return Err(Problem::conflict(write.kind, write.name, "uid mismatch: the object does not exist"));
-    }
-    // An apply is authorized as a patch, which is not enough for a new object.
-    let creation = Attributes::object("create", write.kind, write.namespace, write.name);
-    let grant = authz::check(&write.writer.authorizer, view, write.cluster, write.identity, &creation)?;
-    let mut object = applied(write, None, wanted, force)?;
-    if write.kind.is_namespaced() {
-        place::set(&mut object, &["metadata", "namespace"], write.namespace);
-    }
-    Ok((create::plan(&tracked, view, &object, None)?.with_compares(grant.compares), exists))
+    Ok((create::plan_in_place(&tracked, view, applied(write, None, wanted, force)?)?, exists))
 }
 
 /// `current` after its writer applied `wanted`.

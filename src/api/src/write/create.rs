@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use crate::access::authz::{self, Attributes};
 use crate::http::problem::Problem;
 use crate::store::commit::WritePlan;
 use crate::write::admission::{self, Part};
@@ -44,6 +45,23 @@ pub fn plan(
     let uid = uid.map_or_else(|| write.attempts.uid(&key), str::to_owned);
     metadata::set_identity(&mut object, &uid, &write.attempts.now().rfc3339());
     Ok(admission::plan(write, view, Part::Main, &key, None, object)?.with_compares(namespace.into_iter().collect()))
+}
+
+/// Plans the object that an update or an apply has not found.
+pub(crate) fn plan_in_place(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    mut object: Value,
+) -> Result<WritePlan<Value>, Problem> {
+    if !place::text_or_empty(&object, &["metadata", "uid"]).is_empty() {
+        return Err(Problem::conflict(write.kind, write.name, "uid mismatch: the object does not exist"));
+    }
+    // The request is authorized as an update or a patch, which is not enough for a new object.
+    let creation = Attributes::object("create", write.kind, write.namespace, write.name);
+    let grant = authz::check(&write.writer.authorizer, view, write.cluster, write.identity, &creation)?;
+    let namespace = write.kind.is_namespaced().then(|| write.namespace.into());
+    place::set_or_remove(&mut object, &["metadata", "namespace"], namespace);
+    Ok(plan(write, view, &object, None)?.with_compares(grant.compares))
 }
 
 /// A name that begins with `prefix` and is free in `view`.

@@ -1,6 +1,5 @@
 //! Decoding: error messages, the zero-value rule, and that both encodings of a body give the same object.
 
-mod encoder;
 mod generator;
 
 use proptest::prelude::{any, proptest};
@@ -10,8 +9,8 @@ use super::{DecodeError, FieldValidation, MAX_DEPTH, MAX_VALUES, json, parse, pr
 use crate::custom::prune::prune;
 use crate::custom::structural::Structural;
 use crate::kind::{Kind, Target, split_api_version};
+use crate::protobuf::{encode, envelope, field_bytes, field_varint};
 use crate::registry::registry;
-use encoder::{encode, envelope, field_bytes, field_varint};
 
 fn kind(group: &str, plural: &str) -> &'static Kind {
     registry().resource(group, "v1", plural).expect("served")
@@ -310,7 +309,7 @@ proptest! {
         let (kind, object) = generator::object(seed);
         let target: Target<'_> = kind.target();
         let from_json = value(target, object, FieldValidation::Strict).expect("the generator follows the schema").object;
-        let body = encode(target, &from_json);
+        let body = encode(&from_json).expect("a built-in kind");
         let from_wire = protobuf(registry(), target, &body).expect("the encoder follows the schema").object;
         assert_eq!(from_wire, from_json);
         // Decoding is idempotent.

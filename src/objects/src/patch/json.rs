@@ -30,7 +30,7 @@ pub fn apply(current: &Value, patch: Value) -> Result<Value, PatchError> {
     for (index, mut operation) in operations.into_iter().enumerate() {
         standardize(&patched, &mut operation);
         let operation: PatchOperation = serde_json::from_value(operation)
-            .map_err(|error| PatchError::Malformed(format!("operation {index}: {error}")))?;
+            .map_err(|error| PatchError::Unprocessable(format!("operation {index}: {error}")))?;
         budget.charge(&patched, &operation, index)?;
         if tests_absence(&patched, &operation) {
             continue;

@@ -174,7 +174,7 @@ fn strategic_refusals() {
     check(json!({"spec": {"$setElementOrder/tolerations": []}}), 400, "the list tolerations does not merge");
     check(json!({"spec": {"containers": [{"image": "x"}]}}), 422, "lacks its merge key \"name\"");
     check(json!({"spec": {"containers": ["x"]}}), 422, "holds objects");
-    check(json!({"spec": {"hostNetwork": "yes"}}), 400, "spec.hostNetwork: expected a boolean, got a string");
+    check(json!({"spec": {"hostNetwork": "yes"}}), 422, "spec.hostNetwork: expected a boolean, got a string");
 }
 
 /// Applying a patch twice is the same as once, and an empty patch changes nothing.
@@ -224,11 +224,11 @@ fn json_patches() {
     check(json!([{"op": "test", "path": "/spec/x", "value": 1}]), 422, "/spec/x does not exist");
     check(json!([{"op": "test", "path": "/spec/x/y", "value": null}]), 422, "/spec/x/y does not exist");
     check(json!([{"op": "remove", "path": "/spec/x"}]), 422, "/spec/x does not exist");
-    check(json!([{"op": "turn", "path": "/spec/x"}]), 400, "operation 0");
+    check(json!([{"op": "turn", "path": "/spec/x"}]), 422, "operation 0");
     check(json!({"op": "remove"}), 400, "is a list of operations");
     check(json!([{"op": "replace", "path": "/spec/os/name", "value": "linux"}]), 422, "does not exist");
     check(json!([{"op": "remove", "path": "/spec/containers/-2"}]), 422, "does not exist");
-    check(json!([{"op": "add", "path": "/spec/hostNetwork", "value": 1}]), 400, "expected a boolean");
+    check(json!([{"op": "add", "path": "/spec/hostNetwork", "value": 1}]), 422, "expected a boolean");
 }
 
 /// Patches that multiply values or depth are stopped by the limits.

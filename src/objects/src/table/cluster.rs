@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use super::{
-    AGE, CREATED_AT, Cell, NAME, Printer, age, cell, cell_or, column, count, created_at, duration_text, integer,
-    name, text, wide,
+    AGE, CREATED_AT, Cell, NAME, Printer, age, cell, cell_or, column, count, created_at, duration_text, integer, name,
+    text, wide,
 };
 use crate::{condition, place};
 
@@ -133,7 +133,8 @@ fn autoscaler_targets(object: &Value) -> String {
         let now = place::int(object, &["status", "currentCPUUtilizationPercentage"]);
         return format!("cpu: {}/{target}%", now.map_or_else(|| "<unknown>".to_owned(), |now| format!("{now}%")));
     }
-    let (metrics, current) = (place::items(object, &["spec", "metrics"]), place::items(object, &["status", "currentMetrics"]));
+    let (metrics, current) =
+        (place::items(object, &["spec", "metrics"]), place::items(object, &["status", "currentMetrics"]));
     let shown = metrics.iter().take(2).enumerate().map(|(index, metric)| describe_metric(metric, current.get(index)));
     let shown = shown.collect::<Vec<_>>().join(", ");
     match metrics.len() {
@@ -149,7 +150,8 @@ fn describe_metric(metric: &Value, current: Option<&Value>) -> String {
         return "<unknown type>".to_owned();
     };
     let fields = ["averageValue", "averageUtilization", "value"];
-    let field = fields.into_iter().find(|field| place::get(metric, &[source, "target", field]).is_some()).unwrap_or("value");
+    let field =
+        fields.into_iter().find(|field| place::get(metric, &[source, "target", field]).is_some()).unwrap_or("value");
     let show = |value: Option<&Value>| match value {
         Some(Value::String(quantity)) => quantity.clone(),
         Some(percent) => format!("{percent}%"),

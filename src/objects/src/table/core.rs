@@ -3,9 +3,7 @@
 use serde_json::Value;
 
 use super::apps::entries;
-use super::{
-    AGE, Column, NAME, Printer, Shown, age, cell, cell_or, joined, labels_text, name, since, text, wide,
-};
+use super::{AGE, Column, NAME, Printer, Shown, age, cell, cell_or, joined, labels_text, name, since, text, wide};
 use crate::{condition, place};
 
 /// Most addresses in one cell.

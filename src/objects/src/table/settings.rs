@@ -27,7 +27,12 @@ fn join_parts<const N: usize>(parts: [&str; N], separator: &str) -> String {
 }
 
 pub(crate) static VALIDATING_POLICIES: Printer = Printer {
-    columns: &[NAME, integer("Validations", "Number of validations."), text("ParamKind", "Kind of its parameters."), AGE],
+    columns: &[
+        NAME,
+        integer("Validations", "Number of validations."),
+        text("ParamKind", "Kind of its parameters."),
+        AGE,
+    ],
     cells: |object, now| describe_policy(object, "validations", now),
 };
 
@@ -50,7 +55,9 @@ pub(crate) static POLICY_BINDINGS: Printer = Printer {
         let selector = place::get(object, &["spec", "paramRef", "selector"]);
         let parameters = match (part("name"), selector) {
             (Some(name), _) => format!("{}/{name}", part("namespace").unwrap_or("*")),
-            (None, Some(_)) => crate::select::LabelSelector::from_object(selector).map(|own| own.to_string()).unwrap_or_default(),
+            (None, Some(_)) => {
+                crate::select::LabelSelector::from_object(selector).map(|own| own.to_string()).unwrap_or_default()
+            }
             (None, None) => "<unset>".to_owned(),
         };
         vec![name(object), cell(object, &["spec", "policyName"]), parameters.into(), age(object, now)]
@@ -90,8 +97,11 @@ pub(crate) static PRIORITY_LEVELS: Printer = Printer {
         AGE,
     ],
     cells: |object, now| {
-        let limited = |path: &[&str]| place::get(object, &[&["spec", "limited"][..], path].concat()).cloned().unwrap_or_else(|| "<none>".into());
-        let queuing = ["queues", "handSize", "queueLengthLimit"].map(|field| limited(&["limitResponse", "queuing", field]));
+        let limited = |path: &[&str]| {
+            place::get(object, &[&["spec", "limited"][..], path].concat()).cloned().unwrap_or_else(|| "<none>".into())
+        };
+        let queuing =
+            ["queues", "handSize", "queueLengthLimit"].map(|field| limited(&["limitResponse", "queuing", field]));
         let first = [name(object), cell(object, &["spec", "type"]), limited(&["nominalConcurrencyShares"])];
         first.into_iter().chain(queuing).chain([age(object, now)]).collect()
     },
@@ -112,9 +122,16 @@ pub(crate) static RESOURCE_CLAIMS: Printer = Printer {
 };
 
 pub(crate) static RESOURCE_SLICES: Printer = Printer {
-    columns: &[NAME, text("Node", "Node of its devices."), text("Driver", "Their driver."), text("Pool", "Their pool."), AGE],
+    columns: &[
+        NAME,
+        text("Node", "Node of its devices."),
+        text("Driver", "Their driver."),
+        text("Pool", "Their pool."),
+        AGE,
+    ],
     cells: |object, now| {
-        let spec = [&["spec", "nodeName"][..], &["spec", "driver"], &["spec", "pool", "name"]].map(|path| cell(object, path));
+        let spec =
+            [&["spec", "nodeName"][..], &["spec", "driver"], &["spec", "pool", "name"]].map(|path| cell(object, path));
         [name(object)].into_iter().chain(spec).chain([age(object, now)]).collect()
     },
 };

@@ -224,6 +224,10 @@ pub(crate) fn version(api: &Api) -> Result<Response<Body>, Problem> {
     let value = json!({
         "major": major.to_string(),
         "minor": minor.to_string(),
+        "emulationMajor": major.to_string(),
+        "emulationMinor": minor.to_string(),
+        "minCompatibilityMajor": major.to_string(),
+        "minCompatibilityMinor": (minor - 1).to_string(),
         "gitVersion": format!("v{major}.{minor}.0+quilt.{}", api.options.version),
         "gitCommit": "",
         "gitTreeState": "clean",

@@ -29,12 +29,8 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
 /// Checks the namespace and the name in the body against the path.
 fn check_place(request: &KubeRequest, object: &mut Value) -> Result<(), Problem> {
     let namespace = place::text_or_empty(object, &["metadata", "namespace"]);
-    if !namespace.is_empty() && namespace != request.namespace {
-        let message = if request.kind.is_namespaced() {
-            "the namespace of the provided object does not match the namespace sent on the request"
-        } else {
-            "namespace is not allowed on this type of object"
-        };
+    if request.kind.is_namespaced() && !namespace.is_empty() && namespace != request.namespace {
+        let message = "the namespace of the provided object does not match the namespace sent on the request";
         return Err(Problem::bad_request(message));
     }
     if request.kind.is_namespaced() {

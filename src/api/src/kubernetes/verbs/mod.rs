@@ -5,5 +5,6 @@ pub(crate) mod delete;
 pub(crate) mod get;
 pub(crate) mod list;
 pub(crate) mod patch;
+mod strategy;
 pub(crate) mod update;
 pub(crate) mod watch;

@@ -6,9 +6,11 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use quilt_objects::apply::{self, Force};
-use quilt_objects::decode::{self, Decoded, FieldValidation};
+use quilt_objects::decode::{self, DecodeError, Decoded, FieldValidation};
 use quilt_objects::kind::{Origin, Target};
+use quilt_objects::validate::{FieldError, Path};
 use quilt_objects::{patch, place};
+use quilt_raft::Feature;
 use serde_json::Value;
 
 use crate::http::negotiate::{PatchType, Shapes, accept, patch_type};
@@ -73,6 +75,11 @@ pub(crate) async fn patch(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
         write::update::plan(write, view, part, &|old| {
             let decoded = patch.apply(old, request.kind.target(), validation)?;
             check_name(request, &decoded.object)?;
+            let uid = |object| place::text(object, &["metadata", "uid"]);
+            if let Some(other) = uid(&decoded.object).filter(|new| Some(*new) != uid(old)) {
+                let error = FieldError::invalid(&Path::new("metadata.uid"), &other.into(), "field is immutable");
+                return Err(Problem::invalid(&request.kind, &request.name, &[error]));
+            }
             *of_decoding.lock() = decoded.warnings;
             Ok(decoded.object)
         })
@@ -86,6 +93,9 @@ pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
     let form = accept(&request.headers, Shapes::All)?;
     let dry_run = request.query.dry_run()?;
     let document = decode::yaml(&bytes)?;
+    if request.api.replica.is_active(Feature::UpstreamRules) {
+        refuse_undeclared(request, &document.value)?;
+    }
     let decoded = apply::decode(&*request.kind, document, request.query.field_validation()?)?;
     let mut wanted = decoded.object;
     if place::text_or_empty(&wanted, &["metadata", "name"]).is_empty() {
@@ -102,6 +112,21 @@ pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
     .await?;
     let code = if created.into_inner() { StatusCode::CREATED } else { StatusCode::OK };
     update::respond_with_object(request, form, code, outcome, &[decoded.warnings, warnings].concat())
+}
+
+/// An apply cannot own an unknown field, whatever `fieldValidation` says.
+fn refuse_undeclared(request: &KubeRequest, document: &Value) -> Result<(), Problem> {
+    let Err(DecodeError::Strict { problems, .. }) =
+        decode::value(&*request.kind, document.clone(), FieldValidation::Strict)
+    else {
+        return Ok(());
+    };
+    let field = problems.first().and_then(|problem| problem.split('"').nth(1)).unwrap_or_default();
+    let KubeRequest { namespace, name, kind, .. } = request;
+    Err(Problem::bad_request(format!(
+        "failed to create typed patch object ({namespace}/{name}; {}/{}, Kind={}): .{field}: field not declared in schema",
+        kind.group, kind.version, kind.kind
+    )))
 }
 
 /// `?force=`: whether an apply takes fields from their owners.

@@ -5,8 +5,10 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use quilt_objects::apply;
 use quilt_objects::place;
+use quilt_objects::status::{Resource, Status};
 use quilt_objects::unsupported;
-use quilt_raft::View;
+use quilt_objects::validate::{FieldError, Path};
+use quilt_raft::{Feature, View};
 use serde_json::Value;
 
 use crate::http::negotiate::{Form, Shapes, accept};
@@ -16,19 +18,42 @@ use crate::kubernetes::anonymous;
 use crate::kubernetes::body;
 use crate::kubernetes::render::{Renderer, include, respond_value, warn};
 use crate::kubernetes::request::KubeRequest;
+use crate::kubernetes::verbs::strategy;
 use crate::store::commit::{WriteOutcome, WritePlan};
-use crate::write::ObjectWrite;
 use crate::write::admission::Part;
 use crate::write::update::{plan, with_revision};
+use crate::write::{ObjectWrite, create};
 
 pub(crate) async fn update(request: &KubeRequest, bytes: Bytes, part: Part) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All)?;
     let dry_run = request.query.dry_run()?;
     let decoded = body::decode(request, &bytes, request.kind.target())?;
-    check_place(request, &decoded.object)?;
-    let planned = |write: &ObjectWrite<'_>, view: &View| plan(write, view, part, &|_| Ok(decoded.object.clone()));
-    let (outcome, warnings) = write_object(request, dry_run, part, planned).await?;
-    respond_with_object(request, form, StatusCode::OK, outcome, &[decoded.warnings, warnings].concat())
+    let object = decoded.object;
+    check_place(request, &object)?;
+    let mut code = StatusCode::OK;
+    let (outcome, warnings) = write_object(request, dry_run, part, |write, view| {
+        let may_create = part == Part::Main && strategy::is_created_by_update(write.kind);
+        if may_create && view.revision_of(&write.key(write.name)?)?.is_none() {
+            code = StatusCode::CREATED;
+            return create::plan_in_place(write, view, object.clone());
+        }
+        code = StatusCode::OK;
+        plan(write, view, part, &|_| require_version(request, &object).map(|()| object.clone()))
+    })
+    .await?;
+    respond_with_object(request, form, code, outcome, &[decoded.warnings, warnings].concat())
+}
+
+fn require_version(request: &KubeRequest, object: &Value) -> Result<(), Problem> {
+    let has_version = !matches!(place::text_or_empty(object, &["metadata", "resourceVersion"]), "" | "0");
+    if has_version || !strategy::needs_version(&request.kind) || !request.api.replica.is_active(Feature::UpstreamRules)
+    {
+        return Ok(());
+    }
+    let error =
+        FieldError::invalid(&Path::new("metadata.resourceVersion"), &0.into(), "must be specified for an update");
+    let resource = Resource { kind: &request.kind.plural, ..Resource::from(&*request.kind) };
+    Err(Status::invalid(resource, &request.name, &[error]).into())
 }
 
 /// Commits what `plan` decides. Also returns warnings: those of admission, one for each field of the object that has no
@@ -55,19 +80,19 @@ pub(super) async fn write_object(
     Ok((outcome, warnings))
 }
 
-/// Checks the name and the namespace in the body against the path.
+/// Checks the name and the namespace in the body against the path. The namespace of a cluster-scoped object is ignored.
 pub(crate) fn check_place(request: &KubeRequest, object: &Value) -> Result<(), Problem> {
     let name = place::text_or_empty(object, &["metadata", "name"]);
     if name != request.name {
         let message = if name.is_empty() {
-            "name is required in the body (metadata.name)".to_owned()
+            format!("the name of the object ({} based on URL) was undeterminable: name must be provided", request.name)
         } else {
             format!("the name of the object ({name}) does not match the name on the URL ({})", request.name)
         };
         return Err(Problem::bad_request(message));
     }
     let namespace = place::text_or_empty(object, &["metadata", "namespace"]);
-    if !namespace.is_empty() && namespace != request.namespace {
+    if request.kind.is_namespaced() && !namespace.is_empty() && namespace != request.namespace {
         let message = format!(
             "the namespace of the object ({namespace}) does not match the namespace on the URL ({})",
             request.namespace

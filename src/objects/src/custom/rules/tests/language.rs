@@ -175,7 +175,10 @@ fn errors_of_the_compiler() {
             "true true",
             "ERROR: <input>:1:6: Syntax error: mismatched input 'true' expecting <EOF>\n | true true\n | .....^",
         ),
-        ("self.undeclared == ''", "ERROR: <input>:1:5: undefined field 'undeclared'\n | self.undeclared == ''\n | ....^"),
+        (
+            "self.undeclared == ''",
+            "ERROR: <input>:1:5: undefined field 'undeclared'\n | self.undeclared == ''\n | ....^",
+        ),
     ];
     for (rule, error) in table {
         let expected = format!(": Invalid value: \"object\": rule compile error: compilation failed: {error}");

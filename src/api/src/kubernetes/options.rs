@@ -1,0 +1,34 @@
+//! The query parameters of a create, an update or a patch, with the errors of Kubernetes.
+
+use quilt_objects::decode::FieldValidation;
+use quilt_objects::status::{Resource, Status};
+use quilt_objects::validate::{FieldError, Path};
+
+use super::request::KubeRequest;
+use crate::http::problem::Problem;
+
+/// Checks `dryRun` and `fieldValidation`.
+pub(super) fn check(request: &KubeRequest, verb: &str) -> Result<(), Problem> {
+    let (query, mut errors) = (&request.query, Vec::new());
+    if query.dry_run().is_err() {
+        errors.push(FieldError::not_supported(&Path::new("dryRun"), &query.all("dryRun").collect(), &["All"]));
+    }
+    if let Some(word) = query.get("fieldValidation").filter(|word| FieldValidation::parse(word).is_none()) {
+        errors.push(FieldError::not_supported(
+            &Path::new("fieldValidation"),
+            &word.into(),
+            &["", "Ignore", "Strict", "Warn"],
+        ));
+    }
+    refuse_invalid(verb, &errors)
+}
+
+pub(super) fn refuse_invalid(verb: &str, errors: &[FieldError]) -> Result<(), Problem> {
+    let (plural, kind) = match verb {
+        _ if errors.is_empty() => return Ok(()),
+        "create" => ("createoptions", "CreateOptions"),
+        "update" => ("updateoptions", "UpdateOptions"),
+        _ => ("patchoptions", "PatchOptions"),
+    };
+    Err(Status::invalid(Resource { group: "meta.k8s.io", plural, kind }, "", errors).into())
+}
