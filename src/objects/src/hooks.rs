@@ -8,7 +8,7 @@ mod cluster;
 mod core;
 mod pod;
 pub mod scale;
-mod service;
+pub(crate) mod service;
 
 pub use api_access::{API_ACCESS_PATH, join_service_account};
 pub use batch::JOB_LABELS;
@@ -132,8 +132,7 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         Hooks::plain(&table::core::SERVICES)
             .defaults(service::defaults)
             .prepare(service::prepare)
-            .validate(validate::service::service)
-            .on_update(validate::service::service_update)
+            .status(InitialStatus::Computed(service::initial_status))
             .named(crate::names::dns1123_label),
     ),
     ("", "Endpoints", Hooks::plain(&table::core::ENDPOINTS).defaults(service::endpoints_defaults)),
@@ -271,12 +270,8 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         "EndpointSlice",
         Hooks::plain(&table::core::ENDPOINT_SLICES).defaults(service::slice_defaults),
     ),
-    (
-        "networking.k8s.io",
-        "Ingress",
-        Hooks::plain(&table::core::INGRESSES).status(InitialStatus::Computed(service::initial_status)),
-    ),
-    ("networking.k8s.io", "IPAddress", Hooks::plain(&table::settings::IP_ADDRESSES).named(crate::names::path_segment)),
+    ("networking.k8s.io", "Ingress", Hooks::plain(&table::core::INGRESSES).status(InitialStatus::Computed(service::initial_status))),
+    ("networking.k8s.io", "IPAddress", Hooks::plain(&table::PLAIN).named(crate::names::path_segment)),
     ("networking.k8s.io", "IngressClass", Hooks::plain(&table::core::INGRESS_CLASSES)),
     (
         "networking.k8s.io",

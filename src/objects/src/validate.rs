@@ -16,7 +16,7 @@ pub(crate) mod pod;
 pub(crate) mod policy;
 mod rules;
 mod scheduling;
-pub(crate) mod service;
+mod service;
 mod shared;
 mod storage;
 pub(crate) mod workload;

@@ -1,6 +1,8 @@
 //! Defaults of Services, Endpoints and EndpointSlices. Addresses and node ports are allocated by the API.
 
-use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Map, Value, json};
 
 use crate::place;
 
@@ -30,83 +32,148 @@ pub(super) fn defaults(object: &mut Value) {
     }
     let service_type = place::text_or_empty(spec, &["type"]).to_owned();
     let external = matches!(service_type.as_str(), "NodePort" | "LoadBalancer");
-    if external || !place::items(spec, &["externalIPs"]).is_empty() {
+    if external || (service_type == "ClusterIP" && !place::items(spec, &["externalIPs"]).is_empty()) {
         place::fill_text(spec, "externalTrafficPolicy", "Cluster");
     }
     if service_type == "LoadBalancer" {
         place::fill(spec, "allocateLoadBalancerNodePorts", true);
     }
     if service_type != "ExternalName" {
-        place::fill_text(spec, "internalTrafficPolicy", "Cluster");
-        // Users write the endpoints of a headless Service without a selector, and may use both address families.
-        let headless = place::text_or_empty(spec, &["clusterIP"]) == "None";
-        let both = headless && place::map(spec, &["selector"]).is_none_or(serde_json::Map::is_empty);
-        place::fill_text(spec, "ipFamilyPolicy", if both { "RequireDualStack" } else { "SingleStack" });
-        if place::items(spec, &["ipFamilies"]).is_empty() {
-            let both = both && place::text_or_empty(spec, &["ipFamilyPolicy"]) != "SingleStack";
-            place::set(spec, &["ipFamilies"], if both { json!(["IPv4", "IPv6"]) } else { json!(["IPv4"]) });
-        }
-    }
-    mirror_cluster_ips(spec);
-}
-
-/// `clusterIP` always equals the first of `clusterIPs`.
-fn mirror_cluster_ips(spec: &mut Value) {
-    let one = place::text(spec, &["clusterIP"]).filter(|ip| !ip.is_empty()).map(str::to_owned);
-    let many = place::items(spec, &["clusterIPs"]).first().and_then(Value::as_str).map(str::to_owned);
-    match (one, many) {
-        (Some(ip), None) => place::set(spec, &["clusterIPs"], json!([ip])),
-        (None, Some(ip)) => place::set(spec, &["clusterIP"], ip),
-        _ => {}
+        place::fill(spec, "internalTrafficPolicy", "Cluster");
+    } else if matches!(place::text(spec, &["internalTrafficPolicy"]), Some("Cluster" | "Local")) {
+        place::remove(spec, &["internalTrafficPolicy"]);
     }
 }
 
-/// Keeps allocated values that a client omits in an update.
+/// Also of Ingresses.
+pub(super) fn initial_status(_: &Value) -> Value {
+    json!({"loadBalancer": {}})
+}
+
+/// Users write the endpoints of a headless Service without a selector, and may use both address families.
+pub(crate) fn has_any_family(spec: &Value) -> bool {
+    place::text(spec, &["clusterIP"]) == Some("None") && place::map(spec, &["selector"]).is_none_or(Map::is_empty)
+}
+
+/// Sets what depends on the stored Service.
 pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
-    let (Some(old), Some(spec)) = (old.and_then(|old| old.get("spec")), place::get_mut(new, &["spec"])) else { return };
-    let service_type = |spec: &Value| place::text_or_empty(spec, &["type"]).to_owned();
-    let has_cluster_ip = |service_type: &str| matches!(service_type, "ClusterIP" | "NodePort" | "LoadBalancer");
-    let has_node_ports = |service_type: &str| matches!(service_type, "NodePort" | "LoadBalancer");
-    let (new_type, old_type) = (service_type(spec), service_type(old));
-    if has_cluster_ip(&new_type) && has_cluster_ip(&old_type) {
-        for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
-            let unset = place::get(spec, &[field]).is_none_or(|value| value.as_str() == Some(""));
-            if unset && place::get(old, &[field]).is_some() {
-                place::keep(spec, old, &[field]);
+    let Some(spec) = place::get_mut(new, &["spec"]) else { return };
+    let old = old.and_then(|old| old.get("spec"));
+    if let Some(old) = old {
+        keep_allocated(spec, old);
+    }
+    let ip = place::text_or_empty(spec, &["clusterIP"]).to_owned();
+    // Clients that know only `clusterIP` send the old list back.
+    let is_stale = old.is_some_and(|old| !is_same(spec, old, "clusterIP") && is_same(spec, old, "clusterIPs"));
+    if is_stale || place::items(spec, &["clusterIPs"]).is_empty() {
+        place::set_or_remove(spec, &["clusterIPs"], (!ip.is_empty()).then(|| json!([ip])));
+    }
+    if needs_cluster_ip(spec) {
+        set_families(spec, old);
+    }
+    if let Some(old) = old {
+        drop_unneeded(spec, old);
+        if !is_balancer(spec) && place::get(new, &["status", "loadBalancer"]).is_some() {
+            place::set(new, &["status", "loadBalancer"], json!({}));
+        }
+    }
+}
+
+fn is_same(spec: &Value, old: &Value, field: &str) -> bool {
+    place::get(spec, &[field]) == place::get(old, &[field])
+}
+
+fn is_balancer(spec: &Value) -> bool {
+    place::text(spec, &["type"]) == Some("LoadBalancer")
+}
+
+fn needs_cluster_ip(spec: &Value) -> bool {
+    place::text(spec, &["type"]) != Some("ExternalName")
+}
+
+fn has_node_ports(spec: &Value) -> bool {
+    is_balancer(spec) || place::text(spec, &["type"]) == Some("NodePort")
+}
+
+fn is_external(spec: &Value) -> bool {
+    has_node_ports(spec) || (needs_cluster_ip(spec) && !place::items(spec, &["externalIPs"]).is_empty())
+}
+
+fn needs_health_check(spec: &Value) -> bool {
+    is_balancer(spec) && place::text(spec, &["externalTrafficPolicy"]) == Some("Local")
+}
+
+fn node_port(port: &Value) -> Option<i64> {
+    place::int(port, &["nodePort"]).filter(|number| *number != 0)
+}
+
+fn list_node_ports(spec: &Value) -> BTreeSet<i64> {
+    place::items(spec, &["ports"]).iter().filter_map(node_port).collect()
+}
+
+/// Keeps allocated values that a client omits.
+fn keep_allocated(spec: &mut Value, old: &Value) {
+    if needs_cluster_ip(spec) && needs_cluster_ip(old) && place::text_or_empty(spec, &["clusterIP"]).is_empty() {
+        place::keep(spec, old, &["clusterIP"]);
+    }
+    if needs_health_check(spec) && needs_health_check(old) && place::int(spec, &["healthCheckNodePort"]).unwrap_or(0) == 0 {
+        place::keep(spec, old, &["healthCheckNodePort"]);
+    }
+    let allocates = |spec: &Value| {
+        has_node_ports(spec) && (!is_balancer(spec) || place::flag(spec, &["allocateLoadBalancerNodePorts"]))
+    };
+    if !allocates(spec) || !allocates(old) {
+        return;
+    }
+    let (asked, name) = (list_node_ports(spec), |port: &Value| place::text_or_empty(port, &["name"]).to_owned());
+    let held = place::items(old, &["ports"]).iter().filter_map(|port| Some((name(port), node_port(port)?)));
+    let held: BTreeMap<String, i64> = held.filter(|(_, number)| !asked.contains(number)).collect();
+    for port in place::items_mut(spec, &["ports"]).iter_mut().filter(|port| node_port(port).is_none()) {
+        place::set_or_remove(port, &["nodePort"], held.get(&name(port)).map(|number| json!(number)));
+    }
+}
+
+fn set_families(spec: &mut Value, old: Option<&Value>) {
+    let is_any = has_any_family(spec);
+    let before = old.and_then(|old| place::text(old, &["ipFamilyPolicy"]));
+    place::fill(spec, "ipFamilyPolicy", before.unwrap_or(if is_any { "RequireDualStack" } else { "SingleStack" }));
+    let is_single = place::text(spec, &["ipFamilyPolicy"]) == Some("SingleStack");
+    let mut families = place::items(spec, &["ipFamilies"]).to_vec();
+    if is_single && old.is_some_and(|old| is_same(spec, old, "ipFamilies")) {
+        families.truncate(1);
+    }
+    // Validation refuses an IPv6 address, and says why.
+    if families.is_empty() && !place::text_or_empty(spec, &["clusterIP"]).contains(':') {
+        families.push("IPv4".into());
+    }
+    if let ([first], true) = (families.as_slice(), is_any && !is_single) {
+        let other = if *first == "IPv6" { "IPv4" } else { "IPv6" };
+        families.push(other.into());
+    }
+    place::set(spec, &["ipFamilies"], families);
+}
+
+/// Removes the fields that the new type has no use for, unless the client has changed them.
+fn drop_unneeded(spec: &mut Value, old: &Value) {
+    type Needs = fn(&Value) -> bool;
+    let table: [(Needs, &[&str]); 4] = [
+        (needs_cluster_ip, &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"]),
+        (needs_health_check, &["healthCheckNodePort"]),
+        (is_balancer, &["allocateLoadBalancerNodePorts", "loadBalancerClass"]),
+        (is_external, &["externalTrafficPolicy"]),
+    ];
+    for (needs, fields) in table {
+        let is_unneeded = needs(old) && !needs(spec);
+        for field in fields {
+            if is_unneeded && is_same(spec, old, field) {
+                place::remove(spec, &[field]);
             }
         }
     }
-    if !has_cluster_ip(&new_type)
-        && has_cluster_ip(&old_type)
-        && place::get(spec, &["clusterIP"]) == place::get(old, &["clusterIP"])
-    {
-        for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"] {
-            place::remove(spec, &[field]);
-        }
-    }
-    if has_node_ports(&new_type) && has_node_ports(&old_type) {
-        let key = |port: &Value| (place::int(port, &["port"]), place::text_or_empty(port, &["protocol"]).to_owned());
-        let taken: Vec<_> =
-            place::items(old, &["ports"]).iter().map(|port| (key(port), place::int(port, &["nodePort"]))).collect();
-        for port in place::items_mut(spec, &["ports"]) {
-            let own = key(port);
-            let old_port = taken.iter().find(|(key, _)| *key == own).and_then(|(_, number)| *number);
-            if let (None | Some(0), Some(number)) = (place::int(port, &["nodePort"]), old_port) {
-                place::set(port, &["nodePort"], number);
-            }
-        }
-    }
-    if !has_node_ports(&new_type) && has_node_ports(&old_type) {
+    if has_node_ports(old) && !has_node_ports(spec) && list_node_ports(spec).is_subset(&list_node_ports(old)) {
         for port in place::items_mut(spec, &["ports"]) {
             place::remove(port, &["nodePort"]);
         }
-        if place::items(spec, &["externalIPs"]).is_empty() {
-            place::remove(spec, &["externalTrafficPolicy"]);
-        }
-    }
-    if old_type == "LoadBalancer" && new_type != "LoadBalancer" {
-        place::remove(spec, &["allocateLoadBalancerNodePorts"]);
-        place::set(new, &["status"], json!({"loadBalancer": {}}));
     }
 }
 
@@ -121,6 +188,9 @@ pub(super) fn endpoints_defaults(object: &mut Value) {
 pub(super) fn slice_defaults(object: &mut Value) {
     for port in place::items_mut(object, &["ports"]) {
         place::fill(port, "name", "");
-        place::fill_text(port, "protocol", "TCP");
+        place::fill(port, "protocol", "TCP");
+    }
+    for endpoint in place::items_mut(object, &["endpoints"]) {
+        place::remove(endpoint, &["deprecatedTopology"]);
     }
 }

@@ -88,7 +88,8 @@ fn address_families() {
         (json!({}), "SingleStack", json!(["IPv4"])),
     ];
     for (spec, policy, families) in table {
-        let service = defaulted(kind("", "v1", "Service"), json!({"spec": spec}));
+        let mut service = defaulted(kind("", "v1", "Service"), json!({"spec": spec}));
+        prepare_for_create(kind("", "v1", "Service"), &mut service);
         assert_eq!(
             (&service["spec"]["ipFamilyPolicy"], &service["spec"]["ipFamilies"]),
             (&json!(policy), &families),
@@ -184,10 +185,11 @@ fn secrets_and_nodes() {
 #[test]
 fn services() {
     let services = kind("", "v1", "Service");
-    let service = defaulted(
+    let mut service = defaulted(
         services,
         json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}], "type": "LoadBalancer"}}),
     );
+    prepare_for_create(services, &mut service);
     let spec = &service["spec"];
     assert_eq!(spec["ports"], json!([{"port": 80, "protocol": "TCP", "targetPort": 80}]));
     assert_eq!(spec["sessionAffinity"], json!("None"));

@@ -328,7 +328,7 @@ fn services() {
         (
             "/spec/ports",
             json!([{"port": 1, "name": "a"}, {"port": 1, "name": "b"}]),
-            "spec.ports[1]: Duplicate value: {\"port\":1,\"protocol\":\"TCP\"}",
+            "spec.ports[1]: Duplicate value: {\"Name\":\"\",\"Protocol\":\"TCP\",\"AppProtocol\":null,\"Port\":1,",
         ),
         (
             "/spec/ports",
@@ -336,7 +336,11 @@ fn services() {
             "spec.ports[0].nodePort: Forbidden: may not be used when `type` is 'ClusterIP'",
         ),
         ("/spec/type", json!("Other"), "spec.type: Unsupported value: \"Other\""),
-        ("/spec/clusterIP", json!("1.2"), "spec.clusterIPs[0]: Invalid value: \"1.2\": must be a valid IP address"),
+        (
+            "/spec",
+            json!({"ports": [{"port": 80}], "clusterIP": "1.2", "clusterIPs": ["1.2"]}),
+            "spec.clusterIPs[0]: Invalid value: \"1.2\": must be a valid IP address",
+        ),
         ("/metadata/name", json!("a.b"), "metadata.name: Invalid value: \"a.b\": must not contain dots"),
     ];
     for (at, value, expected) in table {
@@ -438,7 +442,7 @@ fn declared_rules() {
         json!({"metadata": {"name": "p", "namespace": "d"}, "spec": {"podSelector": {}, "policyTypes": ["Sideways"]}});
     assert_eq!(
         errors(policies, &policy),
-        ["spec.policyTypes[0]: Unsupported value: \"Sideways\": supported values: \"Egress\", \"Ingress\""]
+        ["spec.policyTypes[0]: Unsupported value: \"Sideways\": supported values: \"Ingress\", \"Egress\""]
     );
     let roles = kind("rbac.authorization.k8s.io", "v1", "ClusterRole");
     let role = json!({"metadata": {"name": "system:x"}, "rules": [{"apiGroups": [""], "resources": ["pods"]}]});

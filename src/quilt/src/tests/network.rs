@@ -306,9 +306,9 @@ async fn authors_of_policies_learn_where_they_have_no_effect() {
 async fn authors_of_endpoints_learn_which_are_left_out() {
     let agent = Agent::start().await;
     let create = async |name: &str| {
-        let endpoints = json!({"metadata": {"name": name}, "subsets": [{"addresses": [{"ip": "127.0.0.1"}]}]});
+        let endpoints = json!({"metadata": {"name": name}, "subsets": [{"addresses": [{"ip": "2001:db8::1"}]}]});
         let (status, warning, _) = agent.create("api/v1", "endpoints", endpoints).await;
-        (status, warning.contains("127.0.0.1"))
+        (status, warning.contains("2001:db8::1"))
     };
     assert_eq!(create("before").await, (201, false));
     agent.add_node_with_network().await;

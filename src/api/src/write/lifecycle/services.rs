@@ -27,6 +27,8 @@ const RANDOM_CANDIDATES: usize = 32;
 /// As in upstream, the first addresses of a large range are only allocated to Services that ask for them.
 const STATIC_BAND: u32 = 256;
 
+const PORT_TAKEN: &str = "provided port is already allocated";
+
 /// The pool of load-balancer addresses.
 const BALANCERS: &str = "loadbalancerips";
 
@@ -140,27 +142,27 @@ fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut V
     let dns = dns_address(&context.cluster.service_cidr).map(|address| ("serviceips", address.to_string()));
     let mut taken: BTreeSet<(&'static str, String)> = dns.into_iter().collect();
     if kind != "ExternalName" {
-        match place::text_or_empty(service, &["spec", "clusterIP"]).to_owned().as_str() {
-            "None" => place::set(service, &["spec", "clusterIPs"], json!(["None"])),
+        let asked = place::items(service, &["spec", "clusterIPs"]).first().and_then(Value::as_str);
+        match asked.filter(|ip| !ip.is_empty()).unwrap_or_else(|| place::text_or_empty(service, &["spec", "clusterIP"])).to_owned().as_str() {
+            "None" => set_cluster_ip(service, "None"),
             "" => {
                 let low = if range.size() > 2 * STATIC_BAND { STATIC_BAND } else { 1 };
                 let ip = pick(context, "serviceips", &taken, low, range.size().saturating_sub(2), |n| {
                     range.address(n).to_string()
                 })?
                 .ok_or_else(|| exhausted("no cluster IP is left in the service range"))?;
-                place::set(service, &["spec", "clusterIPs"], json!([ip]));
-                place::set(service, &["spec", "clusterIP"], ip);
+                set_cluster_ip(service, &ip);
             }
             given => {
                 let inside = given.parse::<Ipv4Addr>().is_ok_and(|ip| range.contains(ip));
                 if !inside && !held.iter().any(|claim| claim.name == given) {
                     let why = format!(
-                        "failed to allocate IP {given}: the provided IP is not in the valid range. The range of valid IPs is {}",
+                        "failed to allocate IP {given}: the provided IP ({given}) is not in the valid range. The range of valid IPs is {}",
                         context.cluster.service_cidr
                     );
-                    return Err(refuse(service, "spec.clusterIPs", given, &why));
+                    return Err(refuse(service, "spec.clusterIPs", &json!([given]), &why));
                 }
-                place::set(service, &["spec", "clusterIPs"], json!([given]));
+                set_cluster_ip(service, given);
             }
         }
     }
@@ -183,10 +185,21 @@ fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut V
     for claim in claims(service).into_iter().filter(|claim| claim.pool != BALANCERS) {
         let own = held.iter().any(|old| old.pool == claim.pool && old.name == claim.name);
         if !own && context.view.get(&key(context, claim.pool, &claim.name)?)?.is_some() {
-            return Err(refuse(service, &claim.field, &claim.name, "provided value is already allocated"));
+            return Err(match claim.name.parse::<i64>() {
+                Ok(port) => refuse(service, &claim.field, &json!(port), PORT_TAKEN),
+                Err(_) => {
+                    let why = format!("failed to allocate IP {}: provided IP is already allocated", claim.name);
+                    refuse(service, "spec.clusterIPs", &json!([claim.name]), &why)
+                }
+            });
         }
     }
     Ok(())
+}
+
+fn set_cluster_ip(service: &mut Value, ip: &str) {
+    place::set(service, &["spec", "clusterIPs"], json!([ip]));
+    place::set(service, &["spec", "clusterIP"], ip);
 }
 
 /// Whether a controller gives load balancers the addresses of nodes.
@@ -211,15 +224,13 @@ fn fill_ports(
         taken.insert(("nodeports", port.clone()));
         port.parse::<i64>().map_err(|error| Problem::internal(&error.to_string()))
     };
-    for port in place::items(service, &["spec", "ports"]) {
-        if let Some(given) = place::int(port, &["nodePort"]).filter(|given| *given > 0) {
-            if !u32::try_from(given).is_ok_and(|given| NODE_PORTS.contains(&given)) {
-                let why =
-                    format!("provided port is not in the valid range. The range of valid ports is {first}-{last}");
-                return Err(refuse(service, "spec.ports.nodePort", &given.to_string(), &why));
-            }
-            taken.insert(("nodeports", given.to_string()));
+    for (index, port) in place::items(service, &["spec", "ports"]).iter().enumerate() {
+        let Some(given) = place::int(port, &["nodePort"]).filter(|given| *given != 0) else { continue };
+        if !u32::try_from(given).is_ok_and(|given| NODE_PORTS.contains(&given)) {
+            let why = format!("provided port is not in the valid range. The range of valid ports is {first}-{last}");
+            return Err(refuse(service, &format!("spec.ports[{index}].nodePort"), &json!(given), &why));
         }
+        taken.insert(("nodeports", given.to_string()));
     }
     if allocates {
         // Ports with the same number and different protocols, as for DNS, share a node port.
@@ -292,9 +303,9 @@ fn exhausted(why: &str) -> Problem {
     Status::internal(why).into()
 }
 
-fn refuse(service: &Value, field: &str, value: &str, why: &str) -> Problem {
+fn refuse(service: &Value, field: &str, value: &Value, why: &str) -> Problem {
     let name = place::text_or_empty(service, &["metadata", "name"]);
-    Status::invalid(RESOURCE, name, &[FieldError::invalid(&Path::new(field), &json!(value), why)]).into()
+    Status::invalid(RESOURCE, name, &[FieldError::invalid(&Path::new(field), value, why)]).into()
 }
 
 fn network(cidr: &str) -> Result<Ipv4Block, Problem> {
