@@ -6,6 +6,7 @@ use quilt_objects::place;
 use quilt_objects::stored::StoredObject;
 pub use quilt_objects::stored::mark_deleted;
 use quilt_objects::system_objects::SYSTEM_NAMESPACES;
+use quilt_objects::system_objects::addresses::IP_ADDRESSES;
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Key;
 use serde_json::Value;
@@ -149,6 +150,8 @@ fn held_by_service(cluster: &Cluster, service: &Value) -> Vec<Key> {
     held.extend(ports.filter(|port| *port > 0).map(|port| ("nodeports", port.to_string())));
     let keys = held.into_iter().filter_map(|(resource, name)| cluster.key(INTERNAL, resource, "", &name));
     let mut keys: Vec<Key> = keys.collect();
+    let address = place::text(service, &["spec", "clusterIP"]).filter(given);
+    keys.extend(address.and_then(|ip| cluster.key(IP_ADDRESSES.0, IP_ADDRESSES.1, "", ip)));
     keys.sort();
     keys.dedup();
     keys

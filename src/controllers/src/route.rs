@@ -6,6 +6,8 @@ use std::sync::Arc;
 use quilt_objects::admission::quota;
 use quilt_objects::kind::split_api_version;
 use quilt_objects::system_objects;
+use quilt_objects::system_objects::addresses::{IP_ADDRESSES, SERVICE_CIDRS};
+use quilt_objects::system_objects::served::API_SERVICES;
 use quilt_proto::Key;
 
 use crate::definition;
@@ -38,6 +40,7 @@ pub fn acts_on(group: &str, resource: &str) -> bool {
             | ("policy", "poddisruptionbudgets")
             | ("scheduling.k8s.io", "priorityclasses")
             | ("quilt.sh", "workloads")
+            | SERVICE_CIDRS
             | ("storage.k8s.io", "storageclasses")
             | (definition::GROUP, definition::RESOURCE)
     )
@@ -110,6 +113,7 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
         }
     }
     affected_by_definition(cluster, change, into);
+    affected_by_address(cluster, change, into);
     affected_by_role(cluster, change, into);
     affected_by_rules(cluster, change, into);
     affected_by_limits(cluster, change, into);
@@ -125,6 +129,21 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
         release_volumes(cluster, change, into);
     }
     wake_waiting_owners(cluster, change, into);
+}
+
+/// Queues what may lack an IPAddress, a changed ServiceCIDR, and those whose deletion may have waited for this change.
+fn affected_by_address(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+    let parts = change.key.parts();
+    match (parts.group, parts.resource) {
+        ("", "services") if change.before.is_none() => {}
+        IP_ADDRESSES | SERVICE_CIDRS => {
+            let waiting =
+                cluster.resource(SERVICE_CIDRS.0, SERVICE_CIDRS.1, "").filter(|range| range.deletion.is_some());
+            into.extend(waiting.map(|range| (Controller::Addresses, range.key.clone())));
+        }
+        _ => return,
+    }
+    into.insert((Controller::Addresses, change.key.clone()));
 }
 
 fn queue_load_balancers(cluster: &Cluster, into: &mut BTreeSet<Work>) {
@@ -276,6 +295,12 @@ fn affected_by_definition(cluster: &Cluster, change: &Change, into: &mut BTreeSe
     for definition in change.versions().filter_map(|object| object.definition()) {
         let group = cluster.key(definition::GROUP, definition::RESOURCE, "", &definition.group);
         into.extend(group.map(|group| (Controller::Definition, group)));
+        let names = definition.versions.iter().map(|version| format!("{}.{}", version.name, definition.group));
+        let keys = names.filter_map(|name| cluster.key(API_SERVICES.0, API_SERVICES.1, "", &name));
+        into.extend(keys.map(|key| (Controller::Definition, key)));
+    }
+    if change.after.is_none() && (change.key.parts().group, change.key.parts().resource) == API_SERVICES {
+        into.insert((Controller::Definition, change.key.clone()));
     }
     let Some(after) = &change.after else { return };
     if after.deletion.is_some() && after.definition().is_some() {
@@ -513,7 +538,7 @@ fn restore_defaults(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
         ("", "serviceaccounts", system_objects::SERVICE_ACCOUNT) | ("", "configmaps", system_objects::ROOT_CA) => {
             parts.namespace
         }
-        ("", "services", _) => system_objects::API_SERVICE.0,
+        ("", "services", _) | (_, "servicecidrs", _) => system_objects::API_SERVICE.0,
         (group, resource, name) if system_objects::is_cluster_object(group, resource, name) => {
             system_objects::CLUSTER_OBJECTS_NAMESPACE
         }

@@ -23,6 +23,7 @@ use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
 use crate::object::{Object, Owner, Ready};
 use crate::plan::WRITES_MAX;
+use crate::reconcile::addresses::Range;
 use crate::scaling::ScalingHistory;
 
 /// The cached objects of one cluster, as of one revision.
@@ -378,6 +379,8 @@ pub struct Settings {
     pub pod_toleration_secs: u64,
     /// Address of Service `default/kubernetes`, once the record is known.
     pub api_address: Option<Ipv4Addr>,
+    /// The cluster's own range of cluster IPs, once the record is known.
+    pub service_range: Option<Range>,
     /// Whether every replica serves custom resources.
     pub custom_resources: bool,
     /// Whether every replica removes the taints of nodes under pressure.
@@ -421,6 +424,7 @@ impl Default for Settings {
             placement_grace_secs: 30,
             pod_toleration_secs: 30,
             api_address: None,
+            service_range: None,
             custom_resources: true,
             pressure_taints: true,
             autoscaling: true,

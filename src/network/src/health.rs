@@ -112,6 +112,8 @@ mod tests {
             ready,
             node: Some(node.to_owned()),
             hostname: None,
+            for_zones: Vec::new(),
+            for_nodes: Vec::new(),
         };
         let endpoints = vec![endpoint(2, true, "a"), endpoint(3, true, "a"), endpoint(4, false, "b")];
         let services = [("shop/web".to_owned(), Some(Service { endpoints, ..Service::default() }))].into();

@@ -94,9 +94,15 @@ impl Stored {
         keep_changes(&mut update.services, &current.services, update.is_delta);
         keep_changes(&mut update.pods, &current.pods, update.is_delta);
         let has_same_ranges = (&update.pod_cidr, &update.service_cidr) == (&current.pod_cidr, &current.service_cidr);
+        let has_same_zone = update.zone == current.zone;
         drop(current);
         let mut replaced = ClusterNetwork::default();
-        if has_same_ranges && update.nodes.is_empty() && update.services.is_empty() && update.pods.is_empty() {
+        if has_same_ranges
+            && has_same_zone
+            && update.nodes.is_empty()
+            && update.services.is_empty()
+            && update.pods.is_empty()
+        {
             return replaced;
         }
         for (uid, _) in update.pods.iter().filter(|(_, policy)| policy.is_none()) {
@@ -166,6 +172,7 @@ fn merge(cluster: &mut ClusterNetwork, delta: ClusterNetwork) -> ClusterNetwork 
         is_delta: true,
         pod_cidr: std::mem::replace(&mut cluster.pod_cidr, delta.pod_cidr),
         service_cidr: std::mem::replace(&mut cluster.service_cidr, delta.service_cidr),
+        zone: std::mem::replace(&mut cluster.zone, delta.zone),
         nodes: entries(&mut cluster.nodes, delta.nodes),
         services: entries(&mut cluster.services, delta.services),
         pods: entries(&mut cluster.pods, delta.pods),

@@ -270,7 +270,11 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         "EndpointSlice",
         Hooks::plain(&table::core::ENDPOINT_SLICES).defaults(service::slice_defaults),
     ),
-    ("networking.k8s.io", "Ingress", Hooks::plain(&table::core::INGRESSES).status(InitialStatus::Computed(service::initial_status))),
+    (
+        "networking.k8s.io",
+        "Ingress",
+        Hooks::plain(&table::core::INGRESSES).status(InitialStatus::Computed(service::initial_status)),
+    ),
     ("networking.k8s.io", "IPAddress", Hooks::plain(&table::PLAIN).named(crate::names::path_segment)),
     ("networking.k8s.io", "IngressClass", Hooks::plain(&table::core::INGRESS_CLASSES)),
     (

@@ -1,6 +1,8 @@
 //! Objects that every cluster has. They are created with the cluster or namespace, and again if they are deleted.
 
+pub mod addresses;
 mod roles;
+pub mod served;
 
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;
@@ -97,6 +99,8 @@ pub struct SystemObject {
     pub name: &'static str,
     /// Everything except the name, the namespace, the uid and the time of creation.
     pub content: Value,
+    /// Whether it waits for the feature `UpstreamObjects`.
+    pub needs_feature: bool,
     /// Texts that a stored role or binding has if nothing is missing in it.
     marks: Vec<String>,
 }
@@ -114,10 +118,12 @@ static OBJECTS: LazyLock<Vec<SystemObject>> = LazyLock::new(|| {
         "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
     });
     let volumes = SystemObject::new("storage.k8s.io", "storageclasses", STORAGE_CLASS, volumes);
-    roles::all().into_iter().chain(classes).chain([volumes]).collect()
+    let later = roles::of_controllers().into_iter().chain(served::all());
+    let later = later.map(|object| SystemObject { needs_feature: true, ..object });
+    roles::all().into_iter().chain(classes).chain([volumes]).chain(later).collect()
 });
 
-/// Roles, their bindings, priority classes and the storage class.
+/// Roles, their bindings, priority classes, the storage class, APIServices and the objects of flow control.
 #[must_use]
 pub fn cluster_objects() -> &'static [SystemObject] {
     &OBJECTS
@@ -145,18 +151,13 @@ impl SystemObject {
             }
             _ => [Vec::new(), Vec::new()],
         };
-        Self { group, resource, namespace: "", name, content, marks: marks.concat() }
+        Self { group, resource, namespace: "", name, content, needs_feature: false, marks: marks.concat() }
     }
 
     /// The object as it is created. `own` has its name, uid and time of creation.
     #[must_use]
     pub fn create(&self, own: &Value) -> Value {
-        let mut object = self.content.clone();
-        let namespace = Some("namespace").filter(|_| !self.namespace.is_empty());
-        for field in ["name", "uid", "creationTimestamp"].into_iter().chain(namespace) {
-            place::set_or_remove(&mut object, &["metadata", field], own.get(field).cloned());
-        }
-        object
+        identify(self.content.clone(), own, self.namespace)
     }
 
     /// Whether nothing is missing in the stored object, as far as a quick look can say. Parsing the default roles of all
@@ -199,6 +200,18 @@ impl SystemObject {
         let is_protected = place::text(stored, &["metadata", "annotations", AUTO_UPDATE]) == Some("false");
         !is_protected && place::get(&self.content, &["roleRef"]) != place::get(stored, &["roleRef"])
     }
+}
+
+/// Gives a new object the name, uid and time of creation in `own`.
+fn identify(mut object: Value, own: &Value, namespace: &str) -> Value {
+    let namespace = Some("namespace").filter(|_| !namespace.is_empty());
+    for field in ["name", "uid", "creationTimestamp"].into_iter().chain(namespace) {
+        place::set_or_remove(&mut object, &["metadata", field], own.get(field).cloned());
+    }
+    for condition in place::items_mut(&mut object, &["status", "conditions"]) {
+        place::set_or_remove(condition, &["lastTransitionTime"], own.get("creationTimestamp").cloned());
+    }
+    object
 }
 
 /// Whether one rule of a role grants all that `wanted` grants.

@@ -7,7 +7,7 @@ use crate::kind::Kind;
 use crate::{place, pod_spec};
 
 /// Group, kind, and what does not happen.
-const KINDS: [(&str, &str, &str); 16] = [
+const KINDS: [(&str, &str, &str); 14] = [
     ("admissionregistration.k8s.io", "MutatingAdmissionPolicy", "requests are not changed"),
     ("admissionregistration.k8s.io", "MutatingAdmissionPolicyBinding", "requests are not changed"),
     ("admissionregistration.k8s.io", "MutatingWebhookConfiguration", "no webhook is called"),
@@ -17,8 +17,6 @@ const KINDS: [(&str, &str, &str); 16] = [
     ("apiregistration.k8s.io", "APIService", "no requests are passed on"),
     ("flowcontrol.apiserver.k8s.io", "FlowSchema", "requests are not classified"),
     ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", "requests are not classified"),
-    ("networking.k8s.io", "IPAddress", "addresses are allocated without it"),
-    ("networking.k8s.io", "ServiceCIDR", "addresses are allocated without it"),
     ("node.k8s.io", "RuntimeClass", "agents take the name of a class as its handler"),
     ("resource.k8s.io", "DeviceClass", "no devices are allocated"),
     ("resource.k8s.io", "ResourceClaim", "no devices are allocated"),

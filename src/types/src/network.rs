@@ -16,6 +16,9 @@ pub struct ClusterNetwork {
     pub pod_cidr: String,
     /// The cluster IPs of all Services.
     pub service_cidr: String,
+    /// The label `topology.kubernetes.io/zone` of this node. Empty if it has none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub zone: String,
     /// The other nodes that have a subnet, by name.
     pub nodes: BTreeMap<String, Option<NodeRoute>>,
     /// By `NAMESPACE/NAME`.
@@ -87,6 +90,12 @@ pub struct Endpoint {
     pub node: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
+    /// The zones whose nodes should prefer it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub for_zones: Vec<String>,
+    /// The nodes that should prefer it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub for_nodes: Vec<String>,
 }
 
 /// A transport protocol.

@@ -6,10 +6,10 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quilt_objects::place;
-use quilt_objects::system_objects;
+use quilt_objects::system_objects::{self, addresses};
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{ClusterId, Compare, Key, KeyPrefix, Op};
-use quilt_raft::{Consistency, ProposeError, ReadError, Replica, View};
+use quilt_raft::{Consistency, Feature, ProposeError, ReadError, Replica, View};
 use quilt_types::tenants::PodSecurityLevel;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -197,14 +197,24 @@ pub async fn cluster_objects(
         let map = json!({"metadata": metadata(name, Some(namespace)), "data": data});
         want(CONFIG_MAPS.key(&cluster.id, namespace, name), &map, Vec::new());
     }
+    let has_feature = replica.is_active(Feature::UpstreamObjects);
     if let Some(address) = system_objects::api_address(&cluster.service_cidr) {
         let (namespace, name) = system_objects::API_SERVICE;
+        if has_feature {
+            let key =
+                |(group, resource): (&str, &str), name: &str| Key::new(&cluster.id, group, resource, "", name).ok();
+            let range = addresses::default_range(&metadata(addresses::DEFAULT_RANGE, None), &cluster.service_cidr);
+            want(key(addresses::SERVICE_CIDRS, addresses::DEFAULT_RANGE), &range, Vec::new());
+            let ip = address.to_string();
+            let held = addresses::ip_address(&metadata(&ip, None), &metadata(name, Some(namespace)));
+            want(key(addresses::IP_ADDRESSES, &ip), &held, Vec::new());
+        }
         let service = system_objects::api_service(metadata(name, Some(namespace)), address);
         let taken = internal(&cluster.id, "serviceips", &address.to_string())
             .map(|key| (key, json!({"namespace": namespace, "name": name})));
         want(SERVICES.key(&cluster.id, namespace, name), &service, taken.into_iter().collect());
     }
-    for own in system_objects::cluster_objects() {
+    for own in system_objects::cluster_objects().iter().filter(|own| has_feature || !own.needs_feature) {
         let key = Key::new(&cluster.id, own.group, own.resource, own.namespace, own.name).ok();
         want(key, &own.create(&metadata(own.name, Some(own.namespace))), Vec::new());
     }

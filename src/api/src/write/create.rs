@@ -6,6 +6,7 @@ use quilt_objects::kind::Kind;
 use quilt_objects::place;
 use quilt_objects::registry::registry;
 use quilt_objects::status::Status;
+use quilt_objects::system_objects::served;
 use quilt_proto::{Compare, Revision};
 use quilt_raft::View;
 use serde::Deserialize;
@@ -42,6 +43,15 @@ pub fn plan(
     let namespace = write.kind.is_namespaced().then(|| check_namespace(write, view, &name)).transpose()?;
     // Validation says better what is wrong with a name that cannot be in a key.
     let key = write.key(&name).or_else(|problem| admission::create(write.kind, &mut object).and(Err(problem)))?;
+    let parts = key.parts();
+    if (parts.group, parts.resource) == served::API_SERVICES
+        && place::get(&object, &["spec", "service"]).is_some()
+        && let Some(record) = view.get(&key)?
+        && served::is_placeholder(parts.group, parts.resource, parts.name, &record.value)
+    {
+        let old = crate::store::parse(&key, &record)?.value;
+        return admission::plan(write, view, Part::Main, &key, Some((&old, &record)), object);
+    }
     let uid = uid.map_or_else(|| write.attempts.uid(&key), str::to_owned);
     metadata::set_identity(&mut object, &uid, &write.attempts.now().rfc3339());
     Ok(admission::plan(write, view, Part::Main, &key, None, object)?.with_compares(namespace.into_iter().collect()))

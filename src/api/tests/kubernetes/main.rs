@@ -4,6 +4,7 @@
 mod authorized;
 mod bad_input;
 mod bodies;
+mod built_in_objects;
 mod certificates;
 mod connection;
 mod conversion;

@@ -130,3 +130,36 @@ async fn addresses_of_other_load_balancers() {
     let kept = plane.get(&format!("{SERVICES}/a")).await.expect(200);
     assert_eq!(kept["status"]["loadBalancer"]["ingress"][0]["ip"], own);
 }
+
+/// A cluster IP has an IPAddress as long as its Service has it, and an IPAddress of a user reserves its address.
+#[tokio::test]
+async fn addresses_are_objects_and_further_ranges_can_be_used() {
+    const NETWORKING: &str = "/apis/networking.k8s.io/v1";
+    let plane = Plane::start().await;
+    let at = |ip: &str| json!({"metadata": {"name": "a"}, "spec": {"clusterIP": ip, "ports": [{"port": 80}]}});
+    let range = plane.get(&format!("{NETWORKING}/servicecidrs/kubernetes")).await.expect(200);
+    assert_eq!(
+        json!([range["spec"]["cidrs"], range["status"]["conditions"][0]["status"]]),
+        json!([["10.96.0.0/12"], "True"])
+    );
+    plane.get(&format!("{NETWORKING}/ipaddresses/10.96.0.1")).await.expect(200);
+
+    let reserved =
+        json!({"metadata": {"name": "10.96.0.77"}, "spec": {"parentRef": {"resource": "pods", "name": "p"}}});
+    plane.post(&format!("{NETWORKING}/ipaddresses"), &reserved).await.expect(201);
+    plane.post(SERVICES, &at("10.96.0.77")).await.refusal(422, "Invalid");
+
+    plane.post(SERVICES, &at("10.200.0.5")).await.refusal(422, "Invalid");
+    let more =
+        json!({"metadata": {"name": "more", "finalizers": ["example.com/keep"]}, "spec": {"cidrs": ["10.200.0.0/24"]}});
+    plane.post(&format!("{NETWORKING}/servicecidrs"), &more).await.expect(201);
+    plane.post(SERVICES, &at("10.200.0.5")).await.expect(201);
+    let address = format!("{NETWORKING}/ipaddresses/10.200.0.5");
+    let parent = json!({"resource": "services", "namespace": "default", "name": "a"});
+    assert_eq!(plane.get(&address).await.expect(200)["spec"]["parentRef"], parent);
+
+    plane.delete(&format!("{NETWORKING}/servicecidrs/more"), &Value::Null).await.expect(200);
+    plane.delete(&format!("{SERVICES}/a"), &Value::Null).await.expect(200);
+    plane.get(&address).await.expect(404);
+    plane.post(SERVICES, &at("10.200.0.5")).await.refusal(422, "Invalid");
+}

@@ -187,6 +187,12 @@ impl Reconciler<'_, '_> {
         if on_delete {
             return Ok(());
         }
+        // Where the new template cannot run, no successor will replace the old Pod.
+        for site in sites.iter().filter(|site| max_surge > 0 && !site.is_wanted && site.member(true).is_none()) {
+            if let Some(old) = site.member(false).filter(|old| old.readiness.is_available && !self.plan.is_full()) {
+                self.delete(&old.pod, context)?;
+            }
+        }
         sites.retain(|site| site.is_wanted);
         if max_surge > 0 {
             self.surge(&sites, max_surge, context)

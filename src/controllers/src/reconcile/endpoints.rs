@@ -18,6 +18,7 @@ use crate::view::{LoadError, ReconcileContext, View};
 
 const SLICE_MAX: usize = 100;
 const MANAGER: &str = "endpointslice-controller.k8s.io";
+const ZONE: &str = "topology.kubernetes.io/zone";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
 /// Endpoints with more than this would not fit into an object. They keep as many addresses as in Kubernetes, ready ones
@@ -134,6 +135,25 @@ impl Member<'_> {
         let conditions =
             json!({ "ready": self.ready, "serving": self.serving, "terminating": self.pod.deletion.is_some() });
         place::set(&mut endpoint, &["conditions"], conditions);
+        endpoint
+    }
+
+    /// With its zone, and the hints that the Service's `trafficDistribution` asks for.
+    fn located_endpoint(&self, view: &View<'_>, distribution: &str) -> Value {
+        let mut endpoint = self.endpoint();
+        let Some(node) = view.cluster.node(&self.facts.node).filter(|_| view.settings.upstream_objects) else {
+            return endpoint;
+        };
+        let zone = node.labels.get(ZONE).filter(|zone| !zone.is_empty());
+        place::set_or_remove(&mut endpoint, &["zone"], zone.map(|zone| json!(zone)));
+        if self.ready && matches!(distribution, "PreferClose" | "PreferSameZone" | "PreferSameNode") {
+            if let Some(zone) = zone {
+                place::set(&mut endpoint, &["hints", "forZones"], json!([{"name": zone}]));
+            }
+            if distribution == "PreferSameNode" {
+                place::set(&mut endpoint, &["hints", "forNodes"], json!([{"name": node.name()}]));
+            }
+        }
         endpoint
     }
 }
@@ -256,10 +276,11 @@ fn write_slices(
     groups: &Members<'_>,
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
+    let distribution = service.text(&["spec", "trafficDistribution"]);
     let group = |ports: &Value, members: &[Member<'_>]| Group {
         address_type: "IPv4",
         ports: ports.clone(),
-        endpoints: members.iter().map(Member::endpoint).collect(),
+        endpoints: members.iter().map(|member| member.located_endpoint(view, distribution)).collect(),
     };
     let mut wanted: Vec<Group> = groups.values().map(|(ports, members)| group(ports, members)).collect();
     if wanted.is_empty() {

@@ -1,5 +1,6 @@
 //! One controller per file, as a pure function `(view, key, context) → plan`.
 
+pub mod addresses;
 pub mod aggregation;
 pub mod autoscaler;
 pub mod budget;
@@ -14,6 +15,7 @@ pub mod endpoints;
 pub mod garbage;
 pub mod job;
 pub mod load_balancer;
+mod local_api_service;
 mod mirroring;
 pub mod namespace;
 pub mod namespace_defaults;
@@ -51,6 +53,8 @@ pub enum Controller {
     Endpoints,
     /// Addresses of Services of type `LoadBalancer`.
     LoadBalancer,
+    /// `IPAddresses` of Services, and `ServiceCIDRs`.
+    Addresses,
     /// Status of `PodDisruptionBudgets`.
     Budget,
     Node,
@@ -61,7 +65,7 @@ pub enum Controller {
     NamespaceDefaults,
     /// Deletion of namespaces.
     Namespace,
-    /// Names and conditions of the definitions in one API group.
+    /// Names and conditions of the definitions in one API group, and the `APIServices` of their versions.
     Definition,
     /// Deletion of definitions and their objects.
     CustomObjects,
@@ -76,7 +80,7 @@ pub enum Controller {
 }
 
 impl Controller {
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::Definition,
         Self::Node,
         Self::Autoscaler,
@@ -94,6 +98,7 @@ impl Controller {
         Self::NamespaceDefaults,
         Self::Endpoints,
         Self::LoadBalancer,
+        Self::Addresses,
         Self::Budget,
         Self::Aggregation,
         Self::Quota,
@@ -115,6 +120,7 @@ impl Controller {
             Self::Job => "job",
             Self::Endpoints => "endpoints",
             Self::LoadBalancer => "load_balancer",
+            Self::Addresses => "addresses",
             Self::Budget => "disruption",
             Self::Node => "node",
             Self::Termination => "termination",
@@ -151,6 +157,7 @@ impl Controller {
             Self::Garbage => "garbage-collector-controller",
             Self::Claim | Self::Volume => "persistentvolume-controller",
             Self::Budget
+            | Self::Addresses
             | Self::NamespaceDefaults
             | Self::Namespace
             | Self::Definition
@@ -183,12 +190,16 @@ impl Controller {
             Self::Job => job::reconcile(view, key, context),
             Self::Endpoints => endpoints::reconcile(view, key, context),
             Self::LoadBalancer => load_balancer::reconcile(view, context),
+            Self::Addresses => addresses::reconcile(view, key, context),
             Self::Budget => budget::reconcile(view, key, context),
             Self::Node => node::reconcile(view, key, context),
             Self::Termination => termination::reconcile(view, key, context),
             Self::NamespaceDefaults => namespace_defaults::reconcile(view, key, context),
             Self::Garbage => garbage::reconcile(view, key, context),
             Self::Namespace => namespace::reconcile(view, key, context),
+            Self::Definition if key.parts().resource == "apiservices" => {
+                local_api_service::reconcile(view, key, context)
+            }
             Self::Definition => definition::reconcile(view, key, context),
             Self::CustomObjects => custom_objects::reconcile(view, key, context),
             Self::Aggregation => aggregation::reconcile(view, key, context.now),

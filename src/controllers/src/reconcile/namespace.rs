@@ -194,9 +194,9 @@ impl Content {
             (
                 "NamespaceFinalizersRemaining",
                 (!held.is_empty()).then(|| format!("Some finalizers are remaining: {held}")),
-                "SomeFinalizerRemain",
-                "ContentRemoved",
-                "All content successfully removed",
+                "SomeFinalizersRemain",
+                "ContentHasNoFinalizers",
+                "All content-preserving finalizers finished",
             ),
         ] {
             let (status, reason, message) = match &problem {

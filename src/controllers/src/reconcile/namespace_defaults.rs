@@ -32,6 +32,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
     if name == system_objects::API_SERVICE.0 {
         create_api_service(&mut plan, view, context)?;
+        super::addresses::create_default_range(&mut plan, view, context)?;
     }
     if name == system_objects::CLUSTER_OBJECTS_NAMESPACE {
         create_cluster_objects(&mut plan, view, context)?;
@@ -62,7 +63,9 @@ fn ca(view: &View<'_>) -> Result<Option<Value>, LoadError> {
 
 /// Creates what is missing of the objects that every cluster has, and adds what is missing in its default roles.
 fn create_cluster_objects(plan: &mut Plan, view: &View<'_>, context: &mut ReconcileContext) -> Result<(), LoadError> {
-    for own in system_objects::cluster_objects() {
+    for own in
+        system_objects::cluster_objects().iter().filter(|own| view.settings.upstream_objects || !own.needs_feature)
+    {
         let Some(place) = view.cluster.key(own.group, own.resource, own.namespace, own.name) else { continue };
         let Some(record) = view.source.record(&place)? else {
             plan.create(place, own.create(&context.new_metadata(own.namespace, own.name)));

@@ -550,6 +550,7 @@ fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
             .or(record.placement_grace_secs)
             .unwrap_or(defaults.pod_toleration_secs),
         api_address: record.service_cidr.as_deref().and_then(system_objects::api_address),
+        service_range: record.service_cidr.as_deref().and_then(crate::reconcile::addresses::Range::parse),
         custom_resources: replica.is_active(Feature::CustomResources),
         pressure_taints: replica.is_active(Feature::PressureTaints),
         autoscaling: replica.is_active(Feature::Autoscaling),

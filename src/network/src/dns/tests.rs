@@ -172,7 +172,7 @@ proptest! {
         let address = |last: &u8| Ipv4Addr::new(10, 42, 1, *last);
         let endpoints = hosts.iter().map(|(last, &(ready, is_named))| {
             let hostname = is_named.then(|| format!("host-{last}"));
-            Endpoint { address: address(last), ports: Vec::new(), ready, node: None, hostname }
+            Endpoint { address: address(last), ports: Vec::new(), ready, node: None, hostname, for_zones: Vec::new(), for_nodes: Vec::new() }
         });
         let cluster_ip = (!is_headless).then_some(Ipv4Addr::new(10, 96, 1, 1));
         let mut network = cluster();

@@ -27,6 +27,8 @@ use crate::stored::{LocalPod, LocalPods};
 #[derive(Debug)]
 pub(crate) struct Rules {
     layout: Layout,
+    /// That of the node, when the claims of Services were made.
+    zone: String,
     table: Table,
     /// Whether the next transaction replaces the table.
     is_new: bool,
@@ -45,6 +47,7 @@ impl Rules {
     pub(crate) fn new(layout: Layout) -> Self {
         let mut rules = Self {
             layout,
+            zone: String::new(),
             table: Table::default(),
             is_new: true,
             claims: BTreeMap::new(),
@@ -63,10 +66,12 @@ impl Rules {
         let old = std::mem::replace(self, Self::new(self.layout.clone()));
         self.changed_udp.extend(old.changed_udp);
         self.replicas = old.replicas;
+        self.zone.clone_from(&cluster.zone);
         self.table.replace(Vec::new(), self.replicas.clone());
         self.set_peers(cluster);
         for (name, service) in &cluster.services {
-            let claims = service.iter().flat_map(|service| services::claims_of_service(service, &self.layout));
+            let claims =
+                service.iter().flat_map(|service| services::claims_of_service(service, &self.layout, &self.zone));
             self.replace_claims(name, Vec::new(), claims.collect());
         }
         for (uid, pod) in pods {
@@ -76,9 +81,12 @@ impl Rules {
 
     /// `replaced` has the previous values of the entries that have changed in `cluster`.
     pub(crate) fn update(&mut self, replaced: &ClusterNetwork, cluster: &ClusterNetwork, pods: &LocalPods) {
+        if self.zone != cluster.zone {
+            return self.rebuild(cluster, pods);
+        }
         for (name, old) in &replaced.services {
             let [old, new] = [old.as_ref(), cluster.services.get(name).and_then(Option::as_ref)]
-                .map(|service| service.map(|service| services::claims_of_service(service, &self.layout)));
+                .map(|service| service.map(|service| services::claims_of_service(service, &self.layout, &self.zone)));
             self.replace_claims(name, old.unwrap_or_default(), new.unwrap_or_default());
         }
         if !replaced.nodes.is_empty() {

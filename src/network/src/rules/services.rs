@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use ipnet::Ipv4Net;
-use quilt_types::network::{Protocol, Service};
+use quilt_types::network::{Endpoint, Protocol, Service};
 
 use super::base::{BY_ADDRESS, BY_PORT, HAS_PORTS};
 use super::protocol_name;
@@ -169,15 +169,16 @@ pub(super) fn claims_of_pod(pod: &LocalPod) -> Vec<Claim> {
     claims.collect()
 }
 
-pub(super) fn claims_of_service(service: &Service, layout: &Layout) -> Vec<Claim> {
+pub(super) fn claims_of_service(service: &Service, layout: &Layout, zone: &str) -> Vec<Claim> {
     let Some(cluster_ip) = service.cluster_ip else { return Vec::new() };
     let ranges = &service.source_ranges;
     let sources = (!ranges.is_empty()).then(|| ranges.iter().filter_map(|range| parse_cidr(range)).collect::<Vec<_>>());
     let mut claims = Vec::new();
     for (index, port) in service.ports.iter().enumerate() {
-        let all = select_endpoints(service, index, None);
-        let local = Some(select_endpoints(service, index, Some(&layout.node.name)))
-            .filter(|local| !local.is_empty() || all.is_empty());
+        let all = select_hinted(service, index, &layout.node.name, zone)
+            .unwrap_or_else(|| select_endpoints(service, index, |_| true));
+        let is_here = |endpoint: &Endpoint| endpoint.node.as_ref() == Some(&layout.node.name);
+        let local = Some(select_endpoints(service, index, is_here)).filter(|local| !local.is_empty() || all.is_empty());
         let affinity = service.affinity_secs.map(|secs| (SocketAddrV4::new(cluster_ip, port.port), secs.max(1)));
         let internal = Target {
             endpoints: if service.internal_local { local.clone() } else { Some(all.clone()) },
@@ -204,12 +205,25 @@ pub(super) fn claims_of_service(service: &Service, layout: &Layout) -> Vec<Claim
     claims
 }
 
-/// The endpoints of the port at `index`, on `node` or anywhere: those that are ready, or else those that terminate.
-fn select_endpoints(service: &Service, index: usize, node: Option<&str>) -> Vec<SocketAddrV4> {
+/// The endpoints that are meant for this node, or else for its zone. Hints count only if all ready endpoints have some.
+fn select_hinted(service: &Service, index: usize, node: &str, zone: &str) -> Option<Vec<SocketAddrV4>> {
+    let select = |hints: fn(&Endpoint) -> &[String], own: &str| {
+        let has_port = |endpoint: &Endpoint| endpoint.ports.get(index).is_some_and(Option::is_some);
+        let mut ready = service.endpoints.iter().filter(|endpoint| endpoint.ready && has_port(endpoint));
+        let is_meant = |endpoint: &Endpoint| endpoint.ready && hints(endpoint).iter().any(|hint| hint == own);
+        let is_complete = ready.all(|endpoint| !hints(endpoint).is_empty());
+        is_complete.then(|| select_endpoints(service, index, is_meant)).filter(|endpoints| !endpoints.is_empty())
+    };
+    select(|endpoint| endpoint.for_nodes.as_slice(), node)
+        .or_else(|| select(|endpoint| endpoint.for_zones.as_slice(), zone))
+}
+
+/// Of the accepted endpoints of the port at `index`, those that are ready, or else those that terminate.
+fn select_endpoints(service: &Service, index: usize, accepts: impl Fn(&Endpoint) -> bool) -> Vec<SocketAddrV4> {
     let select = |ready: bool| -> Vec<_> {
         let endpoints = service.endpoints.iter().filter(|endpoint| endpoint.ready == ready);
         endpoints
-            .filter(|endpoint| node.is_none() || endpoint.node.as_deref() == node)
+            .filter(|endpoint| accepts(endpoint))
             .filter_map(|endpoint| Some(SocketAddrV4::new(endpoint.address, (*endpoint.ports.get(index)?)?)))
             .collect()
     };
@@ -217,4 +231,44 @@ fn select_endpoints(service: &Service, index: usize, node: Option<&str>) -> Vec<
     endpoints.sort_unstable();
     endpoints.dedup();
     endpoints
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_types::network::ServicePort;
+
+    use super::*;
+
+    #[test]
+    fn hints_choose_the_endpoints() {
+        let words = |text: &str| text.split_whitespace().map(str::to_owned).collect();
+        // The hints for zones and for nodes of two endpoints, and those that a node `here` in zone `a` uses.
+        for (hints, expected) in [
+            ([("a", ""), ("b", "")], vec![1]),
+            ([("b", ""), ("c", "")], vec![1, 2]),
+            ([("a", ""), ("", "")], vec![1, 2]),
+            ([("a", "there"), ("a", "here")], vec![2]),
+            ([("a", "there"), ("b", "far")], vec![1]),
+            ([("", "here"), ("", "")], vec![1, 2]),
+        ] {
+            let endpoints = hints.into_iter().zip(1..).map(|((zones, nodes), last)| Endpoint {
+                address: Ipv4Addr::new(10, 42, 1, last),
+                ports: vec![Some(80)],
+                ready: true,
+                node: None,
+                hostname: None,
+                for_zones: words(zones),
+                for_nodes: words(nodes),
+            });
+            let service = Service {
+                cluster_ip: Some(Ipv4Addr::new(10, 96, 0, 50)),
+                ports: vec![ServicePort::default()],
+                endpoints: endpoints.collect(),
+                ..Service::default()
+            };
+            let claims = claims_of_service(&service, &Layout::example(), "a");
+            let used: Vec<u8> = claims[0].2.endpoints.iter().flatten().map(|at| at.ip().octets()[3]).collect();
+            assert_eq!(used, expected, "{hints:?}");
+        }
+    }
 }

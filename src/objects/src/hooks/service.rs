@@ -116,7 +116,10 @@ fn keep_allocated(spec: &mut Value, old: &Value) {
     if needs_cluster_ip(spec) && needs_cluster_ip(old) && place::text_or_empty(spec, &["clusterIP"]).is_empty() {
         place::keep(spec, old, &["clusterIP"]);
     }
-    if needs_health_check(spec) && needs_health_check(old) && place::int(spec, &["healthCheckNodePort"]).unwrap_or(0) == 0 {
+    if needs_health_check(spec)
+        && needs_health_check(old)
+        && place::int(spec, &["healthCheckNodePort"]).unwrap_or(0) == 0
+    {
         place::keep(spec, old, &["healthCheckNodePort"]);
     }
     let allocates = |spec: &Value| {

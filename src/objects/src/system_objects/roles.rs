@@ -1,6 +1,6 @@
 //! The table of default roles and their bindings, with the names and rules of upstream.
 
-use std::iter::once;
+use std::iter::{from_fn, once};
 
 use serde_json::{Map, Value, json};
 
@@ -377,18 +377,26 @@ fn binding(name: &'static str, role: &str, subjects: impl Iterator<Item = Value>
     SystemObject::new(GROUP, "clusterrolebindings", name, content)
 }
 
+fn role_binding(
+    (namespace, name): (&'static str, &'static str),
+    role: &str,
+    subjects: impl Iterator<Item = Value>,
+) -> SystemObject {
+    let content = json!({
+        "metadata": metadata(""), "roleRef": {"apiGroup": GROUP, "kind": "Role", "name": role},
+        "subjects": subjects.collect::<Value>(),
+    });
+    SystemObject { namespace, ..SystemObject::new(GROUP, "rolebindings", name, content) }
+}
+
 /// What kubelets and kube-proxy need in order to join.
 fn for_nodes() -> impl Iterator<Item = SystemObject> {
     let joining = OF_JOINING_NODES.iter().map(|(name, role)| binding(name, role, once(group(JOINING_NODES))));
     let proxy = binding("kubeadm:node-proxier", "system:node-proxier", once(subject("kube-system/kube-proxy")));
     let readers = CONFIG_READERS.into_iter().flat_map(|(name, (namespace, map), groups)| {
         let role = json!({"metadata": metadata(""), "rules": rules(&[named("get", "core", "configmaps", map)])});
-        let binding = json!({
-            "metadata": metadata(""), "roleRef": {"apiGroup": GROUP, "kind": "Role", "name": name},
-            "subjects": groups.iter().copied().map(group).collect::<Value>(),
-        });
-        [("roles", role), ("rolebindings", binding)]
-            .map(|(resource, content)| SystemObject { namespace, ..SystemObject::new(GROUP, resource, name, content) })
+        let role = SystemObject { namespace, ..SystemObject::new(GROUP, "roles", name, role) };
+        [role, role_binding((namespace, name), name, groups.iter().copied().map(group))]
     });
     joining.chain([proxy]).chain(readers)
 }
@@ -417,4 +425,40 @@ pub(super) fn all() -> Vec<SystemObject> {
     let reader = json!({"metadata": metadata(""), "rules": rules(&[named(READ, "core", "configmaps", names)])});
     let reader = SystemObject { namespace: "kube-system", ..SystemObject::new(GROUP, "roles", READER, reader) };
     aggregated.chain(roles).chain(bindings).chain(keys).chain([reader]).chain(for_nodes()).collect()
+}
+
+/// The roles of `kinds/controllers.roles`, and their bindings.
+pub(super) fn of_controllers() -> Vec<SystemObject> {
+    let table = include_str!("../../kinds/controllers.roles");
+    let mut lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
+    let mut objects = Vec::new();
+    while let Some(line) = lines.next() {
+        let (role, subjects) = line.split_once(' ').unwrap_or((line, ""));
+        let (namespace, name) = role.split_once('/').unwrap_or(("", role));
+        let own: Vec<Rule> = from_fn(|| lines.next_if(|line| line.starts_with('\t'))).map(parse_rule).collect();
+        let content = json!({"metadata": metadata(""), "rules": rules(&own)});
+        let resource = if namespace.is_empty() { "clusterroles" } else { "roles" };
+        objects.push(SystemObject { namespace, ..SystemObject::new(GROUP, resource, name, content) });
+        let subjects = match (subjects, name.rsplit_once(':')) {
+            ("", _) => continue,
+            ("self", Some((_, account))) => format!("kube-system/{account}"),
+            _ => subjects.to_owned(),
+        };
+        let subjects = subjects.split_whitespace().map(subject);
+        objects.push(match namespace {
+            "" => binding(name, name, subjects),
+            _ => role_binding((namespace, name), name, subjects),
+        });
+    }
+    let readers = ["system:kube-controller-manager", "system:kube-scheduler"].into_iter().map(subject);
+    objects.push(role_binding(("kube-system", "system::extension-apiserver-authentication-reader"), READER, readers));
+    objects
+}
+
+fn parse_rule(line: &'static str) -> Rule {
+    let mut lists = line.split(';').map(str::trim);
+    match std::array::from_fn::<_, 4, _>(|_| lists.next().unwrap_or_default()) {
+        ["events", ..] => EVENTS,
+        [verbs, groups, resources, names] => named(verbs, groups, resources, names),
+    }
 }

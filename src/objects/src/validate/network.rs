@@ -172,7 +172,9 @@ fn check_controller(controller: &Subject<'_>, findings: &mut Findings) {
 
 fn check_class_namespace(namespace: &Subject<'_>, findings: &mut Findings) {
     match namespace.value.as_str() {
-        None => findings.errors.push(FieldError::required(&namespace.path(), "`parameters.scope` is set to 'Namespace'")),
+        None => {
+            findings.errors.push(FieldError::required(&namespace.path(), "`parameters.scope` is set to 'Namespace'"))
+        }
         Some(name) => invalid(&mut findings.errors, &namespace.path(), name, names::dns1123_label(name)),
     }
 }
@@ -233,6 +235,9 @@ fn check_service_cidrs(spec: &Subject<'_>, findings: &mut Findings) {
         if !cidrs.starts_with(old) {
             return;
         }
+    }
+    if cidrs.iter().filter_map(Value::as_str).any(|cidr| cidr.contains(':')) {
+        findings.warnings.push("spec.cidrs: an IPv6 range has no effect here: Services get IPv4 addresses".into());
     }
     let is_ipv4 = |cidr: &Value| parse_lenient_cidr(cidr.as_str()?).map(|(ip, _)| ip.is_ipv4());
     match cidrs {

@@ -34,7 +34,9 @@ pub(super) fn check_annotations(service: &Subject<'_>, findings: &mut Findings) 
 
 /// What is allocated cannot change as long as the type needs it.
 pub(super) fn check_change(service: &Subject<'_>, findings: &mut Findings) {
-    let (Some(new), Some(old)) = (service.value.get("spec"), service.old.and_then(|old| old.get("spec"))) else { return };
+    let (Some(new), Some(old)) = (service.value.get("spec"), service.old.and_then(|old| old.get("spec"))) else {
+        return;
+    };
     let both = |field: &str| [new, old].map(|spec| place::text_or_empty(spec, &[field]));
     let (types, [ip, old_ip], errors) = (both("type"), both("clusterIP"), &mut findings.errors);
     let value = |field: &str| new.get(field).unwrap_or(&Value::Null);
@@ -47,7 +49,11 @@ pub(super) fn check_change(service: &Subject<'_>, findings: &mut Findings) {
     }
     let changes = |field: &str| place::get(new, &[field]) != place::get(old, &[field]);
     if changes("loadBalancerClass") {
-        errors.push(FieldError::invalid(&Path::new("spec.loadBalancerClass"), value("loadBalancerClass"), UNCHANGEABLE));
+        errors.push(FieldError::invalid(
+            &Path::new("spec.loadBalancerClass"),
+            value("loadBalancerClass"),
+            UNCHANGEABLE,
+        ));
     }
     if both("externalTrafficPolicy") == ["Local"; 2] && changes("healthCheckNodePort") {
         errors.push(FieldError::forbidden(&Path::new("spec.healthCheckNodePort"), IMMUTABLE));
@@ -110,9 +116,12 @@ pub(super) fn check_distinct_ports(ports: &Subject<'_>, findings: &mut Findings)
     let mut seen = BTreeSet::new();
     for field in ["nodePort", "port"] {
         for (index, port) in place::items(ports.value, &[]).iter().enumerate() {
-            let (protocol, number) = (place::text_or_empty(port, &["protocol"]), place::int(port, &[field]).unwrap_or(0));
+            let (protocol, number) =
+                (place::text_or_empty(port, &["protocol"]), place::int(port, &[field]).unwrap_or(0));
             let is_node_port = field == "nodePort";
-            if (is_node_port && (number == 0 || ports.rules == Rules::Released)) || seen.insert((field, protocol, number)) {
+            if (is_node_port && (number == 0 || ports.rules == Rules::Released))
+                || seen.insert((field, protocol, number))
+            {
                 continue;
             }
             let at = ports.path().index(index);
@@ -159,7 +168,9 @@ fn check_addresses(spec: &Value, rules: Rules) -> Vec<FieldError> {
     for (index, ip) in ips.iter().enumerate().filter(|(_, ip)| family_of(ip).is_none()) {
         match ip.as_str().unwrap_or_default() {
             "" | "None" if !is_strict => {}
-            "None" if index == 0 => errors.extend((ips.len() > 1).then(|| refuse("'None' must be the first and only value"))),
+            "None" if index == 0 => {
+                errors.extend((ips.len() > 1).then(|| refuse("'None' must be the first and only value")))
+            }
             _ => errors.push(FieldError::invalid(&at.index(index), ip, NOT_AN_IP)),
         }
     }

@@ -131,6 +131,25 @@ async fn nodes_get_the_other_nodes_of_their_cluster() {
 }
 
 #[tokio::test]
+async fn nodes_learn_their_zone_and_the_hints() {
+    let mut agent = Agent::start().await;
+    agent.put(SERVICES, "web", service("10.96.1.1")).await;
+    let mut hinted = slice("web", "10.42.0.2");
+    hinted["endpoints"][0]["hints"] = json!({"forZones": [{"name": "a"}], "forNodes": [{"name": "n2"}]});
+    agent.put(ENDPOINT_SLICES, "web-1", hinted).await;
+    let network = agent.poll().await;
+    let endpoint = &network["services"]["default/web"]["endpoints"][0];
+    assert_eq!(json!([network["zone"], endpoint["for_zones"], endpoint["for_nodes"]]), json!([null, ["a"], ["n2"]]));
+    let label = async |agent: &Agent| {
+        let view = agent.plane.replica.read(quilt_raft::Consistency::Linearizable, LONG).await.expect("a view");
+        let mut node = NODES.get(&view, &agent.node.cluster, "", "n1").expect("readable").expect("a node");
+        node.value["metadata"]["labels"]["topology.kubernetes.io/zone"] = json!("a");
+        agent.plane.store(&node).await;
+    };
+    assert_eq!(agent.poll_during(label).await["zone"], "a");
+}
+
+#[tokio::test]
 async fn services_are_joined_with_their_slices() {
     let mut agent = Agent::start().await;
     let ports = json!([{"name": "web", "port": 80, "nodePort": 30080}, {"name": "dns", "port": 53, "protocol": "UDP"}]);

@@ -36,6 +36,8 @@ const KINDS: &[(&str, &str, Option<Feature>)] = &[
     ("certificates.k8s.io", "certificatesigningrequests", Some(Feature::ClientCertificates)),
     ("flowcontrol.apiserver.k8s.io", "flowschemas", None),
     ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations", None),
+    ("networking.k8s.io", "ipaddresses", Some(Feature::UpstreamObjects)),
+    ("networking.k8s.io", "servicecidrs", Some(Feature::UpstreamObjects)),
     ("rbac.authorization.k8s.io", "clusterrolebindings", Some(Feature::ServiceAccountTokens)),
     ("rbac.authorization.k8s.io", "clusterroles", Some(Feature::ServiceAccountTokens)),
     ("rbac.authorization.k8s.io", "rolebindings", Some(Feature::ServiceAccountTokens)),

@@ -2,7 +2,9 @@
 
 use axum::body::Body;
 use bytes::BytesMut;
-use http::{Response, StatusCode};
+use http::{HeaderValue, Response, StatusCode, header};
+use quilt_objects::system_objects::served;
+use quilt_proto::{Key, Record};
 
 use crate::http::negotiate::{Shapes, accept};
 use crate::http::problem::Problem;
@@ -27,7 +29,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
         view = request.linearizable_view().await?;
         record = view.get(&key)?;
     }
-    let Some(record) = record else {
+    let Some(record) = record.filter(|record| !is_hidden(request, &key, record)) else {
         let lease = Box::pin(node_lease::of_agent(request, &view)).await?;
         let lease = lease.ok_or_else(|| Problem::not_found(&request.kind, &request.name))?;
         return respond_value(
@@ -42,4 +44,12 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     renderer.object(&record, &mut json)?;
     json.extend_from_slice(b"\n");
     respond(StatusCode::OK, form.encoding, json.freeze())
+}
+
+/// Helm refuses to install an object that exists and is not its own, so it does not see one that it may replace.
+fn is_hidden(request: &KubeRequest, key: &Key, record: &Record) -> bool {
+    let parts = key.parts();
+    let is_helm = |agent: &HeaderValue| agent.to_str().is_ok_and(|agent| agent.to_ascii_lowercase().contains("helm"));
+    served::is_placeholder(parts.group, parts.resource, parts.name, &record.value)
+        && request.headers.get(header::USER_AGENT).is_some_and(is_helm)
 }

@@ -1,22 +1,25 @@
 //! Services: cluster IPs, node ports and load balancer addresses are allocated and released in the transaction that
 //! writes the Service. An allocated one has a record, so a transaction that allocates it requires that there is none.
+//! A cluster IP also has an IPAddress, which users can see and delete.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use quilt_objects::place;
 use quilt_objects::status::{Resource, Status};
-use quilt_objects::system_objects::dns_address;
+use quilt_objects::system_objects::{addresses, dns_address};
+use quilt_objects::timestamp::Timestamp;
 use quilt_objects::validate::{FieldError, Path};
-use quilt_proto::{Compare, Key, Op};
+use quilt_proto::{Compare, Key, KeyPrefix, Op};
 use quilt_raft::Feature;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
 
 use super::{AllocationContext, Claims};
+use crate::access::authn::secret::fresh_id;
 use crate::http::problem::Problem;
 use crate::store::cidr::Ipv4Block;
-use crate::store::{agent_networks, put_record, record};
+use crate::store::{agent_networks, list, put, put_record, record};
 use quilt_objects::well_known::INTERNAL_GROUP;
 
 const RESOURCE: Resource<'_> = Resource { group: "", plural: "services", kind: "Service" };
@@ -29,6 +32,7 @@ const STATIC_BAND: u32 = 256;
 
 const PORT_TAKEN: &str = "provided port is already allocated";
 
+const CLUSTER_IPS: &str = "serviceips";
 /// The pool of load-balancer addresses.
 const BALANCERS: &str = "loadbalancerips";
 
@@ -63,6 +67,7 @@ pub(super) fn allocate(
     });
     let wanted = match new {
         Some(service) => {
+            claims_out.compares.extend(fill_cluster_ip(context, &held, service)?);
             fill(context, &held, service)?;
             claims(service)
         }
@@ -75,6 +80,12 @@ pub(super) fn allocate(
         }
         claims_out.compares.push(Compare::absent(&key));
         claims_out.ops.push(put_record(&key, &owner));
+        if let Some(key) = address_key(context, claim.pool, &claim.name) {
+            let now = Timestamp(context.now_ms).rfc3339();
+            let own = json!({"name": claim.name, "uid": fresh_id(), "creationTimestamp": now});
+            claims_out.compares.push(Compare::absent(&key));
+            claims_out.ops.push(put(&key, &addresses::ip_address(&own, &owner)));
+        }
     }
     for claim in held.iter().filter(|claim| !wanted.iter().any(|kept| kept.is_same(claim))) {
         let key = key(context, claim.pool, &claim.name)?;
@@ -82,6 +93,7 @@ pub(super) fn allocate(
             continue;
         }
         claims_out.ops.push(Op::delete(&key));
+        claims_out.ops.extend(address_key(context, claim.pool, &claim.name).as_ref().map(Op::delete));
     }
     Ok(claims_out)
 }
@@ -109,7 +121,7 @@ fn claims(service: &Value) -> BTreeSet<Claim> {
     };
     for (index, ip) in place::items(service, &["spec", "clusterIPs"]).iter().filter_map(Value::as_str).enumerate() {
         if ip.parse::<Ipv4Addr>().is_ok() {
-            add("serviceips", ip.into(), format!("spec.clusterIPs[{index}]"));
+            add(CLUSTER_IPS, ip.into(), format!("spec.clusterIPs[{index}]"));
         }
     }
     for (index, port) in place::items(service, &["spec", "ports"]).iter().enumerate() {
@@ -134,38 +146,90 @@ fn kind_of(service: &Value) -> &str {
     place::text(service, &["spec", "type"]).unwrap_or("ClusterIP")
 }
 
-/// Sets the addresses and ports that the Service needs, and refuses those that it asks for but cannot have.
-fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut Value) -> Result<(), Problem> {
-    let kind = kind_of(service).to_owned();
-    let range = network(&context.cluster.service_cidr)?;
+/// Sets the cluster IP. If it is from a further range, returns the condition that this range is not deleted meanwhile.
+fn fill_cluster_ip(
+    context: &AllocationContext<'_>,
+    held: &BTreeSet<Claim>,
+    service: &mut Value,
+) -> Result<Option<Compare>, Problem> {
+    if kind_of(service) == "ExternalName" {
+        return Ok(None);
+    }
+    let listed =
+        place::items(service, &["spec", "clusterIPs"]).first().and_then(Value::as_str).filter(|ip| !ip.is_empty());
+    let asked = listed.unwrap_or_else(|| place::text_or_empty(service, &["spec", "clusterIP"])).to_owned();
     // Only a Service that asks for the address of the cluster's DNS gets it.
-    let dns = dns_address(&context.cluster.service_cidr).map(|address| ("serviceips", address.to_string()));
-    let mut taken: BTreeSet<(&'static str, String)> = dns.into_iter().collect();
-    if kind != "ExternalName" {
-        let asked = place::items(service, &["spec", "clusterIPs"]).first().and_then(Value::as_str);
-        match asked.filter(|ip| !ip.is_empty()).unwrap_or_else(|| place::text_or_empty(service, &["spec", "clusterIP"])).to_owned().as_str() {
-            "None" => set_cluster_ip(service, "None"),
-            "" => {
-                let low = if range.size() > 2 * STATIC_BAND { STATIC_BAND } else { 1 };
-                let ip = pick(context, "serviceips", &taken, low, range.size().saturating_sub(2), |n| {
-                    range.address(n).to_string()
-                })?
-                .ok_or_else(|| exhausted("no cluster IP is left in the service range"))?;
-                set_cluster_ip(service, &ip);
-            }
-            given => {
-                let inside = given.parse::<Ipv4Addr>().is_ok_and(|ip| range.contains(ip));
-                if !inside && !held.iter().any(|claim| claim.name == given) {
-                    let why = format!(
-                        "failed to allocate IP {given}: the provided IP ({given}) is not in the valid range. The range of valid IPs is {}",
-                        context.cluster.service_cidr
-                    );
-                    return Err(refuse(service, "spec.clusterIPs", &json!([given]), &why));
-                }
-                set_cluster_ip(service, given);
-            }
+    let dns = dns_address(&context.cluster.service_cidr).map(|address| (CLUSTER_IPS, address.to_string()));
+    let taken: BTreeSet<_> = dns.into_iter().collect();
+    let choose = |range: Ipv4Block| -> Result<Option<String>, Problem> {
+        if !asked.is_empty() {
+            let is_inside = asked.parse::<Ipv4Addr>().is_ok_and(|ip| range.contains(ip));
+            let is_allowed = is_inside || asked == "None" || held.iter().any(|claim| claim.name == asked);
+            return Ok(is_allowed.then(|| asked.clone()));
+        }
+        let (low, high) =
+            (if range.size() > 2 * STATIC_BAND { STATIC_BAND } else { 1 }, range.size().saturating_sub(2));
+        if low > high {
+            Ok(None)
+        } else {
+            pick(context, CLUSTER_IPS, &taken, low, high, |n| range.address(n).to_string())
+        }
+    };
+    if let Some(ip) = choose(network(&context.cluster.service_cidr)?)? {
+        set_cluster_ip(service, &ip);
+        return Ok(None);
+    }
+    for (range, is_kept) in further_ranges(context)? {
+        if let Some(ip) = choose(range)? {
+            set_cluster_ip(service, &ip);
+            return Ok(Some(is_kept));
         }
     }
+    if asked.is_empty() {
+        return Err(exhausted("failed to allocate a serviceIP: range is full"));
+    }
+    let why = format!(
+        "failed to allocate IP {asked}: the provided IP ({asked}) is not in the valid range. The range of valid IPs is {}",
+        context.cluster.service_cidr
+    );
+    Err(refuse(service, "spec.clusterIPs", &json!([asked]), &why))
+}
+
+/// The IPv4 ranges of the ServiceCIDRs that are not being deleted, each with the condition that it is unchanged.
+fn further_ranges(context: &AllocationContext<'_>) -> Result<Vec<(Ipv4Block, Compare)>, Problem> {
+    let (group, resource) = addresses::SERVICE_CIDRS;
+    let prefix = KeyPrefix::resource(&context.cluster.id, group, resource).ok().filter(|_| has_addresses(context));
+    let mut ranges = Vec::new();
+    for object in list(context.view, prefix, |_| true)?.iter().filter(|object| !object.is_terminating()) {
+        let cidrs = place::items(&object.value, &["spec", "cidrs"]).iter().filter_map(Value::as_str);
+        let cidrs = cidrs.filter(|cidr| *cidr != context.cluster.service_cidr);
+        let range = cidrs.filter_map(|cidr| Ipv4Block::parse(cidr).ok()).take(1);
+        ranges.extend(range.map(|range| (range, Compare::at(&object.key, object.revision))));
+    }
+    Ok(ranges)
+}
+
+fn has_addresses(context: &AllocationContext<'_>) -> bool {
+    context.writer.store.replica.is_active(Feature::UpstreamObjects)
+}
+
+/// The key of the IPAddress, if the claim is a cluster IP.
+fn address_key(context: &AllocationContext<'_>, pool: &str, name: &str) -> Option<Key> {
+    let (group, resource) = addresses::IP_ADDRESSES;
+    (pool == CLUSTER_IPS && has_addresses(context))
+        .then(|| Key::new(&context.cluster.id, group, resource, "", name).ok())?
+}
+
+/// Whether a Service has it, or an IPAddress reserves it.
+fn is_taken(context: &AllocationContext<'_>, pool: &str, name: &str) -> Result<bool, Problem> {
+    let exists = |key: &Key| context.view.get(key).map(|record| record.is_some());
+    Ok(exists(&key(context, pool, name)?)? || address_key(context, pool, name).as_ref().map_or(Ok(false), exists)?)
+}
+
+/// Sets the ports and the load balancer's address, and refuses what the Service asks for but cannot have.
+fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut Value) -> Result<(), Problem> {
+    let kind = kind_of(service).to_owned();
+    let mut taken = BTreeSet::new();
     if kind == "NodePort" || kind == "LoadBalancer" {
         fill_ports(context, service, &kind, &mut taken)?;
     }
@@ -184,7 +248,7 @@ fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut V
     }
     for claim in claims(service).into_iter().filter(|claim| claim.pool != BALANCERS) {
         let own = held.iter().any(|old| old.pool == claim.pool && old.name == claim.name);
-        if !own && context.view.get(&key(context, claim.pool, &claim.name)?)?.is_some() {
+        if !own && is_taken(context, claim.pool, &claim.name)? {
             return Err(match claim.name.parse::<i64>() {
                 Ok(port) => refuse(service, &claim.field, &json!(port), PORT_TAKEN),
                 Err(_) => {
@@ -272,7 +336,7 @@ fn pick(
 ) -> Result<Option<String>, Problem> {
     let free = |n: u32| -> Result<Option<String>, Problem> {
         let name = name(n);
-        let free = !taken.contains(&(pool, name.clone())) && context.view.get(&key(context, pool, &name)?)?.is_none();
+        let free = !taken.contains(&(pool, name.clone())) && !is_taken(context, pool, &name)?;
         Ok(free.then_some(name))
     };
     let span = u64::from(high.saturating_sub(low)) + 1;

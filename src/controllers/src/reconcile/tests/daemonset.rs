@@ -240,3 +240,16 @@ fn random_histories_keep_one_pod_on_each_node() {
         assert_eq!(images(&world), ["log:last"; 3], "seed {seed}");
     }
 }
+
+#[test]
+fn a_surge_deletes_the_pod_of_a_node_that_is_no_longer_tolerated() {
+    let mut world = World::new();
+    let [_, tainted] = ["n1", "n2"].map(|name| world.node(name));
+    world.change(&tainted, |node| node["spec"]["taints"] = json!([{"key": "mine", "effect": "NoSchedule"}]));
+    let key = daemon_set(&mut world, &rolling(1, 0), &json!({"tolerations": [{"key": "mine", "operator": "Exists"}]}));
+    roll_out(&mut world);
+    assert_eq!(active(&world), on_each(&["n1", "n2"]));
+    world.change(&key, |set| set["spec"]["template"]["spec"]["tolerations"] = json!([]));
+    roll_out(&mut world);
+    assert_eq!(active(&world), on_each(&["n1"]));
+}

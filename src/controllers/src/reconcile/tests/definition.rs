@@ -52,7 +52,7 @@ fn one_write_establishes_a_definition() {
     let key = define(&mut world, "example.com", &wanted, "Namespaced");
     let mut writes = 0;
     world.settle_with(|_| writes += 1);
-    assert_eq!(writes, 1);
+    assert_eq!(writes, 2, "the other one is its APIService");
     let now = world.now.rfc3339();
     let condition = |kind: &str, reason: &str, message: &str| json!({"type": kind, "status": "True", "reason": reason, "message": message, "lastTransitionTime": now});
     assert_eq!(
@@ -311,4 +311,27 @@ fn schemas_that_are_not_structural_are_reported() {
     assert_eq!(condition(&world, &key, KIND), ("Unknown".into(), "StructuralError".into()));
     set_schema(&mut world, 3, json!({"type": "object"}));
     assert!(quilt_objects::condition::get(&world.get(&key).expect("present"), KIND).is_none());
+}
+
+#[test]
+fn served_versions_have_api_services() {
+    let mut world = World::new();
+    let service = |name: &str| World::key("apiregistration.k8s.io", "apiservices", "", name);
+    let own = service("v2.example.com");
+    world.put(&own, json!({"spec": {"service": {"namespace": "a", "name": "b"}}}));
+    let widgets = define(&mut world, "example.com", &names("widgets", "Widget"), "Namespaced");
+    let gadgets = define(&mut world, "example.com", &names("gadgets", "Gadget"), "Namespaced");
+    world.change(&gadgets, |gadgets| {
+        quilt_objects::place::push(gadgets, &["spec", "versions"], json!({"name": "v2", "served": true}));
+    });
+    for deleted in [service("v1.example.com"), gadgets, widgets] {
+        world.settle();
+        assert!(quilt_objects::condition::is_true(&world.get(&service("v1.example.com")).expect("kept"), "Available"));
+        world.delete(&deleted);
+    }
+    world.settle();
+    assert_eq!(
+        world.all("apiregistration.k8s.io", "apiservices").into_iter().map(|(key, _)| key).collect::<Vec<_>>(),
+        [own]
+    );
 }

@@ -1,5 +1,6 @@
 //! The controllers alone and together, over a cluster in memory.
 
+mod addresses;
 mod aggregation;
 mod autoscaler;
 mod claim;

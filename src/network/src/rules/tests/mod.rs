@@ -44,7 +44,8 @@ prop_compose! {
         ready in any::<bool>(),
     ) -> Endpoint {
         let is_here = address == ip(NODES[0]) || LOCAL_PODS.map(ip).contains(&address);
-        Endpoint { address, ports, ready, node: Some(if is_here { "here" } else { "there" }.to_owned()), hostname: None }
+        let node = Some(if is_here { "here" } else { "there" }.to_owned());
+        Endpoint { address, ports, ready, node, hostname: None, for_zones: Vec::new(), for_nodes: Vec::new() }
     }
 }
 
@@ -216,7 +217,15 @@ proptest! {
 
 /// Port 80 and node port 30000, with port 8080 of each endpoint.
 fn simple_service(protocol: Protocol, endpoints: &[&str]) -> Service {
-    let endpoint = |address| Endpoint { address, ports: vec![Some(8080)], ready: true, node: None, hostname: None };
+    let endpoint = |address| Endpoint {
+        address,
+        ports: vec![Some(8080)],
+        ready: true,
+        node: None,
+        hostname: None,
+        for_zones: Vec::new(),
+        for_nodes: Vec::new(),
+    };
     let ports = vec![ServicePort { name: String::new(), protocol, port: 80, node_port: Some(30000) }];
     Service { ports, endpoints: endpoints.iter().map(|address| endpoint(ip(address))).collect(), ..Service::default() }
 }

@@ -10,9 +10,11 @@ use quilt_api::store::index::Index;
 use quilt_api::store::{
     self, ENDPOINT_SLICES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, ResourceKind, SERVICES, StoredObject,
 };
+use quilt_objects::place;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::ReadError;
 use quilt_types::network::{NodeRoute, PodPolicy};
+use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 
 use super::journal::{Journal, hash, to_text};
@@ -21,6 +23,8 @@ use super::services::Services;
 use crate::agent::peers::reachable;
 use crate::call::Agent;
 use crate::reply::is_known;
+
+const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// In this order, building the index renders each Service once.
 const KINDS: [ResourceKind; 6] = [NODES, ENDPOINT_SLICES, SERVICES, NAMESPACES, PODS, NETWORK_POLICIES];
@@ -32,6 +36,8 @@ pub(crate) struct Network {
     policies: Policies,
     /// Of the nodes that have polled here, by name.
     pods: HashMap<String, NodePods>,
+    /// Of the nodes that have one, by name.
+    zones: HashMap<String, String>,
     /// Of nodes and Services.
     changed: watch::Sender<()>,
     follower: Arc<Mutex<()>>,
@@ -82,8 +88,10 @@ impl Network {
         let follower = Arc::clone(&self.follower);
         let changes = Changes { of_cluster: self.changed.subscribe(), of_node: own.changed.subscribe(), follower };
         let journals = [&self.nodes, &self.services.journal, &own.journal];
-        // The tag of another node, such as an earlier one of this agent, matches nothing.
-        let salt = hash(agent.node.uid());
+        // The tag of another node, such as an earlier one of this agent, matches nothing. Nor does that of another zone.
+        let zone = self.zones.get(node).map_or("", String::as_str);
+        let salt = hash(&format!("{}{zone}", agent.node.uid()));
+        let zone = if zone.is_empty() { String::new() } else { format!(r#""zone":{},"#, Value::from(zone)) };
         let tag = format!("\"{}\"", journals.map(|journal| format!("{:x}", journal.digest() ^ salt)).join("-"));
         if is_known(headers, &tag) {
             return Answer { tag, document: None, changes };
@@ -97,7 +105,7 @@ impl Network {
         let policies = computed.or_else(|| (!uids.is_empty()).then(compute)).unwrap_or_default();
         let pods: BTreeMap<_, _> = uids.into_iter().map(|uid| (uid, policies.get(uid))).collect();
         let document = format!(
-            r#"{{"is_delta":{is_delta},"pod_cidr":{},"service_cidr":{},"nodes":{},"services":{},"pods":{}}}"#,
+            r#"{{"is_delta":{is_delta},{zone}"pod_cidr":{},"service_cidr":{},"nodes":{},"services":{},"pods":{}}}"#,
             to_text(&cluster.pod_cidr),
             to_text(&cluster.service_cidr),
             self.nodes.render(nodes.into_iter().filter(|name| *name != node)),
@@ -135,6 +143,12 @@ impl Index for Network {
         match KINDS.into_iter().find(|kind| kind.resource == parts.resource) {
             Some(NODES) => {
                 is_changed = self.nodes.set(parts.name, object.as_ref().and_then(route));
+                let zone = value.and_then(|node| place::text(node, &["metadata", "labels", ZONE]));
+                let before = match zone {
+                    Some(zone) => self.zones.insert(parts.name.to_owned(), zone.to_owned()),
+                    None => self.zones.remove(parts.name),
+                };
+                is_changed |= before.as_deref() != zone;
                 if object.is_none() {
                     self.pods.remove(parts.name);
                 }

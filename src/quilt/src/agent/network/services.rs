@@ -19,6 +19,8 @@ const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ran
 const NO_CLIENT: &str = "0.0.0.0/32";
 /// Most endpoints of a Service, times its ports, times its external IPs.
 const TARGETS_MAX: usize = 100_000;
+/// Validation allows no more.
+const HINTS_MAX: usize = 8;
 const AFFINITY_SECS_DEFAULT: u32 = 10_800;
 const AFFINITY_SECS_MAX: u32 = 86_400;
 
@@ -121,6 +123,10 @@ fn read_endpoint(endpoint: &Value) -> Option<Endpoint> {
     let ready = condition("ready").unwrap_or(true);
     let is_draining = condition("serving").unwrap_or(true) && condition("terminating").unwrap_or(false);
     let hostname = place::text(endpoint, &["hostname"]).filter(|name| names::dns1123_label(name).is_empty());
+    let hints = |list: &str| -> Vec<String> {
+        let hints = place::items(endpoint, &["hints", list]).iter().take(HINTS_MAX);
+        hints.map(|hint| place::text_or_empty(hint, &["name"]).to_owned()).collect()
+    };
     (ready || is_draining).then_some(Endpoint {
         // Further addresses are those of the same endpoint.
         address: routable(place::items(endpoint, &["addresses"]).first()?.as_str()?)?,
@@ -128,6 +134,8 @@ fn read_endpoint(endpoint: &Value) -> Option<Endpoint> {
         ready,
         node: place::text(endpoint, &["nodeName"]).map(str::to_owned),
         hostname: hostname.map(str::to_owned),
+        for_zones: hints("forZones"),
+        for_nodes: hints("forNodes"),
     })
 }
 

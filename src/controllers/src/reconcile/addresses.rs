@@ -1,0 +1,147 @@
+//! Creates the IPAddress of a cluster IP that has none, and keeps a ServiceCIDR as long as Services depend on it.
+//!
+//! The API writes an IPAddress with its Service. It is missing if the Service is older than that, or if it was deleted.
+
+use std::net::Ipv4Addr;
+
+use quilt_objects::system_objects::addresses::{self, DEFAULT_RANGE, IP_ADDRESSES, RANGE_FINALIZER, SERVICE_CIDRS};
+use quilt_objects::well_known::INTERNAL_GROUP;
+use quilt_objects::{condition, place};
+use quilt_proto::{Key, KeyPrefix, Revision};
+use serde_json::{Value, json};
+
+use crate::deletion;
+use crate::plan::Plan;
+use crate::view::{LoadError, ReconcileContext, View};
+
+/// The records of the allocated cluster IPs.
+const ALLOCATED: &str = "serviceips";
+const PAGE_RECORDS: u32 = 500;
+
+/// `key` is that of a Service, an IPAddress or a ServiceCIDR.
+pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
+    let mut plan = Plan::nothing();
+    let parts = key.parts();
+    match (parts.group, parts.resource) {
+        _ if !view.settings.upstream_objects => {}
+        SERVICE_CIDRS => protect_range(&mut plan, view, key, context)?,
+        IP_ADDRESSES => create_address(&mut plan, view, parts.name, context)?,
+        _ => {
+            if let Some(service) = view.load(key)? {
+                create_address(&mut plan, view, service.text(&["spec", "clusterIP"]), context)?;
+            }
+        }
+    }
+    Ok(plan)
+}
+
+fn create_address(plan: &mut Plan, view: &View<'_>, ip: &str, context: &mut ReconcileContext) -> Result<(), LoadError> {
+    let key = |(group, resource): (&str, &str)| view.cluster.key(group, resource, "", ip);
+    let Some((address, claim)) = key(IP_ADDRESSES).zip(key((INTERNAL_GROUP, ALLOCATED))) else { return Ok(()) };
+    if view.source.record(&address)?.is_none()
+        && let Some(record) = view.source.record(&claim)?
+    {
+        let holder: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+        plan.rely_on(&claim, Revision::new(record.mod_revision));
+        plan.create(address, addresses::ip_address(&context.new_metadata("", ip), &holder));
+    }
+    Ok(())
+}
+
+/// Creates the ServiceCIDR of the cluster's own range if it is missing.
+pub(super) fn create_default_range(
+    plan: &mut Plan,
+    view: &View<'_>,
+    context: &mut ReconcileContext,
+) -> Result<(), LoadError> {
+    if let Some(Range { first, prefix }) = view.settings.service_range.filter(|_| view.settings.upstream_objects)
+        && let Some(key) = view.cluster.key(SERVICE_CIDRS.0, SERVICE_CIDRS.1, "", DEFAULT_RANGE)
+        && view.source.record(&key)?.is_none()
+    {
+        let own = context.new_metadata("", DEFAULT_RANGE);
+        plan.create(key, addresses::default_range(&own, &format!("{first}/{prefix}")));
+    }
+    Ok(())
+}
+
+/// An IPv4 network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Range {
+    first: Ipv4Addr,
+    prefix: u32,
+}
+
+impl Range {
+    pub(crate) fn parse(cidr: &str) -> Option<Self> {
+        let (first, prefix) = cidr.split_once('/')?;
+        Some(Self { first: first.parse().ok()?, prefix: prefix.parse().ok()? })
+    }
+
+    fn of(object: &Value) -> Option<Self> {
+        place::items(object, &["spec", "cidrs"]).iter().find_map(|cidr| Self::parse(cidr.as_str()?))
+    }
+
+    const fn contains(self, ip: Ipv4Addr) -> bool {
+        (self.first.to_bits() ^ ip.to_bits()).leading_zeros() >= self.prefix
+    }
+}
+
+fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &ReconcileContext) -> Result<(), LoadError> {
+    let Some(mut range) = view.load(key)? else { return Ok(()) };
+    let is_kept = place::items(&range.value, &["metadata", "finalizers"]).iter().any(|own| own == RANGE_FINALIZER);
+    let (status, reason, message) = if !range.is_terminating() {
+        if is_kept && condition::is_true(&range.value, "Ready") {
+            return Ok(());
+        }
+        if !is_kept {
+            place::push(&mut range.value, &["metadata", "finalizers"], RANGE_FINALIZER);
+        }
+        ("True", "", "Kubernetes Service CIDR is ready")
+    } else if !is_kept {
+        return Ok(());
+    } else if is_needed(plan, view, Range::of(&range.value))? {
+        let message =
+            "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
+        ("False", "Terminating", message)
+    } else {
+        deletion::remove_finalizer(plan, view.cluster, range, RANGE_FINALIZER);
+        return Ok(());
+    };
+    let now = context.now.rfc3339();
+    let ready =
+        json!({"type": "Ready", "status": status, "reason": reason, "message": message, "lastTransitionTime": now});
+    if condition::set(&mut range.value, ready) || !is_kept {
+        plan.update(range);
+    }
+    Ok(())
+}
+
+/// Whether a Service has an address that is in no other range. If not, the plan relies on those that have taken over.
+fn is_needed(plan: &mut Plan, view: &View<'_>, range: Option<Range>) -> Result<bool, LoadError> {
+    let (Some(range), Ok(prefix)) = (range, KeyPrefix::resource(view.cluster.id(), INTERNAL_GROUP, ALLOCATED)) else {
+        return Ok(false);
+    };
+    let mut others = Vec::new();
+    for other in view.cluster.resource(SERVICE_CIDRS.0, SERVICE_CIDRS.1, "").filter(|other| other.deletion.is_none()) {
+        let Some(other) = view.load(&other.key)?.filter(|other| !other.is_terminating()) else { continue };
+        let overlaps = |own: &Range| own.contains(range.first) || range.contains(own.first);
+        if let Some(own) = Range::of(&other.value).filter(overlaps) {
+            others.push((own, other.key, other.revision));
+        }
+    }
+    let is_covered = |ip: Ipv4Addr| {
+        view.settings.service_range.iter().chain(others.iter().map(|(own, ..)| own)).any(|own| own.contains(ip))
+    };
+    let mut after = None;
+    loop {
+        let mut page = view.source.page(&prefix, after.as_ref(), PAGE_RECORDS)?;
+        let mut ips = page.iter().filter_map(|(key, _)| key.parts().name.parse::<Ipv4Addr>().ok());
+        if ips.any(|ip| range.contains(ip) && !is_covered(ip)) {
+            return Ok(true);
+        }
+        let Some((last, _)) = page.pop() else { break };
+        after = Some(last);
+    }
+    others.iter().for_each(|(_, key, revision)| plan.rely_on(key, *revision));
+    Ok(false)
+}
