@@ -171,8 +171,12 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
             .validate(validate::core::secret)
             .on_update(validate::core::secret_update),
     ),
-    ("", "Event", Hooks::plain(&table::core::EVENTS).status(InitialStatus::AsSent)),
-    ("events.k8s.io", "Event", Hooks::plain(&table::core::EVENTS).status(InitialStatus::AsSent)),
+    ("", "Event", Hooks::plain(&table::core::EVENTS).status(InitialStatus::AsSent).named(crate::names::path_segment)),
+    (
+        "events.k8s.io",
+        "Event",
+        Hooks::plain(&table::core::EVENTS).status(InitialStatus::AsSent).named(crate::names::path_segment),
+    ),
     ("", "ServiceAccount", Hooks::plain(&table::core::SERVICE_ACCOUNTS).status(InitialStatus::AsSent)),
     (
         "",
@@ -190,21 +194,8 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
             .validate(validate::core::claim)
             .on_update(validate::core::claim_update),
     ),
-    (
-        "",
-        "LimitRange",
-        Hooks::plain(&table::cluster::CREATED)
-            .defaults(core::limit_range_defaults)
-            .validate(validate::policy::limit_range),
-    ),
-    (
-        "",
-        "ResourceQuota",
-        Hooks::plain(&table::cluster::RESOURCE_QUOTAS)
-            .defaults(core::quota_defaults)
-            .validate(validate::policy::quota)
-            .on_update(validate::policy::quota_update),
-    ),
+    ("", "LimitRange", Hooks::plain(&table::cluster::CREATED).defaults(core::limit_range_defaults)),
+    ("", "ResourceQuota", Hooks::plain(&table::cluster::RESOURCE_QUOTAS).defaults(core::quota_defaults)),
     (
         "",
         "ReplicationController",
@@ -315,8 +306,12 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
             .defaults(cluster::priority_level_defaults)
             .status_leaves(&STATUS_METADATA),
     ),
-    ("policy", "PodDisruptionBudget", Hooks::plain(&table::cluster::POD_DISRUPTION_BUDGETS)),
-    ("coordination.k8s.io", "Lease", Hooks::plain(&table::cluster::LEASES).validate(validate::core::lease)),
+    (
+        "policy",
+        "PodDisruptionBudget",
+        Hooks::plain(&table::cluster::POD_DISRUPTION_BUDGETS).named(crate::names::path_segment),
+    ),
+    ("coordination.k8s.io", "Lease", Hooks::plain(&table::cluster::LEASES)),
     (
         "scheduling.k8s.io",
         "PriorityClass",
@@ -371,12 +366,14 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
     (
         "apiregistration.k8s.io",
         "APIService",
-        Hooks::plain(&table::cluster::API_SERVICES).status_leaves(&STATUS_METADATA),
+        Hooks::plain(&table::cluster::API_SERVICES).named(crate::names::path_segment).status_leaves(&STATUS_METADATA),
     ),
     (
         "certificates.k8s.io",
         "CertificateSigningRequest",
-        Hooks::plain(&table::cluster::SIGNING_REQUESTS).prepare(cluster::signing_request_prepare),
+        Hooks::plain(&table::cluster::SIGNING_REQUESTS)
+            .named(crate::names::path_segment)
+            .prepare(cluster::signing_request_prepare),
     ),
     (
         "quilt.sh",

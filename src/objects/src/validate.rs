@@ -1,6 +1,6 @@
 //! Validation: whether an object may be stored, and if not, which fields are invalid.
 //!
-//! This module checks the metadata, which every kind has. Single kinds have [tables](rules), and code that their hooks
+//! Every kind has [metadata]. Single kinds have [tables](rules), and code that their hooks
 //! call. Objects are decoded and have their defaults, so types are correct and enums are set.
 
 pub(crate) mod apps;
@@ -9,8 +9,11 @@ pub(crate) mod batch;
 mod cluster;
 pub(crate) mod core;
 mod declared;
+mod devices;
+mod events;
 mod field_error;
 mod job_policy;
+mod metadata;
 mod network;
 pub(crate) mod pod;
 pub(crate) mod policy;
@@ -19,11 +22,13 @@ mod scheduling;
 mod service;
 mod shared;
 mod storage;
+mod webhooks;
 pub(crate) mod workload;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 pub use field_error::{FieldError, FieldErrorReason, Path};
+pub(crate) use metadata::object_meta;
 use rules::Section;
 pub use rules::{Findings, Rules, set_defaults};
 use serde_json::Value;
@@ -67,16 +72,18 @@ pub fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> Fin
 fn check_object(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> Findings {
     let mut findings = Findings::default();
     let hooks = crate::hooks::of(kind);
-    metadata(kind, new, &mut findings.errors);
+    metadata::check(kind, new, old, rules, &mut findings);
     (hooks.validate)(new, &mut findings.errors);
     if let Some(old) = old {
-        metadata_update(new, old, &mut findings.errors);
         (hooks.validate_update)(new, old, &mut findings.errors);
     }
     if kind.custom.is_none() {
         rules::check(Section::Kind, kind, new, old, rules, &mut findings);
         declared::check(kind, new, old, &mut findings);
     }
+    // A table may repeat a rule of the hooks.
+    let mut seen = HashSet::new();
+    findings.errors.retain(|error| seen.insert(error.to_string()));
     findings
 }
 
@@ -86,8 +93,7 @@ pub fn check_status(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
     let check = |new: &Value, has_metadata: bool| {
         let mut findings = Findings::default();
         if has_metadata {
-            metadata(kind, new, &mut findings.errors);
-            metadata_update(new, old, &mut findings.errors);
+            metadata::check(kind, new, Some(old), rules, &mut findings);
         }
         rules::check(Section::Status, kind, new, Some(old), rules, &mut findings);
         findings
@@ -112,45 +118,6 @@ pub(crate) fn drop_known(errors: &mut Vec<FieldError>, known: &[FieldError]) {
     let mut counts = BTreeMap::<_, usize>::new();
     known.iter().for_each(|error| *counts.entry(identify(error)).or_default() += 1);
     errors.retain(|error| counts.get_mut(&identify(error)).filter(|left| **left > 0).map(|left| *left -= 1).is_none());
-}
-
-fn metadata(kind: &Kind, object: &Value, errors: &mut Vec<FieldError>) {
-    object_meta(object, &Path::new("metadata"), crate::hooks::of(kind).name_rule, kind.is_namespaced(), errors);
-}
-
-/// Checks the metadata of `object`, which is at `at`.
-pub(crate) fn object_meta(
-    object: &Value,
-    at: &Path,
-    name_rule: fn(&str) -> Vec<String>,
-    is_namespaced: bool,
-    errors: &mut Vec<FieldError>,
-) {
-    let name = place::text_or_empty(object, &["metadata", "name"]);
-    let generate_name = place::text_or_empty(object, &["metadata", "generateName"]);
-    if name.is_empty() {
-        if generate_name.is_empty() {
-            errors.push(FieldError::required(&at.child("name"), "name or generateName is required"));
-        } else {
-            // The suffix is alphanumeric, so only the text before it can be invalid.
-            invalid(errors, &at.child("generateName"), generate_name, name_rule(&format!("{generate_name}x")));
-        }
-    } else {
-        invalid(errors, &at.child("name"), name, name_rule(name));
-    }
-    let namespace = place::text_or_empty(object, &["metadata", "namespace"]);
-    match (is_namespaced, namespace.is_empty()) {
-        (true, true) => errors.push(FieldError::required(&at.child("namespace"), "")),
-        (true, false) => invalid(errors, &at.child("namespace"), namespace, names::dns1123_label(namespace)),
-        (false, true) => {}
-        (false, false) => errors.push(FieldError::forbidden(&at.child("namespace"), "not allowed on this type")),
-    }
-    labels(place::get(object, &["metadata", "labels"]), &at.child("labels"), errors);
-    annotations(object, &at.child("annotations"), errors);
-    owner_references(object, &at.child("ownerReferences"), errors);
-    for finalizer in place::items(object, &["metadata", "finalizers"]).iter().filter_map(Value::as_str) {
-        invalid(errors, &at.child("finalizers"), finalizer, names::qualified_name(finalizer));
-    }
 }
 
 /// Adds one `Invalid` for each detail.
@@ -203,50 +170,6 @@ pub(crate) fn annotations(object: &Value, at: &Path, errors: &mut Vec<FieldError
     }
     if bytes > names::ANNOTATIONS_BYTES_MAX {
         errors.push(FieldError::too_long(at, names::ANNOTATIONS_BYTES_MAX));
-    }
-}
-
-fn owner_references(object: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    let mut controller: Option<&str> = None;
-    for reference in place::items(object, &["metadata", "ownerReferences"]) {
-        for (key, detail) in [
-            ("apiVersion", "version must not be empty"),
-            ("kind", "kind must not be empty"),
-            ("name", "name must not be empty"),
-            ("uid", "uid must not be empty"),
-        ] {
-            if place::text_or_empty(reference, &[key]).is_empty() {
-                errors.push(FieldError::invalid(&at.child(key), &"".into(), detail));
-            }
-        }
-        if place::flag(reference, &["controller"]) {
-            let name = place::text_or_empty(reference, &["name"]);
-            if let Some(first) = controller {
-                let detail = format!(
-                    "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {name}"
-                );
-                let value = place::get(object, &["metadata", "ownerReferences"]).unwrap_or(&Value::Null);
-                errors.push(FieldError::invalid(at, value, &detail));
-            }
-            controller = Some(name);
-        }
-    }
-}
-
-fn metadata_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    if place::get(old, &["metadata", "deletionTimestamp"]).is_none() {
-        return;
-    }
-    let before = place::items(old, &["metadata", "finalizers"]);
-    let added: Vec<&str> = place::items(new, &["metadata", "finalizers"])
-        .iter()
-        .filter(|finalizer| !before.contains(finalizer))
-        .filter_map(Value::as_str)
-        .collect();
-    if !added.is_empty() {
-        let detail =
-            format!("no new finalizers can be added if the object is being deleted, found new finalizers {added:?}");
-        errors.push(FieldError::forbidden(&Path::new("metadata.finalizers"), &detail));
     }
 }
 

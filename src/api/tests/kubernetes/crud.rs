@@ -21,6 +21,8 @@ fn collection(kind: &Kind) -> String {
 pub(crate) fn minimal(kind: &Kind) -> Value {
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let selector = json!({"matchLabels": {"a": "b"}});
+    let constraints = json!({"resourceRules": [
+        {"apiGroups": ["example.com"], "apiVersions": ["v1"], "resources": ["ys"], "operations": ["CREATE"]}]});
     let mut job_template = template.clone();
     job_template["spec"]["restartPolicy"] = json!("Never");
     let mut object = match &*kind.kind {
@@ -67,6 +69,20 @@ pub(crate) fn minimal(kind: &Kind) -> Value {
             json!({"spec": {"maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"}}})
         }
         "PriorityClass" => json!({"value": 5}),
+        "ValidatingAdmissionPolicy" => {
+            json!({"spec": {"matchConstraints": constraints, "validations": [{"expression": "true"}]}})
+        }
+        "MutatingAdmissionPolicy" => json!({"spec": {"matchConstraints": constraints, "reinvocationPolicy": "Never",
+            "mutations": [{"patchType": "JSONPatch", "jsonPatch": {"expression": "[]"}}]}}),
+        "ValidatingAdmissionPolicyBinding" => json!({"spec": {"policyName": "p", "validationActions": ["Deny"]}}),
+        "MutatingAdmissionPolicyBinding" => json!({"spec": {"policyName": "p"}}),
+        "FlowSchema" => json!({"spec": {"priorityLevelConfiguration": {"name": "p"}}}),
+        "PriorityLevelConfiguration" => {
+            json!({"spec": {"type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}}})
+        }
+        "ResourceSlice" => {
+            json!({"spec": {"driver": "example.com", "allNodes": true, "pool": {"name": "p", "resourceSliceCount": 1}}})
+        }
         "RuntimeClass" => json!({"handler": "h"}),
         "CertificateSigningRequest" => {
             json!({"spec": {"request": crate::certificates::request("jane", &[]), "signerName": "example.com/s", "usages": ["client auth"]}})

@@ -2,10 +2,12 @@
 
 use serde_json::Value;
 
+use super::rules::{Findings, Subject};
+use super::shared::{api_version, unless};
 use super::{FieldError, NOT_NEGATIVE, Path, invalid, one_of};
-use crate::names;
-use crate::place;
 use crate::quantity::Quantity;
+use crate::registry::registry;
+use crate::{convert, names, place};
 
 const PERIOD_SECS_MAX: i64 = 1800;
 const WINDOW_SECS_MAX: i64 = 3600;
@@ -27,16 +29,48 @@ pub(crate) fn autoscaler(object: &Value, errors: &mut Vec<FieldError>) {
     }
     let max = place::int(spec, &["maxReplicas"]).unwrap_or_default();
     let at_max = at.child("maxReplicas");
-    match max {
-        0 => errors.push(FieldError::required(&at_max, "must be set and greater than 0")),
-        ..0 => errors.push(FieldError::invalid(&at_max, &max.into(), "must be greater than or equal to 1")),
-        _ => {}
+    if max < 1 {
+        errors.push(FieldError::invalid(&at_max, &max.into(), "must be greater than 0"));
     }
     if min.is_some_and(|min| max < min) {
         let detail = "must be greater than or equal to `minReplicas`";
         errors.push(FieldError::invalid(&at_max, &max.into(), detail));
     }
     reference(&spec["scaleTargetRef"], &at.child("scaleTargetRef"), errors);
+    check_metrics_and_behavior(spec, &at, errors);
+}
+
+/// Only ReplicationControllers are in the core group.
+pub(super) fn check_scale_target(subject: &Subject<'_>, findings: &mut Findings) {
+    let [version, kind] = ["apiVersion", "kind"].map(|field| place::text_or_empty(subject.value, &[field]));
+    let mut details = api_version(version);
+    if details.is_empty() && kind != "ReplicationController" {
+        let has_group = version.split_once('/').is_some_and(|(group, _)| !group.is_empty());
+        details = unless(has_group, "apiVersion must specify API group");
+    }
+    invalid(&mut findings.errors, &subject.path().child("apiVersion"), version, details);
+}
+
+/// An autoscaler of `v1` as it is stored.
+fn to_v2(scaler: &Value) -> Value {
+    let mut scaler = scaler.clone();
+    let kind = registry().kind("autoscaling", "v1", "HorizontalPodAutoscaler").expect("a test checks the table");
+    convert::to_stored(kind, &mut scaler).expect("only custom kinds need a webhook");
+    scaler
+}
+
+/// Checks the CPU target of `v1`, and what its annotations have for `v2`.
+pub(super) fn check_annotated(subject: &Subject<'_>, findings: &mut Findings) {
+    check_metrics_and_behavior(&to_v2(subject.value)["spec"], &Path::new("spec"), &mut findings.errors);
+}
+
+pub(super) fn default_cpu_target(scaler: &mut Value) {
+    if place::items(&to_v2(scaler), &["spec", "metrics"]).is_empty() {
+        place::set(scaler, &["spec", "targetCPUUtilizationPercentage"], 80);
+    }
+}
+
+fn check_metrics_and_behavior(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     for (index, metric) in place::items(spec, &["metrics"]).iter().enumerate() {
         check_metric(metric, &at.child("metrics").index(index), errors);
     }
@@ -104,8 +138,9 @@ fn check_metric(metric: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let kind = place::text_or_empty(metric, &["type"]);
     if kind.is_empty() {
         errors.push(FieldError::required(&at.child("type"), "must specify a metric source type"));
-    } else {
-        one_of(metric, "type", &METRIC_TYPES, at, errors);
+    }
+    if !METRIC_TYPES.contains(&kind) {
+        errors.push(FieldError::not_supported(&at.child("type"), &kind.into(), &METRIC_TYPES));
     }
     let mut present = SOURCES.iter().filter_map(|(_, field)| Some((*field, place::get(metric, &[*field])?)));
     if let Some((field, source)) = present.next() {
@@ -116,8 +151,9 @@ fn check_metric(metric: &Value, at: &Path, errors: &mut Vec<FieldError>) {
         let detail = "must populate information for the given metric source";
         errors.push(FieldError::required(&at.child(field), detail));
     }
-    let others = SOURCES.iter().map(|(_, field)| *field).filter(|field| place::get(metric, &[*field]).is_some());
-    for other in others.filter(|field| expected.is_some_and(|expected| expected != *field)) {
+    let present: Vec<&str> =
+        SOURCES.iter().map(|(_, field)| *field).filter(|field| place::get(metric, &[*field]).is_some()).collect();
+    for other in present.iter().filter(|field| present.len() > 1 && expected != Some(**field)) {
         errors.push(FieldError::forbidden(&at.child(other), "must populate the given metric source only"));
     }
 }
@@ -175,7 +211,8 @@ fn check_target(target: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let kind = place::text_or_empty(target, &["type"]);
     if kind.is_empty() {
         errors.push(FieldError::required(&at.child("type"), "must specify a metric target type"));
-    } else if !["Utilization", "Value", "AverageValue"].contains(&kind) {
+    }
+    if !["Utilization", "Value", "AverageValue"].contains(&kind) {
         let detail = "must be either Utilization, Value, or AverageValue";
         errors.push(FieldError::invalid(&at.child("type"), &kind.into(), detail));
     }

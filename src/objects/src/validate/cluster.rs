@@ -1,6 +1,149 @@
 //! Rules of the kinds that configure a cluster.
 
-use super::rules::Module;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
 
-pub(super) const RULES: Module =
-    Module { tables: &[include_str!("../../kinds/rules/cluster.rules")], formats: &[], checks: &[], setters: &[] };
+use super::rules::{Findings, Module, Subject};
+use super::shared::{api_version, container_resource, unless};
+use super::{FieldError, NOT_NEGATIVE, Path, autoscaling, invalid, policy};
+use crate::custom::definition;
+use crate::select::label::LabelSelector;
+use crate::{names, place};
+
+pub(super) const RULES: Module = Module {
+    tables: &[include_str!("../../kinds/rules/cluster.rules"), include_str!("../../kinds/rules/flow.rules")],
+    formats: &[
+        ("api-version", api_version),
+        ("container-resource", container_resource),
+        ("flow-namespace", flow_namespace),
+        ("flow-url", flow_url),
+    ],
+    checks: &[
+        ("lease-strategy", check_lease_strategy),
+        ("role-selector", check_role_selector),
+        ("overhead", policy::check_overhead),
+        ("budget", check_budget),
+        ("scale-target", autoscaling::check_scale_target),
+        ("annotated-metrics", autoscaling::check_annotated),
+        ("signer-name", check_signer_name),
+        ("api-service-name", check_api_service_name),
+        ("no-local-ca-bundle", refuse_local_ca_bundle),
+        ("accepted-names", check_accepted_names),
+        ("flow-verbs", check_flow_verbs),
+        ("hand-size", check_hand_size),
+    ],
+    setters: &[("cpu-target", autoscaling::default_cpu_target)],
+};
+
+fn check_lease_strategy(subject: &Subject<'_>, findings: &mut Findings) {
+    const KNOWN: &str = "OldestEmulationVersion";
+    if !subject.text().contains('/') && subject.text() != KNOWN {
+        findings.errors.push(FieldError::not_supported(&subject.path(), subject.value, &[KNOWN]));
+    }
+}
+
+fn check_role_selector(subject: &Subject<'_>, findings: &mut Findings) {
+    if LabelSelector::from_object(Some(subject.value)).is_err() {
+        findings.errors.push(FieldError::invalid(&subject.path(), &Value::Null, "invalid label selector"));
+    }
+}
+
+/// A number of Pods, or a percentage.
+fn check_budget(subject: &Subject<'_>, findings: &mut Findings) {
+    let digits = subject.text().strip_suffix('%');
+    let digits = digits.filter(|digits| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()));
+    let detail = match (subject.value.as_i64(), digits) {
+        (Some(..0), _) => NOT_NEGATIVE,
+        (Some(_), _) => return,
+        (None, Some(digits)) if digits.parse::<u8>().is_ok_and(|percent| percent <= 100) => return,
+        (None, Some(_)) => "must not be greater than 100%",
+        (None, None) => {
+            "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used \
+             for validation is '[0-9]+%')"
+        }
+    };
+    findings.refuse(subject, detail);
+}
+
+fn check_signer_name(subject: &Subject<'_>, findings: &mut Findings) {
+    const BYTES_MAX: usize = 571;
+    let Some((domain, path)) = subject.text().split_once('/').filter(|(_, path)| !path.contains('/')) else {
+        return findings
+            .refuse(subject, "must be a fully qualified domain and path of the form 'example.com/signer-name'");
+    };
+    let (at, errors) = (subject.path(), &mut findings.errors);
+    let check_labels = |text: &str, check: fn(&str) -> Vec<String>| -> Vec<String> {
+        let first = text.split('.').map(|label| (label, check(label))).find(|(_, details)| !details.is_empty());
+        let Some((label, details)) = first else { return Vec::new() };
+        details.iter().map(|detail| format!("validating label {label:?}: {detail}")).collect()
+    };
+    if domain.len() > names::SUBDOMAIN_BYTES_MAX {
+        errors.push(FieldError::too_long(&at, names::SUBDOMAIN_BYTES_MAX));
+    }
+    invalid(errors, &at, domain, check_labels(domain, names::dns1123_label));
+    let detail = "should be a domain with at least two segments separated by dots";
+    invalid(errors, &at, domain, unless(domain.contains('.'), detail));
+    invalid(errors, &at, path, check_labels(path, names::dns1123_subdomain));
+    if subject.text().len() > BYTES_MAX {
+        errors.push(FieldError::too_long(&at, BYTES_MAX));
+    }
+}
+
+fn check_api_service_name(subject: &Subject<'_>, findings: &mut Findings) {
+    let text = |path: [&str; 2]| place::text_or_empty(subject.value, &path);
+    let (name, wanted) =
+        (text(["metadata", "name"]), format!("{}.{}", text(["spec", "version"]), text(["spec", "group"])));
+    if name != wanted && !name.is_empty() && names::path_segment(name).is_empty() {
+        let detail = format!("must be spec.version+\".\"+spec.group: {wanted:?}");
+        findings.errors.push(FieldError::invalid(&Path::new("metadata.name"), &name.into(), &detail));
+    }
+}
+
+fn refuse_local_ca_bundle(subject: &Subject<'_>, findings: &mut Findings) {
+    let shown = format!("{} bytes", STANDARD.decode(subject.text()).unwrap_or_default().len());
+    findings.errors.push(FieldError::invalid(&subject.path(), &shown.into(), "local APIs may not have a caBundle"));
+}
+
+fn check_accepted_names(subject: &Subject<'_>, findings: &mut Findings) {
+    definition::check_names(subject.value, &subject.path(), &mut findings.errors);
+}
+
+fn flow_namespace(text: &str) -> Vec<String> {
+    let details = names::dns1123_label(text).into_iter();
+    details.map(|detail| format!("each member of this list must be '*' or a DNS-1123 label; {detail}")).collect()
+}
+
+fn flow_url(text: &str) -> Vec<String> {
+    let problems = [
+        (text.is_empty(), "must not be empty"),
+        (!text.starts_with('/'), "must start with slash"),
+        (text.contains(' '), "must not contain white-space"),
+        (text.contains("//"), "must not contain double slash"),
+        (text.strip_suffix("/*").unwrap_or(text).contains('*'), "wildcard can only do suffix matching"),
+    ];
+    problems.into_iter().filter(|(applies, _)| *applies).take(1).map(|(_, detail)| detail.to_owned()).collect()
+}
+
+fn check_flow_verbs(subject: &Subject<'_>, findings: &mut Findings) {
+    const VERBS: [&str; 9] =
+        ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
+    if !place::items(subject.value, &[]).iter().all(|verb| VERBS.iter().any(|known| verb == known)) {
+        findings.errors.push(FieldError::not_supported(&subject.path(), subject.value, &VERBS));
+    }
+}
+
+/// A hand is dealt from the 60 bits of a hash.
+fn check_hand_size(subject: &Subject<'_>, findings: &mut Findings) {
+    let [size, queues] = ["handSize", "queues"].map(|field| place::int(subject.value, &[field]).unwrap_or(0));
+    let hands = u32::try_from(size).ok().map(|size| u128::from(queues.unsigned_abs()).checked_pow(size));
+    let detail = match hands {
+        None => return,
+        Some(_) if size > queues => format!("should not be greater than queues ({queues})"),
+        Some(Some(hands)) if hands <= 1 << 60 => return,
+        Some(_) => {
+            format!("required entropy bits of deckSize {queues} and handSize {size} should not be greater than 60")
+        }
+    };
+    findings.errors.push(FieldError::invalid(&subject.path().child("handSize"), &size.into(), &detail));
+}

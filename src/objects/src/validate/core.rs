@@ -1,57 +1,125 @@
-//! Nodes, ConfigMaps, Secrets, claims, Leases and role bindings.
+//! Nodes, ConfigMaps, Secrets, service accounts, claims and role bindings.
+
+use std::collections::HashSet;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{FieldError, IMMUTABLE, Path, invalid, not_negative, one_of, pod, required_text};
+use super::field_error::show_struct;
+use super::rules::{Findings, Module, Subject};
+use super::shared::{parse_lenient_cidr, resource_amount, unless};
+use super::{
+    FieldError, FieldErrorReason, IMMUTABLE, Path, events, invalid, metadata, one_of, pod, policy, required_text,
+};
 use crate::names;
 use crate::place;
 use crate::quantity::Quantity;
+
+pub(super) const RULES: Module = Module {
+    tables: &[include_str!("../../kinds/rules/core.rules")],
+    formats: &[("standard-finalizer", metadata::standard_finalizer)],
+    checks: &[
+        ("one-cidr-per-family", check_cidr_families),
+        ("node-resources", check_node_resources),
+        ("unique-addresses", check_addresses),
+        ("docker-config", check_docker_config),
+        ("ssh-key", require_ssh_key),
+        ("key-pair", warn_of_key_pair),
+        ("mountable-secrets", warn_of_mountable_secrets),
+        ("limit", policy::check_limit),
+        ("quota-scopes", policy::check_scopes),
+        ("quota-resources", policy::check_quota_resources),
+        ("requests-below-limits", policy::warn_of_high_requests),
+        ("core-event", events::check_core),
+        ("event", events::check),
+    ],
+    setters: &[("pod-cidrs", match_pod_cidrs), ("only-name", keep_only_name)],
+};
 
 /// Limit for all values of a ConfigMap or Secret together.
 const DATA_BYTES_MAX: usize = 1 << 20;
 const IMMUTABLE_SET: &str = "field is immutable when `immutable` is set";
 
 pub(crate) fn node(object: &Value, errors: &mut Vec<FieldError>) {
-    let at = Path::new("spec.taints");
-    let mut known: Vec<(&str, &str)> = Vec::new();
+    // Kubernetes reports them there.
+    let at = Path::new("metadata.taints");
+    let mut known = HashSet::new();
     for (index, taint) in place::items(object, &["spec", "taints"]).iter().enumerate() {
         let at = at.index(index);
-        let key = required_text(taint, "key", &at, errors).unwrap_or_default();
-        if !key.is_empty() {
-            invalid(errors, &at.child("key"), key, names::qualified_name(key));
-        }
-        let value = place::text_or_empty(taint, &["value"]);
-        invalid(errors, &at.child("value"), value, names::label_value(value));
+        let [key, value] = ["key", "value"].map(|field| place::text_or_empty(taint, &[field]));
+        invalid(errors, &at.child("key"), key, names::qualified_name(key));
+        let details = names::label_value(value);
+        invalid(errors, &at.child("value"), value, unless(details.is_empty(), &details.join(";")));
         let effect = required_text(taint, "effect", &at, errors).unwrap_or_default();
         one_of(taint, "effect", &["NoSchedule", "PreferNoSchedule", "NoExecute"], &at, errors);
-        if known.contains(&(key, effect)) {
-            errors.push(FieldError::duplicate(&at, taint));
+        if !known.insert((key, effect)) {
+            let shown = show_struct(taint, &["Key", "Value", "Effect", "TimeAdded"]);
+            let detail = "taints must be unique by key and effect pair";
+            errors.push(FieldError::new(FieldErrorReason::Duplicate, &at, Some(&shown), detail));
         }
-        known.push((key, effect));
     }
     for list in ["capacity", "allocatable"] {
-        let at = Path::new("status").child(list);
         for (resource, amount) in place::map(object, &["status", list]).into_iter().flatten() {
-            match Quantity::from_value(amount) {
-                Ok(quantity) if quantity.is_negative() => {
-                    errors.push(FieldError::invalid(&at.key(resource), amount, super::NOT_NEGATIVE));
-                }
-                Ok(_) => {}
-                Err(error) => errors.push(FieldError::invalid(&at.key(resource), amount, &error.to_string())),
-            }
+            let detail = match Quantity::from_value(amount) {
+                Ok(quantity) if quantity.is_negative() => super::NOT_NEGATIVE.to_owned(),
+                Ok(_) => continue,
+                Err(error) => error.to_string(),
+            };
+            errors.push(FieldError::invalid(&Path::new("status").child(list).child(resource), amount, &detail));
         }
     }
 }
 
 pub(crate) fn node_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    for (field, word) in [("podCIDR", "podCIDR"), ("podCIDRs", "podCIDR"), ("providerID", "providerID")] {
-        let path = ["spec", field];
-        let before = place::get(old, &path).filter(|value| value.as_str() != Some(""));
-        if before.is_some() && before != place::get(new, &path) {
+    let is_changed = |field: &&str| {
+        let before = place::get(old, &["spec", *field]).filter(|value| value.as_str() != Some(""));
+        before.is_some() && before != place::get(new, &["spec", *field])
+    };
+    for (fields, at, word) in [
+        (["podCIDR", "podCIDRs"].as_slice(), "spec.podCIDRs", "podCIDR"),
+        (["providerID"].as_slice(), "spec.providerID", "providerID"),
+    ] {
+        if fields.iter().any(is_changed) {
             let detail = format!("node updates may not change {word} except from \"\" to valid");
-            errors.push(FieldError::forbidden(&Path::new("spec").child(field), &detail));
+            errors.push(FieldError::forbidden(&Path::new(at), &detail));
+        }
+    }
+}
+
+/// `podCIDR` is the first of `podCIDRs`, and decides if they differ.
+fn match_pod_cidrs(spec: &mut Value) {
+    let first = place::items(spec, &["podCIDRs"]).first().cloned();
+    match (place::get(spec, &["podCIDR"]).cloned(), first) {
+        (Some(one), first) if first.as_ref() != Some(&one) => place::set(spec, &["podCIDRs"], json!([one])),
+        (None, Some(first)) => place::set(spec, &["podCIDR"], first),
+        _ => {}
+    }
+}
+
+fn check_cidr_families(subject: &Subject<'_>, findings: &mut Findings) {
+    let cidrs = place::items(subject.value, &[]);
+    let parsed = cidrs.iter().filter_map(|cidr| parse_lenient_cidr(cidr.as_str()?));
+    let families: HashSet<bool> = parsed.map(|(address, _)| address.is_ipv4()).collect();
+    if cidrs.len() > families.len().max(1) {
+        findings.refuse(subject, "may specify no more than one CIDR for each IP family");
+    }
+}
+
+fn check_node_resources(subject: &Subject<'_>, findings: &mut Findings) {
+    for (name, amount) in subject.value.as_object().into_iter().flatten() {
+        for detail in resource_amount(name, amount) {
+            findings.errors.push(FieldError::invalid(&subject.path().child(name), amount, &detail));
+        }
+    }
+}
+
+fn check_addresses(subject: &Subject<'_>, findings: &mut Findings) {
+    let mut seen = HashSet::new();
+    for (index, address) in place::items(subject.value, &[]).iter().enumerate() {
+        if !seen.insert(address) {
+            let (at, shown) = (subject.path().index(index), show_struct(address, &["Type", "Address"]));
+            findings.errors.push(FieldError::new(FieldErrorReason::Duplicate, &at, Some(&shown), ""));
         }
     }
 }
@@ -94,7 +162,7 @@ pub(crate) fn config_map(object: &Value, errors: &mut Vec<FieldError>) {
         }
     }
     if bytes > DATA_BYTES_MAX {
-        errors.push(FieldError::too_long(&Path::new(""), DATA_BYTES_MAX));
+        errors.push(FieldError::too_long(&Path::new("[]"), DATA_BYTES_MAX));
     }
 }
 
@@ -146,6 +214,60 @@ pub(crate) fn secret(object: &Value, errors: &mut Vec<FieldError>) {
     }
 }
 
+fn decode(data: &Value, key: &str) -> Option<Vec<u8>> {
+    STANDARD.decode(place::text(data, &[key])?).ok()
+}
+
+fn check_docker_config(subject: &Subject<'_>, findings: &mut Findings) {
+    let key = format!(".{}", place::text_or_empty(subject.object, &["type"]).trim_start_matches("kubernetes.io/"));
+    let Some(bytes) = decode(subject.value, &key) else { return };
+    let wrong_type =
+        |name: &str| format!("json: cannot unmarshal {name} into Go value of type map[string]interface {{}}");
+    let detail = match serde_json::from_slice::<Value>(&bytes) {
+        Ok(Value::Object(_) | Value::Null) => return,
+        Ok(Value::Array(_)) => wrong_type("array"),
+        Ok(Value::String(_)) => wrong_type("string"),
+        Ok(Value::Number(_)) => wrong_type("number"),
+        Ok(Value::Bool(_)) => wrong_type("bool"),
+        Err(error) if error.is_eof() => "unexpected end of JSON input".to_owned(),
+        Err(error) => match bytes.first().filter(|_| (error.line(), error.column()) == (1, 1)) {
+            Some(first) => format!("invalid character '{}' looking for beginning of value", first.escape_ascii()),
+            None => error.to_string(),
+        },
+    };
+    findings.errors.push(FieldError::invalid(&subject.path().key(&key), &"<secret contents redacted>".into(), &detail));
+}
+
+fn require_ssh_key(subject: &Subject<'_>, findings: &mut Findings) {
+    if place::text(subject.value, &["ssh-privatekey"]) == Some("") {
+        findings.errors.push(FieldError::required(&subject.path().key("ssh-privatekey"), ""));
+    }
+}
+
+fn warn_of_key_pair(subject: &Subject<'_>, findings: &mut Findings) {
+    let has_block =
+        |key| decode(subject.value, key).is_some_and(|bytes| String::from_utf8_lossy(&bytes).contains("-----BEGIN "));
+    if let Some((_, input)) =
+        [("tls.crt", "certificate"), ("tls.key", "key")].into_iter().find(|(key, _)| !has_block(*key))
+    {
+        findings.warnings.push(format!("tls: failed to find any PEM data in {input} input"));
+    }
+}
+
+fn warn_of_mountable_secrets(subject: &Subject<'_>, findings: &mut Findings) {
+    const KEY: &str = "kubernetes.io/enforce-mountable-secrets";
+    if subject.value.get(KEY).is_some() && subject.old.is_none_or(|old| old.get(KEY).is_none()) {
+        let advice = "prefer separate namespaces to isolate access to mounted secrets";
+        findings.warnings.push(format!("{}: deprecated in v1.32+; {advice}", subject.path().key(KEY)));
+    }
+}
+
+fn keep_only_name(reference: &mut Value) {
+    if let Some(fields) = reference.as_object_mut() {
+        fields.retain(|field, _| field == "name");
+    }
+}
+
 pub(crate) fn secret_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     immutable_text(new, old, "type", errors);
     frozen(new, old, &["data"], errors);
@@ -186,23 +308,15 @@ pub(crate) fn claim_update(new: &Value, old: &Value, errors: &mut Vec<FieldError
     }
 }
 
-pub(crate) fn lease(object: &Value, errors: &mut Vec<FieldError>) {
-    let at = Path::new("spec");
-    let Some(spec) = place::get(object, &["spec"]) else { return };
-    if let Some(seconds) = place::int(spec, &["leaseDurationSeconds"]).filter(|seconds| *seconds <= 0) {
-        errors.push(FieldError::invalid(&at.child("leaseDurationSeconds"), &seconds.into(), "must be greater than 0"));
-    }
-    not_negative(spec, "leaseTransitions", &at, errors);
-    let set = |field: &str| !place::text_or_empty(spec, &[field]).is_empty();
-    if set("preferredHolder") && !set("strategy") {
-        let detail = "may only be specified when `strategy` is defined";
-        errors.push(FieldError::forbidden(&at.child("preferredHolder"), detail));
-    }
-}
-
 pub(crate) fn role_ref_immutable(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     let (new, old) = (place::get(new, &["roleRef"]), place::get(old, &["roleRef"]));
     if new != old {
-        errors.push(FieldError::invalid(&Path::new("roleRef"), new.unwrap_or(&Value::Null), "cannot change roleRef"));
+        let shown = show_struct(new.unwrap_or(&Value::Null), &["APIGroup", "Kind", "Name"]);
+        errors.push(FieldError::new(
+            FieldErrorReason::Invalid,
+            &Path::new("roleRef"),
+            Some(&shown),
+            "cannot change roleRef",
+        ));
     }
 }

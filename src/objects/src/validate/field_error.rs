@@ -132,7 +132,17 @@ impl FieldError {
     }
 }
 
-fn count(number: usize, one: &str) -> String {
+/// `value` as Kubernetes shows a struct of texts that has no JSON names: with all its `fields`, as Go spells them.
+pub(super) fn show_struct(value: &Value, fields: &[&str]) -> String {
+    let show = |field: &&str| {
+        let found = value.as_object().into_iter().flatten().find(|(key, _)| key.eq_ignore_ascii_case(field));
+        let absent = if field.starts_with("Time") { "null" } else { "\"\"" };
+        format!("\"{field}\":{}", found.map_or_else(|| absent.to_owned(), |(_, value)| value.to_string()))
+    };
+    format!("{{{}}}", fields.iter().map(show).collect::<Vec<_>>().join(","))
+}
+
+pub(super) fn count(number: usize, one: &str) -> String {
     format!("{number} {one}{}", if number == 1 { "" } else { "s" })
 }
 

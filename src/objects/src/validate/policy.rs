@@ -1,196 +1,248 @@
-//! Rules of quotas, limit ranges and priority classes.
+//! Rules of quotas, limit ranges, the overhead of runtime classes, and priority classes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{FieldError, Path, immutable, invalid, one_of};
-use crate::admission::scopes::{self, PRIORITY_CLASS, VOLUME_ATTRIBUTES_CLASS};
+use super::rules::{Findings, Rules, Subject};
+use super::shared::{container_resource, is_extended_resource, is_of_quotas, resource_amount, resource_name, unless};
+use super::{FieldError, IMMUTABLE, Path, immutable, invalid, one_of};
+use crate::admission::scopes::{PRIORITY_CLASS, VOLUME_ATTRIBUTES_CLASS};
 use crate::amounts::Amounts;
 use crate::names;
 use crate::place;
 use crate::quantity::Quantity;
 use crate::system_objects::PRIORITY_CLASSES;
 
-/// Resources of quotas without a domain, apart from huge pages.
-const PODS: [&str; 10] = [
-    "cpu",
-    "ephemeral-storage",
-    "limits.cpu",
-    "limits.ephemeral-storage",
-    "limits.memory",
-    "memory",
-    "pods",
-    "requests.cpu",
-    "requests.ephemeral-storage",
-    "requests.memory",
-];
-const COUNTS: [&str; 8] = [
-    "configmaps",
-    "persistentvolumeclaims",
-    "replicationcontrollers",
-    "resourcequotas",
-    "secrets",
-    "services",
-    "services.loadbalancers",
-    "services.nodeports",
-];
 const SCOPES: [&str; 5] = ["BestEffort", "CrossNamespacePodAffinity", "NotBestEffort", "NotTerminating", "Terminating"];
 /// Highest priority of a class that is not the cluster's own.
 const PRIORITY_MAX: i64 = 1_000_000_000;
 
-pub(crate) fn quota(object: &Value, errors: &mut Vec<FieldError>) {
-    let spec = place::get(object, &["spec"]).unwrap_or(&Value::Null);
-    let at = Path::new("spec");
-    let hard = place::map(spec, &["hard"]);
-    for (name, amount) in hard.into_iter().flatten() {
-        let at = at.child("hard").key(name);
-        let is_known =
-            [PODS.as_slice(), &COUNTS, &["requests.storage"]].into_iter().any(|known| known.contains(&&**name))
-                || name.starts_with("hugepages-")
-                || name.starts_with("requests.hugepages-");
-        if !names::qualified_name(name).is_empty() {
-            invalid(errors, &at, name, names::qualified_name(name));
-        } else if !name.contains('/') && !is_known {
-            errors.push(FieldError::invalid(&at, &name.as_str().into(), "must be a standard resource for quota"));
-        }
-        let is_whole = name == "pods" || COUNTS.contains(&&**name) || name.starts_with("count/");
-        quantity(amount, is_whole, &at, errors);
+fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    map.as_object().into_iter().flatten()
+}
+
+fn field<'a>(holder: &'a Value, name: &str) -> &'a Value {
+    holder.get(name).unwrap_or(&Value::Null)
+}
+
+pub(super) fn check_quota_resources(subject: &Subject<'_>, findings: &mut Findings) {
+    for (name, amount) in entries(subject.value) {
+        let mut details = resource_name(name);
+        details.extend(unless(name.contains('/') || is_of_quotas(name), "must be a standard resource for quota"));
+        let at = subject.path().key(name);
+        invalid(&mut findings.errors, &at, name, details);
+        // Level 1 allows fractions of extended resources.
+        let is_exempt = subject.rules == Rules::Released && name.contains('/') && !name.starts_with("count/");
+        let details = resource_amount(if is_exempt { "" } else { name }, amount);
+        findings.errors.extend(details.iter().map(|detail| FieldError::invalid(&at, amount, detail)));
     }
-    let limited: Vec<&str> = hard.into_iter().flatten().map(|(name, _)| name.as_str()).collect();
-    let mut known = BTreeSet::new();
-    for scope in scopes::of_quota(spec) {
-        scope_is_valid(scope, &limited, &at, errors);
-        known.insert(scope.name);
-    }
-    for pair in [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]] {
-        if pair.iter().all(|scope| known.contains(scope)) {
-            let scopes = place::get(spec, &["scopes"]).unwrap_or(&Value::Null);
-            errors.push(FieldError::invalid(&at.child("scopes"), scopes, "conflicting scopes"));
+}
+
+pub(super) fn warn_of_high_requests(subject: &Subject<'_>, findings: &mut Findings) {
+    let hard = Amounts::read(subject.value, &[]);
+    for resource in ["cpu", "memory", "storage", "ephemeral-storage"] {
+        let (requests, limits) = (format!("requests.{resource}"), format!("limits.{resource}"));
+        let name = if hard.has(&requests) || resource.ends_with("storage") { requests.as_str() } else { resource };
+        if let Some((request, limit)) = hard.get(name).zip(hard.get(&limits)).filter(|(request, limit)| request > limit)
+        {
+            findings.warnings.push(format!("ResourceQuota {name} ({request}) should be less than {limits} ({limit})"));
         }
     }
 }
 
-fn quantity(amount: &Value, is_whole: bool, at: &Path, errors: &mut Vec<FieldError>) {
-    match Quantity::from_value(amount) {
-        Err(error) => errors.push(FieldError::invalid(at, amount, &error.to_string())),
-        Ok(amount) if amount.is_negative() => {
-            errors.push(FieldError::invalid(at, &amount.to_string().into(), super::NOT_NEGATIVE));
-        }
-        Ok(amount) if is_whole && !amount.is_whole() => {
-            errors.push(FieldError::invalid(at, &amount.to_string().into(), "must be an integer"));
-        }
-        Ok(_) => {}
-    }
+fn is_scope(name: &str) -> bool {
+    SCOPES.contains(&name) || [PRIORITY_CLASS, VOLUME_ATTRIBUTES_CLASS].contains(&name)
 }
 
-fn scope_is_valid(scope: scopes::Scope<'_>, limited: &[&str], at: &Path, errors: &mut Vec<FieldError>) {
-    let at = at.child("scopes");
-    let name = Value::from(scope.name);
-    let has_values = [PRIORITY_CLASS, VOLUME_ATTRIBUTES_CLASS].contains(&scope.name);
-    if !has_values && !SCOPES.contains(&scope.name) {
-        errors.push(FieldError::invalid(&at, &name, "unsupported scope"));
-        return;
-    }
-    let applies = |resource: &&str| match scope.name {
-        "BestEffort" => *resource == "pods",
-        VOLUME_ATTRIBUTES_CLASS => ["persistentvolumeclaims", "requests.storage"].contains(resource),
-        _ => PODS.contains(resource),
+/// Whether a quota of this scope may limit all of these resources.
+fn fits_scope(scope: &str, resources: &[&str], rules: Rules) -> bool {
+    resources.iter().all(|resource| {
+        let plain = resource.strip_prefix("requests.").or_else(|| resource.strip_prefix("limits.")).unwrap_or(resource);
+        match scope {
+            _ if rules == Rules::Released && plain.starts_with("hugepages-") => true,
+            "BestEffort" => *resource == "pods",
+            VOLUME_ATTRIBUTES_CLASS => ["persistentvolumeclaims", "requests.storage"].contains(resource),
+            _ if rules == Rules::Released && plain == "ephemeral-storage" => true,
+            _ => ["pods", "cpu", "memory"].contains(&plain) || !is_scope(scope),
+        }
+    })
+}
+
+fn has_conflict(scopes: &BTreeSet<&str>) -> bool {
+    let pairs = [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
+    pairs.iter().any(|pair| pair.iter().all(|scope| scopes.contains(scope)))
+}
+
+fn list_scopes(spec: &Value) -> BTreeSet<&str> {
+    place::items(spec, &["scopes"]).iter().filter_map(Value::as_str).collect()
+}
+
+pub(super) fn check_scopes(subject: &Subject<'_>, findings: &mut Findings) {
+    const MISAPPLIED: &str = "unsupported scope applied to resource";
+    let (spec, errors) = (subject.value, &mut findings.errors);
+    let names = entries(field(spec, "hard")).map(|(name, _)| name.as_str());
+    let resources: Vec<&str> = names.filter(|name| is_of_quotas(name)).collect();
+    let fits = |scopes: &BTreeSet<&str>| {
+        scopes.iter().all(|scope| !is_scope(scope) || fits_scope(scope, &resources, subject.rules))
     };
-    let is_standard = |resource: &&str| !resource.contains('/') && !resource.contains("hugepages-");
-    if !limited.iter().filter(|resource| is_standard(resource)).all(applies) {
-        errors.push(FieldError::invalid(&at, &name, "unsupported scope applied to resource"));
+    let (scopes, shown, at) = (list_scopes(spec), field(spec, "scopes"), subject.path().child("scopes"));
+    let problems = [
+        (!scopes.iter().all(|scope| is_scope(scope)), "unsupported scope"),
+        (!fits(&scopes), MISAPPLIED),
+        (has_conflict(&scopes), "conflicting scopes"),
+        (subject.old.is_some_and(|old| list_scopes(old) != scopes), IMMUTABLE),
+    ];
+    errors.extend(
+        problems.iter().filter(|(applies, _)| *applies).map(|(_, detail)| FieldError::invalid(&at, shown, detail)),
+    );
+
+    let at = subject.path().child("scopeSelector.matchExpressions");
+    let expressions = place::items(spec, &["scopeSelector", "matchExpressions"]);
+    let selected: BTreeSet<&str> =
+        expressions.iter().map(|expression| place::text_or_empty(expression, &["scopeName"])).collect();
+    if !fits(&selected) {
+        errors.push(FieldError::invalid(&at, field(spec, "scopeSelector"), MISAPPLIED));
     }
-    let at = Path::new("spec.scopeSelector.matchExpressions");
-    match (scope.operator, scope.values) {
-        ("In" | "NotIn", _) if !has_values => {
-            let detail = "must be 'Exist' when scope is any of ResourceQuotaScopeTerminating, \
-                          ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort \
-                          or ResourceQuotaScopeCrossNamespacePodAffinity";
-            errors.push(FieldError::invalid(&at.child("operator"), &scope.operator.into(), detail));
-        }
+    for expression in expressions {
+        check_scope_expression(expression, subject.rules, &at, errors);
+    }
+    if has_conflict(&selected) {
+        errors.push(FieldError::invalid(&at, shown, "conflicting scopes"));
+    }
+}
+
+fn check_scope_expression(expression: &Value, rules: Rules, at: &Path, errors: &mut Vec<FieldError>) {
+    let [name, operator] = ["scopeName", "operator"].map(|field| place::text_or_empty(expression, &[field]));
+    invalid(errors, &at.child("scopeName"), name, unless(is_scope(name), "unsupported scope"));
+    if SCOPES.contains(&name) && operator != "Exists" && (rules == Rules::All || operator != "DoesNotExist") {
+        let detail = "must be 'Exist' when scope is any of ResourceQuotaScopeTerminating, \
+                      ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort \
+                      or ResourceQuotaScopeCrossNamespacePodAffinity";
+        errors.push(FieldError::invalid(&at.child("operator"), &operator.into(), detail));
+    }
+    match (operator, place::items(expression, &["values"])) {
         ("In" | "NotIn", []) => {
             let detail = "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector";
             errors.push(FieldError::required(&at.child("values"), detail));
         }
-        ("Exists" | "DoesNotExist", [_, ..]) => {
+        ("Exists" | "DoesNotExist", values @ [_, ..]) => {
             let detail = "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector";
-            errors.push(FieldError::invalid(&at.child("values"), &scope.values.into(), detail));
+            errors.push(FieldError::invalid(&at.child("values"), &values.into(), detail));
         }
         ("In" | "NotIn" | "Exists" | "DoesNotExist", _) => {}
-        (operator, _) => {
-            errors.push(FieldError::invalid(&at.child("operator"), &operator.into(), "not a valid selector operator"));
-        }
+        _ => errors.push(FieldError::invalid(&at.child("operator"), &operator.into(), "not a valid selector operator")),
     }
 }
 
-pub(crate) fn quota_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    let spec = |object| place::get(object, &["spec"]).unwrap_or(&Value::Null);
-    immutable(spec(new), spec(old), "scopes", &Path::new("spec"), errors);
+pub(super) fn check_overhead(subject: &Subject<'_>, findings: &mut Findings) {
+    let at = Path::new("overhead");
+    for (name, amount) in entries(subject.value) {
+        let at = at.child("limits").key(name);
+        invalid(&mut findings.errors, &at, name, container_resource(name));
+        findings
+            .errors
+            .extend(resource_amount(name, amount).iter().map(|detail| FieldError::invalid(&at, amount, detail)));
+    }
+    let has_huge_pages = entries(subject.value).any(|(name, _)| name.starts_with("hugepages-"));
+    if has_huge_pages && ["cpu", "memory"].iter().all(|name| subject.value.get(name).is_none()) {
+        findings.errors.push(FieldError::forbidden(&at, "HugePages require cpu or memory"));
+    }
 }
 
-pub(crate) fn limit_range(object: &Value, errors: &mut Vec<FieldError>) {
-    const LISTS: [&str; 5] = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
-    let mut kinds = BTreeSet::new();
-    for (index, limit) in place::items(object, &["spec", "limits"]).iter().enumerate() {
-        let at = Path::new("spec.limits").index(index);
-        let kind = place::text_or_empty(limit, &["type"]);
-        if !kinds.insert(kind) {
-            errors.push(FieldError::duplicate(&at.child("type"), &kind.into()));
+/// An item of a limit range.
+pub(super) fn check_limit(subject: &Subject<'_>, findings: &mut Findings) {
+    let (limit, at, errors) = (subject.value, subject.path(), &mut findings.errors);
+    let kind = place::text_or_empty(limit, &["type"]);
+    let is_strict = subject.rules == Rules::All;
+    let mut details = if is_strict { names::qualified_name(kind) } else { Vec::new() };
+    if details.is_empty() && !["Pod", "Container", "PersistentVolumeClaim"].contains(&kind) {
+        details = unless(kind.contains('/'), "must be a standard limit type or fully qualified");
+    }
+    invalid(errors, &at.child("type"), kind, details);
+    let check_name: fn(&str) -> Vec<String> = match kind {
+        _ if !is_strict => names::qualified_name,
+        "Pod" | "Container" => container_resource,
+        _ => resource_name,
+    };
+    for list in ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"] {
+        if kind == "Pod" && list.starts_with("default") && entries(field(limit, list)).next().is_some() {
+            errors.push(FieldError::forbidden(&at.child(list), "may not be specified when `type` is 'Pod'"));
+            continue;
         }
-        if !["Pod", "Container", "PersistentVolumeClaim"].contains(&kind) && !kind.contains('/') {
-            let detail = "must be a standard limit type or fully qualified";
-            errors.push(FieldError::invalid(&at.child("type"), &kind.into(), detail));
+        for (name, _) in entries(field(limit, list)) {
+            invalid(errors, &at.child(list).key(name), name, check_name(name));
         }
-        for list in LISTS {
-            for (name, amount) in place::map(limit, &[list]).into_iter().flatten() {
-                invalid(errors, &at.child(list).key(name), name, names::qualified_name(name));
-                quantity(amount, false, &at.child(list).key(name), errors);
-            }
-        }
-        let lists: BTreeMap<&str, Amounts> = LISTS.map(|list| (list, Amounts::read(limit, &[list]))).into();
-        let has_storage = |list: &str| lists.get(list).is_some_and(|amounts| amounts.has("storage"));
-        if kind == "Pod" {
-            for list in ["default", "defaultRequest"] {
-                if lists.get(list).is_some_and(|amounts| !amounts.is_empty()) {
-                    let detail = "may not be specified when `type` is 'Pod'";
-                    errors.push(FieldError::forbidden(&at.child(list), detail));
-                }
-            }
-        }
-        if kind == "PersistentVolumeClaim" && !["min", "max"].into_iter().any(has_storage) {
-            let detail = "either minimum or maximum storage value is required, but neither was provided";
-            errors.push(FieldError::required(&at.child("limits"), detail));
-        }
-        amounts_are_ordered(&lists, &at, errors);
+    }
+    if kind == "PersistentVolumeClaim"
+        && ["min", "max"].into_iter().all(|list| place::get(limit, &[list, "storage"]).is_none())
+    {
+        let detail = "either minimum or maximum storage value is required, but neither was provided";
+        errors.push(FieldError::required(&at.child("limits"), detail));
+    }
+    check_order(limit, kind != "Pod", &at, errors);
+    check_ratios(limit, is_strict, &at, errors);
+    if is_strict && kind != "Pod" {
+        check_equal_defaults(limit, &at, errors);
     }
 }
 
 /// Minima, defaults and maxima of one resource must not contradict each other.
-fn amounts_are_ordered(lists: &BTreeMap<&str, Amounts>, at: &Path, errors: &mut Vec<FieldError>) {
-    // The smaller and the larger list with their names in messages, and the one to which the error belongs.
-    const ORDER: [(&str, &str, &str, &str, &str); 6] = [
-        ("min", "min", "max", "max", "min"),
-        ("min", "min", "defaultRequest", "default request", "defaultRequest"),
-        ("defaultRequest", "default request", "max", "max", "defaultRequest"),
-        ("defaultRequest", "default request", "default", "default limit", "defaultRequest"),
-        ("min", "min", "default", "default", "default"),
-        ("default", "default", "max", "max", "default"),
+fn check_order(limit: &Value, has_defaults: bool, at: &Path, errors: &mut Vec<FieldError>) {
+    // The smaller and the larger list with their names in messages, the list with the error, and that whose value it shows.
+    const ORDER: [[&str; 6]; 6] = [
+        ["min", "min", "max", "max", "min", "min"],
+        ["min", "min", "defaultRequest", "default request", "defaultRequest", "defaultRequest"],
+        ["defaultRequest", "default request", "max", "max", "defaultRequest", "defaultRequest"],
+        ["defaultRequest", "default request", "default", "default limit", "defaultRequest", "defaultRequest"],
+        ["min", "min", "default", "default", "default", "min"],
+        ["default", "default", "max", "max", "default", "max"],
     ];
-    for (smaller, smaller_name, larger, larger_name, field) in ORDER {
-        let (Some(smaller), Some(larger)) = (lists.get(smaller), lists.get(larger)) else { continue };
-        for (name, least) in smaller.iter() {
+    for [smaller, smaller_name, larger, larger_name, wrong, shown] in
+        ORDER.into_iter().take(if has_defaults { 6 } else { 1 })
+    {
+        let larger = Amounts::read(limit, &[larger]);
+        for (name, least) in Amounts::read(limit, &[smaller]).iter() {
             if let Some(most) = larger.get(name).filter(|most| *most < least) {
                 let detail = format!("{smaller_name} value {least} is greater than {larger_name} value {most}");
-                let wrong = lists.get(field).and_then(|amounts| amounts.get(name)).unwrap_or(least);
-                errors.push(FieldError::invalid(&at.child(field).key(name), &wrong.to_string().into(), &detail));
+                errors.push(FieldError::invalid(&at.child(wrong).key(name), field(field(limit, shown), name), &detail));
             }
         }
     }
-    let ratios = lists.get("maxLimitRequestRatio").into_iter().flat_map(Amounts::iter);
-    for (name, ratio) in ratios.filter(|(_, ratio)| *ratio < Quantity::milli(1000)) {
-        let at = at.child("maxLimitRequestRatio").key(name);
-        errors.push(FieldError::invalid(&at, &ratio.to_string().into(), &format!("ratio {ratio} is less than 1")));
+}
+
+fn check_ratios(limit: &Value, is_strict: bool, at: &Path, errors: &mut Vec<FieldError>) {
+    let [ratios, minima, maxima] = ["maxLimitRequestRatio", "min", "max"].map(|list| Amounts::read(limit, &[list]));
+    for (name, ratio) in ratios.iter() {
+        let mut details = unless(ratio >= Quantity::milli(1000), &format!("ratio {ratio} is less than 1"));
+        let millis = |amounts: &Amounts| amounts.get(name).map(|amount| i128::from(amount.milli_value()));
+        if let Some((min, max)) = millis(&minima).zip(millis(&maxima)).filter(|(min, _)| is_strict && *min > 0)
+            && i128::from(ratio.milli_value()) * min > max * 1000
+        {
+            let micros = (max * 1_000_000 + min / 2) / min;
+            details.push(format!(
+                "ratio {ratio} is greater than max/min = {}.{:06}",
+                micros / 1_000_000,
+                micros.abs() % 1_000_000
+            ));
+        }
+        invalid(errors, &at.child("maxLimitRequestRatio").key(name), &ratio.to_string(), details);
+    }
+}
+
+/// Huge pages and extended resources cannot be overcommitted.
+fn check_equal_defaults(limit: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+    let limits = Amounts::read(limit, &["default"]);
+    for (name, request) in Amounts::read(limit, &["defaultRequest"]).iter() {
+        let is_exact = name.starts_with("hugepages-") || is_extended_resource(name);
+        if let Some(limit) = limits.get(name).filter(|limit| is_exact && *limit != request) {
+            let detail = format!("default value {limit} must equal to defaultRequest value {request} in {name}");
+            errors.push(FieldError::invalid(
+                &at.child("defaultRequest").key(name),
+                &request.to_string().into(),
+                &detail,
+            ));
+        }
     }
 }
 
@@ -216,7 +268,7 @@ pub(crate) fn priority_class(object: &Value, errors: &mut Vec<FieldError>) {
         let detail = format!("maximum allowed value of a user defined priority is {PRIORITY_MAX}");
         errors.push(FieldError::forbidden(&Path::new("value"), &detail));
     }
-    one_of(object, "preemptionPolicy", &["Never", "PreemptLowerPriority"], &Path::new(""), errors);
+    one_of(object, "preemptionPolicy", &["PreemptLowerPriority", "Never"], &Path::new(""), errors);
 }
 
 pub(crate) fn priority_class_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
@@ -242,6 +294,23 @@ mod tests {
         }
     }
 
+    fn check_kind(name: &str, object: &Value, errors: &mut Vec<FieldError>) {
+        let mut object = object.clone();
+        object["metadata"] = json!({"name": "a", "namespace": "d"});
+        errors.extend(crate::validate::create(
+            crate::registry::registry().kind("", "v1", name).expect("a kind"),
+            &object,
+        ));
+    }
+
+    fn quota(object: &Value, errors: &mut Vec<FieldError>) {
+        check_kind("ResourceQuota", object, errors);
+    }
+
+    fn limit_range(object: &Value, errors: &mut Vec<FieldError>) {
+        check_kind("LimitRange", object, errors);
+    }
+
     /// Quotas limit known resources, in whole numbers where things are counted, and in scopes that fit.
     #[test]
     fn quotas() {
@@ -259,7 +328,10 @@ mod tests {
                 ),
                 (
                     spec(json!({"cats": "1"}), json!([])),
-                    &["spec.hard[cats]: Invalid value: \"cats\": must be a standard resource for quota"],
+                    &[
+                        "spec.hard[cats]: Invalid value: \"cats\": must be a standard resource type or fully qualified",
+                        "spec.hard[cats]: Invalid value: \"cats\": must be a standard resource for quota",
+                    ],
                 ),
                 (
                     spec(json!({"pods": "500m"}), json!([])),
@@ -271,9 +343,9 @@ mod tests {
                 ),
                 (
                     spec(json!({"cpu": "1"}), json!(["BestEffort"])),
-                    &["spec.scopes: Invalid value: \"BestEffort\": unsupported scope applied to resource"],
+                    &["spec.scopes: Invalid value: [\"BestEffort\"]: unsupported scope applied to resource"],
                 ),
-                (spec(json!({}), json!(["Cat"])), &["spec.scopes: Invalid value: \"Cat\": unsupported scope"]),
+                (spec(json!({}), json!(["Cat"])), &["spec.scopes: Invalid value: [\"Cat\"]: unsupported scope"]),
             ],
         );
         let selector = |operator: &str| {

@@ -22,6 +22,9 @@ const MODULES: &[&Module] = &[
     &super::storage::RULES,
     &super::network::RULES,
     &super::cluster::RULES,
+    &super::core::RULES,
+    &super::devices::RULES,
+    &super::webhooks::RULES,
 ];
 
 static TABLES: LazyLock<Tables> = LazyLock::new(|| parse::parse(MODULES).expect("a test parses the tables"));
@@ -73,6 +76,11 @@ impl Subject<'_> {
     pub(super) fn path(&self) -> Path {
         self.at.path()
     }
+
+    /// The value if it is a text, else the empty text.
+    pub(super) fn text(&self) -> &str {
+        self.value.as_str().unwrap_or_default()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -81,6 +89,13 @@ pub struct Findings {
     pub warnings: Vec<String>,
     /// Fields for which the tables replace what their type declares.
     pub(super) unchecked: Vec<String>,
+}
+
+impl Findings {
+    /// Adds an error that shows the value.
+    pub(super) fn refuse(&mut self, subject: &Subject<'_>, detail: &str) {
+        self.errors.push(FieldError::invalid(&subject.path(), subject.value, detail));
+    }
 }
 
 /// A part of a table, named by its first word.
@@ -146,6 +161,7 @@ enum Condition {
     Create,
     Update,
     Change,
+    Level(Rules),
 }
 
 struct Rule {

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use serde_json::Value;
+
 use super::rules::{Findings, Module, Subject};
 use super::{FieldError, NOT_NEGATIVE};
 use crate::names;
@@ -16,15 +18,8 @@ pub(super) const RULES: Module = Module {
         ("unusual-ip", warn_of_unusual_ip),
         ("unusual-cidr", warn_of_unusual_cidr),
     ],
-    setters: &[],
+    setters: &[("whole-millis", round_to_millis)],
 };
-
-impl Subject<'_> {
-    /// The value if it is a text, else the empty text.
-    pub(super) fn text(&self) -> &str {
-        self.value.as_str().unwrap_or_default()
-    }
-}
 
 /// The result of a format with one rule.
 pub(super) fn unless(is_valid: bool, detail: &str) -> Vec<String> {
@@ -74,6 +69,86 @@ fn ip(text: &str) -> Vec<String> {
 
 fn cidr(text: &str) -> Vec<String> {
     unless(parse_lenient_cidr(text).is_some(), "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)")
+}
+
+pub(super) fn api_version(text: &str) -> Vec<String> {
+    unless(text.matches('/').count() < 2, &format!("unexpected GroupVersion string: {text}"))
+}
+
+/// Whether a resource is one that devices or operators add, such as `example.com/gpu`.
+pub(super) fn is_extended_resource(name: &str) -> bool {
+    name.contains('/')
+        && !name.contains("kubernetes.io/")
+        && !name.starts_with("requests.")
+        && names::qualified_name(&format!("requests.{name}")).is_empty()
+}
+
+/// Resources without a domain that only quotas have, apart from [`COUNTED`] objects.
+const OF_QUOTAS: [&str; 7] = [
+    "limits.cpu",
+    "limits.ephemeral-storage",
+    "limits.memory",
+    "requests.cpu",
+    "requests.ephemeral-storage",
+    "requests.memory",
+    "requests.storage",
+];
+pub(super) const COUNTED: [&str; 9] = [
+    "configmaps",
+    "persistentvolumeclaims",
+    "pods",
+    "replicationcontrollers",
+    "resourcequotas",
+    "secrets",
+    "services",
+    "services.loadbalancers",
+    "services.nodeports",
+];
+
+fn is_of_containers(name: &str) -> bool {
+    ["cpu", "memory", "ephemeral-storage"].contains(&name) || name.starts_with("hugepages-")
+}
+
+pub(super) fn is_of_quotas(name: &str) -> bool {
+    is_of_containers(name)
+        || OF_QUOTAS.contains(&name)
+        || COUNTED.contains(&name)
+        || name.starts_with("requests.hugepages-")
+}
+
+pub(super) fn resource_name(name: &str) -> Vec<String> {
+    let details = names::qualified_name(name);
+    let is_known = name.contains('/') || name == "storage" || is_of_quotas(name);
+    if details.is_empty() { unless(is_known, "must be a standard resource type or fully qualified") } else { details }
+}
+
+pub(super) fn container_resource(name: &str) -> Vec<String> {
+    let mut details = resource_name(name);
+    details.extend(if name.contains('/') {
+        let is_valid = name.contains("kubernetes.io/") || is_extended_resource(name);
+        unless(is_valid, "doesn't follow extended resource name standard")
+    } else {
+        unless(is_of_containers(name), "must be a standard resource for containers")
+    });
+    details
+}
+
+/// What is wrong with an amount of a resource.
+pub(super) fn resource_amount(name: &str, amount: &Value) -> Vec<String> {
+    let Ok(amount) = Quantity::from_value(amount) else { return Vec::new() };
+    let is_counted = COUNTED.contains(&name) || is_extended_resource(name);
+    let mut details = unless(!amount.is_negative(), NOT_NEGATIVE);
+    details.extend(unless(!is_counted || amount.milli_value() % 1000 == 0, "must be an integer"));
+    details
+}
+
+/// Rounds the amounts of a list of resources up to thousandths.
+fn round_to_millis(amounts: &mut Value) {
+    for value in amounts.as_object_mut().into_iter().flat_map(|map| map.values_mut()) {
+        if let Some(amount) = Quantity::from_value(value).ok().filter(|amount| amount.nano() % 1_000_000 != 0) {
+            *value = Quantity::milli(amount.milli_value()).to_string().into();
+        }
+    }
 }
 
 fn absolute_path(text: &str) -> Vec<String> {

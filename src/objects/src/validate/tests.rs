@@ -394,11 +394,11 @@ fn core_kinds() {
     let found = update(nodes, &with(&node, "/spec/podCIDR", json!("10.2.0.0/24")), &node);
     assert_eq!(
         found[0].to_string(),
-        "spec.podCIDR: Forbidden: node updates may not change podCIDR except from \"\" to valid"
+        "spec.podCIDRs: Forbidden: node updates may not change podCIDR except from \"\" to valid"
     );
     let taints = json!([{"key": "a", "effect": "NoSchedule"}, {"key": "a", "effect": "NoSchedule"}, {"effect": "x"}]);
     let found = errors(nodes, &with(&node, "/spec/taints", taints));
-    assert_eq!(found.len(), 3, "{found:?}");
+    assert_eq!(found.len(), 4, "{found:?}");
 
     let leases = kind("coordination.k8s.io", "v1", "Lease");
     let lease = json!({"metadata": {"name": "l", "namespace": "d"}, "spec": {"leaseDurationSeconds": 15}});
@@ -409,7 +409,7 @@ fn core_kinds() {
         [
             "spec.leaseDurationSeconds: Invalid value: 0: must be greater than 0",
             "spec.leaseTransitions: Invalid value: -1: must be greater than or equal to 0",
-            "spec.preferredHolder: Forbidden: may only be specified when `strategy` is defined",
+            "spec.preferredHolder: Forbidden: may only be specified if `strategy` is defined",
         ]
     );
 }
@@ -446,7 +446,7 @@ fn declared_rules() {
     );
     let roles = kind("rbac.authorization.k8s.io", "v1", "ClusterRole");
     let role = json!({"metadata": {"name": "system:x"}, "rules": [{"apiGroups": [""], "resources": ["pods"]}]});
-    assert_eq!(errors(roles, &role), ["rules[0].verbs: Required value"]);
+    assert_eq!(errors(roles, &role), ["rules[0].verbs: Required value: verbs must contain at least one value"]);
 }
 
 /// Workloads have the rules of the Quilt API.

@@ -270,8 +270,8 @@ async fn kubelets_and_agents_share_the_subnets() {
         (json!({"podCIDRs": ["10.42.1.0/24"]}), "node \"n1\" has this subnet"),
         (json!({"podCIDR": "10.42.2.0/23"}), "must be a /24 subnet of 10.42.0.0/22"),
         (json!({"podCIDR": "10.43.0.0/24"}), "must be a /24 subnet of 10.42.0.0/22"),
-        (json!({"podCIDR": "wrong"}), "must be a /24 subnet of 10.42.0.0/22"),
-        (json!({"podCIDR": "10.42.2.0/24", "podCIDRs": ["10.42.3.0/24"]}), "must have one IPv4 subnet"),
+        (json!({"podCIDR": "wrong"}), "must be a valid CIDR value"),
+        (json!({"podCIDRs": ["10.42.2.0/24", "fd00::/64"]}), "must have one IPv4 subnet"),
     ] {
         let refused = world.create_node(Client::Admin, "n2", spec).await.expect(422);
         assert!(refused["message"].as_str().expect("text").contains(why), "{refused}");

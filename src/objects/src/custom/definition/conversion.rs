@@ -1,5 +1,7 @@
 //! Checks the settings of conversion webhooks.
 
+use std::collections::HashSet;
+
 use serde_json::Value;
 
 use super::chosen;
@@ -9,7 +11,7 @@ use crate::place;
 use crate::shorten::shortened;
 use crate::validate::{FieldError, Path, invalid};
 
-/// Versions of `ConversionReview` that Kubernetes knows.
+/// Versions of `ConversionReview` and `AdmissionReview` that Kubernetes knows.
 const REVIEWS: [&str; 2] = ["v1", "v1beta1"];
 
 pub(super) fn check(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
@@ -29,19 +31,29 @@ pub(super) fn check(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     }
     match config {
         None => errors.push(FieldError::required(&config_at, "required when strategy is set to Webhook")),
-        Some(config) => match (place::text(config, &["url"]), place::get(config, &["service"])) {
-            (Some(address), None) => url(address, &config_at.child("url"), errors),
-            (None, Some(reference)) => service(reference, &config_at.child("service"), errors),
-            _ => errors.push(FieldError::required(&config_at, "exactly one of url or service is required")),
-        },
+        Some(config) => check_client(config, &config_at, errors),
     }
     if versions.is_empty() {
         errors.push(FieldError::required(&versions_at, ""));
-        return;
+    } else {
+        check_review_versions(versions, &versions_at, errors);
     }
+}
+
+/// Checks the `clientConfig` of any webhook.
+pub(crate) fn check_client(config: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+    match (place::text(config, &["url"]), place::get(config, &["service"])) {
+        (Some(address), None) => url(address, &at.child("url"), errors),
+        (None, Some(reference)) => service(reference, &at.child("service"), errors),
+        _ => errors.push(FieldError::required(at, "exactly one of url or service is required")),
+    }
+}
+
+pub(crate) fn check_review_versions(versions: &[Value], versions_at: &Path, errors: &mut Vec<FieldError>) {
+    let mut seen = HashSet::new();
     for (index, version) in versions.iter().enumerate() {
         let at = versions_at.index(index);
-        if versions.iter().take(index).any(|other| other == version) {
+        if !seen.insert(version) {
             errors.push(FieldError::invalid(&at, version, "duplicate version"));
             continue;
         }
@@ -50,7 +62,7 @@ pub(super) fn check(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     }
     if !versions.iter().any(|version| REVIEWS.iter().any(|known| version == known)) {
         let detail = format!("must include at least one of {}", REVIEWS.join(", "));
-        errors.push(FieldError::invalid(&versions_at, &versions.into(), &detail));
+        errors.push(FieldError::invalid(versions_at, &versions.into(), &detail));
     }
 }
 

@@ -3,7 +3,7 @@
 //! Kubernetes reports errors in what all versions have in common without an index: `spec.validation.openAPIV3Schema`
 //! and `spec.subresources`, not `spec.versions[0].schema.openAPIV3Schema`.
 
-mod conversion;
+pub(crate) mod conversion;
 mod defaults;
 pub(crate) mod field_path;
 mod keywords;
@@ -124,7 +124,7 @@ fn chosen(holder: &Value, key: &str, words: &[&str], at: &Path, errors: &mut Vec
     }
 }
 
-fn check_names(names: &Value, at: &Path, errors: &mut Vec<FieldError>) {
+pub(crate) fn check_names(names: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     let text = |key: &str| place::text_or_empty(names, &[key]);
     for key in ["plural", "singular"] {
         if !text(key).is_empty() {

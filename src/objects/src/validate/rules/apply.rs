@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::{Condition, Findings, Item, Presence, Rule, Rules, Step, Subject, Tables, Test};
 use crate::custom::place::Place;
 use crate::place;
+use crate::validate::field_error::count;
 use crate::validate::{FieldError, FieldErrorReason, IMMUTABLE, Path};
 
 static ABSENT: Value = Value::Null;
@@ -29,8 +30,9 @@ pub(super) fn check(
                 }
             }),
             Item::If { conditions, then, otherwise } => {
-                let holds =
-                    conditions.iter().all(|condition| condition.holds(subject.value, subject.old, subject.object));
+                let holds = conditions
+                    .iter()
+                    .all(|condition| condition.holds(subject.value, subject.old, subject.object, subject.rules));
                 check(tables, if holds { then } else { otherwise }, subject, presence, findings);
             }
             Item::Use(index) if is_seen => check(tables, tables.set(*index), subject, presence, findings),
@@ -72,7 +74,7 @@ fn visit(path: &[Step], subject: &Subject<'_>, each: &mut dyn FnMut(&Subject<'_>
             }
         }
         Step::Values => {
-            entries.for_each(|(key, value)| enter(value, &|old| old.get(key), &Place::Key(subject.at, key)))
+            entries.for_each(|(key, value)| enter(value, &|old| old.get(key), &Place::Key(subject.at, key)));
         }
         Step::Keys => entries.for_each(|(key, _)| enter(&key.as_str().into(), &|_| None, &Place::Key(subject.at, key))),
     }
@@ -93,8 +95,9 @@ fn differs(new: &Value, old: &Value) -> bool {
 }
 
 impl Condition {
-    fn holds(&self, value: &Value, old: Option<&Value>, object: &Value) -> bool {
+    fn holds(&self, value: &Value, old: Option<&Value>, object: &Value, rules: Rules) -> bool {
         match self {
+            Self::Level(own) => *own == rules,
             Self::Create => old.is_none(),
             Self::Update => old.is_some(),
             Self::Change => old.is_some_and(|old| differs(value, old)),
@@ -104,6 +107,7 @@ impl Condition {
                     _ if values.is_empty() => !is_unset(value) && *value != false,
                     Value::Null => values.contains(&""),
                     Value::String(text) => values.contains(&text.as_str()),
+                    Value::Array(items) => items.iter().any(|item| values.iter().any(|value| item == value)),
                     other => values.contains(&other.to_string().as_str()),
                 };
                 is_met != *is_negated
@@ -128,14 +132,15 @@ impl Rule {
             Test::Required if is_unset(value) => report(at, Required, &text.into(), ""),
             Test::NotZero if is_zero(value) => report(at, Required, value, ""),
             Test::Immutable if subject.old.is_some_and(|old| differs(value, old)) => {
-                report(at, Invalid, value, IMMUTABLE)
+                let is_emptied = is_seen && value.is_null() && subject.old.is_some_and(Value::is_string);
+                report(at, Invalid, &if is_emptied { text.into() } else { value.clone() }, IMMUTABLE);
             }
             Test::ImmutableOnceSet if subject.old.is_some_and(|old| !is_unset(old) && differs(value, old)) => {
                 report(at, Invalid, value, IMMUTABLE);
             }
             _ if !is_seen => {}
             Test::Forbidden if value.as_array().is_none_or(|items| !items.is_empty()) => {
-                report(at, Forbidden, value, "")
+                report(at, Forbidden, value, "");
             }
             Test::Invalid if value.is_null() => report(at, Invalid, &text.into(), ""),
             Test::Invalid => report(at, Invalid, value, ""),
@@ -155,7 +160,7 @@ impl Rule {
                 }
             }
             Test::MaxLength(max) if text.len() > *max => {
-                report(at, TooLong, value, &format!("may not be more than {max} bytes"));
+                report(at, TooLong, value, &format!("may not be more than {}", count(*max, "byte")));
             }
             Test::MaxItems(max) => {
                 let count = value.as_array().map(Vec::len).or_else(|| value.as_object().map(serde_json::Map::len));
@@ -216,7 +221,7 @@ pub(super) fn set_defaults(tables: &Tables, items: &[Item], value: &mut Value) {
                 }
             }),
             Item::If { conditions, then, otherwise } => {
-                let holds = conditions.iter().all(|condition| condition.holds(value, None, value));
+                let holds = conditions.iter().all(|condition| condition.holds(value, None, value, Rules::All));
                 set_defaults(tables, if holds { then } else { otherwise }, value);
             }
             Item::Use(index) => set_defaults(tables, tables.set(*index), value),

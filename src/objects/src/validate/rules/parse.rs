@@ -5,7 +5,7 @@ use std::iter::Peekable;
 use std::str::FromStr;
 use std::vec;
 
-use super::{Condition, Format, Item, Module, Presence, Rule, Section, Step, Tables, Test};
+use super::{Condition, Format, Item, Module, Presence, Rule, Rules, Section, Step, Tables, Test};
 use crate::names;
 use crate::validate::FieldErrorReason;
 
@@ -126,6 +126,7 @@ impl Parser<'_> {
             ["not-zero"] => Test::NotZero,
             ["forbidden"] => Test::Forbidden,
             ["invalid"] => Test::Invalid,
+            ["one-of", "|"] => Test::OneOf(vec![""]),
             ["one-of", values] => Test::OneOf(values.split('|').collect()),
             ["min", min] => Test::Range { min: Some(parse_number(min)?), max: None },
             ["max", max] => Test::Range { min: None, max: Some(parse_number(max)?) },
@@ -192,6 +193,8 @@ fn parse_path(word: &'static str) -> (Vec<Step>, Presence) {
 
 fn parse_condition(word: &'static str) -> Condition {
     match word {
+        "@all" => Condition::Level(Rules::All),
+        "!@all" => Condition::Level(Rules::Released),
         "@create" => Condition::Create,
         "@update" => Condition::Update,
         "@change" => Condition::Change,
