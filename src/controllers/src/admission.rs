@@ -1,24 +1,71 @@
 //! Runs [the admission chain](quilt_objects::admission::admit) for what controllers write, on their own view of the
 //! cluster.
 
+use std::sync::Arc;
+
 use quilt_objects::admission::pod_security::Policy;
 use quilt_objects::admission::priority::Class;
-use quilt_objects::admission::review::Unanswered;
+use quilt_objects::admission::review::{Action, Operation, Reviewer, Reviews, Subject, Unanswered};
 use quilt_objects::admission::{self as chain, Author, Host, Part, Request, Resource, Settings};
+use quilt_objects::kind::Kind;
+use quilt_objects::place;
 use quilt_objects::registry::registry;
 use quilt_objects::status::Status;
 use quilt_objects::stored::StoredObject;
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::validate::Rules;
 use quilt_proto::Key;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::object::Facts;
 use crate::plan::{EventType, ObjectReference, Plan, Write};
+use crate::reconcile::Controller;
 use crate::view::{Allowance, LoadError, View};
 
 /// A refused object is tried again after this time. What makes room for it wakes its owner before.
 const RETRY_SECS: u64 = 30;
+/// The same if a webhook or a policy has refused it. Nothing tells when that would allow it.
+const REVIEW_RETRY_SECS: u64 = 5;
+
+impl Controller {
+    /// The service account in `kube-system` that it appears as to webhooks and policies while it reconciles `key`.
+    pub(crate) fn account(self, key: &Key) -> &'static str {
+        match self {
+            Self::Autoscaler => "horizontal-pod-autoscaler",
+            Self::Workload => "workload-controller",
+            Self::Deployment => "deployment-controller",
+            Self::ReplicaSet if key.parts().group.is_empty() => "replication-controller",
+            Self::ReplicaSet => "replicaset-controller",
+            Self::StatefulSet => "statefulset-controller",
+            Self::DaemonSet => "daemon-set-controller",
+            Self::CronJob => "cronjob-controller",
+            Self::Job => "job-controller",
+            Self::Endpoints => "endpoint-controller",
+            Self::LoadBalancer => "service-controller",
+            Self::Budget => "disruption-controller",
+            Self::Node => "node-controller",
+            Self::Termination => "pod-garbage-collector",
+            Self::Garbage => "generic-garbage-collector",
+            Self::NamespaceDefaults => "service-account-controller",
+            Self::Namespace => "namespace-controller",
+            Self::Aggregation => "clusterrole-aggregation-controller",
+            Self::Quota => "resourcequota-controller",
+            Self::Claim | Self::Volume => "persistent-volume-binder",
+            _ => "quilt-controller",
+        }
+    }
+
+    /// The reviews of one reconcile.
+    pub(crate) fn reviews(self, reviewer: Option<Arc<dyn Reviewer>>) -> Reviews {
+        Reviews::new(reviewer).through(if self == Self::Autoscaler { "scale" } else { "" })
+    }
+}
+
+/// Why an object is not written.
+struct Refusal {
+    message: String,
+    retry_secs: u64,
+}
 
 /// How the owner of a new object reports about it.
 pub struct Report<'a> {
@@ -56,14 +103,14 @@ impl Plan {
             return Ok(false);
         }
         let refusal = match view.allowance {
-            Allowance::Refused(why) => Some(why.to_owned()),
+            Allowance::Refused(why) => Some(Refusal { message: why.to_owned(), retry_secs: RETRY_SECS }),
             Allowance::Objects(most) if !self.may_admit(most) => return Ok(false),
             Allowance::Objects(_) => self.run_chain(view, &key, None, &mut value, now)?,
         };
-        if let Some(refusal) = refusal {
+        if let Some(Refusal { message: refusal, retry_secs }) = refusal {
             let message = format!("{}{refusal}", report.refused);
             self.record_event(report.owner.clone(), EventType::Warning, "FailedCreate", message);
-            self.requeue(now.plus_secs(RETRY_SECS));
+            self.requeue(now.plus_secs(retry_secs));
             self.refusal = Some(refusal);
             return Ok(false);
         }
@@ -77,27 +124,44 @@ impl Plan {
     /// a reviewer has not answered yet.
     pub(crate) fn admit_others(mut self, view: &View<'_>, now: Timestamp) -> Result<Self, LoadError> {
         for at in 0..self.writes.len() {
-            let (key, old) = match &self.writes[at] {
-                Write::Create { key, .. } if !self.admitted.contains(key) => (key.clone(), None),
-                // Only a reviewer has a say in the updates of controllers.
-                Write::Update(object) if is_reviewed(view, &object.key) => match view.load(&object.key)? {
-                    Some(old) => (old.key, Some(old.value)),
-                    None => continue,
-                },
-                _ => continue,
-            };
-            let mut value = self.writes[at].value_mut().map(Value::take).unwrap_or_default();
-            if let Some(refusal) = self.run_chain(view, &key, old.as_ref(), &mut value, now)? {
-                tracing::info!(?key, refusal, "admission keeps a controller from its work");
+            if let Some(Refusal { message, retry_secs }) = self.admit_write(view, at, now)? {
+                tracing::info!(refusal = message, "admission keeps a controller from its work");
                 let mut waiting = Self::nothing();
-                waiting.requeue(now.plus_secs(RETRY_SECS));
+                waiting.requeue(now.plus_secs(retry_secs));
                 return Ok(waiting);
-            }
-            if let Some(written) = self.writes[at].value_mut() {
-                *written = value;
             }
         }
         Ok(if view.reviews.are_incomplete() { Self::nothing() } else { self })
+    }
+
+    /// Admits the write at this position. Only a reviewer has a say in updates and deletions.
+    fn admit_write(&mut self, view: &View<'_>, at: usize, now: Timestamp) -> Result<Option<Refusal>, LoadError> {
+        let (key, old) = match &self.writes[at] {
+            Write::Create { key, .. } if !self.admitted.contains(key) => (key.clone(), None),
+            Write::Delete { key, .. } => {
+                let Some((kind, old)) = load_if_reviewed(view, key)? else { return Ok(None) };
+                return review_deletion(view, kind, &old);
+            }
+            Write::Update(new) => {
+                let Some((kind, old)) = load_if_reviewed(view, &new.key)? else { return Ok(None) };
+                if is_deleted(&new.value) && !is_deleted(&old.value) {
+                    return review_deletion(view, kind, &old);
+                }
+                // What is charged to a quota is a part of admission, and not reviewed itself.
+                let update = view.reviews.update(kind, Part::Whole, &old.value, &new.value);
+                if kind.plural == "resourcequotas" || !view.reviews.are_wanted(update) {
+                    return Ok(None);
+                }
+                (old.key, Some(old.value))
+            }
+            _ => return Ok(None),
+        };
+        let mut value = self.writes[at].value_mut().map(Value::take).unwrap_or_default();
+        let refusal = self.run_chain(view, &key, old.as_ref(), &mut value, now)?;
+        if let Some(written) = self.writes[at].value_mut() {
+            *written = value;
+        }
+        Ok(refusal)
     }
 
     /// Completes an object and charges its quotas. Returns why it is refused, if it is.
@@ -108,7 +172,7 @@ impl Plan {
         old: Option<&Value>,
         value: &mut Value,
         now: Timestamp,
-    ) -> Result<Option<String>, LoadError> {
+    ) -> Result<Option<Refusal>, LoadError> {
         let parts = key.parts();
         let Some(kind) = registry().stored(parts.group, parts.resource) else { return Ok(None) };
         let request = Request {
@@ -163,11 +227,50 @@ impl Plan {
     }
 }
 
-/// What is charged to a quota is a part of admission, and not reviewed itself.
-fn is_reviewed(view: &View<'_>, key: &Key) -> bool {
+/// The stored object and its kind, if the reviewer may want to see any change of it.
+fn load_if_reviewed(view: &View<'_>, key: &Key) -> Result<Option<(&'static Kind, StoredObject)>, LoadError> {
+    if !view.reviews.are_on() {
+        return Ok(None);
+    }
     let parts = key.parts();
-    let kind = || registry().stored(parts.group, parts.resource).filter(|_| parts.resource != "resourcequotas");
-    view.reviews.are_on() && kind().is_some_and(|kind| view.reviews.are_wanted(view.cluster.id(), kind))
+    let Some(kind) = registry().stored(parts.group, parts.resource) else { return Ok(None) };
+    let is_wanted = |operation, subresource| view.reviews.are_wanted(Action { operation, kind, subresource });
+    if is_wanted(Operation::Delete, "")
+        || ["", "status", "scale"].into_iter().any(|part| is_wanted(Operation::Update, part))
+    {
+        return Ok(view.load(key)?.map(|old| (kind, old)));
+    }
+    Ok(None)
+}
+
+fn is_deleted(object: &Value) -> bool {
+    place::get(object, &["metadata", "deletionTimestamp"]).is_some()
+}
+
+/// An object that is marked as deleted was reviewed when it got the mark.
+fn review_deletion(view: &View<'_>, kind: &Kind, old: &StoredObject) -> Result<Option<Refusal>, LoadError> {
+    if is_deleted(&old.value) {
+        return Ok(None);
+    }
+    let (parts, options) = (old.key.parts(), json!({"preconditions": {"uid": old.uid()}}));
+    let subject = Subject {
+        action: Action { operation: Operation::Delete, kind, subresource: "" },
+        namespace: parts.namespace,
+        name: parts.name,
+        old: Some(&old.value),
+        options: Some(&options),
+        is_dry_run: false,
+    };
+    let namespace = || {
+        let key = view.cluster.key("", "namespaces", "", parts.namespace);
+        let found = key.map_or(Ok(None), |key| view.load(&key));
+        found.map(|found| found.map(|stored| stored.value)).map_err(Stop::Unreadable)
+    };
+    match view.reviews.ask_about_body(&subject, Value::Null, namespace, drop) {
+        Ok(_) | Err(Stop::Unanswered) => Ok(None),
+        Err(Stop::Refused(refusal)) => Ok(Some(refusal)),
+        Err(Stop::Unreadable(error)) => Err(error),
+    }
 }
 
 struct ControllerHost<'a> {
@@ -176,14 +279,15 @@ struct ControllerHost<'a> {
 }
 
 enum Stop {
-    Refused(String),
+    Refused(Refusal),
     Unanswered,
     Unreadable(LoadError),
 }
 
 impl From<Status> for Stop {
     fn from(status: Status) -> Self {
-        Self::Refused(status.message)
+        let retry_secs = if status.decided.is_some() { REVIEW_RETRY_SECS } else { RETRY_SECS };
+        Self::Refused(Refusal { message: status.message, retry_secs })
     }
 }
 

@@ -10,8 +10,7 @@ use futures::future::BoxFuture;
 use quilt_controllers::Controllers;
 use quilt_controllers::reconcile::Controller;
 use quilt_controllers::runtime::Counter;
-use quilt_objects::admission::review::{Answer, Phase, Question, Reviewer};
-use quilt_objects::kind::Kind;
+use quilt_objects::admission::review::{Action, Answer, Operation, Phase, Question, Reviewer};
 use quilt_objects::stored::put;
 use quilt_proto::{Compare, Event, Key, KeyPrefix, Op, ReplicaId, Revision, Txn};
 use quilt_raft::{ClusterMemory, Consistency, Decision, Limit, Options, Parts, Replica};
@@ -42,7 +41,7 @@ impl Bench {
     }
 
     fn start_with(replica: Replica, reviewer: Option<Arc<dyn Reviewer>>, memory: Arc<ClusterMemory>) -> Self {
-        let controllers = Controllers::new(replica.clone(), memory).reviewed_by(reviewer);
+        let controllers = Controllers::new(replica.clone(), memory).reviewed_by(move |_, _| Ok(reviewer.clone()));
         let (stop, stopped) = oneshot::channel::<()>();
         let shutdown = async move {
             let _ = stopped.await;
@@ -345,19 +344,21 @@ struct Stamper {
 }
 
 impl Reviewer for Stamper {
-    fn wants(&self, phase: Phase, _: &str, kind: &Kind) -> bool {
-        phase == Phase::Mutate && matches!(&*kind.plural, "pods" | "replicasets")
+    fn wants(&self, phase: Phase, action: Action<'_>) -> bool {
+        phase == Phase::Mutate
+            && action.operation != Operation::Delete
+            && matches!(&*action.kind.plural, "pods" | "replicasets")
     }
 
     fn review<'a>(&'a self, questions: &'a [Question]) -> BoxFuture<'a, Vec<Answer>> {
         let stamp = |question: &Question| {
             let mut object = question.object.clone();
-            let field = if question.old.is_some() { "updated" } else { "created" };
+            let field = if question.old.is_null() { "created" } else { "updated" };
             object["metadata"]["annotations"][field] = object["metadata"]["uid"].clone();
-            Ok(Some(object))
+            Answer::from(Ok(Some(object)))
         };
         Box::pin(async move {
-            let pods = questions.iter().filter(|question| question.resource == "pods").count();
+            let pods = questions.iter().filter(|question| question.kind.plural == "pods").count();
             if pods > 0 {
                 self.asked_about_pods.fetch_max(pods, Ordering::Relaxed);
                 let _let_through = self.pods.acquire().await;

@@ -1,6 +1,7 @@
 //! Admission: [the chain](admit), and the rules of its steps. Pure, so that both APIs and the controllers run the same code.
 
 mod chain;
+pub mod dynamic;
 pub mod limits;
 pub mod mutation;
 mod pod;

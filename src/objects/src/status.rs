@@ -196,7 +196,7 @@ struct Body<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     message: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
-    reason: &'static str,
+    reason: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     details: Option<&'a Details>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -245,6 +245,8 @@ pub struct Status {
     pub continue_token: Option<String>,
     /// The code is 201 instead of 200.
     pub is_created: bool,
+    /// The code and the reason that a webhook or a policy has chosen. They are sent in place of those of `reason`.
+    pub decided: Option<Box<(u16, String)>>,
 }
 
 impl std::fmt::Display for Status {
@@ -263,7 +265,10 @@ impl Serialize for Status {
             metadata: Metadata { token: self.continue_token.as_deref() },
             status: if self.reason.is_some() { "Failure" } else { "Success" },
             message: &self.message,
-            reason: self.reason.map_or("", Reason::word),
+            reason: match &self.decided {
+                Some(decided) => &decided.1,
+                None => self.reason.map_or("", Reason::word),
+            },
             details: self.details.as_ref(),
             code: (self.reason.is_some() || self.is_created).then(|| self.code()),
         };
@@ -275,7 +280,19 @@ impl Status {
     /// An error without details.
     #[must_use]
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
-        Self { reason: Some(reason), message: message.into(), details: None, continue_token: None, is_created: false }
+        Self { reason: Some(reason), message: message.into(), ..Self::success() }
+    }
+
+    /// The refusal of a webhook or a policy, with the code and the reason that it has chosen.
+    #[must_use]
+    pub fn decided(self, code: u16, reason: &str) -> Self {
+        Self { decided: Some(Box::new((code, reason.to_owned()))), ..self }
+    }
+
+    /// 500: an admission webhook has failed.
+    #[must_use]
+    pub fn of_webhook(why: &str) -> Self {
+        Self { reason: Some(Reason::WebhookFailed), ..Self::internal(why) }.decided(500, Reason::InternalError.word())
     }
 
     fn about(reason: Reason, message: String, details: Details) -> Self {
@@ -299,7 +316,10 @@ impl Status {
     /// The HTTP status code.
     #[must_use]
     pub fn code(&self) -> u16 {
-        self.reason.map_or(if self.is_created { 201 } else { 200 }, Reason::code)
+        match &self.decided {
+            Some(decided) => decided.0,
+            None => self.reason.map_or(if self.is_created { 201 } else { 200 }, Reason::code),
+        }
     }
 
     #[must_use]
@@ -321,12 +341,26 @@ impl Status {
     #[must_use]
     pub fn deleted(resource: Resource<'_>, kind: &str, name: &str, uid: &str) -> Self {
         let details = Details { kind: kind.to_owned(), uid: uid.to_owned(), ..Details::of(resource, name) };
-        Self { reason: None, message: String::new(), details: Some(details), continue_token: None, is_created: false }
+        Self {
+            reason: None,
+            message: String::new(),
+            details: Some(details),
+            continue_token: None,
+            is_created: false,
+            decided: None,
+        }
     }
 
     #[must_use]
     pub const fn success() -> Self {
-        Self { reason: None, message: String::new(), details: None, continue_token: None, is_created: false }
+        Self {
+            reason: None,
+            message: String::new(),
+            details: None,
+            continue_token: None,
+            is_created: false,
+            decided: None,
+        }
     }
 
     /// The response of evictions and bindings.

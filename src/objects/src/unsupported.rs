@@ -7,13 +7,7 @@ use crate::kind::Kind;
 use crate::{place, pod_spec};
 
 /// Group, kind, and what does not happen.
-const KINDS: [(&str, &str, &str); 14] = [
-    ("admissionregistration.k8s.io", "MutatingAdmissionPolicy", "requests are not changed"),
-    ("admissionregistration.k8s.io", "MutatingAdmissionPolicyBinding", "requests are not changed"),
-    ("admissionregistration.k8s.io", "MutatingWebhookConfiguration", "no webhook is called"),
-    ("admissionregistration.k8s.io", "ValidatingAdmissionPolicy", "requests are not checked"),
-    ("admissionregistration.k8s.io", "ValidatingAdmissionPolicyBinding", "requests are not checked"),
-    ("admissionregistration.k8s.io", "ValidatingWebhookConfiguration", "no webhook is called"),
+const KINDS: [(&str, &str, &str); 8] = [
     ("apiregistration.k8s.io", "APIService", "no requests are passed on"),
     ("flowcontrol.apiserver.k8s.io", "FlowSchema", "requests are not classified"),
     ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", "requests are not classified"),

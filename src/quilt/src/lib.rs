@@ -57,6 +57,7 @@ use quilt_api::http::request_body::BodyError;
 use quilt_api::store::index::Indexes;
 use quilt_api::store::pods_by_node::PodsByNode;
 use quilt_api::write::Attempts;
+use quilt_api::write::admission::reviews::{InProgress, Sent};
 use quilt_objects::decode;
 use quilt_raft::View;
 use quilt_types::agents::WAIT_SECS_MAX;
@@ -200,7 +201,9 @@ impl Quilt {
         }
         let tenant_keys = PresentedKeys::for_tenant(&parts.headers, self.api.replica.cluster_time_ms());
         let trail = Trail::of(&parts.extensions);
-        let attempts = Arc::new(Attempts::new(&self.api.writer).with_trail(trail.clone()));
+        let in_progress = Arc::<InProgress>::default();
+        let sent = Sent { in_progress: Arc::downgrade(&in_progress), ..Sent::default() };
+        let attempts = Arc::new(Attempts::of_request(&self.api.writer, trail.clone(), sent));
         let mut call = Call {
             api: &self.api,
             headers: &parts.headers,
@@ -235,7 +238,7 @@ impl Quilt {
             return Ok(reply);
         }
         if *method == Method::DELETE {
-            let _seat = permit.begin().await?;
+            attempts.hold_seat(permit.begin().await?);
             return Box::pin(self.delete(&call, route, query)).await;
         }
         Box::pin(self.write(call, route, parts, body, &permit, standing)).await
@@ -281,7 +284,7 @@ impl Quilt {
         if let Some(key) = idempotency::key_of(method, &parts.headers)?.filter(|_| changes_state) {
             call.idempotency = Some(Arc::new(identify(&call, &route, parts.uri.path(), key, &body).await?));
         }
-        let _seat = counted.as_ref().unwrap_or(permit).begin().await?;
+        call.attempts.hold_seat(counted.as_ref().unwrap_or(permit).begin().await?);
         Box::pin(self.execute(&call, route, &body)).await
     }
 

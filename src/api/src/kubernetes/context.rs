@@ -58,7 +58,7 @@ pub struct ApiOptions {
     pub node_allow: Vec<ipnet::IpNet>,
     /// Services that issue or review tokens.
     pub external: Option<Arc<ExternalLogins>>,
-    /// Reviews writes, as a part of admission. The controllers have to get the same one.
+    /// Reviews the writes of clients in place of their cluster's webhooks and policies.
     pub reviewer: Option<Arc<dyn Reviewer>>,
     /// Records requests. Without it nothing is recorded.
     pub audit: Option<Arc<Audit>>,

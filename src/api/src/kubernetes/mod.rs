@@ -24,7 +24,7 @@ mod streaming;
 mod subresources;
 mod verbs;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -48,6 +48,7 @@ use crate::kubernetes::subresources::{binding, eviction, finalize, log, review, 
 use crate::kubernetes::verbs::{create, delete, get, list, patch, update, watch};
 use crate::store::cluster_kinds;
 use crate::write::admission::Part;
+use crate::write::admission::reviews::InProgress;
 
 /// Subresources that are served. The table of kinds has more.
 pub const SUBRESOURCES: [&str; 12] = [
@@ -163,6 +164,7 @@ async fn route_request(
         authorized: None,
         deadline,
         upgrade: parts.extensions.remove(),
+        in_progress: Weak::new(),
     };
     let resource = match target {
         Ok(Target::Resource(resource)) => resource,
@@ -231,8 +233,12 @@ async fn dispatch(
         Ok(permit) => permit,
         Err(refused) => return Ok(refused.response(api.replica.wall_ms())),
     };
+    let in_progress = Arc::<InProgress>::default();
+    request.in_progress = Arc::downgrade(&in_progress);
     let response = Box::pin(admitted(request, &path, subresource, verb, method, body, &permit)).await;
-    Ok(permit.finish(response.unwrap_or_else(|problem| problem.response()), api.replica.wall_ms()))
+    let mut response = response.unwrap_or_else(|problem| problem.response());
+    warn(&mut response, &in_progress.warnings.lock());
+    Ok(permit.finish(response, api.replica.wall_ms()))
 }
 
 /// Serves a request that is within the limits of its user.
@@ -255,7 +261,10 @@ async fn admitted(
     }
     let body = if reads { Bytes::new() } else { request.read_body(body).await? };
     request.credentials.trail().received(&body);
-    let _seat = permit.begin().await?;
+    let seat = permit.begin().await?;
+    if let Some(in_progress) = request.in_progress.upgrade() {
+        *in_progress.seat.lock() = seat;
+    }
     let mut starts = 1;
     loop {
         // Only the definition of a custom kind can change while a request is served.

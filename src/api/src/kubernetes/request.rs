@@ -1,17 +1,20 @@
 //! [`KubeRequest`]: one request on a Kubernetes path, with the ways it reads and writes state.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
 use http::HeaderMap;
 use hyper::upgrade::OnUpgrade;
+use parking_lot::Mutex;
+use quilt_objects::admission::review::Operation;
 use quilt_objects::kind::Kind;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::{Consistency, ReadError, View};
+use serde_json::Value;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
@@ -25,6 +28,8 @@ use crate::http::query::{DryRun, Query, ReadAt};
 use crate::kubernetes::context::Api;
 use crate::store::cluster_kinds::DefinitionVersion;
 use crate::store::commit::{WriteOutcome, WritePlan};
+use crate::write::admission::configured;
+use crate::write::admission::reviews::{InProgress, Sent, review_body};
 use crate::write::conversion::Hook;
 use crate::write::{Attempts, ObjectWrite, object_key};
 
@@ -56,6 +61,7 @@ pub(crate) struct KubeRequest {
     pub(crate) deadline: Duration,
     /// The connection, if the client asks for another protocol on it.
     pub(crate) upgrade: Option<OnUpgrade>,
+    pub(crate) in_progress: Weak<InProgress>,
 }
 
 impl KubeRequest {
@@ -227,8 +233,8 @@ impl KubeRequest {
         mut plan: impl FnMut(&ObjectWrite<'_>, &View) -> Result<WritePlan<T>, Problem> + Send,
     ) -> Result<WriteOutcome<T>, Problem> {
         let until = Instant::now() + self.deadline;
-        let mut turn = self.turn(until).await;
-        let attempts = Attempts::new(&self.api.writer).with_trail(self.credentials.trail().clone());
+        let turn = Mutex::new(self.turn(until).await);
+        let attempts = Attempts::of_request(&self.api.writer, self.credentials.trail().clone(), self.sent());
         // Whether an apply is a conflict depends on the owners of the fields.
         let converted = self.conversion_hook().map(|hook| attempts.converted_kind(hook, self.is_apply()));
         let mut known = self.authorized.clone();
@@ -252,25 +258,49 @@ impl KubeRequest {
             };
             let definition = self.definition.iter().map(DefinitionVersion::unchanged).collect();
             let planned = plan(&write, view);
-            attempts.require_complete()?;
+            // Nobody waits for the webhooks of another request.
+            attempts.require_complete().inspect_err(|_| *turn.lock() = None)?;
             Ok(planned?.with_compares(identity.guards.clone()).with_compares(definition))
         };
-        loop {
+        let outcome = loop {
             let was_contended = AtomicBool::new(false);
             let contended = || {
                 was_contended.store(true, Ordering::Relaxed);
                 Problem::conflict(&self.kind, &self.name, "too many other writers changed it at the same time")
             };
             let outcome = attempts.commit(until, dry_run, &mut authorized_plan, contended).await;
-            if outcome.is_ok() || !was_contended.into_inner() || turn.is_some() {
-                return outcome;
+            if outcome.is_ok() || !was_contended.into_inner() || turn.lock().is_some() {
+                break outcome;
             }
             // Others have charged the same quota, and the next ones take turns.
-            turn = self.turn(attempts.extend(until)).await;
-            if turn.is_none() {
-                return outcome;
-            }
+            let Some(taken) = self.turn(attempts.extend(until)).await else { break outcome };
+            *turn.lock() = Some(taken);
+        };
+        if let Some(request) = self.in_progress.upgrade() {
+            request.warnings.lock().extend(attempts.take_warnings());
         }
+        outcome
+    }
+
+    fn sent(&self) -> Sent {
+        let option = |name| self.query.get(name).map(str::to_owned);
+        let is_binding = self.attributes.group.is_empty() && self.attributes.resource == "bindings";
+        Sent {
+            subresource: if is_binding { "binding".to_owned() } else { self.attributes.subresource.clone() },
+            field_manager: option("fieldManager"),
+            field_validation: option("fieldValidation"),
+            in_progress: Weak::clone(&self.in_progress),
+        }
+    }
+
+    /// Has webhooks and policies review the body of a request to a subresource. Returns it with their changes.
+    pub(crate) async fn review(&self, operation: Operation, dry_run: DryRun, body: Value) -> Result<Value, Problem> {
+        if configured::in_force(&self.api.writer, self.cluster.id.as_str())?.is_none() {
+            return Ok(body);
+        }
+        let reviewed = self
+            .write(dry_run, |write, view| review_body(write, view, operation, body.clone()).map(WritePlan::Unchanged));
+        Ok(Box::pin(reviewed).await?.answer)
     }
 
     /// Waits for this request's turn, if it may create an object in a namespace with quotas. One that names its object

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quilt_objects::admission::review::{Reviews, Unanswered};
+use quilt_objects::admission::review::Unanswered;
 use quilt_objects::convert::Unconverted;
 use quilt_objects::kind::Kind;
 use quilt_objects::names;
@@ -19,8 +19,10 @@ use tokio::time::Instant;
 use uuid::{Builder, Uuid};
 
 use super::Writer;
+use super::admission::reviews::{RequestReviews, Sent};
 use super::conversion::{Hook, Planning};
 use crate::access::audit::Trail;
+use crate::access::limits::Working;
 use crate::http::problem::{Problem, Refusal};
 use crate::http::query::DryRun;
 use crate::store::commit::{WriteOutcome, WritePlan, plan_and_commit};
@@ -31,7 +33,7 @@ pub struct Attempts {
     now: OnceLock<Timestamp>,
     /// From which names and uids are derived.
     seed: OnceLock<Uuid>,
-    reviews: Reviews,
+    reviews: RequestReviews,
     conversions: OnceLock<Arc<Planning>>,
     /// How long the answers have taken.
     waited: Mutex<Duration>,
@@ -47,7 +49,7 @@ impl Attempts {
             writer: Arc::clone(writer),
             now: OnceLock::new(),
             seed: OnceLock::new(),
-            reviews: Reviews::new(writer.reviewer.clone()),
+            reviews: RequestReviews::default(),
             conversions: OnceLock::new(),
             waited: Mutex::default(),
             trail: Trail::default(),
@@ -55,10 +57,17 @@ impl Attempts {
         }
     }
 
-    /// The attempts of a request whose audit event is `trail`.
+    /// The attempts of a client's request, whose audit event is `trail`. Only these pass webhooks and policies.
     #[must_use]
-    pub fn with_trail(self, trail: Trail) -> Self {
-        Self { trail, ..self }
+    pub fn of_request(writer: &Arc<Writer>, trail: Trail, sent: Sent) -> Self {
+        Self { trail, reviews: RequestReviews::new(sent), ..Self::new(writer) }
+    }
+
+    /// Keeps the seat of a request until it is answered or waits for a webhook.
+    pub fn hold_seat(&self, seat: Option<Working>) {
+        if let Some(request) = self.reviews.in_progress() {
+            *request.seat.lock() = seat;
+        }
     }
 
     /// Takes the annotations of admission. Empty for writes of the control plane itself.
@@ -75,7 +84,7 @@ impl Attempts {
         std::mem::take(&mut self.warnings.lock())
     }
 
-    pub(super) fn writer(&self) -> &Writer {
+    pub(super) const fn writer(&self) -> &Arc<Writer> {
         &self.writer
     }
 
@@ -88,7 +97,7 @@ impl Attempts {
         *self.now.get_or_init(|| Timestamp(self.replica().wall_ms()))
     }
 
-    pub(super) const fn reviews(&self) -> &Reviews {
+    pub(super) const fn reviews(&self) -> &RequestReviews {
         &self.reviews
     }
 
@@ -159,7 +168,7 @@ impl Attempts {
         let started = Instant::now();
         match self.missing_conversions() {
             Some(conversions) => conversions.complete().await?,
-            None => self.reviews.fetch().await?,
+            None => self.reviews.fetch(&self.writer).await?,
         }
         *self.waited.lock() += started.elapsed();
         Ok(())

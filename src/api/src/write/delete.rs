@@ -5,12 +5,13 @@ use quilt_objects::status::Status;
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Compare, Op, Revision};
 use quilt_raft::View;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::http::problem::Problem;
 use crate::store::commit::WritePlan;
 use crate::store::records;
 use crate::write::ObjectWrite;
+use crate::write::admission::reviews::review_deletion;
 pub use crate::write::delete_options::DeleteOptions;
 use crate::write::delete_options::Propagation;
 use crate::write::lifecycle::{self, Deletion, Dependents};
@@ -50,6 +51,7 @@ pub(crate) fn plan_with(
     let lifecycle = lifecycle::of(kind);
     let allocation = write.allocation(view);
     let mut compares = vec![Compare::at(&key, Revision::new(record.mod_revision))];
+    compares.extend(review_deletion(write, view, &old, || describe(options))?);
     let deletion = match running_grace(&old) {
         None => (lifecycle.deletion)(&old, options.grace_seconds)?,
         // It is being deleted already. Only a request for a shorter grace period changes anything.
@@ -91,6 +93,18 @@ pub(crate) fn plan_with(
         ops.extend(claims.ops);
     }
     Ok(WritePlan::commit(compares, ops, Deleted::Marked(new)))
+}
+
+/// The options as webhooks and policies see them.
+fn describe(options: &DeleteOptions) -> Value {
+    let propagation = (options.propagation != Propagation::Unset).then(|| format!("{:?}", options.propagation));
+    let mut described = json!({"gracePeriodSeconds": options.grace_seconds, "propagationPolicy": propagation});
+    for (field, value) in [("uid", &options.uid), ("resourceVersion", &options.resource_version)] {
+        if let Some(value) = value {
+            place::set(&mut described, &["preconditions", field], value.as_str());
+        }
+    }
+    described
 }
 
 fn check_preconditions(write: &ObjectWrite<'_>, options: &DeleteOptions, old: &Value) -> Result<(), Problem> {

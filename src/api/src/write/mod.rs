@@ -31,6 +31,7 @@ use quilt_proto::{Compare, Key};
 use quilt_raft::{Feature, View};
 use serde_json::Value;
 
+use self::admission::configured::Configured;
 use self::admission::turns::Turns;
 pub use self::attempts::Attempts;
 use self::conversion::ConversionCache;
@@ -39,10 +40,12 @@ pub use self::serving_ca::ServingCa;
 use self::webhook::Webhooks;
 use crate::access::authz::{self, Attributes, Authorizer};
 use crate::access::identity::Identity;
+use crate::access::limits::Watches;
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::store::Store;
 use crate::store::directory::Cluster;
+use crate::store::index::Indexes;
 use crate::store::records;
 use crate::write::admission::Part;
 use crate::write::field_manager::FieldManager;
@@ -60,6 +63,9 @@ pub struct Writer {
     reach: Reach,
     webhooks: Webhooks,
     conversions: ConversionCache,
+    configured: Indexes<Configured>,
+    /// Requests that wait for admission webhooks, by cluster.
+    in_review: Arc<Watches>,
     pub(crate) turns: Turns,
 }
 
@@ -80,6 +86,8 @@ impl Writer {
             reach,
             webhooks: Webhooks::default(),
             conversions: ConversionCache::default(),
+            configured: Indexes::default(),
+            in_review: Arc::default(),
             turns: Turns::default(),
         })
     }

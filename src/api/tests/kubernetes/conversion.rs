@@ -1,27 +1,19 @@
 //! Conversion webhooks of custom resources. The webhook of these tests runs in their own process, on loopback.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use http::{Request, Response};
 use http_body_util::BodyExt;
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use quilt_api::{ApiOptions, RootKey};
 use quilt_proto::Key;
 use quilt_raft::Consistency;
-use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
-use tokio::task::JoinHandle;
-use tokio_rustls::TlsAcceptor;
 
 use crate::custom::{APPLY, DATABASES, DEFINITIONS, MERGE};
+use crate::https_server::HttpsServer;
 use crate::support::Plane;
 
 /// The collection in the version in which objects are not stored.
@@ -44,11 +36,9 @@ enum Mode {
 }
 
 struct Hook {
-    address: SocketAddr,
-    ca_bundle: String,
+    server: HttpsServer,
     mode: Arc<Mutex<Mode>>,
     calls: Arc<AtomicUsize>,
-    serving: JoinHandle<()>,
 }
 
 /// `v1` has a host and a port, `v2` one text for both. A field that the schema does not know is dropped.
@@ -101,36 +91,14 @@ async fn answer(request: Request<hyper::body::Incoming>, mode: &Mutex<Mode>) -> 
 
 impl Hook {
     async fn start() -> Self {
-        let generated = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).expect("a certificate");
-        let config = rustls::ServerConfig::builder_with_provider(Arc::new(quilt_raft::crypto_provider()))
-            .with_safe_default_protocol_versions()
-            .expect("versions")
-            .with_no_client_auth()
-            .with_single_cert(
-                vec![generated.cert.der().clone()],
-                PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der()).into(),
-            )
-            .expect("a certificate");
-        let acceptor = TlsAcceptor::from(Arc::new(config));
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
-        let address = listener.local_addr().expect("an address");
         let (mode, calls) = (Arc::new(Mutex::new(Mode::Converts)), Arc::new(AtomicUsize::new(0)));
         let state = (Arc::clone(&mode), Arc::clone(&calls));
-        let serving = tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                let (acceptor, (mode, calls)) = (acceptor.clone(), state.clone());
-                tokio::spawn(async move {
-                    let Ok(stream) = acceptor.accept(stream).await else { return };
-                    let service = hyper::service::service_fn(|request| async {
-                        calls.fetch_add(1, Ordering::Relaxed);
-                        Ok::<_, std::convert::Infallible>(answer(request, &mode).await)
-                    });
-                    let connection = hyper::server::conn::http1::Builder::new();
-                    let _ = connection.serve_connection(TokioIo::new(stream), service).await;
-                });
-            }
+        let server = HttpsServer::start(move |request| {
+            let (mode, calls) = state.clone();
+            calls.fetch_add(1, Ordering::Relaxed);
+            async move { answer(request, &mode).await }
         });
-        Self { address, ca_bundle: STANDARD.encode(generated.cert.pem()), mode, calls, serving }
+        Self { server: server.await, mode, calls }
     }
 
     fn set(&self, mode: Mode) {
@@ -142,12 +110,6 @@ impl Hook {
         self.calls.swap(0, Ordering::Relaxed)
     }
 
-    /// From now on nothing listens at the address.
-    async fn stop(self) {
-        self.serving.abort();
-        let _ = self.serving.await;
-    }
-
     /// Databases in two versions, stored as `v1`.
     fn definition(&self) -> Value {
         let version = |name: &str, fields: Value| {
@@ -156,7 +118,7 @@ impl Hook {
             json!({"name": name, "served": true, "storage": name == "v1", "subresources": {"status": {}},
                 "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec, "status": status}}}})
         };
-        let config = json!({"url": format!("https://{}/convert", self.address), "caBundle": self.ca_bundle});
+        let config = self.server.client_config("convert");
         json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
             "metadata": {"name": "databases.example.com"},
             "spec": {"group": "example.com", "scope": "Namespaced",
@@ -167,11 +129,9 @@ impl Hook {
                     version("v2", json!({"address": {"type": "string"}}))]}})
     }
 
-    /// A control plane that may call this webhook, as its operator configures it.
+    /// A control plane with the definition.
     async fn plane(&self) -> Plane {
-        let mut options = ApiOptions::new("test", RootKey::new([7; 32]));
-        options.webhook_allow = vec![self.address.to_string().parse().expect("a host and a port")];
-        let plane = Box::pin(Plane::start_with(options)).await;
+        let plane = self.server.plane().await;
         plane.define(&self.definition()).await;
         plane
     }
@@ -363,8 +323,8 @@ async fn objects_can_be_deleted_without_their_webhook() {
     for name in ["a", "b", "c"] {
         plane.post(DATABASES, &v1(name)).await.expect(201);
     }
-    let address = hook.address;
-    hook.stop().await;
+    let address = hook.server.address;
+    hook.server.stop().await;
     let refused = plane.get(&format!("{V2}/a")).await.expect(500);
     assert_eq!(
         refused["message"],
@@ -416,7 +376,7 @@ async fn other_hosts_are_not_called() {
     plane.post(DATABASES, &v1("a")).await.expect(201);
     let refused = plane.get(&format!("{V2}/a")).await.expect(500);
     let text = refused["message"].as_str().expect("a message");
-    assert!(text.ends_with(&format!("unless it runs with --webhook-allow {}", hook.address)), "{text}");
+    assert!(text.ends_with(&format!("unless it runs with --webhook-allow {}", hook.server.address)), "{text}");
     let service = json!({"url": null, "service": {"name": "hook", "namespace": "default", "path": "/convert"}});
     plane.redefine(&json!({"spec": {"conversion": {"webhook": {"clientConfig": service}}}})).await;
     let refused = plane.get(&format!("{V2}/a")).await.expect(500);

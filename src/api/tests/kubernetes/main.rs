@@ -1,6 +1,7 @@
 //! Tests of the Kubernetes API. They run in one process with an in-memory replica and without sockets, but through the
 //! same code as in production.
 
+mod admission;
 mod authorized;
 mod bad_input;
 mod bodies;
@@ -14,6 +15,7 @@ mod deletion;
 mod documents;
 mod field_managers;
 mod history;
+mod https_server;
 mod kubelets;
 mod limits;
 mod lists;

@@ -36,6 +36,9 @@ const RUN_DEADLINE: Duration = Duration::from_secs(3);
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRMED_FOR_MS: u64 = 2_000;
 
+type FoundReviewer = Result<Option<Arc<dyn Reviewer>>, quilt_raft::ReadError>;
+type Reviewers = Arc<dyn Fn(&str, &str) -> FoundReviewer + Send + Sync>;
+
 /// The controllers of one replica. Cheap to clone; [`Controllers::run`] does the work.
 #[derive(Clone)]
 pub struct Controllers {
@@ -43,7 +46,7 @@ pub struct Controllers {
     enabled: &'static [Controller],
     heartbeats: Arc<Heartbeats>,
     metrics: Arc<Metrics>,
-    reviewer: Option<Arc<dyn Reviewer>>,
+    reviewers: Reviewers,
     /// They also receive the Events that nodes report.
     runners: Arc<ClusterRunners<PendingEvent>>,
 }
@@ -58,7 +61,7 @@ impl Controllers {
             enabled: &Controller::ALL,
             heartbeats: Arc::default(),
             metrics: Arc::default(),
-            reviewer: None,
+            reviewers: Arc::new(|_, _| Ok(None)),
             runners: Arc::new(ClusterRunners::new("controllers", WAITING_MAX, memory)),
         };
         let (heartbeats, clock) = (Arc::clone(&controllers.heartbeats), controllers.replica.clone());
@@ -75,10 +78,10 @@ impl Controllers {
         controllers
     }
 
-    /// Has what they write reviewed as a part of admission, by the reviewer that the API has.
+    /// Has what they write reviewed as a part of admission, by the reviewer for a cluster and a service account.
     #[must_use]
-    pub fn reviewed_by(self, reviewer: Option<Arc<dyn Reviewer>>) -> Self {
-        Self { reviewer, ..self }
+    pub fn reviewed_by(self, reviewers: impl Fn(&str, &str) -> FoundReviewer + Send + Sync + 'static) -> Self {
+        Self { reviewers: Arc::new(reviewers), ..self }
     }
 
     /// Runs no other controllers than these.
@@ -139,7 +142,7 @@ impl Controllers {
             enabled: self.enabled,
             heartbeats: Arc::clone(&self.heartbeats),
             metrics: Arc::clone(&self.metrics),
-            reviewer: self.reviewer.clone(),
+            reviewers: Arc::clone(&self.reviewers),
         };
         let new = |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);
         // When the cluster is served again, each of its nodes has its whole timeout.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quilt_objects::admission::pod_security::Level;
-use quilt_objects::admission::review::{Reviewer, Reviews, Unanswered};
+use quilt_objects::admission::review::{Reviews, Unanswered};
 use quilt_objects::event::Recorder;
 use quilt_objects::registry::registry;
 use quilt_objects::system_objects;
@@ -61,7 +61,7 @@ pub(super) struct Shared {
     pub(super) enabled: &'static [Controller],
     pub(super) heartbeats: Arc<Heartbeats>,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) reviewer: Option<Arc<dyn Reviewer>>,
+    pub(super) reviewers: super::Reviewers,
 }
 
 /// What stays the same while a key is reconciled again for the answers of a reviewer: time, names and uids.
@@ -324,16 +324,26 @@ impl Runner {
 
     /// Reconciles one key. Returns whether that can wait if it is to be done again: nothing was or is to be created.
     fn step(&mut self, work: Work, source: &Applied) -> bool {
-        let Shared { replica, heartbeats, metrics, reviewer, .. } = &self.shared;
+        let Shared { replica, heartbeats, metrics, reviewers, .. } = &self.shared;
         metrics.count(work.0, Counter::Reconciles);
-        let attempt = self.reviewed.remove(&work).unwrap_or_else(|| Attempt {
+        let fresh = |reviewer| Attempt {
             context: ReconcileContext {
                 now: Timestamp(replica.wall_ms()),
                 cluster_ms: replica.cluster_time_ms(),
                 entropy: Entropy::new(uuid::Uuid::new_v4().as_u128()),
             },
-            reviews: Reviews::new(reviewer.clone()),
-        });
+            reviews: work.0.reviews(reviewer),
+        };
+        let attempt = self.reviewed.remove(&work);
+        let attempt = match attempt.map_or_else(|| reviewers(self.cluster.id(), work.0.account(&work.1)).map(fresh), Ok)
+        {
+            Ok(attempt) => attempt,
+            Err(error) => {
+                tracing::warn!(controller = work.0.name(), %error, "webhooks and policies could not be read");
+                self.queue.failed(&work, Instant::now());
+                return false;
+            }
+        };
         let (mut context, now) = (attempt.context.clone(), Instant::now());
         let view = View {
             cluster: &self.cluster,

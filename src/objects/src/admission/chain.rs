@@ -28,9 +28,12 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
 
     // Mutate.
     let ranges = limit_ranges(host, request, object)?;
-    let mut is_mutated = request.old.is_none() && limits::set_defaults(ranges.iter().map(|range| &range.value), object);
-    pod::complete(host, request, object)?;
-    is_mutated |= mutate_by_reviewer::<H>(request, object)?;
+    let mut is_mutated = mutate(host, request, &ranges, object)?;
+    if mutate_by_reviewer(host, request, object)? {
+        // A container that was added needs what the others have got.
+        mutate(host, request, &ranges, object)?;
+        is_mutated = true;
+    }
 
     // Validate.
     if is_mutated || request.author.is_unchecked(request.part) {
@@ -45,7 +48,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     host.check(object)?;
     check_limits(request, &ranges, object)?;
     pod_security::check(host, request, object)?;
-    request.reviews.ask::<H::Error>(Phase::Check, request, object)?;
+    ask_reviewer(host, Phase::Check, request, object)?;
 
     // Allocate, and charge the quotas.
     match host.allocate(object)? {
@@ -282,9 +285,38 @@ fn limit_ranges<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Res
     }
 }
 
+/// The built-in mutations. They run twice if a reviewer changes the object. Returns whether a limit range has changed it.
+fn mutate<H: Host>(
+    host: &H,
+    request: &Request<'_>,
+    ranges: &[StoredObject],
+    object: &mut Value,
+) -> Result<bool, H::Error> {
+    let is_limited = request.old.is_none() && limits::set_defaults(ranges.iter().map(|range| &range.value), object);
+    pod::complete(host, request, object)?;
+    Ok(is_limited)
+}
+
+fn ask_reviewer<H: Host>(
+    host: &H,
+    phase: Phase,
+    request: &Request<'_>,
+    object: &Value,
+) -> Result<Option<Value>, H::Error> {
+    let reviews = request.reviews;
+    if !reviews.are_on() {
+        return Ok(None);
+    }
+    let namespace = || {
+        let found = host.get(Resource::new("", "namespaces"), "", request.namespace);
+        found.map(|found| found.map(|stored| stored.value))
+    };
+    reviews.ask(phase, &reviews.subject(request, object), object, namespace, |warning| host.warn(warning))
+}
+
 /// Returns whether the reviewer has changed the object. It cannot make it another one, or change more than the author may.
-fn mutate_by_reviewer<H: Host>(request: &Request<'_>, object: &mut Value) -> Result<bool, H::Error> {
-    let Some(mut changed) = request.reviews.ask::<H::Error>(Phase::Mutate, request, object)? else { return Ok(false) };
+fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Value) -> Result<bool, H::Error> {
+    let Some(mut changed) = ask_reviewer(host, Phase::Mutate, request, object)? else { return Ok(false) };
     for field in hooks::OWN_METADATA {
         place::keep(&mut changed, object, &["metadata", field]);
     }

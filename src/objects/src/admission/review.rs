@@ -10,17 +10,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde_json::Value;
 
-use super::chain::{Author, Part, Request};
+use super::chain::{Part, Request};
 use crate::kind::Kind;
+use crate::place;
 use crate::status::Status;
 
 /// Rounds of questions for one request. More are needed only while others keep changing what it writes.
 const ROUNDS_MAX: usize = 16;
 
-/// Decides about writes, and may take its time.
+/// Decides about the writes of one author in one cluster, and may take its time.
 pub trait Reviewer: fmt::Debug + Send + Sync {
-    /// Whether it wants to see objects of this kind. Called for every write, so it must not wait.
-    fn wants(&self, phase: Phase, cluster: &str, kind: &Kind) -> bool;
+    /// Whether it may want to see such requests. Called for every write, so it must not wait.
+    fn wants(&self, phase: Phase, action: Action<'_>) -> bool;
 
     /// Answers each question, in their order. It has its own timeout.
     fn review<'a>(&'a self, questions: &'a [Question]) -> Pin<Box<dyn Future<Output = Vec<Answer>> + Send + 'a>>;
@@ -34,23 +35,90 @@ pub enum Phase {
     Check,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
-    pub phase: Phase,
-    pub cluster: String,
-    pub api_version: String,
-    /// The plural of the kind.
-    pub resource: String,
-    pub part: Part,
-    /// The client and its groups; `None` for a controller.
-    pub user: Option<(String, Vec<String>)>,
-    pub is_dry_run: bool,
-    pub object: Value,
-    pub old: Option<Value>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    Create,
+    Update,
+    Delete,
+    /// A connection to a Pod.
+    Connect,
 }
 
-/// Allows the write, with another object or as it is; or refuses it.
-pub type Answer = Result<Option<Value>, Status>;
+impl Operation {
+    /// The name in rules and reviews.
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Create => "CREATE",
+            Self::Update => "UPDATE",
+            Self::Delete => "DELETE",
+            Self::Connect => "CONNECT",
+        }
+    }
+}
+
+/// What a request does, whichever object it is about.
+#[derive(Clone, Copy, Debug)]
+pub struct Action<'a> {
+    pub operation: Operation,
+    pub kind: &'a Kind,
+    /// Empty for the main resource.
+    pub subresource: &'a str,
+}
+
+/// A request, without its new object.
+#[derive(Clone, Copy, Debug)]
+pub struct Subject<'a> {
+    pub action: Action<'a>,
+    /// Empty for cluster-scoped kinds.
+    pub namespace: &'a str,
+    pub name: &'a str,
+    pub old: Option<&'a Value>,
+    /// The options of a deletion.
+    pub options: Option<&'a Value>,
+    pub is_dry_run: bool,
+}
+
+/// A [`Subject`] with its object. What a request does not have is null.
+#[derive(Clone, Debug)]
+pub struct Question {
+    pub phase: Phase,
+    pub operation: Operation,
+    pub kind: Arc<Kind>,
+    pub subresource: String,
+    pub namespace: String,
+    pub name: String,
+    pub is_dry_run: bool,
+    pub object: Value,
+    pub old: Value,
+    pub options: Value,
+    /// As the plan sees it: a manifest may create the Namespace together with the object.
+    pub namespace_object: Value,
+}
+
+impl Question {
+    fn is_about(&self, phase: Phase, subject: &Subject<'_>, object: &Value) -> bool {
+        let Action { operation, kind, subresource } = subject.action;
+        (&*self.name, &*self.namespace, self.phase) == (subject.name, subject.namespace, phase)
+            && (self.operation, &*self.subresource, self.is_dry_run) == (operation, subresource, subject.is_dry_run)
+            && (self.kind.plural == kind.plural && self.kind.group == kind.group)
+            && self.object == *object
+            && self.old == *subject.old.unwrap_or(&Value::Null)
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Answer {
+    /// Allows the request, with another object or as it is; or refuses it.
+    pub verdict: Result<Option<Value>, Status>,
+    pub warnings: Vec<String>,
+}
+
+impl From<Result<Option<Value>, Status>> for Answer {
+    fn from(verdict: Result<Option<Value>, Status>) -> Self {
+        Self { verdict, warnings: Vec::new() }
+    }
+}
 
 /// The plan lacks an answer, and must not be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,6 +129,8 @@ pub struct Unanswered;
 #[derive(Debug, Default)]
 pub struct Reviews {
     reviewer: Option<Arc<dyn Reviewer>>,
+    /// Through which objects are updated, if their kind has it.
+    subresource: String,
     questions: Mutex<Questions>,
 }
 
@@ -74,7 +144,13 @@ struct Questions {
 impl Reviews {
     #[must_use]
     pub fn new(reviewer: Option<Arc<dyn Reviewer>>) -> Self {
-        Self { reviewer, questions: Mutex::default() }
+        Self { reviewer, ..Self::default() }
+    }
+
+    /// The reviews of an author who updates objects through this subresource.
+    #[must_use]
+    pub fn through(self, subresource: &str) -> Self {
+        Self { subresource: subresource.to_owned(), ..self }
     }
 
     /// Whether there is a reviewer.
@@ -83,10 +159,10 @@ impl Reviews {
         self.reviewer.is_some()
     }
 
-    /// Whether the reviewer wants to see objects of this kind at all.
+    /// Whether the reviewer may want to see such requests in any phase.
     #[must_use]
-    pub fn are_wanted(&self, cluster: &str, kind: &Kind) -> bool {
-        [Phase::Mutate, Phase::Check].into_iter().any(|phase| self.wants(phase, cluster, kind))
+    pub fn are_wanted(&self, action: Action<'_>) -> bool {
+        [Phase::Mutate, Phase::Check].into_iter().any(|phase| self.wants(phase, action))
     }
 
     /// Whether the last plan lacked an answer.
@@ -111,43 +187,95 @@ impl Reviews {
         Ok(())
     }
 
-    /// The reviewer's version of the object, if it has one.
-    pub(super) fn ask<E>(&self, phase: Phase, request: &Request<'_>, object: &Value) -> Result<Option<Value>, E>
-    where
-        E: From<Status> + From<Unanswered>,
-    {
-        if !self.wants(phase, request.cluster, request.kind) {
+    /// The update from `old` to `new` as a client would send it. The control plane writes all parts of an object at once.
+    #[must_use]
+    pub fn update<'a>(&'a self, kind: &'a Kind, part: Part, old: &Value, new: &Value) -> Action<'a> {
+        let is_status = part == Part::Status || (part == Part::Whole && changes_only_status(kind, old, new));
+        let name = if is_status { "status" } else { self.subresource.as_str() };
+        let subresource = if kind.subresource(name).is_some() { name } else { "" };
+        Action { operation: Operation::Update, kind, subresource }
+    }
+
+    /// A write of the chain as the reviewer sees it.
+    pub(super) fn subject<'a>(&'a self, request: &Request<'a>, object: &'a Value) -> Subject<'a> {
+        let Request { kind, namespace, part, old, is_dry_run, .. } = *request;
+        let creation = Action { operation: Operation::Create, kind, subresource: "" };
+        let action = old.map_or(creation, |old| self.update(kind, part, old, object));
+        let name = place::text_or_empty(object, &["metadata", "name"]);
+        Subject { action, namespace, name, old, options: None, is_dry_run }
+    }
+
+    /// The reviewer's version of the object, if it has one. `namespace` reads the Namespace of the subject.
+    ///
+    /// # Errors
+    /// The reviewer refuses, or has not answered yet.
+    pub fn ask<E: From<Status> + From<Unanswered>>(
+        &self,
+        phase: Phase,
+        subject: &Subject<'_>,
+        object: &Value,
+        namespace: impl FnOnce() -> Result<Option<Value>, E>,
+        warn: impl FnMut(String),
+    ) -> Result<Option<Value>, E> {
+        if !self.wants(phase, subject.action) {
             return Ok(None);
         }
-        let question = Question {
-            phase,
-            cluster: request.cluster.to_owned(),
-            api_version: request.kind.api_version(),
-            resource: request.kind.plural.to_string(),
-            part: request.part,
-            user: match request.author {
-                Author::Client { user, groups } => Some((user.to_owned(), groups.to_vec())),
-                Author::Controller => None,
-            },
-            is_dry_run: request.is_dry_run,
-            object: object.clone(),
-            old: request.old.cloned(),
-        };
+        let is_it = |question: &Question| question.is_about(phase, subject, object);
         let mut questions = self.lock();
-        if let Some((_, answer)) = questions.answered.iter().find(|(known, _)| *known == question) {
-            return Ok(answer.clone()?);
+        if let Some((_, answer)) = questions.answered.iter().find(|(question, _)| is_it(question)) {
+            answer.warnings.iter().cloned().for_each(warn);
+            return Ok(answer.verdict.clone()?);
         }
-        if !questions.open.contains(&question) {
-            questions.open.push(question);
+        if !questions.open.iter().any(is_it) {
+            let namespace_object = if subject.namespace.is_empty() { None } else { namespace()? };
+            questions.open.push(Question {
+                phase,
+                operation: subject.action.operation,
+                kind: Arc::new(subject.action.kind.clone()),
+                subresource: subject.action.subresource.to_owned(),
+                namespace: subject.namespace.to_owned(),
+                name: subject.name.to_owned(),
+                is_dry_run: subject.is_dry_run,
+                object: object.clone(),
+                old: subject.old.cloned().unwrap_or_default(),
+                options: subject.options.cloned().unwrap_or_default(),
+                namespace_object: namespace_object.unwrap_or_default(),
+            });
         }
         Err(Unanswered.into())
     }
 
-    fn wants(&self, phase: Phase, cluster: &str, kind: &Kind) -> bool {
-        self.reviewer.as_ref().is_some_and(|reviewer| reviewer.wants(phase, cluster, kind))
+    /// [Asks](Self::ask) in both phases about a request that stores no object, and returns its body. That of a deletion
+    /// is null.
+    ///
+    /// # Errors
+    /// The reviewer refuses, or has not answered yet.
+    pub fn ask_about_body<E: From<Status> + From<Unanswered>>(
+        &self,
+        subject: &Subject<'_>,
+        body: Value,
+        namespace: impl Fn() -> Result<Option<Value>, E>,
+        warn: impl Fn(String),
+    ) -> Result<Value, E> {
+        let body = self.ask(Phase::Mutate, subject, &body, &namespace, &warn)?.unwrap_or(body);
+        self.ask(Phase::Check, subject, &body, namespace, warn)?;
+        Ok(body)
+    }
+
+    fn wants(&self, phase: Phase, action: Action<'_>) -> bool {
+        self.reviewer.as_ref().is_some_and(|reviewer| reviewer.wants(phase, action))
     }
 
     fn lock(&self) -> MutexGuard<'_, Questions> {
         self.questions.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Annotations may go with a status. Upstream's controller of Deployments writes their revision in this way.
+fn changes_only_status(kind: &Kind, old: &Value, new: &Value) -> bool {
+    let is_same = |path: &[&str]| place::get(old, path) == place::get(new, path);
+    let mut fields = [old, new].into_iter().filter_map(Value::as_object).flat_map(|object| object.keys());
+    fields.all(|field| field == "status" || field == "metadata" || is_same(&[field]))
+        && ["labels", "finalizers", "ownerReferences"].into_iter().all(|field| is_same(&["metadata", field]))
+        && (is_same(&["metadata", "annotations"]) || !is_same(&["status"]) || kind.plural == "deployments")
 }

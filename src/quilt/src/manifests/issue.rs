@@ -106,6 +106,8 @@ impl Subject {
             Some(Reason::NotFound) => "NOT_FOUND",
             Some(Reason::AlreadyExists | Reason::Conflict) => "CONFLICT",
             Some(Reason::RequestEntityTooLarge) => "TOO_LARGE",
+            // A webhook or a policy has refused it, or has failed.
+            _ if status.decided.is_some() => "FORBIDDEN",
             _ => return Err(problem),
         };
         if !problem.is_answerable() || problem.is_retried() {

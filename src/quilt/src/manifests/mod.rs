@@ -190,6 +190,7 @@ impl ClusterManifest {
             namespace: namespace_name(namespace)?,
             strict,
             prune,
+            dry_run,
         };
         let documents = read(&text)?;
         if has_definitions(&documents) {

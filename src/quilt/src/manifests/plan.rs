@@ -60,6 +60,8 @@ pub(super) struct Settings {
     pub(super) namespace: String,
     pub(super) strict: bool,
     pub(super) prune: bool,
+    /// Webhooks are told that nothing is stored.
+    pub(super) dry_run: bool,
 }
 
 /// What a manifest does in one state of its cluster.
@@ -238,7 +240,7 @@ impl Planner<'_> {
             namespace,
             name,
             field_manager: Some(MANAGER),
-            dry_run: DryRun::Off,
+            dry_run: if self.settings.dry_run { DryRun::All } else { DryRun::Off },
         }
     }
 
@@ -299,7 +301,10 @@ impl Planner<'_> {
                 return Ok(());
             }
         };
-        let code = |text: &str| if text.contains(" has no effect ") { "NO_EFFECT" } else { "POD_SECURITY" };
+        // The warnings about a Namespace list the Pods that its labels would refuse.
+        let other = if kind.plural == "namespaces" { "POD_SECURITY" } else { "ADMISSION" };
+        let codes = [(" has no effect ", "NO_EFFECT"), ("PodSecurity", "POD_SECURITY")];
+        let code = |text: &str| codes.iter().find(|(mark, _)| text.contains(mark)).map_or(other, |(_, code)| *code);
         warnings.extend(self.attempts.take_warnings().iter().map(|text| subject.issue(code(text), "", text)));
         let mut change = match planned {
             WritePlan::Commit(change)

@@ -8,8 +8,7 @@ use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use quilt_api::store::{CONFIG_MAPS, NODES, ResourceKind, WORKLOADS};
 use quilt_api::{Api, ApiOptions, RootKey, Server};
-use quilt_objects::admission::review::{Answer, Phase, Question, Reviewer};
-use quilt_objects::kind::Kind;
+use quilt_objects::admission::review::{Action, Answer, Phase, Question, Reviewer};
 use quilt_objects::place;
 use quilt_objects::status::{Reason, Status};
 use serde_json::{Value, json};
@@ -29,7 +28,7 @@ fn stamp(object: &Value) -> String {
 }
 
 impl Reviewer for Stamper {
-    fn wants(&self, _: Phase, _: &str, _: &Kind) -> bool {
+    fn wants(&self, _: Phase, _: Action<'_>) -> bool {
         true
     }
 
@@ -46,7 +45,7 @@ impl Reviewer for Stamper {
         };
         Box::pin(async move {
             tokio::task::yield_now().await;
-            questions.iter().map(answer).collect()
+            questions.iter().map(answer).map(Answer::from).collect()
         })
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use quilt_api::audit::Audit;
+use quilt_api::write::admission::reviewer_of_controller;
 use quilt_api::{Api, ApiOptions, Server};
 use quilt_controllers::Controllers;
 use quilt_raft::{ClusterMemory, Leadership, Parts, Replica, TransportOptions};
@@ -175,8 +176,9 @@ fn api_options(options: &Options, renewal: &Renewal, parsers: &Handle, audit: Op
 
 /// Starts the controllers and the scheduler, which work while this replica leads.
 fn start_controllers(tasks: &mut Tasks, api: &Api, memory: &Arc<ClusterMemory>, threads: &Handle) {
-    let controllers =
-        Controllers::new(api.replica.clone(), Arc::clone(memory)).reviewed_by(api.options.reviewer.clone());
+    let writer = Arc::clone(&api.writer);
+    let controllers = Controllers::new(api.replica.clone(), Arc::clone(memory))
+        .reviewed_by(move |cluster, account| reviewer_of_controller(&writer, cluster, account));
     let scheduler = Scheduler::new(api.replica.clone(), Arc::clone(memory));
     let metrics = (controllers.metrics(), scheduler.metrics(), Arc::clone(memory));
     api.add_metrics(move |registry| {

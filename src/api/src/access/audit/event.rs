@@ -1,5 +1,6 @@
 //! [`Event`]: one line of the audit log, in upstream's form: `audit.k8s.io/v1` `Event`.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -162,7 +163,7 @@ pub struct Event {
     /// Whether the body seems to contain a Secret, whatever its path is.
     pub(super) has_secret: bool,
     pub(super) response: Option<Content>,
-    pub(super) annotations: BTreeMap<&'static str, String>,
+    pub(super) annotations: BTreeMap<Cow<'static, str>, String>,
 }
 
 impl Event {
@@ -194,7 +195,7 @@ impl Event {
             "user": self.user.as_ref().map_or_else(|| json!({}), User::to_json),
         });
         let mut annotations: Map<String, Value> =
-            self.annotations.iter().map(|(&key, value)| (key.to_owned(), json!(plain(value, URI_BYTES_MAX)))).collect();
+            self.annotations.iter().map(|(key, value)| (key.to_string(), json!(plain(value, URI_BYTES_MAX)))).collect();
         if let Some(cluster) = &self.cluster {
             annotations.insert(CLUSTER.into(), json!(cluster));
         }

@@ -1,6 +1,7 @@
 //! [`Trail`]: what becomes known about one request while it is served. When the last copy is dropped, the request is over
 //! and its event is recorded, also if the client has gone or the handler has panicked.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
@@ -33,6 +34,9 @@ use crate::http::route::{self, Route, Target};
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 const STATUS_BYTES_MAX: usize = 64 << 10;
 
+/// Webhooks and policies add none beyond this number.
+const ANNOTATIONS_MAX: usize = 64;
+
 /// Cheap to clone, and empty unless requests are audited.
 #[derive(Clone, Default)]
 pub struct Trail(Option<Arc<Recording>>);
@@ -62,7 +66,7 @@ struct Found {
     sent: Option<SentObject>,
     has_secret: bool,
     response: Option<Content>,
-    annotations: BTreeMap<&'static str, String>,
+    annotations: BTreeMap<Cow<'static, str>, String>,
 }
 
 impl Trail {
@@ -150,7 +154,17 @@ impl Trail {
     /// Adds an annotation to the event. It replaces one with the same key, since a write can be planned several times.
     pub fn annotate(&self, key: &'static str, value: &str) {
         if let Some(entry) = &self.0 {
-            entry.found.lock().annotations.insert(key, value.to_owned());
+            entry.found.lock().annotations.insert(key.into(), value.to_owned());
+        }
+    }
+
+    /// Adds an annotation of a webhook or a policy. It replaces none, so that a tenant cannot forge those of the replica.
+    pub fn annotate_once(&self, key: String, value: String) {
+        if let Some(entry) = &self.0 {
+            let annotations = &mut entry.found.lock().annotations;
+            if annotations.len() < ANNOTATIONS_MAX {
+                annotations.entry(key.into()).or_insert(value);
+            }
         }
     }
 
@@ -168,7 +182,7 @@ impl Trail {
         let Some(entry) = self.0.as_ref().filter(|_| self.level() > Level::None) else { return };
         let mut found = entry.found.lock();
         if found.code.is_none() {
-            found.annotations.extend([(DECISION, decision.to_owned()), (REASON, reason())]);
+            found.annotations.extend([(DECISION.into(), decision.to_owned()), (REASON.into(), reason())]);
         }
     }
 

@@ -35,6 +35,7 @@ pub use self::change::{ChangeError, change};
 pub use self::class::Class;
 pub(crate) use self::class::of_resource;
 pub use self::permit::{Demand, Permit};
+pub use self::queue::Working;
 pub use self::settings::{Rule, Settings};
 pub use self::standing::{Refused, Standing};
 

@@ -66,6 +66,8 @@ impl From<Status> for Problem {
 impl Refusal for Problem {
     fn rests_on_state(&self) -> bool {
         match &self.envelope {
+            // The webhook or the policy may have been deleted.
+            None if self.status.decided.is_some() => true,
             // Quilt routes validate ranges (400) after they looked up the objects in the path.
             Some(envelope) => envelope.code.rests_on_state(),
             None => matches!(self.code(), 401 | 403 | 404 | 409 | 410 | 422 | 429),

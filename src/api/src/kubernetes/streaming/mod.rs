@@ -12,16 +12,17 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use quilt_objects::admission::review::Operation;
 use quilt_objects::place;
 use quilt_objects::status::Status;
 use quilt_streams::{Wanted, spdy, websocket};
 use reqwest::Url;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::access::authz::Attributes;
 use crate::access::limits::OpenWatch;
 use crate::http::problem::Problem;
-use crate::http::query::ReadAt;
+use crate::http::query::{DryRun, ReadAt};
 use crate::kubernetes::kubelet::KubeletEndpoint;
 use crate::kubernetes::permission;
 use crate::kubernetes::pod_location;
@@ -67,6 +68,7 @@ pub(crate) async fn connect(
         // As in upstream: a WebSocket begins with GET, but who may only read must not run commands.
         request.attributes = Attributes { verb: "create".into(), ..(*request.attributes).clone() }.into();
     }
+    request.review(Operation::Connect, DryRun::Off, options(&request, subresource)?).await?;
     let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
     let pod = pod_location::pod(&request, &view)?;
     let wanted = if subresource == "portforward" { None } else { Some(wanted(&request)?) };
@@ -115,6 +117,25 @@ pub(crate) async fn connect(
         }
     });
     Ok(response)
+}
+
+/// The query as the object that webhooks and policies get.
+fn options(request: &KubeRequest, subresource: &str) -> Result<Value, Problem> {
+    let kind = request.kind.subresource(subresource).map(|subresource| &subresource.kind.kind);
+    let mut options = json!({"kind": kind, "apiVersion": "v1"});
+    if subresource == "portforward" {
+        let ports = request.query.all("ports").flat_map(|ports| ports.split(','));
+        ports.filter_map(|port| port.parse::<u16>().ok()).for_each(|port| place::push(&mut options, &["ports"], port));
+        return Ok(options);
+    }
+    for flag in ["stdin", "stdout", "stderr", "tty"] {
+        place::set_or_remove(&mut options, &[flag], request.query.flag(flag)?.then_some(Value::Bool(true)));
+    }
+    place::set_or_remove(&mut options, &["container"], request.query.get("container").map(Value::from));
+    if subresource == "exec" {
+        place::set(&mut options, &["command"], request.query.all("command").collect::<Vec<_>>());
+    }
+    Ok(options)
 }
 
 /// Counts a connection for its tenant and for all, until the result is dropped.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use quilt_objects::admission::review::Operation;
 use quilt_objects::kind::Target;
 use quilt_objects::registry::registry;
 use quilt_objects::status::Status;
@@ -44,6 +45,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
             request.name
         )));
     }
+    let binding = request.review(Operation::Create, dry_run, binding).await?;
     let node = place::text_or_empty(&binding, &["target", "name"]).to_owned();
     if node.is_empty() {
         let errors = [FieldError::required(&Path::new("target.name"), "")];

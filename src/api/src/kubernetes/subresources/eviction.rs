@@ -3,6 +3,7 @@
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use quilt_objects::admission::review::Operation;
 use quilt_objects::disruption::Disruption;
 use quilt_objects::kind::{Kind, Target};
 use quilt_objects::registry::registry;
@@ -53,6 +54,8 @@ pub(crate) fn parse_options(request: &KubeRequest, bytes: &Bytes) -> Result<Dele
 pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
     let options = parse_options(request, &bytes)?;
     let dry_run = if request.query.dry_run()? == DryRun::All { DryRun::All } else { options.dry_run() };
+    let eviction = request.review(Operation::Create, dry_run, body::decode(request, &bytes, target())?.object).await?;
+    let options = DeleteOptions::from_document(place::get(&eviction, &["deleteOptions"]).unwrap_or(&Value::Null))?;
     let now = request.api.store.now();
     request
         .write(dry_run, |write, view| {

@@ -3,6 +3,7 @@
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use quilt_objects::admission::review::Operation;
 use quilt_objects::kind::Target;
 use quilt_objects::place;
 use quilt_objects::registry::registry;
@@ -36,7 +37,8 @@ fn target() -> Target<'static> {
 }
 
 pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
-    let mut review = body::decode(request, &bytes, target())?.object;
+    let sent = body::decode(request, &bytes, target())?.object;
+    let mut review = request.review(Operation::Create, request.query.dry_run()?, sent).await?;
     for (field, own) in [("name", &request.name), ("namespace", &request.namespace)] {
         let sent = place::text_or_empty(&review, &["metadata", field]);
         if !sent.is_empty() && sent != own {

@@ -66,11 +66,7 @@ pub(super) async fn write_object(
 ) -> Result<(WriteOutcome<Value>, Vec<String>), Problem> {
     let mut warnings = Vec::new();
     let outcome = request
-        .write(dry_run, |write, view| {
-            let planned = plan(write, view);
-            warnings = write.attempts.take_warnings();
-            planned
-        })
+        .write(dry_run, |write, view| plan(write, view).inspect(|_| warnings = write.attempts.take_warnings()))
         .await?;
     if part == Part::Main {
         warnings.extend(unsupported::warnings(&request.kind, &outcome.answer));

@@ -1,14 +1,19 @@
 //! Runs [the admission chain](quilt_objects::admission::admit) for a write of either API, and adds the steps that depend on
 //! who writes or on the cluster's pools.
 
+pub(crate) mod configured;
 pub(crate) mod escalation;
 pub(crate) mod node_restriction;
 mod reserved;
+mod reviewer;
+pub mod reviews;
 pub(crate) mod turns;
 
 pub use quilt_objects::admission::Part;
+use quilt_objects::admission::dynamic;
 use quilt_objects::admission::pod_security::{self, Level, Policy};
 use quilt_objects::admission::priority::Class;
+use quilt_objects::admission::review::Reviews;
 use quilt_objects::admission::{self as chain, Author, Host, Outcome, Request, Resource, Settings};
 use quilt_objects::hooks::default_service_account;
 use quilt_objects::kind::Kind;
@@ -20,6 +25,7 @@ use quilt_raft::{Feature, Limit, View};
 use quilt_types::tenants::PodSecurityLevel;
 use serde_json::Value;
 
+pub use self::reviewer::reviewer_of_controller;
 use super::lifecycle::{self, Claims, priorities};
 use super::{ObjectWrite, api_only, metadata};
 use crate::http::problem::Problem;
@@ -51,6 +57,7 @@ pub(super) fn plan(
 ) -> Result<WritePlan<Value>, Problem> {
     let replica = &write.store().replica;
     let checks_pods = replica.is_active(Feature::PodAdmission);
+    let (scrutiny, unreviewed) = (reviews::of_object(write, view)?, Reviews::default());
     let request = Request {
         cluster: &write.cluster.id,
         kind: write.kind,
@@ -68,7 +75,7 @@ pub(super) fn plan(
             pod_security_floor: replica.is_active(Feature::PodSecurity).then(|| pod_security_floor(write.cluster)),
             rules: Rules::new(replica.is_active(Feature::UpstreamRules)),
         },
-        reviews: write.attempts.reviews(),
+        reviews: scrutiny.reviews.as_deref().unwrap_or(&unreviewed),
     };
     let request = Request { settings: api_only::adjust(write, request.settings), ..request };
     let has_no_account = api_only::stays_without_account(write, &object);
@@ -89,6 +96,14 @@ pub(super) fn plan(
     // Two writers that charge the same quota cannot both succeed at once, whichever replicas they use.
     compares.extend(charged.iter().map(|quota| Compare::at(&quota.key, quota.revision)));
     ops.extend(charged.iter().map(|quota| Op::from(quota.put())));
+    compares.extend(scrutiny.guard);
+    if write.kind.group == dynamic::GROUP {
+        if replica.is_active(Feature::AdmissionWebhooks) {
+            ops.extend(configured::mark_change(&write.cluster.id));
+        } else {
+            write.attempts.warn(format!("{} has no effect here until all replicas are upgraded", write.kind.kind));
+        }
+    }
     if !charged.is_empty() {
         write.writer.turns.note(&write.cluster.id, write.namespace);
     }

@@ -204,7 +204,7 @@ impl Hook {
     }
 
     /// The objects in the version `to`, in the same order.
-    pub(super) async fn convert(&self, objects: Vec<Value>, to: &str, until: Instant) -> Result<Vec<Value>, Problem> {
+    pub(crate) async fn convert(&self, objects: Vec<Value>, to: &str, until: Instant) -> Result<Vec<Value>, Problem> {
         let Some(first) = objects.first() else { return Ok(objects) };
         let slot = self.slot(first, until).await?;
         self.ask(&slot, objects, to, until).await

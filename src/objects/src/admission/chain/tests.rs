@@ -8,7 +8,7 @@ use quilt_proto::Key;
 use serde_json::json;
 
 use super::*;
-use crate::admission::review::{Answer, Question, Reviewer};
+use crate::admission::review::{Action, Answer, Question, Reviewer};
 use crate::registry::registry;
 
 /// The objects of one namespace, by resource.
@@ -57,16 +57,18 @@ impl Host for Objects {
     }
 }
 
+type Verdict = Result<Option<Value>, Status>;
+
 #[derive(Debug)]
-struct Answers(fn(&Question) -> Answer);
+struct Answers(fn(&Question) -> Verdict);
 
 impl Reviewer for Answers {
-    fn wants(&self, _: Phase, _: &str, kind: &Kind) -> bool {
-        kind.plural == "pods"
+    fn wants(&self, _: Phase, action: Action<'_>) -> bool {
+        action.kind.plural == "pods"
     }
 
     fn review<'a>(&'a self, questions: &'a [Question]) -> Pin<Box<dyn Future<Output = Vec<Answer>> + Send + 'a>> {
-        Box::pin(async { questions.iter().map(self.0).collect() })
+        Box::pin(async { questions.iter().map(self.0).map(Answer::from).collect() })
     }
 }
 
@@ -112,7 +114,7 @@ fn fetch(reviews: &Reviews) -> Result<(), Unanswered> {
 fn admit_reviewed(
     objects: &mut Objects,
     author: Author<'_>,
-    answer: fn(&Question) -> Answer,
+    answer: fn(&Question) -> Verdict,
 ) -> Result<(Value, Vec<StoredObject>), Stop> {
     let reviews = Reviews::new(Some(Arc::new(Answers(answer))));
     loop {
@@ -148,6 +150,7 @@ fn later_steps_see_what_a_reviewer_adds() {
         .expect("admitted");
         assert_eq!(pod["metadata"]["name"], "a", "a reviewer cannot rename it");
         assert_eq!(pod["spec"]["containers"][1]["terminationMessagePolicy"], "File");
+        assert_eq!(pod["spec"]["containers"][1]["volumeMounts"], pod["spec"]["containers"][0]["volumeMounts"]);
         assert_eq!(charged[0].value["status"]["used"]["requests.cpu"], "300m");
     }
 }

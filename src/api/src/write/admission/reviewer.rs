@@ -1,0 +1,460 @@
+//! [`ClusterReviewer`]: runs the policies and calls the webhooks of a cluster, in upstream's order.
+//!
+//! Mutating policies come first, then mutating webhooks, one after the other, and then once more those that ask for it.
+//! After validation come the validating policies, and then all validating webhooks at once.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::future::{BoxFuture, join_all};
+use quilt_objects::admission::dynamic::{
+    AdmissionRequest, Author, Binding, Configuration, Criteria, Failure, Parameters, Policy, Remarks, Webhook,
+};
+use quilt_objects::admission::review::{Action, Answer, Phase, Question, Reviewer};
+use quilt_objects::cel::policy::{AccessCheck, Decision};
+use quilt_objects::kind::{Kind, split_api_version};
+use quilt_objects::registry::registry;
+use quilt_objects::status::Status;
+use quilt_objects::{convert, place};
+use quilt_proto::{Key, KeyPrefix, Record};
+use quilt_raft::{Consistency, ReadError, View};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::configured;
+use crate::access::audit::Trail;
+use crate::access::authn::secret::fresh_id;
+use crate::access::authz::{self, Attributes};
+use crate::access::identity::{self, AUTHENTICATED, Identity, IdentityKind, Scope};
+use crate::http::problem::Problem;
+use crate::store::cluster_kinds::{CustomKind, is_built_in, kinds_of_group};
+use crate::store::{self, directory, records};
+use crate::write::conversion::Hook;
+use crate::write::webhook::{self, Slot, Target};
+use crate::write::{ObjectWrite, Writer, object_key};
+
+/// Objects of one plan that are reviewed at the same time.
+const QUESTIONS_AT_ONCE: usize = 16;
+
+/// Most bytes that are read to find the parameters of one binding.
+const PARAMETER_BYTES_MAX: usize = 16 << 20;
+
+/// Reviews the requests of one author, by one version of the configuration.
+#[derive(Clone)]
+pub(super) struct ClusterReviewer {
+    writer: Arc<Writer>,
+    cluster: Arc<str>,
+    configuration: Arc<Configuration>,
+    identity: Arc<Identity>,
+    author: Arc<Author>,
+    trail: Trail,
+}
+
+/// The reviewer for a controller, which appears as the service account `kube-system/{account}`. `None` if the cluster has
+/// no webhooks and no policies.
+///
+/// # Errors
+/// They could not be read.
+pub fn reviewer_of_controller(
+    writer: &Arc<Writer>,
+    cluster: &str,
+    account: &str,
+) -> Result<Option<Arc<dyn Reviewer>>, ReadError> {
+    let Some(configuration) = configured::in_force(writer, cluster)? else { return Ok(None) };
+    let identity = service_account(cluster, "kube-system", account);
+    Ok(Some(Arc::new(ClusterReviewer {
+        writer: Arc::clone(writer),
+        cluster: cluster.into(),
+        configuration,
+        author: Arc::new(Author { user: user_info(&identity), options: Value::Null }),
+        identity: Arc::new(identity),
+        trail: Trail::default(),
+    })))
+}
+
+fn service_account(cluster: &str, namespace: &str, name: &str) -> Identity {
+    Identity {
+        user: identity::service_account_user(namespace, name),
+        groups: [identity::service_account_groups(namespace), vec![AUTHENTICATED.to_owned()]].concat(),
+        scope: Scope::Cluster(cluster.to_owned()),
+        kind: IdentityKind::ServiceAccount,
+        ..Identity::control_plane()
+    }
+}
+
+fn user_info(Identity { user, uid, groups, extra, .. }: &Identity) -> Value {
+    let mut info = json!({"username": user, "groups": groups});
+    place::set_or_remove(&mut info, &["uid"], (!uid.is_empty()).then(|| json!(uid)));
+    place::set_or_remove(&mut info, &["extra"], (!extra.is_empty()).then(|| json!(extra)));
+    info
+}
+
+impl fmt::Debug for ClusterReviewer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the webhooks and policies of cluster {}", self.cluster)
+    }
+}
+
+impl Reviewer for ClusterReviewer {
+    fn wants(&self, phase: Phase, action: Action<'_>) -> bool {
+        self.configuration.may_match(phase, action)
+    }
+
+    fn review<'a>(&'a self, questions: &'a [Question]) -> BoxFuture<'a, Vec<Answer>> {
+        let answers: Vec<_> = questions.iter().map(|question| self.answer_apart(question.clone())).collect();
+        Box::pin(futures::stream::iter(answers).buffered(QUESTIONS_AT_ONCE).collect::<Vec<Answer>>())
+    }
+}
+
+/// One step of the mutating phase.
+#[derive(Clone, Copy)]
+enum Mutator<'a> {
+    Policy(&'a Policy, &'a Binding),
+    Webhook(usize, &'a Webhook),
+}
+
+impl ClusterReviewer {
+    pub(super) fn of_client(write: &ObjectWrite<'_>, configuration: Arc<Configuration>, options: Value) -> Self {
+        Self {
+            writer: Arc::clone(write.attempts.writer()),
+            cluster: write.cluster.id.as_str().into(),
+            configuration,
+            identity: Arc::new(write.identity.clone()),
+            author: Arc::new(Author { user: user_info(write.identity), options }),
+            trail: write.attempts.trail().clone(),
+        }
+    }
+
+    /// Expressions may take long, so they run where clusters take turns.
+    fn answer_apart(&self, question: Question) -> BoxFuture<'static, Answer> {
+        let (own, place) = (self.clone(), self.writer.store.parsers.place(Some(&*self.cluster), usize::MAX));
+        let answer: BoxFuture<'static, Answer> = Box::pin(async move { own.answer(question).await });
+        Box::pin(async move {
+            place.run(answer).await.unwrap_or_else(|| Answer::from(Err(Status::internal("admission was interrupted"))))
+        })
+    }
+
+    async fn answer(&self, question: Question) -> Answer {
+        let (phase, mut remarks) = (question.phase, Remarks::default());
+        let verdict = match AdmissionRequest::new(question, Arc::clone(&self.author)) {
+            Ok(request) if phase == Phase::Mutate => self.mutate(&request, &mut remarks).await,
+            Ok(request) => self.check(&request, &mut remarks).await.map(|()| None),
+            Err(status) => Err(status),
+        };
+        let mut annotations: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (key, value) in remarks.annotations {
+            let values = annotations.entry(key).or_default();
+            if !values.contains(&value) {
+                values.push(value);
+            }
+        }
+        for (key, values) in annotations {
+            self.trail.annotate_once(key, values.join(", "));
+        }
+        Answer { verdict, warnings: remarks.warnings }
+    }
+
+    async fn mutate(&self, sent: &AdmissionRequest, remarks: &mut Remarks) -> Result<Option<Value>, Status> {
+        let mut steps = Vec::new();
+        for (policy, binding) in self.configuration.policies(Phase::Mutate, sent.action()) {
+            steps.push(Mutator::Policy(policy, binding));
+        }
+        for (index, webhook) in self.configuration.webhooks(Phase::Mutate, sent.action()) {
+            steps.push(Mutator::Webhook(index, webhook));
+        }
+        let (mut request, mut changes) = (sent.clone(), 0_usize);
+        // Those that may run again, each with the number of changes that it has seen.
+        let mut again = Vec::new();
+        for step in steps {
+            let Some(is_changed) = self.run_mutator(step, 0, &mut request, remarks).await? else { continue };
+            changes += usize::from(is_changed);
+            let is_reinvoked = match step {
+                Mutator::Policy(policy, _) => policy.is_reinvoked,
+                Mutator::Webhook(_, webhook) => webhook.is_reinvoked,
+            };
+            again.extend(is_reinvoked.then_some((step, changes)));
+        }
+        for (step, seen) in again {
+            if seen < changes {
+                changes += usize::from(self.run_mutator(step, 1, &mut request, remarks).await? == Some(true));
+            }
+        }
+        if changes == 0 { Ok(None) } else { request.into_object(&mut remarks.warnings).map(Some) }
+    }
+
+    /// Returns whether it has changed the object; `None` if it does not match.
+    async fn run_mutator(
+        &self,
+        step: Mutator<'_>,
+        round: usize,
+        request: &mut AdmissionRequest,
+        remarks: &mut Remarks,
+    ) -> Result<Option<bool>, Status> {
+        let (matched, changed) = match step {
+            Mutator::Policy(policy, binding) => {
+                let Some((mut matched, all)) = self.bind(policy, binding, request).await? else { return Ok(None) };
+                let before = matched.object.clone();
+                for params in &all {
+                    policy.mutate(binding, &mut matched, params, &|check| self.authorize(check))?;
+                }
+                (matched.version, Some(matched.object).filter(|after| *after != before))
+            }
+            Mutator::Webhook(index, webhook) => {
+                let Some(matched) = self.request_for(webhook, request).await? else { return Ok(None) };
+                let outcome = self.call(webhook, &matched, remarks).await;
+                (matched.version, webhook.conclude(outcome, (round, index), remarks)?)
+            }
+        };
+        let Some(mut object) = changed else { return Ok(Some(false)) };
+        if request.has_own_kind() {
+            self.convert(&mut object, &matched, &request.version).await?;
+        }
+        request.object = object;
+        Ok(Some(true))
+    }
+
+    async fn check(&self, request: &AdmissionRequest, remarks: &mut Remarks) -> Result<(), Status> {
+        // All policies run, for their warnings and annotations. The first denial counts.
+        let mut verdict = Ok(());
+        for (policy, binding) in self.configuration.policies(Phase::Check, request.action()) {
+            match self.bind(policy, binding, request).await {
+                Ok(Some((matched, all))) => {
+                    for params in &all {
+                        let own = policy.validate(binding, &matched, params, &|check| self.authorize(check), remarks);
+                        verdict = verdict.and(own);
+                    }
+                }
+                Ok(None) => {}
+                Err(status) => verdict = verdict.and(Err(status)),
+            }
+        }
+        verdict?;
+        let webhooks: Vec<_> = self.configuration.webhooks(Phase::Check, request.action()).collect();
+        let mut calls = Vec::new();
+        for (index, webhook) in webhooks {
+            if let Some(matched) = self.request_for(webhook, request).await? {
+                calls.push(self.ask_for_consent(index, webhook, matched));
+            }
+        }
+        let mut verdict = Ok(());
+        for (own, said) in join_all(calls).await {
+            remarks.warnings.extend(said.warnings);
+            remarks.annotations.extend(said.annotations);
+            verdict = verdict.and(own);
+        }
+        verdict
+    }
+
+    async fn ask_for_consent(
+        &self,
+        index: usize,
+        webhook: &Webhook,
+        request: AdmissionRequest,
+    ) -> (Result<(), Status>, Remarks) {
+        let mut remarks = Remarks::default();
+        let outcome = self.call(webhook, &request, &mut remarks).await;
+        (webhook.conclude(outcome, (0, index), &mut remarks).map(drop), remarks)
+    }
+
+    async fn call(
+        &self,
+        webhook: &Webhook,
+        request: &AdmissionRequest,
+        remarks: &mut Remarks,
+    ) -> Result<Option<Value>, Failure> {
+        let (uid, until) = (fresh_id(), Instant::now() + webhook.timeout);
+        let review = webhook.review(request, &uid)?;
+        let target = Target::parse(&webhook.client_config);
+        let target = target.map_err(|why| Failure::Call(format!("could not get REST client: {why}")))?;
+        let target = target.with_timeout(webhook.timeout);
+        let failed = |why: String| Failure::Call(format!("failed to call webhook: {why}"));
+        let slot = Slot::wait_for(&self.writer, &self.cluster, &target, until).await.map_err(failed)?;
+        let answer = Box::pin(slot.call(&target, review, until)).await.map_err(failed)?;
+        webhook.read_answer(request, &uid, &answer, remarks)
+    }
+
+    /// The request as the webhook gets it; `None` if it does not.
+    async fn request_for(
+        &self,
+        webhook: &Webhook,
+        request: &AdmissionRequest,
+    ) -> Result<Option<AdmissionRequest>, Status> {
+        let Some(version) = self.matching_version(&webhook.criteria, request)? else { return Ok(None) };
+        let matched = self.in_version(request, version).await?;
+        let is_called = webhook.is_called(&matched, &|check| self.authorize(check))?;
+        Ok(is_called.then_some(matched))
+    }
+
+    /// The request as the policy gets it, and the parameters for each evaluation; `None` if it does not.
+    async fn bind(
+        &self,
+        policy: &Policy,
+        binding: &Binding,
+        request: &AdmissionRequest,
+    ) -> Result<Option<(AdmissionRequest, Vec<Value>)>, Status> {
+        let Some(version) = self.matching_version(&policy.criteria, request)? else { return Ok(None) };
+        if self.matching_version(&binding.criteria, request)?.is_none() {
+            return Ok(None);
+        }
+        let mut all = vec![Value::Null];
+        if let Some((api_version, name)) = &policy.param_kind {
+            // Parameters are often created together with their binding, maybe on another replica.
+            let store = &self.writer.store;
+            let view = store.replica.read(Consistency::Linearizable, store.deadline).await;
+            let view = view.map_err(|error| status_of(error.into()))?;
+            let (group, version) = split_api_version(api_version);
+            let kinds = self.kinds(&view, group, version)?;
+            let Some(kind) = kinds.iter().find(|(kind, _)| kind.version == version && kind.kind == name.as_str())
+            else {
+                let why = format!("failed to find resource referenced by paramKind: '{group}/{version}, Kind={name}'");
+                return policy.misconfigured(request, None, &why).map(|()| None);
+            };
+            let found = match binding.parameters(&kind.0, &request.question().namespace) {
+                Ok(None) => Ok(all),
+                Ok(Some(wanted)) => match self.read_parameters(&view, kind, &wanted).await {
+                    Ok(found) => binding.require_parameters(found),
+                    Err(problem) => Err(problem.to_string()),
+                },
+                Err(why) => Err(why),
+            };
+            all = match found {
+                Ok(found) => found,
+                Err(why) => return policy.misconfigured(request, Some(binding), &why).map(|()| None),
+            };
+        }
+        Ok(Some((self.in_version(request, version).await?, all)))
+    }
+
+    async fn read_parameters(
+        &self,
+        view: &View,
+        (kind, definition): &CustomKind,
+        wanted: &Parameters<'_>,
+    ) -> Result<Vec<Value>, Problem> {
+        let mut found: Vec<(Key, Record)> = Vec::new();
+        if !wanted.name.is_empty() {
+            let key = object_key(&self.cluster, kind, wanted.namespace, wanted.name)?;
+            found.extend(view.get(&key)?.map(|record| (key, record)));
+        } else if let Ok(prefix) =
+            KeyPrefix::namespace(&self.cluster, &kind.storage_group, &kind.plural, wanted.namespace)
+        {
+            let mut bytes = 0;
+            store::visit(view, &prefix, |key, record| {
+                bytes += record.value.len();
+                if wanted.selector.matches_object(&store::parse(key, record)?.value) {
+                    found.push((key.clone(), record.clone()));
+                }
+                Ok(if bytes > PARAMETER_BYTES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            })?;
+            if bytes > PARAMETER_BYTES_MAX {
+                return Err(Problem::too_large("the collection of parameters", PARAMETER_BYTES_MAX));
+            }
+        }
+        let hook =
+            definition.as_ref().and_then(|of| Hook::new(&self.writer, &self.cluster, kind, of, webhook::TIMEOUT));
+        if let Some(hook) = hook {
+            Box::pin(hook.records(&mut found)).await?;
+        }
+        found.iter().map(|(_, record)| records::parse(&self.writer.store.root_key, kind, record)).collect()
+    }
+
+    /// The built-in kinds of this group and version, or else the custom ones of the group.
+    fn kinds(&self, view: &View, group: &str, version: &str) -> Result<Vec<CustomKind>, Status> {
+        if !is_built_in(group, version) {
+            return kinds_of_group(&self.writer.store, view, &self.cluster, group).map_err(status_of);
+        }
+        let own = registry().kinds().iter().filter(|kind| kind.group == group && kind.version == version);
+        Ok(own.map(|kind| (Arc::clone(kind), None)).collect())
+    }
+
+    /// All served versions of the objects of `kind`.
+    fn versions(&self, kind: &Kind) -> Result<Vec<CustomKind>, Status> {
+        let is_same = |other: &Kind| other.storage_group == kind.storage_group && other.plural == kind.plural;
+        if kind.custom.is_none() {
+            let same = registry().kinds().iter().filter(|other| is_same(other));
+            return Ok(same.map(|other| (Arc::clone(other), None)).collect());
+        }
+        let mut all = self.kinds(&self.writer.store.replica.own_view(), &kind.group, &kind.version)?;
+        all.retain(|(other, _)| is_same(other));
+        Ok(all)
+    }
+
+    fn matching_version(&self, criteria: &Criteria, request: &AdmissionRequest) -> Result<Option<Arc<Kind>>, Status> {
+        if !criteria.selects(request) {
+            return Ok(None);
+        }
+        let own = &request.version;
+        let versions = if criteria.needs_versions(request) { self.versions(own)? } else { Vec::new() };
+        let others: Vec<&Kind> = versions.iter().map(|(kind, _)| &**kind).collect();
+        Ok(criteria.version(request, &others).map(|matched| {
+            let other = versions.iter().map(|(kind, _)| kind).find(|kind| std::ptr::eq(Arc::as_ptr(kind), matched));
+            Arc::clone(other.unwrap_or(own))
+        }))
+    }
+
+    async fn in_version(&self, request: &AdmissionRequest, version: Arc<Kind>) -> Result<AdmissionRequest, Status> {
+        let mut matched = request.clone();
+        if request.has_own_kind() {
+            self.convert(&mut matched.object, &request.version, &version).await?;
+            self.convert(&mut matched.old, &request.version, &version).await?;
+        }
+        matched.version = version;
+        Ok(matched)
+    }
+
+    /// Converts an object of the resource `from`. A custom one that is deleted may still be in any version.
+    async fn convert(&self, object: &mut Value, from: &Kind, to: &Arc<Kind>) -> Result<(), Status> {
+        let wanted = to.api_version();
+        if place::text(object, &["apiVersion"]).is_none_or(|present| present == wanted) {
+            return Ok(());
+        }
+        if to.has_webhook() {
+            let definition = self.versions(to)?.into_iter().find_map(|(_, definition)| definition);
+            let hook = definition.and_then(|of| Hook::new(&self.writer, &self.cluster, to, &of, webhook::TIMEOUT));
+            let hook = hook.ok_or_else(|| status_of(Problem::definition_changed()))?;
+            let converted = Box::pin(hook.convert(vec![object.take()], &wanted, Instant::now() + webhook::TIMEOUT));
+            *object = converted.await.map_err(status_of)?.pop().unwrap_or_default();
+        } else if to.custom.is_none() {
+            convert::to_stored(from, object).map_err(|error| status_of(error.into()))?;
+        }
+        convert::to_served(to, object).map_err(|error| status_of(error.into()))
+    }
+
+    /// Answers a check of `authorizer` in an expression.
+    fn authorize(&self, check: &AccessCheck) -> Decision {
+        let account = check.service_account.as_ref();
+        let account = account.map(|(namespace, name)| service_account(&self.cluster, namespace, name));
+        let identity = account.as_ref().unwrap_or(&self.identity);
+        let attributes = match &check.path {
+            Some(path) => Attributes::path(&check.verb, path),
+            None => Attributes {
+                verb: check.verb.clone(),
+                group: check.group.clone(),
+                resource: check.resource.clone(),
+                subresource: check.subresource.clone(),
+                namespace: check.namespace.clone(),
+                name: check.name.clone(),
+                ..Attributes::default()
+            },
+        };
+        let view = self.writer.store.replica.own_view();
+        let grant = directory::find(&view, &self.cluster).and_then(|entry| match entry {
+            Some(entry) => authz::allows(&self.writer.authorizer, &view, &entry.cluster, identity, &attributes),
+            None => Ok(None),
+        });
+        match grant {
+            Ok(Some(grant)) => Decision { is_allowed: true, reason: grant.reason(identity), error: None },
+            refused => {
+                Decision { is_allowed: false, reason: String::new(), error: refused.err().map(|why| why.to_string()) }
+            }
+        }
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn status_of(problem: Problem) -> Status {
+    problem.status().clone()
+}

@@ -1,0 +1,201 @@
+//! [`RequestReviews`]: what webhooks and policies have said about the writes of one request.
+
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use quilt_objects::admission::dynamic::Configuration;
+use quilt_objects::admission::review::{Action, Operation, Reviewer, Reviews, Subject, Unanswered};
+use quilt_objects::status::Status;
+use quilt_proto::Compare;
+use quilt_raft::View;
+use serde_json::{Value, json};
+
+use super::configured;
+use super::reviewer::ClusterReviewer;
+use crate::access::limits::Working;
+use crate::http::problem::Problem;
+use crate::http::query::DryRun;
+use crate::store::NAMESPACES;
+use crate::write::{ObjectWrite, Writer};
+
+/// Subresources whose body is reviewed, and not what they do with it.
+const REVIEWED_BY_BODY: [&str; 3] = ["binding", "eviction", "token"];
+
+/// How often the configuration may change during a request.
+const CONFIGURATIONS_MAX: usize = 16;
+
+/// Requests of one cluster that may wait for a review on this replica.
+const WAITING_MAX: u32 = 512;
+
+/// What a request has until it is answered.
+#[derive(Debug, Default)]
+pub struct InProgress {
+    /// Given up before a review: slow webhooks must not keep the replica from working on other requests.
+    pub seat: Mutex<Option<Working>>,
+    /// For the response, also if it is an error.
+    pub warnings: Mutex<Vec<String>>,
+}
+
+/// What reviews need to know of a client's request, besides its objects.
+#[derive(Debug, Default)]
+pub struct Sent {
+    pub subresource: String,
+    pub field_manager: Option<String>,
+    pub field_validation: Option<String>,
+    pub in_progress: Weak<InProgress>,
+}
+
+#[derive(Default)]
+pub(crate) struct RequestReviews {
+    /// `None` for the replica's own upkeep, which serves all clusters and so waits for the webhooks of none.
+    sent: Option<Sent>,
+    consulted: Mutex<Vec<Consulted>>,
+}
+
+/// The answers of one version of a configuration to one user.
+struct Consulted {
+    configuration: Arc<Configuration>,
+    cluster: String,
+    user: String,
+    reviews: Arc<Reviews>,
+}
+
+/// What a write has to pass.
+#[derive(Default)]
+pub(super) struct Scrutiny {
+    /// `None` if its cluster has no webhooks and no policies.
+    pub(super) reviews: Option<Arc<Reviews>>,
+    /// Requires that none was added meanwhile.
+    pub(super) guard: Option<Compare>,
+}
+
+impl RequestReviews {
+    pub(crate) fn new(sent: Sent) -> Self {
+        Self { sent: Some(sent), consulted: Mutex::default() }
+    }
+
+    /// The cluster and the reviews for which the last plan lacked an answer.
+    fn incomplete(&self) -> Option<(String, Arc<Reviews>)> {
+        let consulted = self.consulted.lock();
+        let found = consulted.iter().find(|one| one.reviews.are_incomplete())?;
+        Some((found.cluster.clone(), Arc::clone(&found.reviews)))
+    }
+
+    pub(crate) fn are_incomplete(&self) -> bool {
+        self.incomplete().is_some()
+    }
+
+    /// Gets answers that the last plan lacked.
+    pub(crate) async fn fetch(&self, writer: &Writer) -> Result<(), Problem> {
+        let Some((cluster, reviews)) = self.incomplete() else { return Ok(()) };
+        let Some(_waiting) = writer.in_review.open(&cluster.into(), WAITING_MAX) else {
+            let message = "too many requests of this cluster wait for its admission webhooks";
+            return Err(Status::too_many_requests(message, 1).into());
+        };
+        if let Some(request) = self.in_progress() {
+            *request.seat.lock() = None;
+        }
+        Ok(reviews.fetch().await?)
+    }
+
+    pub(crate) fn in_progress(&self) -> Option<Arc<InProgress>> {
+        self.sent.as_ref()?.in_progress.upgrade()
+    }
+
+    fn subresource(&self) -> &str {
+        self.sent.as_ref().map_or("", |sent| &sent.subresource)
+    }
+
+    fn consult(&self, write: &ObjectWrite<'_>, view: &View) -> Result<Scrutiny, Problem> {
+        let Some(sent) = &self.sent else { return Ok(Scrutiny::default()) };
+        let (cluster, user) = (&write.cluster.id, &write.identity.user);
+        let Some((configuration, guard)) = configured::read(write.writer, view, cluster)? else {
+            return Ok(Scrutiny::default());
+        };
+        if configuration.is_empty() && write.writer.reviewer.is_none() {
+            return Ok(Scrutiny { reviews: None, guard: Some(guard) });
+        }
+        let mut consulted = self.consulted.lock();
+        let known = consulted.iter().find(|one| Arc::ptr_eq(&one.configuration, &configuration) && one.user == *user);
+        if let Some(known) = known {
+            return Ok(Scrutiny { reviews: Some(Arc::clone(&known.reviews)), guard: Some(guard) });
+        }
+        if consulted.len() >= CONFIGURATIONS_MAX {
+            return Err(Unanswered.into());
+        }
+        let reviewer = write.writer.reviewer.clone().unwrap_or_else(|| {
+            let options = json!({"fieldManager": sent.field_manager, "fieldValidation": sent.field_validation});
+            Arc::new(ClusterReviewer::of_client(write, Arc::clone(&configuration), options)) as Arc<dyn Reviewer>
+        });
+        let reviews = Arc::new(Reviews::new(Some(reviewer)).through(&sent.subresource));
+        let (cluster, user) = (cluster.clone(), user.clone());
+        consulted.push(Consulted { configuration, cluster, user, reviews: Arc::clone(&reviews) });
+        Ok(Scrutiny { reviews: Some(reviews), guard: Some(guard) })
+    }
+}
+
+/// What the object of `write` has to pass.
+pub(super) fn of_object(write: &ObjectWrite<'_>, view: &View) -> Result<Scrutiny, Problem> {
+    let reviews = write.attempts.reviews();
+    if REVIEWED_BY_BODY.contains(&reviews.subresource()) {
+        Ok(Scrutiny::default())
+    } else {
+        reviews.consult(write, view)
+    }
+}
+
+/// Has the deletion of `old` reviewed. Returns a precondition for it. `options` makes its `DeleteOptions`.
+pub(crate) fn review_deletion(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    old: &Value,
+    options: impl FnOnce() -> Value,
+) -> Result<Option<Compare>, Problem> {
+    let Scrutiny { reviews, guard } = of_object(write, view)?;
+    if let Some(reviews) = reviews {
+        let options = options();
+        let subject = Subject { old: Some(old), options: Some(&options), ..subject(write, Operation::Delete, "") };
+        ask(write, view, &reviews, &subject, Value::Null)?;
+    }
+    Ok(guard)
+}
+
+/// Has the body of a request to a subresource reviewed, and returns it with its mutations.
+pub(crate) fn review_body(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    operation: Operation,
+    body: Value,
+) -> Result<Value, Problem> {
+    let of_request = write.attempts.reviews();
+    match of_request.consult(write, view)?.reviews {
+        Some(reviews) => ask(write, view, &reviews, &subject(write, operation, of_request.subresource()), body),
+        None => Ok(body),
+    }
+}
+
+fn subject<'a>(write: &ObjectWrite<'a>, operation: Operation, subresource: &'a str) -> Subject<'a> {
+    Subject {
+        action: Action { operation, kind: write.kind, subresource },
+        namespace: write.namespace,
+        name: write.name,
+        old: None,
+        options: None,
+        is_dry_run: write.dry_run == DryRun::All,
+    }
+}
+
+fn ask(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    reviews: &Reviews,
+    subject: &Subject<'_>,
+    body: Value,
+) -> Result<Value, Problem> {
+    // They are about an earlier plan.
+    write.attempts.take_warnings();
+    let namespace = || -> Result<Option<Value>, Problem> {
+        Ok(NAMESPACES.get(view, &write.cluster.id, "", write.namespace)?.map(|stored| stored.value))
+    };
+    reviews.ask_about_body(subject, body, namespace, |warning| write.attempts.warn(warning))
+}

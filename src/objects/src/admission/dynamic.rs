@@ -1,0 +1,140 @@
+//! Dynamic admission: the webhooks and policies of a cluster as a [`Configuration`], and what each makes of a request.
+//! Calling webhooks and reading parameters is up to the [reviewer](super::review::Reviewer).
+
+mod conditions;
+mod matching;
+mod policy;
+mod request;
+mod webhook;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::Value;
+
+pub use self::conditions::Authorize;
+pub use self::matching::Criteria;
+pub use self::policy::{Binding, Parameters, Policy};
+pub use self::request::{AdmissionRequest, Author};
+pub use self::webhook::{Failure, Webhook};
+use super::review::{Action, Phase};
+use crate::place;
+
+/// The API group of webhook configurations, policies and bindings.
+pub const GROUP: &str = "admissionregistration.k8s.io";
+
+/// What webhooks and policies say about a request, besides their verdict.
+#[derive(Debug, Default)]
+pub struct Remarks {
+    pub warnings: Vec<String>,
+    /// For the audit log. A key may have several values.
+    pub annotations: Vec<(String, String)>,
+}
+
+/// The compiled objects of [`GROUP`] in one cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Configuration {
+    mutating: Stage,
+    validating: Stage,
+}
+
+/// The objects of one phase, by name.
+#[derive(Clone, Debug, Default)]
+struct Stage {
+    webhooks: BTreeMap<String, Arc<[Webhook]>>,
+    policies: BTreeMap<String, Arc<Policy>>,
+    bindings: BTreeMap<String, Arc<Binding>>,
+}
+
+impl Configuration {
+    /// Adds, replaces or removes the object `name` of the resource `plural`.
+    pub fn put(&mut self, plural: &str, name: &str, object: Option<&Value>) {
+        let (phase, stage, resource) = match (plural.strip_prefix("mutating"), plural.strip_prefix("validating")) {
+            (Some(resource), _) => (Phase::Mutate, &mut self.mutating, resource),
+            (_, Some(resource)) => (Phase::Check, &mut self.validating, resource),
+            _ => return,
+        };
+        let webhooks = |object: &Value| -> Arc<[Webhook]> {
+            place::items(object, &["webhooks"]).iter().map(|webhook| Webhook::read(phase, name, webhook)).collect()
+        };
+        match resource {
+            "webhookconfigurations" => replace(&mut stage.webhooks, name, object.map(webhooks)),
+            "admissionpolicies" => {
+                replace(&mut stage.policies, name, object.map(|object| Arc::new(Policy::read(phase, object))));
+            }
+            "admissionpolicybindings" => {
+                replace(&mut stage.bindings, name, object.map(|object| Arc::new(Binding::read(object))));
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether nothing could match any request.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        [&self.mutating, &self.validating].iter().all(|stage| stage.webhooks.is_empty() && stage.bindings.is_empty())
+    }
+
+    /// Whether the rules of a webhook or of a bound policy may match such requests.
+    #[must_use]
+    pub fn may_match(&self, phase: Phase, action: Action<'_>) -> bool {
+        self.webhooks(phase, action).next().is_some() || self.bound(phase, action).next().is_some()
+    }
+
+    /// The webhooks that may match, in the order of their calls, each with its position among all. None sees the objects
+    /// of [`GROUP`], so that a broken one can always be repaired.
+    pub fn webhooks<'a>(&'a self, phase: Phase, action: Action<'a>) -> impl Iterator<Item = (usize, &'a Webhook)> {
+        let all = self.stage(phase).webhooks.values().flat_map(|webhooks| webhooks.iter()).enumerate();
+        all.filter(move |(_, webhook)| action.kind.group != GROUP && webhook.criteria.may_match(action))
+    }
+
+    /// The policies that may match, once for each of their bindings, in the order of their names.
+    #[must_use]
+    pub fn policies<'a>(&'a self, phase: Phase, action: Action<'a>) -> Vec<(&'a Policy, &'a Binding)> {
+        let mut bound: Vec<_> = self.bound(phase, action).collect();
+        bound.sort_by(|(a, _), (b, _)| a.name.cmp(&b.name));
+        bound
+    }
+
+    /// No policy sees policies and bindings.
+    fn bound<'a>(&'a self, phase: Phase, action: Action<'a>) -> impl Iterator<Item = (&'a Policy, &'a Binding)> {
+        let is_exempt = action.kind.group == GROUP && action.kind.plural.contains("admissionpolic");
+        let stage = self.stage(phase);
+        let all = stage.bindings.values().filter_map(move |one| Some((&**stage.policies.get(&one.policy)?, &**one)));
+        all.filter(move |(policy, binding)| {
+            !is_exempt && policy.criteria.may_match(action) && binding.criteria.may_match(action)
+        })
+    }
+
+    const fn stage(&self, phase: Phase) -> &Stage {
+        match phase {
+            Phase::Mutate => &self.mutating,
+            Phase::Check => &self.validating,
+        }
+    }
+}
+
+fn replace<T>(map: &mut BTreeMap<String, T>, name: &str, value: Option<T>) {
+    match value {
+        Some(value) => map.insert(name.to_owned(), value),
+        None => map.remove(name),
+    };
+}
+
+/// The texts in the list `field`.
+fn texts(object: &Value, field: &str) -> Vec<String> {
+    place::items(object, &[field]).iter().filter_map(Value::as_str).map(str::to_owned).collect()
+}
+
+/// Whether an error of this webhook or policy refuses the request.
+fn fails_closed(spec: &Value) -> bool {
+    place::text(spec, &["failurePolicy"]) != Some("Ignore")
+}
+
+/// Whether this webhook or policy runs once more if a later one changes the object.
+fn is_reinvoked(spec: &Value) -> bool {
+    place::text(spec, &["reinvocationPolicy"]) == Some("IfNeeded")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,200 @@
+//! [`AdmissionRequest`]: a question as webhooks and policies see it.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use crate::admission::Resource;
+use crate::admission::review::{Action, Operation, Phase, Question};
+use crate::hooks::{self, scale};
+use crate::kind::{Kind, Target};
+use crate::registry::registry;
+use crate::status::Status;
+use crate::{names, place, validate};
+
+/// Who sends a request, and how.
+#[derive(Debug, Default)]
+pub struct Author {
+    /// An `authentication.k8s.io/v1` `UserInfo`.
+    pub user: Value,
+    /// Options of a creation or an update, such as `fieldManager`.
+    pub options: Value,
+}
+
+#[derive(Clone, Debug)]
+pub struct AdmissionRequest {
+    question: Arc<Question>,
+    author: Arc<Author>,
+    /// The resource in the version that has matched.
+    pub version: Arc<Kind>,
+    /// Null for a deletion.
+    pub object: Value,
+    /// Null unless it is an update or a deletion.
+    pub old: Value,
+    /// The name is yet to be generated, as far as those who change the object know.
+    is_nameless: bool,
+}
+
+impl AdmissionRequest {
+    /// # Errors
+    /// The request is for the Scale of an object that has none.
+    pub fn new(question: Question, author: Arc<Author>) -> Result<Self, Status> {
+        let (mut object, mut old) = if question.subresource == "scale" {
+            (scale::read(&question.kind, &question.object)?, scale::before_patch(&question.kind, &question.old)?)
+        } else {
+            (question.object.clone(), question.old.clone())
+        };
+        // Upstream's Scale does not have it.
+        if question.subresource == "scale" {
+            for scale in [&mut object, &mut old] {
+                place::remove(scale, &["status", "readyReplicas"]);
+            }
+        }
+        // Upstream sets these after the mutations, and webhooks rely on that.
+        let is_unborn = question.phase == Phase::Mutate
+            && question.operation == Operation::Create
+            && question.subresource.is_empty();
+        let is_nameless = is_unborn && has_generated_name(&object);
+        if is_unborn {
+            for field in ["uid", "creationTimestamp", "generation"].into_iter().chain(is_nameless.then_some("name")) {
+                place::remove(&mut object, &["metadata", field]);
+            }
+        }
+        Ok(Self { version: Arc::clone(&question.kind), question: Arc::new(question), author, object, old, is_nameless })
+    }
+
+    #[must_use]
+    pub fn question(&self) -> &Question {
+        &self.question
+    }
+
+    /// What the client has asked for.
+    #[must_use]
+    pub fn action(&self) -> Action<'_> {
+        let Question { operation, kind, subresource, .. } = &*self.question;
+        Action { operation: *operation, kind, subresource }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        if self.is_nameless { "" } else { &self.question.name }
+    }
+
+    /// Whether the objects are of the resource's own kind, and so differ between its versions.
+    #[must_use]
+    pub fn has_own_kind(&self) -> bool {
+        self.version.subresource(&self.question.subresource).is_none_or(|body| body.kind.kind == self.version.kind)
+    }
+
+    /// Group, version and kind of the objects of a request for `resource`.
+    fn body_kind<'a>(&self, resource: &'a Kind) -> (&'a str, &'a str, &'a str) {
+        match resource.subresource(&self.question.subresource).filter(|_| !self.has_own_kind()) {
+            Some(body) => (&body.kind.group, &body.kind.version, &body.kind.kind),
+            None => (&resource.group, &resource.version, &resource.kind),
+        }
+    }
+
+    /// The type of the object, if that can be changed.
+    pub(super) fn target(&self) -> Option<Target<'_>> {
+        let (group, version, kind) = self.body_kind(&self.version);
+        match self.question.operation {
+            Operation::Delete | Operation::Connect => None,
+            _ if self.has_own_kind() => Some(self.version.target()),
+            _ => registry().target(group, version, kind),
+        }
+    }
+
+    /// Sets the defaults of a changed object: the next webhook or policy expects them.
+    pub(super) fn complete(&self, object: &mut Value) {
+        if self.has_own_kind() {
+            hooks::complete(&self.version, object);
+            validate::set_defaults(&self.version, object);
+        }
+    }
+
+    fn is_for_namespace(&self) -> bool {
+        Resource::from(&*self.question.kind).is("namespaces")
+    }
+
+    /// The Namespace whose labels count. `None` for other cluster-scoped kinds.
+    pub(super) fn labelled_namespace(&self) -> Option<&Value> {
+        if self.is_for_namespace() {
+            let is_changed = !self.object.is_null() && self.question.subresource.is_empty();
+            return Some(if is_changed { &self.object } else { &self.old });
+        }
+        (!self.question.namespace.is_empty()).then_some(&self.question.namespace_object)
+    }
+
+    /// The `AdmissionRequest` of the protocol, without its uid and the objects.
+    pub(super) fn describe(&self) -> Value {
+        let question = &*self.question;
+        let kind = |resource: &Kind| {
+            let (group, version, kind) = self.body_kind(resource);
+            json!({"group": group, "version": version, "kind": kind})
+        };
+        let resource = |kind: &Kind| json!({"group": kind.group, "version": kind.version, "resource": kind.plural});
+        let mut request = json!({
+            "kind": kind(&self.version), "resource": resource(&self.version),
+            "requestKind": kind(&question.kind), "requestResource": resource(&question.kind),
+            "operation": question.operation.word(), "userInfo": self.author.user,
+            "dryRun": question.is_dry_run, "options": self.options(),
+        });
+        let namespace = if self.is_for_namespace() { self.name() } else { question.namespace.as_str() };
+        let sub = question.subresource.as_str();
+        let texts =
+            [("subResource", sub), ("requestSubResource", sub), ("name", self.name()), ("namespace", namespace)];
+        for (field, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
+            place::set(&mut request, &[field], text);
+        }
+        request
+    }
+
+    fn options(&self) -> Value {
+        let (kind, given) = match self.question.operation {
+            Operation::Create => ("CreateOptions", &self.author.options),
+            Operation::Update => ("UpdateOptions", &self.author.options),
+            Operation::Delete => ("DeleteOptions", &self.question.options),
+            Operation::Connect => return Value::Null,
+        };
+        let mut options = json!({"kind": kind, "apiVersion": "meta.k8s.io/v1"});
+        for (field, value) in given.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
+            place::set(&mut options, &[field], value.clone());
+        }
+        if self.question.is_dry_run {
+            place::set(&mut options, &["dryRun"], json!(["All"]));
+        }
+        options
+    }
+
+    /// A refusal of the request with the code 403.
+    pub(super) fn forbid(&self, why: &str) -> Status {
+        let prefix = place::text_or_empty(&self.object, &["metadata", "generateName"]);
+        let name = if self.is_nameless { prefix } else { self.name() };
+        Status::forbidden((&*self.question.kind).into(), name, why).decided(403, "Forbidden")
+    }
+
+    /// The object of the question after the mutations, with a warning if one of them has no effect.
+    ///
+    /// # Errors
+    /// They have made a Scale invalid.
+    pub fn into_object(self, warnings: &mut Vec<String>) -> Result<Value, Status> {
+        let name = place::text_or_empty(&self.object, &["metadata", "name"]);
+        if self.has_own_kind() && name != self.name() {
+            warnings.push(format!("admission cannot rename an object here: the name {name:?} is not used"));
+        }
+        if self.question.subresource != "scale" {
+            return Ok(self.object);
+        }
+        let mut scaled = self.question.object.clone();
+        scale::write(&self.question.kind, &mut scaled, &self.object)?;
+        Ok(scaled)
+    }
+}
+
+/// Whether the name is of the form that `generateName` gives.
+fn has_generated_name(object: &Value) -> bool {
+    let text = |field| place::text_or_empty(object, &["metadata", field]);
+    let (name, prefix) = (text("name"), text("generateName"));
+    let example = names::generate(prefix, Default::default());
+    let start = example.get(..example.len().saturating_sub(names::suffix(Default::default()).len()));
+    !prefix.is_empty() && name.len() == example.len() && start.is_some_and(|start| name.starts_with(start))
+}
