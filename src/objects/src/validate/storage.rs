@@ -1,5 +1,54 @@
 //! Rules of volumes, claims and the kinds of storage drivers.
 
-use super::rules::Module;
+mod claim;
+mod drivers;
+mod sources;
+#[cfg(test)]
+mod tests;
 
-pub(super) const RULES: Module = Module { tables: &[], formats: &[], checks: &[], setters: &[] };
+use super::rules::Module;
+use crate::names;
+
+pub(super) const RULES: Module = Module {
+    tables: &[include_str!("../../kinds/rules/storage.rules"), include_str!("../../kinds/rules/volume-sources.rules")],
+    formats: &[
+        ("caseless-subdomain", |text| names::dns1123_subdomain(&text.to_lowercase())),
+        ("claim-kind", |_| vec!["must be 'PersistentVolumeClaim' when referencing the default apiGroup".into()]),
+        ("flex-option", sources::flex_option),
+        ("git-directory", sources::git_directory),
+        ("iscsi-name", sources::iscsi_name),
+        ("path-without-parent", sources::path_without_parent),
+        ("quobyte-registry", sources::quobyte_registry),
+    ],
+    checks: &[
+        ("attachment-metadata", drivers::check_map_size),
+        ("azure-disk-uri", sources::check_azure_disk_uri),
+        ("claim-change", claim::check_change),
+        ("claim-resource-name", claim::check_resource_name),
+        ("claim-size", claim::check_size),
+        ("claim-template-metadata", claim::check_template_metadata),
+        ("class-annotation", claim::warn_of_class_annotation),
+        ("distinct-topologies", drivers::check_distinct_topologies),
+        ("driver-name", drivers::check_name),
+        ("driver-parameters", drivers::check_parameters),
+        ("flocker-dataset", sources::check_flocker_dataset),
+        ("iscsi-portal-length", sources::check_portal_length),
+        ("mount-options-annotation", sources::check_mount_options_annotation),
+        ("names-from-volume", sources::check_derived_names),
+        ("node-drivers-change", drivers::check_node_drivers_change),
+        ("one-attachment-source", drivers::check_attachment_source),
+        ("one-persistent-volume-source", sources::check_one_persistent_source),
+        ("one-pod-volume-source", sources::check_one_pod_source),
+        ("only-storage", claim::check_only_storage),
+        ("positive-storage-amount", claim::check_positive_amount),
+        ("recycled-root", sources::check_recycled_root),
+        ("resize-statuses", claim::check_resize_statuses),
+        ("same-data-source", claim::check_same_data_source),
+        ("single-pod-mode", claim::check_single_pod_mode),
+        ("token-audiences", drivers::check_token_audiences),
+        ("valid-storage-amount", claim::check_valid_amount),
+        ("volume-affinity-change", sources::check_affinity_change),
+        ("volume-source-change", sources::check_source_change),
+    ],
+    setters: &[("data-sources", claim::set_data_sources)],
+};
