@@ -4,6 +4,7 @@ mod chain;
 pub mod dynamic;
 pub mod limits;
 pub mod mutation;
+mod plugins;
 mod pod;
 pub mod pod_security;
 pub mod priority;

@@ -52,4 +52,5 @@ mod time_zone;
 pub mod timestamp;
 pub mod unsupported;
 pub mod validate;
+pub mod volumes;
 pub mod well_known;

@@ -41,6 +41,7 @@ pub(super) const RULES: Module = Module {
         ("one-pod-volume-source", sources::check_one_pod_source),
         ("only-storage", claim::check_only_storage),
         ("positive-storage-amount", claim::check_positive_amount),
+        ("provisioner-change", drivers::check_provisioner_change),
         ("recycled-root", sources::check_recycled_root),
         ("resize-statuses", claim::check_resize_statuses),
         ("same-data-source", claim::check_same_data_source),

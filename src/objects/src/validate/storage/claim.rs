@@ -6,8 +6,8 @@ use crate::place;
 use crate::quantity::Quantity;
 use crate::validate::rules::{Findings, Rules, Subject};
 use crate::validate::{FieldError, IMMUTABLE, Path};
+use crate::volumes::CLASS_ANNOTATION;
 
-const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const SIZE: [&str; 3] = ["resources", "requests", "storage"];
 const RESIZE_STATUSES: [&str; 5] = [
     "ControllerResizeInProgress",

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use crate::validate::rules::{Findings, Subject};
 use crate::validate::{FieldError, IMMUTABLE, invalid};
+use crate::well_known::LOCAL_VOLUMES;
 use crate::{names, place};
 
 const PARAMETERS_MAX: usize = 512;
@@ -14,6 +15,17 @@ const MAP_BYTES_MAX: usize = 256 << 10;
 pub(super) fn check_name(name: &Subject<'_>, findings: &mut Findings) {
     let lower = name.value.as_str().unwrap_or_default().to_lowercase();
     invalid(&mut findings.errors, &name.path(), &lower, names::qualified_name(&lower));
+}
+
+/// The class `local-path` comes back when it is deleted, so another provisioner can only take it over. Volumes that exist
+/// name their driver themselves.
+pub(super) fn check_provisioner_change(provisioner: &Subject<'_>, findings: &mut Findings) {
+    let Some(old) = provisioner.old.filter(|old| *old != provisioner.value) else { return };
+    if *old == LOCAL_VOLUMES {
+        findings.unchecked.push(provisioner.path().to_string());
+    } else {
+        findings.errors.push(FieldError::forbidden(&provisioner.path(), "updates to provisioner are forbidden."));
+    }
 }
 
 pub(super) fn check_parameters(parameters: &Subject<'_>, findings: &mut Findings) {

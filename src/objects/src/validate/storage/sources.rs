@@ -93,7 +93,7 @@ pub(super) fn check_derived_names(volume: &Subject<'_>, findings: &mut Findings)
     let pod = place::text_or_empty(volume.object, &["metadata", "name"]);
     let is_pod = place::get(volume.object, &["spec", "containers"]).is_some();
     if is_pod && place::get(volume.value, &["ephemeral"]).is_some() && !pod.is_empty() && !name.is_empty() {
-        let claim = format!("{pod}-{name}");
+        let claim = crate::volumes::ephemeral_claim_name(pod, name);
         for detail in names::dns1123_subdomain(&claim) {
             refuse(&format!("PVC name {claim:?}: {detail}"));
         }

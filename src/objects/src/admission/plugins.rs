@@ -1,0 +1,141 @@
+//! What the other default admission plugins of Kubernetes do: default classes, finalizers that protect storage, the
+//! expansion of claims, runtime classes, and the taint of a new node.
+
+use serde_json::{Value, json};
+
+use super::Resource;
+use super::chain::{Host, Request};
+use crate::amounts::Amounts;
+use crate::validate::Rules;
+use crate::volumes::{self, ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
+use crate::well_known::{AGENT, TAINT_NOT_READY};
+use crate::place;
+
+const STORAGE_CLASSES: Resource<'_> = Resource::new("storage.k8s.io", "storageclasses");
+
+pub(super) fn mutate<H: Host>(host: &H, request: &Request<'_>, object: &mut Value) -> Result<(), H::Error> {
+    if request.settings.rules == Rules::Released {
+        return Ok(());
+    }
+    let Resource { group, plural } = request.kind.into();
+    match (group, plural, request.old) {
+        ("", "pods", None) => join_runtime_class(host, object)?.map_err(|why| request.forbid(object, &why))?,
+        ("", "nodes", None) => taint_new_node(object),
+        ("", "persistentvolumeclaims", None) => {
+            if volumes::class_name(object).is_none()
+                && let Some(class) = volumes::default_class(host.list(STORAGE_CLASSES, "")?)
+            {
+                place::set(object, &["spec", "storageClassName"], class.name());
+            }
+            add_once(object, &["metadata", "finalizers"], CLAIM_PROTECTION.into());
+        }
+        ("", "persistentvolumes", old) => {
+            if old.is_none() {
+                add_once(object, &["metadata", "finalizers"], VOLUME_PROTECTION.into());
+            }
+            set_phase_time(request, object);
+        }
+        ("storage.k8s.io", "volumeattributesclasses", None) => {
+            add_once(object, &["metadata", "finalizers"], ATTRIBUTES_PROTECTION.into());
+        }
+        ("networking.k8s.io", "ingresses", None) => set_ingress_class(host, object)?,
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Refuses a larger size for a claim whose class cannot expand volumes.
+pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, claim: &Value) -> Result<(), H::Error> {
+    let is_checked = request.settings.rules == Rules::All && Resource::from(request.kind).is("persistentvolumeclaims");
+    let size = |claim: &Value| volumes::bytes(claim, &["spec", "resources", "requests", "storage"]);
+    let Some(old) = request.old.filter(|old| is_checked && size(claim) > size(old)) else { return Ok(()) };
+    let name = volumes::class_name(claim).filter(|name| !name.is_empty() && Some(*name) == volumes::class_name(old));
+    let class = name.map(|name| host.get(STORAGE_CLASSES, "", name)).transpose()?.flatten();
+    if class.is_some_and(|class| place::flag(&class.value, &["allowVolumeExpansion"])) {
+        return Ok(());
+    }
+    let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must \
+               support resize";
+    Err(request.forbid(claim, why).into())
+}
+
+fn add_once(object: &mut Value, list: &[&str], item: Value) {
+    if !place::items(object, list).contains(&item) {
+        place::push(object, list, item);
+    }
+}
+
+/// No Pod goes to a node before its conditions were looked at. The registration of an agent sets its taints itself.
+fn taint_new_node(node: &mut Value) {
+    let is_not_ready = |taint: &Value| {
+        place::text(taint, &["key"]) == Some(TAINT_NOT_READY) && place::text(taint, &["effect"]) == Some("NoSchedule")
+    };
+    let is_of_agent = place::get(node, &["metadata", "labels", AGENT]).is_some();
+    if !is_of_agent && !place::items(node, &["spec", "taints"]).iter().any(is_not_ready) {
+        place::push(node, &["spec", "taints"], json!({"key": TAINT_NOT_READY, "effect": "NoSchedule"}));
+    }
+}
+
+/// A time that the client has changed stays.
+fn set_phase_time(request: &Request<'_>, volume: &mut Value) {
+    const TIME: [&str; 2] = ["status", "lastPhaseTransitionTime"];
+    const PHASE: [&str; 2] = ["status", "phase"];
+    let old = request.old.unwrap_or(&Value::Null);
+    let time = place::get(volume, &TIME);
+    if time.is_some() && time != place::get(old, &TIME) {
+        return;
+    }
+    if place::get(volume, &PHASE) == place::get(old, &PHASE) {
+        place::keep(volume, old, &TIME);
+    } else {
+        place::set(volume, &TIME, request.now.rfc3339());
+    }
+}
+
+fn set_ingress_class<H: Host>(host: &H, ingress: &mut Value) -> Result<(), H::Error> {
+    const CLASS: [&str; 2] = ["spec", "ingressClassName"];
+    let annotation = place::get(ingress, &["metadata", "annotations", "kubernetes.io/ingress.class"]);
+    if annotation.is_none() && place::get(ingress, &CLASS).is_none() {
+        let classes = host.list(Resource::new("networking.k8s.io", "ingressclasses"), "")?;
+        if let Some(class) = volumes::newest_marked(classes, &["ingressclass.kubernetes.io/is-default-class"]) {
+            place::set(ingress, &CLASS, class.name());
+        }
+    }
+    Ok(())
+}
+
+/// Gives a Pod the overhead, node selector and tolerations of its class. The inner error is why the Pod is refused.
+fn join_runtime_class<H: Host>(host: &H, pod: &mut Value) -> Result<Result<(), String>, H::Error> {
+    const OVERHEAD: [&str; 2] = ["spec", "overhead"];
+    const FIXED: [&str; 2] = ["overhead", "podFixed"];
+    let class = match place::text(pod, &["spec", "runtimeClassName"]) {
+        None => Value::Null,
+        Some(name) => match host.get(Resource::new("node.k8s.io", "runtimeclasses"), "", name)? {
+            Some(class) => class.value,
+            None => return Ok(Err(format!("pod rejected: RuntimeClass {name:?} not found"))),
+        },
+    };
+    let sent = Amounts::read(pod, &OVERHEAD);
+    if !sent.is_empty() && sent != Amounts::read(&class, &FIXED) {
+        return Ok(Err(if class.get("overhead").is_some() {
+            "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead".into()
+        } else {
+            "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead".into()
+        }));
+    }
+    if let Some(fixed) = place::get(&class, &FIXED) {
+        place::set(pod, &OVERHEAD, fixed.clone());
+    }
+    for (key, value) in place::map(&class, &["scheduling", "nodeSelector"]).into_iter().flatten() {
+        let value = value.as_str().unwrap_or_default();
+        if let Some(own) = place::text(pod, &["spec", "nodeSelector", key]).filter(|own| *own != value) {
+            let wanted = format!("runtimeClass.scheduling.nodeSelector[{key}] = {value}");
+            return Ok(Err(format!("conflict: {wanted}; pod.spec.nodeSelector[{key}] = {own}")));
+        }
+        place::set(pod, &["spec", "nodeSelector", key], value);
+    }
+    for toleration in place::items(&class, &["scheduling", "tolerations"]) {
+        add_once(pod, &["spec", "tolerations"], toleration.clone());
+    }
+    Ok(Ok(()))
+}
