@@ -19,7 +19,7 @@ use quilt_proto::{Key, Revision};
 use serde_json::Value;
 
 use crate::definition::Definition;
-use crate::reconcile::job;
+use crate::reconcile::{attachment, job};
 
 pub type Labels = BTreeMap<String, String>;
 
@@ -71,14 +71,32 @@ pub enum Facts {
     Quota(Box<QuotaFacts>),
     /// The selectors of a ClusterRole that gathers the rules of others.
     Gathers(Vec<LabelSelector>),
-    /// The PersistentVolume of a claim; empty if it has none yet.
     Claim {
+        /// The PersistentVolume that it has or asks for; empty for none.
         volume: Box<str>,
+        is_bound: bool,
     },
-    /// Whether no claim has had a PersistentVolume yet.
-    Volume {
-        is_free: bool,
-    },
+    Volume(Box<VolumeFacts>),
+    Attachment(Box<AttachmentFacts>),
+}
+
+#[derive(Clone, Debug)]
+pub struct VolumeFacts {
+    /// The claim that it is bound to or reserved for.
+    pub claim: Option<Key>,
+    /// Empty if no claim has had it yet.
+    pub claim_uid: String,
+    /// Its driver and its handle.
+    pub csi: Option<(String, String)>,
+    /// Several nodes can use it at once.
+    pub is_shared: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct AttachmentFacts {
+    pub node: String,
+    pub volume: String,
+    pub is_attached: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -151,6 +169,8 @@ pub struct PodFacts {
     pub tolerations: Arc<[Toleration]>,
     /// Names of the PersistentVolumeClaims that it uses.
     pub claims: Box<[Box<str>]>,
+    /// So many of these, from the first, are those of its `ephemeral` volumes.
+    pub ephemeral_claims: usize,
     /// The ports of its node that it takes.
     pub host_ports: Box<[Port]>,
 }
@@ -278,6 +298,12 @@ impl Object {
         self.deletion.is_none() && self.pod().is_some_and(|pod| pod.phase < Phase::Succeeded)
     }
 
+    /// Whether it is a Pod that uses this claim of its namespace.
+    #[must_use]
+    pub fn uses_claim(&self, name: &str) -> bool {
+        self.pod().is_some_and(|pod| pod.claims.iter().any(|claim| **claim == *name))
+    }
+
     #[must_use]
     pub fn annotation(&self, name: &str) -> Option<&str> {
         debug_assert!(is_cached_annotation(name), "annotation {name} is not cached");
@@ -311,6 +337,7 @@ impl Object {
 /// Whether a controller reads this annotation from the cache.
 fn is_cached_annotation(name: &str) -> bool {
     [PLACEMENT_ID, SPEC_HASH, REPLACES, SPREAD, POD_AGENT, POD_DELETION_COST, approval::ANNOTATION].contains(&name)
+        || name == attachment::MANAGED
         || name.starts_with(job::INDEX_ANNOTATIONS)
 }
 

@@ -1,5 +1,7 @@
 //! Which keys to reconcile after a change.
 
+mod storage;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -41,7 +43,7 @@ pub fn acts_on(group: &str, resource: &str) -> bool {
             | ("scheduling.k8s.io", "priorityclasses")
             | ("quilt.sh", "workloads")
             | SERVICE_CIDRS
-            | ("storage.k8s.io", "storageclasses")
+            | ("storage.k8s.io", "storageclasses" | "volumeattachments")
             | (definition::GROUP, definition::RESOURCE)
     )
 }
@@ -118,6 +120,7 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
     affected_by_rules(cluster, change, into);
     affected_by_limits(cluster, change, into);
     count_again(cluster, change, into);
+    storage::work_of(cluster, change, into);
     if affects_load_balancers(change) {
         queue_load_balancers(cluster, into);
     }
@@ -126,7 +129,6 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
         continue_namespace_deletion(cluster, &change.key, into);
         restore_defaults(cluster, &change.key, into);
         wake_stateful_set(cluster, &change.key, into);
-        release_volumes(cluster, change, into);
     }
     wake_waiting_owners(cluster, change, into);
 }
@@ -175,7 +177,7 @@ fn affects_the_same(change: &Change) -> bool {
 }
 
 /// Adds the work after a change of kinds that are not cached. The controller of their Service corrects what others write
-/// into Endpoints, or mirrors it. Pods may wait for their service account.
+/// into Endpoints, or mirrors it. Pods may wait for their service account or their runtime class.
 pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let parts = key.parts();
     match (parts.group, parts.resource) {
@@ -187,6 +189,8 @@ pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>)
             }
         }
         ("", "serviceaccounts") => wake_owners(cluster, parts.namespace, into),
+        ("node.k8s.io", "runtimeclasses") => wake_owners(cluster, "", into),
+        ("storage.k8s.io", "csidrivers") => storage::queue_attachments(cluster.resource("", "nodes", ""), into),
         _ => {}
     }
 }
@@ -370,16 +374,7 @@ fn own_controller(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Work>)
         ("policy", "poddisruptionbudgets") => Controller::Budget,
         ("", "services") => Controller::Endpoints,
         ("", "persistentvolumeclaims") => Controller::Claim,
-        ("", "persistentvolumes") => {
-            if matches!(object.facts, Facts::Volume { is_free: true }) {
-                wake_claims(cluster, object.name(), into);
-            }
-            Controller::Volume
-        }
-        ("storage.k8s.io", "storageclasses") => {
-            wake_claims(cluster, "", into);
-            return;
-        }
+        ("", "persistentvolumes") => Controller::Volume,
         ("", "namespaces") => {
             let controller =
                 if object.deletion.is_some() { Controller::Namespace } else { Controller::NamespaceDefaults };
@@ -496,27 +491,6 @@ fn owning_controllers(cluster: &Cluster, object: &Object, into: &mut BTreeSet<Wo
         owning_controllers(cluster, set, into);
     }
     into.insert((controller, key));
-}
-
-/// Queues the claims that may get a new volume: those that wait for any, and those that wait for this one.
-fn wake_claims(cluster: &Cluster, volume: &str, into: &mut BTreeSet<Work>) {
-    for claim in cluster.resource("", "persistentvolumeclaims", "") {
-        if matches!(&claim.facts, Facts::Claim { volume: wanted } if wanted.is_empty() || **wanted == *volume) {
-            into.insert((Controller::Claim, claim.key.clone()));
-        }
-    }
-}
-
-/// Queues the volume of a deleted claim, and all volumes when a node was deleted, which may have had their directories.
-fn release_volumes(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
-    let Some(before) = &change.before else { return };
-    if let Facts::Claim { volume } = &before.facts {
-        into.extend(cluster.key("", "persistentvolumes", "", volume).map(|volume| (Controller::Volume, volume)));
-    }
-    if before.node().is_some() {
-        let volumes = cluster.resource("", "persistentvolumes", "");
-        into.extend(volumes.map(|volume| (Controller::Volume, volume.key.clone())));
-    }
 }
 
 /// A StatefulSet may wait for the name of a Pod or of a claim that was deleted.

@@ -59,7 +59,7 @@ impl Batch {
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.ops.is_empty()
+        self.ops.is_empty() && self.shared.is_empty()
     }
 
     /// Adds a binding. Returns `false`, and adds nothing, when the Pod has changed since the decision.
@@ -132,7 +132,9 @@ impl Batch {
     /// An object that other changes may be about too. It is written in the end.
     pub(crate) fn shared(&mut self, key: &Key, read: Read<'_>) -> Option<&mut StoredObject> {
         if !self.shared.contains_key(key) {
-            let object = StoredObject::parse(key.clone(), &read(key)?).ok()?;
+            let record = read(key)?;
+            let object = StoredObject::parse(key.clone(), &record).ok()?;
+            self.bytes += record.value.len();
             self.compare(Basis::Shared(key.clone()), key, object.revision);
             self.shared.insert(key.clone(), object);
         }

@@ -24,7 +24,7 @@ mod search;
 pub mod snapshot;
 pub mod soft_rules;
 pub mod spread;
-pub mod volumes;
+mod volumes;
 
 #[cfg(test)]
 mod tests;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use quilt_objects::node_rules::{Term, Toleration};
 use quilt_objects::phase;
 use quilt_objects::timestamp::Timestamp;
+use quilt_objects::volumes::ephemeral_claim_name;
 use quilt_objects::well_known::{GPU, GPU_IDS, NO_IMAGE, REPLACES, REPLICA_INDEX, SPREAD, WORKLOAD};
 use quilt_proto::{Key, Record, Revision};
 use serde::Deserialize;
@@ -49,6 +50,8 @@ pub struct Pod {
     pub host_ports: Box<[(String, String, i64)]>,
     /// The claims whose volumes it uses.
     pub claims: Arc<[Key]>,
+    /// So many of these, from the first, are those of its `ephemeral` volumes.
+    pub ephemeral_claims: usize,
     /// Ids of devices that it requests, or has.
     pub gpu_ids: Vec<String>,
     /// Uid of the Pod it replaces.
@@ -170,10 +173,14 @@ impl Pod {
         };
         let constraints = spec.topology_spread_constraints.unwrap_or_default();
         let rules = if has_rules { reader.rules(affinity, constraints) } else { Rules::default() };
-        let claims = spec.volumes.unwrap_or_default().into_iter().filter(|_| has_rules).filter_map(|volume| {
-            let (at, claim) = (key.parts(), volume.persistent_volume_claim?.claim_name);
-            Key::new(at.cluster, "", "persistentvolumeclaims", at.namespace, &claim).ok()
-        });
+        let (at, volumes) = (key.parts(), spec.volumes.filter(|_| has_rules).unwrap_or_default());
+        let claim = |name: &str| Key::new(at.cluster, "", "persistentvolumeclaims", at.namespace, name).ok();
+        let ephemeral = volumes.iter().filter(|volume| volume.ephemeral.is_some());
+        let ephemeral: Vec<Key> =
+            ephemeral.filter_map(|volume| claim(&ephemeral_claim_name(at.name, &volume.name))).collect();
+        let named = volumes.iter().filter_map(|volume| claim(&volume.persistent_volume_claim.as_ref()?.claim_name));
+        let ephemeral_claims = ephemeral.len();
+        let claims: Arc<[Key]> = ephemeral.into_iter().chain(named).collect();
         let gpu_ids = annotations.get(GPU_IDS).map(|ids| ids.split(',').map(str::to_owned).collect());
         let containers = spec.containers.unwrap_or_default();
         let init_containers = spec.init_containers.unwrap_or_default();
@@ -219,7 +226,8 @@ impl Pod {
             node_selector,
             node_terms,
             rules: Arc::new(Hashed::new(rules)),
-            claims: claims.collect(),
+            claims,
+ ephemeral_claims,
             host_ports: host_ports.into(),
             gpu_ids: gpu_ids.unwrap_or_default(),
             replaces: annotations.get(REPLACES).cloned(),
@@ -281,7 +289,10 @@ struct RawSpec {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawVolume {
+    #[serde(default)]
+    name: String,
     persistent_volume_claim: Option<RawClaim>,
+    ephemeral: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Deserialize)]

@@ -64,7 +64,8 @@ impl Refusals {
     /// Why no node takes it, in one sentence.
     pub(crate) fn decide(&mut self, snapshot: &Snapshot, pod: &Pod) -> Result<(String, Vec<String>), String> {
         // What a replacement may use depends on the Pod that it replaces, and others were evicted for a nominated one.
-        let is_usual = pod.replaces.is_none() && pod.nominated.is_none();
+        // The claim of an ephemeral volume is for the Pod with its uid only.
+        let is_usual = pod.replaces.is_none() && pod.nominated.is_none() && pod.ephemeral_claims == 0;
         let is_alone = || Others::of(snapshot, pod, &[]).make_no_difference();
         let alone = is_usual && !self.demands.is_empty() && is_alone();
         let known = self.demands.iter().position(|demand| demand.is_of(pod, alone)).filter(|_| is_usual);

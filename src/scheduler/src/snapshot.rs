@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock};
 
 use foldhash::HashMap;
 use quilt_proto::Key;
+use serde_json::Value;
 
 use crate::indexes::Indexes;
 use crate::node::Node;
@@ -14,7 +15,7 @@ use crate::peers::PeerIndex;
 use crate::pod::{Owner, Pod};
 use crate::resources::{Footprint, Resources};
 use crate::rules::Peers;
-use crate::volumes::{Claim, Volume, VolumeIndex};
+use crate::volumes::VolumeIndex;
 
 /// What the Pods bound to one node use, whether the node exists or not.
 #[derive(Clone, Debug, Default)]
@@ -131,16 +132,9 @@ impl Snapshot {
         true
     }
 
-    /// Sets a claim, or removes it. Returns whether it has changed.
-    pub fn put_claim(&mut self, key: &Key, claim: Option<Claim>) -> bool {
-        let is_changed = self.volumes.put_claim(key, claim);
-        self.last_change += u64::from(is_changed);
-        is_changed
-    }
-
-    /// Sets a volume, or removes it. Returns whether it has changed.
-    pub fn put_volume(&mut self, name: &str, volume: Option<Volume>) -> bool {
-        let is_changed = self.volumes.put_volume(name, volume);
+    /// Sets an object of a storage kind, or removes it. Returns whether that makes a difference.
+    pub fn put_storage(&mut self, key: &Key, object: Option<&Value>) -> bool {
+        let is_changed = self.volumes.put(key, object);
         self.last_change += u64::from(is_changed);
         is_changed
     }
@@ -337,6 +331,10 @@ impl Snapshot {
 
     pub(crate) const fn volumes(&self) -> &VolumeIndex {
         &self.volumes
+    }
+
+    pub(crate) const fn volumes_mut(&mut self) -> &mut VolumeIndex {
+        &mut self.volumes
     }
 
     /// Whether a rule about `peers` is about `pod`.

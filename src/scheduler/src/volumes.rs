@@ -1,71 +1,129 @@
-//! [`VolumeIndex`]: the claims of a cluster, and on which nodes their volumes can be used.
+//! [`VolumeIndex`]: the claims of a cluster, on which nodes their volumes can be used, and where they can get one.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::Hash;
 
-use quilt_objects::node_rules::Term;
-use quilt_proto::{Key, Record};
-use serde::Deserialize;
+use quilt_objects::place;
+use quilt_objects::select::LabelSelector;
+use quilt_objects::volumes::{Claim, Class, Volume, bytes, read_selector};
+use quilt_objects::well_known::AGENT;
+use quilt_proto::Key;
+use serde_json::Value;
 
 use crate::node::Node;
 use crate::pod::Pod;
 
+const UNBOUND: &str = "pod has unbound immediate PersistentVolumeClaims";
+const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeIndex {
+    /// Whether `Feature::SinglePodClaims` is inactive.
+    pub(crate) shares_all_claims: bool,
+    /// Whether `Feature::StorageProtocol` is inactive: Pods do not wait for their volumes.
+    pub(crate) binds_at_once: bool,
     claims: HashMap<Key, Claim>,
-    /// By name.
+    /// By name, as all that follows.
     volumes: HashMap<String, Volume>,
+    /// The volumes that are not in the phase `Bound`, which they get together with their claim.
+    unbound: BTreeSet<String>,
+    classes: HashMap<String, Class>,
+    /// The drivers that report their capacity.
+    reporting: HashMap<String, ()>,
+    capacities: HashMap<Key, Capacity>,
+    /// How many volumes of each driver a node takes.
+    limits: HashMap<String, BTreeMap<String, i64>>,
     /// The nodes of the bound Pods that use each claim, once for each Pod.
     users: HashMap<Key, Vec<String>>,
+    /// The same by node.
+    used: HashMap<String, Vec<Key>>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Claim {
-    /// Its volume; empty until it is bound.
-    volume: String,
-    terminating: bool,
-    /// Its access mode is `ReadWriteOncePod`.
-    pub(crate) is_for_one_pod: bool,
+/// A CSIStorageCapacity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Capacity {
+    class: String,
+    nodes: LabelSelector,
+    bytes_max: i64,
 }
-
-/// Any of its terms must hold for a node, if there are any.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Volume(Option<Arc<[Term]>>);
 
 /// Where a Pod can use its volumes.
 #[derive(Debug, Default)]
 pub(crate) struct Usable<'a> {
     /// Why it can do so nowhere.
     nowhere: Option<String>,
-    terms: Vec<&'a [Term]>,
-    /// A claim is bound where the first Pod that uses it runs.
+    /// Those of its volumes that not every node can use.
+    bound: Vec<&'a Volume>,
+    /// Without the protocol, a claim is bound where the first Pod that uses it runs.
     nodes: Vec<&'a str>,
+    /// The smallest first.
+    unbound: Vec<Unbound<'a>>,
+    /// Its claims with the CSI drivers of their volumes, if any node has limits.
+    limited: Vec<(&'a Key, &'a str)>,
+    index: Option<&'a VolumeIndex>,
     /// Another Pod uses one of its claims that is for one Pod only.
     pub(crate) is_taken: bool,
 }
 
-impl VolumeIndex {
-    /// Returns whether the claim has changed. `None` removes it.
-    pub(crate) fn put_claim(&mut self, key: &Key, claim: Option<Claim>) -> bool {
-        match claim {
-            Some(claim) if self.claims.get(key) == Some(&claim) => false,
-            Some(claim) => {
-                self.claims.insert(key.clone(), claim);
-                true
-            }
-            None => self.claims.remove(key).is_some(),
-        }
-    }
+/// A claim that waits for the node of a Pod.
+#[derive(Debug)]
+struct Unbound<'a> {
+    key: &'a Key,
+    claim: &'a Claim,
+    class: &'a Class,
+    /// The volumes that suit it, the best first.
+    volumes: Vec<&'a Volume>,
+    /// Those that are large enough, if its driver reports any.
+    capacities: Option<Vec<&'a Capacity>>,
+}
 
-    /// Returns whether the volume has changed. `None` removes it.
-    pub(crate) fn put_volume(&mut self, name: &str, volume: Option<Volume>) -> bool {
-        match volume {
-            Some(volume) if self.volumes.get(name) == Some(&volume) => false,
-            Some(volume) => {
-                self.volumes.insert(name.to_owned(), volume);
-                true
+/// How a claim gets its volume on a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Choice {
+    pub(crate) claim: Key,
+    /// `None` if one is to be provisioned.
+    pub(crate) volume: Option<String>,
+}
+
+/// Returns whether the entry has changed.
+fn replace<K: Hash + Eq, T: PartialEq>(map: &mut HashMap<K, T>, key: K, value: Option<T>) -> bool {
+    let is_changed = map.get(&key) != value.as_ref();
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
+    is_changed
+}
+
+fn remove_one<K: Hash + Eq, T: PartialEq>(map: &mut HashMap<K, Vec<T>>, key: &K, item: &T) {
+    let Some(items) = map.get_mut(key) else { return };
+    if let Some(place) = items.iter().position(|known| known == item) {
+        items.swap_remove(place);
+    }
+    if items.is_empty() {
+        map.remove(key);
+    }
+}
+
+impl VolumeIndex {
+    /// Sets an object of a storage kind, or removes it. Returns whether that makes a difference.
+    pub(crate) fn put(&mut self, key: &Key, object: Option<&Value>) -> bool {
+        let name = key.parts().name.to_owned();
+        match key.parts().resource {
+            "persistentvolumeclaims" => replace(&mut self.claims, key.clone(), object.map(Claim::read)),
+            "persistentvolumes" => {
+                let is_unbound = object.is_some_and(|volume| place::text(volume, &["status", "phase"]) != Some("Bound"));
+                let has_moved = if is_unbound { self.unbound.insert(name.clone()) } else { self.unbound.remove(&name) };
+                replace(&mut self.volumes, name, object.map(Volume::read)) || has_moved
             }
-            None => self.volumes.remove(name).is_some(),
+            "storageclasses" => replace(&mut self.classes, name, object.map(Class::read)),
+            "csidrivers" => {
+                let reporting = object.filter(|driver| place::flag(driver, &["spec", "storageCapacity"]));
+                replace(&mut self.reporting, name, reporting.map(drop))
+            }
+            "csistoragecapacities" => replace(&mut self.capacities, key.clone(), object.and_then(read_capacity)),
+            "csinodes" => replace(&mut self.limits, name, object.map(read_limits).filter(|limits| !limits.is_empty())),
+            _ => false,
         }
     }
 
@@ -73,52 +131,101 @@ impl VolumeIndex {
     pub(crate) fn add(&mut self, pod: &Pod) {
         for claim in &*pod.claims {
             self.users.entry(claim.clone()).or_default().push(pod.node.clone());
+            self.used.entry(pod.node.clone()).or_default().push(claim.clone());
         }
     }
 
     /// Undoes [`VolumeIndex::add`].
     pub(crate) fn remove(&mut self, pod: &Pod) {
         for claim in &*pod.claims {
-            let Some(nodes) = self.users.get_mut(claim) else { continue };
-            if let Some(place) = nodes.iter().position(|node| *node == pod.node) {
-                nodes.swap_remove(place);
-            }
-            if nodes.is_empty() {
-                self.users.remove(claim);
-            }
+            remove_one(&mut self.users, claim, &pod.node);
+            remove_one(&mut self.used, &pod.node, claim);
         }
     }
 
     /// Where `pod` could use its volumes if the Pods in `without` were gone.
     pub(crate) fn usable<'a>(&'a self, pod: &Pod, without: &[&Pod]) -> Usable<'a> {
-        let mut usable = Usable::default();
-        for key in &*pod.claims {
-            let name = key.parts().name;
-            let claim = match self.claims.get(key) {
-                None => {
-                    usable.nowhere = Some(format!("{CLAIM}\"{name}\" not found"));
-                    break;
-                }
-                Some(claim) if claim.terminating => {
-                    usable.nowhere = Some(format!("{CLAIM}\"{name}\" is being deleted"));
-                    break;
-                }
-                Some(claim) => claim,
-            };
-            usable.is_taken |= claim.is_for_one_pod && self.is_used(key, without);
-            if claim.volume.is_empty() {
-                usable.nodes.extend(self.users.get(key).and_then(|nodes| nodes.first()).map(String::as_str));
+        let mut usable = Usable { index: Some(self), ..Usable::default() };
+        for (position, key) in pod.claims.iter().enumerate() {
+            let is_ephemeral = position < pod.ephemeral_claims;
+            if is_ephemeral && self.binds_at_once {
                 continue;
             }
-            match self.volumes.get(&claim.volume) {
-                Some(Volume(terms)) => usable.terms.extend(terms.as_deref()),
-                None => {
-                    let reason = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
-                    usable.nowhere = Some(reason.to_owned());
-                }
+            let added = self.find(key, pod, is_ephemeral).and_then(|(key, claim)| {
+                let is_for_one_pod = !self.shares_all_claims && claim.storage.has_mode("ReadWriteOncePod");
+                usable.is_taken |= is_for_one_pod && self.is_used(key, without);
+                self.add_demands(key, claim, &mut usable)
+            });
+            if let Err(reason) = added {
+                usable.nowhere = Some(reason);
+                break;
             }
         }
+        usable.unbound.sort_by_key(|unbound| (unbound.claim.storage.bytes, unbound.key));
+        usable.unbound.dedup_by_key(|unbound| unbound.key);
         usable
+    }
+
+    /// The error is why the Pod cannot use the claim.
+    fn find(&self, key: &Key, pod: &Pod, is_ephemeral: bool) -> Result<(&Key, &Claim), String> {
+        let name = key.parts().name;
+        let Some((key, claim)) = self.claims.get_key_value(key) else {
+            return Err(if is_ephemeral {
+                format!("waiting for ephemeral volume controller to create the persistentvolumeclaim \"{name}\"")
+            } else {
+                format!("persistentvolumeclaim \"{name}\" not found")
+            });
+        };
+        if claim.is_lost {
+            Err(format!("persistentvolumeclaim \"{name}\" bound to non-existent persistentvolume \"{}\"", claim.volume))
+        } else if claim.is_terminating {
+            Err(format!("persistentvolumeclaim \"{name}\" is being deleted"))
+        } else if is_ephemeral && claim.owner != *pod.uid {
+            let (namespace, pod) = (pod.namespace(), pod.key.as_ref().map_or("", |key| key.parts().name));
+            Err(format!("PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"))
+        } else {
+            Ok((key, claim))
+        }
+    }
+
+    /// Adds what a claim demands of a node. The error is why no node will do.
+    fn add_demands<'a>(&'a self, key: &'a Key, claim: &'a Claim, usable: &mut Usable<'a>) -> Result<(), String> {
+        if !self.binds_at_once && !self.limits.is_empty() {
+            usable.limited.extend(self.driver(key).map(|driver| (key, driver)));
+        }
+        if claim.is_bound || (self.binds_at_once && !claim.volume.is_empty()) {
+            let lost = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
+            let volume = self.volumes.get(&claim.volume).ok_or(lost)?;
+            usable.bound.extend(volume.node_terms.is_some().then_some(volume));
+        } else if self.binds_at_once {
+            usable.nodes.extend(self.users.get(key).and_then(|nodes| nodes.first()).map(String::as_str));
+        } else {
+            let class = self.classes.get(&claim.storage.class);
+            let class = class.filter(|class| class.needs_node() && claim.volume.is_empty()).ok_or(UNBOUND)?;
+            let unbound = self.unbound.iter().filter_map(|name| self.volumes.get(name));
+            let mut volumes: Vec<&Volume> = unbound.filter(|volume| volume.suits(claim)).collect();
+            volumes.sort_by_key(|volume| volume.rank());
+            let has_room = |room: &&Capacity| room.class == claim.storage.class && room.bytes_max >= claim.storage.bytes;
+            let reports = self.reporting.contains_key(&class.provisioner);
+            let capacities = reports.then(|| self.capacities.values().filter(has_room).collect());
+            usable.unbound.push(Unbound { key, claim, class, volumes, capacities });
+        }
+        Ok(())
+    }
+
+    /// Whether the claim or its volume says so already.
+    pub(crate) fn has_taken(&self, choice: &Choice) -> bool {
+        match &choice.volume {
+            Some(volume) => self.volumes.get(volume).is_some_and(|volume| volume.claim.is_some()),
+            None => self.claims.get(&choice.claim).is_some_and(|claim| !claim.selected_node.is_empty()),
+        }
+    }
+
+    /// The CSI driver of the volume that a claim has, or will get.
+    fn driver(&self, claim: &Key) -> Option<&str> {
+        let claim = self.claims.get(claim)?;
+        let of_class = || self.classes.get(&claim.storage.class).map(|class| class.provisioner.as_str());
+        self.volumes.get(&claim.volume).map(|volume| volume.driver.as_str()).or_else(of_class)
     }
 
     fn is_used(&self, claim: &Key, without: &[&Pod]) -> bool {
@@ -126,20 +233,49 @@ impl VolumeIndex {
         let gone = counted.flat_map(|pod| &*pod.claims).filter(|used| *used == claim).count();
         self.users.get(claim).is_some_and(|users| users.len() > gone)
     }
+
+    /// Whether the node would have more volumes of a driver than it takes.
+    fn exceeds_limits(&self, node: &str, added: &[(&Key, &str)]) -> bool {
+        let used = self.used.get(node).map_or(&[][..], Vec::as_slice);
+        self.limits.get(node).into_iter().flatten().any(|(driver, limit)| {
+            let mut claims: BTreeSet<&Key> =
+                used.iter().filter(|claim| self.driver(claim) == Some(driver.as_str())).collect();
+            let before = claims.len();
+            claims.extend(added.iter().filter(|(_, own)| *own == driver.as_str()).map(|(claim, _)| *claim));
+            claims.len() > before.max(usize::try_from(*limit).unwrap_or_default())
+        })
+    }
 }
 
-/// What reasons begin with that are about a claim.
-const CLAIM: &str = "persistentvolumeclaim ";
+fn read_capacity(capacity: &Value) -> Option<Capacity> {
+    Some(Capacity {
+        class: place::text_or_empty(capacity, &["storageClassName"]).to_owned(),
+        nodes: read_selector(place::get(capacity, &["nodeTopology"])?),
+        bytes_max: bytes(capacity, &["maximumVolumeSize"]).or_else(|| bytes(capacity, &["capacity"]))?,
+    })
+}
+
+fn read_limits(node: &Value) -> BTreeMap<String, i64> {
+    let limit = |driver: &Value| {
+        Some((place::text(driver, &["name"])?.to_owned(), place::int(driver, &["allocatable", "count"])?))
+    };
+    place::items(node, &["spec", "drivers"]).iter().filter_map(limit).collect()
+}
 
 /// Whether this reason is about the Pod, and so the same for all nodes.
 pub(crate) fn is_about_a_claim(reason: &str) -> bool {
-    reason.starts_with(CLAIM)
+    ["persistentvolumeclaim ", "waiting for ephemeral ", "PVC ", UNBOUND].iter().any(|start| reason.starts_with(start))
 }
 
 impl Usable<'_> {
     /// Whether the Pod has no volumes that limit where it can run.
     pub(crate) const fn are_everywhere(&self) -> bool {
-        self.nowhere.is_none() && self.terms.is_empty() && self.nodes.is_empty() && !self.is_taken
+        self.nowhere.is_none()
+            && self.bound.is_empty()
+            && self.nodes.is_empty()
+            && self.unbound.is_empty()
+            && self.limited.is_empty()
+            && !self.is_taken
     }
 
     /// Why the Pod could not use its volumes on this node.
@@ -147,70 +283,45 @@ impl Usable<'_> {
         if self.nowhere.is_some() {
             return self.nowhere.clone();
         }
-        let is_there = self.terms.iter().all(|terms| terms.iter().any(|term| term.holds(&node.name, &node.labels)))
+        if !self.limited.is_empty() && self.index.is_some_and(|index| index.exceeds_limits(&node.name, &self.limited)) {
+            return Some("node(s) exceed max volume count".to_owned());
+        }
+        let is_there = self.bound.iter().all(|volume| volume.is_usable_on(&node.name, &node.labels))
             && self.nodes.iter().all(|name| *name == node.name);
-        (!is_there).then(|| "node(s) didn't match PersistentVolume's node affinity".to_owned())
+        if !is_there {
+            return Some("node(s) didn't match PersistentVolume's node affinity".to_owned());
+        }
+        self.choose(node).err().map(str::to_owned)
     }
-}
 
-impl Claim {
-    /// Reads a stored `PersistentVolumeClaim`.
-    ///
-    /// # Errors
-    /// The record is corrupt.
-    pub fn read(record: &Record) -> Result<Self, serde_json::Error> {
-        #[derive(Deserialize)]
-        struct Raw {
-            metadata: Option<Metadata>,
-            spec: Option<Spec>,
+    /// How the Pod's unbound claims get their volumes on this node, or why one does not.
+    pub(crate) fn choose(&self, node: &Node) -> Result<Vec<Choice>, &'static str> {
+        let mut choices: Vec<Choice> = Vec::new();
+        for Unbound { key, claim, class, volumes, capacities } in &self.unbound {
+            let is_provisioned = !claim.selected_node.is_empty();
+            if is_provisioned && claim.selected_node != node.name {
+                return Err(NO_VOLUME);
+            }
+            let is_usable = |volume: &Volume| volume.is_usable_on(&node.name, &node.labels);
+            let is_chosen = |volume: &Volume| choices.iter().any(|choice| choice.volume.as_ref() == Some(&volume.name));
+            let volume = match volumes.first() {
+                Some(&reserved) if reserved.claim.is_some() => Some(is_usable(reserved).then_some(reserved).ok_or(NO_VOLUME)?),
+                _ if is_provisioned => None,
+                _ => volumes.iter().copied().find(|volume| is_usable(volume) && !is_chosen(volume)),
+            };
+            if volume.is_none() && !is_provisioned {
+                if !class.provisions_for(&node.labels) {
+                    return Err(NO_VOLUME);
+                }
+                if class.is_local() && !node.labels.contains_key(AGENT) {
+                    return Err("node(s) have no Quilt agent, which the StorageClass of a claim needs");
+                }
+                if capacities.as_ref().is_some_and(|all| !all.iter().any(|room| room.nodes.matches_labels(&node.labels))) {
+                    return Err("node(s) did not have enough free storage");
+                }
+            }
+            choices.push(Choice { claim: (*key).clone(), volume: volume.map(|volume| volume.name.clone()) });
         }
-        #[derive(Deserialize)]
-        #[serde(rename_all = "camelCase")]
-        struct Metadata {
-            deletion_timestamp: Option<String>,
-        }
-        #[derive(Default, Deserialize)]
-        #[serde(rename_all = "camelCase")]
-        struct Spec {
-            volume_name: Option<String>,
-            access_modes: Option<Vec<String>>,
-        }
-        let Raw { metadata, spec } = serde_json::from_slice(&record.value)?;
-        let spec = spec.unwrap_or_default();
-        Ok(Self {
-            volume: spec.volume_name.unwrap_or_default(),
-            is_for_one_pod: spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteOncePod"),
-            terminating: metadata.is_some_and(|metadata| metadata.deletion_timestamp.is_some()),
-        })
-    }
-}
-
-impl Volume {
-    /// Reads a stored `PersistentVolume`.
-    ///
-    /// # Errors
-    /// The record is corrupt.
-    pub fn read(record: &Record) -> Result<Self, serde_json::Error> {
-        #[derive(Deserialize)]
-        struct Raw {
-            spec: Option<Spec>,
-        }
-        #[derive(Deserialize)]
-        #[serde(rename_all = "camelCase")]
-        struct Spec {
-            node_affinity: Option<Affinity>,
-        }
-        #[derive(Deserialize)]
-        struct Affinity {
-            required: Option<Selector>,
-        }
-        #[derive(Deserialize)]
-        #[serde(rename_all = "camelCase")]
-        struct Selector {
-            node_selector_terms: Option<Vec<Term>>,
-        }
-        let Raw { spec } = serde_json::from_slice(&record.value)?;
-        let required = spec.and_then(|spec| spec.node_affinity).and_then(|affinity| affinity.required);
-        Ok(Self(required.and_then(|selector| selector.node_selector_terms).map(Arc::from)))
+        Ok(choices)
     }
 }

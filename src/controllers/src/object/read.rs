@@ -8,6 +8,7 @@ use quilt_objects::admission::priority::Class;
 use quilt_objects::node_rules::{Term, Toleration};
 use quilt_objects::place;
 use quilt_objects::timestamp::Timestamp;
+use quilt_objects::volumes::ephemeral_claim_name;
 use quilt_objects::well_known::{self, TAINT_DRAINING, TAINT_NOT_READY, TAINT_OUT_OF_SERVICE, TAINT_UNREACHABLE};
 use quilt_proto::{Key, Revision};
 use serde::Deserialize;
@@ -15,8 +16,8 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::{
-    Balancer, Facts, Labels, NodeFacts, NodeNetwork, Object, Owner, Phase, PodFacts, Port, QuotaFacts, Ready,
-    ServiceFacts, Taint, is_cached_annotation, label_selector, map_selector,
+    AttachmentFacts, Balancer, Facts, Labels, NodeFacts, NodeNetwork, Object, Owner, Phase, PodFacts, Port, QuotaFacts, Ready,
+    ServiceFacts, Taint, VolumeFacts, is_cached_annotation, label_selector, map_selector,
 };
 use crate::definition::{self, Definition};
 use crate::reconcile::{aggregation, load_balancer};
@@ -31,12 +32,10 @@ impl Object {
         let parts = key.parts();
         let generation = raw.metadata.as_ref().and_then(|meta| meta.generation).unwrap_or_default();
         let facts = match (parts.group, parts.resource) {
-            ("", "pods") => Facts::Pod(pod_facts(&raw)?),
+            ("", "pods") => Facts::Pod(pod_facts(parts.name, &raw)?),
             ("", "nodes") => Facts::Node(node_facts(&raw)?),
             ("", "resourcequotas") => {
-                let read =
-                    |part: Option<&RawValue>| part.map_or(Ok(Value::Null), |part| serde_json::from_str(part.get()));
-                Facts::Quota(Box::new(QuotaFacts { spec: read(raw.spec)?, status: read(raw.status)? }))
+                Facts::Quota(Box::new(QuotaFacts { spec: document(raw.spec)?, status: document(raw.status)? }))
             }
             ("scheduling.k8s.io", "priorityclasses") => {
                 Facts::Priority(Class { name: parts.name.to_owned(), ..serde_json::from_slice(bytes)? })
@@ -46,12 +45,18 @@ impl Object {
             ("apps", "replicasets" | "statefulsets" | "daemonsets")
             | ("batch", "jobs")
             | ("policy", "poddisruptionbudgets") => Facts::Selects(label_selector(selector(&raw)?.as_ref())),
-            ("", "persistentvolumeclaims") => {
-                Facts::Claim { volume: spec(&raw)?.volume_name.unwrap_or_default().into() }
-            }
-            ("", "persistentvolumes") => {
-                let claim = spec(&raw)?.claim_ref.and_then(|claim| claim.uid);
-                Facts::Volume { is_free: claim.is_none_or(|uid| uid.is_empty()) }
+            ("", "persistentvolumeclaims") => Facts::Claim {
+                volume: spec(&raw)?.volume_name.unwrap_or_default().into(),
+                is_bound: status(&raw)?.phase.as_deref() == Some("Bound"),
+            },
+            ("", "persistentvolumes") => Facts::Volume(Box::new(volume_facts(key, &document(raw.spec)?))),
+            ("storage.k8s.io", "volumeattachments") => {
+                let spec = document(raw.spec)?;
+                Facts::Attachment(Box::new(AttachmentFacts {
+                    node: place::text_or_empty(&spec, &["nodeName"]).to_owned(),
+                    volume: place::text_or_empty(&spec, &["source", "persistentVolumeName"]).to_owned(),
+                    is_attached: place::flag(&document(raw.status)?, &["attached"]),
+                }))
             }
             (definition::GROUP, definition::RESOURCE) => {
                 Facts::Definition(Box::new(Definition::read(generation, raw.spec, raw.status)?))
@@ -139,7 +144,6 @@ struct RawSpec {
     affinity: Option<RawAffinity>,
     volumes: Option<Vec<RawVolume>>,
     volume_name: Option<String>,
-    claim_ref: Option<RawClaimRef>,
     r#type: Option<String>,
     load_balancer_class: Option<String>,
     external_traffic_policy: Option<String>,
@@ -148,18 +152,15 @@ struct RawSpec {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawVolume {
+    name: Option<String>,
     persistent_volume_claim: Option<RawClaim>,
+    ephemeral: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawClaim {
     claim_name: Option<Box<str>>,
-}
-
-#[derive(Deserialize)]
-struct RawClaimRef {
-    uid: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -256,6 +257,24 @@ fn selector(raw: &Raw<'_>) -> Result<Option<Value>, serde_json::Error> {
     Ok(spec(raw)?.selector)
 }
 
+fn document(part: Option<&RawValue>) -> Result<Value, serde_json::Error> {
+    part.map_or(Ok(Value::Null), |part| serde_json::from_str(part.get()))
+}
+
+fn volume_facts(key: &Key, spec: &Value) -> VolumeFacts {
+    let text = |holder: &Value, field: &str| place::text_or_empty(holder, &[field]).to_owned();
+    let claim = |claim: &Value| {
+        Key::new(key.parts().cluster, "", "persistentvolumeclaims", &text(claim, "namespace"), &text(claim, "name")).ok()
+    };
+    let is_for_many = |mode: &Value| matches!(mode.as_str(), Some("ReadWriteMany" | "ReadOnlyMany"));
+    VolumeFacts {
+        claim: place::get(spec, &["claimRef"]).and_then(claim),
+        claim_uid: place::text_or_empty(spec, &["claimRef", "uid"]).to_owned(),
+        csi: place::get(spec, &["csi"]).map(|csi| (text(csi, "driver"), text(csi, "volumeHandle"))),
+        is_shared: place::items(spec, &["accessModes"]).iter().any(is_for_many),
+    }
+}
+
 fn service_facts(raw: &Raw<'_>) -> Result<ServiceFacts, serde_json::Error> {
     let spec = spec(raw)?;
     let is_ours =
@@ -290,7 +309,7 @@ fn node_network(raw: &Raw<'_>) -> Result<Option<Box<NodeNetwork>>, serde_json::E
     Ok(Some(Box::new(NodeNetwork { addresses: addresses.collect(), agent_port })))
 }
 
-fn pod_facts(raw: &Raw<'_>) -> Result<PodFacts, serde_json::Error> {
+fn pod_facts(name: &str, raw: &Raw<'_>) -> Result<PodFacts, serde_json::Error> {
     let spec = spec(raw)?;
     let status = status(raw)?;
     let conditions = status.conditions.unwrap_or_default();
@@ -320,7 +339,12 @@ fn pod_facts(raw: &Raw<'_>) -> Result<PodFacts, serde_json::Error> {
         })
     };
     let tolerations = spec.tolerations.unwrap_or_default();
-    let claims = spec.volumes.unwrap_or_default().into_iter().filter_map(|volume| volume.persistent_volume_claim);
+    let volumes = spec.volumes.unwrap_or_default();
+    let ephemeral = volumes.iter().filter(|volume| volume.ephemeral.is_some());
+    let ephemeral = ephemeral.map(|volume| ephemeral_claim_name(name, volume.name.as_deref().unwrap_or_default()));
+    let mut claims: Vec<Box<str>> = ephemeral.map(Box::from).collect();
+    let ephemeral_claims = claims.len();
+    claims.extend(volumes.into_iter().filter_map(|volume| volume.persistent_volume_claim?.claim_name));
     let phase = match status.phase.as_deref().unwrap_or_default() {
         "Running" => Phase::Running,
         "Succeeded" => Phase::Succeeded,
@@ -341,7 +365,8 @@ fn pod_facts(raw: &Raw<'_>) -> Result<PodFacts, serde_json::Error> {
         restarts: all().map(|container| container.restart_count.unwrap_or_default()).sum(),
         failing: containers.iter().any(failing),
         unschedulable,
-        claims: claims.filter_map(|claim| claim.claim_name).collect(),
+        claims: claims.into(),
+ ephemeral_claims,
         host_ports: host_ports(raw)?,
     })
 }

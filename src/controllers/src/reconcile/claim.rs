@@ -1,23 +1,27 @@
-//! PersistentVolumeClaims: each gets a PersistentVolume that users have created, or a new one for a directory on the node
-//! of the first Pod that uses it. A claim that a Pod still uses is not removed.
+//! PersistentVolumeClaims: each gets a PersistentVolume that exists, or a new one from its class's provisioner. Ours makes
+//! a directory on the node of the first Pod that uses the claim. A claim that a Pod still uses is not removed.
 
 use std::sync::Arc;
 
 use quilt_objects::place;
-use quilt_objects::quantity::Quantity;
 use quilt_objects::stored::StoredObject;
-use quilt_objects::well_known::{AGENT, DEFAULT_CLASS, HOSTNAME, LOCAL_VOLUMES};
+use quilt_objects::volumes::{
+    self, BIND_COMPLETED, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Claim, Class, SELECTED_NODE, VOLUME_PROTECTION, Volume,
+};
+use quilt_objects::well_known::{AGENT, HOSTNAME, LOCAL_VOLUMES};
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
-use super::volume;
+use super::volume::{PROVISIONED_BY, set_phase};
 use crate::deletion::remove_finalizer;
-use crate::object::{Facts, Labels, Object, Phase, label_selector};
+use crate::object::{Facts, Object, Phase};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::view::{LoadError, ReconcileContext, View};
 
-const PROTECTION: &str = "kubernetes.io/pvc-protection";
-const CLASS: [&str; 2] = ["spec", "storageClassName"];
+/// Annotations by which a provisioner finds its claims.
+const PROVISIONER: [&str; 2] =
+    ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
+const REQUEST: [&str; 4] = ["spec", "resources", "requests", "storage"];
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -25,59 +29,20 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
     let Some(mut claim) = view.load(key)? else { return Ok(plan) };
-    let users = users(view, key);
     if claim.is_terminating() {
-        if users.is_empty() && has_finalizer(&claim.value, PROTECTION) {
-            remove_finalizer(&mut plan, view.cluster, claim, PROTECTION);
+        if has_finalizer(&claim.value, CLAIM_PROTECTION) && !is_in_use(view, &claim)? {
+            remove_finalizer(&mut plan, view.cluster, claim, CLAIM_PROTECTION);
         }
         return Ok(plan);
     }
-    if claim.text(&["status", "phase"]) == "Bound" {
-        return Ok(plan);
+    let before = claim.value.clone();
+    let mut binder = Binder { view, plan: &mut plan, claim: &mut claim, context };
+    if binder.claim.text(&["status", "phase"]) != "Bound" {
+        binder.find_volume()?;
+    } else if view.settings.storage_protocol {
+        binder.follow_volume()?;
     }
-    let class = match place::text(&claim.value, &CLASS) {
-        Some("") => None,
-        Some(name) => load_class(view, name)?,
-        None => default_class(view)?,
-    };
-    let class_is_new = place::get(&claim.value, &CLASS).is_none() && class.is_some();
-    if let Some(class) = class.as_ref().filter(|_| class_is_new) {
-        place::set(&mut claim.value, &CLASS, class.name());
-    }
-    if let Some(mut volume) = matching(view, &claim)? {
-        bind(&mut claim.value, &mut volume.value);
-        plan.update(volume);
-        plan.update(claim);
-        return Ok(plan);
-    }
-    let subject = ObjectReference::of("v1", "PersistentVolumeClaim", &claim.value);
-    let is_open = claim.text(&["spec", "volumeName"]).is_empty();
-    let is_ours = |class: &StoredObject| class.text(&["provisioner"]) == LOCAL_VOLUMES;
-    if let Some(class) = class.filter(|class| is_open && is_ours(class)) {
-        match provision(view, &claim, &class, &users, context) {
-            Ok(Some((node, mut volume))) => {
-                bind(&mut claim.value, &mut volume);
-                place::set(&mut claim.value, &["metadata", "annotations", "volume.kubernetes.io/selected-node"], node);
-                let name = place::text_or_empty(&volume, &["metadata", "name"]).to_owned();
-                if let Some(key) = view.cluster.key("", "persistentvolumes", "", &name) {
-                    plan.create(key, volume);
-                    plan.update(claim);
-                }
-                let message = format!("Successfully provisioned volume {name}");
-                plan.record_event(subject, EventType::Normal, "ProvisioningSucceeded", message);
-                return Ok(plan);
-            }
-            Ok(None) => {
-                let message = "waiting for first consumer to be created before binding".to_owned();
-                plan.record_event(subject, EventType::Normal, "WaitForFirstConsumer", message);
-            }
-            Err(reason) => {
-                let message = format!("failed to provision volume with StorageClass \"{}\": {reason}", class.name());
-                plan.record_event(subject, EventType::Warning, "ProvisioningFailed", message);
-            }
-        }
-    }
-    if class_is_new {
+    if claim.value != before {
         plan.update(claim);
     }
     Ok(plan)
@@ -85,155 +50,254 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
 /// The Pods on nodes that use a claim.
 fn users<'a>(view: &View<'a>, key: &Key) -> Vec<&'a Arc<Object>> {
-    let parts = key.parts();
-    let uses = |pod: &&Arc<Object>| {
-        pod.pod().is_some_and(|facts| {
-            !facts.node.is_empty()
-                && facts.phase < Phase::Succeeded
-                && facts.claims.iter().any(|claim| **claim == *parts.name)
-        })
+    let is_running = |pod: &&Arc<Object>| {
+        pod.pod().is_some_and(|facts| !facts.node.is_empty() && facts.phase < Phase::Succeeded)
     };
-    view.cluster.resource("", "pods", parts.namespace).filter(uses).collect()
+    let parts = key.parts();
+    let pods = view.cluster.resource("", "pods", parts.namespace);
+    pods.filter(|pod| pod.uses_claim(parts.name)).filter(is_running).collect()
+}
+
+/// A Pod that has stopped and is deleted in the foreground waits for the claims that it owns.
+fn is_in_use(view: &View<'_>, claim: &StoredObject) -> Result<bool, LoadError> {
+    for pod in users(view, &claim.key) {
+        let may_wait = pod.deletion.is_some() && claim.controller().is_some_and(|owner| owner.uid == pod.uid);
+        let has_stopped =
+            |pod: StoredObject| place::int(&pod.value, &["metadata", "deletionGracePeriodSeconds"]) == Some(0);
+        if !may_wait || !view.load(&pod.key)?.is_none_or(has_stopped) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 pub(super) fn has_finalizer(object: &Value, name: &str) -> bool {
     place::items(object, &["metadata", "finalizers"]).iter().any(|finalizer| finalizer.as_str() == Some(name))
 }
 
-fn load_class(view: &View<'_>, name: &str) -> Result<Option<StoredObject>, LoadError> {
-    view.cluster.key("storage.k8s.io", "storageclasses", "", name).map_or(Ok(None), |key| view.load(&key))
+/// Changes one claim, which its caller writes.
+struct Binder<'a> {
+    view: &'a View<'a>,
+    plan: &'a mut Plan,
+    claim: &'a mut StoredObject,
+    context: &'a mut ReconcileContext,
 }
 
-/// The newest of the classes that are marked as the default.
-fn default_class(view: &View<'_>) -> Result<Option<StoredObject>, LoadError> {
-    let mut newest: Option<StoredObject> = None;
-    for object in view.cluster.resource("storage.k8s.io", "storageclasses", "") {
-        let Some(class) = view.load(&object.key)?.filter(|class| class.annotation(DEFAULT_CLASS) == Some("true"))
-        else {
-            continue;
+impl<'a> Binder<'a> {
+    fn report(&mut self, kind: EventType, reason: &'static str, message: impl Into<String>) {
+        let subject = ObjectReference::of("v1", "PersistentVolumeClaim", &self.claim.value);
+        self.plan.record_event(subject, kind, reason, message.into());
+    }
+
+    fn annotate(&mut self, name: &str, value: &str) {
+        place::set(&mut self.claim.value, &["metadata", "annotations", name], value);
+    }
+
+    fn load(&self, group: &str, resource: &str, name: &str) -> Result<Option<StoredObject>, LoadError> {
+        let key = self.view.cluster.key(group, resource, "", name).filter(|_| !name.is_empty());
+        key.map_or(Ok(None), |key| self.view.load(&key))
+    }
+
+    /// A claim that was created before there was a default class gets it now.
+    fn class(&mut self) -> Result<Option<StoredObject>, LoadError> {
+        if let Some(name) = volumes::class_name(&self.claim.value) {
+            return self.load("storage.k8s.io", "storageclasses", name);
+        }
+        let mut classes = Vec::new();
+        for class in self.view.cluster.resource("storage.k8s.io", "storageclasses", "") {
+            classes.extend(self.view.load(&class.key)?);
+        }
+        let class = volumes::default_class(classes);
+        if let Some(class) = &class {
+            place::set(&mut self.claim.value, &["spec", "storageClassName"], class.name());
+        }
+        Ok(class)
+    }
+
+    /// The node of the first Pod that uses the claim. A Pod that was created with its node has met no scheduler.
+    fn node_of_first_user(&self) -> Option<&'a Arc<Object>> {
+        let users = users(self.view, &self.claim.key).into_iter().filter(|pod| pod.deletion.is_none());
+        let first = users.min_by_key(|pod| (pod.created, pod.name().to_owned()))?;
+        self.view.cluster.node(&first.pod()?.node)
+    }
+
+    fn find_volume(&mut self) -> Result<(), LoadError> {
+        let has_protocol = self.view.settings.storage_protocol;
+        let stored_class = self.class()?;
+        let class = stored_class.as_ref().map(|class| Class::read(&class.value)).unwrap_or_default();
+        let wanted = Claim::read(&self.claim.value);
+        let first_node = self.node_of_first_user();
+        // The scheduler chooses among the volumes of such a class.
+        let waits = has_protocol && class.waits_for_consumer && wanted.volume.is_empty();
+        let is_near = |volume: &Volume| first_node.is_some_and(|node| volume.is_usable_on(node.name(), &node.labels));
+        if let Some(mut volume) = self.matching(&wanted, |volume| !waits || volume.claim.is_some() || is_near(volume))? {
+            self.bind(&wanted, &mut volume.value);
+            self.plan.update(volume);
+            return Ok(());
+        }
+        if !wanted.volume.is_empty() || !(has_protocol || class.is_local()) {
+            return Ok(());
+        }
+        let Some(stored_class) = stored_class else {
+            if wanted.storage.class.is_empty() {
+                let message = "no persistent volumes available for this claim and no storage class is set";
+                self.report(EventType::Normal, "FailedBinding", message);
+            } else {
+                let message = format!("storageclass.storage.k8s.io \"{}\" not found", wanted.storage.class);
+                self.report(EventType::Warning, "ProvisioningFailed", message);
+            }
+            return Ok(());
         };
-        if newest.as_ref().is_none_or(|newest| class.created_at() > newest.created_at()) {
-            newest = Some(class);
+        let selected = Some(wanted.selected_node.as_str()).filter(|node| has_protocol && !node.is_empty());
+        let node = selected.or_else(|| first_node.map(|node| node.name()));
+        match node {
+            None if class.needs_node() => {
+                let message = "waiting for first consumer to be created before binding";
+                self.report(EventType::Normal, "WaitForFirstConsumer", message);
+            }
+            Some(node) if class.is_local() => self.provision(&wanted, &stored_class, node),
+            _ => self.ask_provisioner(&class, node),
+        }
+        Ok(())
+    }
+
+    /// The best of the volumes that suit the claim and are `permitted`.
+    fn matching(&self, claim: &Claim, permitted: impl Fn(&Volume) -> bool) -> Result<Option<StoredObject>, LoadError> {
+        let mut best: Option<((bool, i64), StoredObject)> = None;
+        for object in self.view.cluster.resource("", "persistentvolumes", "") {
+            let Facts::Volume(facts) = &object.facts else { continue };
+            let is_reserved = self.view.settings.storage_protocol && facts.claim.as_ref() == Some(&self.claim.key);
+            if !facts.claim_uid.is_empty() && !is_reserved {
+                continue;
+            }
+            let Some(stored) = self.view.load(&object.key)? else { continue };
+            let volume = Volume::read(&stored.value);
+            let is_better = best.as_ref().is_none_or(|(lowest, _)| volume.rank() < *lowest);
+            if is_better && volume.suits(claim) && permitted(&volume) {
+                best = Some((volume.rank(), stored));
+            }
+        }
+        Ok(best.map(|(_, volume)| volume))
+    }
+
+    /// Makes the claim and a volume refer to each other.
+    fn bind(&mut self, wanted: &Claim, volume: &mut Value) {
+        volumes::reserve(volume, &wanted.reference);
+        set_phase(self.view, volume, "Bound", self.context.now);
+        if wanted.volume.is_empty() && self.view.settings.storage_protocol {
+            self.annotate(BOUND_BY_CONTROLLER, "yes");
+        }
+        self.annotate(BIND_COMPLETED, "yes");
+        let claim = &mut self.claim.value;
+        for (object, finalizer) in [(&mut *volume, VOLUME_PROTECTION), (&mut *claim, CLAIM_PROTECTION)] {
+            if !has_finalizer(object, finalizer) {
+                place::push(object, &["metadata", "finalizers"], finalizer);
+            }
+        }
+        place::set(claim, &["spec", "volumeName"], place::text_or_empty(volume, &["metadata", "name"]));
+        place::set(claim, &["status", "phase"], "Bound");
+        for (field, source) in [
+            ("accessModes", "accessModes"),
+            ("capacity", "capacity"),
+            ("currentVolumeAttributesClassName", "volumeAttributesClassName"),
+        ] {
+            place::set_or_remove(claim, &["status", field], place::get(volume, &["spec", source]).cloned());
         }
     }
-    Ok(newest)
-}
 
-/// The smallest free volume that suits the claim, or the one that is reserved for it.
-fn matching(view: &View<'_>, claim: &StoredObject) -> Result<Option<StoredObject>, LoadError> {
-    let mut best: Option<((bool, i128), StoredObject)> = None;
-    let volumes = view.cluster.resource("", "persistentvolumes", "");
-    for object in volumes.filter(|volume| matches!(volume.facts, Facts::Volume { is_free: true })) {
-        let Some(volume) = view.load(&object.key)?.filter(|volume| suits(volume, &object.labels, claim)) else {
-            continue;
-        };
-        let rank = (place::get(&volume.value, &["spec", "claimRef"]).is_none(), capacity(&volume.value));
-        if best.as_ref().is_none_or(|(lowest, _)| rank < *lowest) {
-            best = Some((rank, volume));
+    fn ask_provisioner(&mut self, class: &Class, node: Option<&str>) {
+        let provisioner = &class.provisioner;
+        if provisioner.starts_with("kubernetes.io/") {
+            let message = format!("no volume plugin matched name: {provisioner}");
+            return self.report(EventType::Warning, "ProvisioningFailed", message);
         }
+        let is_asked = PROVISIONER.iter().any(|name| self.claim.annotation(name).is_some());
+        for name in PROVISIONER {
+            self.annotate(name, provisioner);
+        }
+        // A provisioner that has been asked removes the node if it cannot serve it.
+        if let Some(node) = node.filter(|_| class.needs_node() && !is_asked) {
+            self.annotate(SELECTED_NODE, node);
+        }
+        let message = format!(
+            "Waiting for a volume to be created either by the external provisioner '{provisioner}' or manually by the \
+             system administrator. If volume creation is delayed, please verify that the provisioner is running and \
+             correctly registered."
+        );
+        self.report(EventType::Normal, "ExternalProvisioning", message);
     }
-    Ok(best.map(|(_, volume)| volume))
-}
 
-fn suits(volume: &StoredObject, labels: &Labels, claim: &StoredObject) -> bool {
-    let wanted = claim.text(&["spec", "volumeName"]);
-    if volume.is_terminating() || !(wanted.is_empty() || wanted == volume.name()) {
-        return false;
+    /// Creates a volume for a directory of a node.
+    fn provision(&mut self, wanted: &Claim, class: &StoredObject, node: &str) {
+        let modes = place::items(&self.claim.value, &["spec", "accessModes"]).to_vec();
+        let agent = self.view.cluster.node(node).filter(|node| node.labels.contains_key(AGENT));
+        let usable = if self.claim.text(&["spec", "volumeMode"]) == "Block" {
+            Err("only volume mode Filesystem is supported")
+        } else if !modes.iter().all(|mode| matches!(mode.as_str(), Some("ReadWriteOnce" | "ReadWriteOncePod"))) {
+            Err("only access mode ReadWriteOnce is supported: the volume is a directory of one node")
+        } else {
+            agent.ok_or("the node of the Pod has no Quilt agent")
+        };
+        let node = match usable {
+            Ok(node) => node,
+            Err(reason) => {
+                if self.view.cluster.node(node).is_none() {
+                    place::remove(&mut self.claim.value, &["metadata", "annotations", SELECTED_NODE]);
+                }
+                let message = format!("failed to provision volume with StorageClass \"{}\": {reason}", class.name());
+                return self.report(EventType::Warning, "ProvisioningFailed", message);
+            }
+        };
+        let name = format!("pvc-{}", self.claim.uid());
+        let Some(key) = self.view.cluster.key("", "persistentvolumes", "", &name) else { return };
+        let host = node.labels.get(HOSTNAME).map_or_else(|| node.name(), String::as_str);
+        let on_node = json!({"key": HOSTNAME, "operator": "In", "values": [host]});
+        let mut metadata = self.context.new_metadata("", &name);
+        place::remove(&mut metadata, &["namespace"]);
+        place::set(&mut metadata, &["annotations", PROVISIONED_BY], LOCAL_VOLUMES);
+        let policy = place::text(&class.value, &["reclaimPolicy"]).unwrap_or("Delete");
+        let mut volume = json!({
+            "metadata": metadata,
+            "spec": {
+                "accessModes": modes, "capacity": {"storage": place::get(&self.claim.value, &REQUEST)},
+                "volumeMode": "Filesystem", "persistentVolumeReclaimPolicy": policy, "storageClassName": class.name(),
+                "csi": {"driver": LOCAL_VOLUMES, "volumeHandle": name, "volumeAttributes": {"node": node.name()}},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
+            },
+        });
+        self.bind(wanted, &mut volume);
+        self.annotate(SELECTED_NODE, node.name());
+        self.plan.create(key, volume);
+        self.report(EventType::Normal, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
     }
-    if let Some(reserved) = place::get(&volume.value, &["spec", "claimRef"]) {
-        let uid = place::text_or_empty(reserved, &["uid"]);
-        return place::text_or_empty(reserved, &["name"]) == claim.name()
-            && place::text_or_empty(reserved, &["namespace"]) == claim.namespace()
-            && (uid.is_empty() || uid == claim.uid());
-    }
-    let modes = place::items(&volume.value, &["spec", "accessModes"]);
-    let selector = place::get(&claim.value, &["spec", "selector"]);
-    let is_selected =
-        selector.is_none() || label_selector(selector).is_some_and(|selector| selector.matches_labels(labels));
-    is_selected
-        && volume.text(&CLASS) == claim.text(&CLASS)
-        && volume_mode(&volume.value) == volume_mode(&claim.value)
-        && place::items(&claim.value, &["spec", "accessModes"]).iter().all(|mode| modes.contains(mode))
-        && capacity(&volume.value) >= requested(&claim.value)
-}
 
-fn volume_mode(object: &Value) -> &str {
-    place::text(object, &["spec", "volumeMode"]).unwrap_or("Filesystem")
-}
-
-fn amount(value: Option<&Value>) -> i128 {
-    value.and_then(|value| Quantity::from_value(value).ok()).map_or(0, Quantity::nano)
-}
-
-fn capacity(volume: &Value) -> i128 {
-    amount(place::get(volume, &["spec", "capacity", "storage"]))
-}
-
-fn requested(claim: &Value) -> i128 {
-    amount(place::get(claim, &["spec", "resources", "requests", "storage"]))
-}
-
-/// Makes a claim and a volume refer to each other.
-fn bind(claim: &mut Value, volume: &mut Value) {
-    let metadata = |field: &str| place::text_or_empty(claim, &["metadata", field]);
-    let reference = json!({
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-        "namespace": metadata("namespace"), "name": metadata("name"), "uid": metadata("uid"),
-    });
-    place::set(volume, &["spec", "claimRef"], reference);
-    place::set(volume, &["status", "phase"], "Bound");
-    place::set(volume, &["metadata", "annotations", "pv.kubernetes.io/bound-by-controller"], "yes");
-    if !has_finalizer(volume, volume::PROTECTION) {
-        place::push(volume, &["metadata", "finalizers"], volume::PROTECTION);
+    /// Notices that the volume of a bound claim is gone, or is too small. The sidecar of a CSI driver expands its volumes.
+    fn follow_volume(&mut self) -> Result<(), LoadError> {
+        if self.claim.annotation(BIND_COMPLETED).is_none() {
+            return Ok(());
+        }
+        let name = self.claim.text(&["spec", "volumeName"]);
+        let Some(mut volume) = self.load("", "persistentvolumes", name)? else {
+            place::set(&mut self.claim.value, &["status"], json!({"phase": "Lost"}));
+            let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
+            self.report(EventType::Warning, "ClaimLost", message);
+            return Ok(());
+        };
+        let capacity = ["spec", "capacity", "storage"];
+        let is_its_own = volume.text(&["spec", "claimRef", "uid"]) == self.claim.uid();
+        if !is_its_own || volumes::bytes(&self.claim.value, &REQUEST) <= volumes::bytes(&volume.value, &capacity) {
+            return Ok(());
+        }
+        if volume.text(&["spec", "csi", "driver"]) == LOCAL_VOLUMES {
+            // Nothing limits the size of a directory.
+            let size = place::get(&self.claim.value, &REQUEST).cloned();
+            place::set_or_remove(&mut volume.value, &capacity, size.clone());
+            place::set_or_remove(&mut self.claim.value, &["status", "capacity", "storage"], size);
+            self.plan.update(volume);
+            self.report(EventType::Normal, "VolumeResizeSuccessful", "Resize volume succeeded");
+        } else {
+            self.report(EventType::Normal, "ExternalExpanding", "waiting for an external controller to expand this PVC");
+        }
+        Ok(())
     }
-    place::set(claim, &["spec", "volumeName"], place::text_or_empty(volume, &["metadata", "name"]));
-    place::set(claim, &["metadata", "annotations", "pv.kubernetes.io/bind-completed"], "yes");
-    if !has_finalizer(claim, PROTECTION) {
-        place::push(claim, &["metadata", "finalizers"], PROTECTION);
-    }
-    place::set(claim, &["status", "phase"], "Bound");
-    for field in ["accessModes", "capacity"] {
-        place::set_or_remove(claim, &["status", field], place::get(volume, &["spec", field]).cloned());
-    }
-}
-
-/// The node of the first Pod that uses the claim, and a volume for a directory there. `None` if no Pod uses it yet.
-fn provision(
-    view: &View<'_>,
-    claim: &StoredObject,
-    class: &StoredObject,
-    users: &[&Arc<Object>],
-    context: &mut ReconcileContext,
-) -> Result<Option<(String, Value)>, &'static str> {
-    let age = |pod: &Object| (pod.created, pod.name().to_owned());
-    let first = users.iter().filter(|pod| pod.deletion.is_none()).min_by_key(|pod| age(pod));
-    let Some(node) = first.and_then(|pod| view.cluster.node(&pod.pod()?.node)) else { return Ok(None) };
-    if volume_mode(&claim.value) != "Filesystem" {
-        return Err("only volume mode Filesystem is supported");
-    }
-    let modes = place::items(&claim.value, &["spec", "accessModes"]);
-    if !modes.iter().all(|mode| matches!(mode.as_str(), Some("ReadWriteOnce" | "ReadWriteOncePod"))) {
-        return Err("only access mode ReadWriteOnce is supported: the volume is a directory of one node");
-    }
-    if !node.labels.contains_key(AGENT) {
-        return Err("the node of the Pod has no Quilt agent");
-    }
-    let name = format!("pvc-{}", claim.uid());
-    let host = node.labels.get(HOSTNAME).map_or_else(|| node.name(), String::as_str);
-    let on_node = json!({"key": HOSTNAME, "operator": "In", "values": [host]});
-    let mut metadata = context.new_metadata("", &name);
-    place::remove(&mut metadata, &["namespace"]);
-    place::set(&mut metadata, &["annotations", "pv.kubernetes.io/provisioned-by"], LOCAL_VOLUMES);
-    let storage = place::get(&claim.value, &["spec", "resources", "requests", "storage"]);
-    let policy = place::text(&class.value, &["reclaimPolicy"]).unwrap_or("Delete");
-    let volume = json!({
-        "metadata": metadata,
-        "spec": {
-            "accessModes": modes, "capacity": {"storage": storage}, "volumeMode": "Filesystem",
-            "persistentVolumeReclaimPolicy": policy, "storageClassName": class.name(),
-            "csi": {"driver": LOCAL_VOLUMES, "volumeHandle": name, "volumeAttributes": {"node": node.name()}},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
-        },
-    });
-    Ok(Some((node.name().to_owned(), volume)))
 }

@@ -2,6 +2,7 @@
 
 pub mod addresses;
 pub mod aggregation;
+pub mod attachment;
 pub mod autoscaler;
 pub mod budget;
 pub mod claim;
@@ -12,6 +13,7 @@ pub mod definition;
 pub mod deployment;
 pub mod disruption;
 pub mod endpoints;
+pub mod ephemeral;
 pub mod garbage;
 pub mod job;
 pub mod load_balancer;
@@ -77,10 +79,16 @@ pub enum Controller {
     Claim,
     /// `PersistentVolumes`.
     Volume,
+    /// The claims of Pods' `ephemeral` volumes.
+    Ephemeral,
+    /// The `VolumeAttachments` of a node.
+    Attachment,
+    /// Deletion of `VolumeAttributesClasses`.
+    AttributesClass,
 }
 
 impl Controller {
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 26] = [
         Self::Definition,
         Self::Node,
         Self::Autoscaler,
@@ -102,8 +110,11 @@ impl Controller {
         Self::Budget,
         Self::Aggregation,
         Self::Quota,
+        Self::Ephemeral,
         Self::Claim,
         Self::Volume,
+        Self::Attachment,
+        Self::AttributesClass,
     ];
 
     /// Name in metrics and logs.
@@ -133,6 +144,9 @@ impl Controller {
             Self::Quota => "quota",
             Self::Claim => "claim",
             Self::Volume => "volume",
+            Self::Ephemeral => "ephemeral",
+            Self::Attachment => "attachment",
+            Self::AttributesClass => "attributes_class",
         }
     }
 
@@ -156,8 +170,11 @@ impl Controller {
             Self::Termination => "pod-garbage-collector-controller",
             Self::Garbage => "garbage-collector-controller",
             Self::Claim | Self::Volume => "persistentvolume-controller",
+            Self::Ephemeral => "ephemeral_volume",
+            Self::Attachment => "attachdetach-controller",
             Self::Budget
             | Self::Addresses
+            | Self::AttributesClass
             | Self::NamespaceDefaults
             | Self::Namespace
             | Self::Definition
@@ -206,6 +223,9 @@ impl Controller {
             Self::Quota => quota::reconcile(view, key, context.now),
             Self::Claim => claim::reconcile(view, key, context),
             Self::Volume => volume::reconcile(view, key, context),
+            Self::Ephemeral => ephemeral::reconcile(view, key, context),
+            Self::Attachment => attachment::reconcile(view, key, context),
+            Self::AttributesClass => volume::release_attributes_class(view, key),
         }
     }
 }

@@ -3,18 +3,21 @@
 
 use quilt_objects::place;
 use quilt_objects::stored::StoredObject;
+use quilt_objects::timestamp::Timestamp;
+use quilt_objects::volumes::{ATTRIBUTES_PROTECTION, BOUND_BY_CONTROLLER, VOLUME_PROTECTION};
 use quilt_objects::well_known::{LOCAL_VOLUMES, NO_IMAGE};
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
 use super::claim::has_finalizer;
 use crate::deletion::remove_finalizer;
-use crate::object::Phase;
+use crate::object::{Facts, Phase};
 use crate::plan::Plan;
 use crate::pods::{controller_reference, from_template};
 use crate::view::{LoadError, ReconcileContext, View};
 
-pub(super) const PROTECTION: &str = "kubernetes.io/pv-protection";
+/// Annotation: the provisioner that has made the volume, and deletes it.
+pub(super) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// Where the Pods run that remove directories. The agent gives only Pods of this namespace a volume without its claim.
 const NAMESPACE: &str = "kube-system";
 
@@ -23,34 +26,89 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if !view.settings.volumes {
         return Ok(plan);
     }
-    let Some(volume) = view.load(key)? else { return Ok(plan) };
-    let phase = match claimed(view, &volume) {
-        Some(true) => "Bound",
-        None => "Available",
-        Some(false) if is_deleted(&volume) => return clean(view, volume, context),
-        Some(false) => "Released",
+    let Some(mut volume) = view.load(key)? else { return Ok(plan) };
+    let phase = match relation(view, &volume) {
+        Relation::Reserved if !volume.is_terminating() => return Ok(plan),
+        Relation::Free | Relation::Reserved => "Available",
+        Relation::Bound => "Bound",
+        Relation::Unwanted if volume.annotation(PROVISIONED_BY).is_none() => {
+            let is_ours = place::remove(&mut volume.value, &["metadata", "annotations", BOUND_BY_CONTROLLER]).is_some();
+            let reference: &[&str] = if is_ours { &["spec", "claimRef"] } else { &["spec", "claimRef", "uid"] };
+            place::remove(&mut volume.value, reference);
+            plan.update(volume);
+            return Ok(plan);
+        }
+        Relation::Unwanted | Relation::Left if is_deleted(&volume) => return clean(view, volume, context),
+        Relation::Unwanted | Relation::Left => "Released",
     };
-    if phase != "Bound" && volume.is_terminating() && has_finalizer(&volume.value, PROTECTION) {
-        remove_finalizer(&mut plan, view.cluster, volume, PROTECTION);
-    } else {
-        set_phase(&mut plan, volume, phase);
+    if phase != "Bound" && volume.is_terminating() && has_finalizer(&volume.value, VOLUME_PROTECTION) {
+        remove_finalizer(&mut plan, view.cluster, volume, VOLUME_PROTECTION);
+    } else if set_phase(view, &mut volume.value, phase, context.now) {
+        plan.update(volume);
     }
     Ok(plan)
 }
 
-fn set_phase(plan: &mut Plan, mut volume: StoredObject, phase: &str) {
-    if volume.text(&["status", "phase"]) != phase {
-        place::set(&mut volume.value, &["status", "phase"], phase);
-        plan.update(volume);
+/// Lets a deleted VolumeAttributesClass go once no claim and no volume names it.
+pub fn release_attributes_class(view: &View<'_>, key: &Key) -> Result<Plan, LoadError> {
+    const REFERENCES: [&[&str]; 3] = [
+        &["spec", "volumeAttributesClassName"],
+        &["status", "currentVolumeAttributesClassName"],
+        &["status", "modifyVolumeStatus", "targetVolumeAttributesClassName"],
+    ];
+    let mut plan = Plan::nothing();
+    let is_held = |class: &StoredObject| class.is_terminating() && has_finalizer(&class.value, ATTRIBUTES_PROTECTION);
+    let Some(class) = view.load(key)?.filter(is_held) else { return Ok(plan) };
+    for resource in ["persistentvolumeclaims", "persistentvolumes"] {
+        for user in view.cluster.resource("", resource, "") {
+            if view.load(&user.key)?.is_some_and(|user| REFERENCES.iter().any(|path| user.text(path) == class.name())) {
+                return Ok(plan);
+            }
+        }
     }
+    remove_finalizer(&mut plan, view.cluster, class, ATTRIBUTES_PROTECTION);
+    Ok(plan)
 }
 
-/// Whether the claim of a volume exists. `None` if it never had one.
-fn claimed(view: &View<'_>, volume: &StoredObject) -> Option<bool> {
+/// Returns whether it had another phase.
+pub(super) fn set_phase(view: &View<'_>, volume: &mut Value, phase: &str, now: Timestamp) -> bool {
+    let is_changed = place::text(volume, &["status", "phase"]) != Some(phase);
+    place::set(volume, &["status", "phase"], phase);
+    if is_changed && view.settings.storage_protocol {
+        place::set(volume, &["status", "lastPhaseTransitionTime"], now.rfc3339());
+    }
+    is_changed
+}
+
+/// Between a volume and the claim that it names.
+enum Relation {
+    /// It has never had one.
+    Free,
+    /// The claim is about to get it.
+    Reserved,
+    Bound,
+    /// The claim has got another volume.
+    Unwanted,
+    /// The claim is gone.
+    Left,
+}
+
+fn relation(view: &View<'_>, volume: &StoredObject) -> Relation {
     let of_claim = |field: &str| volume.text(&["spec", "claimRef", field]);
-    let uid = Some(of_claim("uid")).filter(|uid| !uid.is_empty())?;
+    if of_claim("uid").is_empty() {
+        return Relation::Free;
+    }
     let key = view.cluster.key("", "persistentvolumeclaims", of_claim("namespace"), of_claim("name"));
-    Some(key.and_then(|key| view.cluster.get(&key)).is_some_and(|claim| claim.uid == uid))
+    let claim = key.and_then(|key| view.cluster.get(&key)).filter(|claim| claim.uid == of_claim("uid"));
+    // The volume may be newer than the cached claim, so its own phase counts too.
+    let is_bound = !view.settings.storage_protocol || volume.text(&["status", "phase"]) == "Bound";
+    match claim.map(|claim| &claim.facts) {
+        None => Relation::Left,
+        Some(_) if is_bound => Relation::Bound,
+        Some(Facts::Claim { volume: name, is_bound: true }) if **name == *volume.name() => Relation::Bound,
+        Some(Facts::Claim { is_bound: true, .. }) => Relation::Unwanted,
+        Some(_) => Relation::Reserved,
+    }
 }
 
 /// Whether the data goes with the claim. Other drivers than ours do that themselves.
@@ -60,7 +118,7 @@ fn is_deleted(volume: &StoredObject) -> bool {
 }
 
 /// Has the node remove the directory, and removes the volume after that, or at once if the node is gone.
-fn clean(view: &View<'_>, volume: StoredObject, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
+fn clean(view: &View<'_>, mut volume: StoredObject, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let node = volume.text(&["spec", "csi", "volumeAttributes", "node"]);
     let name = format!("delete-{}", volume.name());
@@ -77,7 +135,9 @@ fn clean(view: &View<'_>, volume: StoredObject, context: &mut ReconcileContext) 
         let template = cleaner(volume.name(), node);
         plan.create(key, from_template(&template, NAMESPACE, &name, &owner, context));
     }
-    set_phase(&mut plan, volume, "Released");
+    if set_phase(view, &mut volume.value, "Released", context.now) {
+        plan.update(volume);
+    }
     Ok(plan)
 }
 

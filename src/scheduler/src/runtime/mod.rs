@@ -2,6 +2,7 @@
 //! loses it. All writes go through `propose_local`, which fails once the leadership has ended.
 
 mod explanations;
+mod hold;
 mod queue;
 mod runner;
 mod turn;

@@ -1,6 +1,6 @@
 //! The scheduler of one cluster while this replica leads: list, watch, decide, bind.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,10 @@ use quilt_raft::{
     ClusterRunner, Consistency, EventStream, Feature, LeaderId, ProposeError, Replica, RunnerError, RunnerInbox,
 };
 use serde::Deserialize;
+use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::bind::Binding;
 use crate::node::Node;
 use crate::pod::Pod;
 use crate::preempt::Preemptor;
@@ -23,15 +25,19 @@ use crate::runtime::queue::Queue;
 use crate::runtime::{Metrics, QUESTIONS_MAX, SpreadQuestion};
 use crate::snapshot::Snapshot;
 use crate::spread;
-use crate::volumes::{Claim, Volume};
 
 pub(super) const READ_DEADLINE: Duration = Duration::from_secs(5);
 pub(super) const BUDGET_EXCEEDED: &str = "BudgetExceeded";
+const STORAGE: &str = "storage.k8s.io";
 /// What the snapshot is made of, in the order in which it is listed.
-const KINDS: [(&str, &str); 7] = [
+const KINDS: [(&str, &str); 11] = [
     ("apps", "replicasets"),
     ("policy", "poddisruptionbudgets"),
     ("", "namespaces"),
+    (STORAGE, "storageclasses"),
+    (STORAGE, "csidrivers"),
+    (STORAGE, "csinodes"),
+    (STORAGE, "csistoragecapacities"),
     ("", "persistentvolumes"),
     ("", "persistentvolumeclaims"),
     ("", "nodes"),
@@ -56,8 +62,8 @@ pub(super) struct Runner {
     pub(super) explanations: Explanations,
     /// Whether [`Feature::SchedulingRules`] is active.
     has_rules: bool,
-    /// Whether [`Feature::SinglePodClaims`] is active.
-    has_single_pod_claims: bool,
+    /// The Pods that wait for their volumes.
+    pub(super) held: HashMap<Key, Binding>,
     /// A Pod waits because of where others are, not only because of what they use.
     pub(super) waits_for_others: bool,
     /// Every change up to here is in the snapshot.
@@ -115,7 +121,10 @@ impl ClusterRunner for Runner {
                 () = self.shared.replica.activation(Feature::SchedulingRules), if !self.has_rules => {
                     events = self.start_over().await?;
                 }
-                () = self.shared.replica.activation(Feature::SinglePodClaims), if !self.has_single_pod_claims => {
+                () = self.shared.replica.activation(Feature::SinglePodClaims), if self.snapshot.volumes().shares_all_claims => {
+                    events = self.start_over().await?;
+                }
+                () = self.shared.replica.activation(Feature::StorageProtocol), if self.snapshot.volumes().binds_at_once => {
                     events = self.start_over().await?;
                 }
                 () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
@@ -136,7 +145,7 @@ impl Runner {
             preemptor: Preemptor::default(),
             explanations: Explanations::default(),
             has_rules: false,
-            has_single_pod_claims: false,
+            held: HashMap::new(),
             waits_for_others: false,
             reached: Revision::ZERO,
             queue: Queue::default(),
@@ -165,7 +174,9 @@ impl Runner {
         (self.preemptor, self.explanations) = (Preemptor::default(), Explanations::default());
         self.queue = Queue::default();
         self.has_rules = self.shared.replica.is_active(Feature::SchedulingRules);
-        self.has_single_pod_claims = self.shared.replica.is_active(Feature::SinglePodClaims);
+        self.held.clear();
+        self.snapshot.volumes_mut().shares_all_claims = !self.shared.replica.is_active(Feature::SinglePodClaims);
+        self.snapshot.volumes_mut().binds_at_once = !self.shared.replica.is_active(Feature::StorageProtocol);
         self.inbox.cache_size.clear();
         let list = KINDS.map(|(group, resource)| KeyPrefix::resource(&self.cluster, group, resource));
         let list: Vec<KeyPrefix> = list.into_iter().collect::<Result<_, _>>()?;
@@ -182,8 +193,7 @@ impl Runner {
     }
 
     fn take(&mut self, event: &Event) {
-        let parts = event.key.parts();
-        if KINDS.contains(&(parts.group, parts.resource)) {
+        if is_listed(&event.key) {
             self.inbox.cache_size.replace(event.previous.as_deref(), event.record.as_deref());
         }
         match &event.record {
@@ -215,17 +225,12 @@ impl Runner {
                 }
                 Err(error) => tracing::error!(?key, %error, "corrupt object"),
             },
-            ("", "persistentvolumeclaims") => match Claim::read(record) {
-                Ok(mut claim) => {
-                    claim.is_for_one_pod &= self.has_single_pod_claims;
-                    self.wake_if(|snapshot| snapshot.put_claim(key, Some(claim)));
+            ("", "persistentvolumeclaims" | "persistentvolumes") | (STORAGE, _) if is_listed(key) => {
+                match serde_json::from_slice::<Value>(&record.value) {
+                    Ok(object) => self.wake_if(|snapshot| snapshot.put_storage(key, Some(&object))),
+                    Err(error) => tracing::error!(?key, %error, "corrupt object"),
                 }
-                Err(error) => tracing::error!(?key, %error, "corrupt object"),
-            },
-            ("", "persistentvolumes") => match Volume::read(record) {
-                Ok(volume) => self.wake_if(|snapshot| snapshot.put_volume(parts.name, Some(volume))),
-                Err(error) => tracing::error!(?key, %error, "corrupt object"),
-            },
+            }
             ("apps", "replicasets") => match serde_json::from_slice::<SetRaw>(&record.value) {
                 Ok(set) => {
                     let owners = set.metadata.owner_references.unwrap_or_default();
@@ -245,6 +250,15 @@ impl Runner {
     }
 
     fn put_pod(&mut self, key: &Key, pod: Pod) {
+        match self.held.remove(key) {
+            Some(held) if pod.is_waiting() && pod.uid == held.pod.uid => {
+                let (priority, created) = (pod.priority, pod.created);
+                self.hold(key, Binding { pod, ..held });
+                return self.queue.push(key, priority, created);
+            }
+            Some(_) => self.wake(),
+            None => {}
+        }
         let known = self.snapshot.pod(key);
         let gives_back = known.is_some_and(|known| releases(known, &pod));
         if pod.is_waiting() {
@@ -278,7 +292,7 @@ impl Runner {
     }
 
     /// To be called after a change that may help pending Pods.
-    fn wake(&mut self) {
+    pub(super) fn wake(&mut self) {
         self.queue.wake(Instant::now());
         self.preemptor.forget();
     }
@@ -289,6 +303,7 @@ impl Runner {
             ("", "pods") => {
                 self.queue.remove(key);
                 self.explanations.forget(key);
+                self.held.remove(key);
                 let removed = self.snapshot.remove_pod(key);
                 if removed.is_some_and(|pod| !pod.node.is_empty() || pod.nomination().is_some()) {
                     self.wake();
@@ -296,8 +311,9 @@ impl Runner {
             }
             ("", "nodes") => self.snapshot.remove_node(parts.name),
             ("", "namespaces") => self.wake_if(|snapshot| snapshot.put_namespace(parts.name, None)),
-            ("", "persistentvolumeclaims") => self.wake_if(|snapshot| snapshot.put_claim(key, None)),
-            ("", "persistentvolumes") => self.wake_if(|snapshot| snapshot.put_volume(parts.name, None)),
+            ("", "persistentvolumeclaims" | "persistentvolumes") | (STORAGE, _) => {
+                self.wake_if(|snapshot| snapshot.put_storage(key, None));
+            }
             ("policy", "poddisruptionbudgets") => self.preemptor.budgets.remove(key),
             ("apps", "replicasets") => {
                 let previous = previous.and_then(|record| serde_json::from_slice::<SetRaw>(&record.value).ok());
@@ -347,6 +363,11 @@ impl Runner {
             writing
         });
     }
+}
+
+fn is_listed(key: &Key) -> bool {
+    let parts = key.parts();
+    KINDS.contains(&(parts.group, parts.resource))
 }
 
 /// Whether a Pod no longer uses what it has used on a node, or would have used there.

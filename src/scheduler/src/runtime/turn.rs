@@ -5,12 +5,14 @@ use quilt_objects::place;
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Compare, Key, Txn};
 use quilt_raft::{Consistency, Feature, ProposeError, RunnerError, View};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::bind::{Basis, Batch, Binding, Read, load, unschedulable};
 use crate::pod::Pod;
 use crate::preempt::budgets::Budgets;
 use crate::preempt::{Eviction, Preemption};
+use crate::runtime::hold::Reservations;
 use crate::runtime::runner::{BUDGET_EXCEEDED, READ_DEADLINE, Runner};
 
 /// Limits of one batch: Pods, and bytes of its transaction.
@@ -24,6 +26,7 @@ const BATCHES: usize = 8;
 struct Decisions {
     bindings: Vec<Binding>,
     bound: Batch,
+    reserved: Reservations,
     evictions: Vec<(Pod, Eviction, String)>,
     evicted: Batch,
     refused: Vec<Refused>,
@@ -34,6 +37,8 @@ struct Decisions {
 struct Assumed {
     pods: Vec<(Key, Pod)>,
     budgets: Option<Budgets>,
+    /// Changed claims and volumes.
+    storage: Vec<Key>,
 }
 
 /// A Pod that stays pending.
@@ -59,6 +64,10 @@ impl Runner {
         for (key, pod) in assumed.pods.into_iter().rev() {
             self.snapshot.put_pod(&key, pod);
         }
+        for key in assumed.storage {
+            let stored = view.get(&key)?.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
+            self.snapshot.put_storage(&key, stored.as_ref());
+        }
         if let Some(budgets) = assumed.budgets {
             self.preemptor.budgets = budgets;
         }
@@ -71,8 +80,8 @@ impl Runner {
         let now = Timestamp(self.shared.replica.wall_ms());
         let mut batch = self.decide(keys, view, assumed, now);
         for number in 1..=BATCHES {
-            let Decisions { bindings, bound, evictions, evicted, refused } = std::mem::take(&mut batch);
-            let has_next = number < BATCHES && evictions.is_empty() && refused.is_empty();
+            let Decisions { bindings, bound, reserved, evictions, evicted, refused } = std::mem::take(&mut batch);
+            let has_next = number < BATCHES && reserved.batch.is_empty() && evictions.is_empty() && refused.is_empty();
             if !bound.is_empty() {
                 let (txn, bases) = bound.finish();
                 let (replica, leader) = (self.shared.replica.clone(), self.shared.leader);
@@ -88,6 +97,12 @@ impl Runner {
                 match rejected {
                     None => batch = next,
                     Some(_) => self.queue_again(&keys),
+                }
+            }
+            if !reserved.batch.is_empty() && self.propose(reserved.batch.finish().0).await?.is_some() {
+                for key in &reserved.pods {
+                    let Some(pod) = self.snapshot.pod(key) else { continue };
+                    self.queue.retry(key, pod.priority, pod.created, Instant::now());
                 }
             }
             if !evicted.is_empty() {
@@ -114,17 +129,35 @@ impl Runner {
         let read = |key: &Key| view.get(key).ok().flatten();
         let mut decisions = Decisions::default();
         for key in keys {
-            let Some(pod) = self.snapshot.pod(&key).filter(|pod| pod.is_waiting()).cloned() else { continue };
-            if decisions.bound.bytes().max(decisions.evicted.bytes()) > BATCH_BYTES {
-                self.queue.push(&key, pod.priority, pod.created);
+            let batches = [&decisions.bound, &decisions.reserved.batch, &decisions.evicted];
+            if batches.iter().any(|batch| batch.bytes() > BATCH_BYTES) {
+                self.queue_again(&[key]);
                 continue;
             }
+            let held = self.release(&key);
+            let Some(pod) = self.snapshot.pod(&key).filter(|pod| pod.is_waiting()).cloned() else { continue };
             self.shared.metrics.decisions.inc();
-            match self.refusals.decide(&self.snapshot, &pod) {
+            // A Pod that was held stays on its node if it can.
+            let staying = held.clone().map(|node| Pod { nominated: Some(node), ..pod.clone() });
+            let decided = self.refusals.decide(&self.snapshot, staying.as_ref().unwrap_or(&pod));
+            if held.is_some() && held.as_ref() != decided.as_ref().ok().map(|(node, _)| node) {
+                self.wake();
+            }
+            match decided {
                 Ok((node, gpus)) => {
                     let needs_index = pod.replica_index.is_none();
                     let index = needs_index.then(|| self.snapshot.free_index(&pod));
                     let binding = Binding { pod: pod.clone(), node, gpus, index };
+                    let choices = self.choose_volumes(&binding);
+                    if !choices.is_empty() {
+                        for choice in &choices {
+                            let changed = self.reserve(choice, &binding.node, &mut decisions.reserved.batch, &read);
+                            assumed.storage.extend(changed);
+                        }
+                        self.hold(&key, binding);
+                        decisions.reserved.pods.push(key);
+                        continue;
+                    }
                     if !decisions.bound.add(&binding, &self.snapshot, &read, now) {
                         self.queue.retry(&key, pod.priority, pod.created, Instant::now());
                         continue;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quilt_proto::leader_service::SpreadRequest;
-use quilt_proto::{KeyPrefix, Op, ReplicaId, Txn};
+use quilt_proto::{Key, KeyPrefix, Op, ReplicaId, Txn};
 use quilt_raft::{ClusterMemory, Consistency, Decision, Feature, Limit, Options, Parts, Replica};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -242,6 +242,44 @@ async fn a_pod_waits_for_the_pods_of_its_affinity() {
         pods[0]["spec"]["nodeName"].is_string() && pods[0]["spec"]["nodeName"] == pods[1]["spec"]["nodeName"]
     })
     .await;
+    running.stop().await;
+    replica.shutdown().await;
+}
+
+/// Pods are bound after their claims. Until then they count on their nodes: two that avoid each other get volumes on
+/// different nodes, and an existing volume goes to one claim.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pods_wait_for_their_volumes() {
+    const SELECTED: &str = "volume.kubernetes.io/selected-node";
+    let replica = Replica::memory(ReplicaId(1)).await;
+    tokio::time::timeout(DEADLINE, replica.activation(Feature::StorageProtocol)).await.expect("supported");
+    let global = |group, resource, name| Key::new("default", group, resource, "", name).expect("valid");
+    let class = json!({"provisioner": "disks", "volumeBindingMode": "WaitForFirstConsumer"});
+    let of_class = || json!({"spec": {"storageClassName": "fast"}});
+    let mut ops = vec![host("a"), host("b"), put(&global("storage.k8s.io", "storageclasses", "fast"), class)];
+    ops.push(put(&global("", "persistentvolumes", "old"), of_class()));
+    for name in ["p", "q"] {
+        let mut pod = ruled("db", &json!({"podAntiAffinity": about("db")}));
+        pod["spec"]["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": name}}]);
+        ops.extend([put(&key("persistentvolumeclaims", name), of_class()), put(&key("pods", name), pod)]);
+    }
+    propose(&replica, ops).await;
+    let scheduler = Scheduler::new(replica.clone(), ClusterMemory::unlimited());
+    let running = Running::start(&scheduler);
+    let selected = async |index: usize| {
+        list(&replica, "persistentvolumeclaims").await[index]["metadata"]["annotations"][SELECTED].clone()
+    };
+    until("the second claim names the second node", async || selected(1).await == "b").await;
+    assert_eq!(list(&replica, "persistentvolumes").await[0]["spec"]["claimRef"]["name"], "p");
+    assert!(selected(0).await.is_null());
+    assert!(list(&replica, "pods").await.iter().all(|pod| pod["spec"]["nodeName"].is_null()));
+
+    let bound = |volume: &str| json!({"spec": {"volumeName": volume}, "status": {"phase": "Bound"}});
+    let new = put(&global("", "persistentvolumes", "new"), json!({}));
+    propose(&replica, vec![new, put(&key("persistentvolumeclaims", "q"), bound("new"))]).await;
+    until("its Pod is bound there", async || list(&replica, "pods").await[1]["spec"]["nodeName"] == "b").await;
+    propose(&replica, vec![put(&key("persistentvolumeclaims", "p"), bound("old"))]).await;
+    until("the other Pod is bound", async || list(&replica, "pods").await[0]["spec"]["nodeName"] == "a").await;
     running.stop().await;
     replica.shutdown().await;
 }

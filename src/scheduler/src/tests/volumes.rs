@@ -3,16 +3,31 @@
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
-use super::{chosen, cluster, node, pod, pod_key, put, record};
+use super::{chosen, cluster, merge, node, pod, pod_key, put};
 use crate::decide::decide;
 use crate::pod::Pod;
 use crate::preempt::{Preemption, Preemptor};
 use crate::snapshot::Snapshot;
-use crate::volumes::{Claim, Volume};
+
+/// Sets an object of a storage kind. Returns whether that makes a difference.
+fn store(snapshot: &mut Snapshot, resource: &str, name: &str, mut value: Value) -> bool {
+    let namespace = if resource == "persistentvolumeclaims" { "default" } else { "" };
+    merge(&mut value, &json!({"metadata": {"name": name, "namespace": namespace}}));
+    snapshot.put_storage(&Key::new("c", "", resource, namespace, name).expect("valid"), Some(&value))
+}
 
 fn claim(snapshot: &mut Snapshot, name: &str, value: &Value) {
-    let key = Key::new("c", "", "persistentvolumeclaims", "default", name).expect("valid");
-    snapshot.put_claim(&key, Some(Claim::read(&record(value, 5)).expect("a claim")));
+    store(snapshot, "persistentvolumeclaims", name, value.clone());
+}
+
+fn on(host: &str) -> Value {
+    let terms = json!([{"matchExpressions": [{"key": "host", "operator": "In", "values": [host]}]}]);
+    json!({"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}})
+}
+
+fn two_hosts() -> Snapshot {
+    let named = |name: &str, revision| node(name, revision, &json!({"metadata": {"labels": {"host": name}}}));
+    cluster([named("a", 1), named("b", 2)])
 }
 
 fn using(name: &str, claim: &str) -> Pod {
@@ -22,10 +37,11 @@ fn using(name: &str, claim: &str) -> Pod {
     )
 }
 
+/// At the feature level at which Pods do not wait for their volumes.
 #[test]
 fn pods_follow_their_volumes() {
-    let named = |name: &str, revision| node(name, revision, &json!({"metadata": {"labels": {"host": name}}}));
-    let mut snapshot = cluster([named("a", 1), named("b", 2)]);
+    let mut snapshot = two_hosts();
+    snapshot.volumes_mut().binds_at_once = true;
     let missing = "0/2 nodes are available: persistentvolumeclaim \"data\" not found.";
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), missing);
     claim(&mut snapshot, "data", &json!({"spec": {}}));
@@ -40,18 +56,13 @@ fn pods_follow_their_volumes() {
     claim(&mut snapshot, "data", &json!({"spec": {"volumeName": "pv"}}));
     let lost = "0/2 nodes are available: 2 node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s).";
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), lost);
-    let on = |host: &str| {
-        let terms = json!([{"matchExpressions": [{"key": "host", "operator": "In", "values": [host]}]}]);
-        let value = json!({"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}});
-        Volume::read(&record(&value, 6)).expect("a volume")
-    };
-    assert!(snapshot.put_volume("pv", Some(on("b"))));
-    assert!(!snapshot.put_volume("pv", Some(on("b"))));
+    assert!(store(&mut snapshot, "persistentvolumes", "pv", on("b")));
+    assert!(!store(&mut snapshot, "persistentvolumes", "pv", on("b")));
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "b");
-    snapshot.put_volume("pv", Some(on("c")));
+    store(&mut snapshot, "persistentvolumes", "pv", on("c"));
     let elsewhere = "0/2 nodes are available: 2 node(s) didn't match PersistentVolume's node affinity.";
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), elsewhere);
-    snapshot.put_volume("pv", Some(Volume::default()));
+    store(&mut snapshot, "persistentvolumes", "pv", json!({}));
     assert_eq!(chosen(decide(&snapshot, &using("p", "data"))), "a");
     claim(&mut snapshot, "data", &json!({"metadata": {"deletionTimestamp": "2026-01-08T10:00:00Z"}}));
     let leaving = "0/2 nodes are available: persistentvolumeclaim \"data\" is being deleted.";
@@ -62,8 +73,8 @@ fn pods_follow_their_volumes() {
 #[test]
 fn a_claim_for_one_pod_has_one_pod() {
     let mut snapshot = cluster([node("a", 1, &json!({})), node("b", 2, &json!({}))]);
-    snapshot.put_volume("pv", Some(Volume::default()));
-    let with_mode = |mode: &str| json!({"spec": {"volumeName": "pv", "accessModes": [mode]}});
+    store(&mut snapshot, "persistentvolumes", "pv", json!({}));
+    let with_mode = |mode: &str| json!({"spec": {"volumeName": "pv", "accessModes": [mode]}, "status": {"phase": "Bound"}});
     claim(&mut snapshot, "data", &with_mode("ReadWriteOnce"));
     put(&mut snapshot, "first", using("first", "data"), "b");
     put(&mut snapshot, "beside", pod("beside", &json!({})), "b");
@@ -87,4 +98,66 @@ fn a_claim_for_one_pod_has_one_pod() {
     assert_eq!(chosen(decide(&snapshot, &second)), taken, "it still runs");
     put(&mut snapshot, "first", Pod { ended: true, ..using("first", "data") }, "b");
     assert_eq!(chosen(decide(&snapshot, &second)), "a");
+}
+
+/// Where a Pod goes whose claim is not bound, by what else there is.
+#[test]
+fn unbound_claims_choose_among_nodes() {
+    const NONE: &str = "2 node(s) didn't find available persistent volumes to bind";
+    let waiting = |extra: Value| {
+        let mut class = json!({"provisioner": "disks", "volumeBindingMode": "WaitForFirstConsumer"});
+        merge(&mut class, &extra);
+        ("storageclasses", "fast", class)
+    };
+    let fixed = || waiting(json!({"provisioner": "kubernetes.io/no-provisioner"}));
+    let volume = |host: &'static str, size: &str| {
+        let mut volume = on(host);
+        merge(&mut volume, &json!({"spec": {"storageClassName": "fast", "capacity": {"storage": size}}}));
+        ("persistentvolumes", host, volume)
+    };
+    let data = |metadata: Value| {
+        let spec = json!({"storageClassName": "fast", "resources": {"requests": {"storage": "2Gi"}}});
+        ("persistentvolumeclaims", "data", json!({"metadata": metadata, "spec": spec}))
+    };
+    let only_b = json!({"allowedTopologies": [{"matchLabelExpressions": [{"key": "host", "values": ["b"]}]}]});
+    let reporting = || ("csidrivers", "disks", json!({"spec": {"storageCapacity": true}}));
+    let room = json!({"storageClassName": "fast", "capacity": "5Gi", "nodeTopology": {"matchLabels": {"host": "b"}}});
+    let full = json!({"spec": {"drivers": [{"name": "disks", "allocatable": {"count": 0}}]}});
+    let table = [
+        (vec![], "pod has unbound immediate PersistentVolumeClaims"),
+        (vec![waiting(json!({"volumeBindingMode": "Immediate"}))], "pod has unbound immediate PersistentVolumeClaims"),
+        (vec![waiting(json!({}))], "a"),
+        (vec![waiting(only_b)], "b"),
+        (vec![waiting(json!({})), data(json!({"annotations": {"volume.kubernetes.io/selected-node": "b"}}))], "b"),
+        (vec![fixed()], NONE),
+        (vec![fixed(), volume("a", "1Gi")], NONE),
+        (vec![fixed(), volume("a", "1Gi"), volume("b", "2Gi")], "b"),
+        (vec![waiting(json!({})), reporting()], "2 node(s) did not have enough free storage"),
+        (vec![waiting(json!({})), reporting(), ("csistoragecapacities", "room", room)], "b"),
+        (vec![waiting(json!({})), ("csinodes", "a", full)], "b"),
+    ];
+    for (row, (objects, expected)) in table.into_iter().enumerate() {
+        let mut snapshot = two_hosts();
+        for (resource, name, value) in [data(json!({}))].into_iter().chain(objects) {
+            store(&mut snapshot, resource, name, value);
+        }
+        let decided = chosen(decide(&snapshot, &using("p", "data")));
+        assert_eq!(decided.trim_start_matches("0/2 nodes are available: ").trim_end_matches('.'), expected, "{row}");
+    }
+}
+
+#[test]
+fn an_ephemeral_volume_needs_a_claim_of_its_pod() {
+    let mut snapshot = two_hosts();
+    let pod = pod("p", &json!({"spec": {"volumes": [{"name": "tmp", "ephemeral": {}}]}}));
+    assert!(chosen(decide(&snapshot, &pod)).contains("waiting for ephemeral volume controller"));
+    store(&mut snapshot, "persistentvolumes", "pv", on("b"));
+    let of = |owner: &str| {
+        let metadata = json!({"ownerReferences": [{"uid": owner, "controller": true}]});
+        json!({"metadata": metadata, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}})
+    };
+    claim(&mut snapshot, "p-tmp", &of("another"));
+    assert!(chosen(decide(&snapshot, &pod)).contains("pod is not owner"));
+    claim(&mut snapshot, "p-tmp", &of("uid-p"));
+    assert_eq!(chosen(decide(&snapshot, &pod)), "b");
 }

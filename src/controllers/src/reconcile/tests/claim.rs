@@ -1,9 +1,11 @@
 //! Claims, the volumes that they get, and what is left of both.
 
+use quilt_objects::volumes::{ATTRIBUTES_PROTECTION, SELECTED_NODE};
 use quilt_objects::well_known::{DEFAULT_CLASS, LOCAL_VOLUMES};
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
+use crate::reconcile::Controller;
 use crate::world::World;
 
 fn add_default_class(world: &mut World) {
@@ -127,4 +129,150 @@ fn a_claim_gets_an_existing_volume() {
     world.change(&key, |claim| claim["metadata"]["uid"] = json!("another"));
     world.settle();
     assert_eq!(world.get(&key).expect("present")["spec"]["volumeName"], "large", "a released volume is not free");
+}
+
+fn add_waiting_class(world: &mut World, provisioner: &str) {
+    let class = json!({
+        "metadata": {"annotations": {(DEFAULT_CLASS): "true"}}, "provisioner": provisioner,
+        "volumeBindingMode": "WaitForFirstConsumer",
+    });
+    world.put(&World::key("storage.k8s.io", "storageclasses", "", "fast"), class);
+}
+
+fn select_node(world: &mut World, claim: &Key, node: &str) {
+    world.change(claim, |claim| claim["metadata"]["annotations"][SELECTED_NODE] = json!(node));
+    world.settle();
+}
+
+/// A volume of the driver `disks`, which a provisioner has made for the claim or a scheduler has reserved for it.
+fn reserved_volume(world: &mut World, name: &str) -> Key {
+    let key = World::key("", "persistentvolumes", "", name);
+    let claim = json!({"namespace": "default", "name": "data", "uid": "uid-persistentvolumeclaims-data"});
+    let csi = json!({"driver": "disks", "volumeHandle": "h"});
+    let spec = json!({"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "claimRef": claim, "csi": csi});
+    world.put(&key, json!({"spec": spec}));
+    key
+}
+
+fn reasons(world: &World, claim: &Key) -> Vec<&'static str> {
+    world.plan(Controller::Claim, claim).events.iter().map(|event| event.reason).collect()
+}
+
+/// Any scheduler can name the node. The directory grows with its claim, and a claim notices that its volume is gone.
+#[test]
+fn a_directory_is_made_on_the_selected_node() {
+    let mut world = World::new();
+    world.node("n1");
+    add_waiting_class(&mut world, LOCAL_VOLUMES);
+    let key = claim(&mut world, "ReadWriteOnce", "1Gi");
+    select_node(&mut world, &key, "gone");
+    assert!(world.get(&key).expect("present")["metadata"]["annotations"][SELECTED_NODE].is_null());
+    select_node(&mut world, &key, "n1");
+    assert_eq!(phase(&world, &key), "Bound");
+    world.change(&key, |claim| claim["spec"]["resources"]["requests"]["storage"] = json!("2Gi"));
+    world.settle();
+    let (volume_key, volume) = world.all("", "persistentvolumes").remove(0);
+    assert_eq!(volume["spec"]["capacity"]["storage"], "2Gi");
+    assert_eq!(world.get(&key).expect("present")["status"]["capacity"]["storage"], "2Gi");
+    world.delete(&volume_key);
+    world.settle();
+    assert_eq!(phase(&world, &key), "Lost");
+}
+
+/// A waiting claim takes no volume by itself. Its provisioner is asked once it has a node.
+#[test]
+fn another_provisioner_makes_the_volume() {
+    let mut world = World::new();
+    add_waiting_class(&mut world, "disks");
+    let free = json!({"storageClassName": "fast", "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"]});
+    world.put(&World::key("", "persistentvolumes", "", "free"), json!({"spec": free}));
+    let key = claim(&mut world, "ReadWriteOnce", "1Gi");
+    world.settle();
+    assert_eq!(reasons(&world, &key), ["WaitForFirstConsumer"]);
+    select_node(&mut world, &key, "n1");
+    assert_eq!(reasons(&world, &key), ["ExternalProvisioning"]);
+    let annotations = &world.get(&key).expect("present")["metadata"]["annotations"];
+    assert_eq!(annotations["volume.kubernetes.io/storage-provisioner"], "disks");
+    let (made, spare) = (reserved_volume(&mut world, "made"), reserved_volume(&mut world, "spare"));
+    world.settle();
+    assert_eq!([&key, &made, &spare].map(|key| phase(&world, key)), ["Bound", "Bound", "Available"]);
+}
+
+#[test]
+fn an_ephemeral_volume_has_a_claim_while_its_pod_exists() {
+    let mut world = World::new();
+    add_default_class(&mut world);
+    let (pod, claim) = (World::key("", "pods", "default", "p"), World::key("", "persistentvolumeclaims", "default", "p-tmp"));
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let volume = json!({"name": "tmp", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}});
+    world.settings.storage_protocol = false;
+    world.put(&pod, json!({"spec": {"volumes": [volume]}}));
+    world.settle();
+    assert!(world.get(&claim).is_none());
+    world.settings.storage_protocol = true;
+    world.restart();
+    world.settle();
+    let made = world.get(&claim).expect("present");
+    assert_eq!(made["spec"]["storageClassName"], "local-path");
+    assert_eq!(made["metadata"]["ownerReferences"][0]["name"], "p");
+    world.delete(&pod);
+    world.settle();
+    assert!(world.get(&claim).is_none());
+}
+
+/// A volume for one node moves to another only after the kubelet has unmounted it.
+#[test]
+fn a_volume_is_attached_where_its_pod_is() {
+    const NAME: &str = "kubernetes.io/csi/disks^h";
+    let mut world = World::new();
+    let [first, _] = ["n1", "n2"].map(|name| {
+        let node = world.node(name);
+        let managed = json!({"volumes.kubernetes.io/controller-managed-attach-detach": "true"});
+        world.change(&node, |node| node["metadata"]["annotations"] = managed);
+        node
+    });
+    let nodes = |world: &mut World| {
+        world.settle();
+        let attachments = world.all("storage.k8s.io", "volumeattachments");
+        attachments.iter().map(|(_, attachment)| attachment["spec"]["nodeName"].clone()).collect::<Vec<_>>()
+    };
+    let attached = |world: &World| world.get(&first).expect("present")["status"]["volumesAttached"].clone();
+    let driver = World::key("storage.k8s.io", "csidrivers", "", "disks");
+    world.put(&driver, json!({"spec": {"attachRequired": false}}));
+    claim(&mut world, "ReadWriteOnce", "1Gi");
+    reserved_volume(&mut world, "made");
+    let key = pod(&mut world);
+    world.run_pod(&key, "n1");
+    assert!(nodes(&mut world).is_empty());
+    world.delete(&driver);
+    assert_eq!(nodes(&mut world), ["n1"]);
+    assert!(attached(&world).is_null());
+
+    let (attachment, _) = world.all("storage.k8s.io", "volumeattachments").remove(0);
+    assert_eq!(attachment.parts().name, "csi-c12b69d954f729cdaffea3d6bd2be687de169f9a4cfc2c2c2d1a9a2fb60378ee");
+    world.change(&attachment, |attachment| attachment["status"]["attached"] = json!(true));
+    world.change(&first, |node| node["status"]["volumesInUse"] = json!([NAME]));
+    world.delete(&key);
+    pod(&mut world);
+    world.run_pod(&key, "n2");
+    assert_eq!(nodes(&mut world), ["n1"]);
+    assert_eq!(attached(&world), json!([{"name": NAME, "devicePath": ""}]));
+    world.change(&first, |node| node["status"]["volumesInUse"] = json!([]));
+    assert_eq!(nodes(&mut world), ["n2"]);
+    assert!(attached(&world).is_null());
+}
+
+#[test]
+fn an_attributes_class_outlives_its_claims() {
+    let mut world = World::new();
+    let class = World::key("storage.k8s.io", "volumeattributesclasses", "", "gold");
+    let key = claim(&mut world, "ReadWriteOnce", "1Gi");
+    world.change(&key, |claim| claim["spec"]["volumeAttributesClassName"] = json!("gold"));
+    let metadata = json!({"finalizers": [ATTRIBUTES_PROTECTION], "deletionTimestamp": world.now.rfc3339()});
+    world.put(&class, json!({"metadata": metadata}));
+    world.settle();
+    assert!(world.get(&class).is_some());
+    world.delete(&key);
+    world.settle();
+    assert!(world.get(&class).is_none());
 }

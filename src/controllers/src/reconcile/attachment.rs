@@ -1,0 +1,192 @@
+//! VolumeAttachments: asks CSI drivers to attach the volumes of a node's Pods, tells the kubelet which are attached, and has
+//! them detached when it no longer uses them. The key is that of the node, which may be gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quilt_objects::place;
+use quilt_objects::stored::StoredObject;
+use quilt_objects::volumes::attachment_name;
+use quilt_objects::well_known::LOCAL_VOLUMES;
+use quilt_proto::Key;
+use serde_json::{Value, json};
+
+use crate::deletion::delete_object;
+use crate::object::{AttachmentFacts, Facts, Object, Phase, VolumeFacts};
+use crate::plan::{EventType, Plan};
+use crate::view::{LoadError, ReconcileContext, View};
+
+/// Node, annotation: its kubelet leaves attaching to this controller.
+pub(crate) const MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+const GROUP: &str = "storage.k8s.io";
+const ATTACHED: [&str; 2] = ["status", "volumesAttached"];
+/// What the names of CSI volumes begin with in a node's status.
+const PLUGIN: &str = "kubernetes.io/csi/";
+/// After a node was unavailable for so long, its volumes are detached even if it has not unmounted them.
+const UNMOUNT_SECS_MAX: u64 = 360;
+
+/// A volume of a CSI driver.
+#[derive(Clone, Copy)]
+struct CsiVolume<'a> {
+    object: &'a Object,
+    facts: &'a VolumeFacts,
+    driver: &'a str,
+    handle: &'a str,
+}
+
+impl<'a> CsiVolume<'a> {
+    fn find(view: &View<'a>, name: &str) -> Option<Self> {
+        let object = view.cluster.get(&view.cluster.key("", "persistentvolumes", "", name)?)?;
+        let Facts::Volume(facts) = &object.facts else { return None };
+        let (driver, handle) = facts.csi.as_ref().filter(|(driver, _)| driver != LOCAL_VOLUMES)?;
+        Some(Self { object, facts, driver, handle })
+    }
+
+    /// The volume that is bound to a claim.
+    fn of_claim(view: &View<'a>, namespace: &str, name: &str) -> Option<(&'a Object, Self)> {
+        let claim = view.cluster.get(&view.cluster.key("", "persistentvolumeclaims", namespace, name)?)?;
+        let Facts::Claim { volume, is_bound: true } = &claim.facts else { return None };
+        Some((claim, Self::find(view, volume).filter(|volume| volume.facts.claim_uid == claim.uid)?))
+    }
+
+    fn attachment_name(self, node: &str) -> String {
+        attachment_name(self.handle, self.driver, node)
+    }
+
+    fn name_in_status(self) -> String {
+        format!("{PLUGIN}{}^{}", self.driver, self.handle)
+    }
+}
+
+fn attachments<'a>(view: &View<'a>) -> impl Iterator<Item = (&'a Object, &'a AttachmentFacts)> + use<'a> {
+    view.cluster.resource(GROUP, "volumeattachments", "").filter_map(|object| match &object.facts {
+        Facts::Attachment(facts) => Some((&**object, &**facts)),
+        _ => None,
+    })
+}
+
+pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
+    let mut plan = Plan::nothing();
+    let name = key.parts().name;
+    let cached = view.cluster.get(key);
+    if !view.settings.storage_protocol || cached.is_some_and(|node| node.annotation(MANAGED).is_none()) {
+        return Ok(plan);
+    }
+    let node = view.load(key)?;
+    if node.as_ref().map(|node| node.revision) != cached.map(|node| node.revision) {
+        return Ok(plan);
+    }
+    let mut wanted = if node.is_some() { wanted_volumes(view, name)? } else { BTreeMap::new() };
+    let mut attached = BTreeSet::new();
+    for (object, facts) in attachments(view).filter(|(_, facts)| facts.node == name) {
+        let volume = CsiVolume::find(view, &facts.volume);
+        // Those with other names were made by others.
+        let Some(volume) = volume.filter(|volume| volume.attachment_name(name) == object.name()) else { continue };
+        let is_wanted = wanted.remove(object.name()).is_some();
+        if object.deletion.is_some() {
+            continue;
+        }
+        if is_wanted || is_mounted(&mut plan, view, node.as_ref(), volume, context) {
+            attached.extend(facts.is_attached.then(|| volume.name_in_status()));
+        } else if !plan.is_full()
+            && let Some(attachment) = view.load(&object.key)?
+        {
+            delete_object(&mut plan, view, attachment, context.now)?;
+        }
+    }
+    for (attachment, (pod, volume)) in wanted {
+        if !plan.is_full() {
+            attach(&mut plan, view, (name, &attachment), pod, volume, context)?;
+        }
+    }
+    if let Some(node) = node {
+        report_attached(&mut plan, node, attached);
+    }
+    Ok(plan)
+}
+
+/// By the names of their attachments, each with a Pod that uses it.
+fn wanted_volumes<'a>(view: &View<'a>, node: &str) -> Result<BTreeMap<String, (&'a Object, CsiVolume<'a>)>, LoadError> {
+    let mut wanted = BTreeMap::new();
+    for pod in view.cluster.on_node(node) {
+        let Some(facts) = pod.pod().filter(|facts| facts.phase < Phase::Succeeded) else { continue };
+        for (position, name) in facts.claims.iter().enumerate() {
+            let Some((claim, volume)) = CsiVolume::of_claim(view, pod.namespace(), name) else { continue };
+            if position < facts.ephemeral_claims && claim.controller().is_none_or(|owner| owner.uid != pod.uid) {
+                continue;
+            }
+            let driver = view.cluster.key(GROUP, "csidrivers", "", volume.driver);
+            let driver = driver.map_or(Ok(None), |key| view.load(&key))?;
+            if driver.is_none_or(|driver| place::flag(&driver.value, &["spec", "attachRequired"])) {
+                wanted.insert(volume.attachment_name(node), (&**pod, volume));
+            }
+        }
+    }
+    Ok(wanted)
+}
+
+/// Whether the node may still write to a volume.
+fn is_mounted(
+    plan: &mut Plan,
+    view: &View<'_>,
+    node: Option<&StoredObject>,
+    volume: CsiVolume<'_>,
+    context: &ReconcileContext,
+) -> bool {
+    let Some(node) = node else { return false };
+    let Some(facts) = view.cluster.get(&node.key).and_then(|node| node.node()) else { return false };
+    let in_use = place::items(&node.value, &["status", "volumesInUse"]);
+    if facts.out_of_service || !in_use.contains(&volume.name_in_status().into()) {
+        return false;
+    }
+    let Some(end) = facts.unavailable_since.map(|since| since.plus_secs(UNMOUNT_SECS_MAX)) else { return true };
+    if context.now < end {
+        plan.requeue(end);
+    }
+    context.now < end
+}
+
+fn attach(
+    plan: &mut Plan,
+    view: &View<'_>,
+    (node, name): (&str, &str),
+    pod: &Object,
+    volume: CsiVolume<'_>,
+    context: &mut ReconcileContext,
+) -> Result<(), LoadError> {
+    let Some(key) = view.cluster.key(GROUP, "volumeattachments", "", name) else { return Ok(()) };
+    let volume_name = volume.object.name();
+    if view.cluster.get(&key).is_some() {
+        return Ok(());
+    }
+    if !volume.facts.is_shared {
+        if attachments(view).any(|(_, other)| other.volume == volume_name && other.node != node) {
+            let message = format!(
+                "Multi-Attach error for volume \"{volume_name}\" Volume is already exclusively attached to one node and \
+                 can't be attached to another"
+            );
+            plan.record_event(pod.reference(), EventType::Warning, "FailedAttachVolume", message);
+            return Ok(());
+        }
+        // Of the plans for two nodes, only one can write this version.
+        let Some(unchanged) = view.load_if_current(volume.object)? else { return Ok(()) };
+        plan.update(unchanged);
+    }
+    let mut metadata = context.new_metadata("", name);
+    place::remove(&mut metadata, &["namespace"]);
+    let spec = json!({"attacher": volume.driver, "nodeName": node, "source": {"persistentVolumeName": volume_name}});
+    plan.create(key, json!({"metadata": metadata, "spec": spec, "status": {"attached": false}}));
+    Ok(())
+}
+
+/// Leaves the volumes of other plugins. A volume is detached only in a plan that has seen the node as it is.
+fn report_attached(plan: &mut Plan, mut node: StoredObject, attached: BTreeSet<String>) {
+    let before = place::items(&node.value, &ATTACHED);
+    let others = before.iter().filter(|volume| !place::text_or_empty(volume, &["name"]).starts_with(PLUGIN)).cloned();
+    let after: Vec<Value> = others.chain(attached.into_iter().map(|name| json!({"name": name, "devicePath": ""}))).collect();
+    if after != before {
+        place::set_or_remove(&mut node.value, &ATTACHED, (!after.is_empty()).then(|| after.into()));
+        plan.update(node);
+    } else if !plan.writes.is_empty() {
+        plan.rely_on(&node.key, node.revision);
+    }
+}

@@ -1,0 +1,46 @@
+//! The claims of `ephemeral` volumes. Each belongs to its Pod, and so goes with it.
+
+use quilt_objects::place;
+use quilt_objects::volumes::ephemeral_claim_name;
+use quilt_proto::Key;
+use serde_json::json;
+
+use crate::admission::Report;
+use crate::plan::{EventType, Plan};
+use crate::pods::controller_reference;
+use crate::view::{LoadError, ReconcileContext, View};
+
+/// Pause before it is checked again whether the claim of another owner still has the name.
+const RETRY_SECS: u64 = 5;
+
+pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
+    let mut plan = Plan::nothing();
+    let object = view.cluster.get(key).filter(|pod| view.settings.storage_protocol && pod.is_active_pod());
+    let Some(object) = object else { return Ok(plan) };
+    let Some(pod) = view.load_if_current(object)? else { return Ok(plan) };
+    let (namespace, reference) = (pod.namespace(), object.reference());
+    for volume in place::items(&pod.value, &["spec", "volumes"]) {
+        let Some(template) = place::get(volume, &["ephemeral", "volumeClaimTemplate"]) else { continue };
+        let volume = place::text_or_empty(volume, &["name"]);
+        let name = ephemeral_claim_name(pod.name(), volume);
+        let Some(claim_key) = view.cluster.key("", "persistentvolumeclaims", namespace, &name) else { continue };
+        let refused = format!("ephemeral volume {volume}: ");
+        if let Some(claim) = view.cluster.get(&claim_key) {
+            if claim.controller().is_none_or(|owner| owner.uid != object.uid) {
+                let owner = format!("{namespace}/{}", pod.name());
+                let message = format!("{refused}PVC {namespace}/{name} was not created for pod {owner} (pod is not owner)");
+                plan.record_event(reference.clone(), EventType::Warning, "FailedBinding", message);
+                plan.requeue(context.now.plus_secs(RETRY_SECS));
+            }
+            continue;
+        }
+        let mut claim = json!({"metadata": context.new_metadata(namespace, &name), "status": {"phase": "Pending"}});
+        for path in [&["metadata", "labels"][..], &["metadata", "annotations"], &["spec"]] {
+            place::keep(&mut claim, template, path);
+        }
+        place::push(&mut claim, &["metadata", "ownerReferences"], controller_reference("v1", "Pod", &pod.value));
+        let report = Report { owner: &reference, created: format!("Created claim: {name}"), refused: &refused };
+        plan.admit(view, claim_key, claim, context.now, report)?;
+    }
+    Ok(plan)
+}

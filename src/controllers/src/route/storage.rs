@@ -1,0 +1,112 @@
+//! Which keys to reconcile after a change that concerns storage.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quilt_proto::Key;
+
+use super::Work;
+use crate::object::{Facts, Object};
+use crate::reconcile::Controller;
+use crate::reconcile::attachment::MANAGED;
+use crate::view::{Change, Cluster};
+
+pub(super) fn work_of(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+    let is_gone = change.after.is_none();
+    for object in change.versions() {
+        match &object.facts {
+            Facts::Pod(pod) if !pod.claims.is_empty() => {
+                into.extend((pod.ephemeral_claims > 0).then(|| (Controller::Ephemeral, object.key.clone())));
+                queue_attachments(cluster.node(&pod.node).into_iter(), into);
+            }
+            Facts::Node(_) if object.annotation(MANAGED).is_some() => {
+                into.insert((Controller::Attachment, object.key.clone()));
+            }
+            Facts::Volume(volume) => {
+                into.extend(volume.claim.clone().map(|claim| (Controller::Claim, claim)));
+                if volume.claim_uid.is_empty() {
+                    wake_claims(cluster, object.name(), into);
+                } else if let (Some(claim), Some(_), true) = (&volume.claim, &change.before, volume.csi.is_some()) {
+                    attach_claim(cluster, claim, into);
+                }
+                release_attributes_classes(cluster, into);
+            }
+            Facts::Claim { .. } => release_attributes_classes(cluster, into),
+            Facts::Attachment(attachment) => {
+                let node = cluster.key("", "nodes", "", &attachment.node);
+                into.extend(node.map(|node| (Controller::Attachment, node)));
+                let volume = cluster.key("", "persistentvolumes", "", &attachment.volume).filter(|_| is_gone);
+                if let Some(Facts::Volume(volume)) = volume.and_then(|key| cluster.get(&key)).map(|found| &found.facts)
+                    && let Some(claim) = &volume.claim
+                {
+                    // Another node may wait for it.
+                    attach_claim(cluster, claim, into);
+                }
+            }
+            _ => {}
+        }
+    }
+    let parts = change.key.parts();
+    match (parts.group, parts.resource) {
+        ("", "persistentvolumeclaims") => affected_by_claim(cluster, change, into),
+        // It may have had their directories.
+        ("", "nodes") if is_gone => {
+            let volumes = cluster.resource("", "persistentvolumes", "");
+            into.extend(volumes.map(|volume| (Controller::Volume, volume.key.clone())));
+        }
+        ("storage.k8s.io", "storageclasses") => wake_claims(cluster, "", into),
+        ("storage.k8s.io", "volumeattributesclasses") => release_attributes_classes(cluster, into),
+        _ => {}
+    }
+}
+
+/// Of these nodes, queues those whose volumes are attached here.
+pub(super) fn queue_attachments<'a>(nodes: impl Iterator<Item = &'a Arc<Object>>, into: &mut BTreeSet<Work>) {
+    let managed = nodes.filter(|node| node.annotation(MANAGED).is_some());
+    into.extend(managed.map(|node| (Controller::Attachment, node.key.clone())));
+}
+
+/// Queues the nodes of the Pods that use a claim.
+fn attach_claim(cluster: &Cluster, claim: &Key, into: &mut BTreeSet<Work>) {
+    let parts = claim.parts();
+    let users = cluster.resource("", "pods", parts.namespace).filter(|pod| pod.uses_claim(parts.name));
+    queue_attachments(users.filter_map(|pod| cluster.node(&pod.pod()?.node)), into);
+}
+
+/// Queues the claims that may get a new volume: those that wait for any, and those that wait for this one.
+fn wake_claims(cluster: &Cluster, volume: &str, into: &mut BTreeSet<Work>) {
+    for claim in cluster.resource("", "persistentvolumeclaims", "") {
+        if matches!(&claim.facts, Facts::Claim { volume: wanted, .. } if wanted.is_empty() || **wanted == *volume) {
+            into.insert((Controller::Claim, claim.key.clone()));
+        }
+    }
+}
+
+/// Queues those who wait until a claim is bound or gone.
+fn affected_by_claim(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
+    let Some(before) = &change.before else { return };
+    let Facts::Claim { volume, is_bound: was_bound } = &before.facts else { return };
+    match change.after.as_ref().map(|after| &after.facts) {
+        None => {
+            into.extend(cluster.key("", "persistentvolumes", "", volume).map(|volume| (Controller::Volume, volume)));
+            let owner = before.controller().filter(|owner| owner.kind == "Pod");
+            let pod = owner.and_then(|owner| cluster.key("", "pods", before.namespace(), &owner.name));
+            into.extend(pod.map(|pod| (Controller::Ephemeral, pod)));
+        }
+        Some(Facts::Claim { is_bound: true, .. }) if !was_bound => attach_claim(cluster, &change.key, into),
+        Some(_) => return,
+    }
+    if !was_bound {
+        let is_reserved = |volume: &&Arc<Object>| {
+            matches!(&volume.facts, Facts::Volume(facts) if facts.claim.as_ref() == Some(&change.key))
+        };
+        let reserved = cluster.resource("", "persistentvolumes", "").filter(is_reserved);
+        into.extend(reserved.map(|volume| (Controller::Volume, volume.key.clone())));
+    }
+}
+
+fn release_attributes_classes(cluster: &Cluster, into: &mut BTreeSet<Work>) {
+    let classes = cluster.resource("storage.k8s.io", "volumeattributesclasses", "");
+    let deleted = classes.filter(|class| class.deletion.is_some());
+    into.extend(deleted.map(|class| (Controller::AttributesClass, class.key.clone())));
+}
