@@ -36,8 +36,12 @@ pub(crate) enum AssignmentError {
 }
 
 impl Assignment {
-    pub(crate) fn new(sent: agents::Assignment<IgnoredAny>) -> Result<Self, AssignmentError> {
+    pub(crate) fn new(mut sent: agents::Assignment<IgnoredAny>) -> Result<Self, AssignmentError> {
         let placement_id = Some(sent.placement.id).filter(|id| !id.is_empty()).ok_or(AssignmentError::NoPlacement)?;
+        if let Some(handler) = sent.materials.runtime_handler.take() {
+            // In the object, so that a Pod that is restored from disk has it too.
+            quilt_objects::place::set(&mut sent.pod, &["spec", "runtimeClassName"], handler);
+        }
         let pod = Pod::parse(&sent.pod)
             .map_err(|source| AssignmentError::Pod { placement_id: placement_id.clone(), source })?;
         Ok(Self {
@@ -105,8 +109,16 @@ pub(crate) enum Claimed {
 
 impl Materials {
     fn new(sent: agents::Materials) -> Self {
-        let agents::Materials { env, files, claims, token_key, registry_logins, missing_pull_secrets, missing_sources } =
-            sent;
+        let agents::Materials {
+            env,
+            files,
+            claims,
+            token_key,
+            registry_logins,
+            missing_pull_secrets,
+            missing_sources,
+            ..
+        } = sent;
         let decode = |(path, content): (String, String)| Some((path, STANDARD.decode(content).ok()?));
         let files = files.into_iter().map(|(volume, files)| (volume, files.into_iter().filter_map(decode).collect()));
         let locate = |ClaimLocation { path, volume, node }| match volume {

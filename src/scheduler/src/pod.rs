@@ -227,7 +227,7 @@ impl Pod {
             node_terms,
             rules: Arc::new(Hashed::new(rules)),
             claims,
- ephemeral_claims,
+            ephemeral_claims,
             host_ports: host_ports.into(),
             gpu_ids: gpu_ids.unwrap_or_default(),
             replaces: annotations.get(REPLACES).cloned(),

@@ -112,7 +112,8 @@ impl VolumeIndex {
         match key.parts().resource {
             "persistentvolumeclaims" => replace(&mut self.claims, key.clone(), object.map(Claim::read)),
             "persistentvolumes" => {
-                let is_unbound = object.is_some_and(|volume| place::text(volume, &["status", "phase"]) != Some("Bound"));
+                let is_unbound =
+                    object.is_some_and(|volume| place::text(volume, &["status", "phase"]) != Some("Bound"));
                 let has_moved = if is_unbound { self.unbound.insert(name.clone()) } else { self.unbound.remove(&name) };
                 replace(&mut self.volumes, name, object.map(Volume::read)) || has_moved
             }
@@ -205,7 +206,8 @@ impl VolumeIndex {
             let unbound = self.unbound.iter().filter_map(|name| self.volumes.get(name));
             let mut volumes: Vec<&Volume> = unbound.filter(|volume| volume.suits(claim)).collect();
             volumes.sort_by_key(|volume| volume.rank());
-            let has_room = |room: &&Capacity| room.class == claim.storage.class && room.bytes_max >= claim.storage.bytes;
+            let has_room =
+                |room: &&Capacity| room.class == claim.storage.class && room.bytes_max >= claim.storage.bytes;
             let reports = self.reporting.contains_key(&class.provisioner);
             let capacities = reports.then(|| self.capacities.values().filter(has_room).collect());
             usable.unbound.push(Unbound { key, claim, class, volumes, capacities });
@@ -305,7 +307,9 @@ impl Usable<'_> {
             let is_usable = |volume: &Volume| volume.is_usable_on(&node.name, &node.labels);
             let is_chosen = |volume: &Volume| choices.iter().any(|choice| choice.volume.as_ref() == Some(&volume.name));
             let volume = match volumes.first() {
-                Some(&reserved) if reserved.claim.is_some() => Some(is_usable(reserved).then_some(reserved).ok_or(NO_VOLUME)?),
+                Some(&reserved) if reserved.claim.is_some() => {
+                    Some(is_usable(reserved).then_some(reserved).ok_or(NO_VOLUME)?)
+                }
                 _ if is_provisioned => None,
                 _ => volumes.iter().copied().find(|volume| is_usable(volume) && !is_chosen(volume)),
             };
@@ -316,7 +320,10 @@ impl Usable<'_> {
                 if class.is_local() && !node.labels.contains_key(AGENT) {
                     return Err("node(s) have no Quilt agent, which the StorageClass of a claim needs");
                 }
-                if capacities.as_ref().is_some_and(|all| !all.iter().any(|room| room.nodes.matches_labels(&node.labels))) {
+                if capacities
+                    .as_ref()
+                    .is_some_and(|all| !all.iter().any(|room| room.nodes.matches_labels(&node.labels)))
+                {
                     return Err("node(s) did not have enough free storage");
                 }
             }

@@ -235,6 +235,9 @@ pub struct Materials {
     /// The ConfigMaps and Secrets that the Pod refers to and that do not exist, as `configmap/NAME` and `secret/NAME`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing_sources: Vec<String>,
+    /// The handler of the Pod's RuntimeClass. Without it, the name of the class is the handler.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub runtime_handler: Option<String>,
 }
 
 /// A login for pulling images.

@@ -70,6 +70,7 @@ pub(crate) struct PodSpec {
     /// Of all containers together.
     pub(crate) resources: Resources,
     pub(crate) security_context: security::PodSecurityContext,
+    /// The handler of the class, if the control plane has sent one.
     pub(crate) runtime_class_name: String,
     pub(crate) host_network: bool,
     #[serde(rename = "hostPID")]
@@ -429,15 +430,19 @@ impl Pod {
         let name = text("metadata.name", &object["metadata"]["name"])?;
         let uid = text("metadata.uid", &object["metadata"]["uid"])?;
         let metadata = Metadata::deserialize(&object["metadata"])?;
-        let spec = PodSpec::deserialize(&object["spec"])?;
+        let mut spec = PodSpec::deserialize(&object["spec"])?;
         if spec.containers.is_empty() {
             return Err(PodError::Missing("spec.containers"));
         }
         for container in spec.all_containers() {
             check_name("spec.containers[].name", &container.name)?;
         }
-        for volume in &spec.volumes {
+        for volume in &mut spec.volumes {
             check_name("spec.volumes[].name", &volume.name)?;
+            if volume.others.remove("ephemeral").is_some() {
+                let claim_name = quilt_objects::volumes::ephemeral_claim_name(&name, &volume.name);
+                volume.persistent_volume_claim = Some(ClaimSource { claim_name, read_only: false });
+            }
         }
         let conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let phase = object["status"]["phase"].as_str().unwrap_or_default().to_owned();

@@ -16,8 +16,8 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::{
-    AttachmentFacts, Balancer, Facts, Labels, NodeFacts, NodeNetwork, Object, Owner, Phase, PodFacts, Port, QuotaFacts, Ready,
-    ServiceFacts, Taint, VolumeFacts, is_cached_annotation, label_selector, map_selector,
+    AttachmentFacts, Balancer, Facts, Labels, NodeFacts, NodeNetwork, Object, Owner, Phase, PodFacts, Port, QuotaFacts,
+    Ready, ServiceFacts, Taint, VolumeFacts, is_cached_annotation, label_selector, map_selector,
 };
 use crate::definition::{self, Definition};
 use crate::reconcile::{aggregation, load_balancer};
@@ -264,7 +264,8 @@ fn document(part: Option<&RawValue>) -> Result<Value, serde_json::Error> {
 fn volume_facts(key: &Key, spec: &Value) -> VolumeFacts {
     let text = |holder: &Value, field: &str| place::text_or_empty(holder, &[field]).to_owned();
     let claim = |claim: &Value| {
-        Key::new(key.parts().cluster, "", "persistentvolumeclaims", &text(claim, "namespace"), &text(claim, "name")).ok()
+        Key::new(key.parts().cluster, "", "persistentvolumeclaims", &text(claim, "namespace"), &text(claim, "name"))
+            .ok()
     };
     let is_for_many = |mode: &Value| matches!(mode.as_str(), Some("ReadWriteMany" | "ReadOnlyMany"));
     VolumeFacts {
@@ -366,7 +367,7 @@ fn pod_facts(name: &str, raw: &Raw<'_>) -> Result<PodFacts, serde_json::Error> {
         failing: containers.iter().any(failing),
         unschedulable,
         claims: claims.into(),
- ephemeral_claims,
+        ephemeral_claims,
         host_ports: host_ports(raw)?,
     })
 }

@@ -182,7 +182,8 @@ fn attach(
 fn report_attached(plan: &mut Plan, mut node: StoredObject, attached: BTreeSet<String>) {
     let before = place::items(&node.value, &ATTACHED);
     let others = before.iter().filter(|volume| !place::text_or_empty(volume, &["name"]).starts_with(PLUGIN)).cloned();
-    let after: Vec<Value> = others.chain(attached.into_iter().map(|name| json!({"name": name, "devicePath": ""}))).collect();
+    let after: Vec<Value> =
+        others.chain(attached.into_iter().map(|name| json!({"name": name, "devicePath": ""}))).collect();
     if after != before {
         place::set_or_remove(&mut node.value, &ATTACHED, (!after.is_empty()).then(|| after.into()));
         plan.update(node);

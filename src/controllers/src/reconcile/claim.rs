@@ -50,9 +50,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
 /// The Pods on nodes that use a claim.
 fn users<'a>(view: &View<'a>, key: &Key) -> Vec<&'a Arc<Object>> {
-    let is_running = |pod: &&Arc<Object>| {
-        pod.pod().is_some_and(|facts| !facts.node.is_empty() && facts.phase < Phase::Succeeded)
-    };
+    let is_running =
+        |pod: &&Arc<Object>| pod.pod().is_some_and(|facts| !facts.node.is_empty() && facts.phase < Phase::Succeeded);
     let parts = key.parts();
     let pods = view.cluster.resource("", "pods", parts.namespace);
     pods.filter(|pod| pod.uses_claim(parts.name)).filter(is_running).collect()
@@ -130,7 +129,9 @@ impl<'a> Binder<'a> {
         // The scheduler chooses among the volumes of such a class.
         let waits = has_protocol && class.waits_for_consumer && wanted.volume.is_empty();
         let is_near = |volume: &Volume| first_node.is_some_and(|node| volume.is_usable_on(node.name(), &node.labels));
-        if let Some(mut volume) = self.matching(&wanted, |volume| !waits || volume.claim.is_some() || is_near(volume))? {
+        if let Some(mut volume) =
+            self.matching(&wanted, |volume| !waits || volume.claim.is_some() || is_near(volume))?
+        {
             self.bind(&wanted, &mut volume.value);
             self.plan.update(volume);
             return Ok(());
@@ -296,7 +297,11 @@ impl<'a> Binder<'a> {
             self.plan.update(volume);
             self.report(EventType::Normal, "VolumeResizeSuccessful", "Resize volume succeeded");
         } else {
-            self.report(EventType::Normal, "ExternalExpanding", "waiting for an external controller to expand this PVC");
+            self.report(
+                EventType::Normal,
+                "ExternalExpanding",
+                "waiting for an external controller to expand this PVC",
+            );
         }
         Ok(())
     }

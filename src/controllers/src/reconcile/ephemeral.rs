@@ -28,7 +28,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         if let Some(claim) = view.cluster.get(&claim_key) {
             if claim.controller().is_none_or(|owner| owner.uid != object.uid) {
                 let owner = format!("{namespace}/{}", pod.name());
-                let message = format!("{refused}PVC {namespace}/{name} was not created for pod {owner} (pod is not owner)");
+                let message =
+                    format!("{refused}PVC {namespace}/{name} was not created for pod {owner} (pod is not owner)");
                 plan.record_event(reference.clone(), EventType::Warning, "FailedBinding", message);
                 plan.requeue(context.now.plus_secs(RETRY_SECS));
             }

@@ -97,9 +97,7 @@ fn affected_by_claim(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wor
         Some(_) => return,
     }
     if !was_bound {
-        let is_reserved = |volume: &&Arc<Object>| {
-            matches!(&volume.facts, Facts::Volume(facts) if facts.claim.as_ref() == Some(&change.key))
-        };
+        let is_reserved = |volume: &&Arc<Object>| matches!(&volume.facts, Facts::Volume(facts) if facts.claim.as_ref() == Some(&change.key));
         let reserved = cluster.resource("", "persistentvolumes", "").filter(is_reserved);
         into.extend(reserved.map(|volume| (Controller::Volume, volume.key.clone())));
     }

@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 use super::Resource;
 use super::chain::{Host, Request};
 use crate::amounts::Amounts;
+use crate::place;
 use crate::validate::Rules;
 use crate::volumes::{self, ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
 use crate::well_known::{AGENT, TAINT_NOT_READY};
-use crate::place;
 
 const STORAGE_CLASSES: Resource<'_> = Resource::new("storage.k8s.io", "storageclasses");
 

@@ -18,7 +18,7 @@ use quilt_api::store::seal;
 use quilt_api::store::{
     self, CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, ResourceKind, SECRETS, StoredObject,
 };
-use quilt_objects::{place, well_known};
+use quilt_objects::{place, volumes, well_known};
 use quilt_proto::{Key, Record};
 use quilt_raft::View;
 use quilt_types::Strings;
@@ -28,6 +28,13 @@ use serde_json::Value;
 use super::pull_secrets;
 use super::tokens::needs_tokens;
 use crate::refuse;
+
+const RUNTIME_CLASSES: ResourceKind = ResourceKind {
+    group: "node.k8s.io",
+    resource: "runtimeclasses",
+    api_version: "node.k8s.io/v1",
+    kind: "RuntimeClass",
+};
 
 type Contents = BTreeMap<String, Vec<u8>>;
 /// Content of a referenced object, shared by all references; `None` if it does not exist.
@@ -61,10 +68,12 @@ impl<'a> Materials<'a> {
             if let Some(found) = resolver.volume(volume)? {
                 materials.files.insert(name.into(), found);
             }
-            if let Some(found) = resolver.claim(volume)? {
+            if let Some(found) = resolver.claim(pod, volume)? {
                 materials.claims.insert(name.into(), found);
             }
         }
+        let class = resolver.object(RUNTIME_CLASSES, "", pod.text(&["spec", "runtimeClassName"]))?;
+        materials.runtime_handler = class.map(|class| class.text(&["handler"]).to_owned());
         materials.missing_sources = resolver.missing.take().into_iter().collect();
         // Admission has added those of the service account.
         for reference in items(&pod.value["spec"], "imagePullSecrets") {
@@ -212,10 +221,14 @@ impl Resolver<'_> {
 
     /// Where the data of a claim is: in a directory that the agent of `node` keeps for `volume`, or at a path of the
     /// host. `None` while the claim is not bound.
-    fn claim(&self, volume: &Value) -> Result<Option<ClaimLocation>, Problem> {
-        let name = place::text_or_empty(volume, &["persistentVolumeClaim", "claimName"]);
+    fn claim(&self, pod: &StoredObject, volume: &Value) -> Result<Option<ClaimLocation>, Problem> {
+        let ephemeral = place::get(volume, &["ephemeral"])
+            .map(|_| volumes::ephemeral_claim_name(pod.name(), place::text_or_empty(volume, &["name"])));
+        let named = place::text_or_empty(volume, &["persistentVolumeClaim", "claimName"]);
+        let name = ephemeral.as_deref().unwrap_or(named);
         let Some(claim) = self.object(PERSISTENT_VOLUME_CLAIMS, self.namespace, name)? else { return Ok(None) };
-        if claim.text(&["status", "phase"]) != "Bound" {
+        let is_foreign = ephemeral.is_some() && claim.controller().is_none_or(|owner| owner.uid != pod.uid());
+        if is_foreign || claim.text(&["status", "phase"]) != "Bound" {
             return Ok(None);
         }
         let name = claim.text(&["spec", "volumeName"]);

@@ -74,7 +74,8 @@ fn pods_follow_their_volumes() {
 fn a_claim_for_one_pod_has_one_pod() {
     let mut snapshot = cluster([node("a", 1, &json!({})), node("b", 2, &json!({}))]);
     store(&mut snapshot, "persistentvolumes", "pv", json!({}));
-    let with_mode = |mode: &str| json!({"spec": {"volumeName": "pv", "accessModes": [mode]}, "status": {"phase": "Bound"}});
+    let with_mode =
+        |mode: &str| json!({"spec": {"volumeName": "pv", "accessModes": [mode]}, "status": {"phase": "Bound"}});
     claim(&mut snapshot, "data", &with_mode("ReadWriteOnce"));
     put(&mut snapshot, "first", using("first", "data"), "b");
     put(&mut snapshot, "beside", pod("beside", &json!({})), "b");

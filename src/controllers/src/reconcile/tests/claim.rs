@@ -202,7 +202,8 @@ fn another_provisioner_makes_the_volume() {
 fn an_ephemeral_volume_has_a_claim_while_its_pod_exists() {
     let mut world = World::new();
     add_default_class(&mut world);
-    let (pod, claim) = (World::key("", "pods", "default", "p"), World::key("", "persistentvolumeclaims", "default", "p-tmp"));
+    let (pod, claim) =
+        (World::key("", "pods", "default", "p"), World::key("", "persistentvolumeclaims", "default", "p-tmp"));
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let volume = json!({"name": "tmp", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}});
     world.settings.storage_protocol = false;

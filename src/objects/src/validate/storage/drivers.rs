@@ -50,7 +50,8 @@ pub(super) fn check_distinct_topologies(terms: &Subject<'_>, findings: &mut Find
     let mut seen = BTreeSet::new();
     for (index, term) in place::items(terms.value, &[]).iter().enumerate() {
         let labels = place::items(term, &["matchLabelExpressions"]).iter().map(|expression| {
-            let values: BTreeSet<&str> = place::items(expression, &["values"]).iter().filter_map(Value::as_str).collect();
+            let values: BTreeSet<&str> =
+                place::items(expression, &["values"]).iter().filter_map(Value::as_str).collect();
             (place::text_or_empty(expression, &["key"]), values)
         });
         let labels: BTreeMap<_, _> = labels.collect();

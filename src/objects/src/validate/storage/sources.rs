@@ -201,9 +201,8 @@ pub(super) fn flex_option(key: &str) -> Vec<String> {
 }
 
 pub(super) fn quobyte_registry(registry: &str) -> Vec<String> {
-    let has_port = |address: &str| {
-        address.rsplit_once(':').is_some_and(|(host, _)| !host.contains(':') || host.starts_with('['))
-    };
+    let has_port =
+        |address: &str| address.rsplit_once(':').is_some_and(|(host, _)| !host.contains(':') || host.starts_with('['));
     problem_if(!registry.split(',').all(has_port), "must be a host:port pair or multiple pairs separated by commas")
 }
 
