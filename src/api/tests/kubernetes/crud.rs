@@ -368,12 +368,11 @@ async fn warnings_about_fields_without_effect() {
         let values = answer.headers.get_all("warning").iter();
         values.map(|value| value.to_str().expect("text").to_owned()).collect()
     };
-    let ranges = "/apis/networking.k8s.io/v1/servicecidrs";
-    let range = json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "c"},
-        "spec": {"cidrs": ["10.20.0.0/16"]}});
-    let expected = ["299 - \"ServiceCIDR has no effect here yet: addresses are allocated without it\""];
-    assert_eq!(warnings(plane.post(ranges, &range).await), expected);
-    let path = format!("{ranges}/c");
+    let levels = "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations";
+    let level = json!({"metadata": {"name": "c"}, "spec": {"type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}}});
+    let expected = ["299 - \"PriorityLevelConfiguration has no effect here yet: requests are not classified\""];
+    assert_eq!(warnings(plane.post(levels, &level).await), expected);
+    let path = format!("{levels}/c");
     assert_eq!(warnings(plane.patch(&path, MERGE, &json!({"metadata": {"labels": {"a": "b"}}})).await), expected);
     let current = plane.get(&path).await.expect(200);
     assert_eq!(warnings(plane.put(&path, &current).await), expected);

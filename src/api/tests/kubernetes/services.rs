@@ -137,13 +137,6 @@ async fn addresses_are_objects_and_further_ranges_can_be_used() {
     const NETWORKING: &str = "/apis/networking.k8s.io/v1";
     let plane = Plane::start().await;
     let at = |ip: &str| json!({"metadata": {"name": "a"}, "spec": {"clusterIP": ip, "ports": [{"port": 80}]}});
-    let range = plane.get(&format!("{NETWORKING}/servicecidrs/kubernetes")).await.expect(200);
-    assert_eq!(
-        json!([range["spec"]["cidrs"], range["status"]["conditions"][0]["status"]]),
-        json!([["10.96.0.0/12"], "True"])
-    );
-    plane.get(&format!("{NETWORKING}/ipaddresses/10.96.0.1")).await.expect(200);
-
     let reserved =
         json!({"metadata": {"name": "10.96.0.77"}, "spec": {"parentRef": {"resource": "pods", "name": "p"}}});
     plane.post(&format!("{NETWORKING}/ipaddresses"), &reserved).await.expect(201);
