@@ -190,9 +190,7 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         "PersistentVolumeClaim",
         Hooks::plain(&table::storage::PERSISTENT_VOLUME_CLAIMS)
             .defaults(core::claim_defaults)
-            .status(InitialStatus::Computed(|_| serde_json::json!({"phase": "Pending"})))
-            .validate(validate::core::claim)
-            .on_update(validate::core::claim_update),
+            .status(InitialStatus::Computed(|_| serde_json::json!({"phase": "Pending"}))),
     ),
     ("", "LimitRange", Hooks::plain(&table::cluster::CREATED).defaults(core::limit_range_defaults)),
     ("", "ResourceQuota", Hooks::plain(&table::cluster::RESOURCE_QUOTAS).defaults(core::quota_defaults)),

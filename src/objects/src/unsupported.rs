@@ -7,11 +7,10 @@ use crate::kind::Kind;
 use crate::{place, pod_spec};
 
 /// Group, kind, and what does not happen.
-const KINDS: [(&str, &str, &str); 8] = [
+const KINDS: [(&str, &str, &str); 7] = [
     ("apiregistration.k8s.io", "APIService", "no requests are passed on"),
     ("flowcontrol.apiserver.k8s.io", "FlowSchema", "requests are not classified"),
     ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", "requests are not classified"),
-    ("node.k8s.io", "RuntimeClass", "agents take the name of a class as its handler"),
     ("resource.k8s.io", "DeviceClass", "no devices are allocated"),
     ("resource.k8s.io", "ResourceClaim", "no devices are allocated"),
     ("resource.k8s.io", "ResourceClaimTemplate", "no devices are allocated"),
@@ -84,8 +83,8 @@ mod tests {
         assert_eq!(warnings(kind("", "Pod"), &pod), expected("spec"));
         let deployment = json!({"spec": {"template": pod}});
         assert_eq!(warnings(kind("apps", "Deployment"), &deployment), expected("spec.template.spec"));
-        let class = warnings(kind("node.k8s.io", "RuntimeClass"), &json!({}));
-        assert_eq!(class, ["RuntimeClass has no effect here yet: agents take the name of a class as its handler"]);
+        let class = warnings(kind("resource.k8s.io", "DeviceClass"), &json!({}));
+        assert_eq!(class, ["DeviceClass has no effect here yet: no devices are allocated"]);
         assert!(warnings(kind("", "ConfigMap"), &pod).is_empty());
         assert!(warnings(kind("", "Pod"), &json!({"spec": {"containers": [{"name": "a"}]}})).is_empty());
     }

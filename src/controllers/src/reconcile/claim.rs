@@ -256,7 +256,8 @@ impl<'a> Binder<'a> {
         let mut metadata = self.context.new_metadata("", &name);
         place::remove(&mut metadata, &["namespace"]);
         place::set(&mut metadata, &["annotations", PROVISIONED_BY], LOCAL_VOLUMES);
-        let policy = place::text(&class.value, &["reclaimPolicy"]).unwrap_or("Delete");
+        let policy =
+            place::text(&class.value, &["reclaimPolicy"]).filter(|policy| !policy.is_empty()).unwrap_or("Delete");
         let mut volume = json!({
             "metadata": metadata,
             "spec": {

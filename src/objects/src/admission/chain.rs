@@ -7,7 +7,7 @@ use super::pod_security::{self, Level, Policy};
 use super::priority::Class;
 use super::quota::{self, Effect};
 use super::review::{Phase, Reviews, Unanswered};
-use super::{Resource, limits, pod, usage};
+use super::{Resource, limits, plugins, pod, usage};
 use crate::kind::Kind;
 use crate::status::Status;
 use crate::stored::StoredObject;
@@ -48,6 +48,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     host.check(object)?;
     check_limits(request, &ranges, object)?;
     pod_security::check(host, request, object)?;
+    plugins::check(host, request, object)?;
     ask_reviewer(host, Phase::Check, request, object)?;
 
     // Allocate, and charge the quotas.
@@ -294,6 +295,7 @@ fn mutate<H: Host>(
 ) -> Result<bool, H::Error> {
     let is_limited = request.old.is_none() && limits::set_defaults(ranges.iter().map(|range| &range.value), object);
     pod::complete(host, request, object)?;
+    plugins::mutate(host, request, object)?;
     Ok(is_limited)
 }
 

@@ -108,7 +108,7 @@ fn set_ingress_class<H: Host>(host: &H, ingress: &mut Value) -> Result<(), H::Er
 fn join_runtime_class<H: Host>(host: &H, pod: &mut Value) -> Result<Result<(), String>, H::Error> {
     const OVERHEAD: [&str; 2] = ["spec", "overhead"];
     const FIXED: [&str; 2] = ["overhead", "podFixed"];
-    let class = match place::text(pod, &["spec", "runtimeClassName"]) {
+    let class = match place::text(pod, &["spec", "runtimeClassName"]).filter(|name| !name.is_empty()) {
         None => Value::Null,
         Some(name) => match host.get(Resource::new("node.k8s.io", "runtimeclasses"), "", name)? {
             Some(class) => class.value,

@@ -28,7 +28,7 @@ pub(super) fn csi_driver_defaults(object: &mut Value) {
     for flag in ["podInfoOnMount", "storageCapacity", "requiresRepublish", "seLinuxMount"] {
         place::fill(spec, flag, false);
     }
-    place::fill_text(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
+    place::fill(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
     if place::items(spec, &["volumeLifecycleModes"]).is_empty() {
         place::set(spec, &["volumeLifecycleModes"], json!(["Persistent"]));
     }

@@ -60,7 +60,7 @@ pub(super) fn merge_string_data(object: &mut Value) {
 pub(super) fn persistent_volume_defaults(object: &mut Value) {
     let Some(spec) = place::get_mut(object, &["spec"]) else { return };
     place::fill_text(spec, "persistentVolumeReclaimPolicy", "Retain");
-    place::fill_text(spec, "volumeMode", "Filesystem");
+    place::fill(spec, "volumeMode", "Filesystem");
     if let Some(capacity) = place::get_mut(spec, &["capacity"]) {
         pod::quantities(capacity);
     }
@@ -69,7 +69,7 @@ pub(super) fn persistent_volume_defaults(object: &mut Value) {
 
 pub(super) fn claim_defaults(object: &mut Value) {
     let Some(spec) = place::get_mut(object, &["spec"]) else { return };
-    place::fill_text(spec, "volumeMode", "Filesystem");
+    place::fill(spec, "volumeMode", "Filesystem");
     for list in ["requests", "limits"] {
         if let Some(amounts) = place::get_mut(spec, &["resources", list]) {
             pod::quantities(amounts);
@@ -78,8 +78,8 @@ pub(super) fn claim_defaults(object: &mut Value) {
 }
 
 pub(super) fn storage_class_defaults(object: &mut Value) {
-    place::fill_text(object, "reclaimPolicy", "Delete");
-    place::fill_text(object, "volumeBindingMode", "Immediate");
+    place::fill(object, "reclaimPolicy", "Delete");
+    place::fill(object, "volumeBindingMode", "Immediate");
 }
 
 pub(super) fn quota_defaults(object: &mut Value) {

@@ -1,4 +1,4 @@
-//! Nodes, ConfigMaps, Secrets, service accounts, claims and role bindings.
+//! Nodes, ConfigMaps, Secrets, service accounts and role bindings.
 
 use std::collections::HashSet;
 
@@ -9,9 +9,7 @@ use serde_json::{Value, json};
 use super::field_error::show_struct;
 use super::rules::{Findings, Module, Subject};
 use super::shared::{parse_lenient_cidr, resource_amount, unless};
-use super::{
-    FieldError, FieldErrorReason, IMMUTABLE, Path, events, invalid, metadata, one_of, pod, policy, required_text,
-};
+use super::{FieldError, FieldErrorReason, IMMUTABLE, Path, events, invalid, metadata, one_of, policy, required_text};
 use crate::names;
 use crate::place;
 use crate::quantity::Quantity;
@@ -278,33 +276,6 @@ fn immutable_text(new: &Value, old: &Value, field: &str, errors: &mut Vec<FieldE
     if before.is_some() && before != place::get(new, &[field]) {
         let value = place::get(new, &[field]).unwrap_or(&Value::Null);
         errors.push(FieldError::invalid(&Path::new(field), value, IMMUTABLE));
-    }
-}
-
-pub(crate) fn claim(object: &Value, errors: &mut Vec<FieldError>) {
-    let at = Path::new("spec");
-    let Some(spec) = place::get(object, &["spec"]) else {
-        errors.push(FieldError::required(&at, ""));
-        return;
-    };
-    if place::items(spec, &["accessModes"]).is_empty() {
-        errors.push(FieldError::required(&at.child("accessModes"), "at least 1 access mode is required"));
-    }
-    let size = at.child("resources").key("storage");
-    if place::get(spec, &["resources", "requests", "storage"]).is_none() {
-        errors.push(FieldError::required(&size, ""));
-    }
-    pod::resources(spec, &at.child("resources"), errors);
-}
-
-/// A claim keeps its volume once it has one.
-pub(crate) fn claim_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    const VOLUME: [&str; 2] = ["spec", "volumeName"];
-    let before = place::text_or_empty(old, &VOLUME);
-    if !before.is_empty() && place::text_or_empty(new, &VOLUME) != before {
-        let detail = "spec is immutable after creation except resources.requests and volumeAttributesClassName for \
-                      bound claims";
-        errors.push(FieldError::forbidden(&Path::new("spec"), detail));
     }
 }
 

@@ -8,6 +8,7 @@ use quilt_objects::hooks::JOB_LABELS;
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
 use quilt_objects::system_objects::{API_SERVICE, JOIN_CONFIG_MAPS, ROOT_CA, SERVICE_ACCOUNT, SYSTEM_NAMESPACES};
+use quilt_objects::volumes::{ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
 use quilt_objects::well_known::{APPLICATION, LAST_APPLIED, PREFIX, SERVICE_ACCOUNT_TOKEN, SERVICE_ACCOUNT_UID};
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -18,20 +19,23 @@ use super::stored;
 /// Metadata that users write.
 const METADATA: [&str; 5] = ["annotations", "finalizers", "labels", "name", "namespace"];
 /// Finalizers that the control plane sets.
-const FINALIZERS: [&str; 5] =
-    [FINALIZER, "foregroundDeletion", "kubernetes.io/pv-protection", "kubernetes.io/pvc-protection", "orphan"];
+const FINALIZERS: [&str; 6] =
+    [FINALIZER, "foregroundDeletion", "orphan", ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION];
 /// Prefix of the annotations of the controller of Deployments.
 const DEPLOYMENT: &str = "deployment.kubernetes.io/";
 
 /// What the cluster gives to objects of these core kinds, unless somebody has asked for it. It is still there after
 /// [`apply::extract`] if an object is older than its records.
-const ALLOCATED: [(&str, &[&str]); 10] = [
+const ALLOCATED: [(&str, &[&str]); 13] = [
     ("Node", &["spec", "podCIDR"]),
     ("Node", &["spec", "podCIDRs"]),
     ("PersistentVolume", &["metadata", "annotations", "pv.kubernetes.io/bound-by-controller"]),
     ("PersistentVolume", &["spec", "claimRef"]),
     ("PersistentVolumeClaim", &["metadata", "annotations", "pv.kubernetes.io/bind-completed"]),
     ("PersistentVolumeClaim", &["metadata", "annotations", "volume.kubernetes.io/selected-node"]),
+    ("PersistentVolumeClaim", &["metadata", "annotations", "pv.kubernetes.io/bound-by-controller"]),
+    ("PersistentVolumeClaim", &["metadata", "annotations", "volume.kubernetes.io/storage-provisioner"]),
+    ("PersistentVolumeClaim", &["metadata", "annotations", "volume.beta.kubernetes.io/storage-provisioner"]),
     ("PersistentVolumeClaim", &["spec", "volumeName"]),
     ("Pod", &["spec", "nodeName"]),
     ("Pod", &["spec", "priority"]),

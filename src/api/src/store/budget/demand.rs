@@ -53,6 +53,7 @@ impl KeyedPut<'_> {
             ("", "nodes") => Reserve::Heartbeats,
             ("coordination.k8s.io", "leases") if self.amounts().live <= LEASE_BYTES_MAX => Reserve::Heartbeats,
             ("apps" | "batch" | "autoscaling" | "policy" | "discovery.k8s.io" | "quilt.sh" | INTERNAL_GROUP, _)
+            | ("storage.k8s.io", "volumeattachments")
             | (
                 "",
                 "replicationcontrollers"

@@ -1,5 +1,7 @@
 //! The order of the steps, and how the chain waits for a reviewer.
 
+mod default_plugins;
+
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
