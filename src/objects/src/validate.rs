@@ -3,6 +3,7 @@
 //! Every kind has [metadata]. Single kinds have [tables](rules), and code that their hooks
 //! call. Objects are decoded and have their defaults, so types are correct and enums are set.
 
+mod admission_expressions;
 pub(crate) mod apps;
 pub(crate) mod autoscaling;
 pub(crate) mod batch;

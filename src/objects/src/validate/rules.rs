@@ -25,6 +25,7 @@ const MODULES: &[&Module] = &[
     &super::core::RULES,
     &super::devices::RULES,
     &super::webhooks::RULES,
+    &super::admission_expressions::RULES,
 ];
 
 static TABLES: LazyLock<Tables> = LazyLock::new(|| parse::parse(MODULES).expect("a test parses the tables"));

@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
     after_help = "Examples:\n  quiltd status --ca ca.crt --token-file admin.key\n  quiltd status -o json --ca ca.crt --token-file admin.key\n  quiltd status -o jsonpath={.leader} --ca ca.crt --token-file admin.key\n  quiltd status --wait=5m --ca ca.crt --token-file admin.key"
 )]
 pub(crate) struct Status {
-    /// Also count objects of kinds that are stored but have no effect, such as admission webhooks
+    /// Also count objects of kinds that are stored but have no effect, such as FlowSchemas
     #[arg(long)]
     inactive: bool,
     /// Wait until there is a leader, all voters answer it and have caught up, and the replica that is asked is ready; at
