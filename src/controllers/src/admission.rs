@@ -51,6 +51,8 @@ impl Controller {
             Self::Aggregation => "clusterrole-aggregation-controller",
             Self::Quota => "resourcequota-controller",
             Self::Claim | Self::Volume => "persistent-volume-binder",
+            Self::Ephemeral => "ephemeral-volume-controller",
+            Self::Attachment => "attachdetach-controller",
             _ => "quilt-controller",
         }
     }

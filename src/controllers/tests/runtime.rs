@@ -395,6 +395,46 @@ async fn controllers_wait_for_a_reviewer() {
     bench.end().await;
 }
 
+/// Refuses to delete Pods, and notes what it is asked about Deployments and Pods.
+#[derive(Debug, Default)]
+struct Keeper(std::sync::Mutex<std::collections::BTreeSet<String>>);
+
+impl Reviewer for Keeper {
+    fn wants(&self, phase: Phase, action: Action<'_>) -> bool {
+        phase == Phase::Check && matches!(&*action.kind.plural, "pods" | "deployments")
+    }
+
+    fn review<'a>(&'a self, questions: &'a [Question]) -> BoxFuture<'a, Vec<Answer>> {
+        let answer = |Question { operation, kind, subresource, .. }: &Question| {
+            self.0.lock().expect("not poisoned").insert(format!("{} {}/{subresource}", operation.word(), kind.plural));
+            let refusal = quilt_objects::status::Status::bad_request("no");
+            Answer::from(if *operation == Operation::Delete { Err(refusal) } else { Ok(None) })
+        };
+        Box::pin(std::future::ready(questions.iter().map(answer).collect::<Vec<_>>()))
+    }
+}
+
+/// A reviewer sees the writes of controllers as the requests that those of Kubernetes send, and can refuse a deletion.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reviewer_sees_statuses_and_deletions() {
+    let (replica, keeper) = (Replica::memory(ReplicaId(1)).await, Arc::<Keeper>::default());
+    let bench = Bench::start_with(replica, Some(Arc::clone(&keeper) as _), ClusterMemory::unlimited());
+    let asked = || Vec::from_iter(keeper.0.lock().expect("not poisoned").clone());
+    let web = key("apps", "deployments", "web");
+    bench.put(&key("", "nodes", "n1"), node()).await;
+    bench.put(&web, deployment(2)).await;
+    bench.until("two Pods available", async |bench| rolled_out(bench, 2, "web:1").await).await;
+    assert_eq!(asked(), ["CREATE pods/", "UPDATE deployments/status"]);
+    bench.change(&web, |web| web["spec"]["replicas"] = json!(1)).await;
+    bench.until("asked about a deletion", async |_| asked().contains(&"DELETE pods/".to_owned())).await;
+    let service = json!({"spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}});
+    bench.put(&key("", "services", "web"), service).await;
+    bench.until("Endpoints", async |bench| bench.get(&key("", "endpoints", "web")).await.is_some()).await;
+    let pods = bench.list("", "pods").await;
+    assert_eq!(pods.iter().filter(|(_, _, pod)| pod["metadata"]["deletionTimestamp"].is_null()).count(), 2);
+    bench.end().await;
+}
+
 impl Bench {
     /// Writes a record of the tenant range.
     async fn put_record(&self, resource: &str, name: &str, record: &Value) {

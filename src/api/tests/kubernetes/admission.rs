@@ -11,6 +11,7 @@ use quilt_raft::Feature;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, mpsc};
 
+use crate::certificates::{self, REQUESTS};
 use crate::custom::{APPLY, DATABASES, MERGE};
 use crate::https_server::HttpsServer;
 use crate::support::{CONFIG_MAPS, DEPLOYMENTS, PODS, Plane, TestResponse, config_map, deployment, pod};
@@ -255,6 +256,20 @@ async fn only_allowed_urls_are_called() {
     assert!(refused["message"].as_str().expect("text").contains("--webhook-allow"), "{refused}");
     strict.post(PODS, &pod("a")).await.expect(201);
     assert_eq!(world.seen().await, Vec::<Value>::new());
+}
+
+/// Each plan of an approval makes another certificate.
+#[tokio::test]
+async fn an_approval_is_reviewed_before_it_is_signed() {
+    let world = World::start().await;
+    world.configure("validating", "a", "allow", json!({"rules": rules("UPDATE", &["*/approval"])})).await;
+    let spec = json!({"request": certificates::request("jane", &[]), "usages": ["client auth"],
+        "signerName": "kubernetes.io/kube-apiserver-client"});
+    let created = world.plane.post(REQUESTS, &json!({"metadata": {"name": "a"}, "spec": spec})).await.expect(201);
+    let approved =
+        world.plane.put(&format!("{REQUESTS}/a/approval"), &certificates::decided(created, "Approved")).await;
+    assert!(approved.expect(200)["status"]["certificate"].is_string());
+    assert_eq!(world.seen().await.len(), 1);
 }
 
 fn checked(name: &str) -> Value {

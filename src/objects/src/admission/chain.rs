@@ -1,6 +1,8 @@
 //! [`admit`]: the admission chain. Every object that a client of either API writes, or that a controller creates, passes
 //! these steps in this order.
 
+use std::borrow::Cow;
+
 use serde_json::Value;
 
 use super::pod_security::{self, Level, Policy};
@@ -14,6 +16,8 @@ use crate::stored::StoredObject;
 use crate::timestamp::Timestamp;
 use crate::validate::{self, Rules};
 use crate::{hooks, place};
+
+const CERTIFICATE: [&str; 2] = ["status", "certificate"];
 
 /// Completes `object` and decides whether it may be written. Returns the quotas that are charged for it: the transaction
 /// that writes the object has to write them too.
@@ -45,11 +49,12 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     }
 
     // Check.
+    let certificate = place::get(object, &CERTIFICATE).cloned();
     host.check(object)?;
     check_limits(request, &ranges, object)?;
     pod_security::check(host, request, object)?;
     plugins::check(host, request, object)?;
-    ask_reviewer(host, Phase::Check, request, object)?;
+    ask_reviewer(host, Phase::Check, request, &before_signing(object, certificate))?;
 
     // Allocate, and charge the quotas.
     match host.allocate(object)? {
@@ -297,6 +302,16 @@ fn mutate<H: Host>(
     pod::complete(host, request, object)?;
     plugins::mutate(host, request, object)?;
     Ok(is_limited)
+}
+
+/// The host signs an approved request at once, and differently in each plan. Upstream does that in a later write.
+fn before_signing(object: &Value, certificate: Option<Value>) -> Cow<'_, Value> {
+    if place::get(object, &CERTIFICATE) == certificate.as_ref() {
+        return Cow::Borrowed(object);
+    }
+    let mut unsigned = object.clone();
+    place::set_or_remove(&mut unsigned, &CERTIFICATE, certificate);
+    Cow::Owned(unsigned)
 }
 
 fn ask_reviewer<H: Host>(

@@ -73,7 +73,8 @@ mod tests {
     #[test]
     fn expressions_must_compile() {
         let variables = json!([{"name": "a", "expression": "1"}, {"name": "b", "expression": "variables.c"}]);
-        let validations = json!([{"expression": "variables.a == 1", "messageExpression": "1"}, {"expression": "params.a == 1"}]);
+        let validations =
+            json!([{"expression": "variables.a == 1", "messageExpression": "1"}, {"expression": "params.a == 1"}]);
         for (object, fields) in [
             (
                 json!({"webhooks": [{}, {"matchConditions": [{"expression": " "}, {"expression": "1 +"}]}]}),
@@ -81,7 +82,11 @@ mod tests {
             ),
             (
                 json!({"spec": {"variables": variables, "validations": validations}}),
-                &["spec.variables[1].expression", "spec.validations[1].expression", "spec.validations[0].messageExpression"],
+                &[
+                    "spec.variables[1].expression",
+                    "spec.validations[1].expression",
+                    "spec.validations[0].messageExpression",
+                ],
             ),
             (
                 json!({"spec": {"paramKind": {}, "mutations": [{"jsonPatch": {"expression": "params.a == 1"}}]}}),

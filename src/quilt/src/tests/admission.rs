@@ -126,3 +126,37 @@ async fn a_manifest_is_reviewed_as_a_whole() {
     assert_eq!(post("apply", &["a", "b", "c"], 202).await["status"], "succeeded");
     assert_eq!((world.stamped(CONFIG_MAPS).await, world.take_rounds()), (3, vec![3, 3]));
 }
+
+/// A policy acts from the next manifest on, and sees the labels of a Namespace that comes with the object.
+#[tokio::test]
+async fn policies_review_manifests() {
+    let plane = Plane::start().await;
+    let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let apply = async |application: &str, documents: &[Value]| {
+        let manifest = documents.iter().map(Value::to_string).collect::<Vec<_>>().join("\n---\n");
+        let body = json!({"cluster_id": cluster, "application": application, "manifest": manifest});
+        plane.tenant("POST", "/api/k8s/apply", body).await.expect(202)
+    };
+    let object = |kind: &str, name: &str, spec: Value| json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
+    let binding = |name: &str, action: &str| {
+        let resources = json!({"namespaceSelector": {"matchLabels": {"action": action}}});
+        let spec = json!({"policyName": "p", "validationActions": [action], "matchResources": resources});
+        object("ValidatingAdmissionPolicyBinding", name, spec)
+    };
+    let rule = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]});
+    let policy = json!({"matchConstraints": {"resourceRules": [rule]},
+        "validations": [{"expression": "object.metadata.name != 'bad'", "message": "it is bad"}]});
+    let all = [object("ValidatingAdmissionPolicy", "p", policy), binding("a", "Deny"), binding("b", "Warn")];
+    assert_eq!(apply("policy", &all).await["status"], "succeeded");
+    for (action, status, issues, code) in
+        [("Deny", "failed", "errors", "INVALID_FIELD"), ("Warn", "succeeded", "warnings", "ADMISSION")]
+    {
+        let documents = [
+            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop", "labels": {"action": action}}}),
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "bad", "namespace": "shop"}}),
+        ];
+        let report = apply("shop", &documents).await;
+        assert_eq!((&report["status"], &report[issues][0]["code"]), (&json!(status), &json!(code)), "{report}");
+        assert!(report[issues][0].to_string().contains("it is bad"), "{report}");
+    }
+}
