@@ -269,13 +269,16 @@ async fn kubelets_and_agents_share_the_subnets() {
         (json!({"podCIDR": "10.42.0.0/24"}), "node \"a1\" has this subnet"),
         (json!({"podCIDRs": ["10.42.1.0/24"]}), "node \"n1\" has this subnet"),
         (json!({"podCIDR": "10.42.2.0/23"}), "must be a /24 subnet of 10.42.0.0/22"),
-        (json!({"podCIDR": "10.43.0.0/24"}), "must be a /24 subnet of 10.42.0.0/22"),
+        (json!({"podCIDR": "10.0.0.0/8"}), "must be a /24 subnet of 10.42.0.0/22"),
         (json!({"podCIDR": "wrong"}), "must be a valid CIDR value"),
-        (json!({"podCIDRs": ["10.42.2.0/24", "fd00::/64"]}), "must have one IPv4 subnet"),
+        (json!({"podCIDRs": ["fd00::/64", "10.42.1.0/24"]}), "node \"n1\" has this subnet"),
+        (json!({"podCIDRs": ["10.42.2.0/24", "10.42.3.0/24"]}), "no more than one CIDR for each IP family"),
     ] {
         let refused = world.create_node(Client::Admin, "n2", spec).await.expect(422);
         assert!(refused["message"].as_str().expect("text").contains(why), "{refused}");
     }
+    let foreign = world.create_node(Client::Admin, "far", json!({"podCIDR": "10.43.0.0/16"})).await.expect(201);
+    assert_eq!(foreign["spec"]["podCIDRs"], json!(["10.43.0.0/16"]));
     let chosen = world.create_node(Client::Admin, "n2", json!({"podCIDR": "10.42.2.0/24"})).await.expect(201);
     assert_eq!(chosen["spec"]["podCIDRs"], json!(["10.42.2.0/24"]));
     assert_eq!(agent("a2").await["pod_cidr"], "10.42.3.0/24");

@@ -16,7 +16,7 @@ use crate::http::problem::Problem;
 use crate::store::cidr::Ipv4Block;
 use crate::store::directory::Cluster;
 use crate::store::subnets::{subnet_name, subnet_record};
-use crate::store::{NODES, put_record, record};
+use crate::store::{NODES, agent_networks, put_record, record};
 use crate::write::ObjectWrite;
 use crate::write::admission::Part;
 use crate::write::metadata;
@@ -28,10 +28,18 @@ pub(super) fn is_of_agent(node: &Value) -> bool {
     place::get(node, &["metadata", "labels", AGENT]).is_some()
 }
 
-/// The subnet that a Node names in either field.
+/// The subnet that a Node names in either field; of two, that of IPv4.
 fn named(node: &Value) -> Option<&str> {
     let one = place::text(node, &ONE).filter(|text| !text.is_empty());
-    one.or_else(|| place::items(node, &ALL).first()?.as_str())
+    let all = one.into_iter().chain(place::items(node, &ALL).iter().filter_map(Value::as_str));
+    all.min_by_key(|subnet| subnet.contains(':'))
+}
+
+/// Whether the subnet has no address of the cluster's range. Such a one is its author's to manage.
+fn is_foreign(cluster: &Cluster, subnet: &str) -> Result<bool, Problem> {
+    let range = range(cluster)?;
+    Ok(Ipv4Block::parse_leniently(subnet)
+        .map_or_else(|| subnet.contains(':'), |subnet| !range.includes(subnet) && !subnet.includes(range)))
 }
 
 /// Whether the Node is to get a subnet.
@@ -42,7 +50,7 @@ pub(crate) fn is_missing(node: &Value) -> bool {
 /// Refuses a subnet that a kubelet has chosen itself, and any while a replica would not release it.
 pub(super) fn admit(
     write: &ObjectWrite<'_>,
-    _: &View,
+    view: &View,
     _: Part,
     old: Option<&Value>,
     new: &mut Value,
@@ -52,7 +60,15 @@ pub(super) fn admit(
     }
     let why = match node_of(write.identity) {
         Some(node) => format!("node {node:?} is not allowed to set spec.podCIDR"),
-        None if write.store().replica.is_active(Feature::KubeletSubnets) => return Ok(Claims::default()),
+        None if write.store().replica.is_active(Feature::KubeletSubnets) => {
+            if is_foreign(write.cluster, named(new).unwrap_or_default())?
+                && agent_networks::count(write.store(), view, &write.cluster.id)?.0 > 0
+            {
+                let range = &write.cluster.pod_cidr;
+                write.attempts.warn(format!("spec.podCIDR: nodes of agents reach only Pods in {range}"));
+            }
+            return Ok(Claims::default());
+        }
         None => "spec.podCIDR cannot be set while a replica of an earlier release is a member".to_owned(),
     };
     Err(Problem::forbidden(write.kind, place::text_or_empty(new, &["metadata", "name"]), &why))
@@ -71,7 +87,7 @@ pub(super) fn allocate(
     let name = place::text_or_empty(node, &["metadata", "name"]).to_owned();
     let range = range(cluster)?;
     let index = if let Some(wanted) = named(node) {
-        Some(check_wanted(context, node, wanted)?)
+        if is_foreign(cluster, wanted)? { None } else { Some(check_wanted(context, node, wanted)?) }
     } else if is_missing(node) {
         // All requests share the index, so it must not see what the earlier parts of a manifest are to write.
         let is_usable = |index| !key(cluster, index).is_ok_and(|key| view.is_pending(&key));
@@ -85,8 +101,10 @@ pub(super) fn allocate(
     else {
         return Ok(Claims::default());
     };
-    place::set(node, &ONE, subnet.to_string());
-    place::set(node, &ALL, json!([subnet.to_string()]));
+    if named(node).is_none() {
+        place::set(node, &ONE, subnet.to_string());
+        place::set(node, &ALL, json!([subnet.to_string()]));
+    }
     let (key, holder) = (key(cluster, index)?, subnet_record(&name, place::text_or_empty(node, &["metadata", "uid"])));
     Ok(Claims { compares: vec![Compare::absent(&key)], ops: vec![put_record(&key, &holder)] })
 }
@@ -94,22 +112,18 @@ pub(super) fn allocate(
 /// The index of the subnet that a client asks for, if it is a free one of the cluster.
 fn check_wanted(context: &AllocationContext<'_>, node: &Value, wanted: &str) -> Result<u64, Problem> {
     let cluster = context.cluster;
-    let invalid = |field: &str, value: &Value, why: &str| {
-        let errors = [FieldError::invalid(&Path::new(field), value, why)];
+    let invalid = |why: &str| {
+        let errors = [FieldError::invalid(&Path::new("spec.podCIDR"), &wanted.into(), why)];
         Problem::invalid(NODES.kind(), place::text_or_empty(node, &["metadata", "name"]), &errors)
     };
-    let all = place::items(node, &ALL);
-    if !all.is_empty() && all != [wanted] {
-        return Err(invalid("spec.podCIDRs", &json!(all), "must have one IPv4 subnet, that of spec.podCIDR"));
-    }
     let Some(index) = index_of(cluster, wanted)? else {
         let Cluster { node_cidr_prefix, pod_cidr, .. } = cluster;
         let why = format!("must be a /{node_cidr_prefix} subnet of {pod_cidr}; leave it out to get a free one");
-        return Err(invalid("spec.podCIDR", &wanted.into(), &why));
+        return Err(invalid(&why));
     };
     if let Some((holder, _)) = record(context.view, &key(cluster, index)?)? {
         let why = format!("node {} has this subnet; leave it out to get a free one", holder["node"]);
-        return Err(invalid("spec.podCIDR", &wanted.into(), &why));
+        return Err(invalid(&why));
     }
     Ok(index)
 }
