@@ -58,7 +58,10 @@ fn fields(node: Node<'_>, map: &mut Map<String, Value>, part: Section) {
         match map.get_mut(&*field.name).filter(|value| !value.is_null()) {
             Some(value) => values(node, value, inner),
             None if part.always_has(field, node) => {
-                let mut value = zero(node);
+                // Go writes an absent list as null. Clients with types refuse that only if the field is required.
+                // Within a spec it would count as a change of what earlier releases have stored.
+                let is_null = part != Section::Spec && !field.required && matches!(node.shape(), Shape::List(..));
+                let mut value = if is_null { Value::Null } else { zero(node) };
                 values(node, &mut value, inner);
                 map.insert(field.name.clone().into_owned(), value);
             }
@@ -149,7 +152,7 @@ mod tests {
             (
                 kind("autoscaling", "v2", "HorizontalPodAutoscaler"),
                 json!({"spec": {"minReplicas": 1}}),
-                json!({"spec": {"minReplicas": 1}, "status": {"currentMetrics": [], "desiredReplicas": 0}}),
+                json!({"spec": {"minReplicas": 1}, "status": {"currentMetrics": null, "desiredReplicas": 0}}),
             ),
             (
                 kind("autoscaling", "v1", "HorizontalPodAutoscaler"),
@@ -166,7 +169,7 @@ mod tests {
                 json!({"spec": {"replicas": 1}, "status": {"replicas": 1}}),
                 json!({"spec": {"replicas": 1, "serviceName": ""}, "status": {"availableReplicas": 0, "replicas": 1}}),
             ),
-            (kind("rbac.authorization.k8s.io", "v1", "Role"), json!({}), json!({"rules": []})),
+            (kind("rbac.authorization.k8s.io", "v1", "Role"), json!({}), json!({"rules": null})),
             (
                 kind("", "v1", "Event"),
                 json!({"firstTimestamp": "2026-01-01T00:00:00Z", "reportingComponent": "x"}),

@@ -29,7 +29,7 @@ pub(crate) mod workload;
 use std::collections::{BTreeMap, HashSet};
 
 pub use field_error::{FieldError, FieldErrorReason, Path};
-pub(crate) use metadata::object_meta;
+pub(crate) use metadata::{drop_repeated_owners, object_meta};
 use rules::Section;
 pub use rules::{Findings, Rules, set_defaults};
 use serde_json::Value;

@@ -26,6 +26,11 @@ const CERTIFICATE: [&str; 2] = ["status", "certificate"];
 /// The object is refused, the state could not be read, or a reviewer has [not answered yet](Unanswered).
 pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -> Result<Vec<StoredObject>, H::Error> {
     // Default.
+    if request.settings.rules == Rules::All
+        && let Some(warning) = validate::drop_repeated_owners(object)
+    {
+        host.warn(warning);
+    }
     let old = set_defaults(request, object)?;
     let old = old.as_ref();
     host.record_owners(object);

@@ -44,6 +44,25 @@ fn check_prefix(object: &Value, name_rule: fn(&str) -> Vec<String>, errors: &mut
     }
 }
 
+/// Removes repeated owner references, and returns the warning about them.
+pub(crate) fn drop_repeated_owners(object: &mut Value) -> Option<String> {
+    let references =
+        place::get_mut(object, &["metadata", "ownerReferences"])?.as_array_mut().filter(|all| all.len() > 1)?;
+    let (mut seen, mut uids) = (HashSet::new(), Vec::new());
+    references.retain(|reference| {
+        let is_first = seen.insert(reference.clone());
+        uids.extend((!is_first).then(|| place::text_or_empty(reference, &["uid"]).to_owned()));
+        is_first
+    });
+    (!uids.is_empty()).then(|| {
+        format!(
+            ".metadata.ownerReferences contains duplicate entries; API server dedups owner references in 1.20+, and may \
+             reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
+            uids.join(", ")
+        )
+    })
+}
+
 fn check_owner_types(object: &Value, errors: &mut Vec<FieldError>) {
     for reference in place::items(object, &["metadata", "ownerReferences"]) {
         let [version, kind] = ["apiVersion", "kind"].map(|field| place::text_or_empty(reference, &[field]));

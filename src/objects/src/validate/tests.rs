@@ -2,6 +2,7 @@
 
 mod autoscaling;
 mod batch;
+mod cluster;
 mod scheduling;
 
 use serde_json::{Value, json};
