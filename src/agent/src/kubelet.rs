@@ -103,6 +103,8 @@ impl KubeletServer {
     }
 
     async fn connection(self, stream: TcpStream) {
+        // A call of a webhook consists of small messages, each of which waits for the one before.
+        let _only_slower = stream.set_nodelay(true);
         let tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let stream = match timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
             Ok(Ok(stream)) => stream,

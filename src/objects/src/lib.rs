@@ -21,6 +21,7 @@ pub mod discovery;
 pub mod disruption;
 pub mod duration;
 pub mod event;
+pub mod extensions;
 mod go_regex;
 pub mod hooks;
 pub mod int_or_string;

@@ -30,6 +30,8 @@ pub const API_SERVICE: (&str, &str) = ("default", "kubernetes");
 pub const CLUSTER_INFO: (&str, &str) = ("kube-public", "cluster-info");
 pub const KUBEADM_CONFIG: (&str, &str) = ("kube-system", "kubeadm-config");
 pub const KUBELET_CONFIG: (&str, &str) = ("kube-system", "kubelet-config");
+/// The ConfigMap from which the servers of APIServices learn whom to trust.
+pub const EXTENSION_AUTHENTICATION: (&str, &str) = ("kube-system", "extension-apiserver-authentication");
 /// The ConfigMaps that `kubeadm join` reads.
 pub const JOIN_CONFIG_MAPS: [(&str, &str); 3] = [CLUSTER_INFO, KUBEADM_CONFIG, KUBELET_CONFIG];
 /// The group of bootstrap tokens with which kubelets join. `kubeadm token create` gives it by default.

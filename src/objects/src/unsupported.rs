@@ -7,8 +7,7 @@ use crate::kind::Kind;
 use crate::{place, pod_spec};
 
 /// Group, kind, and what does not happen.
-const KINDS: [(&str, &str, &str); 7] = [
-    ("apiregistration.k8s.io", "APIService", "no requests are passed on"),
+const KINDS: [(&str, &str, &str); 6] = [
     ("flowcontrol.apiserver.k8s.io", "FlowSchema", "requests are not classified"),
     ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", "requests are not classified"),
     ("resource.k8s.io", "DeviceClass", "no devices are allocated"),

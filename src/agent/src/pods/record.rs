@@ -180,9 +180,9 @@ impl PodState {
     }
 
     /// Connects to a port of the pod.
-    pub(crate) async fn dial(&self, port: u16) -> io::Result<TcpStream> {
+    pub(crate) async fn dial(&self, address: Option<IpAddr>, port: u16) -> io::Result<TcpStream> {
         let running = self.observed.borrow().records().filter_map(ContainerRecord::run_id).collect();
-        self.sandbox.dial(running, port).await
+        self.sandbox.dial(running, address, port).await
     }
 
     pub(super) fn report_event(&self, event_type: EventType, reason: &'static str, message: &str) {

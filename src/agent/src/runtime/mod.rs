@@ -137,8 +137,9 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
     /// Finds a container that was running when the previous run of the agent ended.
     fn adopt<'a>(&'a self, attempt: Attempt<'a>, id: RunId) -> BoxFuture<'a, Adoption>;
 
-    /// Connects to a port of the pod, whose running containers are given.
-    fn dial(&self, running: Vec<RunId>, port: u16) -> BoxFuture<'_, io::Result<TcpStream>>;
+    /// Connects to a port of the pod, whose running containers are given. In a network of its own that is at `address`, or
+    /// else on its loopback.
+    fn dial(&self, running: Vec<RunId>, address: Option<IpAddr>, port: u16) -> BoxFuture<'_, io::Result<TcpStream>>;
 }
 
 pub(crate) trait ContainerRun: Send + Sync {

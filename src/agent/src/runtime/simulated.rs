@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
@@ -103,7 +104,7 @@ impl Sandbox for SimulatedSandbox {
         ready(Adoption::Lost).boxed()
     }
 
-    fn dial(&self, _running: Vec<RunId>, _port: u16) -> BoxFuture<'_, io::Result<TcpStream>> {
+    fn dial(&self, _running: Vec<RunId>, _address: Option<IpAddr>, _port: u16) -> BoxFuture<'_, io::Result<TcpStream>> {
         err(io::ErrorKind::Unsupported.into()).boxed()
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ pub(super) fn accept(
             refusal(StatusCode::BAD_REQUEST, &text)
         })?;
         switch(request, move |io| async move {
-            websocket::serve_ports(io, &ports, |port| dial(&pod, port)).await;
+            websocket::serve_ports(io, &ports, |port| dial(&pod, None, port)).await;
             drop(permit);
         });
         return Ok(answer);
@@ -160,7 +161,8 @@ async fn forward(pod: Arc<PodState>, first: (Stream, Purpose), second: oneshot::
             return;
         }
     };
-    match dial(&pod, purpose.port).await {
+    let address = data.headers.get(spdy::POD_ADDRESS).map(|_| pod.address());
+    match dial(&pod, address, purpose.port).await {
         Ok(port) => spdy::forward(port, data, &errors.writer).await,
         Err(text) => {
             let _gone = errors.writer.write(text.into()).await;
@@ -171,10 +173,12 @@ async fn forward(pod: Arc<PodState>, first: (Stream, Purpose), second: oneshot::
 }
 
 /// The error is a text for the client.
-async fn dial(pod: &PodState, port: u16) -> Result<TcpStream, String> {
-    pod.dial(port).await.map_err(|error| {
+async fn dial(pod: &PodState, address: Option<IpAddr>, port: u16) -> Result<TcpStream, String> {
+    let stream = pod.dial(address, port).await.and_then(|stream| stream.set_nodelay(true).map(|()| stream));
+    stream.map_err(|error| {
+        let host = address.map_or_else(|| "localhost".to_owned(), |address| address.to_string());
         format!(
-            "error forwarding port {port} to pod {}: failed to connect to localhost:{port} inside the pod: {}",
+            "error forwarding port {port} to pod {}: failed to connect to {host}:{port} inside the pod: {}",
             pod.pod().uid,
             reason(&error)
         )

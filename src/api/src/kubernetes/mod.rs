@@ -1,11 +1,13 @@
 //! The Kubernetes API: routes a request to the verb or document that answers it.
 
+mod aggregation;
 mod anonymous;
 mod body;
 pub(crate) mod context;
 mod descriptions;
 mod documents;
 mod field_manager;
+mod forward;
 mod health;
 mod kind_lookup;
 mod kubelet;
@@ -17,6 +19,7 @@ mod options;
 mod permission;
 mod pod_location;
 mod protobuf;
+mod proxy;
 mod render;
 mod request;
 mod selection;
@@ -51,7 +54,7 @@ use crate::write::admission::Part;
 use crate::write::admission::reviews::InProgress;
 
 /// Subresources that are served. The table of kinds has more.
-pub const SUBRESOURCES: [&str; 12] = [
+pub const SUBRESOURCES: [&str; 13] = [
     "approval",
     "attach",
     "binding",
@@ -61,6 +64,7 @@ pub const SUBRESOURCES: [&str; 12] = [
     "finalize",
     "log",
     "portforward",
+    "proxy",
     "scale",
     "status",
     "token",
@@ -184,10 +188,22 @@ async fn route_request(
     };
     // Whoever has no access to a resource does not find out whether it exists.
     request.attributes = Arc::new(Attributes::of(&parts.method, &resource, &request.query));
-    request.find_kind(&resource).await?;
+    let mut service = aggregation::find(&request, &resource.group, &resource.version);
+    if service.is_none()
+        && let Err(unknown) = request.find_kind(&resource).await
+    {
+        // This replica has caught up in search of the kind.
+        service = Some(aggregation::find(&request, &resource.group, &resource.version).ok_or(unknown)?);
+    }
+    if let Some(service) = service {
+        return Box::pin(aggregation::serve(request, &service, &parts.method, &parts.uri, body)).await;
+    }
     if is_anonymous {
         request.namespace = resource.namespace.unwrap_or_default();
         return Box::pin(anonymous::cluster_info(&request, address)).await.map_err(anonymous::hide);
+    }
+    if proxy::is_asked(&request, &resource) {
+        return Box::pin(proxy::serve(request, resource, &parts.method, &parts.uri, body)).await;
     }
     Box::pin(dispatch(request, resource, &parts.method, body)).await
 }
@@ -196,6 +212,9 @@ async fn route_request(
 async fn document(request: &KubeRequest, target: Target) -> Result<Response<Body>, Problem> {
     // The documents are the same for everyone, but the cluster must be visible to the client.
     request.view(ReadAt::Any).await?;
+    if let Some(response) = Box::pin(aggregation::document(request, &target)).await? {
+        return Ok(response);
+    }
     match target {
         Target::Health { endpoint, check } => {
             health::serve(&request.api, endpoint, check.as_deref(), &request.query).await

@@ -3,6 +3,7 @@
 
 pub mod admission;
 pub mod api_only;
+pub mod aggregation;
 pub mod apply;
 mod attempts;
 pub mod bootstrap;
@@ -33,6 +34,7 @@ use serde_json::Value;
 
 use self::admission::configured::Configured;
 use self::admission::turns::Turns;
+use self::aggregation::FrontProxy;
 pub use self::attempts::Attempts;
 use self::conversion::ConversionCache;
 use self::reach::Reach;
@@ -61,6 +63,7 @@ pub struct Writer {
     advertise: Option<SocketAddr>,
     reviewer: Option<Arc<dyn Reviewer>>,
     reach: Reach,
+    front_proxy: FrontProxy,
     webhooks: Webhooks,
     conversions: ConversionCache,
     configured: Indexes<Configured>,
@@ -84,6 +87,7 @@ impl Writer {
             advertise,
             reviewer,
             reach,
+            front_proxy: FrontProxy::default(),
             webhooks: Webhooks::default(),
             conversions: ConversionCache::default(),
             configured: Indexes::default(),

@@ -7,7 +7,9 @@ use quilt_objects::custom::establish::FINALIZER;
 use quilt_objects::hooks::JOB_LABELS;
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
-use quilt_objects::system_objects::{API_SERVICE, JOIN_CONFIG_MAPS, ROOT_CA, SERVICE_ACCOUNT, SYSTEM_NAMESPACES};
+use quilt_objects::system_objects::{
+    API_SERVICE, EXTENSION_AUTHENTICATION, JOIN_CONFIG_MAPS, ROOT_CA, SERVICE_ACCOUNT, SYSTEM_NAMESPACES,
+};
 use quilt_objects::volumes::{ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
 use quilt_objects::well_known::{APPLICATION, LAST_APPLIED, PREFIX, SERVICE_ACCOUNT_TOKEN, SERVICE_ACCOUNT_UID};
 use quilt_proto::Key;
@@ -64,7 +66,11 @@ pub(super) fn is_left_out(key: &Key, object: &Value, portable: &Value) -> bool {
         ("", "namespaces") if SYSTEM_NAMESPACES.contains(&parts.name) => is_unchanged(),
         ("", "serviceaccounts") if parts.name == SERVICE_ACCOUNT => is_unchanged(),
         // They have the CA and the addresses of this cluster.
-        ("", "configmaps") if parts.name == ROOT_CA || JOIN_CONFIG_MAPS.contains(&(parts.namespace, parts.name)) => {
+        ("", "configmaps")
+            if parts.name == ROOT_CA
+                || (parts.namespace, parts.name) == EXTENSION_AUTHENTICATION
+                || JOIN_CONFIG_MAPS.contains(&(parts.namespace, parts.name)) =>
+        {
             true
         }
         ("", "services") if (parts.namespace, parts.name) == API_SERVICE => true,

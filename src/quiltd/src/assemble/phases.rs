@@ -212,6 +212,7 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
     ));
     tasks.spawn(|stop| quilt_api::endpoints::run(Arc::clone(&api.writer), stop));
     tasks.spawn(|stop| quilt_api::joining::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_api::write::aggregation::run(Arc::clone(&api.writer), stop));
     if let Some(external) = &options.external {
         tasks.spawn(|stop| Arc::clone(external).follow(stop));
     }

@@ -27,7 +27,7 @@ const KINDS: &[(&str, &str, Option<Feature>)] = &[
     ("admissionregistration.k8s.io", "validatingadmissionpolicybindings", Some(Feature::AdmissionWebhooks)),
     ("admissionregistration.k8s.io", "validatingwebhookconfigurations", Some(Feature::AdmissionWebhooks)),
     ("apiextensions.k8s.io", "customresourcedefinitions", Some(Feature::CustomResources)),
-    ("apiregistration.k8s.io", "apiservices", None),
+    ("apiregistration.k8s.io", "apiservices", Some(Feature::Aggregation)),
     ("apps", "daemonsets", Some(Feature::DaemonSets)),
     ("apps", "statefulsets", Some(Feature::StatefulSets)),
     ("autoscaling", "horizontalpodautoscalers", Some(Feature::Autoscaling)),

@@ -4,6 +4,7 @@
 //! container ends as if it had done so.
 
 use std::io;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use futures::future::{BoxFuture, FutureExt, err, ready};
@@ -58,7 +59,7 @@ impl Sandbox for Cleaner {
         ready(Adoption::Running(Box::new(self.clone()))).boxed()
     }
 
-    fn dial(&self, _running: Vec<RunId>, _port: u16) -> BoxFuture<'_, io::Result<TcpStream>> {
+    fn dial(&self, _running: Vec<RunId>, _address: Option<IpAddr>, _port: u16) -> BoxFuture<'_, io::Result<TcpStream>> {
         err(io::ErrorKind::Unsupported.into()).boxed()
     }
 }

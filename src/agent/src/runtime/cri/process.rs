@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ impl ExitWatch {
 }
 
 /// Connects to the loopback address in the network namespace of a process.
-pub(super) async fn dial(pid: Pid, port: u16) -> io::Result<TcpStream> {
+pub(super) async fn dial(pid: Pid, address: Option<IpAddr>, port: u16) -> io::Result<TcpStream> {
     let namespace = File::open(format!("/proc/{}/ns/net", pid.as_raw_nonzero()))?;
     let (sender, sockets) = oneshot::channel();
     // A socket stays in the namespace in which it was made. The thread ends there.
@@ -68,6 +68,9 @@ pub(super) async fn dial(pid: Pid, port: u16) -> io::Result<TcpStream> {
         let _dropped = sender.send(entered.map(|()| (TcpSocket::new_v4(), TcpSocket::new_v6())));
     })?;
     let (v4, v6) = sockets.await.map_err(io::Error::other)??;
+    if let Some(address) = address {
+        return if address.is_ipv4() { v4? } else { v6? }.connect((address, port).into()).await;
+    }
     match (v4?.connect((Ipv4Addr::LOCALHOST, port).into()).await, v6) {
         (Err(error), Ok(v6)) => v6.connect((Ipv6Addr::LOCALHOST, port).into()).await.map_err(|_| error),
         (connected, _) => connected,

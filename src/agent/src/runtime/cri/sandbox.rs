@@ -318,13 +318,13 @@ impl Sandbox for CriSandbox {
         Box::pin(async move { CriRun::adopt(&self.node, &attempt, config::bare_id(&id.container_id)).await })
     }
 
-    fn dial(&self, running: Vec<RunId>, port: u16) -> BoxFuture<'_, io::Result<TcpStream>> {
+    fn dial(&self, running: Vec<RunId>, address: Option<IpAddr>, port: u16) -> BoxFuture<'_, io::Result<TcpStream>> {
         Box::pin(async move {
             // The runtime is asked each time, since a pid that was remembered may be another process's by now.
             for run in running {
                 let found = Inspection::take(&self.node.client, config::bare_id(&run.container_id), true).await;
                 if let Some(pid) = found.map_err(|status| io::Error::other(status.message().to_owned()))?.pid {
-                    return process::dial(pid, port).await;
+                    return process::dial(pid, address, port).await;
                 }
             }
             Err(io::Error::new(io::ErrorKind::ConnectionRefused, "no container of the pod is running"))

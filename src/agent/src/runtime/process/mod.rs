@@ -44,6 +44,7 @@ pub(crate) use ports::listening_sockets;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
+use std::net::IpAddr;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -213,7 +214,7 @@ impl Sandbox for ProcessSandbox {
         })
     }
 
-    fn dial(&self, running: Vec<RunId>, port: u16) -> BoxFuture<'_, io::Result<TcpStream>> {
+    fn dial(&self, running: Vec<RunId>, _address: Option<IpAddr>, port: u16) -> BoxFuture<'_, io::Result<TcpStream>> {
         ports::connect(running.iter().filter_map(table::first_process).collect(), port).boxed()
     }
 }

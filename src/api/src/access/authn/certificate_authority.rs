@@ -26,7 +26,7 @@ use crate::store::seal::{self, SealError};
 use crate::store::{cached_record, corrupt, put_expiring_record, put_record, record, visit};
 
 /// Resource of the authorities.
-const AUTHORITIES: &str = "clientauthorities";
+pub(crate) const AUTHORITIES: &str = "clientauthorities";
 /// Resource and name of the record that names the authority in use.
 const IN_USE: (&str, &str) = ("clientissuers", "current");
 /// What comes before the id of an authority in its common name.

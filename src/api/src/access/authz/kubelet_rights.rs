@@ -23,11 +23,11 @@ pub(crate) fn is_for_other_cluster(identity: &Identity, cluster: &str) -> bool {
 }
 
 /// Whether a kubelet asks about a request that the control plane sends: `proxy` stands for logs and connections to
-/// containers.
+/// containers. `stats` and `log` are asked for through `nodes/proxy`.
 pub(crate) fn is_own_request(identity: &Identity, attributes: &Attributes) -> bool {
     let Attributes { group, resource, subresource, .. } = attributes;
     identity.is_in(CONTROL_PLANE)
         && group.is_empty()
         && resource == "nodes"
-        && matches!(subresource.as_str(), "proxy" | "metrics")
+        && matches!(subresource.as_str(), "proxy" | "metrics" | "stats" | "log")
 }

@@ -4,6 +4,7 @@
 
 mod cache;
 mod definitions;
+mod extensions;
 pub(crate) mod open_id;
 mod packed;
 
@@ -272,6 +273,9 @@ pub(crate) async fn core_versions(request: &KubeRequest) -> Result<Response<Body
 /// `/apis`.
 pub(crate) async fn groups(request: &KubeRequest) -> Result<Response<Body>, Problem> {
     let subject = Subject::of(request).await?;
+    if let Some(response) = extensions::groups(&subject).await? {
+        return Ok(response);
+    }
     match accept_discovery(&request.headers)? {
         DiscoveryForm::Aggregated => {
             let document = subject.discovery("aggregated groups", discovery::aggregated_groups).await?;
@@ -284,7 +288,8 @@ pub(crate) async fn groups(request: &KubeRequest) -> Result<Response<Body>, Prob
 /// `/apis/{group}`.
 pub(crate) async fn group(request: &KubeRequest, group: &str) -> Result<Response<Body>, Problem> {
     let subject = Subject::of(request).await?;
-    let value = discovery::group(&subject.kinds.catalogue(), group).ok_or_else(Problem::no_such_path)?;
+    let value = extensions::group(&subject, group)?.or_else(|| discovery::group(&subject.kinds.catalogue(), group));
+    let value = value.ok_or_else(Problem::no_such_path)?;
     plain(request, &pack(&value)?)
 }
 
@@ -302,6 +307,8 @@ pub(crate) async fn open_api_index(request: &KubeRequest) -> Result<Response<Bod
     for (group, version) in subject.kinds.catalogue().group_versions() {
         documents.push((group, version, subject.hash(group, version).await?));
     }
+    let passed_on = extensions::open_api(&subject)?;
+    documents.extend(passed_on.iter().map(|(of, hash)| (of.group.as_str(), of.version.as_str(), Arc::clone(hash))));
     let documents = documents.iter().map(|(group, version, hash)| (*group, *version, &**hash));
     plain(request, &pack(&openapi::index(&request.cluster.prefix(), documents))?)
 }

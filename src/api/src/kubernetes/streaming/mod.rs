@@ -201,7 +201,7 @@ fn passed_on(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// The protocols that a header lists, without tokens; `None` if there are no others.
-fn without_token(value: &HeaderValue) -> Option<HeaderValue> {
+pub(super) fn without_token(value: &HeaderValue) -> Option<HeaderValue> {
     let Some(text) = value.to_str().ok().filter(|text| text.contains(TOKEN_PROTOCOL)) else {
         return Some(value.clone());
     };

@@ -8,7 +8,7 @@
 //!
 //! The control plane only connects to addresses that its operator has configured. What a tenant names is never enough.
 
-pub(super) mod allow;
+pub(crate) mod allow;
 mod client_certificate;
 mod connect;
 mod idle;
@@ -91,6 +91,12 @@ pub(crate) struct Destination<'a> {
 pub(crate) enum Delivery {
     Repeatable,
     Once,
+}
+
+impl Delivery {
+    pub(crate) fn of(request: &Request<Bytes>) -> Self {
+        if request.method().is_safe() { Self::Repeatable } else { Self::Once }
+    }
 }
 
 impl Destination<'_> {

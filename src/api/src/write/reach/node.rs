@@ -108,6 +108,15 @@ impl KubeletEndpoint {
         self.is_kubelet
     }
 
+    pub(crate) const fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Whether the Node names the certificate, which then need not be one of its cluster.
+    pub(crate) fn is_pinned(&self) -> bool {
+        matches!(*self.certificate, AcceptedLeaf::Node { sha256: Some(_), .. })
+    }
+
     /// The error for a response that is no fault of the client.
     pub(crate) fn refusal(&self, status: StatusCode, text: &str) -> Problem {
         unreachable(self.explain(status, text))

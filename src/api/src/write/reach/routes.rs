@@ -33,6 +33,7 @@ pub(crate) struct ServicePort {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
     Service(ServicePort),
+    Pod { namespace: String, name: String, port: u16 },
     Url { host: String, port: u16 },
 }
 
@@ -59,8 +60,8 @@ impl fmt::Display for Route {
 }
 
 /// A ready address of a Service.
-struct Endpoint {
-    ip: String,
+pub(crate) struct Endpoint {
+    pub ip: String,
     port: u16,
     /// Empty unless it is the address of a Pod.
     pod: String,
@@ -83,6 +84,7 @@ impl Place {
             let finder = Finder { reach, view, cluster: &cluster };
             match self {
                 Self::Service(service) => finder.service(service),
+                Self::Pod { namespace, name, port } => finder.pod(namespace, name, *port),
                 Self::Url { host, port } => finder.host(host, *port),
             }
         };
@@ -100,6 +102,13 @@ impl Finder<'_> {
     fn host(&self, host: &str, port: u16) -> Result<Vec<Route>, Box<dyn Error>> {
         allow::check_host(&self.reach.webhook_allow, host, port)?;
         Ok(vec![Route::Host(host.to_owned(), port)])
+    }
+
+    fn pod(&self, namespace: &str, name: &str, port: u16) -> Result<Vec<Route>, Box<dyn Error>> {
+        let pod = PODS.get(self.view, &self.cluster.id, namespace, name)?;
+        let ip = pod.map(|pod| pod.text(&["status", "podIP"]).to_owned()).filter(|ip| !ip.is_empty());
+        let ip = ip.ok_or_else(|| format!("pod {name:?} has no address"))?;
+        self.endpoint(namespace, &Endpoint { ip, port, pod: name.to_owned() })
     }
 
     /// Routes to a few ready endpoints, which are chosen at random.
@@ -190,7 +199,7 @@ impl ServicePort {
     }
 
     /// From the Endpoints of the Service, or else from its slices, which are all that some Services without a selector have.
-    fn ready(&self, view: &View, cluster: &str, port_name: &str) -> Result<Vec<Endpoint>, ReadError> {
+    pub(crate) fn ready(&self, view: &View, cluster: &str, port_name: &str) -> Result<Vec<Endpoint>, ReadError> {
         let number = |group: &Value| {
             let is_it = |port: &&Value| place::text_or_empty(port, &["name"]) == port_name && is_tcp(port);
             u16::try_from(place::int(place::items(group, &["ports"]).iter().find(is_it)?, &["port"])?).ok()
@@ -205,10 +214,8 @@ impl ServicePort {
         if !ready.is_empty() {
             return Ok(ready);
         }
-        let slices = KeyPrefix::namespace(cluster, ENDPOINT_SLICES.group, ENDPOINT_SLICES.resource, &self.namespace);
-        for slice in store::list(view, slices.ok(), |record| store::contains(&record.value, self.name.as_bytes()))? {
-            let is_own = slice.text(&["metadata", "labels", "kubernetes.io/service-name"]) == self.name;
-            let Some(port) = number(&slice.value).filter(|_| is_own) else { continue };
+        for slice in self.slices(view, cluster)? {
+            let Some(port) = number(&slice.value) else { continue };
             for entry in place::items(&slice.value, &["endpoints"]) {
                 let is_ready = place::get(entry, &["conditions", "ready"]) != Some(&Value::Bool(false));
                 let ip = place::items(entry, &["addresses"]).first().and_then(Value::as_str).filter(|_| is_ready);
@@ -216,6 +223,13 @@ impl ServicePort {
             }
         }
         Ok(ready)
+    }
+
+    pub(crate) fn slices(&self, view: &View, cluster: &str) -> Result<Vec<StoredObject>, ReadError> {
+        let prefix = KeyPrefix::namespace(cluster, ENDPOINT_SLICES.group, ENDPOINT_SLICES.resource, &self.namespace);
+        let mut slices = store::list(view, prefix.ok(), |record| store::contains(&record.value, self.name.as_bytes()))?;
+        slices.retain(|slice| slice.text(&["metadata", "labels", "kubernetes.io/service-name"]) == self.name);
+        Ok(slices)
     }
 }
 

@@ -49,7 +49,7 @@ impl Target {
     pub(super) fn host(&self) -> String {
         match &self.place {
             Place::Service(service) => format!("{}.{}.svc", service.name, service.namespace),
-            Place::Url { host, .. } => host.clone(),
+            Place::Url { host, .. } | Place::Pod { name: host, .. } => host.clone(),
         }
     }
 
@@ -57,7 +57,7 @@ impl Target {
     pub(super) fn authority(&self) -> String {
         match &self.place {
             Place::Service(service) => authority(&self.host(), service.port),
-            Place::Url { host, port } => authority(host, *port),
+            Place::Url { host, port } | Place::Pod { name: host, port, .. } => authority(host, *port),
         }
     }
 

@@ -1,0 +1,168 @@
+//! [`Forward`]: a request that a server in the cluster answers, for `proxy` and for aggregated APIs. Responses stream, and
+//! connections can switch their protocol. The credentials of the client stay here.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::StreamExt;
+use http::header::{CONNECTION, UPGRADE};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use quilt_objects::status::{Reason, Status};
+use quilt_proto::Revision;
+use quilt_streams::{IDLE_TIMEOUT, relay};
+use tokio::time::timeout;
+
+use crate::access::Authorized;
+use crate::access::authn::credential::{ADMIN_KEY_HEADER, API_KEY_HEADER};
+use crate::access::authz::IMPERSONATE;
+use crate::access::limits::{OpenWatch, Permit};
+use crate::http::problem::Problem;
+use crate::http::query::ReadAt;
+use crate::kubernetes::request::KubeRequest;
+use crate::kubernetes::streaming::without_token;
+use crate::kubernetes::{limited, permission};
+use crate::write::aggregation::REMOTE_PREFIX;
+use crate::write::reach::unreachable;
+
+/// Requests under way for one tenant, and for all of them, on this replica.
+const OF_TENANT_MAX: u32 = 256;
+const OF_ALL_MAX: u32 = 4_096;
+/// How long a server may take to start its response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Headers that are about one connection.
+const OF_CONNECTION: [&str; 8] =
+    ["connection", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade", "expect"];
+/// Credentials, and what the replica sets itself.
+const OF_CLIENT: [&str; 6] =
+    ["authorization", "proxy-authorization", API_KEY_HEADER, ADMIN_KEY_HEADER, "host", "content-length"];
+
+/// A request that is authorized and within the limits of its sender.
+pub(crate) struct Forward {
+    pub request: KubeRequest,
+    pub authorized: Authorized,
+    at: Revision,
+    method: Method,
+    body: Bytes,
+    open: (OpenWatch, OpenWatch),
+}
+
+/// Counts a request against the limits of its sender, and passes it to `answer`. It takes no seat in the replica's queue:
+/// a slow server would keep other clusters waiting.
+pub(crate) async fn serve<F: Future<Output = Result<Response<Body>, Problem>>>(
+    mut request: KubeRequest,
+    method: &Method,
+    mut body: Body,
+    answer: impl FnOnce(Forward) -> F,
+) -> Result<Response<Body>, Problem> {
+    let replica = request.api.replica.clone();
+    let permit: Permit = match Box::pin(limited::admit(&mut request, &mut body)).await {
+        Ok(permit) => permit,
+        Err(refused) => return Ok(refused.response(replica.wall_ms())),
+    };
+    let response = match Box::pin(Forward::accept(request, method, body)).await {
+        Ok(forward) => Box::pin(answer(forward)).await,
+        Err(problem) => Err(problem),
+    };
+    Ok(permit.finish(response.unwrap_or_else(|problem| problem.response()), replica.wall_ms()))
+}
+
+/// What follows the first `count` segments of a path in its cluster, as the client has written it, with the query.
+pub(crate) fn rest_of(request: &KubeRequest, uri: &Uri, count: usize) -> String {
+    let mut rest = uri.path();
+    for _ in 0..count + request.cluster.prefix().matches('/').count() {
+        rest = rest.trim_start_matches('/').trim_start_matches(|letter| letter != '/');
+    }
+    uri.query().map_or_else(|| rest.to_owned(), |query| format!("{rest}?{query}"))
+}
+
+impl Forward {
+    async fn accept(mut request: KubeRequest, method: &Method, body: Body) -> Result<Self, Problem> {
+        let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
+        let at = view.revision();
+        drop(view);
+        let streams = &request.api.streams;
+        let own = streams.open(&format!("forward {}", authorized.cluster.tenant_id).into(), OF_TENANT_MAX);
+        let open = own.zip(streams.open(&"forward".into(), OF_ALL_MAX)).ok_or_else(|| {
+            let message = "too many requests to servers in the cluster are open on this replica";
+            Problem::from(Status::too_many_requests(message, 1))
+        })?;
+        let body = request.read_body(body).await?;
+        Ok(Self { request, authorized, at, method: method.clone(), body, open })
+    }
+
+    /// The request for the server, with `target` as its path and query. It lacks the header `Host`.
+    pub(crate) fn outgoing(&mut self, target: &str) -> Result<Request<Bytes>, Problem> {
+        let outgoing = Request::builder().method(&self.method).uri(target).body(std::mem::take(&mut self.body));
+        let mut outgoing = outgoing.map_err(|error| Problem::bad_request(error.to_string()))?;
+        let headers = end_to_end(&self.request.headers, self.request.upgrade.is_some());
+        for (name, value) in &headers {
+            let text = name.as_str();
+            let is_own = OF_CLIENT.contains(&text) || text.starts_with(REMOTE_PREFIX) || text.starts_with(IMPERSONATE);
+            if let Some(value) = without_token(value).filter(|_| !is_own) {
+                outgoing.headers_mut().append(name, value);
+            }
+        }
+        Ok(outgoing)
+    }
+
+    /// Passes on the answer of a server, until the client loses its permission or has to use another replica.
+    pub(crate) fn respond(self, mut answer: Response<Incoming>) -> Result<Response<Body>, Problem> {
+        let Self { mut request, authorized, at, open, .. } = self;
+        let (client, unavailable) = (request.upgrade.take(), request.api.unavailable());
+        let is_watch = request.attributes.verb == "watch";
+        let end = Box::pin(async move {
+            let _open = open;
+            tokio::select! {
+                _refusal = permission::lost(request, authorized, at) => {}
+                () = unavailable, if is_watch => {}
+            }
+        });
+        let status = answer.status();
+        let headers = end_to_end(answer.headers(), status == StatusCode::SWITCHING_PROTOCOLS);
+        let body = if status == StatusCode::SWITCHING_PROTOCOLS {
+            let client = client.ok_or_else(|| unreachable("the server has switched its protocol unasked".into()))?;
+            let both = futures::future::try_join(client, hyper::upgrade::on(&mut answer));
+            tokio::spawn(async move {
+                let Ok(Ok((client, server))) = timeout(RESPONSE_TIMEOUT, both).await else { return };
+                tokio::select! {
+                    () = relay(TokioIo::new(client), TokioIo::new(server), IDLE_TIMEOUT, |_| ()) => {}
+                    () = end => {}
+                }
+            });
+            Body::empty()
+        } else {
+            Body::from_stream(Body::new(answer.into_body()).into_data_stream().take_until(end))
+        };
+        let mut response = Response::new(body);
+        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        Ok(response)
+    }
+}
+
+/// Waits for the start of a server's response.
+pub(crate) async fn answer_of(
+    sent: impl Future<Output = Result<Response<Incoming>, String>>,
+) -> Result<Response<Incoming>, Problem> {
+    match timeout(RESPONSE_TIMEOUT, Box::pin(sent)).await {
+        Ok(answer) => answer.map_err(|why| unreachable(format!("error trying to reach service: {why}"))),
+        Err(_) => Err(Status::new(Reason::Timeout, "the server did not start its response in time").into()),
+    }
+}
+
+/// The headers that a proxy passes on.
+fn end_to_end(headers: &HeaderMap, is_upgrade: bool) -> HeaderMap {
+    let mut passed = headers.clone();
+    let named = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
+    for name in named.flat_map(|names| names.split(',')).map(str::trim).chain(OF_CONNECTION) {
+        passed.remove(name);
+    }
+    if let Some(protocol) = headers.get(UPGRADE).filter(|_| is_upgrade) {
+        passed.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        passed.insert(UPGRADE, protocol.clone());
+    }
+    passed
+}

@@ -1,0 +1,160 @@
+//! `proxy` of Pods, Services and nodes: passes any request on to `[scheme:]name[:port]`.
+
+use axum::body::Body;
+use http::header::{HOST, LOCATION};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
+use quilt_objects::place;
+use quilt_objects::status::{Reason, Status};
+use serde_json::Value;
+
+use crate::http::problem::Problem;
+use crate::http::route::ResourcePath;
+use crate::kubernetes::forward::{self, Forward, answer_of, rest_of};
+use crate::kubernetes::request::KubeRequest;
+use crate::store::records;
+use crate::write::reach::allow::{HTTPS, authority};
+use crate::write::reach::{Delivery, Destination, KubeletEndpoint, Place, ServicePort, Tls, unreachable};
+
+const HTTP: u16 = 80;
+
+pub(crate) fn is_asked(request: &KubeRequest, path: &ResourcePath) -> bool {
+    path.subresource.as_deref() == Some("proxy") && !path.watch && request.kind.subresource("proxy").is_some()
+}
+
+/// The name in the path.
+struct Named<'a> {
+    is_https: bool,
+    name: &'a str,
+    /// A number, or the name of a Service's port. May be empty.
+    port: &'a str,
+}
+
+impl<'a> Named<'a> {
+    fn parse(text: &'a str) -> Option<Self> {
+        let (scheme, name, port) = match text.split(':').collect::<Vec<_>>()[..] {
+            [name] => ("", name, ""),
+            [name, port] => ("", name, port),
+            [scheme @ ("" | "http" | "https"), name, port] => (scheme, name, port),
+            _ => return None,
+        };
+        (!name.is_empty()).then_some(Self { is_https: scheme == "https", name, port })
+    }
+}
+
+pub(crate) async fn serve(
+    mut request: KubeRequest,
+    path: ResourcePath,
+    method: &Method,
+    uri: &Uri,
+    body: Body,
+) -> Result<Response<Body>, Problem> {
+    request.credentials.trail().about(request.cluster.id.as_str(), &request.kind);
+    request.namespace = path.namespace.unwrap_or_default();
+    let text = path.name.unwrap_or_default();
+    let rest = rest_of(&request, uri, if request.namespace.is_empty() { 5 } else { 7 });
+    // The path up to `proxy`, as the client has written it.
+    let whole = uri.path_and_query().map_or("", |whole| whole.as_str());
+    let prefix = whole.strip_suffix(&rest).unwrap_or_default();
+    let (text, rest) = (text.as_str(), rest.as_str());
+    let answer = |forward: Forward| async move {
+        let mut response = pass_on(forward, text, prefix, rest, method).await?;
+        let location = response.headers().get(LOCATION).and_then(|location| location.to_str().ok());
+        let own = location.filter(|location| location.starts_with('/') && !location.starts_with("//"));
+        if let Some(Ok(location)) = own.map(|location| HeaderValue::try_from(format!("{prefix}{location}"))) {
+            response.headers_mut().insert(LOCATION, location);
+        }
+        Ok(response)
+    };
+    forward::serve(request, method, body, answer).await
+}
+
+async fn pass_on(
+    mut forward: Forward,
+    text: &str,
+    prefix: &str,
+    rest: &str,
+    method: &Method,
+) -> Result<Response<Body>, Problem> {
+    let kind = forward.request.kind.clone();
+    let invalid = || Problem::bad_request(format!("invalid {} request {text:?}", kind.singular));
+    let named = Named::parse(text).ok_or_else(invalid)?;
+    let api = forward.request.api.clone();
+    let view = api.replica.own_view();
+    let record = view.get(&forward.request.key(named.name)?)?.ok_or_else(|| Problem::not_found(&kind, named.name))?;
+    let object = records::parse(&api.options.root_key, &kind, &record)?;
+    let target = if rest.starts_with('/') { rest.to_owned() } else { format!("/{rest}") };
+    // Relative links of a page need the slash.
+    if target != rest && method.is_safe() && forward.request.upgrade.is_none() {
+        let moved = Response::builder().status(StatusCode::MOVED_PERMANENTLY).header(LOCATION, target);
+        return moved.body(Body::empty()).map_err(|_| invalid());
+    }
+    let mut outgoing = forward.outgoing(&target)?;
+    let header = |text: &str| HeaderValue::try_from(text).map_err(|_| invalid());
+    let path = target.split('?').next().unwrap_or_default();
+    outgoing.headers_mut().insert("x-forwarded-uri", header(&format!("{prefix}{path}"))?);
+    if kind.kind == "Node" {
+        let node = KubeletEndpoint::of(&view, &forward.request.cluster.id, &object)?;
+        drop(view);
+        check_node(&node, &named, path)?;
+        let (parts, body) = outgoing.into_parts();
+        let mut request = Request::builder().method(parts.method).uri(parts.uri);
+        request.headers_mut().ok_or_else(invalid)?.extend(parts.headers);
+        return forward.respond(answer_of(node.exchange(&api.writer, request, body)).await?);
+    }
+    drop(view);
+    let namespace = forward.request.namespace.clone();
+    let (place, host) = if kind.kind == "Pod" {
+        let port = pod_port(&object, &named).ok_or_else(invalid)?;
+        let host = authority(place::text_or_empty(&object, &["status", "podIP"]), port);
+        (Place::Pod { namespace, name: named.name.to_owned(), port }, host)
+    } else {
+        let service = ServicePort { port: service_port(&object, &named)?, name: named.name.to_owned(), namespace };
+        let host = format!("{}.{}.svc:{}", service.name, service.namespace, service.port);
+        (Place::Service(service), host)
+    };
+    outgoing.headers_mut().insert(HOST, header(&host)?);
+    // As in upstream, nothing says which certificate the server should have.
+    let tls = named.is_https.then(|| Tls { name: "localhost".to_owned(), authorities: None, identity: None });
+    let destination = Destination { cluster: forward.request.cluster.id.as_str(), place: &place, tls: tls.as_ref() };
+    let delivery = Delivery::of(&outgoing);
+    let answer = answer_of(destination.send(&api.writer, outgoing, delivery)).await?;
+    forward.respond(answer)
+}
+
+/// Only a certificate of the cluster shows that a node is its own. Any tenant can name the agent of another in a Node, and
+/// ask it for the logs of a Pod by its name.
+fn check_node(node: &KubeletEndpoint, named: &Named<'_>, path: &str) -> Result<(), Problem> {
+    if !named.port.is_empty() && named.port.parse() != Ok(node.port()) {
+        return Err(Problem::bad_request(format!("only port {} of node {:?} is served", node.port(), named.name)));
+    }
+    if node.is_pinned() && path != "/healthz" {
+        let message =
+            "the proxy serves only /healthz of agents, and of kubelets without a certificate of their cluster";
+        return Err(Status::new(Reason::NotFound, message).into());
+    }
+    Ok(())
+}
+
+/// Without a number it is the first port of the containers, or else that of the scheme.
+fn pod_port(pod: &Value, named: &Named<'_>) -> Option<u16> {
+    if !named.port.is_empty() {
+        return named.port.parse().ok().filter(|port| *port > 0);
+    }
+    let containers = place::items(pod, &["spec", "containers"]);
+    match containers.iter().find_map(|container| place::items(container, &["ports"]).first()) {
+        Some(first) => place::int(first, &["containerPort"])?.try_into().ok(),
+        None => Some(if named.is_https { HTTPS } else { HTTP }),
+    }
+}
+
+fn service_port(service: &Value, named: &Named<'_>) -> Result<u16, Problem> {
+    // Its host is allowed for webhooks, and not for any request.
+    let has_endpoints = place::text(service, &["spec", "type"]) != Some("ExternalName");
+    let by_name = || {
+        let mut ports = place::items(service, &["spec", "ports"]).iter();
+        let port = ports.find(|port| place::text_or_empty(port, &["name"]) == named.port)?;
+        place::int(port, &["port"])?.try_into().ok()
+    };
+    let port = named.port.parse().ok().or_else(by_name).filter(|_| has_endpoints);
+    port.ok_or_else(|| unreachable(format!("no endpoints available for service {:?}", named.name)))
+}
