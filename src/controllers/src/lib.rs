@@ -5,6 +5,7 @@
 //! and the object model.
 #![forbid(unsafe_code)]
 
+pub mod adapters;
 pub mod admission;
 pub mod brake;
 pub mod definition;

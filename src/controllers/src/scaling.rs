@@ -4,14 +4,20 @@
 use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
+use quilt_objects::select::LabelSelector;
 use quilt_proto::Key;
+
+use crate::adapters::{Adapters, MetricReader};
 
 /// Longer than any stabilization window or period of a policy.
 const KEPT_MS: u64 = 3_600_000;
 
-/// By the key of the autoscaler. Times are cluster time.
-#[derive(Debug, Default)]
-pub struct ScalingHistory(Mutex<HashMap<Key, History>>);
+#[derive(Default)]
+pub struct ScalingHistory {
+    /// By the key of the autoscaler. Times are cluster time.
+    histories: Mutex<HashMap<Key, History>>,
+    pub(crate) adapters: Adapters,
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
@@ -23,13 +29,39 @@ pub(crate) struct History {
     planned: Option<(u64, i64, i64)>,
     /// When the metrics were last looked at, and for which spec.
     evaluated: Option<(u64, String)>,
+    /// Of the Pods of its target.
+    selector: Option<LabelSelector>,
 }
 
 impl ScalingHistory {
+    pub(crate) fn new(reader: Option<MetricReader>) -> Self {
+        Self { histories: Mutex::default(), adapters: Adapters::new(reader) }
+    }
+
+    /// Has an autoscaler look at its metrics again without waiting for its interval.
+    pub(crate) fn repeat(&self, key: &Key) {
+        self.histories.lock().entry(key.clone()).or_default().evaluated = None;
+    }
+
+    pub(crate) fn select(&self, key: &Key, selector: Option<LabelSelector>) {
+        self.histories.lock().entry(key.clone()).or_default().selector = selector;
+    }
+
+    /// The autoscalers of a namespace whose selectors `matches` accepts, as `namespace/name` and in order.
+    pub(crate) fn selecting(&self, namespace: &str, matches: impl Fn(&LabelSelector) -> bool) -> Vec<String> {
+        let all = self.histories.lock();
+        let found = all
+            .iter()
+            .filter(|(key, own)| key.parts().namespace == namespace && own.selector.as_ref().is_some_and(&matches));
+        let mut names: Vec<String> = found.map(|(key, _)| format!("{namespace}/{}", key.parts().name)).collect();
+        names.sort();
+        names
+    }
+
     /// How long an autoscaler with this spec has to wait until `interval_ms` have passed since it last looked at its
     /// metrics. If that is over, it looks at them now.
     pub(crate) fn wait_ms(&self, key: &Key, spec: &str, interval_ms: u64, now_ms: u64) -> Option<u64> {
-        let mut all = self.0.lock();
+        let mut all = self.histories.lock();
         let evaluated = &mut all.entry(key.clone()).or_default().evaluated;
         if let Some((at, known)) = evaluated
             && known == spec
@@ -43,7 +75,7 @@ impl ScalingHistory {
 
     /// The history of an autoscaler whose target has `replicas` now.
     pub(crate) fn of(&self, key: &Key, replicas: i64, now_ms: u64) -> History {
-        let mut all = self.0.lock();
+        let mut all = self.histories.lock();
         let history = all.entry(key.clone()).or_default();
         if history.recommended.is_empty() {
             history.recommended.insert(replicas, now_ms);
@@ -60,17 +92,17 @@ impl ScalingHistory {
     }
 
     pub(crate) fn recommend(&self, key: &Key, replicas: i64, now_ms: u64) {
-        self.0.lock().entry(key.clone()).or_default().recommended.insert(replicas, now_ms);
+        self.histories.lock().entry(key.clone()).or_default().recommended.insert(replicas, now_ms);
     }
 
     /// Records that `before` replicas are to become `after`.
     pub(crate) fn plan(&self, key: &Key, before: i64, after: i64, now_ms: u64) {
-        self.0.lock().entry(key.clone()).or_default().planned = Some((now_ms, before, after));
+        self.histories.lock().entry(key.clone()).or_default().planned = Some((now_ms, before, after));
     }
 
     /// Forgets an autoscaler that was deleted.
     pub(crate) fn forget(&self, key: &Key) {
-        self.0.lock().remove(key);
+        self.histories.lock().remove(key);
     }
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct World {
     pub(crate) records: Records,
     pub(crate) heartbeats: Heartbeats,
     brake: Brake,
-    scaling: ScalingHistory,
+    pub(crate) scaling: ScalingHistory,
     pub(crate) now: Timestamp,
     pub(crate) cluster_ms: u64,
     pub(crate) urgency: Urgency,

@@ -2,8 +2,8 @@
 //! object, and who writes it. [`create`], [`update`], [`apply`] and [`delete`] plan a transaction from it.
 
 pub mod admission;
-pub mod api_only;
 pub mod aggregation;
+pub mod api_only;
 pub mod apply;
 mod attempts;
 pub mod bootstrap;

@@ -1,6 +1,7 @@
-//! `HorizontalPodAutoscalers`: set the replicas of their target by the CPU and memory that its Pods use. The rules,
-//! conditions and Events are those of upstream.
+//! `HorizontalPodAutoscalers`: set the replicas of their target by what its Pods use, or by the metrics of adapters. The
+//! rules, conditions and Events are those of upstream.
 
+mod adapted;
 mod limits;
 mod metrics;
 mod proposal;
@@ -25,6 +26,8 @@ use crate::view::{LoadError, ReconcileContext, Urgency, View};
 
 /// How often an autoscaler looks at its metrics.
 const INTERVAL_MS: u64 = 15_000;
+/// How soon it looks again for the answer of an adapter.
+const ANSWER_MS: u64 = 250;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -44,8 +47,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     if wait.is_some() && view.urgency == Urgency::Normal {
         return Ok(plan);
     }
-    let mut changed = Scaler { value: scaler.value.clone(), context, plan };
+    let mut changed = Scaler { value: scaler.value.clone(), context, plan, is_waiting: false };
     changed.evaluate(view, key, &spec)?;
+    if changed.is_waiting {
+        view.scaling.repeat(key);
+        let mut plan = Plan::nothing();
+        plan.requeue(context.after_ms(ANSWER_MS));
+        return Ok(plan);
+    }
     let Scaler { value, mut plan, .. } = changed;
     if value != scaler.value {
         scaler.value = value;
@@ -59,6 +68,8 @@ struct Scaler<'a> {
     value: Value,
     context: &'a ReconcileContext,
     plan: Plan,
+    /// Whether an adapter has yet to answer. Then nothing is written.
+    is_waiting: bool,
 }
 
 /// What an autoscaler scales.
@@ -72,6 +83,7 @@ struct Target {
 impl Scaler<'_> {
     fn evaluate(&mut self, view: &View<'_>, key: &Key, spec: &Value) -> Result<(), LoadError> {
         let namespace = key.parts().namespace;
+        view.scaling.select(key, None);
         let target = match find_target(view, namespace, spec)? {
             Ok(target) => target,
             Err(error) => {
@@ -98,12 +110,16 @@ impl Scaler<'_> {
         } else if current < least {
             (least, "Current number of replicas below Spec.MinReplicas".to_owned())
         } else {
-            let Some(selector) = self.selector(&target.scale) else {
+            let Some(selector) = self.selector(&target.scale).filter(|own| self.is_alone(view, key, own)) else {
                 self.report(current, None, statuses);
                 return Ok(());
             };
-            let subject = Subject { view, namespace, selector: &selector, replicas: current };
-            let mut recommendation = recommend(&subject, spec, self.context)?;
+            let observed = place::int(&target.scale, &["status", "replicas"]).unwrap_or_default();
+            let subject = Subject { view, namespace, selector: &selector, replicas: current, observed };
+            let Some(mut recommendation) = recommend(&subject, spec, self.context)? else {
+                self.is_waiting = true;
+                return Ok(());
+            };
             for failure in &recommendation.failures {
                 self.warn(failure.reason, failure.message.clone());
             }
@@ -156,6 +172,21 @@ impl Scaler<'_> {
         self.set("ScalingActive", false, "InvalidSelector", &message);
         self.warn("InvalidSelector", error);
         None
+    }
+
+    /// Whether no other autoscaler has one of its Pods. Two would undo each other's changes.
+    fn is_alone(&mut self, view: &View<'_>, key: &Key, selector: &LabelSelector) -> bool {
+        view.scaling.select(key, Some(selector.clone()));
+        let namespace = key.parts().namespace;
+        let pods = view.cluster.pods_matching(namespace, selector);
+        let all = view.scaling.selecting(namespace, |other| pods.iter().any(|pod| other.matches_labels(&pod.labels)));
+        if all.len() < 2 || !view.settings.upstream_rules {
+            return true;
+        }
+        let message = format!("pods by selector {selector} are controlled by multiple HPAs: [{}]", all.join(" "));
+        self.set("ScalingActive", false, "AmbiguousSelector", &message);
+        self.warn("AmbiguousSelector", message);
+        false
     }
 
     fn rescale(&mut self, target: Target, replicas: i64) {

@@ -27,6 +27,7 @@ pub use metrics::{Counter, Metrics};
 use quilt_objects::admission::review::Reviewer;
 use runner::{Runner, Shared};
 
+use crate::adapters::MetricReader;
 use crate::heartbeats::Heartbeats;
 use crate::reconcile::Controller;
 
@@ -46,6 +47,7 @@ pub struct Controllers {
     enabled: &'static [Controller],
     heartbeats: Arc<Heartbeats>,
     metrics: Arc<Metrics>,
+    metric_reader: Option<MetricReader>,
     reviewers: Reviewers,
     /// They also receive the Events that nodes report.
     runners: Arc<ClusterRunners<PendingEvent>>,
@@ -61,6 +63,7 @@ impl Controllers {
             enabled: &Controller::ALL,
             heartbeats: Arc::default(),
             metrics: Arc::default(),
+            metric_reader: None,
             reviewers: Arc::new(|_, _| Ok(None)),
             runners: Arc::new(ClusterRunners::new("controllers", WAITING_MAX, memory)),
         };
@@ -88,6 +91,12 @@ impl Controllers {
     #[must_use]
     pub fn only(self, enabled: &'static [Controller]) -> Self {
         Self { enabled, ..self }
+    }
+
+    /// Gives autoscalers custom and external metrics.
+    #[must_use]
+    pub fn reading_metrics(self, reader: MetricReader) -> Self {
+        Self { metric_reader: Some(reader), ..self }
     }
 
     #[must_use]
@@ -142,6 +151,7 @@ impl Controllers {
             enabled: self.enabled,
             heartbeats: Arc::clone(&self.heartbeats),
             metrics: Arc::clone(&self.metrics),
+            metric_reader: self.metric_reader.clone(),
             reviewers: Arc::clone(&self.reviewers),
         };
         let new = |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);

@@ -21,6 +21,7 @@ use quilt_raft::{
 use serde::Deserialize;
 use tokio::time::Instant;
 
+use crate::adapters::MetricReader;
 use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
@@ -61,6 +62,7 @@ pub(super) struct Shared {
     pub(super) enabled: &'static [Controller],
     pub(super) heartbeats: Arc<Heartbeats>,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) metric_reader: Option<MetricReader>,
     pub(super) reviewers: super::Reviewers,
 }
 
@@ -158,6 +160,7 @@ impl ClusterRunner for Runner {
 impl Runner {
     pub(super) fn new(shared: Shared, cluster: &str, inbox: RunnerInbox<PendingEvent>) -> Self {
         let settings = read_settings(&shared.replica, &inbox.record.borrow());
+        let scaling = ScalingHistory::new(shared.metric_reader.clone());
         Self {
             shared,
             inbox,
@@ -165,7 +168,7 @@ impl Runner {
             cluster: Cluster::new(cluster),
             queue: Queue::default(),
             brake: Brake::default(),
-            scaling: ScalingHistory::default(),
+            scaling,
             recorder: Recorder::new(cluster),
             node_recorder: Recorder::new(cluster),
             refusal_recorder: Recorder::new(cluster),

@@ -175,10 +175,15 @@ fn api_options(options: &Options, renewal: &Renewal, parsers: &Handle, audit: Op
 }
 
 /// Starts the controllers and the scheduler, which work while this replica leads.
-fn start_controllers(tasks: &mut Tasks, api: &Api, memory: &Arc<ClusterMemory>, threads: &Handle) {
+fn start_controllers(tasks: &mut Tasks, api: &Arc<Api>, memory: &Arc<ClusterMemory>, threads: &Handle) {
     let writer = Arc::clone(&api.writer);
     let controllers = Controllers::new(api.replica.clone(), Arc::clone(memory))
         .reviewed_by(move |cluster, account| reviewer_of_controller(&writer, cluster, account));
+    let (reader, runtime) = (Arc::clone(api), Handle::current());
+    let controllers = controllers.reading_metrics(Arc::new(move |cluster: &str, group, path| {
+        let request = runtime.spawn(Arc::clone(&reader).read_metrics(cluster.to_owned(), group, path));
+        Box::pin(async move { request.await.map_err(|error| error.to_string())? })
+    }));
     let scheduler = Scheduler::new(api.replica.clone(), Arc::clone(memory));
     let metrics = (controllers.metrics(), scheduler.metrics(), Arc::clone(memory));
     api.add_metrics(move |registry| {

@@ -8,6 +8,7 @@ use quilt_objects::{condition, place};
 use quilt_proto::usage::{Measured, PodUsage};
 use serde_json::{Value, json};
 
+use super::adapted::{Adapted, Unknown};
 use super::proposal::{Measurement, PodState, Proposal, Target, Tolerance, propose};
 use crate::view::{LoadError, ReconcileContext, View};
 
@@ -24,6 +25,8 @@ pub(super) struct Subject<'a, 'v> {
     pub(super) namespace: &'a str,
     pub(super) selector: &'a LabelSelector,
     pub(super) replicas: i64,
+    /// How many there are, by the status of the target.
+    pub(super) observed: i64,
 }
 
 /// A metric that says nothing.
@@ -59,20 +62,26 @@ impl Recommendation {
     }
 }
 
-/// Evaluates `spec.metrics`.
+/// Evaluates `spec.metrics`. `None` while an adapter has yet to answer.
 pub(super) fn recommend(
     subject: &Subject<'_, '_>,
     spec: &Value,
     context: &ReconcileContext,
-) -> Result<Recommendation, LoadError> {
+) -> Result<Option<Recommendation>, LoadError> {
     let tolerance = |direction: &str| {
         let own = place::get(spec, &["behavior", direction, "tolerance"]);
         own.and_then(|own| Quantity::from_value(own).ok()).map_or(TOLERANCE, Quantity::nano)
     };
     let tolerance = Tolerance { up: tolerance("scaleUp"), down: tolerance("scaleDown") };
-    let mut all = Recommendation::default();
+    let (mut all, mut is_waiting) = (Recommendation::default(), false);
     for metric in place::items(spec, &["metrics"]) {
-        match evaluate(subject, metric, tolerance, context)? {
+        let evaluated = match place::text_or_empty(metric, &["type"]) {
+            "Resource" | "ContainerResource" => Some(evaluate(subject, metric, tolerance, context)?),
+            _ => ask_adapter(subject, metric, tolerance, context)?,
+        };
+        is_waiting |= evaluated.is_none();
+        let Some(evaluated) = evaluated else { continue };
+        match evaluated {
             Ok((replicas, name, status)) => {
                 all.statuses.push(status);
                 if all.highest.as_ref().is_none_or(|(highest, _)| replicas > *highest) {
@@ -82,7 +91,7 @@ pub(super) fn recommend(
             Err(failure) => all.failures.push(failure),
         }
     }
-    Ok(all)
+    Ok((!is_waiting).then_some(all))
 }
 
 type Evaluated = Result<(i64, String, Value), Failure>;
@@ -95,10 +104,9 @@ fn evaluate(
 ) -> Result<Evaluated, LoadError> {
     let (kind, field, reason) = match place::text_or_empty(metric, &["type"]) {
         "Resource" => ("resource", "resource", "FailedGetResourceMetric"),
-        "ContainerResource" => ("container resource", "containerResource", "FailedGetContainerResourceMetric"),
-        other => return Ok(Err(unserved(metric, other))),
+        _ => ("container resource", "containerResource", "FailedGetContainerResourceMetric"),
     };
-    let Some(source) = place::get(metric, &[field]) else { return Ok(Err(unserved(metric, kind))) };
+    let source = &metric[field];
     let resource = place::text_or_empty(source, &["name"]);
     let container = place::text(source, &["container"]);
     let average = place::get(source, &["target", "averageValue"]).and_then(|value| Quantity::from_value(value).ok());
@@ -133,17 +141,38 @@ fn evaluate(
     Ok(Ok((replicas, name, status)))
 }
 
-/// The failure of a metric that only an adapter could provide.
-fn unserved(metric: &Value, kind: &str) -> Failure {
-    let (reason, field, api) = match kind {
-        "Pods" => ("FailedGetPodsMetric", "pods", "custom"),
-        "Object" => ("FailedGetObjectMetric", "object", "custom"),
-        "External" => ("FailedGetExternalMetric", "external", "external"),
-        _ => ("InvalidMetricSourceType", "", "resource"),
+/// `None` until the adapter has answered.
+fn ask_adapter(
+    subject: &Subject<'_, '_>,
+    metric: &Value,
+    tolerance: Tolerance,
+    context: &ReconcileContext,
+) -> Result<Option<Evaluated>, LoadError> {
+    let kind = place::text_or_empty(metric, &["type"]);
+    let field = kind.to_lowercase();
+    let source = &metric[&field];
+    let adapted = Adapted { subject, source, tolerance, now_ms: context.cluster_ms };
+    let (reason, proposed) = match kind {
+        "Pods" => ("FailedGetPodsMetric", adapted.pods()),
+        "Object" => ("FailedGetObjectMetric", adapted.object()),
+        "External" => ("FailedGetExternalMetric", adapted.external()),
+        _ => ("InvalidMetricSourceType", Err(format!("unknown metric source type {kind:?}").into())),
     };
-    let name = place::text_or_empty(metric, &[field, "metric", "name"]);
-    let message = format!("unable to get metric {name}: no {api} metrics API ({api}.metrics.k8s.io) registered");
-    Failure { reason, message, value: field.to_owned() }
+    match proposed {
+        Ok((replicas, name, current)) => {
+            let mut status = json!({"metric": source["metric"], "current": current});
+            let described = source.get("describedObject").filter(|_| kind == "Object").cloned();
+            place::set_or_remove(&mut status, &["describedObject"], described);
+            Ok(Some(Ok((replicas, name, json!({"type": kind, (field): status})))))
+        }
+        Err(Unknown::Failed(message)) => {
+            let name = place::text_or_empty(source, &["metric", "name"]);
+            let value = if kind == "External" { format!("{name} external") } else { field };
+            Ok(Some(Err(Failure { reason, message, value })))
+        }
+        Err(Unknown::Waiting) => Ok(None),
+        Err(Unknown::Load(error)) => Err(error),
+    }
 }
 
 /// What the Pods of the target use of a resource.

@@ -133,6 +133,15 @@ pub(super) fn propose(
     Ok(proposal(if again.is_within(tolerance) || turns || reverses { current } else { replicas }))
 }
 
+/// For a metric that is one value: the replicas that bring it to `target`, if `count` of them have led to `total`.
+pub(super) fn propose_for_total(total: i128, target: i128, count: i64, current: i64, tolerance: Tolerance) -> i64 {
+    let ratio = Ratio { usage: total, target: target.max(1) };
+    if current != 0 && ratio.is_within(tolerance) {
+        return current;
+    }
+    ratio.replicas(usize::try_from(count).unwrap_or_default())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

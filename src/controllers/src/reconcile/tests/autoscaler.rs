@@ -1,5 +1,8 @@
 //! Autoscalers, with agents that report what the Pods use.
 
+use std::sync::Arc;
+
+use futures::FutureExt;
 use quilt_proto::Key;
 use quilt_proto::leader_service::{HeartbeatsRequest, NodeName};
 use quilt_proto::usage::{ContainerUsage, NodeUsage, PodUsage, ReportedUsage};
@@ -7,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::{condition, deployment, status};
 use crate::reconcile::Controller;
+use crate::scaling::ScalingHistory;
 use crate::world::World;
 
 const SECOND: u64 = 1_000_000_000;
@@ -136,7 +140,8 @@ fn reasons_for_not_scaling() {
         plan.events.iter().map(|event| format!("{}: {}", event.reason, event.message)).collect::<Vec<_>>()
     };
     let pods = json!([{"type": "Pods", "pods": {"metric": {"name": "rps"}, "target": {"averageValue": "1"}}}]);
-    let unserved = "unable to get metric rps: no custom metrics API (custom.metrics.k8s.io) registered";
+    let unserved = "unable to get metric rps: unable to fetch metrics from custom metrics API: \
+                    no custom metrics API (custom.metrics.k8s.io) registered";
     let both = events(&mut world, json!({ "metrics": pods }));
     assert_eq!(both[0], format!("FailedGetPodsMetric: {unserved}"));
     assert!(both[1].starts_with("FailedComputeMetricsReplicas: invalid metrics (1 invalid out of 1)"), "{both:?}");
@@ -180,5 +185,54 @@ fn scaling_waits_for_its_feature() {
     world.settings.autoscaling = false;
     scaler(&mut world, &web(), &json!({"minReplicas": 5}));
     world.settle();
+    assert_eq!(replicas(&world, &web_key), 2);
+}
+
+/// Each type of metric is read from its path, and asks for its number of replicas. There are two at first.
+#[test]
+fn adapters_provide_metrics() {
+    let metric = json!({"name": "rps", "selector": {"matchLabels": {"verb": "GET"}}});
+    let ingress = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "name": "front"});
+    let (average, value) =
+        (json!({"type": "AverageValue", "averageValue": "20"}), json!({"type": "Value", "value": "40"}));
+    for (kind, target, path, current, expected) in [
+        ("Pods", &average, "custom/pods/*/rps?labelSelector=app", json!({"averageValue": "30"}), 3),
+        ("Object", &value, "custom/ingresses.networking.k8s.io/front/rps?metricLabel", json!({"value": "30"}), 2),
+        ("External", &value, "external/rps?labelSelector=verb%3DGET", json!({"value": "60"}), 3),
+        ("External", &average, "external/rps?", json!({"averageValue": "30"}), 3),
+    ] {
+        let (mut world, web_key) = start(2);
+        let item = |(key, _): (Key, Value)| json!({"describedObject": {"name": key.parts().name}, "value": "30"});
+        let list = json!({"items": world.all("", "pods").into_iter().map(item).collect::<Vec<_>>()});
+        let (answer, answered) = futures::channel::oneshot::channel::<Value>();
+        let answered = answered.shared();
+        world.scaling = ScalingHistory::new(Some(Arc::new(move |_: &str, group: &'static str, asked: String| {
+            let asked = format!("{group}{asked}").replace(".metrics.k8s.io/namespaces/default", "");
+            assert!(asked.starts_with(path), "{asked}");
+            answered.clone().map(|list| list.map_err(|error| error.to_string())).boxed()
+        })));
+        let field = kind.to_lowercase();
+        let source = json!({"metric": metric, "target": target, "describedObject": ingress});
+        let key = scaler(&mut world, &web(), &json!({"metrics": [{"type": kind, (&field): source}]}));
+        assert!(world.plan(Controller::Autoscaler, &key).writes.is_empty(), "nothing is reported without the answer");
+        answer.send(list).expect("awaited");
+        world.settle();
+        assert_eq!(status(&world, &key)["currentMetrics"][0][&field]["current"], current, "{kind}");
+        assert_eq!(replicas(&world, &web_key), expected, "{kind}");
+    }
+}
+
+#[test]
+fn two_autoscalers_of_the_same_pods_do_nothing() {
+    let (mut world, web_key) = start(2);
+    let key = scaler(&mut world, &web(), &json!({}));
+    let other = World::key("autoscaling", "horizontalpodautoscalers", "default", "other");
+    let spec = world.get(&key).expect("present")["spec"].clone();
+    world.put(&other, json!({"metadata": {}, "spec": spec}));
+    world.settle();
+    pass(&mut world, SECOND);
+    for key in [&key, &other] {
+        assert_eq!(condition(&world, key, "ScalingActive"), ("False".into(), "AmbiguousSelector".into()));
+    }
     assert_eq!(replicas(&world, &web_key), 2);
 }

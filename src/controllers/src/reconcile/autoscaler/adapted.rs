@@ -1,0 +1,184 @@
+//! Metrics of the types `Pods`, `Object` and `External`, which adapters serve as aggregated APIs.
+
+use std::collections::HashMap;
+
+use quilt_objects::kind::split_api_version;
+use quilt_objects::place;
+use quilt_objects::quantity::Quantity;
+use quilt_objects::registry::registry;
+use quilt_objects::select::LabelSelector;
+use serde_json::{Value, json};
+
+use super::metrics::Subject;
+use super::proposal::{Measurement, PodState, Target, Tolerance, propose, propose_for_total};
+use crate::view::LoadError;
+
+const CUSTOM: &str = "custom.metrics.k8s.io";
+const EXTERNAL: &str = "external.metrics.k8s.io";
+
+/// Why a metric asks for no number of replicas.
+pub(super) enum Unknown {
+    /// The adapter has not answered yet.
+    Waiting,
+    Failed(String),
+    Load(LoadError),
+}
+
+impl From<String> for Unknown {
+    fn from(message: String) -> Self {
+        Self::Failed(message)
+    }
+}
+
+/// The replicas, what the metric is called in conditions, and its `current` for the status.
+type Proposed = Result<(i64, String, Value), Unknown>;
+
+/// One metric of an autoscaler.
+pub(super) struct Adapted<'a, 'v> {
+    pub(super) subject: &'a Subject<'a, 'v>,
+    /// Its field `pods`, `object` or `external`.
+    pub(super) source: &'a Value,
+    pub(super) tolerance: Tolerance,
+    pub(super) now_ms: u64,
+}
+
+impl Adapted<'_, '_> {
+    pub(super) fn pods(&self) -> Proposed {
+        let (Subject { view, namespace, selector, replicas, .. }, name) = (self.subject, self.name());
+        let failed = |why: String| format!("unable to get metric {name}: {why}");
+        let query = [("labelSelector", selector.to_string()), ("metricLabelSelector", self.selector()?)];
+        let values = self.read(CUSTOM, &["pods", "*", name], &query, failed)?;
+        let values: HashMap<String, i128> = values.into_iter().collect();
+        let mut pods = Vec::new();
+        for pod in view.cluster.pods_matching(namespace, selector) {
+            let Some(loaded) = view.load(&pod.key).map_err(Unknown::Load)? else { continue };
+            let state = match (loaded.text(&["status", "phase"]), values.get(pod.key.parts().name)) {
+                _ if pod.deletion.is_some() => PodState::Gone,
+                ("Failed", _) => PodState::Gone,
+                ("Pending" | "", _) => PodState::Unready,
+                (_, Some(value)) => PodState::Ready(*value),
+                (_, None) => PodState::Missing,
+            };
+            pods.push(Measurement { state, request: 0 });
+        }
+        let target = self.target("averageValue").ok_or_else(|| "no average value target was set".to_owned())?;
+        let proposal = propose(&pods, *replicas, Target::Average(target), self.tolerance)?;
+        Ok((proposal.replicas, format!("pods metric {name}"), json!({"averageValue": quantity(proposal.average)})))
+    }
+
+    pub(super) fn object(&self) -> Proposed {
+        let (Subject { view, namespace, .. }, name) = (self.subject, self.name());
+        let text = |field| place::text_or_empty(self.source, &["describedObject", field]);
+        let (kind, object, (group, _)) = (text("kind"), text("name"), split_api_version(text("apiVersion")));
+        let failed = |why: String| format!("unable to get metric {name}: {kind} on {namespace} {object}/{why}");
+        let built_in = registry().kinds().iter().find(|known| known.group == group && known.kind == kind);
+        let plural = built_in.map(|known| known.plural.to_string()).or_else(|| {
+            let (_, custom) =
+                view.cluster.definitions().find(|(_, own)| own.group == group && own.accepted.kind == kind)?;
+            Some(custom.accepted.plural.clone())
+        });
+        let plural = plural.ok_or_else(|| failed(format!("no matches for kind {kind:?} in group {group:?}")))?;
+        let resource = if group.is_empty() { plural } else { format!("{plural}.{group}") };
+        // An autoscaler sees no namespace but its own, whatever it names.
+        let path = if resource == "namespaces" { vec!["metrics", name] } else { vec![resource.as_str(), object, name] };
+        let values = self.read(CUSTOM, &path, &[("metricLabelSelector", self.selector()?)], failed)?;
+        let (replicas, current) = self.for_total(values.first().map_or(0, |(_, value)| *value))?;
+        Ok((replicas, format!("{kind} metric {name}"), current))
+    }
+
+    pub(super) fn external(&self) -> Proposed {
+        let (name, selector) = (self.name(), self.selector()?);
+        let shown = if selector.is_empty() { "nil" } else { selector.as_str() };
+        let failed =
+            |why: String| format!("unable to get external metric {}/{name}/{shown}: {why}", self.subject.namespace);
+        let values = self.read(EXTERNAL, &[name], &[("labelSelector", selector.clone())], failed)?;
+        let (replicas, current) = self.for_total(values.iter().map(|(_, value)| value).sum())?;
+        Ok((replicas, format!("external metric {name}({shown})"), current))
+    }
+
+    fn name(&self) -> &str {
+        place::text_or_empty(self.source, &["metric", "name"])
+    }
+
+    /// Of the metric's own labels. Empty if there is none.
+    fn selector(&self) -> Result<String, String> {
+        let Some(selector) = place::get(self.source, &["metric", "selector"]) else { return Ok(String::new()) };
+        LabelSelector::from_object(Some(selector)).map(|parsed| parsed.to_string()).map_err(|error| error.to_string())
+    }
+
+    /// In thousandths.
+    fn target(&self, field: &str) -> Option<i128> {
+        milli(place::get(self.source, &["target", field])?)
+    }
+
+    /// For a metric that is one value for all Pods.
+    fn for_total(&self, total: i128) -> Result<(i64, Value), String> {
+        let Subject { view, namespace, selector, replicas, observed } = self.subject;
+        let is_average = place::text(self.source, &["target", "type"]) == Some("AverageValue");
+        if let Some(target) = self.target("averageValue").filter(|_| is_average || self.target("value").is_none()) {
+            let count = (*observed).max(1);
+            let proposed = propose_for_total(total, target * i128::from(count), count, *observed, self.tolerance);
+            let average = (total + i128::from(count) - 1) / i128::from(count);
+            return Ok((proposed, json!({"averageValue": quantity(average)})));
+        }
+        let target = self.target("value").ok_or("neither a value target nor an average value target was set")?;
+        let pods = view.cluster.pods_matching(namespace, selector);
+        if pods.is_empty() && *replicas != 0 {
+            return Err(
+                "unable to calculate ready pods: no pods returned by selector while calculating replica count".into()
+            );
+        }
+        let ready = pods.into_iter().filter(|pod| view.is_ready(pod)).count();
+        let count = if *replicas == 0 { 1 } else { i64::try_from(ready).unwrap_or(i64::MAX) };
+        Ok((propose_for_total(total, target, count, *replicas, self.tolerance), json!({"value": quantity(total)})))
+    }
+
+    /// The values at a path below the namespace, each with the name of its object. There is at least one.
+    fn read(
+        &self,
+        group: &'static str,
+        path: &[&str],
+        query: &[(&str, String)],
+        failed: impl Fn(String) -> String,
+    ) -> Result<Vec<(String, i128)>, Unknown> {
+        let Subject { view, namespace, .. } = self.subject;
+        if let Some(wrong) = path.iter().find(|part| matches!(**part, "" | "." | "..") || part.contains(['/', '%'])) {
+            return Err(failed(format!("{wrong:?} cannot be a part of a path")).into());
+        }
+        let path: Vec<String> = path.iter().map(|part| escape(part)).collect();
+        let query = query.iter().filter(|(_, value)| !value.is_empty());
+        let query: Vec<String> = query.map(|(name, value)| format!("{name}={}", escape(value))).collect();
+        let target = format!("/namespaces/{namespace}/{}?{}", path.join("/"), query.join("&"));
+        let target = target.trim_end_matches('?').to_owned();
+        let answer =
+            view.scaling.adapters.read(view.cluster.id(), group, target, self.now_ms).ok_or(Unknown::Waiting)?;
+        let api = group.split('.').next().unwrap_or_default();
+        let list = (*answer)
+            .as_ref()
+            .map_err(|why| failed(format!("unable to fetch metrics from {api} metrics API: {why}")))?;
+        let value = |item: &Value| {
+            Some((place::text_or_empty(item, &["describedObject", "name"]).to_owned(), milli(item.get("value")?)?))
+        };
+        let values: Vec<_> = place::items(list, &["items"]).iter().filter_map(value).collect();
+        if values.is_empty() {
+            return Err(failed(format!("no metrics returned from {api} metrics API")).into());
+        }
+        Ok(values)
+    }
+}
+
+fn milli(amount: &Value) -> Option<i128> {
+    Quantity::from_value(amount).ok().map(|amount| i128::from(amount.milli_value()))
+}
+
+fn quantity(milli: i128) -> String {
+    Quantity::milli(i64::try_from(milli).unwrap_or(i64::MAX)).to_string()
+}
+
+/// For a part of a URL.
+fn escape(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.*".contains(&byte);
+    text.bytes()
+        .map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
+        .collect()
+}
