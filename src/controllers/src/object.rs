@@ -171,6 +171,8 @@ pub struct PodFacts {
     pub claims: Box<[Box<str>]>,
     /// So many of these, from the first, are those of its `ephemeral` volumes.
     pub ephemeral_claims: usize,
+    /// Grows with each change of its spec, such as a resize.
+    pub generation: i64,
     /// The ports of its node that it takes.
     pub host_ports: Box<[Port]>,
 }

@@ -254,14 +254,17 @@ fn affected_by_limits(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Wo
     }
 }
 
-/// Queues the quotas of which a deleted object, a Pod that has ended or a changed Service may use less.
+/// Queues the quotas of which a deleted object, a Pod that has ended or was resized, or a changed Service may use less.
 fn count_again(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
     let has_ended = |object: &Object| object.pod().is_some_and(|pod| pod.phase >= Phase::Succeeded);
     let parts = change.key.parts();
     let uses_less = match (&change.before, &change.after) {
         (_, None) => true,
         (Some(before), Some(after)) => {
-            (has_ended(after) && !has_ended(before)) || (parts.group, parts.resource) == ("", "services")
+            let generation = |object: &Object| object.pod().map(|pod| pod.generation);
+            (has_ended(after) && !has_ended(before))
+                || generation(after) != generation(before)
+                || (parts.group, parts.resource) == ("", "services")
         }
         (None, Some(_)) => false,
     };

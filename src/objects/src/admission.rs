@@ -9,6 +9,7 @@ mod pod;
 pub mod pod_security;
 pub mod priority;
 pub mod quota;
+mod resize;
 pub mod review;
 pub mod scopes;
 pub mod usage;

@@ -140,7 +140,7 @@ impl List {
 
     /// What the containers of a Pod need at the same time, at most. Sidecars, which are init containers that keep running,
     /// run beside both the other init containers and the containers.
-    fn of_containers(self, spec: &Value) -> Amounts {
+    pub(crate) fn of_containers(self, spec: &Value) -> Amounts {
         let mut running = Amounts::default();
         for container in place::items(spec, &["containers"]) {
             running.add(&self.of(container));

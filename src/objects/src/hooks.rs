@@ -6,6 +6,7 @@ mod apps;
 mod batch;
 mod cluster;
 mod core;
+pub(crate) mod derived;
 mod pod;
 pub mod scale;
 pub(crate) mod service;
@@ -116,8 +117,6 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
             .defaults(pod::defaults)
             .status(InitialStatus::Computed(pod::initial_status))
             .prepare(pod::prepare)
-            .validate(validate::pod::pod)
-            .on_update(validate::pod::pod_update)
             // Old kubelets send owner references that garbage collection cannot follow.
             .status_leaves(&["ownerReferences"]),
     ),
@@ -199,26 +198,19 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         "ReplicationController",
         Hooks::plain(&table::apps::REPLICATION_CONTROLLERS)
             .defaults(apps::replication_controller_defaults)
-            .status(InitialStatus::Computed(|_| serde_json::json!({"replicas": 0})))
-            .validate(validate::apps::replication_controller),
+            .status(InitialStatus::Computed(|_| serde_json::json!({"replicas": 0}))),
     ),
     (
         "apps",
         "Deployment",
-        Hooks::plain(&table::apps::DEPLOYMENTS)
-            .defaults(apps::deployment_defaults)
-            .validate(validate::apps::deployment)
-            .on_update(validate::apps::selector_immutable)
-            .status_leaves(&["labels"]),
+        Hooks::plain(&table::apps::DEPLOYMENTS).defaults(apps::deployment_defaults).status_leaves(&["labels"]),
     ),
     (
         "apps",
         "ReplicaSet",
         Hooks::plain(&table::apps::REPLICA_SETS)
             .defaults(apps::replica_set_defaults)
-            .status(InitialStatus::Computed(|_| serde_json::json!({"replicas": 0})))
-            .validate(validate::apps::replica_set)
-            .on_update(validate::apps::selector_immutable),
+            .status(InitialStatus::Computed(|_| serde_json::json!({"replicas": 0}))),
     ),
     (
         "apps",
@@ -226,8 +218,6 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         Hooks::plain(&table::apps::STATEFUL_SETS)
             .defaults(apps::stateful_set_defaults)
             .status(InitialStatus::Computed(|_| serde_json::json!({"replicas": 0})))
-            .validate(validate::apps::stateful_set)
-            .on_update(validate::apps::stateful_set_update)
             .named(crate::names::dns1123_label),
     ),
     (
@@ -235,25 +225,11 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         "DaemonSet",
         Hooks::plain(&table::apps::DAEMON_SETS)
             .defaults(apps::daemon_set_defaults)
-            .status(InitialStatus::Computed(apps::daemon_set_status))
-            .validate(validate::apps::daemon_set)
-            .on_update(validate::apps::selector_immutable),
+            .status(InitialStatus::Computed(apps::daemon_set_status)),
     ),
     ("apps", "ControllerRevision", Hooks::plain(&table::apps::CONTROLLER_REVISIONS)),
-    (
-        "batch",
-        "Job",
-        Hooks::plain(&table::apps::JOBS)
-            .defaults(batch::job_defaults)
-            .prepare(batch::job_prepare)
-            .validate(validate::batch::job)
-            .on_update(validate::batch::job_update),
-    ),
-    (
-        "batch",
-        "CronJob",
-        Hooks::plain(&table::apps::CRON_JOBS).defaults(batch::cron_job_defaults).validate(validate::batch::cron_job),
-    ),
+    ("batch", "Job", Hooks::plain(&table::apps::JOBS).defaults(batch::job_defaults).prepare(batch::job_prepare)),
+    ("batch", "CronJob", Hooks::plain(&table::apps::CRON_JOBS).defaults(batch::cron_job_defaults)),
     (
         "discovery.k8s.io",
         "EndpointSlice",
@@ -448,6 +424,8 @@ pub enum UpdatedPart {
     Status,
     /// The subresource of Pods for `spec.ephemeralContainers`, and only these.
     EphemeralContainers,
+    /// The subresource of Pods for the resources of containers, and only these.
+    Resize,
 }
 
 /// Fields of metadata that only the control plane writes.
@@ -507,9 +485,13 @@ pub fn prepare_for_update(kind: &Kind, new: &mut Value, old: &Value, part: Updat
                 place::keep(new, &sent, &["metadata", part]);
             }
         }
-        UpdatedPart::EphemeralContainers => {
+        UpdatedPart::EphemeralContainers | UpdatedPart::Resize => {
             let sent = std::mem::replace(new, old.clone());
-            place::keep(new, &sent, &["spec", "ephemeralContainers"]);
+            if part == UpdatedPart::Resize {
+                pod::take_resources(new, &sent);
+            } else {
+                place::keep(new, &sent, &["spec", "ephemeralContainers"]);
+            }
             place::keep(new, &sent, &["metadata", "managedFields"]);
             raise_generation(kind, new, old);
         }

@@ -4,9 +4,9 @@
 //! call. Objects are decoded and have their defaults, so types are correct and enums are set.
 
 mod admission_expressions;
-pub(crate) mod apps;
+mod apps;
 pub(crate) mod autoscaling;
-pub(crate) mod batch;
+mod batch;
 mod cluster;
 pub(crate) mod core;
 mod declared;
@@ -140,13 +140,6 @@ pub(crate) fn required_text<'a>(
     text
 }
 
-/// Adds an error if the number at `key` is negative.
-pub(crate) fn not_negative(object: &Value, key: &str, at: &Path, errors: &mut Vec<FieldError>) {
-    if let Some(number) = place::int(object, &[key]).filter(|number| *number < 0) {
-        errors.push(FieldError::invalid(&at.child(key), &number.into(), NOT_NEGATIVE));
-    }
-}
-
 /// Adds an error if the text at `key` is not one of `supported`.
 pub(crate) fn one_of(object: &Value, key: &str, supported: &[&str], at: &Path, errors: &mut Vec<FieldError>) {
     if let Some(text) = place::text(object, &[key]).filter(|text| !text.is_empty() && !supported.contains(text)) {
@@ -179,12 +172,6 @@ pub(crate) fn immutable(new: &Value, old: &Value, key: &str, at: &Path, errors: 
     let (new, old) = (place::get(new, &[key]), place::get(old, &[key]));
     if new != old {
         errors.push(FieldError::invalid(&at.child(key), new.unwrap_or(&Value::Null), IMMUTABLE));
-    }
-}
-
-pub(crate) fn port_number(number: i64, at: &Path, errors: &mut Vec<FieldError>) {
-    if !(1..=65535).contains(&number) {
-        errors.push(FieldError::invalid(at, &number.into(), "must be between 1 and 65535, inclusive"));
     }
 }
 

@@ -54,7 +54,7 @@ use crate::write::admission::Part;
 use crate::write::admission::reviews::InProgress;
 
 /// Subresources that are served. The table of kinds has more.
-pub const SUBRESOURCES: [&str; 13] = [
+pub const SUBRESOURCES: [&str; 14] = [
     "approval",
     "attach",
     "binding",
@@ -65,6 +65,7 @@ pub const SUBRESOURCES: [&str; 13] = [
     "log",
     "portforward",
     "proxy",
+    "resize",
     "scale",
     "status",
     "token",
@@ -402,13 +403,15 @@ async fn sub_resource(
         return request.refuse(Problem::no_such_path()).await;
     }
     match (subresource, method.as_str()) {
-        ("status" | "approval" | "ephemeralcontainers", "GET" | "HEAD") => get::get(&request).await,
+        ("status" | "approval" | "ephemeralcontainers" | "resize", "GET" | "HEAD") => get::get(&request).await,
         ("status", "PUT") => update::update(&request, body, Part::Status).await,
         ("status", "PATCH") => patch::patch(&request, body, Part::Status).await,
         ("approval", "PUT") => update::update(&request, body, Part::Approval).await,
         ("approval", "PATCH") => patch::patch(&request, body, Part::Approval).await,
         ("ephemeralcontainers", "PUT") => update::update(&request, body, Part::EphemeralContainers).await,
         ("ephemeralcontainers", "PATCH") => patch::patch(&request, body, Part::EphemeralContainers).await,
+        ("resize", "PUT") => update::update(&request, body, Part::Resize).await,
+        ("resize", "PATCH") => patch::patch(&request, body, Part::Resize).await,
         ("scale", "GET" | "HEAD") => scale::get(&request).await,
         ("scale", "PUT") => scale::update(&request, body).await,
         ("scale", "PATCH") => scale::patch(&request, body).await,

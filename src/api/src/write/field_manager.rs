@@ -26,7 +26,9 @@ impl<'a> FieldManager<'a> {
         let subresource = match part {
             // An agent reports the status of its node together with labels and annotations.
             Part::Status | Part::Whole => "status",
-            Part::Main | Part::Approval | Part::EphemeralContainers | Part::Subresource => self.subresource,
+            Part::Main | Part::Approval | Part::EphemeralContainers | Part::Resize | Part::Subresource => {
+                self.subresource
+            }
         };
         apply::track(kind, old, new, FieldManager { name: self.name, subresource }.writer(now));
     }

@@ -67,7 +67,7 @@ async fn open_api_v2() {
     let containers = &document["definitions"]["io.k8s.api.core.v1.PodSpec"]["properties"]["containers"];
     assert_eq!(containers["x-kubernetes-patch-merge-key"], "name");
     assert!(containers["description"].as_str().is_some_and(|text| text.starts_with("List of containers")));
-    assert!(document["paths"].get("/api/v1/namespaces/{namespace}/pods/{name}/resize").is_none());
+    assert!(document["paths"].get("/api/v1/namespaces/{namespace}/pods/{name}/resize").is_some());
     let protobuf = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
     let plain = plane.get_as("/openapi/v2", protobuf).await;
     assert_eq!(plain.headers["content-type"], "application/com.github.proto-openapi.spec.v2.v1.0+protobuf");
@@ -94,12 +94,19 @@ async fn discovery_lists_what_is_served() {
         all.filter_map(|one| Some(one["name"].as_str()?.to_owned())).collect()
     };
     let core = names("/api/v1").await;
-    for served in
-        ["pods", "pods/log", "pods/exec", "pods/eviction", "bindings", "namespaces/finalize", "serviceaccounts/token"]
-    {
+    for served in [
+        "pods",
+        "pods/log",
+        "pods/exec",
+        "pods/eviction",
+        "pods/resize",
+        "bindings",
+        "namespaces/finalize",
+        "serviceaccounts/token",
+    ] {
         assert!(core.iter().any(|name| name == served), "{served} is missing");
     }
-    for unserved in ["pods/proxy", "pods/resize", "services/proxy"] {
+    for unserved in ["pods/proxy", "services/proxy"] {
         assert!(!core.iter().any(|name| name == unserved), "{unserved} is listed");
     }
     assert_eq!(names("/apis/authentication.k8s.io/v1").await, ["selfsubjectreviews", "tokenreviews"]);

@@ -132,3 +132,32 @@ async fn quotas_wait_for_the_feature_level() {
     plane.post(PODS, &pod("a")).await.expect(201);
     assert_eq!(used(&plane, "q").await, json!({"pods": "0"}));
 }
+
+/// A resize changes only resources, within limit ranges and quotas, and only where the node acts on it.
+#[tokio::test]
+async fn pods_are_resized() {
+    let plane = Plane::start().await;
+    quota(&plane, "q", &json!({"requests.cpu": "3"})).await;
+    let range = json!({"metadata": {"name": "r"}, "spec": {"limits": [{"type": "Container", "min": {"cpu": "500m"}}]}});
+    plane.post("/api/v1/namespaces/default/limitranges", &range).await.expect(201);
+    let sized = |image: &str, cpu: &str| json!({"spec": {"containers": [{"name": "c", "image": image, "resources": {"requests": {"cpu": cpu}}}]}});
+    let node = json!({"metadata": {"name": "of-agent", "labels": {"quilt.sh/agent": "true"}}});
+    plane.post("/api/v1/nodes", &node).await.expect(201);
+    for (name, node) in [("a", "of-kubelet"), ("b", "of-agent")] {
+        let mut pod = sized("i", "1");
+        pod["metadata"] = json!({"name": name});
+        pod["spec"]["nodeName"] = json!(node);
+        plane.post(PODS, &pod).await.expect(201);
+    }
+    let resize = format!("{PODS}/a/resize");
+    plane.patch(&format!("{PODS}/a"), MERGE, &sized("i", "2")).await.refusal(422, "Invalid");
+    assert!(forbidden(plane.patch(&resize, MERGE, &sized("i", "3")).await).contains("exceeded quota"));
+    assert!(forbidden(plane.patch(&resize, MERGE, &sized("i", "100m")).await).contains("minimum cpu usage"));
+    let refusal = plane.patch(&format!("{PODS}/b/resize"), MERGE, &sized("i", "2")).await.refusal(422, "Invalid");
+    assert_eq!(refusal["details"]["causes"][0]["message"], "Forbidden: Pod running on node without support for resize");
+    let resized = plane.patch(&resize, MERGE, &sized("other", "2")).await.expect(200);
+    let container = &resized["spec"]["containers"][0];
+    assert_eq!((&container["image"], &container["resources"]["requests"]["cpu"]), (&json!("i"), &json!("2")));
+    assert_eq!(resized["metadata"]["generation"], 2);
+    assert_eq!(used(&plane, "q").await, json!({"requests.cpu": "3"}));
+}

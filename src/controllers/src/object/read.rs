@@ -368,6 +368,7 @@ fn pod_facts(name: &str, raw: &Raw<'_>) -> Result<PodFacts, serde_json::Error> {
         unschedulable,
         claims: claims.into(),
         ephemeral_claims,
+        generation: raw.metadata.as_ref().and_then(|meta| meta.generation).unwrap_or_default(),
         host_ports: host_ports(raw)?,
     })
 }

@@ -147,9 +147,10 @@ impl History {
     }
 
     /// Writes what has changed. Of the revisions that are not live it keeps the newest `limit`, and deletes the others.
+    /// A negative limit keeps all.
     pub(super) fn write(self, plan: &mut Plan, limit: i64, is_live: impl Fn(&Revision) -> bool) {
         let unused = self.revisions.iter().filter(|revision| !is_live(revision)).count();
-        let mut surplus = unused.saturating_sub(usize::try_from(limit).unwrap_or_default());
+        let mut surplus = unused.saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
         for revision in self.revisions {
             let is_surplus = surplus > 0 && !is_live(&revision);
             match revision.change {

@@ -56,6 +56,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     // Check.
     let certificate = place::get(object, &CERTIFICATE).cloned();
     host.check(object)?;
+    super::resize::check_node(host, request, object)?;
     check_limits(request, &ranges, object)?;
     pod_security::check(host, request, object)?;
     plugins::check(host, request, object)?;
@@ -102,6 +103,8 @@ pub enum Part {
     Approval,
     /// The subresource of Pods for the containers that users add to a running one.
     EphemeralContainers,
+    /// The subresource of Pods for the CPU and memory of their containers.
+    Resize,
     /// Metadata, spec and status at once. Only the control plane does this, such as with what an agent reports.
     Whole,
     /// Whatever a subresource changed. The subresource has validated it.
@@ -245,7 +248,10 @@ fn complete_new(kind: &Kind, object: &mut Value, rules: Rules) -> Result<(), Sta
         return Err(Status::forbidden(kind.into(), name, why));
     }
     complete(kind, object, rules);
-    hooks::prepare_for_create(kind, object);
+    match rules {
+        Rules::Released => hooks::prepare_for_create(kind, object),
+        Rules::All => hooks::derived::prepare_for_create(kind, object),
+    }
     Ok(())
 }
 
@@ -256,6 +262,9 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
     let Some(old) = request.old else {
         if is_own {
             complete(kind, object, rules);
+            if rules == Rules::All {
+                hooks::derived::complete_pod(kind, object);
+            }
         } else {
             complete_new(kind, object, rules)?;
         }
@@ -270,9 +279,13 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
         let status = (part == Part::Whole).then(|| place::get(object, &["status"]).cloned()).flatten();
         let prepared = match part {
             Part::EphemeralContainers => hooks::UpdatedPart::EphemeralContainers,
+            Part::Resize => hooks::UpdatedPart::Resize,
             Part::Status | Part::Approval => hooks::UpdatedPart::Status,
             Part::Main | Part::Whole | Part::Subresource => hooks::UpdatedPart::Main,
         };
+        if rules == Rules::All {
+            hooks::derived::complete_update(kind, object, &old, prepared);
+        }
         hooks::prepare_for_update(kind, object, &old, prepared);
         if let Some(status) = status {
             place::set(object, &["status"], status);
@@ -287,6 +300,7 @@ fn limit_ranges<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Res
     let resource = Resource::from(request.kind);
     let is_affected = match request.old {
         None => limits::apply_to(resource),
+        Some(_) if request.part == Part::Resize => true,
         Some(old) => limits::apply_to_changes(resource) && place::get(old, &["spec"]) != place::get(object, &["spec"]),
     };
     if is_affected && request.settings.quotas {
@@ -351,6 +365,7 @@ fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Val
 fn validate(kind: &Kind, part: Part, old: Option<&Value>, object: &Value, rules: Rules) -> Result<Vec<String>, Status> {
     let mut findings = match (old, part) {
         (Some(old), Part::Status | Part::Approval) => validate::check_status(kind, object, old, rules),
+        (Some(old), Part::Resize) => validate::pod::resize::check(kind, object, old, rules),
         _ => validate::check(kind, object, old, rules),
     };
     if old.is_none() {
@@ -370,7 +385,7 @@ fn check_limits(request: &Request<'_>, ranges: &[StoredObject], object: &Value) 
 /// Charges all quotas of the namespace, or none.
 fn charge_quotas<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Result<Vec<StoredObject>, H::Error> {
     let resource = Resource::from(request.kind);
-    let can_grow = request.old.is_none() || usage::can_grow(resource);
+    let can_grow = request.old.is_none() || request.part == Part::Resize || usage::can_grow(resource);
     let mut charged = Vec::new();
     if request.settings.quotas && request.kind.is_namespaced() && !resource.is_exempt() && can_grow {
         for mut quota in host.list(Resource::new("", "resourcequotas"), request.namespace)? {

@@ -55,12 +55,14 @@ pub(super) fn stateful_set_defaults(object: &mut Value) {
     place::fill_text(spec, "podManagementPolicy", "OrderedReady");
     place::fill(spec, "updateStrategy", json!({}));
     if let Some(strategy) = place::get_mut(spec, &["updateStrategy"]) {
-        place::fill_text(strategy, "type", "RollingUpdate");
-        if place::text(strategy, &["type"]) == Some("RollingUpdate") {
+        if place::text_or_empty(strategy, &["type"]).is_empty() {
+            place::set(strategy, &["type"], "RollingUpdate");
             place::fill(strategy, "rollingUpdate", json!({}));
-            if let Some(rolling) = place::get_mut(strategy, &["rollingUpdate"]) {
-                place::fill(rolling, "partition", 0);
-            }
+        }
+        if place::text(strategy, &["type"]) == Some("RollingUpdate")
+            && let Some(rolling) = place::get_mut(strategy, &["rollingUpdate"])
+        {
+            place::fill(rolling, "partition", 0);
         }
     }
     place::fill(spec, "persistentVolumeClaimRetentionPolicy", json!({}));

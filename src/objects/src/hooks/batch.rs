@@ -20,6 +20,10 @@ pub(super) fn job_defaults(object: &mut Value) {
     place::fill(spec, "manualSelector", false);
     let failure_policy = place::get(spec, &["podFailurePolicy"]).is_some();
     place::fill_text(spec, "podReplacementPolicy", if failure_policy { "Failed" } else { "TerminatingOrFailed" });
+    failure_policy_defaults(spec);
+}
+
+fn failure_policy_defaults(spec: &mut Value) {
     for rule in place::items_mut(spec, &["podFailurePolicy", "rules"]) {
         for pattern in place::items_mut(rule, &["onPodConditions"]) {
             place::fill_text(pattern, "status", "True");
@@ -76,4 +80,7 @@ pub(super) fn cron_job_defaults(object: &mut Value) {
     place::fill(spec, "suspend", false);
     place::fill(spec, "successfulJobsHistoryLimit", 3);
     place::fill(spec, "failedJobsHistoryLimit", 1);
+    if let Some(job) = place::get_mut(spec, &["jobTemplate", "spec"]) {
+        failure_policy_defaults(job);
+    }
 }

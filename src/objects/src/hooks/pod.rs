@@ -274,6 +274,22 @@ pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
     }
 }
 
+/// Takes what a resize may change. A list with other containers is taken as a whole, and validation refuses it.
+pub(super) fn take_resources(pod: &mut Value, sent: &Value) {
+    place::keep(pod, sent, &["spec", "resources"]);
+    for list in ["containers", "initContainers"] {
+        let (own, others) = (place::items_mut(pod, &["spec", list]), place::items(sent, &["spec", list]));
+        if !own.iter().map(|one| &one["name"]).eq(others.iter().map(|one| &one["name"])) {
+            place::keep(pod, sent, &["spec", list]);
+            continue;
+        }
+        for (container, sent) in own.iter_mut().zip(others) {
+            place::keep(container, sent, &["resources"]);
+            place::keep(container, sent, &["resizePolicy"]);
+        }
+    }
+}
+
 /// The status of a new Pod. The scheduler does not see one with gates.
 #[must_use]
 pub fn initial_status(pod: &Value) -> Value {
@@ -289,21 +305,24 @@ pub fn initial_status(pod: &Value) -> Value {
     status
 }
 
+/// Amounts of the Pod as a whole replace those of its containers.
 pub(crate) fn quality_of_service(pod: &Value) -> &'static str {
+    let spec = &pod["spec"];
+    let has_own = ["requests", "limits"].into_iter().any(|group| place::get(spec, &["resources", group]).is_some());
+    let containers = ["initContainers", "containers"].map(|list| place::items(spec, &[list]));
+    let holders = if has_own { [std::slice::from_ref(spec), &[]] } else { containers };
     let mut any = false;
     let mut guaranteed = true;
-    for list in ["initContainers", "containers"] {
-        for container in place::items(pod, &["spec", list]) {
-            for resource in ["cpu", "memory"] {
-                let amount = |group| {
-                    place::get(container, &["resources", group, resource])
-                        .and_then(|amount| Quantity::from_value(amount).ok())
-                        .filter(|amount| *amount != Quantity::ZERO)
-                };
-                let (request, limit) = (amount("requests"), amount("limits"));
-                any |= request.is_some() || limit.is_some();
-                guaranteed &= limit.is_some() && (request.is_none() || request == limit);
-            }
+    for holder in holders.into_iter().flatten() {
+        for resource in ["cpu", "memory"] {
+            let amount = |group| {
+                place::get(holder, &["resources", group, resource])
+                    .and_then(|amount| Quantity::from_value(amount).ok())
+                    .filter(|amount| *amount != Quantity::ZERO)
+            };
+            let (request, limit) = (amount("requests"), amount("limits"));
+            any |= request.is_some() || limit.is_some();
+            guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }
     }
     match (any, guaranteed) {

@@ -1,165 +1,151 @@
-//! Jobs and CronJobs. The policies of Jobs are in [`super::job_policy`].
+//! What relates fields of Jobs and CronJobs. The rest is in `batch.rules`, and policies are in [`super::job_policy`].
 
-use serde_json::Value;
+use std::collections::BTreeSet;
 
-use super::apps::{Restart, restarting_template, selected_template};
-use super::{FieldError, Path, immutable, job_policy, not_negative, one_of, required_text};
-use crate::hooks;
-use crate::names;
-use crate::place;
+use serde_json::{Value, json};
+
+use super::job_policy::{parse_indexes, wrong};
+use super::pod::refuse_field;
+use super::rules::{Findings, Subject};
+use super::{FieldError, IMMUTABLE, Path, Rules, apps, invalid};
 use crate::schedule::Schedule;
+use crate::select::LabelSelector;
+use crate::{condition, hooks, names, place};
 
 /// Highest parallelism and number of failed indexes of an indexed Job.
 const INDEXES_MAX: i64 = 100_000;
 /// The same for Jobs with more completions than [`INDEXES_MAX`] and a limit of failures for each index.
 const INDEXES_OF_LARGE_MAX: i64 = 10_000;
-const MANAGED_BY_BYTES_MAX: usize = 63;
-/// Longest name of a CronJob: names of its Jobs have a dash and ten digits more and must be valid labels.
-const CRON_JOB_NAME_BYTES_MAX: usize = 52;
-
-pub(crate) fn job(object: &Value, errors: &mut Vec<FieldError>) {
-    let spec = &object["spec"];
-    job_spec(spec, &Path::new("spec"), errors);
-    selected_template(object, "job", Restart::NotAlways, errors);
-    let (name, completions) = (place::text_or_empty(object, &["metadata", "name"]), place::int(spec, &["completions"]));
-    if let Some(last) = completions.filter(|count| *count > 0 && is_indexed(spec)).map(|count| count - 1) {
-        let host = format!("{name}-{last}");
-        if !name.is_empty() && !names::dns1123_label(&host).is_empty() {
-            let detail = format!("will not able to create pod with invalid DNS label: {host}");
-            errors.push(FieldError::invalid(&Path::new("metadata.name"), &name.into(), &detail));
-        }
-    }
-}
 
 fn is_indexed(spec: &Value) -> bool {
-    place::text(spec, &["completionMode"]) == Some("Indexed")
+    spec["completionMode"] == "Indexed"
 }
 
-fn job_spec(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    for field in [
-        "parallelism",
-        "completions",
-        "activeDeadlineSeconds",
-        "backoffLimit",
-        "ttlSecondsAfterFinished",
-        "backoffLimitPerIndex",
-        "maxFailedIndexes",
-    ] {
-        not_negative(spec, field, at, errors);
-    }
-    let int = |field: &str| place::int(spec, &[field]);
-    if int("maxFailedIndexes").is_some() && int("backoffLimitPerIndex").is_none() {
-        errors.push(FieldError::required(&at.child("backoffLimitPerIndex"), "when maxFailedIndexes is specified"));
-    }
-    managed_by(spec, at, errors);
-    one_of(spec, "completionMode", &["NonIndexed", "Indexed"], at, errors);
-    if is_indexed(spec) {
-        indexed(spec, at, errors);
-    } else {
-        for field in ["backoffLimitPerIndex", "maxFailedIndexes"] {
-            if let Some(limit) = int(field) {
-                errors.push(FieldError::invalid(&at.child(field), &limit.into(), "requires indexed completion mode"));
-            }
+pub(super) fn check_selector(subject: &Subject<'_>, findings: &mut Findings) {
+    apps::check_selector(subject, findings, (subject.rules == Rules::Released).then_some("job"), None);
+}
+
+/// Without `manualSelector`, a new Job has its own uid and name as labels, and selects by nothing else.
+pub(super) fn check_generated_selector(subject: &Subject<'_>, findings: &mut Findings) {
+    let job = subject.value;
+    let Some(uid) = place::text(job, &["metadata", "uid"]) else { return };
+    let (labels, mut generated) = (&job["spec"]["template"]["metadata"]["labels"], json!({}));
+    for label in hooks::JOB_LABELS {
+        let value =
+            if label.ends_with("controller-uid") { uid } else { place::text_or_empty(job, &["metadata", "name"]) };
+        if labels[label] != value {
+            let at = Path::new("spec.template.metadata.labels").key(label);
+            findings.errors.push(FieldError::invalid(&at, labels, &format!("must be '{value}'")));
         }
+        place::set(&mut generated, &[label], value);
     }
-    let failure_policy = place::get(spec, &["podFailurePolicy"]);
-    if let Some(policy) = failure_policy {
-        job_policy::on_failure(spec, policy, &at.child("podFailurePolicy"), errors);
-        one_of(spec, "podReplacementPolicy", &["Failed"], at, errors);
-        if place::text(spec, &["template", "spec", "restartPolicy"]) == Some("OnFailure") {
-            let at = at.child("template").child("spec").child("restartPolicy");
-            let detail = "only \"Never\" is supported when podFailurePolicy is specified";
-            errors.push(FieldError::invalid(&at, &"OnFailure".into(), detail));
-        }
+    let selector = LabelSelector::from_object(place::get(job, &["spec", "selector"]));
+    if selector.is_ok_and(|selector| !selector.matches(generated.as_object())) {
+        refuse_field(subject, findings, "spec.selector", "`selector` not auto-generated");
     }
-    if let Some(policy) = place::get(spec, &["successPolicy"]) {
-        let at = at.child("successPolicy");
-        if is_indexed(spec) {
-            job_policy::on_success(policy, int("completions").unwrap_or_default(), &at, errors);
-        } else {
-            errors.push(FieldError::invalid(&at, policy, "requires indexed completion mode"));
+}
+
+pub(super) fn refuse_manual_selector(subject: &Subject<'_>, findings: &mut Findings) {
+    findings.errors.push(FieldError::not_supported(&subject.path(), subject.value, &["nil", "false"]));
+}
+
+/// The Pods of an indexed Job have its name and their index as their host name.
+pub(super) fn check_host_names(subject: &Subject<'_>, findings: &mut Findings) {
+    let (name, spec) = (place::text_or_empty(subject.value, &["metadata", "name"]), &subject.value["spec"]);
+    if let Some(count) = place::int(spec, &["completions"]).filter(|count| *count > 0 && is_indexed(spec)) {
+        let host = format!("{name}-{}", count - 1);
+        if !name.is_empty() && !names::dns1123_label(&host).is_empty() {
+            let detail = format!("will not able to create pod with invalid DNS label: {host}");
+            refuse_field(subject, findings, "metadata.name", &detail);
         }
     }
 }
 
-fn managed_by(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    let Some(name) = place::text(spec, &["managedBy"]) else { return };
-    let at = at.child("managedBy");
-    let is_path = name.split_once('/').is_some_and(|(domain, path)| {
-        names::dns1123_subdomain(domain).is_empty() && !path.is_empty() && !path.contains(char::is_whitespace)
-    });
-    if !is_path {
-        let detail = "must be a domain-prefixed path (such as \"acme.io/foo\")";
-        errors.push(FieldError::invalid(&at, &name.into(), detail));
-    }
-    if name.len() > MANAGED_BY_BYTES_MAX {
-        errors.push(FieldError::too_long(&at, MANAGED_BY_BYTES_MAX));
+pub(super) fn check_managed_by(subject: &Subject<'_>, findings: &mut Findings) {
+    let name = subject.text();
+    let Some((domain, path)) = name.split_once('/').filter(|(domain, path)| !domain.is_empty() && !path.is_empty())
+    else {
+        if name.is_empty() {
+            return findings.errors.push(FieldError::required(&subject.path(), ""));
+        }
+        return findings.refuse(subject, "must be a domain-prefixed path (such as \"acme.io/foo\")");
+    };
+    invalid(&mut findings.errors, &subject.path(), domain, names::dns1123_subdomain(domain));
+    let is_allowed = |letter: char| match subject.rules {
+        Rules::Released => !letter.is_whitespace(),
+        Rules::All => letter.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(letter),
+    };
+    if !path.chars().all(is_allowed) {
+        let detail = "Invalid path (regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
+        findings.errors.push(FieldError::invalid(&subject.path(), &path.into(), detail));
     }
 }
 
 /// The limits of an indexed Job. They bound the lists of indexes in its status.
-fn indexed(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    let int = |field: &str| place::int(spec, &[field]);
-    let completions = int("completions");
-    if completions.is_none() {
-        errors.push(FieldError::required(&at.child("completions"), "when completion mode is Indexed"));
-    }
-    let mut limit = |field: &str, max: i64, rest: &str| {
-        if let Some(value) = int(field).filter(|value| *value > max) {
-            let detail = format!("must be less than or equal to {max}{rest}");
-            errors.push(FieldError::invalid(&at.child(field), &value.into(), &detail));
+pub(super) fn check_index_limits(subject: &Subject<'_>, findings: &mut Findings) {
+    let int = |field: &str| place::int(subject.value, &[field]);
+    let mut limit = |field: &str, max: Option<i64>, words: &str| {
+        if int(field).zip(max).is_some_and(|(value, max)| value > max) {
+            refuse_field(subject, findings, field, &format!("must be less than or equal to {words}"));
         }
     };
-    limit("parallelism", INDEXES_MAX, " when completion mode is Indexed");
-    limit("maxFailedIndexes", INDEXES_MAX, "");
-    let is_large = completions.is_some_and(|count| count > INDEXES_MAX) && int("backoffLimitPerIndex").is_some();
-    if is_large {
-        let rest = format!(" when completions are above {INDEXES_MAX} and used with backoff limit per index");
-        limit("parallelism", INDEXES_OF_LARGE_MAX, &rest);
-        limit("maxFailedIndexes", INDEXES_OF_LARGE_MAX, &rest);
-    }
-    match (int("maxFailedIndexes"), completions) {
-        (Some(failed), Some(completions)) if failed > completions => {
-            let detail = "must be less than or equal to completions";
-            errors.push(FieldError::invalid(&at.child("maxFailedIndexes"), &failed.into(), detail));
-        }
-        (None, _) if is_large => {
+    limit("maxFailedIndexes", int("completions"), "completions");
+    limit("maxFailedIndexes", Some(INDEXES_MAX), &INDEXES_MAX.to_string());
+    if int("completions") > Some(INDEXES_MAX) && int("backoffLimitPerIndex").is_some() {
+        let words = format!(
+            "{INDEXES_OF_LARGE_MAX} when completions are above {INDEXES_MAX} and used with backoff limit per index"
+        );
+        limit("parallelism", Some(INDEXES_OF_LARGE_MAX), &words);
+        limit("maxFailedIndexes", Some(INDEXES_OF_LARGE_MAX), &words);
+        if int("maxFailedIndexes").is_none() {
             let detail = format!("must be specified when completions is above {INDEXES_MAX}");
-            errors.push(FieldError::required(&at.child("maxFailedIndexes"), &detail));
+            findings.errors.push(FieldError::required(&subject.path().child("maxFailedIndexes"), &detail));
         }
-        _ => {}
     }
 }
 
-pub(crate) fn job_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
-    let (new, old, at) = (&new["spec"], &old["spec"], Path::new("spec"));
-    for field in
-        ["selector", "completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy"]
-    {
-        immutable(new, old, field, &at, errors);
+/// For the spec of an indexed Job.
+pub(super) fn warn_of_size(subject: &Subject<'_>, findings: &mut Findings) {
+    let int = |field: &str| place::int(subject.value, &[field]);
+    if int("completions") > Some(INDEXES_MAX) && int("parallelism") > Some(INDEXES_OF_LARGE_MAX) {
+        findings.warnings.push(format!(
+            "{}: In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, \
+             Kubernetes might not be able to track completedIndexes when a big number of indexes fail",
+            subject.path()
+        ));
     }
-    let completions = place::get(new, &["completions"]);
-    if !is_indexed(new) {
-        immutable(new, old, "completions", &at, errors);
-    } else if let Some(count) = completions.filter(|count| place::get(old, &["completions"]) != Some(*count))
-        && place::get(new, &["parallelism"]) != Some(count)
-    {
-        let detail = "can only be modified in tandem with spec.parallelism";
-        errors.push(FieldError::invalid(&at.child("completions"), count, detail));
+}
+
+/// Only an indexed Job can grow and shrink.
+pub(super) fn check_completions(subject: &Subject<'_>, findings: &mut Findings) {
+    let (spec, completions) = (subject.value, &subject.value["completions"]);
+    if subject.old.is_none_or(|old| old["completions"] == *completions) {
+        return;
     }
-    let (new, mut before) = (with_host_ports(new), with_host_ports(old));
-    if place::flag(old, &["suspend"]) {
+    if !is_indexed(spec) {
+        refuse_field(subject, findings, "completions", IMMUTABLE);
+    } else if !completions.is_null() && spec["parallelism"] != *completions {
+        refuse_field(subject, findings, "completions", "can only be modified in tandem with spec.parallelism");
+    }
+}
+
+pub(super) fn check_template_update(subject: &Subject<'_>, findings: &mut Findings) {
+    let (Some(old), Some(job)) = (subject.old.filter(|old| *old != subject.value), subject.old_object) else { return };
+    let [new, mut before] = [subject.value, old].map(|template| {
+        let mut template = template.clone();
+        if let Some(spec) = place::get_mut(&mut template, &["spec"]) {
+            hooks::default_host_ports(spec);
+        }
+        template
+    });
+    let has_stopped = (place::get(job, &["status", "startTime"]).is_none() || condition::is_true(job, "Suspended"))
+        && place::int(job, &["status", "active"]).unwrap_or(0) == 0;
+    if place::flag(job, &["spec", "suspend"]) && (has_stopped || subject.rules == Rules::Released) {
         adopt_placement(&mut before, &new);
     }
-    immutable(&new, &before, "template", &at, errors);
-}
-
-fn with_host_ports(spec: &Value) -> Value {
-    let mut spec = spec.clone();
-    if let Some(pod) = place::get_mut(&mut spec, &["template", "spec"]) {
-        hooks::default_host_ports(pod);
+    if new != before {
+        findings.refuse(subject, IMMUTABLE);
     }
-    spec
 }
 
 /// Takes over what queues may change while a Job is suspended: where its Pods run, and what they need.
@@ -172,9 +158,6 @@ fn adopt_placement(before: &mut Value, new: &Value) {
         &["spec", "schedulingGates"],
         &["spec", "affinity", "nodeAffinity"],
     ];
-    let (Some(before), Some(new)) = (place::get_mut(before, &["template"]), place::get(new, &["template"])) else {
-        return;
-    };
     for path in MUTABLE {
         place::keep(before, new, path);
     }
@@ -189,52 +172,157 @@ fn adopt_placement(before: &mut Value, new: &Value) {
     }
 }
 
-pub(crate) fn cron_job(object: &Value, errors: &mut Vec<FieldError>) {
-    let (spec, at) = (&object["spec"], Path::new("spec"));
-    let name = place::text_or_empty(object, &["metadata", "name"]);
-    if name.len() > CRON_JOB_NAME_BYTES_MAX {
-        let detail = format!("must be no more than {CRON_JOB_NAME_BYTES_MAX} characters");
-        errors.push(FieldError::invalid(&Path::new("metadata.name"), &name.into(), &detail));
+pub(super) fn judge_schedule(schedule: &str) -> Vec<String> {
+    if schedule.contains("TZ") {
+        return vec!["cannot use TZ or CRON_TZ in schedule, use timeZone field instead".into()];
     }
-    if let Some(schedule) = required_text(spec, "schedule", &at, errors) {
-        if schedule.contains("TZ") {
-            let detail = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
-            errors.push(FieldError::invalid(&at.child("schedule"), &schedule.into(), detail));
-        } else if let Err(error) = Schedule::parse(schedule, None) {
-            errors.push(FieldError::invalid(&at.child("schedule"), &schedule.into(), &error.to_string()));
+    Schedule::parse(schedule, None).err().iter().map(ToString::to_string).collect()
+}
+
+pub(super) fn judge_time_zone(zone: &str) -> Vec<String> {
+    if zone.is_empty() {
+        return vec!["timeZone must be nil or non-empty string".into()];
+    }
+    if zone.eq_ignore_ascii_case("Local") {
+        return vec!["timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones".into()];
+    }
+    Schedule::parse("@daily", Some(zone)).err().iter().map(ToString::to_string).collect()
+}
+
+pub(super) fn check_uncounted(subject: &Subject<'_>, findings: &mut Findings) {
+    let mut known = BTreeSet::new();
+    for list in ["succeeded", "failed"] {
+        for (index, uid) in place::items(subject.value, &[list]).iter().enumerate() {
+            let at = || subject.path().child(list).index(index);
+            if *uid == "" {
+                findings.errors.push(FieldError::invalid(&at(), uid, "must not be empty"));
+            } else if !known.insert(uid.as_str()) {
+                findings.errors.push(FieldError::duplicate(&at(), uid));
+            }
         }
-    }
-    if let Some(zone) = place::text(spec, &["timeZone"])
-        && let Some(detail) = time_zone_problem(zone)
-    {
-        errors.push(FieldError::invalid(&at.child("timeZone"), &zone.into(), &detail));
-    }
-    one_of(spec, "concurrencyPolicy", &["Allow", "Forbid", "Replace"], &at, errors);
-    for field in ["startingDeadlineSeconds", "successfulJobsHistoryLimit", "failedJobsHistoryLimit"] {
-        not_negative(spec, field, &at, errors);
-    }
-    let at = at.child("jobTemplate").child("spec");
-    let Some(job) = place::get(spec, &["jobTemplate", "spec"]) else {
-        errors.push(FieldError::required(&at.child("template"), ""));
-        return;
-    };
-    job_spec(job, &at, errors);
-    restarting_template(place::get(job, &["template"]), &at, Restart::NotAlways, errors);
-    if let Some(selector) = place::get(job, &["selector"]) {
-        errors.push(FieldError::invalid(&at.child("selector"), selector, "`selector` will be auto-generated"));
-    }
-    if place::flag(job, &["manualSelector"]) {
-        errors.push(FieldError::not_supported(&at.child("manualSelector"), &true.into(), &["nil", "false"]));
     }
 }
 
-fn time_zone_problem(zone: &str) -> Option<String> {
-    if zone.is_empty() {
-        return Some("timeZone must be nil or non-empty string".to_owned());
+/// What clients may rely on, whichever controller runs the Job.
+pub(super) fn check_status(subject: &Subject<'_>, findings: &mut Findings) {
+    let (status, spec) = (subject.value, &subject.object["spec"]);
+    let [is_complete, has_failed, is_failing, is_succeeding] =
+        ["Complete", "Failed", "FailureTarget", "SuccessCriteriaMet"]
+            .map(|kind| condition::is_true(subject.object, kind));
+    let is_finished = is_complete || has_failed;
+    for (is_wrong, detail) in [
+        (is_complete && has_failed, "Complete=True and Failed=true conditions"),
+        (is_complete && is_failing, "Complete=True and FailureTarget=true conditions"),
+        (has_failed && !is_failing, "Failed=True condition without the FailureTarget=true condition"),
+        (is_complete && !is_succeeding, "Complete=True condition without the SuccessCriteriaMet=true condition"),
+        (is_succeeding && has_failed, "SuccessCriteriaMet=True and Failed=true conditions"),
+        (is_succeeding && is_failing, "SuccessCriteriaMet=True and FailureTarget=true conditions"),
+        (
+            is_complete && !is_succeeding && spec.get("successPolicy").is_some(),
+            "Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True",
+        ),
+    ] {
+        if is_wrong {
+            findings.errors.push(wrong(&subject.path().child("conditions"), &format!("cannot set {detail}")));
+        }
     }
-    if zone.eq_ignore_ascii_case("Local") {
-        let detail = "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
-        return Some(detail.to_owned());
+    // Times are in canonical form, so they sort as text.
+    let [start, end] = ["startTime", "completionTime"].map(|field| place::text(status, &[field]));
+    let never_runs = spec["suspend"] == true && spec["completions"] == 0;
+    for (is_missing, field, whose) in [
+        (is_complete && end.is_none(), "completionTime", "Complete jobs"),
+        (is_finished && start.is_none() && !never_runs, "startTime", "finished job"),
+    ] {
+        if is_missing {
+            let detail = format!("{field} is required for {whose}");
+            findings.errors.push(FieldError::required(&subject.path().child(field), &detail));
+        }
     }
-    Schedule::parse("@daily", Some(zone)).err().map(|error| error.to_string())
+    let count = |field: &str| place::int(status, &[field]).unwrap_or(0);
+    let has_uncounted = ["succeeded", "failed"]
+        .into_iter()
+        .any(|list| !place::items(status, &["uncountedTerminatedPods", list]).is_empty());
+    for (is_wrong, field, detail) in [
+        (
+            end.is_some() && !is_complete,
+            "completionTime",
+            "cannot set completionTime when there is no Complete=True condition",
+        ),
+        (end.is_some() && end < start, "completionTime", "must be equal to or after `startTime`"),
+        (is_finished && count("active") > 0, "active", "active>0 is invalid for finished job"),
+        (is_finished && has_uncounted, "uncountedTerminatedPods", "must be empty for finished job"),
+        (
+            !is_indexed(spec) && !place::text_or_empty(status, &["completedIndexes"]).is_empty(),
+            "completedIndexes",
+            "cannot set non-empty completedIndexes when non-indexed completion mode",
+        ),
+        (
+            spec.get("backoffLimitPerIndex").is_none() && status.get("failedIndexes").is_some(),
+            "failedIndexes",
+            "cannot set non-null failedIndexes when backoffLimitPerIndex is null",
+        ),
+        (is_finished && count("terminating") > 0, "terminating", "terminating>0 is invalid for finished job"),
+        (
+            status.get("ready").is_some() && count("ready") > count("active"),
+            "ready",
+            "cannot set more ready pods than active",
+        ),
+    ] {
+        if is_wrong {
+            refuse_field(subject, findings, field, detail);
+        }
+    }
+    check_indexes(subject, findings);
+}
+
+fn check_indexes(subject: &Subject<'_>, findings: &mut Findings) {
+    let spec = &subject.object["spec"];
+    let Some(completions) = place::int(spec, &["completions"]) else { return };
+    let [completed, failed] = ["completedIndexes", "failedIndexes"].map(|field| {
+        parse_indexes(place::text_or_empty(subject.value, &[field]), completions).unwrap_or_else(|problem| {
+            if field == "completedIndexes" || spec.get("backoffLimitPerIndex").is_some() {
+                refuse_field(subject, findings, field, &format!("error parsing {field}: {problem}"));
+            }
+            Vec::new()
+        })
+    });
+    let mut intervals = [completed, failed].concat();
+    intervals.sort_unstable();
+    if let Some((_, (index, _))) = intervals.iter().zip(intervals.iter().skip(1)).find(|(one, next)| next.0 <= one.1) {
+        let detail = format!("failedIndexes and completedIndexes overlap at index: {index}");
+        refuse_field(subject, findings, "failedIndexes", &detail);
+    }
+}
+
+/// What has happened to a Job cannot be taken back.
+pub(super) fn check_status_update(subject: &Subject<'_>, findings: &mut Findings) {
+    let (Some(old), Some(old_job)) = (subject.old, subject.old_object) else { return };
+    let (status, job, spec) = (subject.value, subject.object, &subject.object["spec"]);
+    let at = |field: &str| subject.path().child(field);
+    for (kind, word) in
+        [("Failed", "terminal "), ("Complete", "terminal "), ("FailureTarget", "terminal "), ("SuccessCriteriaMet", "")]
+    {
+        if condition::is_true(old_job, kind) && !condition::is_true(job, kind) {
+            findings.errors.push(wrong(&at("conditions"), &format!("cannot disable the {word}{kind}=True condition")));
+        }
+    }
+    let can_shrink = is_indexed(spec) && spec["completions"] == spec["parallelism"];
+    for field in ["failed", "succeeded"] {
+        let [now, before] = [status, old].map(|status| place::int(status, &[field]).unwrap_or(0));
+        if now < before && !(can_shrink && field == "succeeded") {
+            findings.errors.push(FieldError::invalid(
+                &at(field),
+                &now.into(),
+                &format!("cannot decrease the {field} counter"),
+            ));
+        }
+    }
+    let has_changed = |field: &str| place::get(old, &[field]).is_some_and(|before| *before != status[field]);
+    if has_changed("completionTime") {
+        refuse_field(subject, findings, "completionTime", IMMUTABLE);
+    }
+    let is_resuming = condition::is_true(old_job, "Suspended") && !condition::is_true(job, "Suspended");
+    if has_changed("startTime") && !is_resuming && spec["suspend"] != true {
+        findings.errors.push(FieldError::required(&at("startTime"), "startTime cannot be removed for unsuspended job"));
+    }
 }

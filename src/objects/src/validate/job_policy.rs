@@ -1,125 +1,70 @@
-//! `podFailurePolicy` and `successPolicy` of Jobs.
+//! What relates fields in the `podFailurePolicy` and `successPolicy` of Jobs.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{FieldError, FieldErrorReason, Path, invalid, not_negative, one_of};
-use crate::names;
+use super::rules::{Findings, Subject};
+use super::{FieldError, FieldErrorReason, NOT_NEGATIVE, Path};
 use crate::place;
 
-const RULES_MAX: usize = 20;
-const EXIT_CODES_MAX: usize = 255;
-const CONDITIONS_MAX: usize = 20;
 const INDEXES_BYTES_MAX: usize = 64 * 1024;
 
-const ACTIONS: [&str; 4] = ["Count", "FailIndex", "FailJob", "Ignore"];
-const OPERATORS: [&str; 2] = ["In", "NotIn"];
-const STATUSES: [&str; 3] = ["False", "True", "Unknown"];
-
-/// The items of a list up to its limit. Adds an error if it has more.
-fn limited<'a>(items: &'a [Value], max: usize, at: &Path, errors: &mut Vec<FieldError>) -> &'a [Value] {
-    if items.len() > max {
-        errors.push(FieldError::too_many(at, items.len(), max));
-    }
-    items.get(..max).unwrap_or(items)
-}
-
-/// The word at `key`, which must be one of `supported`.
-fn required_word(holder: &Value, key: &str, supported: &[&str], at: &Path, errors: &mut Vec<FieldError>) {
-    if place::text_or_empty(holder, &[key]).is_empty() {
-        let words: Vec<String> = supported.iter().map(|word| format!("\"{word}\"")).collect();
-        errors.push(FieldError::required(&at.child(key), &format!("valid values: [{}]", words.join(" "))));
-    }
-    one_of(holder, key, supported, at, errors);
-}
-
-/// An error about an object that is too large to be shown.
-fn wrong(at: &Path, detail: &str) -> FieldError {
+/// An error about a value that is too large to be shown.
+pub(super) fn wrong(at: &Path, detail: &str) -> FieldError {
     FieldError::new(FieldErrorReason::Invalid, at, None, detail)
 }
 
-/// Checks the `podFailurePolicy` of a Job.
-pub(super) fn on_failure(spec: &Value, policy: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    let at = at.child("rules");
-    let mut containers: BTreeSet<&str> = BTreeSet::new();
-    for list in ["containers", "initContainers"] {
-        let of_list = place::items(spec, &["template", "spec", list]).iter();
-        containers.extend(of_list.filter_map(|container| place::text(container, &["name"])));
-    }
-    let rules = limited(place::items(policy, &["rules"]), RULES_MAX, &at, errors);
-    for (index, rule) in rules.iter().enumerate() {
-        let at = at.index(index);
-        required_word(rule, "action", &ACTIONS, &at, errors);
-        if place::text(rule, &["action"]) == Some("FailIndex") && place::get(spec, &["backoffLimitPerIndex"]).is_none()
-        {
+pub(super) fn check_one_trigger(subject: &Subject<'_>, findings: &mut Findings) {
+    let has_codes = place::get(subject.value, &["onExitCodes"]).is_some();
+    let detail = match (has_codes, !place::items(subject.value, &["onPodConditions"]).is_empty()) {
+        (true, true) => "specifying both OnExitCodes and OnPodConditions is not supported",
+        (false, false) => "specifying one of OnExitCodes and OnPodConditions is required",
+        _ => return,
+    };
+    findings.errors.push(wrong(&subject.path(), detail));
+}
+
+/// What the failure rules of a Job's spec need from the rest of it.
+pub(super) fn check_failure_references(subject: &Subject<'_>, findings: &mut Findings) {
+    let spec = subject.value;
+    let containers = ["containers", "initContainers"].map(|list| place::items(spec, &["template", "spec", list]));
+    let names: BTreeSet<&str> =
+        containers.into_iter().flatten().filter_map(|one| place::text(one, &["name"])).collect();
+    for (index, rule) in place::items(spec, &["podFailurePolicy", "rules"]).iter().enumerate() {
+        let at = subject.path().child("podFailurePolicy.rules").index(index);
+        if rule["action"] == "FailIndex" && place::get(spec, &["backoffLimitPerIndex"]).is_none() {
             let detail = "requires the backoffLimitPerIndex to be set";
-            errors.push(FieldError::invalid(&at.child("action"), &"FailIndex".into(), detail));
+            findings.errors.push(FieldError::invalid(&at.child("action"), &"FailIndex".into(), detail));
         }
-        let codes = place::get(rule, &["onExitCodes"]);
-        let conditions = place::items(rule, &["onPodConditions"]);
-        if let Some(codes) = codes {
-            exit_codes(codes, &containers, &at.child("onExitCodes"), errors);
-        }
-        pod_conditions(conditions, &at.child("onPodConditions"), errors);
-        match (codes.is_some(), !conditions.is_empty()) {
-            (true, true) => {
-                errors.push(wrong(&at, "specifying both OnExitCodes and OnPodConditions is not supported"));
-            }
-            (false, false) => {
-                errors.push(wrong(&at, "specifying one of OnExitCodes and OnPodConditions is required"));
-            }
-            _ => {}
+        if let Some(name) = place::text(rule, &["onExitCodes", "containerName"]).filter(|name| !names.contains(name)) {
+            let detail = "must be one of the container or initContainer names in the pod template";
+            findings.errors.push(FieldError::invalid(&at.child("onExitCodes.containerName"), &name.into(), detail));
         }
     }
 }
 
-fn exit_codes(codes: &Value, containers: &BTreeSet<&str>, at: &Path, errors: &mut Vec<FieldError>) {
-    required_word(codes, "operator", &OPERATORS, at, errors);
-    if let Some(name) = place::text(codes, &["containerName"]).filter(|name| !containers.contains(name)) {
-        let detail = "must be one of the container or initContainer names in the pod template";
-        errors.push(FieldError::invalid(&at.child("containerName"), &name.into(), detail));
-    }
-    let is_in = place::text(codes, &["operator"]) == Some("In");
-    let at = at.child("values");
-    let values = limited(place::items(codes, &["values"]), EXIT_CODES_MAX, &at, errors);
+pub(super) fn check_exit_codes(subject: &Subject<'_>, findings: &mut Findings) {
+    let (values, at, errors) =
+        (place::items(subject.value, &["values"]), subject.path().child("values"), &mut findings.errors);
     if values.is_empty() {
-        errors.push(FieldError::invalid(&at, &Value::Array(Vec::new()), "at least one value is required"));
+        errors.push(FieldError::invalid(&at, &subject.value["values"], "at least one value is required"));
     }
-    let mut known = BTreeSet::new();
     for (index, value) in values.iter().enumerate() {
-        let code = value.as_i64().unwrap_or_default();
-        if is_in && code == 0 {
+        if *value == 0 && subject.value["operator"] == "In" {
             errors.push(FieldError::invalid(&at.index(index), value, "must not be 0 for the In operator"));
         }
-        if !known.insert(code) {
-            errors.push(FieldError::duplicate(&at.index(index), value));
-        }
     }
-    if !values.is_sorted_by_key(|value| value.as_i64().unwrap_or_default()) {
+    if !values.is_sorted_by_key(Value::as_i64) {
         errors.push(FieldError::invalid(&at, &values.into(), "must be ordered"));
     }
 }
 
-fn pod_conditions(patterns: &[Value], at: &Path, errors: &mut Vec<FieldError>) {
-    for (index, pattern) in limited(patterns, CONDITIONS_MAX, at, errors).iter().enumerate() {
-        let at = at.index(index);
-        let kind = place::text_or_empty(pattern, &["type"]);
-        invalid(errors, &at.child("type"), kind, names::qualified_name(kind));
-        required_word(pattern, "status", &STATUSES, &at, errors);
-    }
-}
-
-/// Checks the `successPolicy` of an indexed Job.
-pub(super) fn on_success(policy: &Value, completions: i64, at: &Path, errors: &mut Vec<FieldError>) {
-    let at = at.child("rules");
-    let rules = place::items(policy, &["rules"]);
-    if rules.is_empty() {
-        let detail = "at least one rules must be specified when the successPolicy is specified";
-        errors.push(FieldError::required(&at, detail));
-    }
-    for (index, rule) in limited(rules, RULES_MAX, &at, errors).iter().enumerate() {
-        let at = at.index(index);
+/// For the spec of an indexed Job.
+pub(super) fn check_success_rules(subject: &Subject<'_>, findings: &mut Findings) {
+    let (completions, errors) = (place::int(subject.value, &["completions"]).unwrap_or(0), &mut findings.errors);
+    for (index, rule) in place::items(subject.value, &["successPolicy", "rules"]).iter().enumerate() {
+        let at = subject.path().child("successPolicy.rules").index(index);
         let count = place::int(rule, &["succeededCount"]);
         let listed = place::text(rule, &["succeededIndexes"]);
         if count.is_none() && listed.is_none() {
@@ -132,14 +77,18 @@ pub(super) fn on_success(policy: &Value, completions: i64, at: &Path, errors: &m
                 errors.push(FieldError::too_long(&at, INDEXES_BYTES_MAX));
                 return 0;
             }
-            count_indexes(text, completions).unwrap_or_else(|problem| {
+            let count =
+                |intervals: Vec<(i64, i64)>| intervals.iter().map(|(first, last)| last - first + 1).sum::<i64>();
+            parse_indexes(text, completions).map(count).unwrap_or_else(|problem| {
                 let detail = format!("error parsing succeededIndexes: {problem}");
                 errors.push(FieldError::invalid(&at, &text.into(), &detail));
                 0
             })
         });
-        not_negative(rule, "succeededCount", &at, errors);
         let Some(count) = count else { continue };
+        if count < 0 {
+            errors.push(FieldError::invalid(&at.child("succeededCount"), &count.into(), NOT_NEGATIVE));
+        }
         let limits = [
             (Some(completions), "the number of specified completions"),
             (indexes, "the number of indexes in the specified succeededIndexes field"),
@@ -153,8 +102,8 @@ pub(super) fn on_success(policy: &Value, completions: i64, at: &Path, errors: &m
     }
 }
 
-/// The number of indexes in a text such as `0,2-4`.
-fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
+/// The first and last index of each interval in a text such as `0,2-4`.
+pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i64)>, String> {
     let index = |text: &str| match text.parse::<i64>() {
         Err(_) => Err(format!("cannot convert string to integer for index: {text:?}")),
         Ok(index) if index >= completions => Err(format!("too large index: {text:?}")),
@@ -162,7 +111,7 @@ fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
     };
     let unordered =
         |previous: i64, current: i64| Err(format!("non-increasing order, previous: {previous}, current: {current}"));
-    let (mut total, mut last): (i64, Option<i64>) = (0, None);
+    let mut intervals: Vec<(i64, i64)> = Vec::new();
     for interval in text.split(',').filter(|_| !text.is_empty()) {
         let (first, end) = match interval.split_once('-') {
             Some((_, end)) if end.contains('-') => {
@@ -183,11 +132,10 @@ fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
                 (index, index)
             }
         };
-        if let Some(last) = last.filter(|last| *last >= first) {
+        if let Some(&(_, last)) = intervals.last().filter(|(_, last)| *last >= first) {
             return unordered(last, first);
         }
-        total += end - first + 1;
-        last = Some(end);
+        intervals.push((first, end));
     }
-    Ok(total)
+    Ok(intervals)
 }

@@ -1,174 +1,61 @@
-//! What a Pod spec says to the scheduler: tolerations, affinity and spread constraints.
+//! What a Pod spec says to the scheduler, as far as it relates fields. The rest is in `pod-scheduling.rules`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::{FieldError, Path, invalid, labels, one_of, required_text};
+use super::pod::refuse_field;
+use super::rules::{Findings, Subject};
+use super::{FieldError, Path};
 use crate::{names, place};
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 const TERMS: &str = "nodeSelectorTerms";
 
-pub(super) fn rules(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    tolerations(spec, &at.child("tolerations"), errors);
-    if let Some(affinity) = place::get(spec, &["affinity", "nodeAffinity"]) {
-        node_affinity(affinity, &at.child("affinity").child("nodeAffinity"), errors);
-    }
-    for rule in ["podAffinity", "podAntiAffinity"] {
-        if let Some(affinity) = place::get(spec, &["affinity", rule]) {
-            pod_affinity(affinity, &at.child("affinity").child(rule), errors);
-        }
-    }
-    spread_constraints(spec, at, errors);
+pub(super) fn judge_toleration_value(value: &str) -> Vec<String> {
+    let problems = names::label_value(value);
+    if problems.is_empty() { problems } else { vec![problems.join(";")] }
 }
 
-/// The items of a list in `holder`, each with its path.
-fn each<'a>(holder: &'a Value, list: &'a str, at: &'a Path) -> impl Iterator<Item = (&'a Value, Path)> {
-    place::items(holder, &[list]).iter().enumerate().map(move |(index, item)| (item, at.child(list).index(index)))
-}
-
-fn tolerations(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    for (index, toleration) in place::items(spec, &["tolerations"]).iter().enumerate() {
-        let at = at.index(index);
-        let key = place::text_or_empty(toleration, &["key"]);
-        let operator = place::text_or_empty(toleration, &["operator"]);
-        let value = place::text_or_empty(toleration, &["value"]);
-        if !key.is_empty() {
-            invalid(errors, &at.child("key"), key, names::qualified_name(key));
-        } else if operator != "Exists" {
-            let detail = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
-            errors.push(FieldError::invalid(&at.child("operator"), &operator.into(), detail));
+/// A key of `matchLabelKeys` adds one requirement to the selector, which must be the only one for that key.
+pub(super) fn check_label_keys(subject: &Subject<'_>, findings: &mut Findings) {
+    let keys = |list: &str| place::items(subject.value, &[list]).iter().map(|key| key.as_str().unwrap_or_default());
+    let matched: BTreeMap<&str, usize> = keys("matchLabelKeys").zip(0..).collect();
+    let labels = place::map(subject.value, &["labelSelector", "matchLabels"]).into_iter().flatten();
+    let mut selected: BTreeSet<&str> = labels.map(|(key, _)| key.as_str()).collect();
+    for expression in place::items(subject.value, &["labelSelector", "matchExpressions"]) {
+        let key = place::text_or_empty(expression, &["key"]);
+        if let (false, Some(index)) = (selected.insert(key), matched.get(key)) {
+            let detail = "exists in both matchLabelKeys and labelSelector";
+            findings.errors.push(FieldError::invalid(&subject.path().index(*index), &key.into(), detail));
         }
-        one_of(toleration, "operator", &["Equal", "Exists"], &at, errors);
-        if operator == "Exists" && !value.is_empty() {
-            let detail = "value must be empty when `operator` is 'Exists'";
-            errors.push(FieldError::invalid(&at.child("operator"), &value.into(), detail));
-        }
-        one_of(toleration, "effect", &["NoExecute", "NoSchedule", "PreferNoSchedule"], &at, errors);
-        if place::get(toleration, &["tolerationSeconds"]).is_some()
-            && place::text_or_empty(toleration, &["effect"]) != "NoExecute"
-        {
-            let detail = "effect must be 'NoExecute' when `tolerationSeconds` is set";
-            let effect = place::text_or_empty(toleration, &["effect"]);
-            errors.push(FieldError::invalid(&at.child("effect"), &effect.into(), detail));
-        }
+    }
+    let mismatched: BTreeSet<&str> = keys("mismatchLabelKeys").collect();
+    for (index, key) in keys("matchLabelKeys").enumerate().filter(|(_, key)| mismatched.contains(key)) {
+        let at = subject.path().child("matchLabelKeys").index(index);
+        findings.errors.push(FieldError::invalid(
+            &at,
+            &key.into(),
+            "exists in both matchLabelKeys and mismatchLabelKeys",
+        ));
     }
 }
 
-fn node_affinity(affinity: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    if let Some(required) = place::get(affinity, &[REQUIRED]) {
-        let at = at.child(REQUIRED);
-        if place::items(required, &[TERMS]).is_empty() {
-            errors.push(FieldError::required(&at.child(TERMS), "must have at least one node selector term"));
-        }
-        each(required, TERMS, &at).for_each(|(term, at)| node_term(term, &at, errors));
-    }
-    for (term, at) in each(affinity, PREFERRED, at) {
-        weight(term, &at, errors);
-        node_term(&term["preference"], &at.child("preference"), errors);
-    }
+pub(super) fn refuse_min_domains(subject: &Subject<'_>, findings: &mut Findings) {
+    let when = place::text_or_empty(subject.value, &["whenUnsatisfiable"]);
+    let detail = format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {when}");
+    refuse_field(subject, findings, "minDomains", &detail);
 }
 
-fn weight(term: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    let weight = place::int(term, &["weight"]).unwrap_or_default();
-    if !(1..=100).contains(&weight) {
-        errors.push(FieldError::invalid(&at.child("weight"), &weight.into(), "must be in the range 1-100"));
-    }
-}
-
-fn node_term(term: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    for (expression, at) in each(term, "matchExpressions", at) {
-        if !matches!(place::text_or_empty(expression, &["operator"]), "Gt" | "Lt") {
-            requirement(expression, &at, errors);
-        } else if place::items(expression, &["values"]).len() != 1 {
-            let detail = "must be specified single value when `operator` is 'Lt' or 'Gt'";
-            errors.push(FieldError::required(&at.child("values"), detail));
+/// The error names the earlier of two constraints.
+pub(super) fn check_spread_duplicates(subject: &Subject<'_>, findings: &mut Findings) {
+    let mut known = BTreeMap::new();
+    for (index, constraint) in place::items(subject.value, &[]).iter().enumerate() {
+        let [key, when] = ["topologyKey", "whenUnsatisfiable"].map(|field| place::text_or_empty(constraint, &[field]));
+        if let Some(earlier) = known.insert((key, when), index) {
+            let at = subject.path().index(earlier).child("{topologyKey, whenUnsatisfiable}");
+            findings.errors.push(FieldError::duplicate(&at, &format!("{{{key}, {when}}}").into()));
         }
-    }
-    for (field, at) in each(term, "matchFields", at) {
-        let (key, operator) = (place::text_or_empty(field, &["key"]), place::text_or_empty(field, &["operator"]));
-        if !matches!(operator, "In" | "NotIn") {
-            errors.push(FieldError::invalid(&at.child("operator"), &operator.into(), "not a valid selector operator"));
-        } else if place::items(field, &["values"]).len() != 1 {
-            let detail = "must be only one value when `operator` is 'In' or 'NotIn' for node field selector";
-            errors.push(FieldError::required(&at.child("values"), detail));
-        }
-        if key != "metadata.name" {
-            errors.push(FieldError::invalid(&at.child("key"), &key.into(), "not a valid field selector key"));
-        }
-    }
-}
-
-/// One requirement on a label.
-fn requirement(expression: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    let has_values = !place::items(expression, &["values"]).is_empty();
-    match place::text_or_empty(expression, &["operator"]) {
-        "In" | "NotIn" if !has_values => {
-            let detail = "must be specified when `operator` is 'In' or 'NotIn'";
-            errors.push(FieldError::required(&at.child("values"), detail));
-        }
-        "Exists" | "DoesNotExist" if has_values => {
-            let detail = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-            errors.push(FieldError::forbidden(&at.child("values"), detail));
-        }
-        "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
-        other => {
-            errors.push(FieldError::invalid(&at.child("operator"), &other.into(), "not a valid selector operator"));
-        }
-    }
-    let key = place::text_or_empty(expression, &["key"]);
-    invalid(errors, &at.child("key"), key, names::qualified_name(key));
-}
-
-fn selector(holder: &Value, field: &str, at: &Path, errors: &mut Vec<FieldError>) {
-    let Some(selector) = place::get(holder, &[field]) else { return };
-    let at = at.child(field);
-    labels(place::get(selector, &["matchLabels"]), &at.child("matchLabels"), errors);
-    each(selector, "matchExpressions", &at).for_each(|(expression, at)| requirement(expression, &at, errors));
-}
-
-fn pod_affinity(affinity: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    each(affinity, REQUIRED, at).for_each(|(term, at)| pod_term(term, &at, errors));
-    for (term, at) in each(affinity, PREFERRED, at) {
-        weight(term, &at, errors);
-        pod_term(&term["podAffinityTerm"], &at.child("podAffinityTerm"), errors);
-    }
-}
-
-fn pod_term(term: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    selector(term, "labelSelector", at, errors);
-    selector(term, "namespaceSelector", at, errors);
-    for namespace in place::items(term, &["namespaces"]).iter().filter_map(Value::as_str) {
-        invalid(errors, &at.child("namespace"), namespace, names::dns1123_label(namespace));
-    }
-    match place::text_or_empty(term, &["topologyKey"]) {
-        "" => errors.push(FieldError::required(&at.child("topologyKey"), "can not be empty")),
-        key => invalid(errors, &at.child("topologyKey"), key, names::qualified_name(key)),
-    }
-}
-
-fn spread_constraints(spec: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    let mut known = BTreeSet::new();
-    for (constraint, at) in each(spec, "topologySpreadConstraints", at) {
-        for (field, absent) in [("maxSkew", 0), ("minDomains", 1)] {
-            let number = place::int(constraint, &[field]).unwrap_or(absent);
-            if number <= 0 {
-                errors.push(FieldError::invalid(&at.child(field), &number.into(), "must be greater than zero"));
-            }
-        }
-        let key = required_text(constraint, "topologyKey", &at, errors);
-        let when = required_text(constraint, "whenUnsatisfiable", &at, errors);
-        one_of(constraint, "whenUnsatisfiable", &["DoNotSchedule", "ScheduleAnyway"], &at, errors);
-        if let Some((key, when)) = key.zip(when).filter(|pair| !known.insert(*pair)) {
-            let at = at.child("{topologyKey, whenUnsatisfiable}");
-            errors.push(FieldError::duplicate(&at, &format!("{{{key}, {when}}}").into()));
-        }
-        for policy in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
-            one_of(constraint, policy, &["Honor", "Ignore"], &at, errors);
-        }
-        selector(constraint, "labelSelector", &at, errors);
     }
 }
 

@@ -28,6 +28,7 @@ use serde_json::Value;
 pub use self::reviewer::reviewer_of_controller;
 use super::lifecycle::{self, Claims, priorities};
 use super::{ObjectWrite, api_only, metadata};
+use crate::access::identity::IdentityKind;
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::store::commit::WritePlan;
@@ -58,6 +59,8 @@ pub(super) fn plan(
     let replica = &write.store().replica;
     let checks_pods = replica.is_active(Feature::PodAdmission);
     let (scrutiny, unreviewed) = (reviews::of_object(write, view)?, Reviews::default());
+    // An agent says what has happened to a Pod. Refusing that would freeze the status.
+    let is_report = part == Part::Status && write.identity.kind == IdentityKind::ControlPlane;
     let request = Request {
         cluster: &write.cluster.id,
         kind: write.kind,
@@ -73,7 +76,7 @@ pub(super) fn plan(
             service_account_tokens: checks_pods && replica.is_active(Feature::ServiceAccountTokens),
             toleration_secs: checks_pods.then(|| write.cluster.toleration_secs().into()),
             pod_security_floor: replica.is_active(Feature::PodSecurity).then(|| pod_security_floor(write.cluster)),
-            rules: Rules::new(replica.is_active(Feature::UpstreamRules)),
+            rules: Rules::new(replica.is_active(Feature::UpstreamRules) && !is_report),
         },
         reviews: scrutiny.reviews.as_deref().unwrap_or(&unreviewed),
     };
