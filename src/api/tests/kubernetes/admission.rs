@@ -3,7 +3,7 @@
 use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http::{Request, Response};
+use http::{Method, Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use quilt_api::{Api, ApiOptions, RootKey, Server};
@@ -297,6 +297,42 @@ async fn a_policy_runs_for_each_parameter() {
     }
     assert_eq!(plane.post(CONFIG_MAPS, &checked("y")).await.expect(422)["message"], format!("{denied} see ban-y"));
     plane.post(CONFIG_MAPS, &checked("z")).await.expect(201);
+}
+
+#[tokio::test]
+async fn parameters_need_the_permission_to_read_them() {
+    let world = World::start().await;
+    let allowed = json!([{"apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"], "verbs": ["create"]},
+        {"apiGroups": [""], "resources": ["configmaps"], "verbs": ["get"]}]);
+    let (rbac, metadata) = ("/apis/rbac.authorization.k8s.io/v1", json!({"name": "author"}));
+    world
+        .plane
+        .post(&format!("{rbac}/clusterroles"), &json!({"metadata": metadata, "rules": allowed}))
+        .await
+        .expect(201);
+    let binding = json!({"metadata": metadata, "subjects": [{"kind": "User", "name": "jane"}],
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "author"}});
+    world.plane.post(&format!("{rbac}/clusterrolebindings"), &binding).await.expect(201);
+    let policy = |kind: &str| {
+        json!({"paramKind": {"apiVersion": "v1", "kind": kind}, "validations": [{"expression": "true"}],
+            "matchConstraints": {"resourceRules": rules("CREATE", &["pods"])}})
+    };
+    let binding = |policy: &str| {
+        json!({"policyName": policy, "validationActions": ["Deny"],
+            "paramRef": {"name": "a", "parameterNotFoundAction": "Allow"}})
+    };
+    for (resource, spec, refused) in [
+        ("policies", policy("Secret"), Some("spec.paramKind")),
+        ("policies", policy("ConfigMap"), None),
+        ("policybindings", binding("unknown"), Some("spec.paramRef")),
+        ("policybindings", binding("author"), None),
+    ] {
+        let request = Plane::request(Method::POST, &format!("{GROUP}/validatingadmission{resource}"));
+        let request = request.header("impersonate-user", "jane").header("content-type", "application/json");
+        let request = request.body(json!({"metadata": metadata, "spec": spec}).to_string().into()).expect("a request");
+        let answer = world.plane.call(request).await.expect(if refused.is_some() { 422 } else { 201 });
+        assert_eq!(answer["details"]["causes"][0]["field"].as_str(), refused);
+    }
 }
 
 /// A policy comes before the webhooks, and again after they have changed the object.

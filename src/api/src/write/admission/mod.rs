@@ -4,6 +4,7 @@
 pub(crate) mod configured;
 pub(crate) mod escalation;
 pub(crate) mod node_restriction;
+mod parameters;
 mod reserved;
 mod reviewer;
 pub mod reviews;
@@ -102,6 +103,7 @@ pub(super) fn plan(
     compares.extend(scrutiny.guard);
     if write.kind.group == dynamic::GROUP {
         if replica.is_active(Feature::AdmissionWebhooks) {
+            compares.extend(parameters::check_access(write, view, request.old, &object)?);
             ops.extend(configured::mark_change(&write.cluster.id));
         } else {
             write.attempts.warn(format!("{} has no effect here until all replicas are upgraded", write.kind.kind));

@@ -304,7 +304,7 @@ impl ClusterReviewer {
             // Parameters are often created together with their binding, maybe on another replica.
             let store = &self.writer.store;
             let view = store.replica.read(Consistency::Linearizable, store.deadline).await;
-            let view = view.map_err(|error| status_of(error.into()))?;
+            let view = view.map_err(status_of)?;
             let (group, version) = split_api_version(api_version);
             let kinds = self.kinds(&view, group, version)?;
             let Some(kind) = kinds.iter().find(|(kind, _)| kind.version == version && kind.kind == name.as_str())
@@ -418,9 +418,9 @@ impl ClusterReviewer {
             let converted = Box::pin(hook.convert(vec![object.take()], &wanted, Instant::now() + webhook::TIMEOUT));
             *object = converted.await.map_err(status_of)?.pop().unwrap_or_default();
         } else if to.custom.is_none() {
-            convert::to_stored(from, object).map_err(|error| status_of(error.into()))?;
+            convert::to_stored(from, object).map_err(status_of)?;
         }
-        convert::to_served(to, object).map_err(|error| status_of(error.into()))
+        convert::to_served(to, object).map_err(status_of)
     }
 
     /// Answers a check of `authorizer` in an expression.
@@ -454,7 +454,6 @@ impl ClusterReviewer {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
-fn status_of(problem: Problem) -> Status {
-    problem.status().clone()
+fn status_of(error: impl Into<Problem>) -> Status {
+    error.into().status().clone()
 }

@@ -37,19 +37,13 @@ pub struct AdmissionRequest {
 
 impl AdmissionRequest {
     /// # Errors
-    /// The request is for the Scale of an object that has none.
+    /// The request is for the Scale of a custom object whose replicas are no number.
     pub fn new(question: Question, author: Arc<Author>) -> Result<Self, Status> {
-        let (mut object, mut old) = if question.subresource == "scale" {
-            (scale::read(&question.kind, &question.object)?, scale::before_patch(&question.kind, &question.old)?)
+        let (mut object, old) = if question.subresource == "scale" {
+            (scale_of(&question.kind, &question.object)?, scale_of(&question.kind, &question.old)?)
         } else {
             (question.object.clone(), question.old.clone())
         };
-        // Upstream's Scale does not have it.
-        if question.subresource == "scale" {
-            for scale in [&mut object, &mut old] {
-                place::remove(scale, &["status", "readyReplicas"]);
-            }
-        }
         // Upstream sets these after the mutations, and webhooks rely on that.
         let is_unborn = question.phase == Phase::Mutate
             && question.operation == Operation::Create
@@ -188,6 +182,13 @@ impl AdmissionRequest {
         scale::write(&self.question.kind, &mut scaled, &self.object)?;
         Ok(scaled)
     }
+}
+
+/// With only the fields that upstream's Scale has.
+fn scale_of(kind: &Kind, object: &Value) -> Result<Value, Status> {
+    let mut scale = scale::before_patch(kind, object)?;
+    place::remove(&mut scale, &["status", "readyReplicas"]);
+    Ok(scale)
 }
 
 /// Whether the name is of the form that `generateName` gives.

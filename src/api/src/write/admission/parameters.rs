@@ -1,0 +1,68 @@
+//! A policy can show its parameters in a message. So whoever names objects as parameters must be allowed to read them.
+
+use quilt_objects::admission::dynamic::GROUP;
+use quilt_objects::kind::split_api_version;
+use quilt_objects::place;
+use quilt_objects::registry::registry;
+use quilt_objects::validate::{FieldError, Path};
+use quilt_proto::{Compare, Key};
+use quilt_raft::View;
+use serde_json::Value;
+
+use crate::access::authz::Attributes;
+use crate::http::problem::Problem;
+use crate::store;
+use crate::store::cluster_kinds::kinds_of_group;
+use crate::write::ObjectWrite;
+
+const KIND: [&str; 2] = ["spec", "paramKind"];
+const REFERENCE: [&str; 2] = ["spec", "paramRef"];
+const POLICY: [&str; 2] = ["spec", "policyName"];
+
+/// Checks a policy or a binding whose parameters are new. Returns what the permission rests on.
+pub(super) fn check_access(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    old: Option<&Value>,
+    new: &Value,
+) -> Result<Vec<Compare>, Problem> {
+    let is_kept = |path: &[&str; 2]| old.is_some_and(|old| place::get(old, path) == place::get(new, path));
+    if [KIND, REFERENCE, POLICY].iter().all(is_kept) {
+        return Ok(Vec::new());
+    }
+    let user = &write.identity.user;
+    let (field, attributes, why) = if let Some(kind) = place::get(new, &KIND) {
+        let [name, version] = ["kind", "apiVersion"].map(|field| place::text_or_empty(kind, &[field]));
+        let objects = format!("all objects of the referenced paramKind (kind={name}, apiVersion={version})");
+        ("paramKind", reading(write, view, kind)?, format!("user {user} must have \"get\" permission on {objects}"))
+    } else if let Some(reference) = place::get(new, &REFERENCE) {
+        let policies = write.kind.plural.replace("policybindings", "policies");
+        let key = Key::new(&write.cluster.id, GROUP, &policies, "", place::text_or_empty(new, &POLICY)).ok();
+        let policy = match key {
+            Some(key) => view.get(&key)?.map(|record| store::parse(&key, &record)).transpose()?,
+            None => None,
+        };
+        let kind = policy.as_ref().and_then(|policy| place::get(&policy.value, &KIND)).unwrap_or(&Value::Null);
+        let [namespace, name] = ["namespace", "name"].map(|field| place::text_or_empty(reference, &[field]).to_owned());
+        let why = format!("user {user} does not have \"get\" permission on the object referenced by paramRef");
+        ("paramRef", Attributes { namespace, name, ..reading(write, view, kind)? }, why)
+    } else {
+        return Ok(Vec::new());
+    };
+    write.also_allows(view, &attributes)?.ok_or_else(|| {
+        let error = FieldError::forbidden(&Path::new("spec").child(field), &why);
+        Problem::invalid(write.kind, place::text_or_empty(new, &["metadata", "name"]), &[error])
+    })
+}
+
+/// To read all objects of a `paramKind`; or all objects at all, as long as that is not known.
+fn reading(write: &ObjectWrite<'_>, view: &View, param_kind: &Value) -> Result<Attributes, Problem> {
+    let (group, version) = split_api_version(place::text_or_empty(param_kind, &["apiVersion"]));
+    let name = place::text_or_empty(param_kind, &["kind"]);
+    let custom = kinds_of_group(write.store(), view, &write.cluster.id, group)?;
+    let custom = custom.iter().map(|(kind, _)| &**kind).find(|kind| kind.kind == name);
+    Ok(match registry().kind(group, version, name).or(custom) {
+        Some(kind) => Attributes::object("get", kind, "", ""),
+        None => Attributes { verb: "get".into(), group: "*".into(), resource: "*".into(), ..Attributes::default() },
+    })
+}
