@@ -78,7 +78,9 @@ async fn a_kubelet_writes_only_some_fields() {
         assert!(refused["message"].as_str().expect("text").contains(field), "{refused}");
     }
 
-    plane.post(PODS, &bound("a", "n1", "s")).await.expect(201);
+    let mut claiming = bound("a", "n1", "s");
+    claiming["spec"]["resourceClaims"] = json!([{"name": "gpu", "resourceClaimTemplateName": "gpus"}]);
+    plane.post(PODS, &claiming).await.expect(201);
     let status = format!("{PODS}/a/status");
     patch(&status, json!({"status": {"phase": "Running"}})).await.expect(200);
     patch(&status, json!({"metadata": {"labels": {"app": "other"}}})).await.refusal(403, "Forbidden");

@@ -11,6 +11,7 @@ use quilt_objects::registry::registry;
 use quilt_objects::status::Status;
 use quilt_objects::validate::{FieldError, Path};
 use quilt_objects::{condition, place};
+use quilt_raft::Feature;
 use serde_json::{Value, json};
 
 use crate::http::problem::Problem;
@@ -47,8 +48,16 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     }
     let binding = request.review(Operation::Create, dry_run, binding).await?;
     let node = place::text_or_empty(&binding, &["target", "name"]).to_owned();
+    let mut errors = Vec::new();
+    if let Some(kind) = place::text(&binding, &["target", "kind"]).filter(|kind| *kind != "Node")
+        && request.api.replica.is_active(Feature::UpstreamRules)
+    {
+        errors.push(FieldError::not_supported(&Path::new("target.kind"), &kind.into(), &["Node", "<empty>"]));
+    }
     if node.is_empty() {
-        let errors = [FieldError::required(&Path::new("target.name"), "")];
+        errors.push(FieldError::required(&Path::new("target.name"), ""));
+    }
+    if !errors.is_empty() {
         return Err(Problem::invalid(&request.kind, &request.name, &errors));
     }
     let now = request.api.store.now();
