@@ -13,6 +13,7 @@ mod declared;
 mod devices;
 mod events;
 mod field_error;
+mod go_struct;
 mod job_policy;
 mod metadata;
 mod network;

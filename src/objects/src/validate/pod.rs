@@ -14,6 +14,7 @@ mod warnings;
 
 use serde_json::Value;
 
+pub(super) use self::warnings::node_label_advice;
 use super::rules::{Findings, Module, Subject};
 use super::{FieldError, Path, apps, batch, job_policy, scheduling};
 use crate::{names, place};

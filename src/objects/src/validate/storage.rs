@@ -21,6 +21,7 @@ pub(super) const RULES: Module = Module {
         ("quobyte-registry", sources::quobyte_registry),
     ],
     checks: &[
+        ("attachment-change", drivers::check_attachment_change),
         ("attachment-metadata", drivers::check_map_size),
         ("azure-disk-uri", sources::check_azure_disk_uri),
         ("claim-change", claim::check_change),
@@ -47,6 +48,8 @@ pub(super) const RULES: Module = Module {
         ("same-data-source", claim::check_same_data_source),
         ("single-pod-mode", claim::check_single_pod_mode),
         ("token-audiences", drivers::check_token_audiences),
+        ("topology-key-warning", drivers::warn_of_topology_key),
+        ("topology-labels-warning", drivers::warn_of_topology_labels),
         ("valid-storage-amount", claim::check_valid_amount),
         ("volume-affinity-change", sources::check_affinity_change),
         ("volume-source-change", sources::check_source_change),

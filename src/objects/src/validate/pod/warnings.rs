@@ -66,8 +66,14 @@ pub(super) fn warn_of_node_label(subject: &Subject<'_>, findings: &mut Findings)
     }
 }
 
+/// What to say about a deprecated label of nodes.
+pub(in crate::validate) fn node_label_advice(label: &str) -> Option<&'static str> {
+    NODE_LABELS.iter().find(|(known, _)| *known == label).map(|(_, advice)| *advice)
+}
+
 pub(super) fn warn_of_node_key(subject: &Subject<'_>, findings: &mut Findings) {
-    if let Some((label, advice)) = NODE_LABELS.iter().find(|(label, _)| *subject.value == *label) {
+    let label = subject.value.as_str().unwrap_or_default();
+    if let Some(advice) = node_label_advice(label) {
         warn(findings, &subject.path(), &format!("{label} is {advice}"));
     }
 }

@@ -5,10 +5,13 @@ use serde_json::{Value, json};
 use crate::place;
 use crate::quantity::Quantity;
 use crate::validate::rules::{Findings, Rules, Subject};
-use crate::validate::{FieldError, IMMUTABLE, Path};
+use crate::validate::{FieldError, IMMUTABLE, Path, go_struct};
 use crate::volumes::CLASS_ANNOTATION;
 
 const SIZE: [&str; 3] = ["resources", "requests", "storage"];
+const SPEC_SHAPE: &str = "AccessModes? Selector? { matchLabels matchExpressions { key operator values } } \
+    Resources={} { Limits? Requests? } VolumeName StorageClassName? VolumeMode? DataSource? { APIGroup? Kind Name } \
+    DataSourceRef? { APIGroup? Kind Name Namespace? } VolumeAttributesClassName?";
 const RESIZE_STATUSES: [&str; 5] = [
     "ControllerResizeInProgress",
     "ControllerResizeInfeasible",
@@ -128,7 +131,11 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
     // The new spec with the changes undone that are allowed. Level 1 allows all but that of the volume.
     let mut rest = if claim.rules == Rules::All { spec.clone() } else { old_spec.clone() };
     let has_volume = !place::text_or_empty(old_spec, &["volumeName"]).is_empty();
-    place::keep(&mut rest, if has_volume { spec } else { old_spec }, &["volumeName"]);
+    let mut before = old_spec.clone();
+    place::keep(&mut rest, spec, &["volumeName"]);
+    if !has_volume {
+        place::keep(&mut before, spec, &["volumeName"]);
+    }
 
     let (annotated, old_annotated) = (class_annotation(claim.value), class_annotation(old));
     let class = place::text(spec, &["storageClassName"]);
@@ -153,14 +160,13 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
         place::keep(&mut rest, old_spec, &["volumeAttributesClassName"]);
     }
     // The stored claim may be older than this default.
-    let mut before = old_spec.clone();
     set_data_sources(&mut before);
     set_data_sources(&mut rest);
     let mut refuse = |at: &str, detail: &str| findings.errors.push(FieldError::forbidden(&Path::new(at), detail));
     if rest != before {
         let detail = "spec is immutable after creation except resources.requests and volumeAttributesClassName for \
                       bound claims";
-        refuse("spec", detail);
+        refuse("spec", &format!("{detail}{}", go_struct::diff(&before, &rest, SPEC_SHAPE)));
     }
     if claim.rules == Rules::Released {
         return;

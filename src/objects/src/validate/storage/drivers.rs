@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+use super::sources::SOURCE_SHAPE;
+use crate::validate::pod::node_label_advice;
 use crate::validate::rules::{Findings, Subject};
-use crate::validate::{FieldError, IMMUTABLE, invalid};
+use crate::validate::{FieldError, IMMUTABLE, go_struct, invalid};
 use crate::well_known::LOCAL_VOLUMES;
 use crate::{names, place};
 
@@ -76,6 +78,30 @@ pub(super) fn check_attachment_source(source: &Subject<'_>, findings: &mut Findi
     findings.errors.push(error);
 }
 
+pub(super) fn check_attachment_change(spec: &Subject<'_>, findings: &mut Findings) {
+    if spec.old.is_some_and(|old| old != spec.value) {
+        let shape = format!(
+            "Attacher Source={{}} {{ PersistentVolumeName? InlineVolumeSpec? {{ Capacity? {SOURCE_SHAPE} AccessModes? \
+             ClaimRef? PersistentVolumeReclaimPolicy StorageClassName MountOptions? VolumeMode? NodeAffinity? \
+             VolumeAttributesClassName? }} }} NodeName"
+        );
+        findings.errors.push(go_struct::invalid(&spec.path(), spec.value, &shape, IMMUTABLE));
+    }
+}
+
+pub(super) fn warn_of_topology_key(key: &Subject<'_>, findings: &mut Findings) {
+    let advice = node_label_advice(key.value.as_str().unwrap_or_default());
+    findings.warnings.extend(advice.map(|advice| format!("{}: {advice}", key.path())));
+}
+
+pub(super) fn warn_of_topology_labels(labels: &Subject<'_>, findings: &mut Findings) {
+    for key in labels.value.as_object().into_iter().flat_map(serde_json::Map::keys) {
+        findings
+            .warnings
+            .extend(node_label_advice(key).map(|advice| format!("{}: {advice}", labels.path().child(key))));
+    }
+}
+
 /// Unlike with `unique`, the empty audience counts.
 pub(super) fn check_token_audiences(requests: &Subject<'_>, findings: &mut Findings) {
     let mut seen = BTreeSet::new();
@@ -97,7 +123,8 @@ pub(super) fn check_node_drivers_change(drivers: &Subject<'_>, findings: &mut Fi
         if old.get("nodeID") != driver.get("nodeID")
             || place::items(old, &["topologyKeys"]) != place::items(driver, &["topologyKeys"])
         {
-            findings.errors.push(FieldError::invalid(&drivers.path(), driver, IMMUTABLE));
+            let shape = "Name NodeID TopologyKeys? Allocatable? { Count? }";
+            findings.errors.push(go_struct::invalid(&drivers.path(), driver, shape, IMMUTABLE));
         }
     }
 }

@@ -6,7 +6,7 @@ use regex::Regex;
 use serde_json::Value;
 
 use crate::validate::rules::{Findings, Subject};
-use crate::validate::{FieldError, Path};
+use crate::validate::{FieldError, Path, go_struct};
 use crate::{names, place};
 
 /// In the order in which Kubernetes looks for the one that counts.
@@ -18,6 +18,17 @@ const PERSISTENT_SOURCES: &str = "hostPath gcePersistentDisk awsElasticBlockStor
     storageos csi";
 const SOURCES_WITH_MOUNT_OPTIONS: &str = "gcePersistentDisk awsElasticBlockStore glusterfs nfs rbd quobyte cephfs iscsi \
     cinder azureFile vsphereVolume azureDisk photonPersistentDisk";
+
+pub(super) const SOURCE_SHAPE: &str = "GCEPersistentDisk? AWSElasticBlockStore? HostPath? { Path Type? } Glusterfs? \
+    NFS? { Server Path ReadOnly=false } RBD? Quobyte? ISCSI? { TargetPortal IQN Lun=0 ISCSIInterface FSType ReadOnly=false \
+    Portals? DiscoveryCHAPAuth:chapAuthDiscovery=false SessionCHAPAuth:chapAuthSession=false SecretRef? { Name Namespace } \
+    InitiatorName? } FlexVolume? Cinder? CephFS? FC? Flocker? AzureFile? VsphereVolume? AzureDisk? PhotonPersistentDisk? \
+    PortworxVolume? ScaleIO? Local? { Path FSType? } StorageOS? CSI? { Driver VolumeHandle ReadOnly=false FSType \
+    VolumeAttributes? ControllerPublishSecretRef? { Name Namespace } NodeStageSecretRef? { Name Namespace } \
+    NodePublishSecretRef? { Name Namespace } ControllerExpandSecretRef? { Name Namespace } \
+    NodeExpandSecretRef? { Name Namespace } }";
+const AFFINITY_SHAPE: &str = "Required? { NodeSelectorTerms? { MatchExpressions? { Key Operator Values? } \
+    MatchFields? { Key Operator Values? } } }";
 
 const PORTAL_TOO_LONG: &str = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 characters if \
     iscsi.initiatorName is specified.";
@@ -157,8 +168,8 @@ pub(super) fn check_source_change(spec: &Subject<'_>, findings: &mut Findings) {
         place::remove(&mut new, &EXPAND_SECRET);
     }
     if PERSISTENT_SOURCES.split(' ').any(|source| place::get(&new, &[source]) != place::get(old, &[source])) {
-        let at = Path::new("spec.persistentvolumesource");
-        findings.errors.push(FieldError::forbidden(&at, &format!("{at} is immutable after creation")));
+        let (at, diff) = (Path::new("spec.persistentvolumesource"), go_struct::diff(old, &new, SOURCE_SHAPE));
+        findings.errors.push(FieldError::forbidden(&at, &format!("{at} is immutable after creation{diff}")));
     }
 }
 
@@ -178,7 +189,7 @@ pub(super) fn check_affinity_change(affinity: &Subject<'_>, findings: &mut Findi
     };
     if rename(old) != rename(affinity.value) {
         let detail = "field is immutable, except for updating from beta label to GA";
-        findings.errors.push(FieldError::invalid(&Path::new("nodeAffinity"), affinity.value, detail));
+        findings.errors.push(go_struct::invalid(&Path::new("nodeAffinity"), affinity.value, AFFINITY_SHAPE, detail));
     }
 }
 
