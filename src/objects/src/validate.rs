@@ -89,6 +89,14 @@ fn check_object(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> 
     findings
 }
 
+/// The errors in the spec of an access review.
+#[must_use]
+pub fn check_review(kind: &Kind, review: &Value) -> Vec<FieldError> {
+    let mut findings = Findings::default();
+    rules::check(Section::Kind, kind, review, None, Rules::All, &mut findings);
+    findings.errors
+}
+
 /// Checks a change through `/status`, which may include metadata.
 #[must_use]
 pub fn check_status(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Findings {

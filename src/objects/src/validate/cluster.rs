@@ -1,18 +1,25 @@
 //! Rules of the kinds that configure a cluster.
 
+use std::collections::HashSet;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
+use super::field_error::show_struct;
 use super::rules::{Findings, Module, Subject};
 use super::shared::{api_version, container_resource, unless};
-use super::{FieldError, NOT_NEGATIVE, Path, autoscaling, invalid, policy};
+use super::{FieldError, FieldErrorReason, NOT_NEGATIVE, Path, autoscaling, invalid, policy};
 use crate::custom::definition;
 use crate::select::label::LabelSelector;
 use crate::{names, place};
 
 pub(super) const RULES: Module = Module {
-    tables: &[include_str!("../../kinds/rules/cluster.rules"), include_str!("../../kinds/rules/flow.rules")],
+    tables: &[
+        include_str!("../../kinds/rules/cluster.rules"),
+        include_str!("../../kinds/rules/flow.rules"),
+        include_str!("../../kinds/rules/reviews.rules"),
+    ],
     formats: &[
         ("api-version", api_version),
         ("container-resource", container_resource),
@@ -32,6 +39,11 @@ pub(super) const RULES: Module = Module {
         ("accepted-names", check_accepted_names),
         ("flow-verbs", check_flow_verbs),
         ("hand-size", check_hand_size),
+        ("both-budgets", refuse_both_budgets),
+        ("unique-tolerations", check_tolerations),
+        ("second-attributes", refuse_second_attributes),
+        ("no-attributes", require_attributes),
+        ("local-review", refuse_local_path),
     ],
     setters: &[("cpu-target", autoscaling::default_cpu_target)],
 };
@@ -47,6 +59,40 @@ fn check_role_selector(subject: &Subject<'_>, findings: &mut Findings) {
     if LabelSelector::from_object(Some(subject.value)).is_err() {
         findings.errors.push(FieldError::invalid(&subject.path(), &Value::Null, "invalid label selector"));
     }
+}
+
+fn check_tolerations(subject: &Subject<'_>, findings: &mut Findings) {
+    let mut seen = HashSet::new();
+    for (index, toleration) in place::items(subject.value, &[]).iter().enumerate() {
+        if !seen.insert(["key", "operator", "value", "effect"].map(|field| place::text_or_empty(toleration, &[field])))
+        {
+            let shown = show_struct(toleration, &["Key", "Operator", "Value", "Effect", "TolerationSeconds?"]);
+            findings.errors.push(FieldError::new(
+                FieldErrorReason::Duplicate,
+                &subject.path().index(index),
+                Some(&shown),
+                "",
+            ));
+        }
+    }
+}
+
+fn refuse_both_budgets(subject: &Subject<'_>, findings: &mut Findings) {
+    let fields = ["MinAvailable", "Selector?", "MaxUnavailable", "UnhealthyPodEvictionPolicy?"];
+    findings.refuse_struct(subject, &fields, "minAvailable and maxUnavailable cannot be both set");
+}
+
+fn refuse_second_attributes(subject: &Subject<'_>, findings: &mut Findings) {
+    findings.refuse_struct(subject, &["Path", "Verb"], "cannot be specified in combination with resourceAttributes");
+}
+
+fn refuse_local_path(subject: &Subject<'_>, findings: &mut Findings) {
+    findings.refuse_struct(subject, &["Path", "Verb"], "disallowed on this kind of request");
+}
+
+fn require_attributes(subject: &Subject<'_>, findings: &mut Findings) {
+    let detail = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+    findings.errors.push(FieldError::invalid(&subject.path().child("resourceAttributes"), &Value::Null, detail));
 }
 
 /// A number of Pods, or a percentage.

@@ -32,7 +32,11 @@ pub(super) const RULES: Module = Module {
         ("core-event", events::check_core),
         ("event", events::check),
     ],
-    setters: &[("pod-cidrs", match_pod_cidrs), ("only-name", keep_only_name)],
+    setters: &[
+        ("pod-cidrs", match_pod_cidrs),
+        ("no-dynamic-config", drop_dynamic_config),
+        ("only-name", keep_only_name),
+    ],
 };
 
 /// Limit for all values of a ConfigMap or Secret together.
@@ -52,7 +56,7 @@ pub(crate) fn node(object: &Value, errors: &mut Vec<FieldError>) {
         let effect = required_text(taint, "effect", &at, errors).unwrap_or_default();
         one_of(taint, "effect", &["NoSchedule", "PreferNoSchedule", "NoExecute"], &at, errors);
         if !known.insert((key, effect)) {
-            let shown = show_struct(taint, &["Key", "Value", "Effect", "TimeAdded"]);
+            let shown = show_struct(taint, &["Key", "Value", "Effect", "TimeAdded?"]);
             let detail = "taints must be unique by key and effect pair";
             errors.push(FieldError::new(FieldErrorReason::Duplicate, &at, Some(&shown), detail));
         }
@@ -93,6 +97,12 @@ fn match_pod_cidrs(spec: &mut Value) {
         (None, Some(first)) => place::set(spec, &["podCIDR"], first),
         _ => {}
     }
+}
+
+/// Kubelets no longer read their configuration from the API.
+fn drop_dynamic_config(node: &mut Value) {
+    place::remove(node, &["spec", "configSource"]);
+    place::remove(node, &["status", "config"]);
 }
 
 fn check_cidr_families(subject: &Subject<'_>, findings: &mut Findings) {

@@ -20,6 +20,7 @@ pub(super) const RULES: Module = Module {
     checks: &[
         ("device-expression", check_expression),
         ("device-parameters", check_parameters),
+        ("both-requests", refuse_both_requests),
         ("request-name", check_request_name),
         ("pool-name", check_pool_name),
         ("allocated-device", check_allocated),
@@ -75,6 +76,11 @@ fn check_parameters(subject: &Subject<'_>, findings: &mut Findings) {
     if subject.value.to_string().len() > BYTES_MAX {
         findings.errors.push(FieldError::too_long(&subject.path(), BYTES_MAX));
     }
+}
+
+fn refuse_both_requests(subject: &Subject<'_>, findings: &mut Findings) {
+    let detail = "exactly one of `exactly` or `firstAvailable` is required, but multiple fields are set";
+    findings.errors.push(FieldError::invalid(&subject.path(), &Value::Null, detail));
 }
 
 /// `REQUEST` or `REQUEST/SUBREQUEST` of the same claim.
@@ -153,6 +159,7 @@ fn check_attribute_name(subject: &Subject<'_>, findings: &mut Findings) {
     let (text, at, errors) = (subject.text(), subject.path(), &mut findings.errors);
     let (domain, id) = text.split_once('/').map_or((None, text), |(domain, id)| (Some(domain), id));
     match domain {
+        _ if subject.value.is_null() => return errors.push(FieldError::required(&at, "")),
         _ if text.is_empty() => return errors.push(FieldError::required(&at, "name required")),
         Some("") => errors.push(FieldError::required(&at, "the domain must not be empty")),
         Some(domain) => {

@@ -132,12 +132,13 @@ impl FieldError {
     }
 }
 
-/// `value` as Kubernetes shows a struct of texts that has no JSON names: with all its `fields`, as Go spells them.
+/// `value` as Kubernetes shows a struct that has no JSON names: with all its `fields`, as Go spells them. An absent field
+/// is the empty text, or null if its name ends with `?`.
 pub(super) fn show_struct(value: &Value, fields: &[&str]) -> String {
     let show = |field: &&str| {
-        let found = value.as_object().into_iter().flatten().find(|(key, _)| key.eq_ignore_ascii_case(field));
-        let absent = if field.starts_with("Time") { "null" } else { "\"\"" };
-        format!("\"{field}\":{}", found.map_or_else(|| absent.to_owned(), |(_, value)| value.to_string()))
+        let (name, absent) = field.strip_suffix('?').map_or((*field, "\"\""), |name| (name, "null"));
+        let found = value.as_object().into_iter().flatten().find(|(key, _)| key.eq_ignore_ascii_case(name));
+        format!("\"{name}\":{}", found.map_or_else(|| absent.to_owned(), |(_, value)| value.to_string()))
     };
     format!("{{{}}}", fields.iter().map(show).collect::<Vec<_>>().join(","))
 }

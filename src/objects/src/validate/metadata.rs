@@ -39,7 +39,9 @@ pub(super) fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules,
 fn check_prefix(object: &Value, name_rule: fn(&str) -> Vec<String>, errors: &mut Vec<FieldError>) {
     let [name, prefix] = ["name", "generateName"].map(|field| place::text_or_empty(object, &["metadata", field]));
     if !name.is_empty() && !prefix.is_empty() {
-        let masked = prefix.strip_suffix('-').filter(|rest| !rest.is_empty()).map(|rest| format!("{rest}a"));
+        // Kubernetes replaces a final dash and the character before it.
+        let kept = prefix.strip_suffix('-').and_then(|rest| rest.strip_suffix(|_: char| true));
+        let masked = kept.map(|rest| format!("{rest}a"));
         invalid(errors, &Path::new("metadata.generateName"), prefix, name_rule(masked.as_deref().unwrap_or(prefix)));
     }
 }

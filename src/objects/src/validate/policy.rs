@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use super::field_error::show_struct;
 use super::rules::{Findings, Rules, Subject};
 use super::shared::{container_resource, is_extended_resource, is_of_quotas, resource_amount, resource_name, unless};
-use super::{FieldError, IMMUTABLE, Path, immutable, invalid, one_of};
+use super::{FieldError, FieldErrorReason, IMMUTABLE, Path, immutable, invalid, one_of};
 use crate::admission::scopes::{PRIORITY_CLASS, VOLUME_ATTRIBUTES_CLASS};
 use crate::amounts::Amounts;
 use crate::names;
@@ -102,7 +103,10 @@ pub(super) fn check_scopes(subject: &Subject<'_>, findings: &mut Findings) {
     let selected: BTreeSet<&str> =
         expressions.iter().map(|expression| place::text_or_empty(expression, &["scopeName"])).collect();
     if !fits(&selected) {
-        errors.push(FieldError::invalid(&at, field(spec, "scopeSelector"), MISAPPLIED));
+        let each: Vec<_> =
+            expressions.iter().map(|one| show_struct(one, &["ScopeName", "Operator", "Values?"])).collect();
+        let shown = format!(r#"{{"MatchExpressions":[{}]}}"#, each.join(","));
+        errors.push(FieldError::new(FieldErrorReason::Invalid, &at, Some(&shown), MISAPPLIED));
     }
     for expression in expressions {
         check_scope_expression(expression, subject.rules, &at, errors);
@@ -116,7 +120,7 @@ fn check_scope_expression(expression: &Value, rules: Rules, at: &Path, errors: &
     let [name, operator] = ["scopeName", "operator"].map(|field| place::text_or_empty(expression, &[field]));
     invalid(errors, &at.child("scopeName"), name, unless(is_scope(name), "unsupported scope"));
     if SCOPES.contains(&name) && operator != "Exists" && (rules == Rules::All || operator != "DoesNotExist") {
-        let detail = "must be 'Exist' when scope is any of ResourceQuotaScopeTerminating, \
+        let detail = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, \
                       ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort \
                       or ResourceQuotaScopeCrossNamespacePodAffinity";
         errors.push(FieldError::invalid(&at.child("operator"), &operator.into(), detail));

@@ -12,6 +12,7 @@ use std::sync::LazyLock;
 
 use serde_json::Value;
 
+use super::field_error::show_struct;
 use super::{FieldError, FieldErrorReason, Path};
 use crate::custom::place::Place;
 use crate::kind::Kind;
@@ -96,6 +97,12 @@ impl Findings {
     /// Adds an error that shows the value.
     pub(super) fn refuse(&mut self, subject: &Subject<'_>, detail: &str) {
         self.errors.push(FieldError::invalid(&subject.path(), subject.value, detail));
+    }
+
+    /// Adds an error that shows the value as a struct with these [fields](show_struct).
+    pub(super) fn refuse_struct(&mut self, subject: &Subject<'_>, fields: &[&str], detail: &str) {
+        let shown = show_struct(subject.value, fields);
+        self.errors.push(FieldError::new(FieldErrorReason::Invalid, &subject.path(), Some(&shown), detail));
     }
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
-use quilt_objects::validate::{FieldError, Path};
+use quilt_objects::validate::{self, FieldError, Path};
 use quilt_raft::View;
 use serde_json::{Map, Value, json};
 
@@ -64,14 +64,12 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
 }
 
 fn self_access(question: &Question<'_>) -> Result<Value, Problem> {
-    question.refuse(&question.errors_in_attributes())?;
+    question.check(None)?;
     question.decide(&question.authorized.identity)
 }
 
 fn subject_access(question: &Question<'_>) -> Result<Value, Problem> {
-    let mut errors = question.errors_in_attributes();
-    errors.extend(question.missing_subject());
-    question.refuse(&errors)?;
+    question.check(None)?;
     let subject = question.subject();
     if kubelet_rights::is_for_other_cluster(&subject, &question.authorized.cluster.id) {
         let reason = "this certificate of the control plane is for the nodes of another cluster";
@@ -84,18 +82,12 @@ fn subject_access(question: &Question<'_>) -> Result<Value, Problem> {
 }
 
 fn local_subject_access(question: &Question<'_>) -> Result<Value, Problem> {
-    let mut errors = question.errors_in_attributes();
-    errors.extend(question.missing_subject());
-    let at = ["spec", "resourceAttributes", "namespace"];
-    let namespace = question.text(&at);
-    if place::get(question.review, &["spec", "nonResourceAttributes"]).is_some() {
-        let path = Path::new("spec.nonResourceAttributes");
-        errors.push(FieldError::forbidden(&path, "disallowed on this kind of request"));
-    } else if namespace != question.request.namespace {
+    let attributes = place::get(question.review, &["spec", "resourceAttributes"]);
+    let namespace = attributes.map(|attributes| place::text_or_empty(attributes, &["namespace"]));
+    question.check(namespace.filter(|namespace| *namespace != question.request.namespace).map(|namespace| {
         let path = Path::new("spec.resourceAttributes.namespace");
-        errors.push(FieldError::invalid(&path, &json!(namespace), "must match metadata.namespace"));
-    }
-    question.refuse(&errors)?;
+        FieldError::invalid(&path, &json!(namespace), "must match metadata.namespace")
+    }))?;
     question.decide(&question.subject())
 }
 
@@ -131,32 +123,10 @@ impl Question<'_> {
         place::text_or_empty(self.review, path)
     }
 
-    fn refuse(&self, errors: &[FieldError]) -> Result<(), Problem> {
-        if errors.is_empty() { Ok(()) } else { Err(Problem::invalid(&self.request.kind, "", errors)) }
-    }
-
-    /// A review is either about a resource or about a path.
-    fn errors_in_attributes(&self) -> Vec<FieldError> {
-        let of = |field: &str| place::get(self.review, &["spec", field]);
-        let (resource, path) = ("resourceAttributes", "nonResourceAttributes");
-        match (of(resource), of(path)) {
-            (Some(_), Some(value)) => {
-                let why = "cannot be specified in combination with resourceAttributes";
-                vec![FieldError::invalid(&Path::new("spec").child(path), value, why)]
-            }
-            (None, None) => {
-                let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
-                vec![FieldError::invalid(&Path::new("spec").child(resource), &Value::Null, why)]
-            }
-            _ => Vec::new(),
-        }
-    }
-
-    fn missing_subject(&self) -> Option<FieldError> {
-        let is_missing =
-            self.text(&["spec", "user"]).is_empty() && place::items(self.review, &["spec", "groups"]).is_empty();
-        let why = "at least one of user or group must be specified";
-        is_missing.then(|| FieldError::invalid(&Path::new("spec.user"), &json!(""), why))
+    fn check(&self, further: Option<FieldError>) -> Result<(), Problem> {
+        let mut errors = validate::check_review(&self.request.kind, self.review);
+        errors.extend(further);
+        if errors.is_empty() { Ok(()) } else { Err(Problem::invalid(&self.request.kind, "", &errors)) }
     }
 
     /// The user that the review asks about.

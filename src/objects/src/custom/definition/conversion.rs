@@ -108,7 +108,7 @@ fn url(address: &str, at: &Path, errors: &mut Vec<FieldError>) {
 fn service(reference: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     for key in ["name", "namespace"] {
         if place::text_or_empty(reference, &[key]).is_empty() {
-            errors.push(FieldError::required(&at.child(key), &format!("service {key} is required")));
+            errors.push(FieldError::required(&at.child(key), ""));
         }
     }
     if let Some(port) = place::int(reference, &["port"]).filter(|port| !(1..=65535).contains(port)) {
@@ -121,10 +121,10 @@ fn service(reference: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     }
     let at = at.child("path");
     let mut refuse = |detail: &str| errors.push(FieldError::invalid(&at, &path.into(), detail));
-    let Some(inner) = path.strip_prefix('/') else {
+    if !path.starts_with('/') {
         refuse("must start with a '/'");
-        return;
-    };
+    }
+    let inner = path.strip_prefix(|_: char| true).unwrap_or(path);
     for (index, segment) in inner.strip_suffix('/').unwrap_or(inner).split('/').enumerate() {
         if segment.is_empty() {
             refuse(&format!("segment[{index}] may not be empty"));

@@ -177,7 +177,7 @@ fn definitions_are_checked() {
                 "clientConfig": {"service": {"name": "a", "port": 443, "path": "convert"}}}}),
             )],
             &[
-                "spec.conversion.webhookClientConfig.service.namespace: Required value: service namespace is required",
+                "spec.conversion.webhookClientConfig.service.namespace: Required value",
                 "spec.conversion.webhookClientConfig.service.path: Invalid value: \"convert\": must start with a '/'",
             ],
         ),
