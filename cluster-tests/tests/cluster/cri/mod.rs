@@ -2,6 +2,7 @@
 #![expect(clippy::print_stdout, reason = "a run shows its progress, and the logs if it fails")]
 
 mod crashes;
+mod extensions;
 mod images;
 mod isolation;
 mod life;
@@ -70,6 +71,12 @@ async fn pods_live_and_end() -> Result<()> {
 async fn kubectl_reaches_containers() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, "", streams::check(&hosts)).await
+}
+
+#[tokio::test]
+async fn containers_extend_the_api() -> Result<()> {
+    let hosts = boot().await?;
+    with_agents(&hosts, "", extensions::check(&hosts)).await
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 //! same code as in production.
 
 mod admission;
+mod aggregation;
 mod authorized;
 mod bad_input;
 mod bodies;

@@ -1,0 +1,93 @@
+//! Webhooks, an aggregated API and `proxy`, all served by nginx in a container behind a Service. Replica 3 has no agent
+//! beside it, and so no route to Pods.
+
+use anyhow::Result;
+use cluster_tests::hosts::Hosts;
+
+const PRELUDE: &str = r#"mkdir -p extensions; cd extensions; [ -e replica ] || echo 3 > replica
+    kubectl() { command kubectl --context "replica-$(cat replica)" -n shop "$@"; }
+    containers() { kubectl get pods -l app=web -o 'jsonpath={range .items[*]}{.spec.containers[*].name},{end}'; }
+    refusal() { kubectl run bad --image forbidden 2>&1 | grep -o 'admission webhook.*' || true; }
+    visitors() { kubectl get visitors -o 'jsonpath={.items[0].seen}'; }"#;
+
+const START: &str = r#"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout tls.key -out tls.crt \
+    -subj /CN=server -addext subjectAltName=DNS:server.kube-system.svc
+sidecar='{"name": "sidecar", "image": "nginx:1.21", "command": ["sleep", "1000"]}'
+sed -i "s|\"PATCH\"|\"$(base64 -w 0 <<< '[{"op": "add", "path": "/spec/containers/-", "value": '"$sidecar}]")\"|" nginx.conf
+kubectl create secret generic server -n kube-system --from-file tls.key --from-file tls.crt --from-file nginx.conf
+ca=$(base64 -w 0 tls.crt)
+webhook() {
+    echo "{apiVersion: admissionregistration.k8s.io/v1, kind: $1WebhookConfiguration, metadata: {name: server}, webhooks: [{
+        name: $2.example.com, sideEffects: None, admissionReviewVersions: [v1],
+        clientConfig: {caBundle: '$ca', service: {namespace: kube-system, name: server, path: /$2}},
+        namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: shop}},
+        rules: [{apiGroups: [''], apiVersions: [v1], resources: [pods], operations: [CREATE]}]}]}" | tr -d '\n'
+}
+kubectl apply -n kube-system -f - <<END
+apiVersion: v1
+kind: Pod
+metadata: {name: server, labels: {app: server}}
+spec:
+  containers:
+  - name: nginx
+    image: nginx:1.21
+    command: [nginx, -c, /files/nginx.conf, -g, daemon off;]
+    readinessProbe: {tcpSocket: {port: 8443}, periodSeconds: 1, timeoutSeconds: 10}
+    volumeMounts: [{name: files, mountPath: /files}, {name: trust, mountPath: /trust}]
+  volumes:
+  - {name: files, secret: {secretName: server}}
+  - {name: trust, configMap: {name: extension-apiserver-authentication}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: server}
+spec:
+  selector: {app: server}
+  ports: [{name: https, port: 443, targetPort: 8443}, {name: http, port: 80}]
+---
+apiVersion: apiregistration.k8s.io/v1
+kind: APIService
+metadata: {name: v1.example.com}
+spec: {group: example.com, version: v1, groupPriorityMinimum: 100, versionPriority: 100, caBundle: "$ca",
+  service: {namespace: kube-system, name: server}}
+---
+$(webhook Mutating mutate)
+---
+$(webhook Validating validate)
+END
+kubectl wait --for=condition=Available apiservice/v1.example.com --timeout=3m"#;
+
+const REFUSAL: &str = r#"admission webhook "validate.example.com" denied the request: not this image"#;
+const VISITOR: &str = "quilt:admin SUCCESS CN=front-proxy-client []";
+
+/// Scripts, with what they print.
+const CHECKS: [(&str, &str); 9] = [
+    (
+        "kubectl create deployment web --image nginx:1.21 >&2; kubectl rollout status deployment web --timeout=3m >&2
+        containers",
+        "nginx sidecar,",
+    ),
+    ("refusal", REFUSAL),
+    ("visitors", VISITOR),
+    ("kubectl get --raw '/api/v1/namespaces/kube-system/services/server:http/proxy/a/b?c=d'", "/a/b?c=d []"),
+    (
+        "kubectl get --raw /api/v1/namespaces/kube-system/pods/server:81/proxy/mutate 2>&1 | grep -o 'connection refused' || true",
+        "connection refused",
+    ),
+    ("kubectl get --raw /api/v1/nodes/host-1/proxy/healthz", "ok"),
+    (
+        r#"leader=$(cd ..; quiltd status -o 'jsonpath={.leader}')
+        ssh -n "root@10.0.0.$leader" systemctl kill --signal=KILL quiltd
+        [ "$leader" != 3 ] || echo 1 > replica
+        kubectl scale deployment web --replicas 2 >&2; kubectl wait deployment/web --for=jsonpath={.status.replicas}=2 --timeout=3m >&2
+        containers"#,
+        "nginx sidecar,nginx sidecar,",
+    ),
+    ("refusal", REFUSAL),
+    ("visitors", VISITOR),
+];
+
+pub(super) async fn check(hosts: &Hosts) -> Result<()> {
+    let start = format!("cat > nginx.conf <<'END'\n{}END\n{START}", include_str!("extensions.conf"));
+    super::run_checks(hosts, PRELUDE, &start, &CHECKS).await
+}
