@@ -162,7 +162,6 @@ const QUOTED: &[(&str, &[&str])] = &[
         ],
     ),
     ("docs/operate/upgrading.md", &["to run and support it"]),
-    ("docs/reference/kubernetes.md", &["is not served by this control plane"]),
     ("docs/reference/quilt-api.md", &["choose another name or delete the old cluster"]),
 ];
 

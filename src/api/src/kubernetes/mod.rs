@@ -421,10 +421,7 @@ async fn sub_resource(
         ("exec" | "attach" | "portforward", "GET" | "POST") => streaming::connect(&request, subresource, method).await,
         ("token", "POST") => token::create(&request, body).await,
         ("finalize", "PUT") => finalize::update(&request, body).await,
-        (name, _) if SUBRESOURCES.contains(&name) => {
-            request.refuse(Problem::method_not_allowed(Some(&request.kind), method.as_str())).await
-        }
-        _ => request.refuse(Problem::unserved(&request.kind, subresource)).await,
+        _ => request.refuse(Problem::method_not_allowed(Some(&request.kind), method.as_str())).await,
     }
 }
 

@@ -3,11 +3,13 @@
 use axum::body::Body;
 use http::header::{HOST, LOCATION};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
+use quilt_objects::admission::review::Operation;
 use quilt_objects::place;
 use quilt_objects::status::{Reason, Status};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::http::problem::Problem;
+use crate::http::query::DryRun;
 use crate::http::route::ResourcePath;
 use crate::kubernetes::forward::{self, Forward, answer_of, rest_of};
 use crate::kubernetes::request::KubeRequest;
@@ -78,6 +80,10 @@ async fn pass_on(
     let kind = forward.request.kind.clone();
     let invalid = || Problem::bad_request(format!("invalid {} request {text:?}", kind.singular));
     let named = Named::parse(text).ok_or_else(invalid)?;
+    let path = rest.split('?').next().unwrap_or_default();
+    forward.request.name = named.name.to_owned();
+    let options = json!({"kind": format!("{}ProxyOptions", kind.kind), "apiVersion": "v1", "path": path});
+    forward.request.review(Operation::Connect, DryRun::Off, options).await?;
     let api = forward.request.api.clone();
     let view = api.replica.own_view();
     let record = view.get(&forward.request.key(named.name)?)?.ok_or_else(|| Problem::not_found(&kind, named.name))?;
@@ -90,7 +96,6 @@ async fn pass_on(
     }
     let mut outgoing = forward.outgoing(&target)?;
     let header = |text: &str| HeaderValue::try_from(text).map_err(|_| invalid());
-    let path = target.split('?').next().unwrap_or_default();
     outgoing.headers_mut().insert("x-forwarded-uri", header(&format!("{prefix}{path}"))?);
     if kind.kind == "Node" {
         let node = KubeletEndpoint::of(&view, &forward.request.cluster.id, &object)?;

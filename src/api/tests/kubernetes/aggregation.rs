@@ -75,7 +75,8 @@ impl Setup {
                 let accepted = acceptor.accept(stream);
                 tokio::spawn(async move {
                     let Ok(stream) = accepted.await else { return };
-                    let (server, service) = (hyper::server::conn::http1::Builder::new(), hyper::service::service_fn(answer));
+                    let (server, service) =
+                        (hyper::server::conn::http1::Builder::new(), hyper::service::service_fn(answer));
                     let _ = server.serve_connection(TokioIo::new(stream), service).with_upgrades().await;
                 });
             }
@@ -143,7 +144,8 @@ async fn an_api_service_gets_requests_while_it_is_available() {
     assert_eq!((&seen["uri"], &seen["user"]), (&json!(format!("{THINGS}?limit=1")), &json!(["quilt:admin"])));
     assert!(seen["secret"] == json!([]) && !seen["groups"].to_string().contains("forged"), "{seen}");
     ask(THINGS, ("impersonate-user", "ann")).await.refusal(403, "Forbidden");
-    let stranger = Request::get(format!("/clusters/default{THINGS}")).header("authorization", format!("Bearer {TENANT}"));
+    let stranger =
+        Request::get(format!("/clusters/default{THINGS}")).header("authorization", format!("Bearer {TENANT}"));
     assert_eq!(plane.call(stranger.body(Body::empty()).expect("a request")).await.status, 404);
     for (path, status) in [("moved", 502), ("a/%2E%2e/b", 400)] {
         assert_eq!(plane.get(&format!("{THINGS}/{path}")).await.status, status, "{path}");
@@ -168,9 +170,11 @@ async fn the_proxy_reaches_pods() {
     for (path, location) in [("?a=b", "/?a=b"), ("/moved", "/new")] {
         assert_eq!(plane.get(&format!("{proxy}{path}")).await.headers["location"], format!("{proxy}{location}"));
     }
-    for (path, status) in
-        [(format!("{PODS}/ftp:p:1"), 400), (format!("{PODS}/none"), 404), (format!("{SERVICES}/https:server:{port}"), 503)]
-    {
+    for (path, status) in [
+        (format!("{PODS}/ftp:p:1"), 400),
+        (format!("{PODS}/none"), 404),
+        (format!("{SERVICES}/https:server:{port}"), 503),
+    ] {
         assert_eq!(plane.get(&format!("{path}/proxy/")).await.status, status, "{path}");
     }
 

@@ -89,7 +89,7 @@ async fn invalid_requests_are_refused() {
             409,
             "ResourceVersion",
         ),
-        (Method::POST, format!("{PODS}/none/proxy"), json, String::new(), 405, "pods/proxy is not served"),
+        (Method::POST, format!("{PODS}/none/proxy"), json, String::new(), 404, "not found"),
         (Method::DELETE, a.clone(), json, r#"{"propagationPolicy":"Sideways"}"#.into(), 422, "Sideways"),
         (Method::DELETE, a.clone(), json, r#"{"preconditions":{"uid":"x"}}"#.into(), 409, "UID"),
         (Method::DELETE, a.clone(), json, "{".into(), 400, ""),

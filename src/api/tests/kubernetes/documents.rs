@@ -100,14 +100,14 @@ async fn discovery_lists_what_is_served() {
         "pods/exec",
         "pods/eviction",
         "pods/resize",
+        "pods/proxy",
+        "services/proxy",
+        "nodes/proxy",
         "bindings",
         "namespaces/finalize",
         "serviceaccounts/token",
     ] {
         assert!(core.iter().any(|name| name == served), "{served} is missing");
-    }
-    for unserved in ["pods/proxy", "services/proxy"] {
-        assert!(!core.iter().any(|name| name == unserved), "{unserved} is listed");
     }
     assert_eq!(names("/apis/authentication.k8s.io/v1").await, ["selfsubjectreviews", "tokenreviews"]);
 }

@@ -79,12 +79,12 @@ pub(crate) struct Server {
     /// the host's memory.
     #[arg(long, env = "QUILTD_MEMORY_LIMIT", value_parser = bytes, value_name = "SIZE")]
     memory_limit: Option<u64>,
-    /// Where the webhooks of custom resources may be: a host that URLs may name, with port 443 by default, or a Pod network
-    /// of tenants' clusters, such as 10.42.0.0/16; repeatable. Pods of the built-in cluster are always allowed.
+    /// Where webhooks may be: a host that URLs may name, with port 443 by default, or a Pod network of tenants' clusters
+    /// that replicas have a route to, such as 10.42.0.0/16; repeatable. Pods of agents need neither.
     #[arg(long, env = "QUILTD_WEBHOOK_ALLOW", value_delimiter = ',', value_name = "HOST[:PORT]")]
     webhook_allow: Vec<WebhookAllow>,
-    /// Connect to nodes, for logs, exec and port forwarding, only in this network, such as 10.0.0.0/16; repeatable. Without
-    /// it, a new control plane on several hosts reaches only the nodes of the built-in cluster.
+    /// Connect to nodes, and to endpoints of Services without an agent, only in this network, such as 10.0.0.0/16;
+    /// repeatable. Without it, a new control plane on several hosts reaches only the nodes of the built-in cluster.
     #[arg(long, env = "QUILTD_NODE_ALLOW", value_delimiter = ',', value_parser = network, value_name = "CIDR")]
     node_allow: Vec<IpNet>,
     #[command(flatten)]

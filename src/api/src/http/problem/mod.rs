@@ -141,12 +141,6 @@ impl Problem {
         Status::method_not_allowed(resource, verb).into()
     }
 
-    /// 405 for a subresource that is in the kinds table but not served.
-    pub(crate) fn unserved(kind: &Kind, subresource: &str) -> Self {
-        let message = format!("{}/{subresource} is not served by this control plane", kind.plural);
-        Status::new(Reason::MethodNotAllowed, message).into()
-    }
-
     /// 409.
     pub(crate) fn conflict(kind: &Kind, name: &str, why: &str) -> Self {
         Status::conflict(kind.into(), name, why).into()
