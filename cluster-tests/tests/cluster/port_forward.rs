@@ -1,5 +1,5 @@
 //! What `kubectl` does with a running Pod over SPDY: `port-forward`, in two ways, and commands as older versions run them.
-//! Also `kubectl debug`.
+//! Also `kubectl debug`, and the WebSockets of the clients for Python and JavaScript.
 
 use anyhow::{Context, Result, bail, ensure};
 use cluster_tests::cluster::{Cluster, Shape};
@@ -41,7 +41,8 @@ async fn kubectl_reaches_into_a_pod() -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 1 }).await?;
     let (_, follower) = cluster.leader_and_follower().await?;
     let kubectl = Kubectl::new(&cluster)?.through(cluster.replica(follower)?);
-    let python = Programs::new(&cluster, cluster.replica(follower)?)?.command("python", &[]);
+    let programs = Programs::new(&cluster, cluster.replica(follower)?)?;
+    let python = programs.command("python", &[]);
     let python = python.as_std().get_program().to_str().context("a path in UTF-8")?.to_owned();
     let serve = format!("seq 100000 > numbers; exec {python} -u -m http.server 0 --bind 127.0.0.1");
     let container = json!({"name": "main", "image": "none", "command": ["sh", "-c", serve]});
@@ -55,6 +56,9 @@ async fn kubectl_reaches_into_a_pod() -> Result<()> {
         port.with_context(|| log.clone())?.parse::<u16>().context("a port")
     })
     .await?;
+
+    programs.run("python", &["pod_streams.py", &port.to_string()]).await?;
+    programs.run("node", &["pod_streams.js", &port.to_string()]).await?;
 
     let numbers: String = (1..=100_000).map(|number| format!("{number}\n")).collect();
     for with_websocket in ["true", "false"] {

@@ -32,9 +32,9 @@ impl Streams {
 /// In characters; 0 if it is not known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TerminalSize {
-    #[serde(rename = "Width")]
+    #[serde(rename = "Width", alias = "width")]
     pub columns: u16,
-    #[serde(rename = "Height")]
+    #[serde(rename = "Height", alias = "height")]
     pub rows: u16,
 }
 
@@ -42,9 +42,9 @@ impl TerminalSize {
     /// Longest message with a size.
     pub(crate) const MESSAGE_MAX: usize = 1 << 10;
 
-    /// The size in a message of a client.
+    /// The size in a message of a client. As in Go, the case of the names means nothing.
     pub(crate) fn parse(message: &[u8]) -> Option<Self> {
-        serde_json::from_slice(message).ok()
+        serde_json::from_slice(&message.to_ascii_lowercase()).ok()
     }
 }
 

@@ -56,5 +56,8 @@ pub async fn translate(
 ) {
     let (channels, streams) = websocket::Channels::new(wanted);
     let (finish, status) = oneshot::channel();
-    tokio::join!(channels.carry(client, websocket::MESSAGE_MAX, status), spdy::run(node, wanted, streams, finish));
+    tokio::join!(
+        channels.carry(client, websocket::Dialect::default(), websocket::MESSAGE_MAX, status),
+        spdy::run(node, wanted, streams, finish)
+    );
 }

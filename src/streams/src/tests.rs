@@ -115,7 +115,10 @@ async fn serve(case: Case, io: DuplexStream, report: oneshot::Sender<Vec<u8>>) {
         let (port, program) = duplex(case.capacity);
         let ((from, to), port) = (split(program), std::sync::Mutex::new(Some(port)));
         let dial = |_| std::future::ready(port.lock().expect("a lock").take().ok_or_else(String::new));
-        let (input, ()) = tokio::join!(run_program(case, from, to), websocket::serve_ports(io, &[80], dial));
+        let (input, ()) = tokio::join!(
+            run_program(case, from, to),
+            websocket::serve_ports(io, websocket::Dialect::default(), &[80], dial)
+        );
         return report.send(input).expect("the test waits");
     }
     if matches!(case.protocol, Protocol::Port | Protocol::PortInWebSocket) {
@@ -134,7 +137,7 @@ async fn serve(case: Case, io: DuplexStream, report: oneshot::Sender<Vec<u8>>) {
         Outcome::Exited { code: 0, command: String::new() }
     };
     if case.protocol == Protocol::WebSocket {
-        websocket::serve(io, WANTED, run).await;
+        websocket::serve(io, websocket::Dialect::default(), WANTED, run).await;
     } else {
         spdy::serve(io, spdy::COMMANDS_V4, WANTED, run).await;
     }

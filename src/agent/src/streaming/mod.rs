@@ -81,7 +81,10 @@ impl Streaming {
         let call = self.call(&request)?;
         if websocket::is_requested(request.headers()) {
             let answer = websocket::handshake(request.method(), request.headers(), &websocket::COMMANDS)?;
-            switch(request, |io| async move { websocket::serve(io, call.wanted, |streams| call.run(streams)).await });
+            let dialect = websocket::Dialect::of(&answer);
+            switch(request, move |io| async move {
+                websocket::serve(io, dialect, call.wanted, |streams| call.run(streams)).await;
+            });
             return Ok(answer);
         }
         let (answer, protocol) = spdy::handshake(request.headers(), &spdy::COMMANDS)?;

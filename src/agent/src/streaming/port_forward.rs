@@ -33,14 +33,15 @@ pub(super) fn accept(
 ) -> Result<Answer, Answer> {
     let is_websocket = websocket::is_requested(request.headers());
     if is_websocket && websocket::offered(request.headers()).all(|offered| offered != websocket::PORT_FORWARD) {
-        let known = [websocket::PORT_FORWARD, websocket::CHANNELS_V4];
+        let known = [&[websocket::PORT_FORWARD][..], &websocket::PORTS[..]].concat();
         let answer = websocket::handshake(request.method(), request.headers(), &known)?;
+        let dialect = websocket::Dialect::of(&answer);
         let ports = ports(request.uri().query().unwrap_or_default()).ok_or_else(|| {
             let text = format!("the parameter ports must name 1 to {} ports from 1 to 65535", websocket::PORTS_MAX);
             refusal(StatusCode::BAD_REQUEST, &text)
         })?;
         switch(request, move |io| async move {
-            websocket::serve_ports(io, &ports, |port| dial(&pod, None, port)).await;
+            websocket::serve_ports(io, dialect, &ports, |port| dial(&pod, None, port)).await;
             drop(permit);
         });
         return Ok(answer);

@@ -255,10 +255,15 @@ async fn dispatch(
     };
     let in_progress = Arc::<InProgress>::default();
     request.in_progress = Arc::downgrade(&in_progress);
+    let feed = streaming::feed::Feed::requested(&mut request, method, verb, &subresource);
     let response = Box::pin(admitted(request, &path, subresource, verb, method, body, &permit)).await;
     let mut response = response.unwrap_or_else(|problem| problem.response());
     warn(&mut response, &in_progress.warnings.lock());
-    Ok(permit.finish(response, api.replica.wall_ms()))
+    let response = permit.finish(response, api.replica.wall_ms());
+    Ok(match feed {
+        Some(feed) => feed.switch(response),
+        None => response,
+    })
 }
 
 /// Serves a request that is within the limits of its user.

@@ -3,6 +3,8 @@
 //! Each is a stream of the library with only its half of the connection. So one goes on when the other has failed, and the
 //! server can end its own while it still reads.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use tokio::io::{
@@ -12,10 +14,13 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{Message, Result};
+use tokio_tungstenite::tungstenite::{Error, Message, Result};
 
 use crate::progress::Progress;
 use crate::websocket::READ_BYTES;
+
+/// How long the answer to a Close frame may wait for a client that does not read.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A longer message or frame than `message_max` ends the connection.
 pub(super) async fn open<T: AsyncRead + AsyncWrite>(io: T, message_max: usize) -> (Reader<T>, Writer<T>) {
@@ -39,7 +44,11 @@ impl<T: AsyncRead> Reader<T> {
         loop {
             received.note();
             match self.from.next().await.transpose()? {
-                None | Some(Message::Close(_)) => return Ok(None),
+                None => return Ok(None),
+                Some(Message::Close(_)) => {
+                    let _unread = tokio::time::timeout(CLOSE_TIMEOUT, answer_close(&self.pongs)).await;
+                    return Ok(None);
+                }
                 // A client that sends more pings than it reads answers to gets fewer.
                 Some(Message::Ping(payload)) => drop(self.pongs.try_send(Message::Pong(payload))),
                 Some(Message::Pong(_)) => {}
@@ -49,28 +58,39 @@ impl<T: AsyncRead> Reader<T> {
     }
 }
 
+/// Returns when the writer has sent a Close frame, and is gone.
+async fn answer_close(writer: &mpsc::Sender<Message>) {
+    let _has_closed = writer.send(close_frame()).await;
+    writer.closed().await;
+}
+
+fn close_frame() -> Message {
+    Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() }))
+}
+
 pub(super) struct Writer<T> {
     to: WebSocketStream<Join<Empty, WriteHalf<T>>>,
-    /// The answers to the client's pings, which are to be sent.
+    /// The answers to the client's pings and to its Close frame, which are to be sent.
     pub(super) pongs: mpsc::Receiver<Message>,
 }
 
 impl<T: AsyncWrite> Writer<T> {
+    /// Fails after the answer to a Close frame, because nothing may follow it.
     pub(super) async fn send(&mut self, message: Message) -> Result<()> {
-        self.to.send(message).await
+        let is_last = message.is_close();
+        self.to.send(message).await?;
+        if is_last { Err(Error::ConnectionClosed) } else { Ok(()) }
     }
 
     /// Says that nothing follows, and ends this side of the connection.
     pub(super) async fn close(mut self) -> Result<()> {
-        self.send(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() }))).await?;
+        self.to.send(close_frame()).await?;
         Ok(self.to.get_mut().shutdown().await?)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio_tungstenite::tungstenite::Error;
-
     use super::*;
 
     const MESSAGE_MAX: usize = 2 * READ_BYTES;
@@ -120,7 +140,7 @@ mod tests {
         ];
         let (messages, pongs, error) = read(&sent.concat()).await;
         assert_eq!(messages, [&b"whole"[..], b"text", b"fragment", &long]);
-        assert_eq!(pongs, [Message::Pong("are you there".into())]);
+        assert_eq!(pongs, [Message::Pong("are you there".into()), close_frame()]);
         assert!(error.is_none(), "{error:?}");
         let (_, pongs, _) = read(&masked(0x89, b"?").repeat(100)).await;
         assert_eq!(pongs.len(), 4, "pongs that are not read do not pile up");

@@ -1,7 +1,9 @@
-//! Commands over WebSocket: the subprotocols `v5.channel.k8s.io` and `v4.channel.k8s.io`.
+//! Commands over WebSocket: the subprotocol `v5.channel.k8s.io`, and those before it, each a [`Dialect`].
 //!
 //! The first byte of a message names its channel. Version 5 can also close the standard input.
 
+mod dialect;
+mod feed;
 mod messages;
 mod ports;
 mod tunnel;
@@ -27,14 +29,25 @@ use tracing::debug;
 
 use crate::progress::{LINGER, Progress};
 use crate::{Answer, Input, Outcome, Output, Streams, TerminalSize, Wanted, refusal};
+pub use dialect::Dialect;
+pub use feed::{Framing, feed};
 use messages::{Reader, Writer};
 pub use ports::{PORTS_MAX, serve_ports};
 pub use tunnel::tunnel;
 
 pub const COMMANDS_V5: &str = "v5.channel.k8s.io";
-/// For commands, and for [`serve_ports`].
-pub const CHANNELS_V4: &str = "v4.channel.k8s.io";
-pub const COMMANDS: [&str; 2] = [COMMANDS_V5, CHANNELS_V4];
+/// Stands for a client that offers no subprotocol.
+pub const NO_PROTOCOL: &str = "";
+pub const COMMANDS: [&str; 6] = [
+    COMMANDS_V5,
+    "v4.channel.k8s.io",
+    "v4.base64.channel.k8s.io",
+    "channel.k8s.io",
+    "base64.channel.k8s.io",
+    NO_PROTOCOL,
+];
+/// For [`serve_ports`].
+pub const PORTS: [&str; 3] = ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", NO_PROTOCOL];
 /// SPDY inside a WebSocket, as `kubectl` has it from 1.31 on.
 pub const PORT_FORWARD: &str = "SPDY/3.1+portforward.k8s.io";
 /// RFC 6455 adds it to the key of the client.
@@ -88,8 +101,10 @@ pub fn handshake(method: &Method, headers: &HeaderMap, known: &[&str]) -> Result
         answer.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
         return Err(answer);
     }
-    let Some(protocol) = offered(headers).find(|offered| known.contains(offered)) else {
-        let text = format!("none of the WebSocket subprotocols is supported, only {}", known.join(" and "));
+    let none = offered(headers).next().is_none().then_some(NO_PROTOCOL);
+    let Some(protocol) = offered(headers).chain(none).find(|offered| known.contains(offered)) else {
+        let named: Vec<&str> = known.iter().copied().filter(|name| !name.is_empty()).collect();
+        let text = format!("none of the WebSocket subprotocols is supported, only {}", named.join(", "));
         return Err(refusal(StatusCode::BAD_REQUEST, &text));
     };
     let proof = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{ACCEPT_SUFFIX}").as_bytes()));
@@ -101,6 +116,9 @@ pub fn handshake(method: &Method, headers: &HeaderMap, known: &[&str]) -> Result
         (SEC_WEBSOCKET_ACCEPT, proof.as_str()),
         (SEC_WEBSOCKET_PROTOCOL, protocol),
     ] {
+        if value.is_empty() {
+            continue;
+        }
         let value = HeaderValue::from_str(value);
         answer
             .headers_mut()
@@ -112,6 +130,7 @@ pub fn handshake(method: &Method, headers: &HeaderMap, known: &[&str]) -> Result
 /// Runs a command until it has ended, also if the client leaves before.
 pub async fn serve<F: Future<Output = Outcome>>(
     io: impl AsyncRead + AsyncWrite,
+    dialect: Dialect,
     wanted: Wanted,
     run: impl FnOnce(Streams) -> F,
 ) {
@@ -120,7 +139,7 @@ pub async fn serve<F: Future<Output = Outcome>>(
     let run = async {
         let _client_gone = finish.send(run(streams).await.status());
     };
-    tokio::join!(channels.carry(io, COMMAND_MESSAGE_MAX, status), run);
+    tokio::join!(channels.carry(io, dialect, COMMAND_MESSAGE_MAX, status), run);
 }
 
 /// Drives both directions of a connection. When the server has nothing more to send, or cannot, it still reads until the
@@ -180,39 +199,46 @@ impl Channels {
     pub(crate) async fn carry(
         self,
         io: impl AsyncRead + AsyncWrite,
+        dialect: Dialect,
         message_max: usize,
         status: oneshot::Receiver<Value>,
     ) {
         let (from, to) = messages::open(io, message_max).await;
         let received = Progress::default();
-        exchange(send(to, self.outputs, status), receive(from, self.stdin, self.size, &received), &received).await;
+        exchange(
+            send(to, dialect, self.outputs, status),
+            receive(from, dialect, self.stdin, self.size, &received),
+            &received,
+        )
+        .await;
     }
 }
 
 /// Passes on what the client sends, until it closes the connection.
 async fn receive(
     mut from: Reader<impl AsyncRead>,
+    dialect: Dialect,
     mut stdin: Option<DuplexStream>,
     size: watch::Sender<TerminalSize>,
     received: &Progress,
 ) -> tungstenite::Result<()> {
     while let Some(message) = from.next(received).await? {
-        let Some((&channel, payload)) = message.split_first() else { continue };
+        let Some((channel, payload)) = dialect.decode(&message) else { continue };
         match channel {
             STDIN => {
                 if let Some(to) = &mut stdin
-                    && to.write_all(payload).await.is_err()
+                    && to.write_all(&payload).await.is_err()
                 {
                     // The command does not read any more.
                     stdin = None;
                 }
             }
             RESIZE if payload.len() <= TerminalSize::MESSAGE_MAX => {
-                if let Some(new) = TerminalSize::parse(payload) {
+                if let Some(new) = TerminalSize::parse(&payload) {
                     size.send_replace(new);
                 }
             }
-            CLOSE if payload == [STDIN] => stdin = None,
+            CLOSE if payload[..] == [STDIN] => stdin = None,
             _ => {}
         }
     }
@@ -222,14 +248,14 @@ async fn receive(
 /// Sends the output of the command, and then its status.
 async fn send(
     mut to: Writer<impl AsyncWrite>,
+    dialect: Dialect,
     Outputs { mut stdout, mut stderr }: Outputs,
     mut status: oneshot::Receiver<Value>,
 ) -> tungstenite::Result<()> {
-    let message = |channel: u8, payload: &[u8]| Message::binary([&[channel], payload].concat());
     sleep(FIRST_MESSAGE_DELAY).await;
     // Some clients wait for a first message.
     let first = if stdout.is_some() { STDOUT } else { ERROR };
-    to.send(message(first, &[])).await?;
+    to.send(dialect.encode(first, &[])).await?;
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     let (mut from_stdout, mut from_stderr) = (Vec::with_capacity(READ_BYTES), Vec::with_capacity(READ_BYTES));
     let mut ended = None;
@@ -253,13 +279,13 @@ async fn send(
         }
         for (channel, bytes) in [(STDOUT, &mut from_stdout), (STDERR, &mut from_stderr)] {
             if !bytes.is_empty() {
-                to.send(message(channel, bytes)).await?;
+                to.send(dialect.encode(channel, bytes)).await?;
                 bytes.clear();
             }
         }
     }
-    if let Some(status) = ended {
-        to.send(message(ERROR, status.to_string().as_bytes())).await?;
+    if let Some(end) = ended.and_then(|status| dialect.describe_end(&status)) {
+        to.send(dialect.encode(ERROR, end.as_bytes())).await?;
     }
     to.close().await
 }

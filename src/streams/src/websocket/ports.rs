@@ -13,7 +13,7 @@ use tokio_tungstenite::tungstenite::{Message, Result};
 use crate::port::{self, PortClient};
 use crate::progress::Progress;
 use crate::websocket::messages::{self, Writer};
-use crate::websocket::{BUFFER_BYTES, COMMAND_MESSAGE_MAX, PING_INTERVAL, READ_BYTES, exchange};
+use crate::websocket::{BUFFER_BYTES, COMMAND_MESSAGE_MAX, Dialect, PING_INTERVAL, READ_BYTES, exchange};
 
 /// A channel has a number of one byte.
 pub const PORTS_MAX: usize = 128;
@@ -21,6 +21,7 @@ pub const PORTS_MAX: usize = 128;
 /// Connects to each port with `dial`, whose error is a text for the client. The WebSocket ends with the output of all ports.
 pub async fn serve_ports<T: AsyncRead + AsyncWrite, F: Future<Output = Result<T, String>>>(
     io: impl AsyncRead + AsyncWrite,
+    dialect: Dialect,
     ports: &[u16],
     dial: impl Fn(u16) -> F,
 ) {
@@ -30,17 +31,17 @@ pub async fn serve_ports<T: AsyncRead + AsyncWrite, F: Future<Output = Result<T,
     for (channel, &port) in (0..=u8::MAX).step_by(2).zip(ports) {
         let (to_port, input) = duplex(BUFFER_BYTES);
         inputs.push(to_port);
-        forwards.push(forward(channel, port, dial(port), input, sender.clone(), present.clone()));
+        forwards.push(forward(dialect, channel, port, dial(port), input, sender.clone(), present.clone()));
     }
     drop(sender);
     let received = &Progress::default();
     let receive = async move {
         let _is_present = is_present;
         while let Some(message) = from_client.next(received).await? {
-            if let Some((&channel, payload)) = message.split_first()
+            if let Some((channel, payload)) = dialect.decode(&message)
                 && let Some(to_port) = inputs.get_mut(usize::from(channel / 2)).filter(|_| channel.is_multiple_of(2))
             {
-                let _port_gone = to_port.write_all(payload).await;
+                let _port_gone = to_port.write_all(&payload).await;
             }
         }
         Ok(())
@@ -50,6 +51,7 @@ pub async fn serve_ports<T: AsyncRead + AsyncWrite, F: Future<Output = Result<T,
 
 /// Serves one port. `sender` is dropped at the end of its output.
 async fn forward(
+    dialect: Dialect,
     channel: u8,
     number: u16,
     dial: impl Future<Output = Result<impl AsyncRead + AsyncWrite, String>>,
@@ -57,7 +59,7 @@ async fn forward(
     sender: mpsc::Sender<Message>,
     present: watch::Receiver<()>,
 ) {
-    let message = |channel: u8, payload: &[u8]| Message::binary([&[channel], payload].concat());
+    let message = move |channel: u8, payload: &[u8]| dialect.encode(channel, payload);
     for channel in [channel, channel + 1] {
         let _client_gone = sender.send(message(channel, &number.to_le_bytes())).await;
     }

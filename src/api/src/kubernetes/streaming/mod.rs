@@ -3,6 +3,7 @@
 //! exceptions of [`Bridge`].
 
 mod bridge;
+pub(super) mod feed;
 
 use std::time::Duration;
 

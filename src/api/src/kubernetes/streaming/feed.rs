@@ -1,0 +1,82 @@
+//! [`Feed`]: a watch or a log over WebSocket, as browsers ask for them. It carries the body of the ordinary response.
+
+use std::future::ready;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use http::header::SEC_WEBSOCKET_PROTOCOL;
+use http::{Method, Response, StatusCode};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use quilt_streams::Answer;
+use quilt_streams::websocket::{self, Framing};
+
+use super::{SWITCH_TIMEOUT, TOKEN_PROTOCOL};
+use crate::kubernetes::request::KubeRequest;
+
+const BASE64: &str = "base64.binary.k8s.io";
+const LOG_PROTOCOLS: [&str; 3] = ["binary.k8s.io", BASE64, websocket::NO_PROTOCOL];
+
+pub(crate) struct Feed {
+    client: OnUpgrade,
+    handshake: Result<Answer, Answer>,
+    is_log: bool,
+}
+
+impl Feed {
+    /// `None` unless the request is for a watch or a log, and asks for a WebSocket.
+    pub(crate) fn requested(
+        request: &mut KubeRequest,
+        method: &Method,
+        verb: &str,
+        subresource: &str,
+    ) -> Option<Box<Self>> {
+        let is_log = subresource == "log";
+        if !(is_log || verb == "watch" && subresource.is_empty()) || !websocket::is_requested(&request.headers) {
+            return None;
+        }
+        // A watch is the same in every subprotocol.
+        let any = websocket::offered(&request.headers).find(|name| !name.starts_with(TOKEN_PROTOCOL));
+        let of_watch = [any.unwrap_or(websocket::NO_PROTOCOL)];
+        let known: &[&str] = if is_log { &LOG_PROTOCOLS } else { &of_watch };
+        let handshake = websocket::handshake(method, &request.headers, known);
+        Some(Box::new(Self { client: request.upgrade.take()?, handshake, is_log }))
+    }
+
+    /// Sends the body of `response` in a task, and returns what switches the protocol. A refusal is returned as it is.
+    pub(crate) fn switch(self, response: Response<Body>) -> Response<Body> {
+        if response.status() != StatusCode::OK {
+            return response;
+        }
+        let Self { client, handshake, is_log } = self;
+        let answer = match handshake {
+            Ok(answer) => answer,
+            Err(refusal) => return refusal.map(Body::new),
+        };
+        let is_base64 = answer.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|name| name == BASE64);
+        let chunks = response.into_body().into_data_stream().scan((), |_, chunk| ready(chunk.ok()));
+        let (framing, parts) = if is_log {
+            // Clients take an empty message for the sign that the log is open.
+            let parts = stream::iter([Bytes::new()]).chain(chunks).boxed();
+            (if is_base64 { Framing::Base64 } else { Framing::Binary }, parts)
+        } else {
+            (Framing::Text, chunks.map(split_events).flat_map(stream::iter).boxed())
+        };
+        tokio::spawn(async move {
+            if let Ok(Ok(client)) = tokio::time::timeout(SWITCH_TIMEOUT, client).await {
+                websocket::feed(TokioIo::new(client), framing, parts).await;
+            }
+        });
+        answer.map(Body::new)
+    }
+}
+
+/// A chunk of a watch has whole lines, and each is one event.
+fn split_events(mut chunk: Bytes) -> Vec<Bytes> {
+    let mut events = Vec::new();
+    while let Some(end) = chunk.iter().position(|byte| *byte == b'\n') {
+        events.push(chunk.split_to(end + 1));
+    }
+    events
+}
