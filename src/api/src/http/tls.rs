@@ -5,11 +5,20 @@ use std::sync::Arc;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
+use x509_parser::parse_x509_certificate;
 
 /// `authorities` are DER-encoded certificates.
 pub(crate) fn config(authorities: &[Vec<u8>]) -> Result<ClientConfig, String> {
+    let bundle = Arc::new(read_bundle(authorities)?);
+    let config = quilt_raft::tls_client().map_err(|error| error.to_string())?;
+    Ok(config.dangerous().with_custom_certificate_verifier(bundle).with_no_client_auth())
+}
+
+fn read_bundle(authorities: &[Vec<u8>]) -> Result<Bundle, String> {
     let provider = Arc::new(quilt_raft::crypto_provider());
     let own: Vec<_> = authorities.iter().map(|der| CertificateDer::from(der.clone())).collect();
     let mut roots = RootCertStore::empty();
@@ -18,16 +27,43 @@ pub(crate) fn config(authorities: &[Vec<u8>]) -> Result<ClientConfig, String> {
     }
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider);
     let signed = verifier.build().map_err(|error| error.to_string())?;
-    let config = quilt_raft::tls_client().map_err(|error| error.to_string())?;
-    Ok(config.dangerous().with_custom_certificate_verifier(Arc::new(Bundle { own, signed })).with_no_client_auth())
+    Ok(Bundle { own, signed })
 }
 
 /// Accepts certificates that the bundle has signed. Like Go, and unlike rustls, it also accepts a certificate of the bundle
-/// itself if that may sign others: `openssl req -x509` makes such ones.
+/// itself, whoever has signed it, and one that may sign others: `openssl req -x509` makes such ones.
 #[derive(Debug)]
 struct Bundle {
     own: Vec<CertificateDer<'static>>,
     signed: Arc<WebPkiServerVerifier>,
+}
+
+impl Bundle {
+    /// Whether Go accepts a certificate that rustls has refused, apart from its names.
+    fn vouches_for(&self, der: &CertificateDer<'_>, now: UnixTime) -> bool {
+        let Ok((_, server)) = parse_x509_certificate(der) else { return false };
+        let has_signed = |own: &CertificateDer<'_>| {
+            parse_x509_certificate(own).is_ok_and(|(_, authority)| {
+                authority.is_ca()
+                    && authority.subject() == server.issuer()
+                    && is_usable(&authority, now)
+                    && matches!(authority.name_constraints(), Ok(None))
+                    && server.verify_signature(Some(authority.public_key())).is_ok()
+            })
+        };
+        // ring verifies SHA-1, which neither Go nor rustls accept.
+        let is_sha1 = [OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&server.signature_algorithm.algorithm);
+        let is_own = self.own.iter().any(|own| own[..] == der[..]);
+        is_usable(&server, now) && (is_own || server.is_ca() && !is_sha1 && self.own.iter().any(has_signed))
+    }
+}
+
+/// Whether its dates and purposes allow a certificate for a server.
+fn is_usable(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
+    let validity = certificate.validity();
+    let purposes = certificate.extended_key_usage();
+    (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&now.as_secs().cast_signed())
+        && purposes.is_ok_and(|purposes| purposes.is_none_or(|it| it.value.server_auth || it.value.any))
 }
 
 impl ServerCertVerifier for Bundle {
@@ -40,8 +76,7 @@ impl ServerCertVerifier for Bundle {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self.signed.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // Its dates are valid: they are checked first, and have an error of their own.
-            Err(Error::InvalidCertificate(CertificateError::Other(_))) if self.own.contains(end_entity) => {
+            Err(Error::InvalidCertificate(_)) if self.vouches_for(end_entity, now) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())
             }
@@ -69,5 +104,50 @@ impl ServerCertVerifier for Bundle {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.signed.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+
+    use super::*;
+
+    #[test]
+    fn servers_are_accepted_as_in_go() {
+        let authority = || {
+            let (mut params, key) = (CertificateParams::default(), KeyPair::generate().expect("a key"));
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            (params.self_signed(&key).expect("signed").der().to_vec(), Issuer::new(params, key))
+        };
+        let ((ca, issuer), (other, _)) = (authority(), authority());
+        let issue = |change: fn(&mut CertificateParams)| {
+            let mut params = CertificateParams::new(["hook".to_owned()]).expect("a name");
+            change(&mut params);
+            params.signed_by(&KeyPair::generate().expect("a key"), &issuer).expect("signed").der().to_vec()
+        };
+        let plain = issue(|_| {});
+        let signing = issue(|params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained));
+        let expired = issue(|params| params.not_after = rcgen::date_time_ymd(2000, 1, 1));
+        let client = issue(|params| params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth));
+        for (what, trusted, server, name, is_accepted) in [
+            ("signed", &ca, &plain, "hook", true),
+            ("its own", &plain, &plain, "hook", true),
+            ("may sign others", &ca, &signing, "hook", true),
+            ("its own, with another name", &plain, &plain, "other", false),
+            ("its own, expired", &expired, &expired, "hook", false),
+            ("its own, for clients", &client, &client, "hook", false),
+            ("a sibling", &signing, &plain, "hook", false),
+            ("may sign others, of another authority", &other, &signing, "hook", false),
+        ] {
+            let bundle = read_bundle(std::slice::from_ref(trusted)).expect("a bundle");
+            let name = ServerName::try_from(name).expect("a name");
+            let server = CertificateDer::from(server.as_slice());
+            assert_eq!(
+                bundle.verify_server_cert(&server, &[], &name, &[], UnixTime::now()).is_ok(),
+                is_accepted,
+                "{what}"
+            );
+        }
     }
 }

@@ -1,19 +1,26 @@
 //! [`AnyClient`]: asks clients for a certificate, and accepts any or none.
 //!
 //! Only the private key is verified here. The authorities of clients are in the replicated state, so the API decides on
-//! each request whether a certificate is valid.
+//! each request whether a certificate is valid. rustls gets only the public key, because it reads no certificate of X.509
+//! version 1.
 
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
-use rustls_pki_types::{CertificateDer, UnixTime};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls_pki_types::{CertificateDer, SubjectPublicKeyInfoDer, UnixTime};
+use x509_parser::x509::SubjectPublicKeyInfo;
 
 #[derive(Debug)]
 pub(crate) struct AnyClient;
 
 fn algorithms() -> WebPkiSupportedAlgorithms {
     quilt_raft::crypto_provider().signature_verification_algorithms
+}
+
+fn public_key(certificate: &[u8]) -> Result<SubjectPublicKeyInfo<'_>, Error> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    Ok(parsed.tbs_certificate.subject_pki)
 }
 
 impl ClientCertVerifier for AnyClient {
@@ -41,7 +48,15 @@ impl ClientCertVerifier for AnyClient {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, cert, dss, &algorithms())
+        let key = public_key(cert)?.subject_public_key.data;
+        // In TLS 1.2 a scheme does not name the curve.
+        let of_scheme = algorithms().mapping.iter().filter(|(scheme, _)| *scheme == dss.scheme);
+        let mut candidates = of_scheme.flat_map(|(_, candidates)| candidates.iter());
+        if candidates.any(|algorithm| algorithm.verify_signature(&key, message, dss.signature()).is_ok()) {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
+        }
     }
 
     fn verify_tls13_signature(
@@ -50,7 +65,8 @@ impl ClientCertVerifier for AnyClient {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, cert, dss, &algorithms())
+        let key = SubjectPublicKeyInfoDer::from(public_key(cert)?.raw);
+        verify_tls13_signature_with_raw_key(message, &key, dss, &algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -1,7 +1,8 @@
 //! Certificates in DER and PEM: names with several organizations, which `rcgen` cannot write. Kubernetes takes each as a group of the user.
 
 use rcgen::{CertificateParams, Error, KeyPair, SigningKey};
-use x509_parser::x509::X509Name;
+use x509_parser::asn1_rs::Tag;
+use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 use yasna::models::ObjectIdentifier;
 use yasna::{ASN1Result, construct_der, parse_der};
 
@@ -87,8 +88,22 @@ pub fn pem(label: &str, der: &[u8]) -> String {
 pub(crate) fn user_and_groups(name: &X509Name<'_>) -> Option<(String, Vec<String>)> {
     let mut user = String::new();
     for common_name in name.iter_common_name() {
-        common_name.as_str().ok()?.clone_into(&mut user);
+        user = text_of(common_name)?;
     }
-    let groups = name.iter_organization().map(|group| group.as_str().ok().map(str::to_owned));
+    let groups = name.iter_organization().map(text_of);
     Some((user, groups.collect::<Option<_>>()?))
+}
+
+/// Also reads the old encodings T61String, as Latin-1, and BMPString.
+fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let value = attribute.attr_value();
+    if value.tag() == Tag::T61String {
+        return Some(value.data.iter().copied().map(char::from).collect());
+    }
+    if value.tag() != Tag::BmpString {
+        return attribute.as_str().ok().map(str::to_owned);
+    }
+    let (units, []) = value.data.as_chunks::<2>() else { return None };
+    // Go drops a zero at the end, so that a kubelet would read another name than the one that was checked here.
+    units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into()).filter(|next| *next != '\0')).collect()
 }

@@ -41,7 +41,8 @@ impl SigningRequest {
             ParsedExtension::SubjectAlternativeName(names) => Some(&names.general_names),
             _ => None,
         });
-        let names = names.flatten().map(alternative_name).collect::<Option<_>>();
+        // As in Kubernetes, other kinds of names are left out of the certificate.
+        let names = names.flatten().filter(|name| is_issued(name)).map(alternative_name).collect::<Option<_>>();
         let public_key = SubjectPublicKeyInfo::from_der(information.subject_pki.raw).ok();
         Ok(Self {
             subject: information.subject.as_raw().to_vec(),
@@ -57,6 +58,17 @@ impl SigningRequest {
     }
 }
 
+fn is_issued(name: &GeneralName<'_>) -> bool {
+    !matches!(
+        name,
+        GeneralName::OtherName(..)
+            | GeneralName::DirectoryName(_)
+            | GeneralName::RegisteredID(_)
+            | GeneralName::X400Address(_)
+            | GeneralName::EDIPartyName(_)
+    )
+}
+
 fn alternative_name(name: &GeneralName<'_>) -> Option<SanType> {
     Some(match name {
         GeneralName::DNSName(name) => SanType::DnsName((*name).try_into().ok()?),
@@ -68,4 +80,27 @@ fn alternative_name(name: &GeneralName<'_>) -> Option<SanType> {
         }
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, DnType, DnValue, KeyPair};
+
+    use super::*;
+
+    #[test]
+    fn old_encodings_and_other_names_are_accepted() {
+        let parse = |user: &str| {
+            let mut params = CertificateParams::new(["host".to_owned()]).expect("a name");
+            params.subject_alt_names.push(SanType::OtherName((vec![1, 3, 6, 1, 4, 1, 311, 20, 2, 3], "a@b".into())));
+            params.distinguished_name.push(DnType::CommonName, DnValue::BmpString(user.try_into().expect("BMP")));
+            let group = DnValue::TeletexString("dev".try_into().expect("T61"));
+            params.distinguished_name.push(DnType::OrganizationName, group);
+            let request = params.serialize_request(&KeyPair::generate().expect("a key")).expect("a request");
+            SigningRequest::parse(request.pem().expect("PEM").as_bytes())
+        };
+        let request = parse("jörg").expect("valid");
+        assert_eq!((request.user.as_str(), request.groups.join(","), request.names.len()), ("jörg", "dev".into(), 1));
+        assert!(parse("root\0").is_err());
+    }
 }

@@ -174,8 +174,15 @@ fn login(reader: &mut Reader<'_>, user: &Setting<'_>) -> Result<Credential, Exte
 fn add_certificate(tls: &mut ClientConfig, certificate: &str, key: &str) -> Result<(), String> {
     let chain = http::certificates(certificate)?;
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|error| format!("client-key: {error}"))?;
-    let provider = quilt_raft::crypto_provider();
-    let certified = CertifiedKey::from_der(chain, key, &provider).map_err(|error| error.to_string())?;
+    let key = quilt_raft::crypto_provider().key_provider.load_private_key(key).map_err(|error| error.to_string())?;
+    // rustls would compare them too, but reads no certificate of X.509 version 1.
+    let first = chain.first().and_then(|first| x509_parser::parse_x509_certificate(first).ok());
+    let certified = first.map(|(_, first)| first.public_key().raw.to_vec());
+    let certified = certified.ok_or("client-certificate: not an X.509 certificate")?;
+    if key.public_key().is_some_and(|own| own[..] != certified[..]) {
+        return Err("client-certificate and client-key do not match".to_owned());
+    }
+    let certified = CertifiedKey::new(chain, key);
     tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
     Ok(())
 }
