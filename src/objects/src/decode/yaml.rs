@@ -5,12 +5,13 @@
 mod cause;
 mod comment;
 mod lines;
+mod repair;
 mod scalar;
 
 use std::collections::HashMap;
 
 use serde_json::{Map, Value};
-use serde_saphyr::granit_parser::{self, Event, Marker, Parser, ScalarStyle, Tag};
+use serde_saphyr::granit_parser::{self, Event, Marker, Parser, ScalarStyle, ScanError, Tag};
 
 pub use lines::{YamlStep, yaml_line};
 
@@ -20,6 +21,9 @@ use super::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_FIELD_ERRORS, MAX_VALUES
 /// Maximum number of values that aliases (`*name`) may repeat. Nested aliases multiply: without a limit, a few hundred
 /// bytes expand to gigabytes.
 const ALIASED_VALUES_MAX: usize = 1_000;
+
+/// Maximum number of places at which a text is repaired. It is parsed again after each.
+const REPAIRS_MAX: usize = 100;
 
 /// Parses a body with one document.
 ///
@@ -64,12 +68,33 @@ pub(crate) fn documents_up_to(body: &[u8], bytes_max: usize) -> Result<Vec<YamlD
     if let Some(offset) = comment::in_json(text) {
         return Err(error_at(text, offset, comment::PROBLEM));
     }
+    let first = match read_documents(text)? {
+        Ok(documents) => return Ok(documents),
+        Err(error) => error,
+    };
+    let mut repaired = repair::repair(text, &first);
+    // All attempts together read about as much as the largest body has.
+    for _ in 0..REPAIRS_MAX.min(bytes_max / text.len().max(1)) {
+        let Some(next) = repaired else { break };
+        match read_documents(&next)? {
+            Ok(documents) => return Ok(documents),
+            Err(error) => repaired = repair::repair(&next, &error),
+        }
+    }
+    Err(cause::error(text, &first))
+}
+
+/// The inner error is one of syntax.
+fn read_documents(text: &str) -> Result<Result<Vec<YamlDocument>, ScanError>, DecodeError> {
     let options = granit_parser::options! { emit_comments: false };
     let mut documents = Vec::new();
     let mut tree = Tree::default();
     let mut values = 0;
     for next in Parser::new_from_str_with_options(text, options) {
-        let (event, span) = next.map_err(|error| cause::error(text, &error))?;
+        let (event, span) = match next {
+            Ok(next) => next,
+            Err(error) => return Ok(Err(error)),
+        };
         match event {
             Event::DocumentStart(..) => tree = Tree { values, ..Tree::default() },
             Event::DocumentEnd => {
@@ -90,7 +115,7 @@ pub(crate) fn documents_up_to(body: &[u8], bytes_max: usize) -> Result<Vec<YamlD
             event => tree.push(event, span.start)?,
         }
     }
-    Ok(documents)
+    Ok(Ok(documents))
 }
 
 fn not_utf8(bytes: &[u8], error: std::str::Utf8Error) -> DecodeError {

@@ -122,6 +122,18 @@ fn errors() {
     assert!(message.contains("line 2, column 4: invalid UTF-8"), "{message}");
 }
 
+#[test]
+fn what_only_kubernetes_accepts() {
+    for (text, expected) in [
+        ("ä: \"a\"#c\nb: [1]#c\n", json!({"ä": "a", "b": [1]})),
+        ("a: [-]\nb: [-, x]\n", json!({"a": ["-"], "b": ["-", "x"]})),
+        ("a:\n  b: \"one\ntwo\n\n  three\"\nc: 'x\ny'\n", json!({"a": {"b": "one two\nthree"}, "c": "x y"})),
+    ] {
+        assert_eq!(read(text), Ok(expected), "{text:?}");
+    }
+    assert!(read(&"- [-]\n".repeat(REPAIRS_MAX + 1)).is_err());
+}
+
 /// Comments as in JavaScript are refused at their place, also where YAML would take them for part of a value.
 #[test]
 fn comments_of_other_languages() {
