@@ -116,7 +116,8 @@ fn memory_of(pid: i32) -> Option<(u64, u64)> {
 }
 
 fn read(pid: i32) -> Option<Process> {
-    parse(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    // The kernel cuts the name of the command at 15 bytes, also within a character.
+    parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat")).ok()?))
 }
 
 fn parse(stat: &str) -> Option<Process> {
@@ -149,6 +150,15 @@ mod tests {
         let mut found: Vec<i32> = table.of([(10, 5), (14, 4)]).iter().map(|(pid, ..)| *pid).collect();
         found.sort_unstable();
         assert_eq!(found, [10, 11, 12, 13], "14 was started at another time");
+    }
+
+    #[test]
+    fn a_name_that_is_not_utf8_hides_no_process() {
+        let named = std::thread::spawn(|| {
+            std::fs::write("/proc/thread-self/comm", "abcdefghijklmnö").expect("renamed");
+            read(rustix::thread::gettid().as_raw_nonzero().get()).is_some()
+        });
+        assert!(named.join().expect("it ends"));
     }
 
     #[test]
