@@ -14,6 +14,7 @@ mod custom_resources;
 mod damage;
 mod documentation;
 mod endpoints;
+mod envtest;
 mod failover;
 mod health;
 mod kubelets;

@@ -1,5 +1,5 @@
 //! A control plane that is only the Kubernetes API, as kube-apiserver is: one replica in memory, without a peer port, a
-//! scheduler, or controllers other than those of custom resource definitions.
+//! scheduler, or controllers other than those that kube-apiserver has itself.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::tls::live::LiveCertificate;
 use crate::{host, identity, secret};
 
 /// The controllers that are a part of kube-apiserver.
-const CONTROLLERS: &[Controller] = &[Controller::Definition, Controller::CustomObjects];
+const CONTROLLERS: &[Controller] = &[Controller::Definition, Controller::CustomObjects, Controller::Addresses];
 const BOOTSTRAP_DEADLINE: Duration = Duration::from_secs(20);
 
 pub(crate) struct Options {
