@@ -61,7 +61,8 @@ fn the_page_has_what_works() {
 fn table(name: &str) -> String {
     match name {
         "subresources" => {
-            format!("| subresources | |\n| --- | --- |\n| served | {} |\n| not served | {} |\n", served(), not_served())
+            assert_eq!(not_served(), "", "the page lists no subresources that are not served");
+            format!("| subresources | |\n| --- | --- |\n| served | {} |\n", served())
         }
         "runs" => {
             let kinds = registry().kinds().iter().filter(|kind| remark(kind).starts_with("runs"));

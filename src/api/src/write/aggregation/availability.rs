@@ -159,8 +159,9 @@ impl Checked {
 
 /// The last look at an APIService.
 struct Probed {
-    /// Its uid, spec and condition, and the endpoints of its Service. The server is asked again if they change.
+    /// Its uid and spec, and the endpoints of its Service. The server is asked again if they change.
     about: String,
+    is_available: bool,
     pause: Duration,
     next: Instant,
 }
@@ -194,9 +195,9 @@ async fn check(writer: &Arc<Writer>, service: ApiService, last: Option<Probed>) 
     let name = service.stored.name().to_owned();
     let endpoints = endpoints(&writer.store.replica.own_view(), &service);
     let spec = &service.stored.value["spec"];
-    let about = format!("{} {spec} {} {endpoints:?}", service.stored.uid(), service.is_available());
+    let about = format!("{} {spec} {endpoints:?}", service.stored.uid());
     let pause = match last.filter(|last| last.about == about) {
-        Some(last) if last.next > Instant::now() => return (name, last),
+        Some(last) if last.next > Instant::now() && last.is_available == service.is_available() => return (name, last),
         last => last.map_or(CHECK_INTERVAL, |last| last.pause),
     };
     let found = match endpoints {
@@ -205,7 +206,7 @@ async fn check(writer: &Arc<Writer>, service: ApiService, last: Option<Probed>) 
     };
     let written = commit(writer, &writer.store.replica.own_view(), |view| plan(writer, view, &service, &found)).await;
     let pause = if found.is_ok() && written.is_ok() { PROBE_INTERVAL } else { (pause * 2).min(PROBE_INTERVAL / 3) };
-    (name, Probed { about, pause, next: Instant::now() + pause })
+    (name, Probed { about, is_available: found.is_ok(), pause, next: Instant::now() + pause })
 }
 
 /// The ready addresses of the Service.
