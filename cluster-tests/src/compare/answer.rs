@@ -184,6 +184,12 @@ impl Answer {
 }
 
 impl Digest {
+    /// The hash of the part in which a class differs, or the status code.
+    pub(super) fn hash_of(&self, class: Class) -> u32 {
+        let part = Class::of_parts(self.code).iter().position(|own| *own == class);
+        part.map_or_else(|| u32::from(self.code), |part| self.parts[part])
+    }
+
     /// The classes in which `ours` differs from this answer of upstream.
     pub(super) fn compare(&self, ours: &Self) -> Vec<Class> {
         let parts = Class::of_parts(self.code).into_iter().zip(self.parts.iter().zip(&ours.parts));
@@ -221,9 +227,14 @@ fn split_refusal(mut body: Value) -> (Part, Part) {
         .collect();
     // Upstream finds causes in the order of Go's maps. The longest come first, since they may contain others.
     causes.sort_by_key(|cause| (std::cmp::Reverse(cause[0].len() + cause[2].len()), *cause));
+    let count = causes.len();
+    causes.dedup();
     let (mut fields, mut words) = (Part::new(), Part::new());
     flatten(&body, &mut String::new(), &mut words, &mut Part::new());
     words.remove("details.causes");
+    if count > causes.len() {
+        words.insert("repeated causes".to_owned(), (count - causes.len()).to_string());
+    }
     let mut message = text(&body["message"]).to_owned();
     for [field, reason, said] in causes {
         message = message.replace(&format!("{field}: {said}"), "<cause>");

@@ -1,14 +1,14 @@
 //! The recording of upstream's answers, and its replay against quiltd.
 //!
 //! A line is a hash of the case, upstream's status code, and a hash of each part of its answer. Then come the classes
-//! in which quiltd differed when it was recorded: `deliberate:CLASS` or `known:CLASS`.
+//! in which quiltd differed when it was recorded: `known:CLASS`, or `deliberate:CLASS=HASH` with its own answer.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use super::answer::{Answer, Digest, Finding};
+use super::answer::{Answer, Class, Digest, Finding};
 use super::exceptions::Exceptions;
 use super::server::Server;
 use super::suite::{Selection, Suite};
@@ -26,9 +26,14 @@ pub(super) fn format_line(key: u64, upstream: &Digest, ours: &Digest, unwanted: 
     let mut line = format!("{} {} {first:x} {second:x} {third:x}", format_key(key), upstream.code);
     for class in upstream.compare(ours) {
         let is_known = unwanted.iter().any(|finding| finding.class <= class);
-        line += &format!(" {}:{}", if is_known { "known" } else { "deliberate" }, class.name());
+        let [known, deliberate] = format_labels(class, ours);
+        line += &format!(" {}", if is_known { known } else { deliberate });
     }
     line + "\n"
+}
+
+fn format_labels(class: Class, ours: &Digest) -> [String; 2] {
+    [format!("known:{}", class.name()), format!("deliberate:{}={:x}", class.name(), ours.hash_of(class))]
 }
 
 fn format_key(key: u64) -> String {
@@ -62,9 +67,11 @@ pub async fn replay(root: &Path, quiltd: &Path) -> Result<()> {
             let found = recorded.get(format_key(group.key(case)).as_str());
             let (upstream, listed) = found.with_context(|| format!("{name} is not recorded: {ADVICE}"))?;
             let ours = Answer::new(&reply, group, case);
-            for class in upstream.compare(&ours.digest()) {
-                let is_listed = |label: &str| listed.contains(&format!("{label}:{}", class.name()).as_str());
-                if !(is_listed("known") || is_listed("deliberate") && exceptions.covers(&name, class)) {
+            let digest = ours.digest();
+            for class in upstream.compare(&digest) {
+                let [is_known, is_deliberate] =
+                    format_labels(class, &digest).map(|label| listed.contains(&label.as_str()));
+                if !(is_known || is_deliberate && exceptions.covers(&name, class)) {
                     let (class, code) = (class.name(), upstream.code);
                     failures.push(format!("{class}: {name}: upstream {code}, quiltd {} {}", reply.code, ours.message));
                 }
