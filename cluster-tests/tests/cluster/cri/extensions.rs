@@ -1,4 +1,4 @@
-//! Webhooks, an aggregated API and `proxy`, all served by nginx in a container behind a Service. Replica 3 has no agent
+//! Webhooks, aggregated APIs and `proxy`, all served by nginx in a container behind a Service. Replica 3 has no agent
 //! beside it, and so no route to Pods.
 
 use anyhow::Result;
@@ -21,7 +21,11 @@ webhook() {
         name: $2.example.com, sideEffects: None, admissionReviewVersions: [v1],
         clientConfig: {caBundle: '$ca', service: {namespace: kube-system, name: server, path: /$2}},
         namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: shop}},
-        rules: [{apiGroups: [''], apiVersions: [v1], resources: [pods], operations: [CREATE]}]}]}" | tr -d '\n'
+        rules: [{apiGroups: [''], apiVersions: [v1], resources: [pods], operations: [CREATE]}]}]}"
+}
+api() {
+    echo "{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: $2.$1}, spec: {group: $1, version: $2,
+        groupPriorityMinimum: 100, versionPriority: 100, caBundle: '$ca', service: {namespace: kube-system, name: server}}}"
 }
 kubectl apply -n kube-system -f - <<END
 apiVersion: v1
@@ -45,17 +49,15 @@ spec:
   selector: {app: server}
   ports: [{name: https, port: 443, targetPort: 8443}, {name: http, port: 80}]
 ---
-apiVersion: apiregistration.k8s.io/v1
-kind: APIService
-metadata: {name: v1.example.com}
-spec: {group: example.com, version: v1, groupPriorityMinimum: 100, versionPriority: 100, caBundle: "$ca",
-  service: {namespace: kube-system, name: server}}
+$(api example.com v1)
+---
+$(api external.metrics.k8s.io v1beta1)
 ---
 $(webhook Mutating mutate)
 ---
 $(webhook Validating validate)
 END
-kubectl wait --for=condition=Available apiservice/v1.example.com --timeout=3m"#;
+kubectl wait --for=condition=Available apiservice/v1.example.com apiservice/v1beta1.external.metrics.k8s.io --timeout=3m"#;
 
 const REFUSAL: &str = r#"admission webhook "validate.example.com" denied the request: not this image"#;
 const VISITOR: &str = "quilt:admin SUCCESS CN=front-proxy-client []";
@@ -79,7 +81,11 @@ const CHECKS: [(&str, &str); 9] = [
         r#"leader=$(cd ..; quiltd status -o 'jsonpath={.leader}')
         ssh -n "root@10.0.0.$leader" systemctl kill --signal=KILL quiltd
         [ "$leader" != 3 ] || echo 1 > replica
-        kubectl scale deployment web --replicas 2 >&2; kubectl wait deployment/web --for=jsonpath={.status.replicas}=2 --timeout=3m >&2
+        echo '{"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "web"}, "spec": {
+            "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}, "maxReplicas": 5,
+            "metrics": [{"type": "External", "external": {
+                "metric": {"name": "orders"}, "target": {"type": "AverageValue", "averageValue": "10"}}}]}}' | kubectl apply -f - >&2
+        kubectl wait deployment/web --for=jsonpath={.status.replicas}=2 --timeout=3m >&2
         containers"#,
         "nginx sidecar,nginx sidecar,",
     ),
