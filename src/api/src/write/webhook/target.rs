@@ -80,7 +80,7 @@ fn parse_url(url: &str) -> Option<(Place, String)> {
     };
     let host = normal(url.host()?);
     let is_valid = url.scheme_str() == Some("https") && !host.is_empty() && url.query().is_none();
-    is_valid.then(|| (Place::Url { host, port }, url.path().to_owned()))
+    is_valid.then(|| (Place::Url { host, port }, format!("/{}", url.path().trim_start_matches('/'))))
 }
 
 #[cfg(test)]
