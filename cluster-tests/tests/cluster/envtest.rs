@@ -220,6 +220,7 @@ async fn what_a_suite_writes_stays() -> Result<()> {
         ("/api/v1/nodes/a", "/spec/podCIDR"),
         ("/api/v1/serviceaccounts", "/items/0"),
         ("/api/v1/events", "/items/0"),
+        ("/apis/storage.k8s.io/v1/storageclasses", "/items/0"),
     ] {
         assert_eq!(admin.get(path).await?.expect(200)?.pointer(absent), None, "{path}");
     }
@@ -285,7 +286,8 @@ async fn a_webhook_of_the_suite_is_called() -> Result<()> {
     let environment = Environment::start("").await?;
     let (certificate, key) = Authority::new()?.issue_server("127.0.0.1")?;
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
-    let config = rustls::ServerConfig::builder().with_no_client_auth();
+    let config = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = config.with_safe_default_protocol_versions()?.with_no_client_auth();
     let config = config.with_single_cert(vec![certificate.der().clone()], key.into())?;
     let port = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("https://{}//validate-x", port.local_addr()?);

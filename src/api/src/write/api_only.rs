@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use quilt_objects::admission::Settings;
 use quilt_objects::place;
-use quilt_objects::system_objects::SERVICE_ACCOUNT;
+use quilt_objects::system_objects::{SERVICE_ACCOUNT, cluster_objects};
 use quilt_objects::validate::{FieldError, Path};
-use quilt_proto::{ClusterId, Op};
+use quilt_proto::{ClusterId, Key, Op};
 use quilt_raft::{Replica, View};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -51,13 +51,15 @@ pub async fn bootstrap(replica: &Replica, service_cidr: &str, deadline: Duration
     plan_and_commit(replica, until, DryRun::Off, plan_removal, || BootstrapError::Deadline).await.map(drop)
 }
 
-/// Removes the first objects that controllers and kubeadm create in Kubernetes.
+/// Removes the first objects that controllers, kubeadm and provisioners create in Kubernetes.
 fn plan_removal(view: &View) -> Result<WritePlan<()>, BootstrapError> {
     let id = ClusterId::built_in().0;
     let Some(entry) = directory::find(view, &id)? else { return Ok(WritePlan::Unchanged(())) };
     let accounts = NAMESPACE_NAMES.map(|namespace| SERVICE_ACCOUNTS.key(&id, namespace, SERVICE_ACCOUNT));
     let maps = config_maps::initial(&entry.cluster, "").map(|((within, name), _)| CONFIG_MAPS.key(&id, within, name));
-    let ops = accounts.iter().chain(&maps).flatten().map(Op::delete).collect();
+    let classes = cluster_objects().iter().filter(|own| own.resource == "storageclasses");
+    let classes = classes.map(|own| Key::new(&id, own.group, own.resource, "", own.name).ok());
+    let ops = accounts.into_iter().chain(maps).chain(classes).flatten().map(|key| Op::delete(&key)).collect();
     Ok(WritePlan::commit(Vec::new(), ops, ()))
 }
 
