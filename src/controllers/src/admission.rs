@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use crate::object::Facts;
 use crate::plan::{EventType, ObjectReference, Plan, Write};
+use crate::pods;
 use crate::reconcile::Controller;
 use crate::view::{Allowance, LoadError, View};
 
@@ -103,6 +104,9 @@ impl Plan {
     ) -> Result<bool, LoadError> {
         if self.refusal.is_some() {
             return Ok(false);
+        }
+        if view.settings.upstream_rules && key.parts().resource == "pods" {
+            pods::set_name_prefix(&mut value);
         }
         let refusal = match view.allowance {
             Allowance::Refused(why) => Some(Refusal { message: why.to_owned(), retry_secs: RETRY_SECS }),

@@ -44,6 +44,19 @@ pub fn from_template(
     pod
 }
 
+/// Sets `generateName` as the controllers of Kubernetes do. Webhooks derive the name of a Pod's workload from it.
+pub(crate) fn set_name_prefix(pod: &mut Value) {
+    let Some(owner) = place::items(pod, &["metadata", "ownerReferences"]).first() else { return };
+    if !matches!(place::text_or_empty(owner, &["apiVersion"]), "v1" | "apps/v1" | "batch/v1") {
+        return;
+    }
+    let owner = place::text_or_empty(owner, &["name"]);
+    // The Pods of an indexed Job have their index in it. A long name is cut.
+    let start = place::text_or_empty(pod, &["metadata", "name"]).rsplit_once('-').map(|(start, _)| start);
+    let prefix = format!("{}-", start.filter(|start| start.starts_with(owner)).unwrap_or(owner));
+    place::set(pod, &["metadata", "generateName"], prefix);
+}
+
 /// Whether a Pod serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {

@@ -387,6 +387,7 @@ async fn controllers_wait_for_a_reviewer() {
     reviewer.pods.add_permits(1);
     bench.until("three Pods available", async |bench| rolled_out(bench, 3, "web:1").await).await;
     let (pods, sets) = (bench.list("", "pods").await, bench.list("apps", "replicasets").await);
+    assert_eq!(pods[0].2["metadata"]["generateName"], format!("{}-", sets[0].0.parts().name));
     for (objects, field) in [(&pods, "created"), (&sets, "created"), (&sets, "updated")] {
         for (key, _, object) in objects {
             assert_eq!(object["metadata"]["annotations"][field], object["metadata"]["uid"], "{key:?} {field}");

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use uuid::{Builder, Uuid};
 
 use super::Writer;
+use super::admission::configured;
 use super::admission::reviews::{RequestReviews, Sent};
 use super::conversion::{Hook, Planning};
 use crate::access::audit::Trail;
@@ -68,6 +69,12 @@ impl Attempts {
         if let Some(request) = self.reviews.in_progress() {
             *request.seat.lock() = seat;
         }
+    }
+
+    /// Whether webhooks or policies may delay or refuse writes in this cluster.
+    #[must_use]
+    pub fn may_be_reviewed(&self, cluster: &str) -> bool {
+        matches!(configured::in_force(&self.writer, cluster), Ok(Some(_)))
     }
 
     /// Takes the annotations of admission. Empty for writes of the control plane itself.

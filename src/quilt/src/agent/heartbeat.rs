@@ -55,11 +55,18 @@ pub(crate) async fn heartbeat(
     node: &str,
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
-    call.check(|view| call.agent(view, cluster, node).map(|_| ())).await?;
+    let name = call.check(|view| call.agent(view, cluster, node).map(|agent| agent.node.name().to_owned())).await?;
     let (Heartbeat { state, report }, faults) = fields::read_with_faults(body)?;
     let report = NodeReport::read(report, faults)?;
     let state = parse_state(&state)?;
     report.check()?;
+
+    let alive = |name| Beat::Confirmed(NodeName { cluster: cluster.to_owned(), node: name });
+    if call.attempts.may_be_reviewed(cluster) {
+        // A webhook that refuses the report, or hangs, must not cost a node its Pods.
+        let _counted =
+            quilt.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
+    }
 
     let now = call.attempts.now().rfc3339();
     let ca = ca_of(call.headers);
@@ -97,8 +104,7 @@ pub(crate) async fn heartbeat(
     // at once. Linearizable reads are batched, which keeps this cheap.
     let written = call.write(plan).await?;
     let (name, refused) = written.answer;
-    let alive = Beat::Confirmed(NodeName { cluster: cluster.to_owned(), node: name });
-    let sent = quilt.heartbeats.send(call.replica(), alive, report.measured.clone(), call.remaining()).await;
+    let sent = quilt.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
     // A written Node object shows the leader that the node is alive.
     if written.first.is_none() {
         sent?;
