@@ -6,10 +6,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::field_error::show_struct;
 use super::rules::{Findings, Module, Subject};
 use super::shared::{api_version, container_resource, unless};
-use super::{FieldError, FieldErrorReason, NOT_NEGATIVE, Path, autoscaling, invalid, policy};
+use super::{FieldError, NOT_NEGATIVE, Path, autoscaling, go_struct, invalid, policy};
 use crate::custom::definition;
 use crate::select::label::LabelSelector;
 use crate::{names, place};
@@ -66,28 +65,23 @@ fn check_tolerations(subject: &Subject<'_>, findings: &mut Findings) {
     for (index, toleration) in place::items(subject.value, &[]).iter().enumerate() {
         if !seen.insert(["key", "operator", "value", "effect"].map(|field| place::text_or_empty(toleration, &[field])))
         {
-            let shown = show_struct(toleration, &["Key", "Operator", "Value", "Effect", "TolerationSeconds?"]);
-            findings.errors.push(FieldError::new(
-                FieldErrorReason::Duplicate,
-                &subject.path().index(index),
-                Some(&shown),
-                "",
-            ));
+            let shape = "Key Operator Value Effect TolerationSeconds?";
+            findings.errors.push(go_struct::duplicate(&subject.path().index(index), toleration, shape, ""));
         }
     }
 }
 
 fn refuse_both_budgets(subject: &Subject<'_>, findings: &mut Findings) {
-    let fields = ["MinAvailable", "Selector?", "MaxUnavailable", "UnhealthyPodEvictionPolicy?"];
-    findings.refuse_struct(subject, &fields, "minAvailable and maxUnavailable cannot be both set");
+    let shape = "MinAvailable Selector? MaxUnavailable UnhealthyPodEvictionPolicy?";
+    findings.refuse_struct(subject, shape, "minAvailable and maxUnavailable cannot be both set");
 }
 
 fn refuse_second_attributes(subject: &Subject<'_>, findings: &mut Findings) {
-    findings.refuse_struct(subject, &["Path", "Verb"], "cannot be specified in combination with resourceAttributes");
+    findings.refuse_struct(subject, "Path Verb", "cannot be specified in combination with resourceAttributes");
 }
 
 fn refuse_local_path(subject: &Subject<'_>, findings: &mut Findings) {
-    findings.refuse_struct(subject, &["Path", "Verb"], "disallowed on this kind of request");
+    findings.refuse_struct(subject, "Path Verb", "disallowed on this kind of request");
 }
 
 fn require_attributes(subject: &Subject<'_>, findings: &mut Findings) {
@@ -114,10 +108,12 @@ fn check_budget(subject: &Subject<'_>, findings: &mut Findings) {
 
 fn check_signer_name(subject: &Subject<'_>, findings: &mut Findings) {
     const BYTES_MAX: usize = 571;
-    let Some((domain, path)) = subject.text().split_once('/').filter(|(_, path)| !path.contains('/')) else {
-        return findings
-            .refuse(subject, "must be a fully qualified domain and path of the form 'example.com/signer-name'");
-    };
+    // The API refuses a name without a slash, together with what else is wrong.
+    let Some((domain, path)) = subject.text().split_once('/') else { return };
+    if path.contains('/') {
+        let detail = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
+        return findings.refuse(subject, detail);
+    }
     let (at, errors) = (subject.path(), &mut findings.errors);
     let check_labels = |text: &str, check: fn(&str) -> Vec<String>| -> Vec<String> {
         let first = text.split('.').map(|label| (label, check(label))).find(|(_, details)| !details.is_empty());

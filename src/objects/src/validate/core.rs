@@ -6,10 +6,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use super::field_error::show_struct;
 use super::rules::{Findings, Module, Subject};
 use super::shared::{parse_lenient_cidr, resource_amount, unless};
-use super::{FieldError, FieldErrorReason, IMMUTABLE, Path, events, invalid, metadata, one_of, policy, required_text};
+use super::{FieldError, IMMUTABLE, Path, events, go_struct, invalid, metadata, one_of, policy, required_text};
 use crate::names;
 use crate::place;
 use crate::quantity::Quantity;
@@ -56,9 +55,8 @@ pub(crate) fn node(object: &Value, errors: &mut Vec<FieldError>) {
         let effect = required_text(taint, "effect", &at, errors).unwrap_or_default();
         one_of(taint, "effect", &["NoSchedule", "PreferNoSchedule", "NoExecute"], &at, errors);
         if !known.insert((key, effect)) {
-            let shown = show_struct(taint, &["Key", "Value", "Effect", "TimeAdded?"]);
             let detail = "taints must be unique by key and effect pair";
-            errors.push(FieldError::new(FieldErrorReason::Duplicate, &at, Some(&shown), detail));
+            errors.push(go_struct::duplicate(&at, taint, "Key Value Effect TimeAdded?", detail));
         }
     }
     for list in ["capacity", "allocatable"] {
@@ -126,8 +124,7 @@ fn check_addresses(subject: &Subject<'_>, findings: &mut Findings) {
     let mut seen = HashSet::new();
     for (index, address) in place::items(subject.value, &[]).iter().enumerate() {
         if !seen.insert(address) {
-            let (at, shown) = (subject.path().index(index), show_struct(address, &["Type", "Address"]));
-            findings.errors.push(FieldError::new(FieldErrorReason::Duplicate, &at, Some(&shown), ""));
+            findings.errors.push(go_struct::duplicate(&subject.path().index(index), address, "Type Address", ""));
         }
     }
 }
@@ -292,12 +289,7 @@ fn immutable_text(new: &Value, old: &Value, field: &str, errors: &mut Vec<FieldE
 pub(crate) fn role_ref_immutable(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     let (new, old) = (place::get(new, &["roleRef"]), place::get(old, &["roleRef"]));
     if new != old {
-        let shown = show_struct(new.unwrap_or(&Value::Null), &["APIGroup", "Kind", "Name"]);
-        errors.push(FieldError::new(
-            FieldErrorReason::Invalid,
-            &Path::new("roleRef"),
-            Some(&shown),
-            "cannot change roleRef",
-        ));
+        let (at, new) = (Path::new("roleRef"), new.unwrap_or(&Value::Null));
+        errors.push(go_struct::invalid(&at, new, "APIGroup Kind Name", "cannot change roleRef"));
     }
 }

@@ -132,17 +132,6 @@ impl FieldError {
     }
 }
 
-/// `value` as Kubernetes shows a struct that has no JSON names: with all its `fields`, as Go spells them. An absent field
-/// is the empty text, or null if its name ends with `?`.
-pub(super) fn show_struct(value: &Value, fields: &[&str]) -> String {
-    let show = |field: &&str| {
-        let (name, absent) = field.strip_suffix('?').map_or((*field, "\"\""), |name| (name, "null"));
-        let found = value.as_object().into_iter().flatten().find(|(key, _)| key.eq_ignore_ascii_case(name));
-        format!("\"{name}\":{}", found.map_or_else(|| absent.to_owned(), |(_, value)| value.to_string()))
-    };
-    format!("{{{}}}", fields.iter().map(show).collect::<Vec<_>>().join(","))
-}
-
 pub(super) fn count(number: usize, one: &str) -> String {
     format!("{number} {one}{}", if number == 1 { "" } else { "s" })
 }

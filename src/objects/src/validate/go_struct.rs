@@ -62,10 +62,18 @@ impl Serialize for Shaped<'_> {
     }
 }
 
+fn show(value: &Value, shape: &str) -> Option<String> {
+    serde_json::to_string(&Shaped(value, &parse(&mut shape.split_whitespace()))).ok()
+}
+
 /// [`FieldError::invalid`] for a struct.
 pub(super) fn invalid(at: &Path, value: &Value, shape: &str, detail: &str) -> FieldError {
-    let shown = serde_json::to_string(&Shaped(value, &parse(&mut shape.split_whitespace()))).ok();
-    FieldError::new(FieldErrorReason::Invalid, at, shown.as_deref(), detail)
+    FieldError::new(FieldErrorReason::Invalid, at, show(value, shape).as_deref(), detail)
+}
+
+/// [`FieldError::duplicate`] for a struct.
+pub(super) fn duplicate(at: &Path, value: &Value, shape: &str, detail: &str) -> FieldError {
+    FieldError::new(FieldErrorReason::Duplicate, at, show(value, shape).as_deref(), detail)
 }
 
 /// A unified diff, with a line break before it.

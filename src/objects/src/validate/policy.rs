@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::field_error::show_struct;
 use super::rules::{Findings, Rules, Subject};
 use super::shared::{container_resource, is_extended_resource, is_of_quotas, resource_amount, resource_name, unless};
-use super::{FieldError, FieldErrorReason, IMMUTABLE, Path, immutable, invalid, one_of};
+use super::{FieldError, IMMUTABLE, Path, go_struct, immutable, invalid, one_of};
 use crate::admission::scopes::{PRIORITY_CLASS, VOLUME_ATTRIBUTES_CLASS};
 use crate::amounts::Amounts;
 use crate::names;
@@ -103,10 +102,8 @@ pub(super) fn check_scopes(subject: &Subject<'_>, findings: &mut Findings) {
     let selected: BTreeSet<&str> =
         expressions.iter().map(|expression| place::text_or_empty(expression, &["scopeName"])).collect();
     if !fits(&selected) {
-        let each: Vec<_> =
-            expressions.iter().map(|one| show_struct(one, &["ScopeName", "Operator", "Values?"])).collect();
-        let shown = format!(r#"{{"MatchExpressions":[{}]}}"#, each.join(","));
-        errors.push(FieldError::new(FieldErrorReason::Invalid, &at, Some(&shown), MISAPPLIED));
+        let shape = "MatchExpressions { ScopeName Operator Values? }";
+        errors.push(go_struct::invalid(&at, field(spec, "scopeSelector"), shape, MISAPPLIED));
     }
     for expression in expressions {
         check_scope_expression(expression, subject.rules, &at, errors);

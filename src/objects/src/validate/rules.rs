@@ -12,8 +12,7 @@ use std::sync::LazyLock;
 
 use serde_json::Value;
 
-use super::field_error::show_struct;
-use super::{FieldError, FieldErrorReason, Path};
+use super::{FieldError, FieldErrorReason, Path, go_struct};
 use crate::custom::place::Place;
 use crate::kind::Kind;
 
@@ -99,10 +98,9 @@ impl Findings {
         self.errors.push(FieldError::invalid(&subject.path(), subject.value, detail));
     }
 
-    /// Adds an error that shows the value as a struct with these [fields](show_struct).
-    pub(super) fn refuse_struct(&mut self, subject: &Subject<'_>, fields: &[&str], detail: &str) {
-        let shown = show_struct(subject.value, fields);
-        self.errors.push(FieldError::new(FieldErrorReason::Invalid, &subject.path(), Some(&shown), detail));
+    /// Adds an error that shows the value as a struct of this [shape](go_struct).
+    pub(super) fn refuse_struct(&mut self, subject: &Subject<'_>, shape: &str, detail: &str) {
+        self.errors.push(go_struct::invalid(&subject.path(), subject.value, shape, detail));
     }
 }
 

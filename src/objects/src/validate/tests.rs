@@ -65,7 +65,7 @@ fn metadata() {
             json!({"a": "x".repeat(300_000)}),
             "metadata.annotations: Too long: may not be more than 262144 bytes",
         ),
-        ("/metadata/finalizers", json!(["a b"]), "metadata.finalizers: Invalid value: \"a b\""),
+        ("/metadata/finalizers", json!(["a/b c"]), "metadata.finalizers: Invalid value: \"a/b c\""),
         (
             "/metadata/ownerReferences",
             json!([{"kind": "K", "name": "n", "uid": "u"}]),
