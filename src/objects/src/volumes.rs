@@ -111,6 +111,24 @@ impl Claim {
     }
 }
 
+/// Gives a claim's `dataSource` and `dataSourceRef` each other's value. Drops a source in another namespace, and one that only
+/// `dataSourceRef` may name, unless the claim `had_source` before.
+pub(crate) fn complete_data_sources(spec: &mut Value, had_source: bool) {
+    if !place::text_or_empty(spec, &["dataSourceRef", "namespace"]).is_empty() {
+        place::remove(spec, &["dataSourceRef"]);
+    }
+    if let Some(mut reference) = place::get(spec, &["dataSourceRef"]).cloned() {
+        place::remove(&mut reference, &["namespace"]);
+        place::fill(spec, "dataSource", reference);
+    } else if let Some(source) = place::remove(spec, &["dataSource"]).filter(|source| !source.is_null()) {
+        let kind = (place::text_or_empty(&source, &["apiGroup"]), place::text_or_empty(&source, &["kind"]));
+        if had_source || matches!(kind, ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")) {
+            place::set(spec, &["dataSource"], source.clone());
+            place::set(spec, &["dataSourceRef"], source);
+        }
+    }
+}
+
 /// A malformed one selects nothing.
 #[must_use]
 pub fn read_selector(selector: &Value) -> LabelSelector {

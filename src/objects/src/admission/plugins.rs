@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::Resource;
-use super::chain::{Host, Request};
+use super::chain::{Host, Part, Request};
 use crate::amounts::Amounts;
 use crate::place;
 use crate::validate::Rules;
@@ -28,6 +28,10 @@ pub(super) fn mutate<H: Host>(host: &H, request: &Request<'_>, object: &mut Valu
                 place::set(object, &["spec", "storageClassName"], class.name());
             }
             add_once(object, &["metadata", "finalizers"], CLAIM_PROTECTION.into());
+            complete_data_sources(object, false);
+        }
+        ("", "persistentvolumeclaims", Some(old)) if request.part == Part::Main => {
+            complete_data_sources(object, place::get(old, &["spec", "dataSource"]).is_some());
         }
         ("", "persistentvolumes", old) => {
             if old.is_none() {
@@ -38,6 +42,8 @@ pub(super) fn mutate<H: Host>(host: &H, request: &Request<'_>, object: &mut Valu
         ("storage.k8s.io", "volumeattributesclasses", None) => {
             add_once(object, &["metadata", "finalizers"], ATTRIBUTES_PROTECTION.into());
         }
+        // Kubernetes counts only its changes.
+        ("storage.k8s.io", "csidrivers", None) => drop(place::remove(object, &["metadata", "generation"])),
         ("networking.k8s.io", "ingresses", None) => set_ingress_class(host, object)?,
         _ => {}
     }
@@ -57,6 +63,13 @@ pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, claim: &Value) -> 
     let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must \
                support resize";
     Err(request.forbid(claim, why).into())
+}
+
+/// This is no default, since nobody owns the field that it sets.
+fn complete_data_sources(claim: &mut Value, had_source: bool) {
+    if let Some(spec) = place::get_mut(claim, &["spec"]) {
+        volumes::complete_data_sources(spec, had_source);
+    }
 }
 
 fn add_once(object: &mut Value, list: &[&str], item: Value) {

@@ -34,8 +34,8 @@ pub(super) const RULES: Module = Module {
         ("driver-parameters", drivers::check_parameters),
         ("flocker-dataset", sources::check_flocker_dataset),
         ("iscsi-portal-length", sources::check_portal_length),
+        ("iscsi-volume-name", sources::check_iscsi_volume_name),
         ("mount-options-annotation", sources::check_mount_options_annotation),
-        ("names-from-volume", sources::check_derived_names),
         ("node-drivers-change", drivers::check_node_drivers_change),
         ("one-attachment-source", drivers::check_attachment_source),
         ("one-persistent-volume-source", sources::check_one_persistent_source),
@@ -54,5 +54,5 @@ pub(super) const RULES: Module = Module {
         ("volume-affinity-change", sources::check_affinity_change),
         ("volume-source-change", sources::check_source_change),
     ],
-    setters: &[("data-sources", claim::set_data_sources)],
+    setters: &[],
 };

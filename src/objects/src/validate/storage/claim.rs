@@ -6,7 +6,7 @@ use crate::place;
 use crate::quantity::Quantity;
 use crate::validate::rules::{Findings, Rules, Subject};
 use crate::validate::{FieldError, IMMUTABLE, Path, go_struct};
-use crate::volumes::CLASS_ANNOTATION;
+use crate::volumes::{CLASS_ANNOTATION, complete_data_sources};
 
 const SIZE: [&str; 3] = ["resources", "requests", "storage"];
 const SPEC_SHAPE: &str = "AccessModes? Selector? { matchLabels matchExpressions { key operator values } } \
@@ -107,27 +107,11 @@ pub(super) fn check_same_data_source(spec: &Subject<'_>, findings: &mut Findings
     findings.errors.push(FieldError::invalid(&spec.path(), &json!({}), detail));
 }
 
-/// Drops sources in other namespaces, and those that only `dataSourceRef` may name. Then each field gets the other's value.
-pub(super) fn set_data_sources(spec: &mut Value) {
-    if !place::text_or_empty(spec, &["dataSourceRef", "namespace"]).is_empty() {
-        place::remove(spec, &["dataSourceRef"]);
-    }
-    if let Some(mut reference) = place::get(spec, &["dataSourceRef"]).cloned() {
-        place::remove(&mut reference, &["namespace"]);
-        place::fill(spec, "dataSource", reference);
-    } else if let Some(source) = place::remove(spec, &["dataSource"]) {
-        let kind = (place::text_or_empty(&source, &["apiGroup"]), place::text_or_empty(&source, &["kind"]));
-        if matches!(kind, ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")) {
-            place::set(spec, &["dataSource"], source.clone());
-            place::set(spec, &["dataSourceRef"], source);
-        }
-    }
-}
-
 /// A claim can get a volume and a class once. When it is bound, its size and its attributes can change.
 pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
     let Some(old) = claim.old else { return };
-    let (Some(spec), Some(old_spec)) = (claim.value.get("spec"), old.get("spec")) else { return };
+    let empty = json!({});
+    let [spec, old_spec] = [claim.value, old].map(|claim| claim.get("spec").unwrap_or(&empty));
     // The new spec with the changes undone that are allowed. Level 1 allows all but that of the volume.
     let mut rest = if claim.rules == Rules::All { spec.clone() } else { old_spec.clone() };
     let has_volume = !place::text_or_empty(old_spec, &["volumeName"]).is_empty();
@@ -160,8 +144,8 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
         place::keep(&mut rest, old_spec, &["volumeAttributesClassName"]);
     }
     // The stored claim may be older than this default.
-    set_data_sources(&mut before);
-    set_data_sources(&mut rest);
+    complete_data_sources(&mut before, true);
+    complete_data_sources(&mut rest, true);
     let mut refuse = |at: &str, detail: &str| findings.errors.push(FieldError::forbidden(&Path::new(at), detail));
     if rest != before {
         let detail = "spec is immutable after creation except resources.requests and volumeAttributesClassName for \

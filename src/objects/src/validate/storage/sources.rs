@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 use regex::Regex;
 use serde_json::Value;
 
+use crate::place;
 use crate::validate::rules::{Findings, Subject};
 use crate::validate::{FieldError, Path, go_struct};
-use crate::{names, place};
 
 /// In the order in which Kubernetes looks for the one that counts.
 const POD_SOURCES: &str = "emptyDir hostPath gitRepo gcePersistentDisk awsElasticBlockStore secret nfs iscsi glusterfs \
@@ -55,8 +55,13 @@ pub(super) fn check_one_pod_source(volume: &Subject<'_>, findings: &mut Findings
 
 pub(super) fn check_one_persistent_source(spec: &Subject<'_>, findings: &mut Findings) {
     let mut sources = present(PERSISTENT_SOURCES, spec.value);
-    if sources.next().is_none() {
-        findings.errors.push(FieldError::required(&spec.path(), "must specify a volume type"));
+    match sources.next() {
+        None => findings.errors.push(FieldError::required(&spec.path(), "must specify a volume type")),
+        Some("local") if place::get(spec.value, &["nodeAffinity"]).is_none() => {
+            let at = spec.path().child("nodeAffinity");
+            findings.errors.push(FieldError::required(&at, "Local volume requires node affinity"));
+        }
+        Some(_) => {}
     }
     // Kubernetes accepts this one beside another.
     refuse_sources(sources.filter(|source| *source != "flexVolume"), spec, findings);
@@ -75,7 +80,7 @@ fn refuse_sources(sources: impl Iterator<Item = &'static str>, volume: &Subject<
         let (prefix, within) = (at.to_string(), format!("{}.", at.child(within)));
         let others = findings.errors.iter().rposition(|error| !error.field.starts_with(&prefix));
         let own = findings.errors.split_off(others.map_or(0, |last| last + 1));
-        findings.errors.extend(own.into_iter().filter(|error| !error.field.starts_with(&within)));
+        findings.errors.extend(own.into_iter().filter(|error| !format!("{}.", error.field).starts_with(&within)));
         findings.errors.push(FieldError::forbidden(&at.child(reported), "may not specify more than 1 volume type"));
     }
 }
@@ -92,22 +97,10 @@ pub(super) fn check_portal_length(iscsi: &Subject<'_>, findings: &mut Findings) 
     }
 }
 
-/// The name of a Pod's volume becomes part of the name of an iSCSI interface, or of a claim.
-pub(super) fn check_derived_names(volume: &Subject<'_>, findings: &mut Findings) {
+pub(super) fn check_iscsi_volume_name(volume: &Subject<'_>, findings: &mut Findings) {
     let name = place::text_or_empty(volume.value, &["name"]);
-    let mut refuse = |detail: &str| {
-        findings.errors.push(FieldError::invalid(&volume.path().child("name"), &name.into(), detail));
-    };
     if place::get(volume.value, &["iscsi"]).is_some_and(|iscsi| is_portal_too_long(name, iscsi)) {
-        refuse(PORTAL_TOO_LONG);
-    }
-    let pod = place::text_or_empty(volume.object, &["metadata", "name"]);
-    let is_pod = place::get(volume.object, &["spec", "containers"]).is_some();
-    if is_pod && place::get(volume.value, &["ephemeral"]).is_some() && !pod.is_empty() && !name.is_empty() {
-        let claim = crate::volumes::ephemeral_claim_name(pod, name);
-        for detail in names::dns1123_subdomain(&claim) {
-            refuse(&format!("PVC name {claim:?}: {detail}"));
-        }
+        findings.errors.push(FieldError::invalid(&volume.path().child("name"), &name.into(), PORTAL_TOO_LONG));
     }
 }
 

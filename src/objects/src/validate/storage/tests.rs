@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use crate::kind::Kind;
 use crate::place;
 use crate::registry::registry;
-use crate::validate::{Rules, check, set_defaults};
+use crate::validate::{Rules, check};
+use crate::volumes::complete_data_sources;
 
 fn claims() -> &'static Kind {
     registry().kind("", "v1", "PersistentVolumeClaim").expect("a kind")
@@ -66,10 +67,13 @@ fn data_sources_are_copied_or_dropped() {
     ] {
         let stored = claim("Pending", &json!({field: source}));
         let mut completed = stored.clone();
-        set_defaults(claims(), &mut completed);
+        complete_data_sources(place::get_mut(&mut completed, &["spec"]).expect("a spec"), false);
         for field in ["dataSource", "dataSourceRef"] {
             assert_eq!(completed["spec"].get(field), is_kept.then_some(source), "{field} {source}");
         }
-        assert_eq!(check(claims(), &completed, Some(&stored), Rules::All).errors, []);
+        // Level 1 has stored the claim as it was sent.
+        let mut updated = stored.clone();
+        complete_data_sources(place::get_mut(&mut updated, &["spec"]).expect("a spec"), field == "dataSource");
+        assert_eq!(check(claims(), &updated, Some(&stored), Rules::All).errors, []);
     }
 }
