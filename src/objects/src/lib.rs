@@ -22,6 +22,7 @@ pub mod disruption;
 pub mod duration;
 pub mod event;
 pub mod extensions;
+mod go_form;
 mod go_regex;
 pub mod hooks;
 pub mod int_or_string;

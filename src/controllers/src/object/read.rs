@@ -305,7 +305,7 @@ fn node_network(raw: &Raw<'_>) -> Result<Option<Box<NodeNetwork>>, serde_json::E
         .into_iter()
         .flat_map(|kind| listed.iter().filter(move |entry| entry["type"] == kind))
         .filter_map(|entry| place::text(entry, &["address"])?.parse::<Ipv4Addr>().ok());
-    let agent_port = place::int(&status, &["daemonEndpoints", "kubeletEndpoint", "Port"]);
+    let agent_port = place::int(&status, &["daemonEndpoints", "kubeletEndpoint", "Port"]).filter(|port| *port != 0);
     let agent_port = agent_port.and_then(|port| u16::try_from(port).ok());
     Ok(Some(Box::new(NodeNetwork { addresses: addresses.collect(), agent_port })))
 }

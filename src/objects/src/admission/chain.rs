@@ -15,7 +15,7 @@ use crate::status::Status;
 use crate::stored::StoredObject;
 use crate::timestamp::Timestamp;
 use crate::validate::{self, Rules};
-use crate::{hooks, place};
+use crate::{go_form, hooks, place};
 
 const CERTIFICATE: [&str; 2] = ["status", "certificate"];
 
@@ -235,10 +235,14 @@ pub fn check_alone(kind: &Kind, object: &mut Value) -> Result<(), Status> {
 }
 
 fn complete(kind: &Kind, object: &mut Value, rules: Rules) {
-    hooks::complete(kind, object);
-    if rules == Rules::All {
-        validate::set_defaults(kind, object);
+    if rules == Rules::Released {
+        return hooks::complete(kind, object);
     }
+    // Defaults go only into structs that exist.
+    go_form::fill(kind, object);
+    hooks::complete(kind, object);
+    validate::set_defaults(kind, object);
+    go_form::fill(kind, object);
 }
 
 fn complete_new(kind: &Kind, object: &mut Value, rules: Rules) -> Result<(), Status> {
@@ -250,7 +254,10 @@ fn complete_new(kind: &Kind, object: &mut Value, rules: Rules) -> Result<(), Sta
     complete(kind, object, rules);
     match rules {
         Rules::Released => hooks::prepare_for_create(kind, object),
-        Rules::All => hooks::derived::prepare_for_create(kind, object),
+        Rules::All => {
+            hooks::derived::prepare_for_create(kind, object);
+            go_form::fill(kind, object);
+        }
     }
     Ok(())
 }
@@ -259,9 +266,10 @@ fn complete_new(kind: &Kind, object: &mut Value, rules: Rules) -> Result<(), Sta
 fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Value>, Status> {
     let Request { kind, part, settings: Settings { rules, .. }, .. } = *request;
     let is_own = matches!(request.author, Author::Controller);
-    let Some(old) = request.old else {
+    let Some(stored) = request.old else {
         if is_own {
-            complete(kind, object, rules);
+            // A template has to stay equal to that of the owner.
+            complete(kind, object, if go_form::template_path(kind).is_some() { Rules::Released } else { rules });
             if rules == Rules::All {
                 hooks::derived::complete_pod(kind, object);
             }
@@ -270,12 +278,15 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
         }
         return Ok(None);
     };
-    let mut old = old.clone();
+    let mut old = stored.clone();
     if request.author.is_unchecked(part) {
         complete(kind, object, rules);
         // It may have been stored before a default was introduced. Without the default it would seem that the client
         // sets the field now, and many fields are immutable.
         complete(kind, &mut old, rules);
+        if rules == Rules::All {
+            go_form::keep_template(kind, object, &mut old, stored);
+        }
         let status = (part == Part::Whole).then(|| place::get(object, &["status"]).cloned()).flatten();
         let prepared = match part {
             Part::EphemeralContainers => hooks::UpdatedPart::EphemeralContainers,
@@ -363,6 +374,15 @@ fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Val
 
 /// Returns the warnings about a valid object.
 fn validate(kind: &Kind, part: Part, old: Option<&Value>, object: &Value, rules: Rules) -> Result<Vec<String>, Status> {
+    let strip = |object| {
+        if kind.custom.is_some() {
+            Cow::Borrowed(object)
+        } else {
+            Cow::Owned(go_form::without_empty_structs(kind, object))
+        }
+    };
+    let (object, old) = (strip(object), old.map(strip));
+    let (object, old) = (&*object, old.as_deref());
     let mut findings = match (old, part) {
         (Some(old), Part::Status | Part::Approval) => validate::check_status(kind, object, old, rules),
         (Some(old), Part::Resize) => validate::pod::resize::check(kind, object, old, rules),

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use super::{CONTAINER_LISTS, JOB_LABELS, UpdatedPart};
 use crate::amounts::{self, List};
 use crate::kind::Kind;
-use crate::quantity::Quantity;
 use crate::{place, pod_spec};
 
 const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
@@ -21,7 +20,6 @@ fn is(kind: &Kind, name: &str) -> bool {
 
 /// As [`super::prepare_for_create`], for the object of a client.
 pub(crate) fn prepare_for_create(kind: &Kind, object: &mut Value) {
-    round_amounts(kind, object, &Value::Null);
     complete_pod(kind, object);
     if is(kind, "DaemonSet") {
         let sent = place::text(object, &TEMPLATE_GENERATION).and_then(|text| text.parse::<i64>().ok());
@@ -44,7 +42,6 @@ pub(crate) fn prepare_for_create(kind: &Kind, object: &mut Value) {
 
 /// Comes before [`super::prepare_for_update`].
 pub(crate) fn complete_update(kind: &Kind, new: &mut Value, old: &Value, part: UpdatedPart) {
-    round_amounts(kind, new, old);
     if is(kind, "Pod") {
         keep_derived(kind, new, old);
         if let Some(status) = place::get_mut(new, &["status"]) {
@@ -183,39 +180,6 @@ fn complete_status(status: &mut Value, old: &Value) {
     }
 }
 
-/// Rounds amounts up to thousandths, except those that `old` has in the same place.
-fn round_amounts(kind: &Kind, new: &mut Value, old: &Value) {
-    if let Some(spec) = pod_spec::path(kind).and_then(|path| path.first()).copied()
-        && let Some(new) = new.get_mut(spec)
-    {
-        round_below(new, &old[spec]);
-    }
-}
-
-fn round_below(value: &mut Value, old: &Value) {
-    match value {
-        Value::Array(items) => items.iter_mut().enumerate().for_each(|(index, item)| round_below(item, &old[index])),
-        Value::Object(fields) => {
-            for (field, value) in fields {
-                match (field.as_str(), value) {
-                    ("requests" | "limits" | "overhead", Value::Object(list)) => {
-                        let changed = list.iter_mut().filter(|(name, amount)| old[field][name.as_str()] != **amount);
-                        changed.for_each(|(_, amount)| round(amount));
-                    }
-                    (_, value) => round_below(value, &old[field]),
-                }
-            }
-        }
-        _ => {}
-    }
-}
-
-fn round(value: &mut Value) {
-    if let Some(amount) = Quantity::from_value(value).ok().filter(|amount| amount.nano() % 1_000_000 != 0) {
-        *value = Quantity::milli(amount.milli_value()).to_string().into();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -223,20 +187,6 @@ mod tests {
 
     fn kind(group: &str, name: &str) -> &'static Kind {
         registry().kind(group, "v1", name).expect("a built-in kind")
-    }
-
-    /// A template of an earlier release keeps its amounts, so that an update starts no rollout.
-    #[test]
-    fn only_new_amounts_are_rounded() {
-        let with = |cpu: &str| json!({"spec": {"template": {"spec": {"containers": [{"resources": {"limits": {"cpu": cpu}}}]}}}});
-        for name in ["Deployment", "DaemonSet"] {
-            let mut same = with("500u");
-            complete_update(kind("apps", name), &mut same, &with("500u"), UpdatedPart::Main);
-            assert_eq!(same, with("500u"), "{name}");
-            let mut changed = with("1500u");
-            complete_update(kind("apps", name), &mut changed, &with("500u"), UpdatedPart::Main);
-            assert_eq!(changed["spec"], with("2m")["spec"], "{name}");
-        }
     }
 
     /// The selector gains the Pod's own values once, and the manifest can be applied again.

@@ -79,7 +79,8 @@ impl KubeletEndpoint {
                 .and_then(|address| place::text(address, &["address"]))
         };
         let host = ["InternalIP", "ExternalIP", "Hostname"].into_iter().find_map(address);
-        let port = place::int(node, &["status", "daemonEndpoints", "kubeletEndpoint", "Port"]);
+        let port =
+            place::int(node, &["status", "daemonEndpoints", "kubeletEndpoint", "Port"]).filter(|port| *port != 0);
         let digest = place::text(node, &["metadata", "annotations", KUBELET_CERT_SHA256]);
         let parse = |text: &str| hex::decode(text).ok().and_then(|bytes| bytes.try_into().ok());
         let certificate = AcceptedLeaf::Node {
