@@ -53,6 +53,8 @@ pub struct Hooks {
     pub validate_update: fn(new: &Value, old: &Value, &mut Vec<FieldError>),
     /// Parts of [`STATUS_METADATA`] that a write through `/status` does not change.
     pub status_leaves: &'static [&'static str],
+    /// A part of `metadata` whose change also increments the generation.
+    pub counted_metadata: Option<&'static str>,
     /// Checks `metadata.name`.
     pub name_rule: fn(&str) -> Vec<String>,
     pub printer: &'static Printer,
@@ -67,6 +69,7 @@ impl Hooks {
             validate: |_, _| {},
             validate_update: |_, _, _| {},
             status_leaves: &[],
+            counted_metadata: None,
             name_rule: crate::names::dns1123_subdomain,
             printer,
         }
@@ -99,6 +102,11 @@ impl Hooks {
 
     const fn status_leaves(mut self, parts: &'static [&'static str]) -> Self {
         self.status_leaves = parts;
+        self
+    }
+
+    const fn counting(mut self, part: &'static str) -> Self {
+        self.counted_metadata = Some(part);
         self
     }
 
@@ -203,7 +211,10 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
     (
         "apps",
         "Deployment",
-        Hooks::plain(&table::apps::DEPLOYMENTS).defaults(apps::deployment_defaults).status_leaves(&["labels"]),
+        Hooks::plain(&table::apps::DEPLOYMENTS)
+            .counting("annotations")
+            .defaults(apps::deployment_defaults)
+            .status_leaves(&["labels"]),
     ),
     (
         "apps",
@@ -233,7 +244,7 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
     (
         "discovery.k8s.io",
         "EndpointSlice",
-        Hooks::plain(&table::core::ENDPOINT_SLICES).defaults(service::slice_defaults),
+        Hooks::plain(&table::core::ENDPOINT_SLICES).counting("labels").defaults(service::slice_defaults),
     ),
     (
         "networking.k8s.io",
@@ -516,6 +527,10 @@ fn raise_generation(kind: &Kind, new: &mut Value, old: &Value) {
         Generation::Spec => place::get(new, &["spec"]) != place::get(old, &["spec"]),
         Generation::Content => content_differs(kind, new, old),
     };
+    let changed = changed
+        || of(kind)
+            .counted_metadata
+            .is_some_and(|part| place::get(new, &["metadata", part]) != place::get(old, &["metadata", part]));
     let generation = place::int(old, &["metadata", "generation"]).unwrap_or(0) + i64::from(changed);
     if generation > 0 {
         place::set(new, &["metadata", "generation"], generation);

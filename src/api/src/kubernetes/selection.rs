@@ -41,10 +41,10 @@ struct Labels {
 
 impl Selection {
     pub(crate) fn parse(kind: &Arc<Kind>, options: &ListOptions) -> Result<Self, Problem> {
-        let labels = LabelSelector::parse(&options.label_selector)
-            .map_err(|error| Problem::bad_request(format!("labelSelector: {error}")))?;
+        let labels =
+            LabelSelector::parse(&options.label_selector).map_err(|error| Problem::bad_request(error.to_string()))?;
         let fields = FieldSelector::parse(&options.field_selector, kind)
-            .map_err(|error| Problem::bad_request(format!("fieldSelector: {error}")))?;
+            .map_err(|error| Problem::bad_request(error.to_string()))?;
         let by_key = |field: &str| field == "metadata.name" || field == "metadata.namespace";
         let needs_document = fields.terms().iter().any(|term| !by_key(&term.field));
         let needles = fields

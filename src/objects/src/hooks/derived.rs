@@ -27,6 +27,10 @@ pub(crate) fn prepare_for_create(kind: &Kind, object: &mut Value) {
     }
     let sent = is(kind, "Job").then(|| object["spec"].clone());
     super::prepare_for_create(kind, object);
+    // It gets its first generation with its first change.
+    if kind.custom.is_none() && kind.kind == "CSIDriver" {
+        place::remove(object, &["metadata", "generation"]);
+    }
     // What a Job says in place of the generated selector and labels stays, so that validation can refuse it.
     if let Some(sent) = sent {
         let labels = JOB_LABELS.map(|label| vec!["template", "metadata", "labels", label]);

@@ -21,6 +21,9 @@ pub enum FieldSelectorError {
     Escape { value: String },
     #[error("field label not supported: {0}")]
     NotSupported(String),
+    /// The same for a kind without fields of its own.
+    #[error("{0:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")]
+    OnlyMetadata(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -84,6 +87,9 @@ impl FieldSelector {
                 || kind.selectable_fields.iter().any(|known| known == field)
         };
         match selector.terms.iter().find(|term| !known(&term.field)) {
+            Some(term) if kind.custom.is_none() && kind.selectable_fields.is_empty() => {
+                Err(FieldSelectorError::OnlyMetadata(term.field.clone()))
+            }
             Some(term) => Err(FieldSelectorError::NotSupported(term.field.clone())),
             None => Ok(selector),
         }
@@ -255,7 +261,12 @@ mod tests {
         ];
         for (group, plural, text, refused) in table {
             let error = FieldSelector::parse(text, kind(group, plural)).err().map(|error| error.to_string());
-            let expected = refused.map(|field| format!("field label not supported: {field}"));
+            let expected = refused.map(|field| match plural {
+                "deployments" => {
+                    format!(r#""{field}" is not a known field selector: only "metadata.name", "metadata.namespace""#)
+                }
+                _ => format!("field label not supported: {field}"),
+            });
             assert_eq!(error, expected, "{plural} by {text}");
         }
         for kind in crate::registry::registry().kinds() {

@@ -1,20 +1,27 @@
-//! Priority classes: only one can be the default.
+//! Priority classes: only one can be the default, and those of the system stay.
 
 use quilt_objects::admission::priority::Class;
 use quilt_objects::place;
-use quilt_raft::View;
+use quilt_raft::{Feature, View};
 use serde_json::Value;
 
 use super::{AllocationContext, Claims};
 use crate::http::problem::Problem;
 use crate::store::{PRIORITY_CLASSES, StoredObject, contains, corrupt};
 
-/// Refuses a second default class.
+/// Refuses a second default class, and the deletion of a system class.
 pub(super) fn allocate(
     context: &AllocationContext<'_>,
-    _old: Option<&Value>,
+    old: Option<&Value>,
     new: Option<&mut Value>,
 ) -> Result<Claims, Problem> {
+    let deleted = old.filter(|_| new.is_none()).map(|old| place::text_or_empty(old, &["metadata", "name"]));
+    if let Some(name @ ("system-node-critical" | "system-cluster-critical")) = deleted
+        && context.writer.store.replica.is_active(Feature::UpstreamRules)
+    {
+        let why = "this is a system priority class and cannot be deleted";
+        return Err(Problem::forbidden(PRIORITY_CLASSES.kind(), name, why));
+    }
     if let Some(class) = new.filter(|class| context.pod_admission && place::flag(class, &["globalDefault"])) {
         let name = place::text_or_empty(class, &["metadata", "name"]);
         if let Some(other) = defaults(context.view, &context.cluster.id)?
