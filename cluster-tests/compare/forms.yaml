@@ -47,7 +47,7 @@
 - {name: unknown dryRun of update, for: *some, send: "PUT $path?dryRun=Some", from: stored}
 - {name: unknown fieldValidation, for: *some, send: "PUT $path?dryRun=All&fieldValidation=Some", from: stored}
 - {name: strict, for: *some, send: "PUT $path?dryRun=All&fieldValidation=Strict", from: stored, set: {/unknown: 1}}
-- {name: create with resourceVersion, for: *some, send: "POST $collection?dryRun=All", from: object, set: {/metadata/name: new, /metadata/resourceVersion: "1"}}
+- {name: create with resourceVersion, for: *some, send: POST $collection, from: object, set: {/metadata/name: new, /metadata/resourceVersion: "1"}}
 - {name: create in other namespace, for: *some, send: "POST $collection?dryRun=All", from: object, set: {/metadata/namespace: default}}
 - {name: create other kind, for: *some, send: "POST $collection?dryRun=All", body: {apiVersion: v1, kind: Secret, metadata: {name: new}}}
 - {name: create without JSON, for: *some, send: "POST $collection?dryRun=All", body: "{"}
