@@ -6,6 +6,8 @@ use super::answer::{Class, Finding};
 
 /// How many cases of one difference are named.
 const CASES_SHOWN: usize = 3;
+/// Of one case and class.
+const PLACES_SHOWN: usize = 4;
 const CHARACTERS_SHOWN: usize = 600;
 
 /// A case counts once, for its worst difference that is not deliberate.
@@ -44,7 +46,7 @@ impl Report {
         for difference in deliberate {
             *self.deliberate.entry((*difference).to_owned()).or_default() += 1;
         }
-        for finding in unwanted {
+        for finding in unwanted.chunk_by(|a, b| a.class == b.class).flat_map(|all| all.iter().take(PLACES_SHOWN)) {
             let place = finding.place.replace(|letter: char| letter.is_ascii_digit(), "");
             alike.entry((finding.class, place)).or_default().push((case.to_owned(), finding.clone()));
         }

@@ -27,6 +27,9 @@ const CONDITIONS: [(&str, &str, bool); 3] = [
 /// Upstream's admission reads caches, and nothing shows when they have a write.
 const CACHE_DELAY: Duration = Duration::from_millis(300);
 
+/// Stands for the status code of a request whose handler has panicked.
+const NO_ANSWER: u16 = 599;
+
 /// An answer as it was received.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Reply {
@@ -173,7 +176,11 @@ impl Server {
             }
             request = request.body(body.as_str().map_or_else(|| body.to_string(), str::to_owned));
         }
-        let response = request.header("user-agent", "compare").timeout(LIMIT).send().await?;
+        let response = match request.header("user-agent", "compare").timeout(LIMIT).send().await {
+            Ok(response) => response,
+            Err(error) if error.is_connect() || error.is_timeout() => return Err(error.into()),
+            Err(_reset) => return Ok(Reply { code: NO_ANSWER, warnings: Vec::new(), body: "no answer".to_owned() }),
+        };
         let warnings = response.headers().get_all("warning").iter();
         let warnings = warnings.map(|warning| String::from_utf8_lossy(warning.as_bytes()).into_owned()).collect();
         let code = response.status().as_u16();

@@ -12,6 +12,7 @@ mod controllers;
 mod cri;
 mod custom_resources;
 mod damage;
+mod differences;
 mod documentation;
 mod endpoints;
 mod envtest;
