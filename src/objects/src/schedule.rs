@@ -45,7 +45,7 @@ pub enum ScheduleError {
     Descriptor(String),
     #[error("failed to parse duration {0}")]
     Duration(String),
-    #[error("failed to parse int from {0}")]
+    #[error("failed to parse int from {0}: strconv.Atoi: parsing {0:?}: invalid syntax")]
     Number(String),
     #[error("too many hyphens or slashes: {0}")]
     Syntax(String),
@@ -232,7 +232,7 @@ impl Bounds {
             bits = (first..=last).step_by(step).fold(bits, |bits, value| bits | (1 << value));
         }
         if bits == 0 {
-            return Err(ScheduleError::Number(format!("{text:?}")));
+            return Err(ScheduleError::Number(text.to_owned()));
         }
         Ok((bits, any))
     }

@@ -141,9 +141,8 @@ async fn pods_are_resized() {
     let range = json!({"metadata": {"name": "r"}, "spec": {"limits": [{"type": "Container", "min": {"cpu": "500m"}}]}});
     plane.post("/api/v1/namespaces/default/limitranges", &range).await.expect(201);
     let sized = |image: &str, cpu: &str| json!({"spec": {"containers": [{"name": "c", "image": image, "resources": {"requests": {"cpu": cpu}}}]}});
-    let node = json!({"metadata": {"name": "of-agent", "labels": {"quilt.sh/agent": "true"}}});
-    plane.post("/api/v1/nodes", &node).await.expect(201);
-    for (name, node) in [("a", "of-kubelet"), ("b", "of-agent")] {
+    crate::logs::announce(&plane, ([192, 0, 2, 1], 10250).into(), "hash").await;
+    for (name, node) in [("a", "of-kubelet"), ("b", "n1")] {
         let mut pod = sized("i", "1");
         pod["metadata"] = json!({"name": name});
         pod["spec"]["nodeName"] = json!(node);

@@ -15,11 +15,11 @@ pub(super) fn job_defaults(object: &mut Value) {
     place::fill(spec, "parallelism", 1);
     let per_index = place::get(spec, &["backoffLimitPerIndex"]).is_some();
     place::fill(spec, "backoffLimit", if per_index { i64::from(i32::MAX) } else { 6 });
-    place::fill_text(spec, "completionMode", "NonIndexed");
+    place::fill(spec, "completionMode", "NonIndexed");
     place::fill(spec, "suspend", false);
     place::fill(spec, "manualSelector", false);
     let failure_policy = place::get(spec, &["podFailurePolicy"]).is_some();
-    place::fill_text(spec, "podReplacementPolicy", if failure_policy { "Failed" } else { "TerminatingOrFailed" });
+    place::fill(spec, "podReplacementPolicy", if failure_policy { "Failed" } else { "TerminatingOrFailed" });
     failure_policy_defaults(spec);
 }
 

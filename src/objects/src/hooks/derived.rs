@@ -48,7 +48,10 @@ pub(crate) fn prepare_for_create(kind: &Kind, object: &mut Value) {
 pub(crate) fn complete_update(kind: &Kind, new: &mut Value, old: &Value, part: UpdatedPart) {
     if is(kind, "Pod") {
         keep_derived(kind, new, old);
-        if let Some(status) = place::get_mut(new, &["status"]) {
+        if part == UpdatedPart::Status
+            && place::ensure_map(new, &["status"]).is_some()
+            && let Some(status) = place::get_mut(new, &["status"])
+        {
             complete_status(status, &old["status"]);
         }
     } else if is(kind, "DaemonSet") && part == UpdatedPart::Main {

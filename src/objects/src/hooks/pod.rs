@@ -163,13 +163,26 @@ fn http_get(handler: &mut Value) {
     }
 }
 
-/// Whether an image reference has the tag `latest`, explicit or implied. An image with a digest never changes.
+/// Whether an image reference has the tag `latest`, explicit or implied. An image with a digest never changes, and
+/// a malformed reference has no tag.
 fn is_latest(image: &str) -> bool {
     if image.contains('@') {
         return false;
     }
-    let last = image.rsplit('/').next().unwrap_or_default();
-    last.split_once(':').is_none_or(|(_, tag)| tag == "latest")
+    let name = image.strip_suffix(":latest").unwrap_or(image);
+    let is_registry = |host: &str| {
+        (host.contains(['.', ':']) || host.contains(char::is_uppercase))
+            && host.chars().all(|letter| letter.is_ascii_alphanumeric() || ".-:[]".contains(letter))
+    };
+    let path = name.split_once('/').filter(|(host, _)| is_registry(host)).map_or(name, |(_, path)| path);
+    let is_end = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
+    let is_part = |part: &str| {
+        part.starts_with(is_end)
+            && part.ends_with(is_end)
+            && part.chars().all(|letter| is_end(letter) || "._-".contains(letter))
+    };
+    let is_id = image.len() == 64 && image.bytes().all(|byte| byte.is_ascii_hexdigit());
+    path.len() <= 255 && !is_id && path.split('/').all(is_part)
 }
 
 fn requests_from_limits(container: &mut Value) {
@@ -298,7 +311,7 @@ pub fn initial_status(pod: &Value) -> Value {
         let gated = json!({
             "type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
             "message": "Scheduling is blocked due to non-empty scheduling gates",
-            "lastProbeTime": null, "lastTransitionTime": null,
+            "lastProbeTime": null, "lastTransitionTime": pod["metadata"]["creationTimestamp"],
         });
         place::push(&mut status, &["conditions"], gated);
     }

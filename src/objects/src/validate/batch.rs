@@ -25,7 +25,7 @@ pub(super) fn check_selector(subject: &Subject<'_>, findings: &mut Findings) {
     apps::check_selector(subject, findings, (subject.rules == Rules::Released).then_some("job"), None);
 }
 
-/// Without `manualSelector`, a new Job has its own uid and name as labels, and selects by nothing else.
+/// Without `manualSelector`, a Job has its own uid and name as labels, and selects by nothing else.
 pub(super) fn check_generated_selector(subject: &Subject<'_>, findings: &mut Findings) {
     let job = subject.value;
     let Some(uid) = place::text(job, &["metadata", "uid"]) else { return };
@@ -34,10 +34,17 @@ pub(super) fn check_generated_selector(subject: &Subject<'_>, findings: &mut Fin
         let value =
             if label.ends_with("controller-uid") { uid } else { place::text_or_empty(job, &["metadata", "name"]) };
         if labels[label] != value {
-            let at = Path::new("spec.template.metadata.labels").key(label);
-            findings.errors.push(FieldError::invalid(&at, labels, &format!("must be '{value}'")));
+            let (at, detail) = (Path::new("spec.template.metadata.labels"), format!("must be '{value}'"));
+            findings.errors.push(match labels.get(label) {
+                Some(_) => FieldError::invalid(&at.key(label), labels, &detail),
+                None => FieldError::required(&at.key(label), &detail),
+            });
         }
         place::set(&mut generated, &[label], value);
+    }
+    if subject.old.is_none() && job["metadata"]["labels"] == generated {
+        // They are a copy of the template's, which has the same errors.
+        findings.errors.retain(|error| error.field != "metadata.labels");
     }
     let selector = LabelSelector::from_object(place::get(job, &["spec", "selector"]));
     if selector.is_ok_and(|selector| !selector.matches(generated.as_object())) {
@@ -201,6 +208,9 @@ pub(super) fn check_uncounted(subject: &Subject<'_>, findings: &mut Findings) {
             }
         }
     }
+    if !known.is_empty() && ["Complete", "Failed"].into_iter().any(|kind| condition::is_true(subject.object, kind)) {
+        findings.refuse(subject, "must be empty for finished job");
+    }
 }
 
 /// What clients may rely on, whichever controller runs the Job.
@@ -239,9 +249,6 @@ pub(super) fn check_status(subject: &Subject<'_>, findings: &mut Findings) {
         }
     }
     let count = |field: &str| place::int(status, &[field]).unwrap_or(0);
-    let has_uncounted = ["succeeded", "failed"]
-        .into_iter()
-        .any(|list| !place::items(status, &["uncountedTerminatedPods", list]).is_empty());
     for (is_wrong, field, detail) in [
         (
             end.is_some() && !is_complete,
@@ -250,7 +257,6 @@ pub(super) fn check_status(subject: &Subject<'_>, findings: &mut Findings) {
         ),
         (end.is_some() && end < start, "completionTime", "must be equal to or after `startTime`"),
         (is_finished && count("active") > 0, "active", "active>0 is invalid for finished job"),
-        (is_finished && has_uncounted, "uncountedTerminatedPods", "must be empty for finished job"),
         (
             !is_indexed(spec) && !place::text_or_empty(status, &["completedIndexes"]).is_empty(),
             "completedIndexes",

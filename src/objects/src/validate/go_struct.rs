@@ -13,7 +13,9 @@ use serde_json::Value;
 use super::{FieldError, FieldErrorReason, Path};
 
 /// Longer texts are not compared.
-const LINES_MAX: usize = 200;
+const LINES_MAX: usize = 5000;
+/// If more lines lie between the first and the last change, all of them count as changed.
+const ALIGNED_MAX: usize = 200;
 const CONTEXT: usize = 3;
 
 struct Field<'a> {
@@ -62,7 +64,7 @@ impl Serialize for Shaped<'_> {
     }
 }
 
-fn show(value: &Value, shape: &str) -> Option<String> {
+pub(super) fn show(value: &Value, shape: &str) -> Option<String> {
     serde_json::to_string(&Shaped(value, &parse(&mut shape.split_whitespace()))).ok()
 }
 
@@ -87,7 +89,7 @@ pub(super) fn diff(old: &Value, new: &Value, shape: &str) -> String {
     });
     let mut lines = Vec::new();
     if old.len().max(new.len()) <= LINES_MAX {
-        align(&old, &new, &mut lines);
+        align_between_ends(&old, &new, &mut lines);
     }
     let mut hunks: Vec<Range<usize>> = Vec::new();
     for (at, _) in lines.iter().enumerate().filter(|(_, (mark, _))| *mark != ' ') {
@@ -109,6 +111,23 @@ pub(super) fn diff(old: &Value, new: &Value, shape: &str) -> String {
         }
     }
     text
+}
+
+/// Keeps the lines that are the same at both ends, those of the longer end first.
+fn align_between_ends<'a>(old: &'a [String], new: &'a [String], lines: &mut Vec<(char, &'a str)>) {
+    let first = old.iter().zip(new).take_while(|(one, other)| one == other).count();
+    let last = old.iter().rev().zip(new.iter().rev()).take_while(|(one, other)| one == other).count();
+    let both = old.len().min(new.len());
+    let (first, last) = if first >= last { (first, last.min(both - first)) } else { (first.min(both - last), last) };
+    let [changed, new_changed] = [old, new].map(|text| text.get(first..text.len() - last).unwrap_or_default());
+    lines.extend(old.iter().take(first).map(|line| (' ', line.as_str())));
+    if changed.len().max(new_changed.len()) <= ALIGNED_MAX {
+        align(changed, new_changed, lines);
+    } else {
+        align(changed, &[], lines);
+        align(&[], new_changed, lines);
+    }
+    lines.extend(old.iter().skip(old.len() - last).map(|line| (' ', line.as_str())));
 }
 
 /// Marks each line as kept, removed or added. The longest common run is kept, then the same on both sides of it.

@@ -5,6 +5,7 @@ mod containers;
 pub(crate) mod resize;
 mod resources;
 mod security;
+pub(super) mod shapes;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -119,6 +120,7 @@ pub(super) const RULES: Module = Module {
         ("pod-profile-warnings", warnings::warn_of_profiles),
         ("pod-projected-paths", volumes::check_projected_paths),
         ("pod-seccomp-file", security::check_seccomp_file),
+        ("pod-show", shapes::show_struct),
         ("pod-sleep", containers::check_sleep),
         ("pod-spread-duplicates", scheduling::check_spread_duplicates),
         ("pod-storage-os-warning", warnings::warn_of_storage_os),

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::pod::refuse_field;
+use super::pod::{refuse_field, shapes};
 use super::rules::{Findings, Subject};
-use super::{FieldError, Path};
+use super::{FieldError, Path, go_struct};
 use crate::{names, place};
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
@@ -71,15 +71,17 @@ pub(super) fn narrowed(new: &Value, old: &Value, at: &Path, errors: &mut Vec<Fie
     let (new, old) = (place::items(new, &path), place::items(old, &path));
     if !old.is_empty() && new.len() != old.len() {
         let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
-        errors.push(FieldError::invalid(&at, &new.into(), detail));
+        let shown = if new.is_empty() { Value::Null } else { new.into() };
+        errors.push(go_struct::invalid(&at, &shown, &shapes::expand(TERMS), detail));
         return;
     }
     for (index, (new, old)) in new.iter().zip(old).enumerate() {
         let keeps = |list: &&str| place::items(new, &[list]).starts_with(place::items(old, &[list]));
         if !["matchExpressions", "matchFields"].iter().all(keeps) {
-            errors.push(FieldError::invalid(
+            errors.push(go_struct::invalid(
                 &at.index(index),
                 new,
+                &shapes::expand(TERMS),
                 "only additions are allowed (no mutations or deletions)",
             ));
         }

@@ -528,7 +528,7 @@ fn file_modes() {
         (json!({"downwardAPI": {"defaultMode": 644}}), Some(("downwardAPI.defaultMode", 644))),
         (
             json!({"downwardAPI": {"items": [{"path": "a", "mode": 644, "fieldRef": {"fieldPath": "metadata.name"}}]}}),
-            Some(("downwardAPI.items[0].mode", 644)),
+            Some(("downwardAPI.mode", 644)),
         ),
         (json!({"projected": {"defaultMode": 644, "sources": []}}), Some(("projected.defaultMode", 644))),
         (

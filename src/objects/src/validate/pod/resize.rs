@@ -38,7 +38,7 @@ pub(crate) fn check(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
     }
     if findings.errors.is_empty() {
         findings = crate::validate::check(kind, new, Some(old), rules);
-        findings.errors.retain(|error| !error.body.ends_with(UPDATE_FORBIDDEN));
+        findings.errors.retain(|error| !error.body.contains(UPDATE_FORBIDDEN));
         check_amounts(new, old, &mut findings.errors);
     }
     findings

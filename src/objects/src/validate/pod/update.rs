@@ -69,7 +69,8 @@ pub(super) fn check_update(subject: &Subject<'_>, findings: &mut Findings) {
         }
     }
     if checked != *old_spec {
-        errors.push(FieldError::forbidden(&at, UPDATE_FORBIDDEN));
+        let changes = super::shapes::diff_specs(old_spec, &checked);
+        errors.push(FieldError::forbidden(&at, &format!("{UPDATE_FORBIDDEN}{changes}")));
     }
 }
 

@@ -167,7 +167,10 @@ pub(super) fn check_mounts(subject: &Subject<'_>, findings: &mut Findings) {
         }
         let mut refer = |list: &str, field: &[&str], sources: &[&str], detail: &str| {
             for (index, item) in container.items(list) {
-                let Some(name) = place::text(item, field) else { continue };
+                if list == "env" && place::get(item, &["valueFrom", "fileKeyRef"]).is_none() {
+                    continue;
+                }
+                let name = place::text_or_empty(item, field);
                 let at = at(list, index, &field.join("."));
                 match volumes.get(name) {
                     None => errors.push(FieldError::not_found(&at, &name.into())),
