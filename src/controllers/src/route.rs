@@ -9,7 +9,7 @@ use quilt_objects::admission::quota;
 use quilt_objects::kind::split_api_version;
 use quilt_objects::system_objects;
 use quilt_objects::system_objects::addresses::{IP_ADDRESSES, SERVICE_CIDRS};
-use quilt_objects::system_objects::served::API_SERVICES;
+use quilt_objects::system_objects::served::{API_SERVICES, AUTOMANAGED};
 use quilt_proto::Key;
 
 use crate::definition;
@@ -53,13 +53,19 @@ fn is_acted_on(key: &Key) -> bool {
     acts_on(parts.group, parts.resource)
 }
 
-/// Whether an object is cached: kinds that controllers act on, and any object that has owners or finalizers or is being
-/// deleted.
+fn is_api_service(key: &Key) -> bool {
+    let parts = key.parts();
+    (parts.group, parts.resource) == API_SERVICES
+}
+
+/// Whether an object is cached: kinds that controllers act on, the APIServices of definitions, and any object that has
+/// owners or finalizers or is being deleted.
 #[must_use]
 pub fn is_cached(object: &Object) -> bool {
     let is_gathered = is_followed(&object.key) && aggregation::is_cached(&object.labels, &object.facts);
     is_acted_on(&object.key)
         || is_gathered
+        || (is_api_service(&object.key) && object.labels.get(AUTOMANAGED).is_some_and(|value| value == "true"))
         || !object.owners.is_empty()
         || !object.finalizers.is_empty()
         || object.deletion.is_some()
@@ -70,7 +76,8 @@ pub fn is_cached(object: &Object) -> bool {
 #[must_use]
 pub fn is_plain(key: &Key, stored: &[u8]) -> bool {
     const REASONS: [&str; 3] = ["\"ownerReferences\"", "\"finalizers\"", "\"deletionTimestamp\""];
-    let lacks_reasons = |text: &str| !REASONS.iter().any(|reason| text.contains(reason));
+    let is_of_definitions = |text: &str| is_api_service(key) && text.contains("/automanaged\":\"true\"");
+    let lacks_reasons = |text: &str| !REASONS.iter().any(|reason| text.contains(reason)) && !is_of_definitions(text);
     !is_acted_on(key) && !is_followed(key) && std::str::from_utf8(stored).is_ok_and(lacks_reasons)
 }
 
@@ -306,7 +313,7 @@ fn affected_by_definition(cluster: &Cluster, change: &Change, into: &mut BTreeSe
         let keys = names.filter_map(|name| cluster.key(API_SERVICES.0, API_SERVICES.1, "", &name));
         into.extend(keys.map(|key| (Controller::Definition, key)));
     }
-    if change.after.is_none() && (change.key.parts().group, change.key.parts().resource) == API_SERVICES {
+    if is_api_service(&change.key) {
         into.insert((Controller::Definition, change.key.clone()));
     }
     let Some(after) = &change.after else { return };

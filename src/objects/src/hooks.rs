@@ -47,6 +47,8 @@ pub struct Hooks {
     /// On update, keeps the old values of fields that clients may omit. On create (`old` is `None`), computes fields such as
     /// labels from the uid.
     pub prepare: fn(new: &mut Value, old: Option<&Value>),
+    /// Like `prepare`, but last before validation, so that no field manager owns what it sets.
+    pub finish: fn(new: &mut Value, old: Option<&Value>),
     /// Checks an object, except for its metadata.
     pub validate: fn(&Value, &mut Vec<FieldError>),
     /// Checks a change.
@@ -66,6 +68,7 @@ impl Hooks {
             defaults: |_| {},
             initial_status: InitialStatus::Empty,
             prepare: |_, _| {},
+            finish: |_, _| {},
             validate: |_, _| {},
             validate_update: |_, _, _| {},
             status_leaves: &[],
@@ -87,6 +90,11 @@ impl Hooks {
 
     const fn prepare(mut self, prepare: fn(&mut Value, Option<&Value>)) -> Self {
         self.prepare = prepare;
+        self
+    }
+
+    const fn finish(mut self, finish: fn(&mut Value, Option<&Value>)) -> Self {
+        self.finish = finish;
         self
     }
 
@@ -138,7 +146,7 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         "Service",
         Hooks::plain(&table::core::SERVICES)
             .defaults(service::defaults)
-            .prepare(service::prepare)
+            .finish(service::finish)
             .status(InitialStatus::Computed(service::initial_status))
             .named(crate::names::dns1123_label),
     ),
@@ -244,7 +252,10 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
     (
         "discovery.k8s.io",
         "EndpointSlice",
-        Hooks::plain(&table::core::ENDPOINT_SLICES).counting("labels").defaults(service::slice_defaults),
+        Hooks::plain(&table::core::ENDPOINT_SLICES)
+            .counting("labels")
+            .defaults(service::slice_defaults)
+            .finish(service::finish_slice),
     ),
     (
         "networking.k8s.io",

@@ -147,6 +147,16 @@ impl Verb {
 }
 
 impl Kind {
+    /// The warning that every request for this kind gets.
+    #[must_use]
+    pub fn deprecation(&self) -> Option<&str> {
+        match &self.custom {
+            Some(version) => version.deprecation.as_deref(),
+            None => (self.group.is_empty() && self.kind == "Endpoints")
+                .then_some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"),
+        }
+    }
+
     /// `v1` for the core group, else `group/version`.
     pub fn api_version(&self) -> String {
         api_version(&self.group, &self.version)

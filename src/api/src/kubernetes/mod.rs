@@ -353,7 +353,7 @@ async fn run(
 /// Adds the warning of a deprecated version, also to errors.
 fn with_deprecation(kind: &Kind, response: Result<Response<Body>, Problem>) -> Response<Body> {
     let mut response = response.unwrap_or_else(|problem| problem.response());
-    if let Some(warning) = kind.custom.as_ref().and_then(|version| version.deprecation.clone()) {
+    if let Some(warning) = kind.deprecation().map(str::to_owned) {
         warn(&mut response, &[warning]);
     }
     response

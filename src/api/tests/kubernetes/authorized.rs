@@ -144,6 +144,10 @@ async fn probe(plane: &Plane, kind: &Kind, user: &str, method: Method, path: &st
             // A new quota rewrites its namespace, without a change.
             continue;
         }
+        if kind.plural == "services" && parts.resource == "ipaddresses" {
+            // That of its cluster IP.
+            continue;
+        }
         let is_own = (parts.group, parts.resource) == (&*kind.storage_group, &*kind.plural);
         assert!(is_own && permission.covers(parts.namespace, parts.name), "{what} with {permission:?} changes {key:?}");
     }

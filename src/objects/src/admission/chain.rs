@@ -44,6 +44,10 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
         is_mutated = true;
     }
 
+    if request.part == Part::Main {
+        (hooks::of(request.kind).finish)(object, old);
+    }
+
     // Validate.
     if is_mutated || request.author.is_unchecked(request.part) {
         let is_client = request.author.is_unchecked(request.part);
@@ -231,6 +235,7 @@ pub trait Host {
 /// The object is invalid.
 pub fn check_alone(kind: &Kind, object: &mut Value) -> Result<(), Status> {
     complete_new(kind, object, Rules::Released)?;
+    (hooks::of(kind).finish)(object, None);
     validate(kind, Part::Main, None, object, Rules::Released).map(drop)
 }
 

@@ -11,7 +11,7 @@ pub(super) fn network_policy_defaults(object: &mut Value) {
     for direction in ["ingress", "egress"] {
         for rule in place::items_mut(spec, &[direction]) {
             for port in place::items_mut(rule, &["ports"]) {
-                place::fill_text(port, "protocol", "TCP");
+                place::fill(port, "protocol", "TCP");
             }
         }
     }

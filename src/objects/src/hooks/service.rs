@@ -56,7 +56,7 @@ pub(crate) fn has_any_family(spec: &Value) -> bool {
 }
 
 /// Sets what depends on the stored Service.
-pub(super) fn prepare(new: &mut Value, old: Option<&Value>) {
+pub(super) fn finish(new: &mut Value, old: Option<&Value>) {
     let Some(spec) = place::get_mut(new, &["spec"]) else { return };
     let old = old.and_then(|old| old.get("spec"));
     if let Some(old) = old {
@@ -193,7 +193,10 @@ pub(super) fn slice_defaults(object: &mut Value) {
         place::fill(port, "name", "");
         place::fill(port, "protocol", "TCP");
     }
-    for endpoint in place::items_mut(object, &["endpoints"]) {
+}
+
+pub(super) fn finish_slice(new: &mut Value, _old: Option<&Value>) {
+    for endpoint in place::items_mut(new, &["endpoints"]) {
         place::remove(endpoint, &["deprecatedTopology"]);
     }
 }

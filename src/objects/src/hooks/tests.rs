@@ -89,7 +89,7 @@ fn address_families() {
     ];
     for (spec, policy, families) in table {
         let mut service = defaulted(kind("", "v1", "Service"), json!({"spec": spec}));
-        prepare_for_create(kind("", "v1", "Service"), &mut service);
+        (of(kind("", "v1", "Service")).finish)(&mut service, None);
         assert_eq!(
             (&service["spec"]["ipFamilyPolicy"], &service["spec"]["ipFamilies"]),
             (&json!(policy), &families),
@@ -189,7 +189,7 @@ fn services() {
         services,
         json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}], "type": "LoadBalancer"}}),
     );
-    prepare_for_create(services, &mut service);
+    (of(services).finish)(&mut service, None);
     let spec = &service["spec"];
     assert_eq!(spec["ports"], json!([{"port": 80, "protocol": "TCP", "targetPort": 80}]));
     assert_eq!(spec["sessionAffinity"], json!("None"));
@@ -204,12 +204,12 @@ fn services() {
     old["spec"]["ports"][0]["nodePort"] = json!(30080);
     let mut new =
         defaulted(services, json!({"spec": {"ports": [{"port": 80, "targetPort": 8080}], "type": "NodePort"}}));
-    prepare_for_update(services, &mut new, &old, UpdatedPart::Main);
+    (of(services).finish)(&mut new, Some(&old));
     assert_eq!(new["spec"]["clusterIP"], json!("10.96.0.9"));
     assert_eq!(new["spec"]["ports"][0]["nodePort"], json!(30080));
     let mut cluster_ip = old.clone();
     cluster_ip["spec"]["type"] = json!("ClusterIP");
-    prepare_for_update(services, &mut cluster_ip, &old, UpdatedPart::Main);
+    (of(services).finish)(&mut cluster_ip, Some(&old));
     assert!(cluster_ip["spec"]["ports"][0].get("nodePort").is_none());
     let external = defaulted(services, json!({"spec": {"type": "ExternalName", "externalName": "a.b"}}));
     assert!(external["spec"].get("internalTrafficPolicy").is_none());

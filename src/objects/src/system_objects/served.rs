@@ -120,6 +120,8 @@ mod tests {
     #[test]
     fn every_group_and_version_has_an_api_service() {
         let served = crate::registry::registry().group_versions().into_iter();
+        // As in Kubernetes, where the aggregator serves this group.
+        let served = served.filter(|(group, _)| *group != API_SERVICES.0);
         let served: BTreeSet<String> = served.map(|(group, version)| format!("{version}.{group}")).collect();
         assert_eq!(BUILT_IN.iter().map(|(name, ..)| (*name).to_owned()).collect::<BTreeSet<_>>(), served);
     }

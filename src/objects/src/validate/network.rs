@@ -36,6 +36,7 @@ pub(super) const RULES: Module = Module {
         ("ingress-class-annotation", check_class_annotation),
         ("ingress-class-namespace", check_class_namespace),
         ("ingress-controller", check_controller),
+        ("ingress-controller-unchanged", check_same_controller),
         ("ingress-path-type", check_absent_path_type),
         ("ingress-routes", check_routes),
         ("parent-unchanged", check_parent),
@@ -157,6 +158,12 @@ fn check_class_annotation(ingress: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
+fn check_same_controller(controller: &Subject<'_>, findings: &mut Findings) {
+    if controller.old.is_some_and(|old| old.as_str().unwrap_or_default() != controller.text()) {
+        findings.errors.push(FieldError::invalid(&controller.path(), &controller.text().into(), IMMUTABLE));
+    }
+}
+
 fn check_controller(controller: &Subject<'_>, findings: &mut Findings) {
     let (text, at, errors) = (controller.text(), controller.path(), &mut findings.errors);
     let Some((domain, path)) = text.split_once('/').filter(|(domain, path)| !domain.is_empty() && !path.is_empty())
@@ -250,7 +257,8 @@ fn check_service_cidrs(spec: &Subject<'_>, findings: &mut Findings) {
     for (index, cidr) in cidrs.iter().filter_map(Value::as_str).enumerate() {
         invalid(errors, &at.index(index), cidr, canonical_cidr(cidr));
     }
-    if matches!(cidrs, [first, second] if is_ipv4(first).zip(is_ipv4(second)).is_none_or(|(one, other)| one == other)) {
+    if matches!(cidrs, [first, second] if is_ipv4(first).zip(is_ipv4(second)).is_some_and(|(one, other)| one == other))
+    {
         let detail = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64";
         errors.push(FieldError::invalid(&at, &cidrs.into(), detail));
     }
@@ -258,6 +266,9 @@ fn check_service_cidrs(spec: &Subject<'_>, findings: &mut Findings) {
 
 fn check_parent(parent: &Subject<'_>, findings: &mut Findings) {
     let show = |parent: &Value| {
+        if parent.is_null() {
+            return parent.to_string();
+        }
         let [group, resource, namespace, name] =
             ["group", "resource", "namespace", "name"].map(|field| place::text_or_empty(parent, &[field]));
         format!("{{\"Group\":{group:?},\"Resource\":{resource:?},\"Namespace\":{namespace:?},\"Name\":{name:?}}}")

@@ -125,9 +125,12 @@ pub(super) fn check_distinct_ports(ports: &Subject<'_>, findings: &mut Findings)
                 continue;
             }
             let at = ports.path().index(index);
-            let (at, port, node_port) = if is_node_port { (at.child(field), 0, number) } else { (at, number, 0) };
+            if is_node_port {
+                findings.errors.push(FieldError::duplicate(&at.child(field), &number.into()));
+                continue;
+            }
             let shown = format!(
-                r#"{{"Name":"","Protocol":{protocol:?},"AppProtocol":null,"Port":{port},"TargetPort":0,"NodePort":{node_port}}}"#
+                r#"{{"Name":"","Protocol":{protocol:?},"AppProtocol":null,"Port":{number},"TargetPort":0,"NodePort":0}}"#
             );
             findings.errors.push(FieldError::new(FieldErrorReason::Duplicate, &at, Some(&shown), ""));
         }

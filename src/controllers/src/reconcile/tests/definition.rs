@@ -80,7 +80,7 @@ fn a_definition_may_be_established_already() {
     let before = world.get(&key);
     let mut writes = 0;
     world.settle_with(|_| writes += 1);
-    assert_eq!((writes, world.get(&key)), (0, before));
+    assert_eq!((writes, world.get(&key)), (1, before), "only its APIService is written");
 }
 
 /// A definition is not served before the certificates for its conversion webhook are valid.
@@ -283,7 +283,7 @@ fn schemas_cost_no_memory_and_plans_stay_small() {
     assert!(world.cluster.definitions().all(|cached| format!("{cached:?}").len() < 4 << 10));
     let mut writes = 0;
     world.settle_with(|_| writes += 1);
-    assert_eq!(writes, 3, "four definitions at a time");
+    assert_eq!(writes, 3 + 1, "four definitions at a time, and their APIService");
     assert!(world.cluster.definitions().all(|(_, definition)| definition.is_established()));
 }
 
