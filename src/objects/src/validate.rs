@@ -13,7 +13,7 @@ mod declared;
 mod devices;
 mod events;
 mod field_error;
-mod go_struct;
+pub(crate) mod go_struct;
 mod job_policy;
 mod metadata;
 mod network;
@@ -91,9 +91,9 @@ fn check_object(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> 
 
 /// The errors in the spec of an access review.
 #[must_use]
-pub fn check_review(kind: &Kind, review: &Value) -> Vec<FieldError> {
+pub fn check_review(kind: &Kind, review: &Value, rules: Rules) -> Vec<FieldError> {
     let mut findings = Findings::default();
-    rules::check(Section::Kind, kind, review, None, Rules::All, &mut findings);
+    rules::check(Section::Kind, kind, review, None, rules, &mut findings);
     findings.errors
 }
 

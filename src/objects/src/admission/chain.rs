@@ -399,7 +399,9 @@ fn validate(kind: &Kind, part: Part, old: Option<&Value>, object: &Value, rules:
     if findings.errors.is_empty() {
         return Ok(findings.warnings);
     }
-    Err(Status::invalid(kind.into(), place::text_or_empty(object, &["metadata", "name"]), &findings.errors))
+    // Events of both groups are one kind to Kubernetes.
+    let resource = crate::status::Resource { group: &kind.storage_group, ..kind.into() };
+    Err(Status::invalid(resource, place::text_or_empty(object, &["metadata", "name"]), &findings.errors))
 }
 
 fn check_limits(request: &Request<'_>, ranges: &[StoredObject], object: &Value) -> Result<(), Status> {

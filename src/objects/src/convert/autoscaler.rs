@@ -3,11 +3,18 @@
 use serde_json::{Map, Value, json};
 
 use super::section;
+use crate::validate::go_struct;
 
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
+
+/// The [shape](go_struct) of [`CURRENT_METRICS`].
+const CURRENT_SHAPE: &str = r#"type object { target { kind name apiVersion } metricName currentValue selector averageValue }
+    pods { metricName currentAverageValue selector } resource { name currentAverageUtilization currentAverageValue="0" }
+    containerResource { name currentAverageUtilization currentAverageValue="0" container }
+    external { metricName metricSelector currentValue currentAverageValue }"#;
 
 /// A field of a metric: its name in `v1`, its path in `v2`.
 type Names = &'static [(&'static str, &'static [&'static str])];
@@ -117,7 +124,7 @@ pub(super) fn to_v2(scaler: &mut Map<String, Value>) {
         .into_iter()
         .map(|metric| metric_to_v2(&metric, CURRENT, false))
         .collect::<Vec<_>>();
-    let behavior = take_annotation(scaler, BEHAVIOR).filter(Value::is_object);
+    let behavior = take_annotation(scaler, BEHAVIOR).filter(Value::is_object).map(from_go_names);
     let conditions = take_annotation(scaler, CONDITIONS).filter(Value::is_array);
     if let Some(spec) = scaler.get_mut("spec").and_then(Value::as_object_mut) {
         if let Some(percent) = spec.remove("targetCPUUtilizationPercentage") {
@@ -129,7 +136,7 @@ pub(super) fn to_v2(scaler: &mut Map<String, Value>) {
     }
     let measured =
         scaler.get_mut("status").and_then(|status| status.as_object_mut()?.remove("currentCPUUtilizationPercentage"));
-    if let Some(percent) = measured {
+    if let Some(percent) = measured.filter(|_| !current.iter().any(|metric| find_cpu(metric, "current").is_some())) {
         current
             .push(json!({"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": percent}}}));
     }
@@ -146,22 +153,26 @@ pub(super) fn to_v1(scaler: &mut Map<String, Value>) {
     let mut annotations = Vec::new();
     if let Some(spec) = scaler.get_mut("spec").and_then(Value::as_object_mut) {
         let mut metrics = list(spec.remove("metrics"));
-        let percent = take_cpu(&mut metrics, "target");
+        let percent = take_cpu(&mut metrics);
         put(spec, "targetCPUUtilizationPercentage", percent);
         annotations.push((METRICS, converted(&metrics, TARGET)));
         annotations.push((BEHAVIOR, spec.remove("behavior")));
     }
     if let Some(status) = scaler.get_mut("status").and_then(Value::as_object_mut) {
-        let mut current = list(status.remove("currentMetrics"));
-        let percent = take_cpu(&mut current, "current");
-        put(status, "currentCPUUtilizationPercentage", percent);
+        let current = list(status.remove("currentMetrics"));
+        put(
+            status,
+            "currentCPUUtilizationPercentage",
+            current.iter().find_map(|metric| find_cpu(metric, "current")).cloned(),
+        );
         annotations.push((CURRENT_METRICS, converted(&current, CURRENT)));
         annotations.push((CONDITIONS, status.remove("conditions").filter(|list| *list != json!([]))));
     }
     for (name, value) in annotations {
         let Some(value) = value else { continue };
         if let Some(annotations) = section(scaler, "metadata").and_then(|metadata| section(metadata, "annotations")) {
-            annotations.insert(name.to_owned(), value.to_string().into());
+            let shape = if name == CURRENT_METRICS { CURRENT_SHAPE } else { "" };
+            annotations.insert(name.to_owned(), go_struct::show(&value, shape).into());
         }
     }
 }
@@ -170,18 +181,33 @@ fn converted(metrics: &[Value], names: &[(&str, Names)]) -> Option<Value> {
     (!metrics.is_empty()).then(|| metrics.iter().map(|metric| metric_to_v1(metric, names)).collect())
 }
 
-/// Removes and returns the first CPU metric with a percentage, for which `v1` has a field.
-fn take_cpu(metrics: &mut Vec<Value>, member: &str) -> Option<Value> {
-    let percent = |metric: &Value| {
-        let resource = metric.get("resource")?;
-        let is_cpu = metric.get("type")? == "Resource" && resource.get("name")? == "cpu";
-        let measured = resource.get(member)?;
-        // `v1` has no field for a target that also has a value.
-        measured.get("averageUtilization").filter(|_| is_cpu && measured.get("averageValue").is_none()).cloned()
-    };
-    let (at, found) = metrics.iter().enumerate().find_map(|(at, metric)| percent(metric).map(|found| (at, found)))?;
-    metrics.remove(at);
-    Some(found)
+/// The percentage of a CPU metric, for which `v1` has a field.
+fn find_cpu<'a>(metric: &'a Value, member: &str) -> Option<&'a Value> {
+    let resource = metric.get("resource")?;
+    let is_cpu = metric.get("type")? == "Resource" && resource.get("name")? == "cpu";
+    resource.get(member)?.get("averageUtilization").filter(|_| is_cpu)
+}
+
+/// Removes the first CPU target that has only a percentage, and returns that.
+fn take_cpu(metrics: &mut Vec<Value>) -> Option<Value> {
+    let is_plain = |metric: &Value| metric.pointer("/resource/target/averageValue").is_none();
+    let at = metrics.iter().position(|metric| is_plain(metric) && find_cpu(metric, "target").is_some())?;
+    find_cpu(&metrics.remove(at), "target").cloned()
+}
+
+/// Kubernetes writes the behavior with capitals, and with nulls.
+fn from_go_names(value: Value) -> Value {
+    match value {
+        Value::Array(items) => items.into_iter().map(from_go_names).collect(),
+        Value::Object(fields) => {
+            let rename = |(mut name, value): (String, Value)| {
+                name.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
+                (name, from_go_names(value))
+            };
+            Value::Object(fields.into_iter().filter(|(_, value)| !value.is_null()).map(rename).collect())
+        }
+        other => other,
+    }
 }
 
 fn metric_to_v1(metric: &Value, names: &[(&str, Names)]) -> Value {

@@ -47,14 +47,16 @@ fn a_cpu_target_is_a_metric() {
     let scaled = json!({"kind": "Deployment", "name": "d"});
     check(
         kind("autoscaling", "v1", "horizontalpodautoscalers"),
-        json!({"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "h"},
+        json!({"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "h",
+            "annotations": {"autoscaling.alpha.kubernetes.io/current-metrics":
+                r#"[{"type":"Resource","resource":{"name":"cpu","currentAverageUtilization":5,"currentAverageValue":"1m"}}]"#}},
             "spec": {"scaleTargetRef": scaled, "maxReplicas": 3, "targetCPUUtilizationPercentage": 60},
             "status": {"currentCPUUtilizationPercentage": 5, "currentReplicas": 1, "desiredReplicas": 1}}),
         json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "h"},
             "spec": {"scaleTargetRef": scaled, "maxReplicas": 3, "metrics": [
                 {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 60}}}]},
             "status": {"currentReplicas": 1, "desiredReplicas": 1, "currentMetrics": [
-                {"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 5}}}]}}),
+                {"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 5, "averageValue": "1m"}}}]}}),
     );
 }
 

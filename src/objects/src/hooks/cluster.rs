@@ -49,7 +49,7 @@ pub(super) fn autoscaler_defaults(object: &mut Value) {
         for (direction, policies) in [("scaleUp", json!([pods, percent])), ("scaleDown", json!([percent]))] {
             place::fill(behavior, direction, json!({}));
             if let Some(rules) = place::get_mut(behavior, &[direction]) {
-                place::fill_text(rules, "selectPolicy", "Max");
+                place::fill(rules, "selectPolicy", "Max");
                 place::fill(rules, "policies", policies);
                 if direction == "scaleUp" {
                     place::fill(rules, "stabilizationWindowSeconds", 0);
@@ -67,7 +67,7 @@ pub(super) fn signing_request_prepare(request: &mut Value, old: Option<&Value>) 
 }
 
 pub(super) fn priority_class_defaults(object: &mut Value) {
-    place::fill_text(object, "preemptionPolicy", "PreemptLowerPriority");
+    place::fill(object, "preemptionPolicy", "PreemptLowerPriority");
 }
 
 /// Sets a number that is absent or zero: in these fields, zero means unset.
@@ -114,8 +114,8 @@ pub(super) fn binding_defaults(object: &mut Value) {
 
 pub(super) fn webhook_defaults(object: &mut Value) {
     for webhook in place::items_mut(object, &["webhooks"]) {
-        place::fill_text(webhook, "failurePolicy", "Fail");
-        place::fill_text(webhook, "matchPolicy", "Equivalent");
+        place::fill(webhook, "failurePolicy", "Fail");
+        place::fill(webhook, "matchPolicy", "Equivalent");
         place::fill(webhook, "namespaceSelector", json!({}));
         place::fill(webhook, "objectSelector", json!({}));
         place::fill(webhook, "timeoutSeconds", 10);
@@ -123,7 +123,7 @@ pub(super) fn webhook_defaults(object: &mut Value) {
             place::fill(service, "port", 443);
         }
         for rule in place::items_mut(webhook, &["rules"]) {
-            place::fill_text(rule, "scope", "*");
+            place::fill(rule, "scope", "*");
         }
     }
 }
@@ -131,7 +131,7 @@ pub(super) fn webhook_defaults(object: &mut Value) {
 pub(super) fn mutating_webhook_defaults(object: &mut Value) {
     webhook_defaults(object);
     for webhook in place::items_mut(object, &["webhooks"]) {
-        place::fill_text(webhook, "reinvocationPolicy", "Never");
+        place::fill(webhook, "reinvocationPolicy", "Never");
     }
 }
 

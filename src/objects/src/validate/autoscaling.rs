@@ -64,6 +64,16 @@ pub(super) fn check_annotated(subject: &Subject<'_>, findings: &mut Findings) {
     check_metrics_and_behavior(&to_v2(subject.value)["spec"], &Path::new("spec"), &mut findings.errors);
 }
 
+pub(super) fn check_scale_to_zero(subject: &Subject<'_>, findings: &mut Findings) {
+    let is_outside = |metric: &Value| matches!(place::text(metric, &["type"]), Some("Object" | "External"));
+    if place::int(subject.value, &["minReplicas"]) == Some(0)
+        && !place::items(subject.value, &["metrics"]).iter().any(is_outside)
+    {
+        let detail = "must specify at least one Object or External metric to support scaling to zero replicas";
+        findings.errors.push(FieldError::forbidden(&subject.path().child("metrics"), detail));
+    }
+}
+
 pub(super) fn default_cpu_target(scaler: &mut Value) {
     if place::items(&to_v2(scaler), &["spec", "metrics"]).is_empty() {
         place::set(scaler, &["spec", "targetCPUUtilizationPercentage"], 80);

@@ -10,6 +10,7 @@ use super::rules::{Findings, Module, Subject};
 use super::shared::{api_version, container_resource, unless};
 use super::{FieldError, NOT_NEGATIVE, Path, autoscaling, go_struct, invalid, policy};
 use crate::custom::definition;
+use crate::registry::registry;
 use crate::select::label::LabelSelector;
 use crate::{names, place};
 
@@ -32,6 +33,10 @@ pub(super) const RULES: Module = Module {
         ("budget", check_budget),
         ("scale-target", autoscaling::check_scale_target),
         ("annotated-metrics", autoscaling::check_annotated),
+        ("scale-to-zero", autoscaling::check_scale_to_zero),
+        ("usage", check_usage),
+        ("review-metadata", check_review_metadata),
+        ("distinguisher", check_distinguisher),
         ("signer-name", check_signer_name),
         ("api-service-name", check_api_service_name),
         ("no-local-ca-bundle", refuse_local_ca_bundle),
@@ -56,11 +61,15 @@ fn check_lease_strategy(subject: &Subject<'_>, findings: &mut Findings) {
 
 fn check_role_selector(subject: &Subject<'_>, findings: &mut Findings) {
     if LabelSelector::from_object(Some(subject.value)).is_err() {
-        findings.errors.push(FieldError::invalid(&subject.path(), &Value::Null, "invalid label selector"));
+        findings.errors.push(FieldError::invalid(&subject.path(), &Value::Null, "invalid label selector."));
     }
 }
 
+/// Also moves the errors of single tolerations to where Kubernetes has them.
 fn check_tolerations(subject: &Subject<'_>, findings: &mut Findings) {
+    for error in &mut findings.errors {
+        error.field = error.field.replacen(".tolerations[", ".tolerations.tolerations[", 1);
+    }
     let mut seen = HashSet::new();
     for (index, toleration) in place::items(subject.value, &[]).iter().enumerate() {
         if !seen.insert(["key", "operator", "value", "effect"].map(|field| place::text_or_empty(toleration, &[field])))
@@ -132,23 +141,57 @@ fn check_signer_name(subject: &Subject<'_>, findings: &mut Findings) {
     }
 }
 
+/// The types table refuses other unknown usages.
+fn check_usage(subject: &Subject<'_>, findings: &mut Findings) {
+    let kind = registry().kind("certificates.k8s.io", "v1", "CertificateSigningRequest");
+    if let Some((field, _)) =
+        kind.filter(|_| subject.text().is_empty()).and_then(|kind| kind.node().path("spec.usages"))
+    {
+        let usages: Vec<&str> = field.enumeration.iter().map(|usage| &**usage).collect();
+        findings.errors.push(FieldError::not_supported(&subject.path(), subject.value, &usages));
+    }
+}
+
+fn check_review_metadata(subject: &Subject<'_>, findings: &mut Findings) {
+    let mut fields = subject.value.as_object().into_iter().flatten();
+    if fields.any(|(field, _)| !["namespace", "managedFields"].contains(&field.as_str())) {
+        let is_local = place::text(subject.object, &["kind"]) == Some("LocalSubjectAccessReview");
+        findings.refuse(subject, if is_local { "must be empty except for namespace" } else { "must be empty" });
+    }
+}
+
 fn check_api_service_name(subject: &Subject<'_>, findings: &mut Findings) {
     let text = |path: [&str; 2]| place::text_or_empty(subject.value, &path);
-    let (name, wanted) =
-        (text(["metadata", "name"]), format!("{}.{}", text(["spec", "version"]), text(["spec", "group"])));
-    if name != wanted && !name.is_empty() && names::path_segment(name).is_empty() {
-        let detail = format!("must be spec.version+\".\"+spec.group: {wanted:?}");
-        findings.errors.push(FieldError::invalid(&Path::new("metadata.name"), &name.into(), &detail));
+    let wanted = format!("{}.{}", text(["spec", "version"]), text(["spec", "group"]));
+    for field in ["generateName", "name"] {
+        let name = text(["metadata", field]);
+        if name != wanted && !name.is_empty() && names::path_segment(name).is_empty() {
+            let detail = format!("must be `spec.version+\".\"+spec.group`: {wanted:?}");
+            findings.errors.push(FieldError::invalid(&Path::new("metadata").child(field), &name.into(), &detail));
+        }
     }
 }
 
 fn refuse_local_ca_bundle(subject: &Subject<'_>, findings: &mut Findings) {
     let shown = format!("{} bytes", STANDARD.decode(subject.text()).unwrap_or_default().len());
-    findings.errors.push(FieldError::invalid(&subject.path(), &shown.into(), "local APIs may not have a caBundle"));
+    findings.errors.push(FieldError::invalid(
+        &subject.path(),
+        &shown.into(),
+        "local APIServices may not have a caBundle",
+    ));
 }
 
 fn check_accepted_names(subject: &Subject<'_>, findings: &mut Findings) {
     definition::check_names(subject.value, &subject.path(), &mut findings.errors);
+}
+
+fn check_distinguisher(subject: &Subject<'_>, findings: &mut Findings) {
+    const METHODS: [&str; 2] = ["ByNamespace", "ByUser"];
+    let method = place::text_or_empty(subject.value, &["type"]);
+    if !METHODS.contains(&method) {
+        let shown = serde_json::json!({"Type": method});
+        findings.errors.push(FieldError::not_supported(&subject.path().child("type"), &shown, &METHODS));
+    }
 }
 
 fn flow_namespace(text: &str) -> Vec<String> {

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::rules::{Findings, Module, Subject};
 use super::shared::{is_extended_resource, parse_lenient_cidr, unless};
-use super::{FieldError, invalid};
+use super::{FieldError, IMMUTABLE, invalid};
 use crate::cel::program::Program;
 use crate::cel::types::Type;
 use crate::{names, place};
@@ -21,6 +21,9 @@ pub(super) const RULES: Module = Module {
         ("device-expression", check_expression),
         ("device-parameters", check_parameters),
         ("both-requests", refuse_both_requests),
+        ("same-claim", check_same_spec),
+        ("same-allocation", check_same_allocation),
+        ("device-template-metadata", check_template_metadata),
         ("request-name", check_request_name),
         ("pool-name", check_pool_name),
         ("allocated-device", check_allocated),
@@ -81,6 +84,46 @@ fn check_parameters(subject: &Subject<'_>, findings: &mut Findings) {
 fn refuse_both_requests(subject: &Subject<'_>, findings: &mut Findings) {
     let detail = "exactly one of `exactly` or `firstAvailable` is required, but multiple fields are set";
     findings.errors.push(FieldError::invalid(&subject.path(), &Value::Null, detail));
+}
+
+const TOLERATIONS: &str = "Tolerations? { Key Operator Value Effect TolerationSeconds? }";
+
+/// The spec of a claim or of a template.
+fn check_same_spec(subject: &Subject<'_>, findings: &mut Findings) {
+    if subject.old.is_none_or(|old| old == subject.value) {
+        return;
+    }
+    let class = "DeviceClassName Selectors? { CEL? { Expression } } AllocationMode Count=0";
+    let claim = format!(
+        "Devices {{ Requests? {{ Name Exactly? {{ {class} AdminAccess? {TOLERATIONS} Capacity? }} \
+         FirstAvailable? {{ Name {class} {TOLERATIONS} Capacity? }} }} \
+         Constraints? {{ Requests? MatchAttribute? DistinctAttribute? }} \
+         Config? {{ Requests? Opaque? {{ Driver Parameters? }} }} }}"
+    );
+    let Some(spec) = subject.value.get("spec") else { return findings.refuse_struct(subject, &claim, IMMUTABLE) };
+    let mut shown = subject.value.get("metadata").cloned().unwrap_or_default();
+    place::set(&mut shown, &["spec"], spec.clone());
+    let shape = format!("labels annotations Spec {{ {claim} }}");
+    findings.errors.push(super::go_struct::invalid(&subject.path(), &shown, &shape, IMMUTABLE));
+}
+
+/// For an allocation that has changed. If there was one, nothing else about it matters.
+fn check_same_allocation(subject: &Subject<'_>, findings: &mut Findings) {
+    if subject.old.is_some_and(|old| !old.is_null()) {
+        findings.errors.retain(|error| !error.field.starts_with("status.allocation"));
+        let shape = format!(
+            "Devices {{ Results? {{ Request Driver Pool Device AdminAccess? {TOLERATIONS} BindingConditions? \
+             BindingFailureConditions? ShareID? ConsumedCapacity? }} Config? }} NodeSelector? AllocationTimestamp?"
+        );
+        findings.refuse_struct(subject, &shape, IMMUTABLE);
+    }
+}
+
+fn check_template_metadata(subject: &Subject<'_>, findings: &mut Findings) {
+    let fields = subject.value.as_object().into_iter().flat_map(serde_json::Map::keys);
+    for field in fields.filter(|field| !["labels", "annotations"].contains(&field.as_str())) {
+        findings.errors.push(FieldError::forbidden(&subject.path().child(field), "cannot be set"));
+    }
 }
 
 /// `REQUEST` or `REQUEST/SUBREQUEST` of the same claim.
@@ -193,6 +236,10 @@ fn check_attribute_value(subject: &Subject<'_>, findings: &mut Findings) {
     match subject.value.as_object().map_or(0, serde_json::Map::len) {
         0 => findings.errors.push(FieldError::required(&subject.path(), DETAIL)),
         1 => {}
-        _ => findings.refuse(subject, DETAIL),
+        _ => findings.refuse_struct(
+            subject,
+            "IntValue:int? BoolValue:bool? StringValue:string? VersionValue:version?",
+            DETAIL,
+        ),
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::rules::{Findings, Subject};
-use super::{FieldError, IMMUTABLE, Path, invalid};
+use super::{FieldError, IMMUTABLE, Path, go_struct, invalid};
 use crate::registry::registry;
 use crate::{convert, names, place};
 
@@ -100,7 +100,12 @@ fn check_unchanged(event: &Value, old: &Value, errors: &mut Vec<FieldError>) {
         if value != before {
             let at = Path::new(if field == "reportingComponent" { "reportingController" } else { field });
             let is_removed_text = value.is_null() && before.is_string() && !field.contains("Time");
-            errors.push(FieldError::invalid(&at, &if is_removed_text { "".into() } else { value.clone() }, IMMUTABLE));
+            let shape = match field {
+                "source" => "Component Host",
+                _ => "Kind Namespace Name UID APIVersion ResourceVersion FieldPath",
+            };
+            let shown = if is_removed_text { "".into() } else { value.clone() };
+            errors.push(go_struct::invalid(&at, &shown, shape, IMMUTABLE));
         }
     }
 }

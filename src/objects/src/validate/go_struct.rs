@@ -64,7 +64,8 @@ impl Serialize for Shaped<'_> {
     }
 }
 
-pub(super) fn show(value: &Value, shape: &str) -> Option<String> {
+/// `value` as JSON of this shape.
+pub(crate) fn show(value: &Value, shape: &str) -> Option<String> {
     serde_json::to_string(&Shaped(value, &parse(&mut shape.split_whitespace()))).ok()
 }
 

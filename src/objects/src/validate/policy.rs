@@ -217,10 +217,10 @@ fn check_ratios(limit: &Value, is_strict: bool, at: &Path, errors: &mut Vec<Fiel
     for (name, ratio) in ratios.iter() {
         let mut details = unless(ratio >= Quantity::milli(1000), &format!("ratio {ratio} is less than 1"));
         let millis = |amounts: &Amounts| amounts.get(name).map(|amount| i128::from(amount.milli_value()));
-        if let Some((min, max)) = millis(&minima).zip(millis(&maxima)).filter(|(min, _)| is_strict && *min > 0)
-            && i128::from(ratio.milli_value()) * min > max * 1000
+        if let Some((min, max)) = millis(&minima).zip(millis(&maxima)).filter(|(min, _)| is_strict && *min != 0)
+            && i128::from(ratio.milli_value()) * min.abs() > max * min.signum() * 1000
         {
-            let micros = (max * 1_000_000 + min / 2) / min;
+            let micros = (max * 2_000_000 / min + (max * min).signum()) / 2;
             details.push(format!(
                 "ratio {ratio} is greater than max/min = {}.{:06}",
                 micros / 1_000_000,

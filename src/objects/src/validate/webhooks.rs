@@ -103,7 +103,11 @@ fn check_resources(subject: &Subject<'_>, findings: &mut Findings) {
 
 /// The audit log has the key after the name of the policy.
 fn check_audit_key(subject: &Subject<'_>, findings: &mut Findings) {
-    let key = format!("{}/{}", place::text_or_empty(subject.object, &["metadata", "name"]), subject.text());
+    let name = place::text_or_empty(subject.object, &["metadata", "name"]);
+    if name.is_empty() {
+        return findings.refuse(subject, "requires metadata.name be non-empty");
+    }
+    let key = format!("{name}/{}", subject.text());
     invalid(&mut findings.errors, &subject.path(), &key, names::qualified_name(&key));
 }
 

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
-use quilt_objects::validate::{self, FieldError, Path};
-use quilt_raft::View;
+use quilt_objects::status::{Resource, Status};
+use quilt_objects::validate::{self, FieldError, Path, Rules};
+use quilt_raft::{Feature, View};
 use serde_json::{Map, Value, json};
 
 use crate::access::Authorized;
@@ -57,7 +58,9 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
     let status = reviewer(&Question { request, view: &view, authorized: &authorized, review: &review })?;
     place::set(&mut review, &["status"], status);
-    if place::get(&review, &["metadata"]).is_none() {
+    if request.kind.is_namespaced() {
+        place::set(&mut review, &["metadata", "namespace"], request.namespace.as_str());
+    } else if place::get(&review, &["metadata"]).is_none() {
         place::set(&mut review, &["metadata"], json!({}));
     }
     respond_value(StatusCode::CREATED, Encoding::Json, &review)
@@ -124,9 +127,12 @@ impl Question<'_> {
     }
 
     fn check(&self, further: Option<FieldError>) -> Result<(), Problem> {
-        let mut errors = validate::check_review(&self.request.kind, self.review);
+        let rules = Rules::new(self.request.api.writer.store.replica.is_active(Feature::UpstreamRules));
+        let mut errors = validate::check_review(&self.request.kind, self.review, rules);
         errors.extend(further);
-        if errors.is_empty() { Ok(()) } else { Err(Problem::invalid(&self.request.kind, "", &errors)) }
+        // Kubernetes names no kind here.
+        let resource = Resource { group: &self.request.kind.group, plural: "", kind: "" };
+        if errors.is_empty() { Ok(()) } else { Err(Status::invalid(resource, "", &errors).into()) }
     }
 
     /// The user that the review asks about.

@@ -46,7 +46,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
             let user = json!({"username": user, "uid": uid, "groups": groups, "extra": extra});
             json!({"authenticated": true, "user": user, "audiences": audiences})
         }
-        None => json!({"user": {}, "error": "the token is invalid, or not for these audiences"}),
+        None => json!({"user": {}, "error": "invalid bearer token"}),
     };
     place::set(&mut review, &["status"], status);
     if place::get(&review, &["metadata"]).is_none() {

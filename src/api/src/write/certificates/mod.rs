@@ -330,7 +330,7 @@ fn status_errors(is_approval: bool, old: &Value, new: &Value) -> Vec<FieldError>
         }
         if kind == DENIED && condition::get(new, APPROVED).is_some() {
             let why = "Approved and Denied conditions are mutually exclusive";
-            errors.push(FieldError::invalid(&at.child("type"), &kind.into(), why));
+            errors.push(FieldError::invalid(&Path::new("status.conditions"), &kind.into(), why));
         }
     }
     let certificate = |object| place::text_or_empty(object, &CERTIFICATE).to_owned();
@@ -339,8 +339,8 @@ fn status_errors(is_approval: bool, old: &Value, new: &Value) -> Vec<FieldError>
         let why = "updates may not modify existing certificate content";
         errors.push(FieldError::forbidden(&Path::new("status.certificate"), why));
     } else if before != after && !is_certificate(&after) {
-        let why = "must contain one or more PEM blocks";
-        errors.push(FieldError::invalid(&Path::new("status.certificate"), &after.into(), why));
+        let why = "must contain at least one CERTIFICATE PEM block";
+        errors.push(FieldError::invalid(&Path::new("status.certificate"), &"<certificate data>".into(), why));
     }
     errors
 }

@@ -14,7 +14,7 @@ fn autoscalers() {
         |value: i64, period: i64| json!({"policies": [{"type": "Pods", "value": value, "periodSeconds": period}]});
     let table = [
         ("/spec/maxReplicas", json!(3), ""),
-        ("/spec/minReplicas", json!(0), "spec.minReplicas: Invalid value: 0: must be greater than or equal to 1"),
+        ("/spec/minReplicas", json!(-1), "spec.minReplicas: Invalid value: -1: must be greater than or equal to 1"),
         (
             "/spec/minReplicas",
             json!(4),
