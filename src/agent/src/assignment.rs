@@ -151,3 +151,28 @@ impl Materials {
         self.files.get(volume)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Both are the same after the Pod was restored from disk.
+    #[test]
+    fn a_pod_gets_its_handler_and_its_ephemeral_claims() {
+        let spec = json!({
+            "containers": [{"name": "a"}], "runtimeClassName": "sandboxed", "volumes": [{"name": "tmp", "ephemeral": {}}],
+        });
+        let pod = json!({"metadata": {"namespace": "default", "name": "web", "uid": "u-1"}, "spec": spec});
+        for (materials, handler) in [(json!({}), "sandboxed"), (json!({"runtime_handler": "runsc"}), "runsc")] {
+            let entry = json!({"placement": {"id": "p"}, "pod": pod, "materials": materials});
+            let sent = Assignment::parse(&entry).expect("an assignment").pod;
+            for pod in [&*sent, &Pod::parse(&sent.object).expect("a Pod")] {
+                assert_eq!(pod.spec.runtime_class_name, handler);
+                let claim = pod.spec.volumes[0].persistent_volume_claim.as_ref().expect("a claim");
+                assert_eq!(claim.claim_name, "web-tmp");
+            }
+        }
+    }
+}

@@ -54,10 +54,11 @@ pub(crate) fn sentence<'a>(nodes: usize, counts: impl Iterator<Item = (&'a str, 
     if nodes == 0 {
         return "no nodes available to schedule pods".to_owned();
     }
-    let counted = |(reason, count): (&str, usize)| {
-        if is_about_a_claim(reason) { reason.to_owned() } else { format!("{count} {reason}") }
+    let counts: Vec<_> = counts.collect();
+    let mut reasons: Vec<String> = match counts.iter().find(|(reason, _)| is_about_a_claim(reason)) {
+        Some((reason, _)) => vec![(*reason).to_owned()],
+        None => counts.iter().map(|(reason, count)| format!("{count} {reason}")).collect(),
     };
-    let mut reasons: Vec<String> = counts.map(counted).collect();
     reasons.sort();
     format!("0/{nodes} nodes are available: {}.", reasons.join(", "))
 }

@@ -81,11 +81,19 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         let volume = CsiVolume::find(view, &facts.volume);
         // Those with other names were made by others.
         let Some(volume) = volume.filter(|volume| volume.attachment_name(name) == object.name()) else { continue };
-        let is_wanted = wanted.remove(object.name()).is_some();
+        let user = wanted.remove(object.name()).map(|(pod, _)| pod);
         if object.deletion.is_some() {
             continue;
         }
-        if is_wanted || is_mounted(&mut plan, view, node.as_ref(), volume, context) {
+        let is_listed = |node: &StoredObject| {
+            let mut listed = place::items(&node.value, &ATTACHED).iter().filter_map(|it| place::text(it, &["name"]));
+            listed.any(|name| name == volume.name_in_status())
+        };
+        if let Some(pod) = user.filter(|_| facts.is_attached && !node.as_ref().is_some_and(is_listed)) {
+            let message = format!("AttachVolume.Attach succeeded for volume \"{}\" ", facts.volume);
+            plan.record_event(pod.reference(), EventType::Normal, "SuccessfulAttachVolume", message);
+        }
+        if user.is_some() || is_mounted(&mut plan, view, node.as_ref(), volume, context) {
             attached.extend(facts.is_attached.then(|| volume.name_in_status()));
         } else if !plan.is_full()
             && let Some(attachment) = view.load(&object.key)?
