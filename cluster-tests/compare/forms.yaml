@@ -84,6 +84,7 @@
 - {name: delete with other uid, for: *some, send: "DELETE $path?dryRun=All", body: {preconditions: {uid: other}}}
 - {name: delete with unknown policy, for: *some, send: "DELETE $path?dryRun=All&propagationPolicy=Some"}
 - {name: delete in foreground, for: *some, send: "DELETE $path?dryRun=All&propagationPolicy=Foreground"}
+- {name: delete accepting anything, for: [Pod/plain], send: "DELETE $path?dryRun=All", headers: {accept: "*/*"}}
 - {name: delete and orphan, for: *some, send: "DELETE $path?dryRun=All&propagationPolicy=Orphan"}
 - {name: delete collection, for: *some, send: "DELETE $collection?dryRun=All"}
 ---

@@ -65,7 +65,7 @@ metadata: {name: shop, labels: {pod-security.kubernetes.io/enforce: baseline, po
 spec: {finalizers: [example.com/keep]}
 status:
   phase: Active
-  conditions: [{type: NamespaceContentRemaining, status: "False", reason: ContentRemoved}]
+  conditions: [{type: NamespaceContentRemaining, status: "False", reason: ContentRemoved, lastTransitionTime: "2020-01-01T00:00:00Z"}]
 ---
 apiVersion: v1
 kind: Node
@@ -80,7 +80,7 @@ status:
   capacity: {cpu: "4", memory: 8Gi, pods: "110"}
   allocatable: {cpu: 3500m, memory: 7Gi, pods: "110"}
   addresses: [{type: InternalIP, address: 192.0.2.7}, {type: Hostname, address: node-1}]
-  conditions: [{type: Ready, status: "True", reason: KubeletReady, lastHeartbeatTime: "2020-01-01T00:00:00Z"}]
+  conditions: [{type: Ready, status: "True", reason: KubeletReady, lastHeartbeatTime: "2020-01-01T00:00:00Z", lastTransitionTime: "2020-01-01T00:00:00Z"}]
   daemonEndpoints: {kubeletEndpoint: {Port: 10250}}
   nodeInfo: {architecture: amd64, operatingSystem: linux, kubeletVersion: v1.34.3, osImage: Debian, swap: {capacity: 1024}}
   images: [{names: ["web:1"], sizeBytes: 1000}]

@@ -316,7 +316,7 @@ status:
   startTime: "2020-01-01T00:00:00Z"
   conditions: [{type: Ready, status: "False", reason: Starting, lastTransitionTime: "2020-01-01T00:00:00Z"}]
   initContainerStatuses:
-    - {name: prepare, image: "prepare:1", imageID: "", ready: true, restartCount: 0, state: {terminated: {exitCode: 0, reason: Completed}}}
+    - {name: prepare, image: "prepare:1", imageID: "", ready: true, restartCount: 0, state: {terminated: {exitCode: 0, reason: Completed, startedAt: "2020-01-01T00:00:00Z", finishedAt: "2020-01-01T00:00:00Z"}}}
   containerStatuses:
     - {name: web, image: "web:1", imageID: web, ready: true, started: true, restartCount: 1, state: {running: {startedAt: "2020-01-01T00:00:00Z"}}, user: {linux: {uid: 1000, gid: 1000}}}
     - {name: proxy, image: "proxy:1", imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: ErrImagePull}}}

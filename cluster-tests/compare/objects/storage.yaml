@@ -27,7 +27,7 @@ status:
   allocatedResourceStatuses: {storage: ControllerResizeInProgress}
   currentVolumeAttributesClassName: slow
   modifyVolumeStatus: {status: InProgress, targetVolumeAttributesClassName: fast}
-  conditions: [{type: Resizing, status: "True"}]
+  conditions: [{type: Resizing, status: "True", lastTransitionTime: "2020-01-01T00:00:00Z", lastProbeTime: "2020-01-01T00:00:00Z"}]
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim

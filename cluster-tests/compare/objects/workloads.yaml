@@ -34,7 +34,7 @@ status:
   readyReplicas: 2
   availableReplicas: 2
   observedGeneration: 1
-  conditions: [{type: ReplicaFailure, status: "True", reason: FailedCreate}]
+  conditions: [{type: ReplicaFailure, status: "True", reason: FailedCreate, lastTransitionTime: "2020-01-01T00:00:00Z"}]
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -58,7 +58,7 @@ status:
   availableReplicas: 2
   unavailableReplicas: 1
   collisionCount: 1
-  conditions: [{type: Available, status: "True", reason: MinimumReplicasAvailable, lastUpdateTime: "2020-01-01T00:00:00Z"}]
+  conditions: [{type: Available, status: "True", reason: MinimumReplicasAvailable, lastUpdateTime: "2020-01-01T00:00:00Z", lastTransitionTime: "2020-01-01T00:00:00Z"}]
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -190,7 +190,7 @@ status:
   startTime: "2020-01-01T00:00:00Z"
   completionTime: "2020-01-01T00:05:00Z"
   succeeded: 1
-  conditions: [{type: SuccessCriteriaMet, status: "True"}, {type: Complete, status: "True"}]
+  conditions: [{type: SuccessCriteriaMet, status: "True", lastTransitionTime: "2020-01-01T00:00:00Z", lastProbeTime: "2020-01-01T00:00:00Z"}, {type: Complete, status: "True", lastTransitionTime: "2020-01-01T00:00:00Z", lastProbeTime: "2020-01-01T00:00:00Z"}]
 ---
 apiVersion: batch/v1
 kind: CronJob
@@ -242,7 +242,7 @@ status:
   desiredReplicas: 3
   lastScaleTime: "2020-01-01T00:00:00Z"
   currentMetrics: [{type: Resource, resource: {name: cpu, current: {averageUtilization: 70, averageValue: 70m}}}]
-  conditions: [{type: AbleToScale, status: "True", reason: ReadyForNewScale}]
+  conditions: [{type: AbleToScale, status: "True", reason: ReadyForNewScale, lastTransitionTime: "2020-01-01T00:00:00Z"}]
 ---
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler

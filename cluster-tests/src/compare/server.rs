@@ -166,6 +166,9 @@ impl Server {
         for (name, value) in &case.headers {
             request = request.header(name.as_str(), value.as_str());
         }
+        if !case.headers.contains_key("accept") {
+            request = request.header("accept", "application/json");
+        }
         if let Some(mut body) = base.or(case.body.as_ref()).cloned() {
             for (pointer, value) in &case.set {
                 set(&mut body, pointer, value);
