@@ -15,7 +15,7 @@ use crate::status::Status;
 use crate::stored::StoredObject;
 use crate::timestamp::Timestamp;
 use crate::validate::{self, Rules};
-use crate::{go_form, hooks, place};
+use crate::{apply, go_form, hooks, place};
 
 const CERTIFICATE: [&str; 2] = ["status", "certificate"];
 
@@ -65,6 +65,14 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     pod_security::check(host, request, object)?;
     plugins::check(host, request, object)?;
     ask_reviewer(host, Phase::Check, request, &before_signing(object, certificate))?;
+
+    // Defaults that the stored object lacks are no reason to write it.
+    if let (Some(stored), Some(old)) = (request.old, old) {
+        apply::keep_times(old, object);
+        if object == old {
+            object.clone_from(stored);
+        }
+    }
 
     // Allocate, and charge the quotas.
     match host.allocate(object)? {

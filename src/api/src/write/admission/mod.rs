@@ -60,8 +60,8 @@ pub(super) fn plan(
     let replica = &write.store().replica;
     let checks_pods = replica.is_active(Feature::PodAdmission);
     let (scrutiny, unreviewed) = (reviews::of_object(write, view)?, Reviews::default());
-    // An agent says what has happened to a Pod. Refusing that would freeze the status.
-    let is_report = part == Part::Status && write.identity.kind == IdentityKind::ControlPlane;
+    // Refusing what an agent reports, or what a replica maintains, would only freeze the object.
+    let is_own = write.identity.kind == IdentityKind::ControlPlane;
     let request = Request {
         cluster: &write.cluster.id,
         kind: write.kind,
@@ -77,7 +77,7 @@ pub(super) fn plan(
             service_account_tokens: checks_pods && replica.is_active(Feature::ServiceAccountTokens),
             toleration_secs: checks_pods.then(|| write.cluster.toleration_secs().into()),
             pod_security_floor: replica.is_active(Feature::PodSecurity).then(|| pod_security_floor(write.cluster)),
-            rules: Rules::new(replica.is_active(Feature::UpstreamRules) && !is_report),
+            rules: Rules::new(replica.is_active(Feature::UpstreamRules) && !is_own),
         },
         reviews: scrutiny.reviews.as_deref().unwrap_or(&unreviewed),
     };
