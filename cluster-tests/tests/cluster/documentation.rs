@@ -90,6 +90,7 @@ page_tests! {
     start_agent_service: "docs/start/agent-service.md",
     start_agents: "docs/start/agents.md",
     start_daily_work: "docs/start/daily-work.md",
+    start_envtest: "docs/start/envtest.md",
     start_install: "docs/start/install.md",
     start_three_hosts: "docs/start/three-hosts.md",
 }
