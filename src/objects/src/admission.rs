@@ -12,6 +12,7 @@ pub mod quota;
 mod resize;
 pub mod review;
 pub mod scopes;
+mod unowned;
 pub mod usage;
 
 pub use self::chain::{Author, Host, Outcome, Part, Request, Settings, admit, check_alone};

@@ -284,7 +284,14 @@ fn same_content(old: &Value, new: &Value) -> bool {
 /// The fields that a write through this subresource cannot change.
 fn reset_fields(kind: &Kind, subresource: &str) -> FieldSet {
     let mut reset = FieldSet::default();
-    if subresource == "status" {
+    if kind.origin == Origin::BuiltIn && kind.kind == "CertificateSigningRequest" {
+        reset.insert(&["spec"]);
+        match subresource {
+            "status" => reset.insert(&["status", "conditions"]),
+            "approval" => reset.insert(&["status", "certificate"]),
+            _ => reset.insert(&["status"]),
+        }
+    } else if subresource == "status" {
         reset.insert(&["spec"]);
         for part in hooks::of(kind).status_leaves {
             reset.insert(&["metadata", part]);

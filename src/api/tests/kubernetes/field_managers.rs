@@ -127,3 +127,26 @@ async fn duplicate_variables_do_not_stop_an_apply() {
     assert_eq!(applied["metadata"]["labels"]["a"], "b");
     assert_eq!(applied["spec"]["containers"][0]["env"].as_array().map(Vec::len), Some(2));
 }
+
+/// A client owns what it has sent and the defaults, but not what is generated for its object.
+#[tokio::test]
+async fn generated_fields_have_no_owner() {
+    let plane = Plane::start().await;
+    let spec = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
+    let job = json!({"template": {"metadata": {"labels": {"app": "a"}}, "spec": spec}});
+    for (path, spec, owned, unowned) in [
+        ("/api/v1/namespaces/default/pods", &spec, "f:dnsPolicy", ["serviceAccountName", "serviceAccount"]),
+        ("/apis/batch/v1/namespaces/default/jobs", &job, "f:app", ["selector", "job-name"]),
+        (
+            "/api/v1/namespaces/default/services",
+            &json!({"ports": [{"port": 80}]}),
+            "f:type",
+            ["clusterIPs", "ipFamilies"],
+        ),
+    ] {
+        let created = plane.post(path, &json!({"metadata": {"name": "a"}, "spec": spec})).await.expect(201);
+        let (records, spec) = (created["metadata"]["managedFields"].to_string(), created["spec"].to_string());
+        assert!(records.contains(owned), "{records}");
+        assert!(unowned.iter().all(|field| spec.contains(field) && !records.contains(field)), "{created}");
+    }
+}

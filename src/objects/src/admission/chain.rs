@@ -9,6 +9,7 @@ use super::pod_security::{self, Level, Policy};
 use super::priority::Class;
 use super::quota::{self, Effect};
 use super::review::{Phase, Reviews, Unanswered};
+use super::unowned::Unowned;
 use super::{Resource, limits, plugins, pod, usage};
 use crate::kind::Kind;
 use crate::status::Status;
@@ -31,9 +32,11 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     {
         host.warn(warning);
     }
+    let is_sent = request.old.is_none() && request.author.is_unchecked(request.part);
+    let unowned = if is_sent { Unowned::find(request.kind, object) } else { Unowned::default() };
     let old = set_defaults(request, object)?;
     let old = old.as_ref();
-    host.record_owners(object);
+    unowned.hide(object, |object| host.record_owners(object));
 
     // Mutate.
     let ranges = limit_ranges(host, request, object)?;

@@ -91,6 +91,13 @@ impl Type<'_> {
             }
             changes.put(|| Step::Field(key.clone()), member.compare(before, after));
         }
+        // They come and go with their struct, such as a condition.
+        if let (Some(only), None) | (None, Some(only)) = (old, new) {
+            for time in self.implied_times().filter(|time| !only.contains_key(*time)) {
+                let fields = if old.is_none() { &mut changes.set } else { &mut changes.removed };
+                fields.insert(&[time]);
+            }
+        }
     }
 
     fn compare_items(self, topology: Topology<'_>, old: &[Value], new: &[Value], changes: &mut Changes) {

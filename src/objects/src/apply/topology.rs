@@ -94,6 +94,23 @@ impl<'a> Type<'a> {
         from_go && !field.pointer && (!field.omitempty || matches!(node.shape(), Shape::Object(_)))
     }
 
+    /// The times that upstream's Go type writes as null if they are not set.
+    pub(super) fn implied_times(self) -> impl Iterator<Item = &'a str> {
+        let object = match self {
+            Self::Declared { node, .. } => node.object().map(|object| (node, object)),
+            Self::Deduced => None,
+        };
+        object.into_iter().flat_map(|(node, object)| {
+            let is_implied = move |field: &&Field| {
+                !field.pointer
+                    && field.number != 0
+                    && matches!(node.at(field.ty).shape(), Shape::Time | Shape::MicroTime)
+                    && field.name != "creationTimestamp"
+            };
+            object.fields().iter().filter(is_implied).map(|field| &*field.name)
+        })
+    }
+
     /// The step to an item of a list. An item without any key, and a value that cannot be in a set, have none.
     pub(super) fn step(self, topology: Topology<'_>, item: &Value) -> Result<Step, String> {
         let keys = match topology {

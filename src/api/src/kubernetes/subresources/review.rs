@@ -20,8 +20,10 @@ use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
 use crate::kubernetes::body;
+use crate::kubernetes::field_manager;
 use crate::kubernetes::render::respond_value;
 use crate::kubernetes::request::KubeRequest;
+use crate::write::admission::Part;
 
 /// Computes the status of a review.
 type Reviewer = fn(&Question<'_>) -> Result<Value, Problem>;
@@ -57,6 +59,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let mut review = body::decode(request, &bytes, request.kind.target())?.object;
     let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
     let status = reviewer(&Question { request, view: &view, authorized: &authorized, review: &review })?;
+    field_manager::of(request)?.track(&request.kind, Part::Main, None, &mut review, &request.api.store.now());
     place::set(&mut review, &["status"], status);
     if request.kind.is_namespaced() {
         place::set(&mut review, &["metadata", "namespace"], request.namespace.as_str());

@@ -20,9 +20,11 @@ use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
 use crate::kubernetes::body;
 use crate::kubernetes::context::Api;
+use crate::kubernetes::field_manager;
 use crate::kubernetes::render::respond_value;
 use crate::kubernetes::request::KubeRequest;
 use crate::store::directory::Cluster;
+use crate::write::admission::Part;
 
 pub(crate) fn is_token_review(kind: &Kind) -> bool {
     kind.group == "authentication.k8s.io" && kind.plural == "tokenreviews"
@@ -48,6 +50,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         }
         None => json!({"user": {}, "error": "invalid bearer token"}),
     };
+    field_manager::of(request)?.track(&request.kind, Part::Main, None, &mut review, &request.api.store.now());
     place::set(&mut review, &["status"], status);
     if place::get(&review, &["metadata"]).is_none() {
         place::set(&mut review, &["metadata"], json!({}));
