@@ -127,6 +127,12 @@ pub(crate) fn complete_data_sources(spec: &mut Value, had_source: bool) {
             place::set(spec, &["dataSourceRef"], source);
         }
     }
+    for field in ["dataSource", "dataSourceRef"] {
+        if let Some(source) = place::get_mut(spec, &[field]) {
+            // Go writes it even if it is absent.
+            place::fill(source, "apiGroup", Value::Null);
+        }
+    }
 }
 
 /// A malformed one selects nothing.

@@ -6,8 +6,10 @@ mod sources;
 #[cfg(test)]
 mod tests;
 
+use serde_json::Value;
+
 use super::rules::Module;
-use crate::names;
+use crate::{names, place};
 
 pub(super) const RULES: Module = Module {
     tables: &[include_str!("../../kinds/rules/storage.rules"), include_str!("../../kinds/rules/volume-sources.rules")],
@@ -54,5 +56,5 @@ pub(super) const RULES: Module = Module {
         ("volume-affinity-change", sources::check_affinity_change),
         ("volume-source-change", sources::check_source_change),
     ],
-    setters: &[],
+    setters: &[("null-error-time", |error| place::fill(error, "time", Value::Null))],
 };

@@ -264,7 +264,8 @@ async fn kubelets_and_agents_share_the_subnets() {
     assert_eq!(agent("a1").await["pod_cidr"], "10.42.0.0/24");
     world.create_node(Client::Kubelet, "n1", json!({"podCIDR": "10.42.3.0/24"})).await.expect(403);
     let node = world.create_node(Client::Kubelet, "n1", json!({})).await.expect(201);
-    assert_eq!(node["spec"], json!({"podCIDR": "10.42.1.0/24", "podCIDRs": ["10.42.1.0/24"]}));
+    let taints = json!([{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]);
+    assert_eq!(node["spec"], json!({"podCIDR": "10.42.1.0/24", "podCIDRs": ["10.42.1.0/24"], "taints": taints}));
     for (spec, why) in [
         (json!({"podCIDR": "10.42.0.0/24"}), "node \"a1\" has this subnet"),
         (json!({"podCIDRs": ["10.42.1.0/24"]}), "node \"n1\" has this subnet"),

@@ -137,7 +137,7 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
 
     let is_bound = place::text(old, &["status", "phase"]) == Some("Bound");
     let (size, old_size) = (amount(spec, &SIZE), amount(old_spec, &SIZE));
-    if is_bound || size.cmp(&old_size).is_eq() {
+    if (is_bound && place::get(spec, &["resources", "requests"]).is_some()) || size == old_size {
         place::keep(&mut rest, old_spec, &SIZE);
     }
     if is_bound {

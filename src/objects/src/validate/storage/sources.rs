@@ -19,14 +19,24 @@ const PERSISTENT_SOURCES: &str = "hostPath gcePersistentDisk awsElasticBlockStor
 const SOURCES_WITH_MOUNT_OPTIONS: &str = "gcePersistentDisk awsElasticBlockStore glusterfs nfs rbd quobyte cephfs iscsi \
     cinder azureFile vsphereVolume azureDisk photonPersistentDisk";
 
-pub(super) const SOURCE_SHAPE: &str = "GCEPersistentDisk? AWSElasticBlockStore? HostPath? { Path Type? } Glusterfs? \
-    NFS? { Server Path ReadOnly=false } RBD? Quobyte? ISCSI? { TargetPortal IQN Lun=0 ISCSIInterface FSType ReadOnly=false \
-    Portals? DiscoveryCHAPAuth:chapAuthDiscovery=false SessionCHAPAuth:chapAuthSession=false SecretRef? { Name Namespace } \
-    InitiatorName? } FlexVolume? Cinder? CephFS? FC? Flocker? AzureFile? VsphereVolume? AzureDisk? PhotonPersistentDisk? \
-    PortworxVolume? ScaleIO? Local? { Path FSType? } StorageOS? CSI? { Driver VolumeHandle ReadOnly=false FSType \
-    VolumeAttributes? ControllerPublishSecretRef? { Name Namespace } NodeStageSecretRef? { Name Namespace } \
-    NodePublishSecretRef? { Name Namespace } ControllerExpandSecretRef? { Name Namespace } \
-    NodeExpandSecretRef? { Name Namespace } }";
+pub(super) const SOURCE_SHAPE: &str = "\
+    GCEPersistentDisk? { PDName FSType Partition=0 ReadOnly=false } AWSElasticBlockStore? { VolumeID FSType \
+    Partition=0 ReadOnly=false } HostPath? { Path Type? } Glusterfs? { EndpointsName:endpoints Path ReadOnly=false \
+    EndpointsNamespace? } NFS? { Server Path ReadOnly=false } RBD? { CephMonitors:monitors? RBDImage:image FSType \
+    RBDPool:pool RadosUser:user Keyring SecretRef? { Name Namespace } ReadOnly=false } Quobyte? { Registry Volume \
+    ReadOnly=false User Group Tenant } ISCSI? { TargetPortal IQN Lun=0 ISCSIInterface FSType ReadOnly=false Portals? \
+    DiscoveryCHAPAuth:chapAuthDiscovery=false SessionCHAPAuth:chapAuthSession=false SecretRef? { Name Namespace } \
+    InitiatorName? } FlexVolume? { Driver FSType SecretRef? { Name Namespace } ReadOnly=false Options? } Cinder? { \
+    VolumeID FSType ReadOnly=false SecretRef? { Name Namespace } } CephFS? { Monitors? Path User SecretFile \
+    SecretRef? { Name Namespace } ReadOnly=false } FC? { TargetWWNs? Lun? FSType ReadOnly=false WWIDs? } Flocker? { \
+    DatasetName DatasetUUID } AzureFile? { SecretName ShareName ReadOnly=false SecretNamespace? } VsphereVolume? { \
+    VolumePath FSType StoragePolicyName StoragePolicyID } AzureDisk? { DiskName DataDiskURI:diskURI CachingMode? \
+    FSType? ReadOnly? Kind? } PhotonPersistentDisk? { PdID FSType } PortworxVolume? { VolumeID FSType ReadOnly=false \
+    } ScaleIO? { Gateway System SecretRef? { Name Namespace } SSLEnabled=false ProtectionDomain StoragePool \
+    StorageMode VolumeName FSType ReadOnly=false } Local? { Path FSType? } StorageOS? { VolumeName VolumeNamespace \
+    FSType ReadOnly=false SecretRef? } CSI? { Driver VolumeHandle ReadOnly=false FSType VolumeAttributes? \
+    ControllerPublishSecretRef? { Name Namespace } NodeStageSecretRef? { Name Namespace } NodePublishSecretRef? { \
+    Name Namespace } ControllerExpandSecretRef? { Name Namespace } NodeExpandSecretRef? { Name Namespace } }";
 const AFFINITY_SHAPE: &str = "Required? { NodeSelectorTerms? { MatchExpressions? { Key Operator Values? } \
     MatchFields? { Key Operator Values? } } }";
 

@@ -56,7 +56,7 @@ fn changes_of_claims() {
 
 #[test]
 fn data_sources_are_copied_or_dropped() {
-    let known = json!({"kind": "PersistentVolumeClaim", "name": "b"});
+    let known = json!({"apiGroup": null, "kind": "PersistentVolumeClaim", "name": "b"});
     let custom = json!({"apiGroup": "example.com", "kind": "Backup", "name": "b"});
     let foreign = json!({"kind": "PersistentVolumeClaim", "name": "b", "namespace": "other"});
     for (field, source, is_kept) in [
