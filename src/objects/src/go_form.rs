@@ -14,8 +14,8 @@ use crate::{place, pod_spec};
 /// Idempotent.
 pub(crate) fn fill(kind: &Kind, object: &mut Value) {
     if kind.origin == Origin::BuiltIn && kind.group != "quilt.sh" {
-        // The amounts of devices are not lists of resources.
-        fill_value(kind.node(), object, kind.group != "resource.k8s.io");
+        // The amounts of devices are not lists of resources, and Kubernetes keeps an overhead as it is.
+        fill_value(kind.node(), object, !["resource.k8s.io", "node.k8s.io"].contains(&&*kind.group));
     }
 }
 

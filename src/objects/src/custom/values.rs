@@ -14,6 +14,7 @@ mod unique;
 
 use std::io;
 
+pub(crate) use format::is_text_format;
 pub(super) use keywords::Budget;
 use serde_json::Value;
 

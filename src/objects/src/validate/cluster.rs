@@ -1,6 +1,6 @@
 //! Rules of the kinds that configure a cluster.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::rules::{Findings, Module, Subject};
 use super::shared::{api_version, container_resource, unless};
 use super::{FieldError, NOT_NEGATIVE, Path, autoscaling, go_struct, invalid, policy};
-use crate::custom::definition;
+use crate::custom::{definition, values};
 use crate::registry::registry;
 use crate::select::label::LabelSelector;
 use crate::{names, place};
@@ -40,6 +40,7 @@ pub(super) const RULES: Module = Module {
         ("signer-name", check_signer_name),
         ("api-service-name", check_api_service_name),
         ("no-local-ca-bundle", refuse_local_ca_bundle),
+        ("schema-formats", warn_of_formats),
         ("accepted-names", check_accepted_names),
         ("flow-verbs", check_flow_verbs),
         ("hand-size", check_hand_size),
@@ -49,7 +50,7 @@ pub(super) const RULES: Module = Module {
         ("no-attributes", require_attributes),
         ("local-review", refuse_local_path),
     ],
-    setters: &[("cpu-target", autoscaling::default_cpu_target)],
+    setters: &[("stored-version", default_stored_version), ("cpu-target", autoscaling::default_cpu_target)],
 };
 
 fn check_lease_strategy(subject: &Subject<'_>, findings: &mut Findings) {
@@ -179,6 +180,39 @@ fn refuse_local_ca_bundle(subject: &Subject<'_>, findings: &mut Findings) {
         &shown.into(),
         "local APIServices may not have a caBundle",
     ));
+}
+
+fn default_stored_version(definition: &mut Value) {
+    if place::items(definition, &["status", "storedVersions"]).is_empty() {
+        let mut versions = place::items(definition, &["spec", "versions"]).iter();
+        if let Some(name) =
+            versions.find(|version| place::flag(version, &["storage"])).and_then(|own| own.get("name")).cloned()
+        {
+            place::push(definition, &["status", "storedVersions"], name);
+        }
+    }
+}
+
+/// The formats of texts that no value is checked against.
+fn list_unknown_formats(versions: &Value) -> BTreeSet<&str> {
+    let versions = place::items(versions, &[]).iter();
+    let mut open: Vec<&Value> =
+        versions.filter_map(|version| place::get(version, &["schema", "openAPIV3Schema"])).collect();
+    let mut formats = BTreeSet::new();
+    while let Some(schema) = open.pop() {
+        if place::text(schema, &["type"]) == Some("string") {
+            formats.extend(place::text(schema, &["format"]).filter(|format| !values::is_text_format(format)));
+        }
+        open.extend(place::map(schema, &["properties"]).into_iter().flat_map(serde_json::Map::values));
+        open.extend(["items", "additionalProperties"].into_iter().filter_map(|keyword| schema.get(keyword)));
+    }
+    formats
+}
+
+fn warn_of_formats(subject: &Subject<'_>, findings: &mut Findings) {
+    let (formats, before) =
+        (list_unknown_formats(subject.value), subject.old.map(list_unknown_formats).unwrap_or_default());
+    findings.warnings.extend(formats.difference(&before).map(|format| format!("unrecognized format {format:?}")));
 }
 
 fn check_accepted_names(subject: &Subject<'_>, findings: &mut Findings) {

@@ -18,7 +18,7 @@ pub(super) const RULES: Module = Module {
         ("unusual-ip", warn_of_unusual_ip),
         ("unusual-cidr", warn_of_unusual_cidr),
     ],
-    setters: &[("whole-millis", round_to_millis)],
+    setters: &[],
 };
 
 /// The result of a format with one rule.
@@ -140,15 +140,6 @@ pub(super) fn resource_amount(name: &str, amount: &Value) -> Vec<String> {
     let mut details = unless(!amount.is_negative(), NOT_NEGATIVE);
     details.extend(unless(!is_counted || amount.milli_value() % 1000 == 0, "must be an integer"));
     details
-}
-
-/// Rounds the amounts of a list of resources up to thousandths.
-fn round_to_millis(amounts: &mut Value) {
-    for value in amounts.as_object_mut().into_iter().flat_map(|map| map.values_mut()) {
-        if let Some(amount) = Quantity::from_value(value).ok().filter(|amount| amount.nano() % 1_000_000 != 0) {
-            *value = Quantity::milli(amount.milli_value()).to_string().into();
-        }
-    }
 }
 
 fn absolute_path(text: &str) -> Vec<String> {

@@ -195,6 +195,16 @@ fn versions(definition: &Value, at: &Path, errors: &mut Vec<FieldError>) {
     if names.windows(2).any(|pair| matches!(pair, [first, second] if first == second)) {
         errors.push(FieldError::invalid(&at.child("versions"), &shown, "must contain unique version names"));
     }
+    if let Some(first) = versions.first() {
+        let name = place::text_or_empty(first, &["name"]);
+        joined(
+            errors,
+            &at.child("version"),
+            name,
+            "",
+            &if name.is_empty() { Vec::new() } else { names::dns1035_label(name) },
+        );
+    }
     if versions.iter().filter(|version| place::flag(version, &["storage"])).count() != 1 {
         let detail = "must have exactly one version marked as storage version";
         errors.push(FieldError::invalid(&at.child("versions"), &shown, detail));

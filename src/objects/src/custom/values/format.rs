@@ -58,6 +58,10 @@ pub(super) fn check_text(format: &str, text: &str) -> Option<bool> {
     string_check(format).map(|check| check(text))
 }
 
+pub(crate) fn is_text_format(format: &str) -> bool {
+    string_check(format).is_some()
+}
+
 fn string_check(format: &str) -> Option<Check> {
     let name = format.replace('-', "");
     STRINGS.iter().find(|(known, _)| *known == name).map(|(_, check)| *check)
