@@ -256,8 +256,11 @@ async fn dispatch(
     let in_progress = Arc::<InProgress>::default();
     request.in_progress = Arc::downgrade(&in_progress);
     let feed = streaming::feed::Feed::requested(&mut request, method, verb, &subresource);
+    // That of a custom kind can change while the request is served.
+    let deprecation = request.kind.deprecation().filter(|_| request.kind.custom.is_none()).map(str::to_owned);
     let response = Box::pin(admitted(request, &path, subresource, verb, method, body, &permit)).await;
     let mut response = response.unwrap_or_else(|problem| problem.response());
+    warn(&mut response, deprecation.as_slice());
     warn(&mut response, &in_progress.warnings.lock());
     let response = permit.finish(response, api.replica.wall_ms());
     Ok(match feed {

@@ -40,8 +40,6 @@ pub(super) fn defaults(object: &mut Value) {
     }
     if service_type != "ExternalName" {
         place::fill(spec, "internalTrafficPolicy", "Cluster");
-    } else if matches!(place::text(spec, &["internalTrafficPolicy"]), Some("Cluster" | "Local")) {
-        place::remove(spec, &["internalTrafficPolicy"]);
     }
 }
 
@@ -70,6 +68,8 @@ pub(super) fn finish(new: &mut Value, old: Option<&Value>) {
     }
     if needs_cluster_ip(spec) {
         set_families(spec, old);
+    } else if matches!(place::text(spec, &["internalTrafficPolicy"]), Some("Cluster" | "Local")) {
+        place::remove(spec, &["internalTrafficPolicy"]);
     }
     if let Some(old) = old {
         drop_unneeded(spec, old);

@@ -82,7 +82,8 @@ impl Agent {
         let request = request.header("content-type", "application/json").body(object.to_string().into());
         let response = self.plane.kubernetes().handle(request.expect("a request")).await.expect("a response");
         let (parts, body) = response.into_parts();
-        let warning = parts.headers.get("warning").map_or("", |warning| warning.to_str().expect("text")).to_owned();
+        let warnings = parts.headers.get_all("warning").iter();
+        let warning: String = warnings.map(|warning| warning.to_str().expect("text")).collect();
         let body = body.collect().await.expect("a body").to_bytes();
         (parts.status.as_u16(), warning, serde_json::from_slice(&body).expect("JSON"))
     }
@@ -327,6 +328,7 @@ async fn authors_of_endpoints_learn_which_are_left_out() {
     let create = async |name: &str| {
         let endpoints = json!({"metadata": {"name": name}, "subsets": [{"addresses": [{"ip": "2001:db8::1"}]}]});
         let (status, warning, _) = agent.create("api/v1", "endpoints", endpoints).await;
+        assert!(warning.contains("v1 Endpoints is deprecated"), "{warning}");
         (status, warning.contains("2001:db8::1"))
     };
     assert_eq!(create("before").await, (201, false));
