@@ -96,7 +96,12 @@ pub fn write(kind: &Kind, object: &mut Value, scale: &Value) -> Result<(), Statu
     }
     let refused = |detail: &str| {
         let error = FieldError::invalid(&Path::new("spec").child("replicas"), &requested, detail);
-        Status::invalid(kind.into(), place::text_or_empty(object, &["metadata", "name"]), &[error])
+        let scale = crate::status::Resource { group: "autoscaling", plural: "scales", kind: "Scale" };
+        Status::invalid(
+            if custom.is_some() { kind.into() } else { scale },
+            place::text_or_empty(object, &["metadata", "name"]),
+            &[error],
+        )
     };
     let replicas = requested.as_i64().filter(|number| i32::try_from(*number).is_ok());
     let replicas = replicas.ok_or_else(|| refused("must be a 32-bit integer"))?;

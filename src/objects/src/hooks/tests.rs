@@ -257,7 +257,7 @@ fn scales() {
     assert_eq!(object["spec"]["replicas"], json!(0));
     let error = scale::write(deployments, &mut object, &json!({"spec": {"replicas": -1}})).expect_err("negative");
     let message =
-        "Deployment.apps \"web\" is invalid: spec.replicas: Invalid value: -1: must be greater than or equal to 0";
+        "Scale.autoscaling \"web\" is invalid: spec.replicas: Invalid value: -1: must be greater than or equal to 0";
     assert_eq!(error.message, message);
     let scalable = registry().kinds().iter().filter(|kind| kind.subresource("scale").is_some());
     for kind in scalable {

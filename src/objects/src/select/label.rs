@@ -191,7 +191,7 @@ impl fmt::Display for LabelSelector {
                     values => write!(f, "{key} in ({})", values.join(",")),
                 },
                 Test::NotIn(values) => match values.as_slice() {
-                    [value] => write!(f, "{key}!={value}"),
+                    [value] if value.is_empty() => write!(f, "{key}!="),
                     values => write!(f, "{key} notin ({})", values.join(",")),
                 },
                 Test::Exists => f.write_str(key),

@@ -324,7 +324,7 @@ pub(super) fn check_status_update(subject: &Subject<'_>, findings: &mut Findings
         }
     }
     let has_changed = |field: &str| place::get(old, &[field]).is_some_and(|before| *before != status[field]);
-    if has_changed("completionTime") {
+    if has_changed("completionTime") && !status["completionTime"].is_null() {
         refuse_field(subject, findings, "completionTime", IMMUTABLE);
     }
     let is_resuming = condition::is_true(old_job, "Suspended") && !condition::is_true(job, "Suspended");
