@@ -121,10 +121,10 @@ spec:
 ---
 apiVersion: networking.k8s.io/v1
 kind: ServiceCIDR
-metadata: {name: more}
+metadata: {name: more, finalizers: [networking.k8s.io/service-cidr-finalizer]}
 spec: {cidrs: [10.97.0.0/24, "fd00:97::/112"]}
 status:
-  conditions: [{type: Ready, status: "False", reason: Terminating, message: "", lastTransitionTime: "2020-01-01T00:00:00Z"}]
+  conditions: [{type: Ready, status: "True", reason: "", message: Kubernetes Service CIDR is ready, lastTransitionTime: "2020-01-01T00:00:00Z"}]
 ---
 apiVersion: networking.k8s.io/v1
 kind: IPAddress

@@ -138,7 +138,7 @@ status:
   attached: true
   attachmentMetadata: {device: /dev/sdb}
   attachError: {message: busy, time: "2020-01-01T00:00:00Z"}
-  detachError: {message: busy}
+  detachError: {message: busy, time: "2020-01-01T00:00:00Z"}
 ---
 apiVersion: storage.k8s.io/v1
 kind: VolumeAttachment

@@ -208,12 +208,12 @@ fn hide_varying(text: &str) -> String {
 
 fn split_success(mut body: Value) -> (Part, Part) {
     let (mut values, mut owners) = (Part::new(), Part::new());
-    let columns = body["columnDefinitions"].as_array().into_iter().flatten();
-    if let Some(age) = columns.map(|column| text(&column["name"])).position(|name| name == "Age") {
-        for row in body.get_mut("rows").and_then(Value::as_array_mut).into_iter().flatten() {
-            if let Some(cell) = row.pointer_mut(&format!("/cells/{age}")).filter(|cell| AGE.is_match(text(cell))) {
-                *cell = json!("<age>");
-            }
+    let columns = body["columnDefinitions"].as_array().map_or(&[][..], Vec::as_slice);
+    // The age of an IPAddress is in a cell without a column.
+    let age = columns.iter().position(|column| column["name"] == "Age").unwrap_or(columns.len());
+    for row in body.get_mut("rows").and_then(Value::as_array_mut).into_iter().flatten() {
+        if let Some(cell) = row.pointer_mut(&format!("/cells/{age}")).filter(|cell| AGE.is_match(text(cell))) {
+            *cell = json!("<age>");
         }
     }
     flatten(&body, &mut String::new(), &mut values, &mut owners);

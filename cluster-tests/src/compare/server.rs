@@ -17,11 +17,12 @@ use crate::cluster::free_address;
 use crate::process::Process;
 use crate::wait::{LIMIT, until};
 
-/// Conditions that kube-apiserver itself sets soon after a create, and whether quiltd does.
-const CONDITIONS: [(&str, &str, bool); 3] = [
-    ("CustomResourceDefinition", "Established", true),
-    ("APIService", "Available", false),
-    ("FlowSchema", "Dangling", false),
+/// Conditions that a server itself sets soon after a create: whether quiltd does, and whether upstream does.
+const CONDITIONS: [(&str, &str, [bool; 2]); 4] = [
+    ("CustomResourceDefinition", "Established", [true, true]),
+    ("APIService", "Available", [false, true]),
+    ("FlowSchema", "Dangling", [false, true]),
+    ("ServiceCIDR", "Ready", [true, false]),
 ];
 
 /// Upstream's admission reads caches, and nothing shows when they have a write.
@@ -147,7 +148,7 @@ impl Server {
 
     async fn read_stored(&self, group: &Group) -> Result<Value> {
         let awaited =
-            CONDITIONS.iter().find(|(kind, _, by_both)| *kind == group.kind() && (*by_both || self.is_upstream));
+            CONDITIONS.iter().find(|(kind, _, is_set)| *kind == group.kind() && is_set[usize::from(self.is_upstream)]);
         until(&group.name, || async {
             let reply = self.client.get(&group.path).await?;
             let mut conditions = reply.body["status"]["conditions"].as_array().into_iter().flatten();
