@@ -42,8 +42,6 @@ pub(super) fn mutate<H: Host>(host: &H, request: &Request<'_>, object: &mut Valu
         ("storage.k8s.io", "volumeattributesclasses", None) => {
             add_once(object, &["metadata", "finalizers"], ATTRIBUTES_PROTECTION.into());
         }
-        // Kubernetes counts only its changes.
-        ("storage.k8s.io", "csidrivers", None) => drop(place::remove(object, &["metadata", "generation"])),
         ("networking.k8s.io", "ingresses", None) => set_ingress_class(host, object)?,
         _ => {}
     }
