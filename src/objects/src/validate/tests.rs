@@ -441,7 +441,7 @@ fn declared_rules() {
     );
     let old = json!({"metadata": {"name": "c"}, "provisioner": "a"});
     let found = update(classes, &with(&old, "/provisioner", json!("b")), &old);
-    assert_eq!(found[0].to_string(), "provisioner: Invalid value: \"b\": field is immutable");
+    assert_eq!(found[0].to_string(), "provisioner: Forbidden: updates to provisioner are forbidden.");
     let policies = kind("networking.k8s.io", "v1", "NetworkPolicy");
     let policy =
         json!({"metadata": {"name": "p", "namespace": "d"}, "spec": {"podSelector": {}, "policyTypes": ["Sideways"]}});
