@@ -143,7 +143,9 @@ fn success_policies() {
     check(&rule(json!({"succeededIndexes": "0,2-4", "succeededCount": 4})), &[]);
     check(
         &json!({"successPolicy": {"rules": [{"succeededCount": 1}]}}),
-        &["spec.successPolicy: Invalid value: {\"rules\":[{\"succeededCount\":1}]}: requires indexed completion mode"],
+        &[
+            "spec.successPolicy: Invalid value: {\"Rules\":[{\"SucceededIndexes\":null,\"SucceededCount\":1}]}: requires indexed completion mode",
+        ],
     );
     let parsing = |text: &str, problem: &str| {
         let expected =
