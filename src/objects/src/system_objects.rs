@@ -204,6 +204,15 @@ impl SystemObject {
     }
 }
 
+/// Whether a built-in binding gives this service account the role of one of Kubernetes' controllers.
+#[must_use]
+pub fn is_controller_account(namespace: &str, name: &str) -> bool {
+    let is_bound = |own: &SystemObject| {
+        own.resource == "clusterrolebindings" && own.name.strip_prefix("system:controller:") == Some(name)
+    };
+    namespace == "kube-system" && cluster_objects().iter().any(is_bound)
+}
+
 /// Gives a new object the name, uid and time of creation in `own`.
 fn identify(mut object: Value, own: &Value, namespace: &str) -> Value {
     let namespace = Some("namespace").filter(|_| !namespace.is_empty());

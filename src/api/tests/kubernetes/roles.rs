@@ -249,3 +249,18 @@ async fn only_the_built_in_cluster_grants_the_metrics() {
     }
     plane.call(http::Request::get("/metrics").body(Default::default()).expect("a request")).await.expect(401);
 }
+
+/// The roles of upstream's controllers are bound in every cluster, and must not be within the reach of `edit`.
+#[tokio::test]
+async fn an_editor_cannot_become_a_controller() {
+    let plane = Plane::start().await;
+    let verbs = rule(&["create"], "", &["serviceaccounts"]);
+    cluster_role(&plane, "accounts", &json!([verbs])).await;
+    bind(&plane, "", "accounts", "jane").await;
+    let path = "/api/v1/namespaces/kube-system/serviceaccounts";
+    let account = |name: &str| json!({"metadata": {"name": name}});
+    let controller = account("clusterrole-aggregation-controller");
+    by(&plane, "jane", Method::POST, path, &account("other")).await.expect(201);
+    by(&plane, "jane", Method::POST, path, &controller).await.refusal(403, "Forbidden");
+    plane.post(path, &controller).await.expect(201);
+}

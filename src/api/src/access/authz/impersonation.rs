@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
+use quilt_objects::system_objects::is_controller_account;
 use quilt_raft::View;
 
 use super::Authorizer;
@@ -101,7 +102,13 @@ impl Impersonation {
             .extra
             .iter()
             .flat_map(|(key, values)| values.iter().map(move |value| one(AUTHENTICATION, "userextras", key, value)));
-        std::iter::once(user).chain(groups).chain(uid).chain(extra).collect()
+        let controller = self.service_account().filter(|(namespace, name)| is_controller_account(namespace, name));
+        std::iter::once(user)
+            .chain(controller.map(|_| Attributes::escalation()))
+            .chain(groups)
+            .chain(uid)
+            .chain(extra)
+            .collect()
     }
 
     /// The groups that this user has: those of the request, or else those that follow from the name.
@@ -195,6 +202,9 @@ mod tests {
         );
         let robot = [("Impersonate-User", "system:serviceaccount:ci:robot")];
         assert_eq!(asked(&robot), ["/serviceaccounts//ci/robot"]);
+        let controller = parse(&[("Impersonate-User", "system:serviceaccount:kube-system:job-controller")]);
+        let verbs = controller.expect("valid").expect("some").attributes().into_iter().map(|one| one.verb);
+        assert_eq!(verbs.collect::<Vec<_>>(), ["impersonate", "escalate"]);
         assert_eq!(asked(&[("Impersonate-User", "system:serviceaccount:ci")]), ["/users///system:serviceaccount:ci"]);
     }
 

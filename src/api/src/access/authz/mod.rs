@@ -61,6 +61,11 @@ pub struct Attributes {
 }
 
 impl Attributes {
+    /// What it takes to become one of Kubernetes' controllers, which together have every right.
+    pub(crate) fn escalation() -> Self {
+        Self { verb: "escalate".into(), group: GROUP.into(), resource: "clusterroles".into(), ..Self::default() }
+    }
+
     /// For an object of `kind`.
     pub fn object(verb: &str, kind: &Kind, namespace: &str, name: &str) -> Self {
         Self {

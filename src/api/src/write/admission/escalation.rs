@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quilt_objects::place;
 use quilt_objects::status::{Resource, Status};
+use quilt_objects::system_objects::is_controller_account;
 use quilt_proto::{Compare, Key};
 use quilt_raft::View;
 use serde_json::Value;
 
 use crate::access::authz::roles::Held;
 use crate::access::authz::rule::{Permission, Rule};
-use crate::access::authz::{Attributes, GROUP, is_unlimited, read_roles};
+use crate::access::authz::{Attributes, GROUP, check, is_unlimited, read_roles};
 use crate::http::problem::Problem;
 use crate::store::record;
 use crate::write::ObjectWrite;
@@ -47,6 +48,22 @@ pub(crate) fn admit(
         _ => writer.binding(new)?,
     };
     Ok(Claims { compares, ops: Vec::new() })
+}
+
+/// The service account of a controller is bound before it exists, so creating it grants its role.
+pub(crate) fn admit_account(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    _: Part,
+    old: Option<&Value>,
+    new: &mut Value,
+) -> Result<Claims, Problem> {
+    let is_bound = is_controller_account(write.namespace, place::text_or_empty(new, &["metadata", "name"]));
+    if old.is_some() || !is_bound || write.identity.user == "system:kube-controller-manager" {
+        return Ok(Claims::default());
+    }
+    let grant = check(&write.writer.authorizer, view, write.cluster, write.identity, &Attributes::escalation())?;
+    Ok(Claims { compares: grant.compares, ops: Vec::new() })
 }
 
 /// Whether at most the metadata has changed that decides when an object is deleted: controllers write it.

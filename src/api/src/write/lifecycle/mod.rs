@@ -110,7 +110,7 @@ const PLAIN: Lifecycle = Lifecycle {
 
 const NOTHING: Claims = Claims { compares: Vec::new(), ops: Vec::new() };
 
-static ENTRIES: [Lifecycle; 21] = [
+static ENTRIES: [Lifecycle; 22] = [
     Lifecycle {
         group: "apiextensions.k8s.io",
         resource: "customresourcedefinitions",
@@ -141,6 +141,7 @@ static ENTRIES: [Lifecycle; 21] = [
     Lifecycle { resource: "pods", deletion: pods::deletion, removed_kind: "Pod", ..PLAIN },
     Lifecycle { resource: "resourcequotas", allocate: quotas::allocate, ..PLAIN },
     Lifecycle { group: "scheduling.k8s.io", resource: "priorityclasses", allocate: priorities::allocate, ..PLAIN },
+    Lifecycle { resource: "serviceaccounts", admit: escalation::admit_account, ..PLAIN },
     Lifecycle { resource: "secrets", admit: secrets::admit, allocate: secrets::allocate, ..PLAIN },
     Lifecycle { resource: "endpoints", admit: ignored_addresses::admit, ..PLAIN },
     Lifecycle { group: "discovery.k8s.io", resource: "endpointslices", admit: ignored_addresses::admit, ..PLAIN },
