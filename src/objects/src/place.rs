@@ -11,6 +11,12 @@ pub fn get<'a>(document: &'a Value, path: &[&str]) -> Option<&'a Value> {
     path.iter().try_fold(document, |place, key| place.get(*key)).filter(|value| !value.is_null())
 }
 
+/// The same, and `Null` for what is absent.
+#[must_use]
+pub fn at<'a>(document: &'a Value, path: &[&str]) -> &'a Value {
+    get(document, path).unwrap_or(&Value::Null)
+}
+
 #[must_use]
 pub fn text<'a>(document: &'a Value, path: &[&str]) -> Option<&'a str> {
     get(document, path).and_then(Value::as_str)

@@ -56,7 +56,7 @@ pub(crate) fn complete_update(kind: &Kind, new: &mut Value, old: &Value, part: U
         }
     } else if is(kind, "DaemonSet") && part == UpdatedPart::Main {
         let before = place::text(old, &TEMPLATE_GENERATION).and_then(|text| text.parse::<i64>().ok());
-        let has_changed = new["spec"]["template"] != old["spec"]["template"];
+        let has_changed = place::at(new, &["spec", "template"]) != place::at(old, &["spec", "template"]);
         // One that is older than the annotation gets it with its next template.
         if before.is_some() || has_changed {
             let generation = before.unwrap_or(1).saturating_add(i64::from(has_changed));
@@ -89,7 +89,7 @@ pub(crate) fn complete_pod(kind: &Kind, pod: &mut Value) {
     for constraint in place::items_mut(spec, &["topologySpreadConstraints"]) {
         merge_label_keys(constraint, &labels);
     }
-    if annotations.is_object() && spec["os"]["name"] != "windows" {
+    if annotations.is_object() && place::at(spec, &["os", "name"]) != "windows" {
         set_app_armor_profiles(spec, &annotations);
     }
     if place::get(spec, &["resources"]).is_some() {
@@ -100,13 +100,15 @@ pub(crate) fn complete_pod(kind: &Kind, pod: &mut Value) {
 /// The manifest of a Pod can be applied again, although the Pod has more.
 fn keep_derived(kind: &Kind, new: &mut Value, old: &Value) {
     const FIELDS: [&str; 4] = ["affinity", "topologySpreadConstraints", "resources", "terminationGracePeriodSeconds"];
-    if FIELDS.iter().all(|field| new["spec"][*field] == old["spec"][*field]) {
+    if FIELDS.iter().all(|field| place::at(new, &["spec", field]) == place::at(old, &["spec", field])) {
         return;
     }
     let mut derived = new.clone();
     place::keep(&mut derived, old, &["metadata", "labels"]);
     complete_pod(kind, &mut derived);
-    for field in FIELDS.into_iter().filter(|field| derived["spec"][*field] == old["spec"][*field]) {
+    for field in
+        FIELDS.into_iter().filter(|field| place::at(&derived, &["spec", field]) == place::at(old, &["spec", field]))
+    {
         place::keep(new, old, &["spec", field]);
     }
 }

@@ -311,7 +311,7 @@ pub fn initial_status(pod: &Value) -> Value {
         let gated = json!({
             "type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
             "message": "Scheduling is blocked due to non-empty scheduling gates",
-            "lastProbeTime": null, "lastTransitionTime": pod["metadata"]["creationTimestamp"],
+            "lastProbeTime": null, "lastTransitionTime": place::at(pod, &["metadata", "creationTimestamp"]),
         });
         place::push(&mut status, &["conditions"], gated);
     }

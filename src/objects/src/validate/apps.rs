@@ -30,7 +30,7 @@ pub(super) fn check_selector(
 }
 
 fn check_selected(selector: &LabelSelector, object: &Value, findings: &mut Findings) {
-    let labels = &object["spec"]["template"]["metadata"]["labels"];
+    let labels = place::at(object, &["spec", "template", "metadata", "labels"]);
     if !selector.matches(labels.as_object()) {
         let at = Path::new("spec.template.metadata.labels");
         findings.errors.push(FieldError::invalid(&at, labels, "`selector` does not match template `labels`"));

@@ -61,7 +61,7 @@ fn to_v2(scaler: &Value) -> Value {
 
 /// Checks the CPU target of `v1`, and what its annotations have for `v2`.
 pub(super) fn check_annotated(subject: &Subject<'_>, findings: &mut Findings) {
-    check_metrics_and_behavior(&to_v2(subject.value)["spec"], &Path::new("spec"), &mut findings.errors);
+    check_metrics_and_behavior(place::at(&to_v2(subject.value), &["spec"]), &Path::new("spec"), &mut findings.errors);
 }
 
 pub(super) fn check_scale_to_zero(subject: &Subject<'_>, findings: &mut Findings) {

@@ -29,7 +29,7 @@ pub(super) fn check_selector(subject: &Subject<'_>, findings: &mut Findings) {
 pub(super) fn check_generated_selector(subject: &Subject<'_>, findings: &mut Findings) {
     let job = subject.value;
     let Some(uid) = place::text(job, &["metadata", "uid"]) else { return };
-    let (labels, mut generated) = (&job["spec"]["template"]["metadata"]["labels"], json!({}));
+    let (labels, mut generated) = (place::at(job, &["spec", "template", "metadata", "labels"]), json!({}));
     for label in hooks::JOB_LABELS {
         let value =
             if label.ends_with("controller-uid") { uid } else { place::text_or_empty(job, &["metadata", "name"]) };
@@ -42,7 +42,7 @@ pub(super) fn check_generated_selector(subject: &Subject<'_>, findings: &mut Fin
         }
         place::set(&mut generated, &[label], value);
     }
-    if subject.old.is_none() && job["metadata"]["labels"] == generated {
+    if subject.old.is_none() && *place::at(job, &["metadata", "labels"]) == generated {
         // They are a copy of the template's, which has the same errors.
         findings.errors.retain(|error| error.field != "metadata.labels");
     }

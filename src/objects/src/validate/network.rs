@@ -180,7 +180,7 @@ fn check_controller(controller: &Subject<'_>, findings: &mut Findings) {
 fn check_class_namespace(namespace: &Subject<'_>, findings: &mut Findings) {
     match namespace.value.as_str() {
         None => {
-            findings.errors.push(FieldError::required(&namespace.path(), "`parameters.scope` is set to 'Namespace'"))
+            findings.errors.push(FieldError::required(&namespace.path(), "`parameters.scope` is set to 'Namespace'"));
         }
         Some(name) => invalid(&mut findings.errors, &namespace.path(), name, names::dns1123_label(name)),
     }

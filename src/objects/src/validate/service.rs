@@ -172,7 +172,7 @@ fn check_addresses(spec: &Value, rules: Rules) -> Vec<FieldError> {
         match ip.as_str().unwrap_or_default() {
             "" | "None" if !is_strict => {}
             "None" if index == 0 => {
-                errors.extend((ips.len() > 1).then(|| refuse("'None' must be the first and only value")))
+                errors.extend((ips.len() > 1).then(|| refuse("'None' must be the first and only value")));
             }
             _ => errors.push(FieldError::invalid(&at.index(index), ip, NOT_AN_IP)),
         }

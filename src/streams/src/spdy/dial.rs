@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -26,7 +27,7 @@ pub struct Forwarded {
     output: StreamOutput,
     errors: StreamReader,
     /// Sends the end of the output, when it is polled. `None` after that.
-    finish: Option<Pin<Box<dyn Future<Output = Result<(), Closed>> + Send>>>,
+    finish: Option<BoxFuture<'static, Result<(), Closed>>>,
     _in_use: oneshot::Sender<()>,
 }
 

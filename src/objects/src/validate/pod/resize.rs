@@ -19,7 +19,7 @@ pub(crate) fn check(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
     let (at, spec, old_spec) = (Path::new("spec"), &new["spec"], &old["spec"]);
     if place::get(old, &["metadata", "annotations", MIRROR]).is_some() {
         forbid(&Path::new(""), "static pods cannot be resized");
-    } else if old_spec["os"]["name"] == "windows" {
+    } else if place::at(old_spec, &["os", "name"]) == "windows" {
         forbid(&Path::new(""), "windows pods cannot be resized");
     }
     for list in LISTS {
@@ -84,12 +84,12 @@ fn check_holder(new: &Value, old: &Value, at: &Path, word: &str, immutable: &str
     let mut has_other_change = new["claims"] != old["claims"];
     for group in ["requests", "limits"] {
         let names = |resources| place::map(resources, &[group]).into_iter().flatten().map(|(name, _)| name.as_str());
-        if names(old).any(|name| new[group][name].is_null()) {
+        if names(old).any(|name| place::at(new, &[group, name]).is_null()) {
             let at = at.child("resources").child(group);
             errors.push(FieldError::forbidden(&at, &format!("{word} {group} cannot be removed")));
         }
         let mut others = names(new).chain(names(old)).filter(|name| !matches!(*name, "cpu" | "memory"));
-        has_other_change |= others.any(|name| new[group][name] != old[group][name]);
+        has_other_change |= others.any(|name| place::at(new, &[group, name]) != place::at(old, &[group, name]));
     }
     if has_other_change {
         errors.push(FieldError::forbidden(&Path::new("spec"), immutable));

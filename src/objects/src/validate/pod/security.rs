@@ -42,7 +42,7 @@ pub(super) fn check_seccomp_file(subject: &Subject<'_>, findings: &mut Findings)
     match subject.value.as_str() {
         Some(file) => volumes::judge_descending_path(file).iter().for_each(|detail| findings.refuse(subject, detail)),
         None => {
-            findings.errors.push(FieldError::required(&subject.path(), "must be set when seccomp type is Localhost"))
+            findings.errors.push(FieldError::required(&subject.path(), "must be set when seccomp type is Localhost"));
         }
     }
 }

@@ -123,7 +123,7 @@ fn find_fractional_bytes(resources: &Value, at: &dyn Fn() -> Path, findings: &mu
 pub(super) fn warn_of_stateful_set(subject: &Subject<'_>, findings: &mut Findings) {
     for (index, claim) in place::items(subject.value, &["volumeClaimTemplates"]).iter().enumerate() {
         let at = || subject.path().child("volumeClaimTemplates").index(index).child("resources");
-        find_fractional_bytes(&claim["spec"]["resources"], &at, findings);
+        find_fractional_bytes(place::at(claim, &["spec", "resources"]), &at, findings);
     }
     if place::int(subject.value, &["revisionHistoryLimit"]).is_some_and(i64::is_negative) {
         let text = "a negative value retains all historical revisions; a value >= 0 is recommended";
