@@ -25,7 +25,8 @@ assert core.delete_namespaced_service_account("py", "default").metadata.name == 
 
 # An autoscaler without a status from a controller can be listed.
 scaling = client.AutoscalingV2Api()
-scaler = {"metadata": {"name": "py"}, "spec": {"maxReplicas": 3, "scaleTargetRef": {"kind": "Deployment", "name": "x"}}}
+target = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "x"}
+scaler = {"metadata": {"name": "py"}, "spec": {"maxReplicas": 3, "scaleTargetRef": target}}
 scaling.create_namespaced_horizontal_pod_autoscaler("default", scaler)
 assert [item.metadata.name for item in scaling.list_namespaced_horizontal_pod_autoscaler("default").items] == ["py"]
 scaling.delete_namespaced_horizontal_pod_autoscaler("py", "default")

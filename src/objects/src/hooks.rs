@@ -262,7 +262,7 @@ static HOOKS: &[(&str, &str, Hooks)] = &[
         "Ingress",
         Hooks::plain(&table::core::INGRESSES).status(InitialStatus::Computed(service::initial_status)),
     ),
-    ("networking.k8s.io", "IPAddress", Hooks::plain(&table::PLAIN).named(crate::names::path_segment)),
+    ("networking.k8s.io", "IPAddress", Hooks::plain(&table::settings::IP_ADDRESSES).named(crate::names::path_segment)),
     ("networking.k8s.io", "IngressClass", Hooks::plain(&table::core::INGRESS_CLASSES)),
     (
         "networking.k8s.io",
