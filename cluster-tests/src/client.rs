@@ -152,7 +152,8 @@ impl Client {
 }
 
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the one library of cryptography here")]
-fn crypto_provider() -> rustls::crypto::CryptoProvider {
+#[must_use]
+pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 

@@ -286,7 +286,7 @@ async fn a_webhook_of_the_suite_is_called() -> Result<()> {
     let environment = Environment::start("").await?;
     let (certificate, key) = Authority::new()?.issue_server("127.0.0.1")?;
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
-    let config = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = rustls::ServerConfig::builder_with_provider(cluster_tests::client::crypto_provider().into());
     let config = config.with_safe_default_protocol_versions()?.with_no_client_auth();
     let config = config.with_single_cert(vec![certificate.der().clone()], key.into())?;
     let port = TcpListener::bind("127.0.0.1:0").await?;
