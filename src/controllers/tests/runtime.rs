@@ -296,7 +296,8 @@ async fn is_established(bench: &Bench, key: &Key) -> bool {
     quilt_objects::condition::is_true(&definition, "Established")
 }
 
-/// The first transaction after the creation of a definition establishes it. When it is deleted, so are its objects.
+/// The first transaction after the creation of a definition establishes it, and the second makes its APIService. When it
+/// is deleted, so are its objects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_transaction_establishes_a_definition() {
     let bench = Bench::start().await;
@@ -305,8 +306,10 @@ async fn one_transaction_establishes_a_definition() {
     bench.until("it is established", async |bench| is_established(bench, &key).await).await;
     let metrics = bench.controllers.metrics();
     let applied = || metrics.get(Controller::Definition, Counter::Applied);
-    bench.until("the transaction is counted", async |_| applied() > 0).await;
-    assert_eq!(applied(), 1);
+    let has_service = async |bench: &Bench| !bench.list("apiregistration.k8s.io", "apiservices").await.is_empty();
+    bench.until("it has its APIService", has_service).await;
+    bench.until("both transactions are counted", async |_| applied() >= 2).await;
+    assert_eq!(applied(), 2);
     let widget = Key::new("default", "example.com", "widgets", "", "w").expect("valid");
     bench.put(&widget, json!({})).await;
     bench.change(&key, |definition| definition["metadata"]["deletionTimestamp"] = json!("2026-01-08T10:00:00Z")).await;
