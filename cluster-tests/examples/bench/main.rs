@@ -8,6 +8,7 @@ mod node;
 mod quilt;
 mod schedule;
 mod store;
+mod upstream;
 
 use anyhow::Result;
 use clap::Parser;
@@ -20,6 +21,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[derive(Debug, Parser)]
 #[command(name = "bench", bin_name = "./scripts/bench", max_term_width = 110)]
 enum Benchmark {
+    Upstream(upstream::Arguments),
     Store(store::Arguments),
     Api(api::Arguments),
     Quilt(quilt::Arguments),
@@ -32,6 +34,7 @@ enum Benchmark {
 #[tokio::main]
 async fn main() -> Result<()> {
     match Benchmark::parse() {
+        Benchmark::Upstream(arguments) => upstream::run(arguments).await,
         Benchmark::Store(arguments) => store::run(arguments).await,
         Benchmark::Api(arguments) => api::run(arguments).await,
         Benchmark::Quilt(arguments) => quilt::run(arguments).await,

@@ -27,6 +27,7 @@ pub mod servers;
 pub mod slices;
 pub mod soak;
 pub mod syncs;
+pub mod upstream;
 pub mod usage;
 
 #[allow(

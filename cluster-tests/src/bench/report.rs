@@ -68,7 +68,7 @@ fn line(row: &Row) -> String {
     format!("{:<42} {:>11} {peer:>11}  {ratio:>6}  {interval:<15} {}", row.row, number(row.ours), row.unit)
 }
 
-fn number(value: f64) -> String {
+pub(super) fn number(value: f64) -> String {
     match value {
         value if value >= 1_000.0 => format!("{value:.0}"),
         value if value >= 10.0 => format!("{value:.1}"),

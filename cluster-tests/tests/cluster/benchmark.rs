@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::bench::api::case::{ALL, Case};
-use cluster_tests::bench::syncs;
+use cluster_tests::bench::{syncs, upstream};
 use cluster_tests::binary;
 use cluster_tests::cluster::elements;
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ const COUNTS: [(&str, f64); 3] = [
     ("kib-per-idle-watch/10000c/256B", 16.0),
 ];
 
-/// Runs a benchmark without a peer. Returns the table, and what it wrote as JSON.
+/// Runs a benchmark without etcd. Returns the table, and what it wrote as JSON.
 fn run(benchmark: &str, arguments: &[&str]) -> Result<(String, Value)> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("rows.json");
@@ -76,6 +76,19 @@ fn every_row_of_the_api_is_measured() -> Result<()> {
             let ours = value(&written, &name).with_context(|| table.clone())?;
             ensure!(ours >= 0.0, "{name} is {ours}: {table}");
         }
+    }
+    Ok(())
+}
+
+/// With quiltd in the place of upstream, every row gets right answers from both sides.
+#[test]
+fn every_row_of_the_comparison_with_upstream_is_measured() -> Result<()> {
+    let quiltd = binary::quiltd()?.display().to_string();
+    let sizes = ["--pairs=1", "--slice-ms=20", "--pods=30", "--watchers=4", "--kubelets=3"];
+    let (table, written) = run("upstream", &[&sizes[..], &["--against", &quiltd]].concat())?;
+    for name in upstream::names().chain(["list-protobuf/client", "kubelets/memory"]) {
+        let is_paired = elements(&written["rows"]).any(|row| row["row"] == name && row["peer"].is_number());
+        ensure!(is_paired && value(&written, name)? >= 0.0, "{name} is missing: {table}");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: builds quiltd and the benchmark, finds etcd for comparison, and runs the benchmark.
+//! `cargo xtask bench`: builds quiltd and the benchmark, finds what it is compared with, and runs the benchmark.
 
 use std::env::var_os;
 use std::ffi::{OsStr, OsString};
@@ -9,10 +9,12 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{debian, nodes, rocksdb};
+use crate::{compare, debian, nodes, rocksdb};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Bench {
+    /// Three replicas, compared with etcd, kube-apiserver, controller manager and scheduler.
+    Upstream(Args),
     /// The store of three replicas, compared with three members of etcd.
     Store(Args),
     /// The Kubernetes API of three replicas, compared with three members of etcd.
@@ -29,6 +31,7 @@ impl Bench {
     /// The subcommand of the program that measures, and its arguments.
     const fn subcommand(&self) -> (&'static str, &Args) {
         match self {
+            Self::Upstream(args) => ("upstream", args),
             Self::Store(args) => ("store", args),
             Self::Api(args) => ("api", args),
             Self::Quilt(args) => ("quilt", args),
@@ -63,10 +66,12 @@ pub(crate) fn run(workspace: &Workspace, bench: &Bench) -> Result<()> {
     if matches!(bench, Bench::Node(_)) {
         benchmark.env(nodes::VARIABLE, nodes::ensure()?);
     }
+    let has = |flag: &str| arguments.iter().any(|argument| argument.to_string_lossy().starts_with(flag));
+    if matches!(bench, Bench::Upstream(_)) && !["--upstream", "--against", "--alone", "--help"].into_iter().any(has) {
+        benchmark.arg("--upstream").arg(compare::install_upstream()?);
+    }
     // Without one of these flags, compare with any etcd that can be found.
-    let selects_etcd =
-        |argument: &OsString| ["--etcd", "--against"].iter().any(|flag| argument.to_string_lossy().starts_with(flag));
-    if matches!(bench, Bench::Store(_) | Bench::Api(_)) && !arguments.iter().any(selects_etcd) {
+    if matches!(bench, Bench::Store(_) | Bench::Api(_)) && !has("--etcd") && !has("--against") {
         match etcd() {
             Ok(etcd) => {
                 benchmark.arg("--etcd").arg(etcd);

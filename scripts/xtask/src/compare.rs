@@ -11,7 +11,7 @@ use crate::workspace::Workspace;
 use crate::{cache, nodes, rocksdb};
 
 const PACKAGES: [&str; 2] = ["kubernetes-server==1.34.3", "etcd==3.4.16"];
-const PROGRAMS: [&str; 2] = ["kube-apiserver", "etcd"];
+const PROGRAMS: [&str; 4] = ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "etcd"];
 
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
@@ -37,11 +37,12 @@ pub(crate) fn run(workspace: &Workspace, Args { arguments }: &Args) -> Result<()
 }
 
 /// Returns the directory with the programs.
-fn install_upstream() -> Result<PathBuf> {
+pub(crate) fn install_upstream() -> Result<PathBuf> {
     let dir = std::path::absolute(cache::dir()?)?.join("upstream");
     let (work, installed, wanted) = (dir.join("conda"), dir.join("installed"), PACKAGES.join(" "));
     let _lock = cache::lock("upstream")?;
-    if std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {
+    let is_complete = PROGRAMS.iter().all(|name| dir.join(name).is_file());
+    if is_complete && std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {
         return Ok(dir);
     }
     eprintln!("   Installing {wanted} into {}: about a minute, only once", dir.display());

@@ -1,0 +1,92 @@
+//! Compares quiltd with upstream's control plane.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use cluster_tests::bench::options::Common;
+use cluster_tests::bench::upstream::{self, Plan, Programs, Sizes};
+use serde_json::json;
+
+/// Compare three replicas with three etcd, three kube-apiserver, a controller manager and a scheduler.
+///
+/// Both get the same work in alternating slices, from clients that decode and check the answers. Most rows are the CPU
+/// time of all servers for one operation. Each row is printed when it is done. The last, kubelets, takes as long as all
+/// the others.
+#[derive(Debug, clap::Args)]
+#[command(after_help = format!("Rows: {}", upstream::names().collect::<Vec<_>>().join(", ")))]
+pub(crate) struct Arguments {
+    /// Only rows whose name contains this. * stands for anything. Can be repeated.
+    #[arg(long = "row", value_name = "PATTERN")]
+    rows: Vec<String>,
+    /// Leave out rows whose name contains this. Can be repeated.
+    #[arg(long = "skip", value_name = "PATTERN")]
+    skipped: Vec<String>,
+    /// Three pairs of short slices, and a tenth of the Pods, watchers and kubelets. For a first look only.
+    #[arg(long)]
+    quick: bool,
+    /// The number of pairs of slices of each row [default: 5].
+    #[arg(long, value_name = "N")]
+    pairs: Option<usize>,
+    /// How long clients repeat a request in a slice [default: 2000].
+    #[arg(long, value_name = "N")]
+    slice_ms: Option<u64>,
+    /// The number of Pods that are listed [default: 10000]. A label selects 30 of them, and a node has 100.
+    #[arg(long, value_name = "N")]
+    pods: Option<usize>,
+    /// The number of watchers by node [default: 1000]. There are 30 % as many by label.
+    #[arg(long, value_name = "N")]
+    watchers: Option<usize>,
+    /// The number of simulated kubelets, with 10 Pods each [default: 5000].
+    #[arg(long, value_name = "N")]
+    kubelets: Option<usize>,
+    /// A directory with etcd, kube-apiserver, kube-controller-manager and kube-scheduler. By default they are installed
+    /// from conda-forge.
+    #[arg(long, value_name = "DIR", group = "peer")]
+    upstream: Option<PathBuf>,
+    /// Another build of quiltd to compare with instead, to measure a change.
+    #[arg(long, value_name = "PATH", group = "peer")]
+    against: Option<PathBuf>,
+    /// Measure only quiltd.
+    #[arg(long, group = "peer")]
+    alone: bool,
+    #[command(flatten)]
+    common: Common,
+}
+
+pub(crate) async fn run(arguments: Arguments) -> Result<()> {
+    let (share, pairs, slice_ms) = if arguments.quick { (10, 3, 500) } else { (1, 5, 2_000) };
+    let sizes = Sizes {
+        pairs: arguments.pairs.unwrap_or(pairs),
+        slice: Duration::from_millis(arguments.slice_ms.unwrap_or(slice_ms)),
+        pods: arguments.pods.unwrap_or(10_000 / share),
+        watchers: arguments.watchers.unwrap_or(1_000 / share),
+        kubelets: arguments.kubelets.unwrap_or(5_000 / share),
+    };
+    let Sizes { pairs, slice, pods, watchers, kubelets } = sizes;
+    ensure!(
+        pairs > 0 && !slice.is_zero() && watchers > 0 && kubelets > 0 && pods > 1,
+        "--pairs, --slice-ms, --watchers and --kubelets must be at least 1, and --pods at least 2"
+    );
+    let against = arguments.against.map(|program| Programs::Quiltd(Some(program)));
+    let peer = against.or_else(|| arguments.upstream.map(Programs::Upstream));
+    ensure!(peer.is_some() || arguments.alone, "give one of --upstream, --against and --alone");
+    let (directory, build) = (arguments.common.directory()?, arguments.common.build()?);
+    let compared = peer.as_ref().map_or_else(|| Ok("nothing".to_owned()), Programs::describe)?;
+    let under = std::path::absolute(directory.path())?;
+    let plan = Plan { sizes, rows: arguments.rows, skipped: arguments.skipped, peer, under };
+    ensure!(upstream::names().any(|row| plan.wants(row)), "no row is selected; --help lists them");
+    println!("{pairs} pairs of slices of {slice:?}; {pods} Pods, {watchers} watchers, {kubelets} kubelets");
+    println!("{build} on {} CPUs, compared with {compared}\n", build.cpus);
+
+    let results = Box::pin(upstream::run(&plan, &mut |line: &str| println!("{line}"))).await?;
+    let mean = results.mean();
+    if let Some((mean, rows)) = mean {
+        println!("\ngeometric mean of {rows} rows of server CPU: {mean:.1} times better");
+    }
+    let about = json!({"sizes": sizes, "peer": compared, "failures": results.failures,
+        "geometric_mean": mean.map(|(mean, _)| mean)});
+    arguments.common.write_rows(&results.rows, &build, about)?;
+    ensure!(results.failures.is_empty(), "not all rows were measured:\n{}", results.failures.join("\n"));
+    Ok(())
+}

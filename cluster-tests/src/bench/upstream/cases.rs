@@ -1,0 +1,271 @@
+//! The rows: what each needs, and what it does in a slice.
+
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use futures::future::try_join_all;
+use serde_json::json;
+
+use super::answers::{self, APPLY, JSON, MERGE, METADATA, PROTOBUF_FIRST, STRATEGIC, Selector, patch};
+use super::side::{AT_ONCE, CREATED, FILLED, Side};
+use super::watcher::Watcher;
+use super::{CPU, Figure, kubelets, manifests};
+use crate::bench::histogram::Histogram;
+use crate::client::Client;
+use crate::cluster::condition;
+
+/// Rows that change or add Pods come after those that read them. A faster side creates more, so creates are last.
+pub(super) const CASES: [(&str, Work); 19] = [
+    ("deployment", Work::Deployment),
+    ("memory", Work::Memory),
+    ("get", Work::Send(Request::Get)),
+    ("list-json", Work::List(Request::List(JSON))),
+    ("list-protobuf", Work::List(Request::List(PROTOBUF_FIRST))),
+    ("list-table", Work::List(Request::Table)),
+    ("list-metadata", Work::List(Request::List(METADATA))),
+    ("list-by-label", Work::Send(Request::ListByLabel)),
+    ("list-by-node", Work::Send(Request::ListByNode)),
+    ("watch-by-label", Work::WatchByLabel),
+    ("watch-by-node", Work::WatchByNode),
+    ("apply-unchanged", Work::Send(Request::Apply)),
+    ("merge-patch", Work::Send(Request::MergePatch)),
+    ("status-update", Work::Send(Request::Status)),
+    ("create-latency", Work::Latency),
+    ("create-configmap", Work::Send(Request::CreateConfigMap)),
+    ("create-custom", Work::Send(Request::CreateCustom)),
+    ("create-pod", Work::Send(Request::CreatePod)),
+    ("kubelets", Work::Kubelets),
+];
+
+const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/created/deployments";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/created/configmaps";
+const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const WIDGETS: &str = "/apis/bench.example/v1/namespaces/created/widgets";
+
+/// The Deployments of all slices add a fifth to the Pods, and at most this many.
+const DEPLOYED_MAX: usize = 2_000;
+const WATCHED_GROUP: &str = "watched";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Work {
+    /// Many clients repeat a request.
+    Send(Request),
+    /// A client of each server lists all Pods. The CPU time of the clients is reported too.
+    List(Request),
+    /// One client creates ConfigMaps, through the servers in turn.
+    Latency,
+    /// From a new Deployment until all its Pods are bound.
+    Deployment,
+    Memory,
+    /// New Pods, each of which all watchers get.
+    WatchByLabel,
+    /// New Pods, each of which one watcher gets.
+    WatchByNode,
+    Kubelets,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Request {
+    Get,
+    /// With this `Accept`.
+    List(&'static str),
+    Table,
+    ListByLabel,
+    ListByNode,
+    Apply,
+    MergePatch,
+    Status,
+    CreateConfigMap,
+    CreateCustom,
+    CreatePod,
+}
+
+impl Work {
+    pub(super) async fn prepare(self, side: &mut Side) -> Result<()> {
+        match self {
+            Self::Send(request) | Self::List(request) => {
+                if request == Request::CreateCustom {
+                    define_widgets(side).await?;
+                }
+                // A server may build a cache or an index for its first request.
+                for client in side.clients() {
+                    request.send(side, client).await?;
+                }
+            }
+            Self::WatchByLabel => {
+                let selector = |_| Selector::Group(WATCHED_GROUP.to_owned());
+                side.watchers = Watcher::open(side, count_watched(side), selector).await?;
+            }
+            Self::WatchByNode => {
+                side.add_nodes(side.sizes.watchers).await?;
+                side.watchers = Watcher::open(side, side.sizes.watchers, Selector::node).await?;
+            }
+            Self::Kubelets => Box::pin(kubelets::prepare(side)).await?,
+            Self::Latency | Self::Deployment | Self::Memory => {}
+        }
+        Ok(())
+    }
+
+    pub(super) async fn measure(self, side: &Side, slice: usize) -> Result<Vec<Figure>> {
+        let cost = match self {
+            Self::Send(request) => side.measure_cost(request.repeat(side, AT_ONCE)).await?,
+            Self::Deployment => side.measure_cost(deploy(side, slice)).await?,
+            Self::WatchByLabel | Self::WatchByNode => side.measure_cost(self.create_watched(side)).await?,
+            Self::List(request) => {
+                let cost = side.measure_cost(request.repeat(side, side.clients().len())).await?;
+                return Ok(vec![
+                    ("", CPU, cost.servers),
+                    ("/client", "ms of client CPU", cost.client),
+                    ("/both", "ms of server and client CPU", cost.servers + cost.client),
+                ]);
+            }
+            Self::Latency => return Ok(vec![("", "ms", measure_latency(side).await?)]),
+            Self::Memory => return Ok(vec![("", "MiB", side.measure_mib()?)]),
+            Self::Kubelets => return Box::pin(kubelets::measure(side, slice)).await,
+        };
+        Ok(vec![("", CPU, cost.servers)])
+    }
+
+    /// Creates Pods and waits until the watchers have them. Returns how many.
+    async fn create_watched(self, side: &Side) -> Result<usize> {
+        let (count, watchers) = (count_watched(side), &side.watchers);
+        let pod = |_| {
+            let number = side.take_number();
+            if self == Self::WatchByLabel {
+                for watcher in watchers {
+                    watcher.expect(1);
+                }
+                manifests::pod(number, WATCHED_GROUP, number % side.filled_nodes())
+            } else {
+                watchers[number % watchers.len()].expect(1);
+                manifests::pod(number, "created", number % watchers.len())
+            }
+        };
+        side.create_all(CREATED, count, pod).await?;
+        try_join_all(watchers.iter().map(Watcher::wait)).await?;
+        Ok(count)
+    }
+}
+
+impl Request {
+    /// Each client sends it until the slice is over. Returns how many were answered.
+    async fn repeat(self, side: &Side, clients: usize) -> Result<usize> {
+        let begun = Instant::now();
+        let repeat = |number| async move {
+            let mut answered = 0;
+            while answered == 0 || begun.elapsed() < side.sizes.slice {
+                self.send(side, side.client(number)).await?;
+                answered += 1;
+            }
+            anyhow::Ok(answered)
+        };
+        let answered: Vec<usize> = try_join_all((0..clients).map(repeat)).await?;
+        Ok(answered.iter().sum())
+    }
+
+    /// Sends it for the next object, and checks the answer. Lists allow upstream to answer from its cache.
+    async fn send(self, side: &Side, client: &Client) -> Result<()> {
+        let (number, pods) = (side.take_number(), side.sizes.pods);
+        let name = manifests::pod_name(number % pods);
+        match self {
+            Self::Get => {
+                let pod = answers::get_pod(client, &format!("{FILLED}/{name}")).await?;
+                ensure!(pod.metadata.name == name && pod.spec.is_some(), "not {name}: {pod:?}");
+                Ok(())
+            }
+            Self::List(accept) => {
+                let listed = answers::list_pods(client, &format!("{FILLED}?resourceVersion=0"), accept).await?;
+                let is_right = |pod: &answers::Pod| {
+                    pod.metadata.labels.contains_key("group") && pod.spec.is_none() == (accept == METADATA)
+                };
+                check_items(&listed, pods, is_right)
+            }
+            Self::Table => {
+                let rows = answers::list_rows(client, &format!("{FILLED}?resourceVersion=0")).await?;
+                check_items(&rows, pods, |row| row.cells.first().is_some_and(|name| *name == row.object.metadata.name))
+            }
+            Self::ListByLabel => {
+                let group = number % side.groups();
+                let expected = (pods - group).div_ceil(side.groups());
+                list_selected(client, FILLED, &Selector::Group(group.to_string()), expected).await
+            }
+            Self::ListByNode => {
+                let node = number % (side.filled_nodes() / 2) * 2;
+                let expected = (pods - node).div_ceil(side.filled_nodes());
+                list_selected(client, "/api/v1/pods", &Selector::node(node), expected).await
+            }
+            Self::Apply => {
+                let path = format!("{DEPLOYMENTS}/applied?fieldManager=bench");
+                let applied =
+                    patch(client, &path, APPLY, &manifests::deployment("applied", 0), "/spec/replicas").await?;
+                ensure!(applied["metadata"]["generation"] == 1, "the Deployment has changed: {applied}");
+                Ok(())
+            }
+            Self::MergePatch => {
+                let change = json!({"metadata": {"annotations": {"turn": number.to_string()}}});
+                patch(client, &format!("{FILLED}/{name}"), MERGE, &change, "/metadata/annotations/turn").await.map(drop)
+            }
+            Self::Status => {
+                let (path, status) = (format!("{FILLED}/{name}/status"), manifests::pod_status(number));
+                patch(client, &path, STRATEGIC, &status, "/status/containerStatuses/0/restartCount").await.map(drop)
+            }
+            Self::CreateConfigMap => answers::create(client, CONFIG_MAPS, &manifests::config_map(number)).await,
+            Self::CreateCustom => answers::create(client, WIDGETS, &manifests::widget(number)).await,
+            Self::CreatePod => {
+                answers::create(client, CREATED, &manifests::pod(number, "created", number % side.filled_nodes())).await
+            }
+        }
+    }
+}
+
+/// The new Pods in a slice with watchers, and the watchers with a label selector: 300 for 1,000 watchers of nodes.
+fn count_watched(side: &Side) -> usize {
+    (side.sizes.watchers * 3).div_ceil(10)
+}
+
+fn check_items<T: std::fmt::Debug>(items: &[T], expected: usize, is_right: impl Fn(&T) -> bool) -> Result<()> {
+    ensure!(items.len() == expected, "a list has {} items instead of {expected}", items.len());
+    let wrong = items.iter().find(|item| !is_right(item));
+    ensure!(wrong.is_none(), "a list has a wrong item: {wrong:?}");
+    Ok(())
+}
+
+async fn list_selected(client: &Client, path: &str, selector: &Selector, expected: usize) -> Result<()> {
+    let listed = answers::list_pods(client, &format!("{path}?resourceVersion=0&{}", selector.query()), JSON).await?;
+    check_items(&listed, expected, |pod| selector.selects(pod))
+}
+
+async fn define_widgets(side: &Side) -> Result<()> {
+    answers::create(side.client(0), DEFINITIONS, &manifests::definition()).await?;
+    let path = format!("{DEFINITIONS}/widgets.bench.example");
+    side.client(0).wait_until("an established definition", &path, |found| condition(found, "Established")).await?;
+    for client in side.clients() {
+        client.wait_for(WIDGETS, 200).await?;
+    }
+    Ok(())
+}
+
+/// Returns the number of Pods.
+async fn deploy(side: &Side, slice: usize) -> Result<usize> {
+    let name = format!("deployed-{slice}");
+    let pods = (((side.sizes.pods / 5).min(DEPLOYED_MAX) + slice) / side.sizes.pairs).max(1);
+    let watcher = Watcher::open(side, 1, |_| Selector::Bound(name.clone())).await?.pop().context("a watcher")?;
+    watcher.expect(pods);
+    answers::create(side.client(slice), DEPLOYMENTS, &manifests::deployment(&name, pods)).await?;
+    watcher.wait().await?;
+    Ok(pods)
+}
+
+/// Returns the median in milliseconds.
+async fn measure_latency(side: &Side) -> Result<f64> {
+    let (begun, mut times) = (Instant::now(), Histogram::default());
+    for client in side.clients().iter().cycle() {
+        let sent = Instant::now();
+        Request::CreateConfigMap.send(side, client).await?;
+        times.record(sent.elapsed());
+        if begun.elapsed() >= side.sizes.slice {
+            break;
+        }
+    }
+    Ok(times.permille(500).context("no request was sent")?.as_secs_f64() * 1e3)
+}

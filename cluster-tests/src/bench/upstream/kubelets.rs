@@ -1,0 +1,81 @@
+//! The mixed load of simulated kubelets. Each watches its own Pods, and writes what a kubelet writes.
+//!
+//! A slice is the work of ten seconds, done as fast as the servers can. Two CPUs could not keep upstream at that pace.
+
+use std::cell::RefCell;
+
+use anyhow::{Result, ensure};
+use futures::future::try_join_all;
+
+use super::answers::{STRATEGIC, Selector, patch};
+use super::side::{CREATED, Side, for_each};
+use super::watcher::Watcher;
+use super::{CPU, Figure, manifests};
+
+const PODS_EACH: usize = 10;
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+
+/// In a slice every kubelet renews its Lease. One of this many reports its node, which is every five minutes.
+const NODE_STATUS_EVERY: usize = 30;
+const POD_STATUS_EVERY: usize = 10;
+/// One of this many has a Pod replaced.
+const CHURN_EVERY: usize = 50;
+
+pub(super) async fn prepare(side: &mut Side) -> Result<()> {
+    let kubelets = side.sizes.kubelets;
+    side.create_namespace("created").await?;
+    side.add_nodes(kubelets).await?;
+    side.create_all(CREATED, kubelets * PODS_EACH, |number| pod(number, kubelets)).await?;
+    let shared = &*side;
+    let create = |number| async move {
+        shared.client(number).post(LEASES, &manifests::lease(number)).await?.expect(201).map(RefCell::new)
+    };
+    side.leases = for_each(kubelets, create).await?;
+    side.watchers = Watcher::open(side, kubelets, Selector::node).await?;
+    Ok(())
+}
+
+pub(super) async fn measure(side: &Side, slice: usize) -> Result<Vec<Figure>> {
+    let work = async {
+        for_each(side.sizes.kubelets, |kubelet| act(side, kubelet, slice)).await?;
+        try_join_all(side.watchers.iter().map(Watcher::wait)).await?;
+        Ok(side.sizes.kubelets)
+    };
+    let cost = side.measure_cost(work).await?;
+    Ok(vec![("", CPU, cost.servers), ("/memory", "MiB", side.measure_mib()?)])
+}
+
+fn pod(number: usize, kubelets: usize) -> serde_json::Value {
+    manifests::pod(number, &(number / PODS_EACH).to_string(), number % kubelets)
+}
+
+async fn act(side: &Side, kubelet: usize, slice: usize) -> Result<()> {
+    let (watcher, kubelets, node) = (&side.watchers[kubelet], side.sizes.kubelets, manifests::node_name(kubelet));
+    let client = &watcher.client;
+    let is_due = |every: usize| (kubelet + slice).is_multiple_of(every);
+
+    let mut lease = side.leases[kubelet].take();
+    lease["spec"]["renewTime"] = manifests::micro_time(slice + 1).into();
+    let renewed = client.put(&format!("{LEASES}/{node}"), &lease).await?.expect(200)?;
+    ensure!(renewed["spec"]["renewTime"] == lease["spec"]["renewTime"], "a Lease is not renewed: {renewed}");
+    side.leases[kubelet].replace(renewed);
+
+    if is_due(NODE_STATUS_EVERY) {
+        let path = format!("/api/v1/nodes/{node}/status");
+        patch(client, &path, STRATEGIC, &manifests::node_status(slice + 1), "/status/conditions/0/lastHeartbeatTime")
+            .await?;
+    }
+    if is_due(POD_STATUS_EVERY) {
+        watcher.expect(1);
+        let path = format!("{CREATED}/{}/status", manifests::pod_name(kubelet));
+        patch(client, &path, STRATEGIC, &manifests::pod_status(slice), "/status/containerStatuses/0/restartCount")
+            .await?;
+    }
+    if is_due(CHURN_EVERY) {
+        watcher.expect(2);
+        let number = kubelets + kubelet;
+        client.delete(&format!("{CREATED}/{}?gracePeriodSeconds=0", manifests::pod_name(number))).await?.expect(200)?;
+        client.post(CREATED, &pod(number, kubelets)).await?.expect(201)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,210 @@
+//! Three replicas compared with upstream's control plane: three etcd, three kube-apiserver, a controller manager and a
+//! scheduler. Both get the same requests from the same client code, which decodes and checks every answer.
+//!
+//! The result is the servers' CPU time for an operation, which depends little on the clients that share their CPUs.
+
+mod answers;
+mod cases;
+mod kubelets;
+mod manifests;
+mod plane;
+mod side;
+mod watcher;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use futures::future::try_join_all;
+
+use self::cases::{CASES, Work};
+pub use self::plane::Programs;
+use self::side::Side;
+use super::case::matches;
+use super::pairs::{Pair, Row};
+use super::report::number;
+use super::usage;
+
+/// The unit of the rows that the geometric mean is of.
+const CPU: &str = "ms of server CPU";
+/// The rows of empty servers, which are started again for each pair.
+const EMPTY: [&str; 3] = ["start", "idle-memory", "idle-cpu"];
+
+#[derive(Clone, Copy, Debug, serde::Serialize)]
+pub struct Sizes {
+    pub pairs: usize,
+    /// How long clients send requests in a slice.
+    pub slice: Duration,
+    /// Pods that exist before anything is measured.
+    pub pods: usize,
+    /// Watchers that each select the Pods of a node.
+    pub watchers: usize,
+    pub kubelets: usize,
+}
+
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub sizes: Sizes,
+    /// Patterns of the rows to measure. Without any, all are.
+    pub rows: Vec<String>,
+    /// Patterns of the rows to leave out.
+    pub skipped: Vec<String>,
+    pub peer: Option<Programs>,
+    /// For the servers' data.
+    pub under: PathBuf,
+}
+
+impl Plan {
+    #[must_use]
+    pub fn wants(&self, row: &str) -> bool {
+        let is_among = |patterns: &[String]| patterns.iter().any(|pattern| matches(pattern, row));
+        (self.rows.is_empty() || is_among(&self.rows)) && !is_among(&self.skipped)
+    }
+}
+
+/// The names that select rows, in the order in which they are measured.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    EMPTY.into_iter().chain(CASES.iter().map(|(name, _)| *name))
+}
+
+#[derive(Debug, Default)]
+pub struct Results {
+    pub rows: Vec<Row>,
+    /// What could not be measured, and why.
+    pub failures: Vec<String>,
+}
+
+impl Results {
+    /// The geometric mean of how many times less CPU time quiltd's servers need, and of how many rows.
+    #[must_use]
+    pub fn mean(&self) -> Option<(f64, usize)> {
+        let ratios = self.rows.iter().filter(|row| row.unit == CPU).filter_map(|row| row.ratio);
+        let logarithms: Vec<f64> = ratios.filter(|ratio| *ratio > 0.0).map(|ratio| -ratio.ln()).collect();
+        let count = logarithms.len();
+        (count > 0).then(|| ((logarithms.iter().sum::<f64>() / count as f64).exp(), count))
+    }
+}
+
+/// A quantity of a slice: the end of its row's name, its unit and its value.
+type Figure = (&'static str, &'static str, f64);
+
+/// Measures the requested rows, and passes each to `say` when it is done. A row that fails does not end the run.
+pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
+    usage::allow_connections(plan.sizes.kubelets.max(plan.sizes.watchers))?;
+    let peer = plan.peer.as_ref().map_or("-", Programs::name);
+    say(&format!("{:<28} {:>9} {peer:>11} {:>12}  {:<17} unit", "row", "quiltd", "times better", "95 % interval"));
+    let mut run = Run { plan, results: Results::default(), say };
+    // The row of memory includes the Pods of the Deployments.
+    let is_needed = |name: &str| plan.wants(name) || (name == "deployment" && plan.wants("memory"));
+    let cases = CASES.iter().copied().filter(|(name, _)| is_needed(name));
+    let (mixed, others): (Vec<_>, Vec<_>) = cases.partition(|(_, work)| *work == Work::Kubelets);
+    let has_empty = EMPTY.iter().any(|row| plan.wants(row));
+    if has_empty || !others.is_empty() {
+        let outcome = Box::pin(run.measure(has_empty, &others)).await;
+        run.note_failure("setting up", outcome);
+    }
+    // The kubelets have servers of their own.
+    if !mixed.is_empty() {
+        let outcome = Box::pin(run.measure(false, &mixed)).await;
+        run.note_failure("setting up for kubelets", outcome);
+    }
+    Ok(run.results)
+}
+
+struct Run<'a> {
+    plan: &'a Plan,
+    results: Results,
+    say: &'a mut dyn FnMut(&str),
+}
+
+impl Run<'_> {
+    async fn measure(&mut self, has_empty: bool, cases: &[(&'static str, Work)]) -> Result<()> {
+        let (mut sides, mut pairs) = (Vec::new(), Vec::new());
+        for _ in 0..if has_empty { self.plan.sizes.pairs } else { 1 } {
+            sides.clear();
+            for programs in std::iter::once(&Programs::Quiltd(None)).chain(&self.plan.peer) {
+                sides.push(Box::pin(Side::start(programs, self.plan)).await?);
+            }
+            pairs.push(try_join_all(sides.iter_mut().map(Side::measure_idle)).await?);
+        }
+        if has_empty {
+            self.note("", &pairs);
+        }
+        if cases.iter().any(|(_, work)| *work != Work::Kubelets) {
+            try_join_all(sides.iter_mut().map(Side::fill)).await?;
+        }
+        for (name, work) in cases {
+            let outcome = Box::pin(self.measure_case(&mut sides, name, *work)).await;
+            self.note_failure(name, outcome);
+            for side in &mut sides {
+                side.watchers.clear();
+            }
+        }
+        Ok(())
+    }
+
+    async fn measure_case(&mut self, sides: &mut [Side], name: &str, work: Work) -> Result<()> {
+        let preparing = sides.iter_mut().map(|side| async move {
+            let name = side.name;
+            work.prepare(side).await.context(name)
+        });
+        try_join_all(preparing).await?;
+        let mut pairs = Vec::new();
+        for number in 0..self.plan.sizes.pairs {
+            let mut pair = vec![Vec::new(); sides.len()];
+            // The sides take turns in going first.
+            for turn in 0..sides.len() {
+                let index = (number + turn) % sides.len();
+                for side in sides.iter() {
+                    side.settle().await?;
+                }
+                pair[index] = work.measure(&sides[index], number).await.context(sides[index].name)?;
+            }
+            pairs.push(pair);
+        }
+        self.note(name, &pairs);
+        Ok(())
+    }
+
+    /// Each pair has the figures of quiltd, and those of the peer if there is one.
+    fn note(&mut self, name: &str, pairs: &[Vec<Vec<Figure>>]) {
+        let figures = pairs.first().and_then(|pair| pair.first()).into_iter().flatten();
+        for (index, (ending, unit, _)) in figures.enumerate() {
+            let values = pairs
+                .iter()
+                .map(|pair| Pair { ours: pair[0][index].2, peer: pair.get(1).map(|figures| figures[index].2) });
+            if let Some(row) = Row::of(format!("{name}{ending}"), unit, &values.collect::<Vec<_>>()) {
+                (self.say)(&line(&row));
+                self.results.rows.push(row);
+            }
+        }
+    }
+
+    fn note_failure(&mut self, name: &str, outcome: Result<()>) {
+        if let Err(error) = outcome {
+            (self.say)(&format!("{name:<28} FAILED: {error:#}"));
+            self.results.failures.push(format!("{name}: {error:#}"));
+        }
+    }
+}
+
+fn line(row: &Row) -> String {
+    let invert = |ratio: Option<f64>| ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{:.2}", ratio.recip()));
+    let (ours, peer) = (number(row.ours), row.peer.map_or_else(|| "-".to_owned(), number));
+    let interval = format!("{} .. {}", invert(row.ratio_high), invert(row.ratio_low));
+    format!("{:<28} {ours:>9} {peer:>11} {:>12}  {interval:<17} {}", row.row, invert(row.ratio), row.unit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_mean_is_of_the_rows_of_server_cpu() {
+        let row = |unit, peer| Row::of("row".to_owned(), unit, &[Pair { ours: 1.0, peer }]).expect("a pair");
+        let rows = vec![row(CPU, Some(2.0)), row(CPU, Some(8.0)), row(CPU, None), row("MiB", Some(100.0))];
+        assert!(line(&rows[1]).contains("8.00 .. 8.00"));
+        let (mean, count) = Results { rows, failures: Vec::new() }.mean().expect("rows");
+        assert!((mean - 4.0).abs() < 1e-9 && count == 2, "{mean} of {count}");
+    }
+}

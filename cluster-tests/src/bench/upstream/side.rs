@@ -1,0 +1,177 @@
+//! [`Side`]: a control plane, what has been created in it, and the CPU time that work costs it.
+
+use std::cell::{Cell, RefCell};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde_json::{Value, json};
+
+use super::plane::{Plane, Programs};
+use super::watcher::Watcher;
+use super::{EMPTY, Figure, Plan, Sizes, manifests};
+use crate::bench::usage;
+use crate::client::Client;
+
+/// Requests at once.
+pub(super) const AT_ONCE: usize = 24;
+/// The Pods that exist from the beginning.
+pub(super) const FILLED: &str = "/api/v1/namespaces/filled/pods";
+/// The Pods that rows create.
+pub(super) const CREATED: &str = "/api/v1/namespaces/created/pods";
+
+/// What a list by node and one by label select, however many Pods there are.
+const PODS_OF_A_NODE: usize = 100;
+const PODS_OF_A_GROUP: usize = 30;
+/// What servers may need beyond their idle use to count as idle, in CPUs.
+const SLACK: f64 = 0.15;
+/// They are given this many samples to become idle.
+const SAMPLES_MAX: usize = 40;
+
+pub(super) struct Side {
+    pub(super) name: &'static str,
+    pub(super) sizes: Sizes,
+    /// Those of the current row.
+    pub(super) watchers: Vec<Watcher>,
+    /// Of each kubelet, as it was last written.
+    pub(super) leases: Vec<RefCell<Value>>,
+    plane: Plane,
+    start: Duration,
+    /// What the empty servers need, in CPUs.
+    idle: f64,
+    nodes: usize,
+    next: Cell<usize>,
+}
+
+/// CPU time in milliseconds.
+pub(super) struct Cost {
+    pub(super) servers: f64,
+    pub(super) client: f64,
+}
+
+/// Does `work` for the numbers below `count`, many at once. The results are in the order of the numbers.
+pub(super) async fn for_each<T, F>(count: usize, work: impl Fn(usize) -> F) -> Result<Vec<T>>
+where
+    F: Future<Output = Result<T>>,
+{
+    let running = stream::iter(0..count).map(|number| {
+        let done = work(number);
+        async move { done.await.map(|result| (number, result)) }
+    });
+    let mut done: Vec<(usize, T)> = running.buffer_unordered(AT_ONCE).try_collect().await?;
+    done.sort_by_key(|(number, _)| *number);
+    Ok(done.into_iter().map(|(_, result)| result).collect())
+}
+
+impl Side {
+    pub(super) async fn start(programs: &Programs, plan: &Plan) -> Result<Self> {
+        let (name, begun) = (programs.name(), Instant::now());
+        let plane = Plane::start(programs, &plan.under).await.context(name)?;
+        let (start, sizes, next) = (begun.elapsed(), plan.sizes, Cell::new(0));
+        Ok(Self { name, sizes, watchers: Vec::new(), leases: Vec::new(), plane, start, idle: 0.0, nodes: 0, next })
+    }
+
+    pub(super) fn clients(&self) -> &[Client] {
+        &self.plane.clients
+    }
+
+    /// Consecutive numbers get the servers in turn.
+    pub(super) fn client(&self, number: usize) -> &Client {
+        &self.plane.clients[number % self.plane.clients.len()]
+    }
+
+    /// A number that no earlier call has returned.
+    pub(super) fn take_number(&self) -> usize {
+        self.next.replace(self.next.get() + 1)
+    }
+
+    /// The Pods of [`FILLED`] are dealt out to this many nodes.
+    pub(super) fn filled_nodes(&self) -> usize {
+        (self.sizes.pods / PODS_OF_A_NODE).max(2)
+    }
+
+    /// And to this many values of the label `group`.
+    pub(super) fn groups(&self) -> usize {
+        (self.sizes.pods / PODS_OF_A_GROUP).max(2)
+    }
+
+    pub(super) async fn fill(&mut self) -> Result<()> {
+        let (name, nodes, groups) = (self.name, self.filled_nodes(), self.groups());
+        self.create_namespace("filled").await.context(name)?;
+        self.create_namespace("created").await.context(name)?;
+        self.add_nodes(nodes).await.context(name)?;
+        let pod = |number: usize| manifests::pod(number, &(number % groups).to_string(), number % nodes);
+        self.create_all(FILLED, self.sizes.pods, pod).await.context(name)
+    }
+
+    /// Returns when it takes Pods.
+    pub(super) async fn create_namespace(&self, name: &str) -> Result<()> {
+        self.client(0).post("/api/v1/namespaces", &json!({"metadata": {"name": name}})).await?.expect(201)?;
+        for client in self.clients() {
+            client.wait_for(&format!("/api/v1/namespaces/{name}/serviceaccounts/default"), 200).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates nodes until there are at least this many.
+    pub(super) async fn add_nodes(&mut self, total: usize) -> Result<()> {
+        let first = self.nodes;
+        self.create_all("/api/v1/nodes", total.saturating_sub(first), |number| manifests::node(first + number)).await?;
+        self.nodes = total.max(first);
+        Ok(())
+    }
+
+    pub(super) async fn create_all(&self, path: &str, count: usize, object: impl Fn(usize) -> Value) -> Result<()> {
+        let create = |number| {
+            let (client, object) = (self.client(number), object(number));
+            async move { client.post(path, &object).await?.expect(201).map(drop) }
+        };
+        for_each(count, create).await.map(drop)
+    }
+
+    /// Returns the figures of the empty servers.
+    pub(super) async fn measure_idle(&mut self) -> Result<Vec<Figure>> {
+        tokio::time::sleep(self.sizes.slice).await;
+        self.settle().await?;
+        self.idle = self.measure_cpus(2 * self.sizes.slice).await?;
+        let [start, memory, cpu] = EMPTY;
+        Ok(vec![
+            (start, "s", self.start.as_secs_f64()),
+            (memory, "MiB", self.measure_mib()?),
+            (cpu, "% of a CPU", self.idle * 100.0),
+        ])
+    }
+
+    /// The resident memory of all processes.
+    pub(super) fn measure_mib(&self) -> Result<f64> {
+        Ok(usage::rss_kib(&self.plane.pids)?.iter().sum::<u64>() as f64 / 1024.0)
+    }
+
+    async fn measure_cpus(&self, time: Duration) -> Result<f64> {
+        let (begun, before) = (Instant::now(), usage::of(&self.plane.pids)?);
+        tokio::time::sleep(time).await;
+        Ok(Duration::from_micros((usage::of(&self.plane.pids)? - before).cpu_us).div_duration_f64(begun.elapsed()))
+    }
+
+    /// Waits until the servers are idle.
+    pub(super) async fn settle(&self) -> Result<()> {
+        for _ in 0..SAMPLES_MAX {
+            if self.measure_cpus(self.sizes.slice / 10).await? <= self.idle + SLACK {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The cost of one of the operations that `work` counts. It includes what the servers do after they have answered,
+    /// and not what they need anyway.
+    pub(super) async fn measure_cost(&self, work: impl Future<Output = Result<usize>>) -> Result<Cost> {
+        let (begun, before, own) = (Instant::now(), usage::of(&self.plane.pids)?, usage::own_cpu_us()?);
+        let operations = work.await? as f64;
+        let client = (usage::own_cpu_us()? - own) as f64 / 1e3;
+        self.settle().await?;
+        let used = (usage::of(&self.plane.pids)? - before).cpu_us as f64 / 1e3;
+        let servers = (used - self.idle * begun.elapsed().as_secs_f64() * 1e3).max(0.0);
+        Ok(Cost { servers: servers / operations, client: client / operations })
+    }
+}

@@ -1,0 +1,132 @@
+//! [`Watcher`]: a client with a connection of its own that watches Pods, and decodes, checks and counts their events.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use reqwest::{Method, Response};
+use serde::Deserialize;
+use tokio::task::JoinHandle;
+
+use super::answers::{Pod, Selector};
+use super::side::{Side, for_each};
+use crate::client::{Client, PODS};
+use crate::cluster::text;
+use crate::wait::within;
+
+/// The longest wait for events.
+const LIMIT: Duration = Duration::from_secs(90);
+
+/// Dropping it ends the watch.
+pub(super) struct Watcher {
+    pub(super) client: Client,
+    counts: Arc<Counts>,
+    task: JoinHandle<()>,
+}
+
+#[derive(Default)]
+struct Counts {
+    expected: AtomicUsize,
+    seen: AtomicUsize,
+    failure: OnceLock<String>,
+}
+
+#[derive(Deserialize)]
+struct Event {
+    r#type: String,
+    object: Pod,
+}
+
+impl Watcher {
+    /// Opens `count` watches of the changes from now on, through all servers.
+    pub(super) async fn open(side: &Side, count: usize, selector: impl Fn(usize) -> Selector) -> Result<Vec<Self>> {
+        // That namespace has no Pods, so the list costs next to nothing.
+        let list = side.client(0).get(PODS).await?.expect(200)?;
+        let revision = text(&list["metadata"]["resourceVersion"]);
+        let open = |number| {
+            let (selector, revision) = (selector(number), revision.clone());
+            async move {
+                let client = side.client(number).separate()?;
+                let response = request(&client, &selector, &revision).await?;
+                let counts = Arc::new(Counts::default());
+                let (own, shared) = (client.clone(), Arc::clone(&counts));
+                let task = tokio::spawn(async move {
+                    if let Err(error) = follow(&own, &selector, revision, response, &shared).await {
+                        shared.failure.get_or_init(|| format!("{error:#}"));
+                    }
+                });
+                Ok(Self { client, counts, task })
+            }
+        };
+        for_each(count, open).await
+    }
+
+    /// Announces events: new Pods, deleted ones, and changes of running ones.
+    pub(super) fn expect(&self, events: usize) {
+        self.counts.expected.fetch_add(events, Ordering::Relaxed);
+    }
+
+    /// Waits for the announced events. Fails if there are others.
+    pub(super) async fn wait(&self) -> Result<()> {
+        let Counts { expected, seen, failure } = &*self.counts;
+        let expected = expected.load(Ordering::Relaxed);
+        let seen = within(LIMIT, "the events of a watcher", || async {
+            let seen = seen.load(Ordering::Relaxed);
+            ensure!(seen >= expected || failure.get().is_some(), "{seen} of {expected}");
+            Ok(seen)
+        })
+        .await?;
+        if let Some(failure) = failure.get() {
+            bail!("a watch has failed: {failure}");
+        }
+        ensure!(seen == expected, "a watcher got {seen} events instead of {expected}");
+        Ok(())
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn request(client: &Client, selector: &Selector, revision: &str) -> Result<Response> {
+    let path = format!("/api/v1/pods?watch=true&timeoutSeconds=3600&resourceVersion={revision}&{}", selector.query());
+    let response = client.request(Method::GET, &path).send().await?;
+    ensure!(response.status().is_success(), "a watch is refused: {}", response.status());
+    Ok(response)
+}
+
+async fn follow(
+    client: &Client,
+    selector: &Selector,
+    mut revision: String,
+    mut response: Response,
+    counts: &Counts,
+) -> Result<()> {
+    let mut pending = Vec::new();
+    loop {
+        // A server may end the watch of a slow client, which then resumes it.
+        let Some(chunk) = response.chunk().await? else {
+            pending.clear();
+            response = request(client, selector, &revision).await?;
+            continue;
+        };
+        pending.extend_from_slice(&chunk);
+        let complete = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+        for event in serde_json::Deserializer::from_slice(&pending[..complete]).into_iter::<Event>() {
+            let Ok(Event { r#type, object }) = event else {
+                bail!("not an event of a Pod: {:.500}", String::from_utf8_lossy(&pending));
+            };
+            ensure!(selector.selects(&object), "{} is not selected by {}", object.metadata.name, selector.query());
+            // Servers differ in what else they write while they bind or delete a Pod.
+            let is_running = object.status.is_some_and(|status| status.phase == "Running");
+            if r#type != "MODIFIED" || (is_running && object.metadata.deletion_grace_period_seconds.is_none()) {
+                counts.seen.fetch_add(1, Ordering::Relaxed);
+            }
+            revision = object.metadata.resource_version;
+        }
+        pending.drain(..complete);
+    }
+}
