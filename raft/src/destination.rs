@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::future::{Either, select};
 use openraft::type_config::TypeConfigExt;
 
 use crate::host::watch;
@@ -19,6 +20,23 @@ pub(crate) struct Destination {
     pub(crate) generation: u64,
     /// The leader, once it accepts requests; `None` while there is none.
     pub(crate) leader: Option<u64>,
+}
+
+/// Awaits `work`, or drops it and returns `None` once the destination differs from the one that was last seen.
+pub(crate) async fn unless_changed<T>(
+    destination: &mut watch::Receiver<Destination>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let changed = async {
+        if destination.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    };
+    let (work, changed) = (std::pin::pin!(work), std::pin::pin!(changed));
+    match select(work, changed).await {
+        Either::Left((done, _)) => Some(done),
+        Either::Right(_) => None,
+    }
 }
 
 /// Publishes the leader to send to and keeps the peers' addresses current. Returns the reason when openraft stops.

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::applied::Applied;
-use crate::destination::Destination;
+use crate::destination::{Destination, unless_changed};
 use crate::error::ReadError;
 use crate::host::watch;
 use crate::state_machine::Raft;
@@ -23,7 +23,7 @@ use crate::types::TypeConfig;
 const READS_MAX: usize = 65_536;
 /// Time limit of one request to the leader.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause after a failed round, while a leader is being elected.
+/// Pause after a failed round, unless a leader is elected sooner.
 const RETRY_AFTER: Duration = Duration::from_millis(15);
 
 /// Receives the log index that must be applied before the read.
@@ -87,7 +87,12 @@ impl ReadIndex {
     }
 
     /// Runs one round after the other for the waiting reads, until the replica stops.
-    pub(crate) async fn run(self: Arc<Self>, raft: Raft, peers: Arc<Peers>, destination: watch::Receiver<Destination>) {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        raft: Raft,
+        peers: Arc<Peers>,
+        mut destination: watch::Receiver<Destination>,
+    ) {
         loop {
             if self.waiters.lock().is_empty() {
                 self.wake.notified().await;
@@ -98,8 +103,13 @@ impl ReadIndex {
             if waiting.is_empty() {
                 continue;
             }
-            let leader = destination.borrow().leader;
-            match self.round(&raft, &peers, leader).await {
+            let leader = destination.borrow_and_update().leader;
+            // A round would wait for a lost leader until its time limit.
+            let Some(round) = unless_changed(&mut destination, self.round(&raft, &peers, leader)).await else {
+                self.waiters.lock().append(&mut waiting);
+                continue;
+            };
+            match round {
                 Ok(index) => {
                     for waiter in waiting {
                         // The caller may have given up.
@@ -108,7 +118,7 @@ impl ReadIndex {
                 }
                 Err(Round::Failed) => {
                     self.waiters.lock().append(&mut waiting);
-                    TypeConfig::sleep(RETRY_AFTER).await;
+                    unless_changed(&mut destination, TypeConfig::sleep(RETRY_AFTER)).await;
                 }
                 Err(Round::Stopped) => return,
             }

@@ -10,7 +10,7 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::RwLock;
 
 use crate::admin;
-use crate::destination::Destination;
+use crate::destination::{Destination, unless_changed};
 use crate::error::AskError;
 use crate::host::watch;
 use crate::leadership::Leadership;
@@ -23,7 +23,7 @@ pub type Handler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, String>
 
 /// Maximum size of a request or answer: the limit of a peer message, less room for framing.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 16 << 20;
-/// Pause before the leader is asked again.
+/// Pause before the leader is asked again, unless another one is elected sooner.
 const RETRY_AFTER: Duration = Duration::from_millis(25);
 
 pub(crate) struct Services {
@@ -88,8 +88,9 @@ impl Services {
             return Err(AskError::TooLarge { bytes: body.len(), limit: MESSAGE_BYTES_MAX });
         }
         let asking = async {
+            let mut destination = self.destination.clone();
             loop {
-                let leader = self.destination.borrow().leader;
+                let leader = destination.borrow_and_update().leader;
                 let served = match leader {
                     Some(leader) if leader == self.id => self.serve(service, body.clone()).await,
                     Some(leader) => self.ask_peer(leader, service, body.clone(), deadline).await,
@@ -99,7 +100,9 @@ impl Services {
                     Served::Body(body) => return Ok(body),
                     Served::Failed(text) => return Err(AskError::Failed(text)),
                     Served::Unknown => return Err(AskError::Unknown(service.to_owned())),
-                    Served::NotLeader => TypeConfig::sleep(RETRY_AFTER).await,
+                    Served::NotLeader => {
+                        unless_changed(&mut destination, TypeConfig::sleep(RETRY_AFTER)).await;
+                    }
                 }
             }
         };

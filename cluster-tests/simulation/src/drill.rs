@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quilt_proto::{Key, Op, Txn};
-use quilt_raft_simulated::Timing;
 use quilt_raft_simulated::model::{Weather, World, now_ns, sleep};
+use quilt_raft_simulated::{Consistency, Timing};
 
 use crate::checker::{Checker, Violation};
 use crate::disk::CrashKind;
@@ -27,6 +27,8 @@ pub struct Cost {
     pub elections: u64,
     /// How long each write took, from the leader's death if it had died.
     pub writes_ms: Vec<u64>,
+    /// The same for reads.
+    pub reads_ms: Vec<u64>,
     /// Real time and cluster time that passed.
     pub passed_ms: (u64, u64),
     pub violation: Option<Violation>,
@@ -63,6 +65,21 @@ impl Drill {
         }
         self.cost.writes_ms.push(now_ms() - since_ms);
         Some(())
+    }
+
+    /// Starts a linearizable read on a replica. The result is when it succeeded.
+    fn read(&self, node: &Node) -> Option<impl Future<Output = Option<u64>> + use<>> {
+        let (host, replica) = node.replica()?;
+        let reading = host
+            .spawn(async move { replica.read(Consistency::Linearizable, WRITTEN_WITHIN).await.ok().map(|_| now_ms()) });
+        let checker = Arc::clone(&self.sim.checker);
+        Some(async move {
+            let read_at = reading.await.ok().flatten();
+            if read_at.is_none() {
+                checker.fail("reads go on", "a read has failed");
+            }
+            read_at
+        })
     }
 
     async fn leader(&self) -> Arc<Node> {
@@ -125,6 +142,49 @@ pub fn leaders_die(seed: u64, times: u32, idle: Duration) -> Cost {
             drill.write(&other, died).await?;
             leader.start(&drill.sim);
             leader.host()?.set_wall_offset_ms(-WALL_BEHIND_MS);
+        }
+        Some(())
+    })
+}
+
+/// Kills the leader's process `times` times, just after a write that one follower has missed: in turn the follower that
+/// starts an election first, and the other. That follower then reads and writes.
+#[must_use]
+pub fn leaders_die_ahead_of_a_follower(seed: u64, times: usize) -> Cost {
+    drill(seed, async |drill| {
+        for time in 0..times {
+            sleep(Duration::from_secs(2)).await;
+            let leader = drill.leader().await;
+            let behind = drill.sim.nodes().into_iter().filter(|node| node.id != leader.id).nth(time % 2)?;
+            drill.sim.net.cut(leader.id, behind.id);
+            drill.write(&leader, now_ms()).await?;
+            drill.cost.writes_ms.pop();
+            let died = now_ms();
+            leader.crash(CrashKind::Process, &drill.sim);
+            // The reset arrives first, and the entry is lost with the connection.
+            sleep(Duration::from_millis(1)).await;
+            drill.sim.net.heal_all();
+            let reading = drill.read(&behind)?;
+            drill.write(&behind, died).await?;
+            drill.cost.reads_ms.push(reading.await? - died);
+            leader.start(&drill.sim);
+            leader.host()?.set_wall_offset_ms(-WALL_BEHIND_MS);
+        }
+        Some(())
+    })
+}
+
+/// Resets all connections of each replica in turn, `times` times with `pause` in between, and then writes through it.
+#[must_use]
+pub fn connections_are_reset(seed: u64, times: usize, pause: Duration) -> Cost {
+    drill(seed, async |drill| {
+        for node in drill.sim.nodes() {
+            for _ in 0..times {
+                drill.sim.net.reset(&node.host()?);
+                sleep(pause).await;
+            }
+            drill.write(&node, now_ms()).await?;
+            sleep(Duration::from_secs(1)).await;
         }
         Some(())
     })

@@ -119,14 +119,33 @@ fn the_page_has_every_rule() {
 }
 
 /// Fifty leaders die, each after 20 s without a write. Cluster time loses less than 10 ms each time, and the next write
-/// takes no longer than usual.
+/// takes a tenth of a lease.
 #[test]
 fn cluster_time_continues_when_leaders_die() {
     let cost = drill::leaders_die(1, 50, Duration::from_secs(20));
     assert_eq!(cost.violation, None);
     let (passed, cluster) = cost.passed_ms;
     assert!(cluster <= passed + 10 && cluster + 500 >= passed, "{cluster} ms of cluster time in {passed} ms");
-    assert!(cost.median_ms().is_some_and(|ms| ms <= 270), "{cost:?}");
+    assert!(cost.median_ms().is_some_and(|ms| ms <= 25), "{cost:?}");
+}
+
+/// Whichever follower has the shorter log, one election replaces a killed leader, and no write or read waits for a lease
+/// or a timeout.
+#[test]
+fn a_killed_leader_is_replaced_at_once() {
+    let cost = drill::leaders_die_ahead_of_a_follower(1, 20);
+    assert_eq!((&cost.violation, cost.elections, cost.reads_ms.len()), (&None, 20, 20), "{cost:?}");
+    assert!(cost.writes_ms.iter().chain(&cost.reads_ms).all(|ms| *ms <= 30), "{cost:?}");
+}
+
+/// Resets of a living leader's connections, or of a follower's, cause no election, whether they are rare or frequent.
+#[test]
+fn a_reset_connection_changes_no_leader() {
+    for (times, pause_ms) in [(1, 1), (5, 1_000), (10, 130), (10, 7)] {
+        let cost = drill::connections_are_reset(1, times, Duration::from_millis(pause_ms));
+        let seen = (&cost.violation, cost.elections, cost.writes_ms.len());
+        assert_eq!(seen, (&None, 0, 3), "{times} resets, every {pause_ms} ms");
+    }
 }
 
 /// On hosts whose threads wait up to half a second for a CPU, writes succeed. There is an election or two until

@@ -41,6 +41,8 @@ struct LeaseState {
     postponed: Instant,
     /// Another replica has a more complete log and should start an election first.
     lacks_entries: bool,
+    /// When a candidate last asked whose log lacks entries of this replica's.
+    candidate_behind: Option<Instant>,
     /// Whether the disk is good enough to lead.
     may_campaign: bool,
 }
@@ -57,6 +59,7 @@ impl Lease {
             is_over: false,
             postponed: now,
             lacks_entries: false,
+            candidate_behind: None,
             may_campaign: true,
         };
         Self { delays, state: Mutex::new(state), sooner: Notify::new(), is_silent: AtomicBool::new(false) }
@@ -129,13 +132,22 @@ impl Lease {
         self.is_silent.load(Ordering::Relaxed)
     }
 
-    /// The leader's process has ended: its last heartbeat counts for the shortest lease only, whatever the delays are
-    /// here.
+    /// The connection to the leader was reset, so its process may have ended: its last message counts for the shortest
+    /// lease only, whatever the delays are here.
+    pub(super) fn connection_ended(&self, leader: u64) {
+        self.shorten(leader, |state| state.received + self.delays.shortest_lease());
+    }
+
+    /// The leader's process has ended, and the lease with it.
     pub(super) fn process_ended(&self, leader: u64) {
+        self.shorten(leader, |_| TypeConfig::now());
+    }
+
+    fn shorten(&self, leader: u64, until: impl FnOnce(&LeaseState) -> Instant) {
         let mut state = self.state.lock();
         if state.vote.is_some_and(|vote| vote.leader_id.voted_for == leader) {
             state.is_over = true;
-            state.until = state.until.min(state.received + self.delays.shortest_lease());
+            state.until = state.until.min(until(&state));
             self.sooner.notify_one();
         }
     }
@@ -166,6 +178,16 @@ impl Lease {
     /// A voter has a more complete log.
     pub(crate) fn note_incomplete_log(&self) {
         self.state.lock().lacks_entries = true;
+    }
+
+    /// A candidate has a less complete log, and gets no vote here.
+    pub(crate) fn note_candidate_behind(&self) {
+        self.state.lock().candidate_behind = Some(TypeConfig::now());
+    }
+
+    /// Whether such a candidate has asked at or after `since`.
+    pub(super) fn is_ahead_of_candidate(&self, since: Instant) -> bool {
+        self.state.lock().candidate_behind.is_some_and(|at| at >= since)
     }
 
     /// Sets whether this replica may start an election.
@@ -199,8 +221,8 @@ mod tests {
         lease.state.lock().until
     }
 
-    /// A follower whose heartbeats arrive late has a longer lease and reports it. When the leader's process ends, only
-    /// the shortest lease still counts.
+    /// A follower whose heartbeats arrive late has a longer lease and reports it. When the connection ends, only the
+    /// shortest lease still counts, and none when the leader's process ends.
     #[test]
     fn the_lease_shrinks_when_the_leaders_process_ends() {
         let (lease, began) = lease();
@@ -213,12 +235,15 @@ mod tests {
         }
         assert_eq!(lease.renew(leader, now + MS * 60), MS * 4_000);
         assert_eq!(until(&lease), now + MS * 4_060);
+        lease.connection_ended(3);
         lease.process_ended(3);
         assert_eq!(until(&lease), now + MS * 4_060, "it did not lead");
-        lease.process_ended(2);
+        lease.connection_ended(2);
         assert_eq!(until(&lease), now + MS * 310);
         lease.renew(leader, now + MS * 400);
         assert_eq!(until(&lease), now + MS * 4_400, "only the connection was lost");
+        lease.process_ended(2);
+        assert!(!lease.holds());
     }
 
     /// A leader that is replaced soon makes the next lease longer, unless its process had ended or it had transferred

@@ -8,7 +8,8 @@
 //! **Why leases of different lengths are safe.** No data depends on them: votes and logs decide what is committed, and
 //! a linearizable read asks a quorum. A lease is a follower's promise not to vote for anybody else for that time. The
 //! follower sends its length with every answer to a heartbeat, so a leader counts only on what a quorum has promised,
-//! whatever its own delays are. A follower with a longer lease only votes later.
+//! whatever its own delays are. A follower with a longer lease only votes later. A follower that finds the
+//! leader's process ended is free of its promise; should it be wrong, the fence refuses the old leader's writes.
 
 mod campaign;
 mod delays;

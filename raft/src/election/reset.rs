@@ -1,8 +1,9 @@
 //! A faster election when the leader's process has ended.
 //!
-//! A *reset* of the control connection means that the process at the other end has ended, not that it is slow. Each
-//! follower then starts an election as soon as the leader's lease has expired, one after the other by rank, until there
-//! is a leader. Pre-vote makes a mistaken attempt harmless.
+//! A *reset* of the control connection means that the process at the other end may have ended, not that it is slow. If
+//! the leader's own connection is closed too and its host refuses a new one, it has: the lease ends, and the followers
+//! start an election at once, one after the other by rank. Otherwise they do so only if the leader stays silent for the
+//! shortest lease. Pre-vote makes a mistaken attempt harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +23,8 @@ use crate::types::{Metrics, TypeConfig};
 const STAGGER: Duration = Duration::from_millis(20);
 /// How much later a replica starts its election when its disk is slow or nearly full.
 const WORSE_DISK_DELAY: Duration = Duration::from_secs(1);
+/// How often a follower looks for proof that the leader's process has ended, and whether it is its turn.
+const POLL: Duration = Duration::from_millis(1);
 /// Attempts before the ordinary election timeout takes over.
 const ROUNDS_MAX: u32 = 20;
 
@@ -35,7 +38,8 @@ pub(crate) async fn campaign_on_reset(
 ) {
     while let Some(peer) = resets.recv().await {
         let at = TypeConfig::now();
-        lease.process_ended(peer);
+        lease.connection_ended(peer);
+        campaign_at_once(&raft, &peers, peer, at, &lease, &disk).await;
         if led_by(&raft, peer).is_some() {
             campaign_in_turn(&raft, &peers, peer, at, lease.shortest(), &disk).await;
         }
@@ -56,7 +60,49 @@ fn led_by(raft: &Raft, leader: u64) -> Option<u32> {
     rank(&raft.metrics().borrow_watched(), leader)
 }
 
-/// Starts an election when it is this replica's turn, and again until there is a leader.
+/// Whether this replica has not voted since `leader` was elected. Metrics show a vote only once it is durable.
+async fn still_follows(raft: &Raft, leader: u64) -> bool {
+    let vote = raft.with_raft_state(|state| *state.vote_ref()).await;
+    vote.is_ok_and(|vote| vote.committed && vote.leader_id.voted_for == leader)
+}
+
+/// For half a lease after the reset, starts elections if the leader's process has provably ended.
+async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Instant, lease: &Lease, disk: &Disk) {
+    let mut turn = None;
+    // The other voters may notice the end a moment later, so the first attempts follow each other closely.
+    let mut pause = POLL;
+    while TypeConfig::now() < reset_at + lease.shortest() / 2
+        && let Some(rank) = led_by(raft, leader)
+    {
+        if peers.has_ended(leader) {
+            lease.process_ended(leader);
+            let now = TypeConfig::now();
+            let due = *turn.get_or_insert_with(|| {
+                tracing::info!(leader, "the leader's process has ended");
+                peers.open_data_connections();
+                now + STAGGER * rank
+            });
+            let (voters, campaigns_last) = {
+                let metrics = raft.metrics();
+                let metrics = metrics.borrow_watched();
+                (metrics.membership_config.voter_ids().count(), disk.campaigns_last(&metrics, peers))
+            };
+            // Of two remaining voters, the one with the shorter log cannot win, so the other need not wait for it.
+            let is_only_choice = pause == POLL && voters == 3 && lease.is_ahead_of_candidate(reset_at);
+            if (now >= due || is_only_choice) && !campaigns_last {
+                lease.postpone_election();
+                if !still_follows(raft, leader).await || !campaign(raft).await {
+                    return;
+                }
+                pause *= 2;
+                turn = Some(TypeConfig::now() + pause);
+            }
+        }
+        TypeConfig::sleep(POLL).await;
+    }
+}
+
+/// Starts an election when the shortest lease is over and it is this replica's turn, and again until there is a leader.
 async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Instant, lease: Duration, disk: &Disk) {
     // Messages that the leader sent before it died may still arrive for a moment; a living leader keeps sending.
     let alive_from = reset_at + lease / 2;
@@ -80,7 +126,7 @@ async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
             return;
         }
         if round == 0 {
-            tracing::info!(leader, "the leader's process has ended: starting an election");
+            tracing::info!(leader, "the leader is silent since its connection ended: starting an election");
         }
         if !campaign(raft).await {
             return;

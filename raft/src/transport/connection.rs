@@ -253,6 +253,10 @@ impl Connection {
         self.control.is_connected()
     }
 
+    pub(super) fn is_refused(&self) -> bool {
+        self.control.is_refused()
+    }
+
     pub(crate) fn last_received(&self) -> Option<Instant> {
         *self.last_received.lock()
     }

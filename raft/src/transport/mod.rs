@@ -28,7 +28,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::Instant as _;
 use openraft::type_config::TypeConfigExt;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use quilt_proto::ReplicaId;
 use tokio::sync::mpsc;
 use tonic::Request;
@@ -65,6 +65,8 @@ pub(crate) use connection::PeerReport;
 
 /// How long a peer's report about its clock or its disk counts.
 const FRESH: Duration = Duration::from_secs(3);
+/// Time limit for opening a data connection before it is needed.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a replica needs to talk to its peers.
 #[derive(Debug)]
@@ -117,6 +119,8 @@ impl Dialer {
 pub(crate) struct Peers {
     dialer: Option<Dialer>,
     connections: RwLock<BTreeMap<u64, Arc<Connection>>>,
+    /// The peer of each control connection that is being served here.
+    served: Mutex<Vec<u64>>,
     pub(crate) other_epochs: epochs::OtherEpochs,
 }
 
@@ -178,11 +182,39 @@ impl Peers {
         self.connections.read().get(&id)?.promise()
     }
 
-    /// The control connection that this peer had opened has closed, so the peer will assume that this replica's process
+    /// This peer has opened a control connection.
+    fn note_connected(&self, id: u64) {
+        self.served.lock().push(id);
+    }
+
+    /// The control connection that this peer had opened has closed, so the peer will suspect that this replica's process
     /// has ended.
-    pub(crate) fn note_disconnected(&self, id: u64, shortest: Duration) {
+    fn note_disconnected(&self, id: u64, shortest: Duration) {
+        let mut served = self.served.lock();
+        if let Some(at) = served.iter().position(|peer| *peer == id) {
+            served.swap_remove(at);
+        }
+        drop(served);
         if let Some(connection) = self.connections.read().get(&id) {
             connection.shorten_promise(shortest);
+        }
+    }
+
+    /// Whether the peer's process has ended: the control connections in both directions are closed, and its host refuses
+    /// a new one.
+    pub(crate) fn has_ended(&self, id: u64) -> bool {
+        self.get(id).is_ok_and(|connection| connection.is_refused()) && !self.served.lock().contains(&id)
+    }
+
+    /// Opens the data connections to all connected peers, with a batch that is empty. Followers have none to each other,
+    /// and the handshakes can take place while votes are written. Must be called on the replica's own runtime.
+    pub(crate) fn open_data_connections(&self) {
+        for connection in self.all().into_iter().filter(|connection| connection.is_connected()) {
+            TypeConfig::spawn(async move {
+                let mut client = connection.data();
+                // If this fails, the first use opens the connection.
+                let _ = answer(connection.id, OPEN_TIMEOUT, client.forward(ForwardRequest::default())).await;
+            });
         }
     }
 

@@ -4,11 +4,12 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::future::{AbortHandle, Either, abortable, select};
+use openraft::Instant as _;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -27,6 +28,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pauses between attempts: short at first, since a peer that restarts is back within a second.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(1);
+/// The first pause while it is not known whether the peer's process has ended. Its listener may close a moment after
+/// its connections.
+const RETRY_UNDECIDED: Duration = Duration::from_millis(1);
 /// Maximum number of requests queued for sending.
 const OUTGOING_MAX: usize = 256;
 /// Maximum number of requests awaiting an answer.
@@ -68,6 +72,7 @@ struct Session {
 pub(crate) struct Client {
     session: watch::Receiver<Option<Session>>,
     next: AtomicU64,
+    is_refused: Arc<AtomicBool>,
     keeping: AbortHandle,
 }
 
@@ -87,13 +92,19 @@ impl Client {
     /// Keeps a connection open until the client is dropped. Must be called on the runtime of the Raft thread.
     pub(crate) fn new(dial: Dial) -> Self {
         let (sender, session) = watch::channel(None);
-        let (dialled, keeping) = abortable(keep_connected(dial, sender));
+        let is_refused = Arc::new(AtomicBool::new(false));
+        let (dialled, keeping) = abortable(keep_connected(dial, sender, Arc::clone(&is_refused)));
         TypeConfig::spawn(dialled);
-        Self { session, next: AtomicU64::new(1), keeping }
+        Self { session, next: AtomicU64::new(1), is_refused, keeping }
     }
 
     pub(crate) fn is_connected(&self) -> bool {
         self.session.borrow().is_some()
+    }
+
+    /// Whether the peer's host refused the last attempt to connect: nothing listens there.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.is_refused.load(Ordering::Relaxed)
     }
 
     /// Sends a request and awaits the answer; if there is no connection, awaits that first. Dropping the future cancels
@@ -130,16 +141,28 @@ impl Drop for Client {
     }
 }
 
-async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>) {
+async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>, is_refused: Arc<AtomicBool>) {
     let mut pause = RETRY_MIN;
     loop {
-        match TypeConfig::timeout(CONNECT_TIMEOUT, connect(&dial)).await {
+        let attempt = TypeConfig::timeout(CONNECT_TIMEOUT, connect(&dial)).await;
+        let refused = matches!(&attempt, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
+        is_refused.store(refused, Ordering::Relaxed);
+        if refused {
+            pause = pause.max(RETRY_MIN);
+        }
+        match attempt {
             Ok(Ok(stream)) => {
-                pause = RETRY_MIN;
+                let opened = TypeConfig::now();
                 tracing::info!(peer = dial.hello.to, "control connection open");
                 let why = run_session(stream, &session).await;
                 session.send_replace(None);
                 tracing::info!(peer = dial.hello.to, %why, "control connection closed");
+                if opened.elapsed() >= RETRY_MIN {
+                    // The next attempt tells whether the peer's process has ended, and an election may wait for that.
+                    pause = RETRY_UNDECIDED;
+                    continue;
+                }
+                pause = RETRY_MIN;
             }
             Ok(Err(error)) => tracing::debug!(peer = dial.hello.to, %error, "cannot open a control connection"),
             Err(_) => tracing::debug!(peer = dial.hello.to, "opening a control connection timed out"),

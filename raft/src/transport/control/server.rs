@@ -41,6 +41,7 @@ const READ_INDEX_WAIT: Duration = Duration::from_millis(500);
 /// Serves one peer until its connection closes.
 pub(crate) async fn serve(service: Arc<Service>, stream: PeerStream) {
     let peer = stream.peer();
+    service.peers.note_connected(peer);
     let (reading, mut writing) = tokio::io::split(stream);
     let mut reader = Reader::new(reading);
     let ended = match introduce(&service, peer, &mut reader, &mut writing).await {
@@ -189,6 +190,7 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
             if request.slow_disk {
                 service.disk.note_handover();
             }
+            service.peers.open_data_connections();
             let request = convert::transfer_in(request);
             let from = *request.from_leader();
             let done = raft.handle_transfer_leader(request).await.map_err(|error| text(&error))?;
@@ -236,6 +238,9 @@ fn voted(service: &Service, reply: &VoteResponse<TypeConfig>) -> VoteReply {
 async fn would_vote(service: &Service, request: &VoteRequest<TypeConfig>) -> Result<VoteReply, String> {
     let known = service.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await;
     let (vote, last) = known.map_err(|error| error.to_string())?;
+    if request.last_log_id < last {
+        service.lease.note_candidate_behind();
+    }
     let granted = !service.lease.holds() && request.last_log_id >= last && request.vote >= vote;
     Ok(voted(service, &VoteResponse::new(vote, last, granted)))
 }

@@ -123,6 +123,11 @@ impl Net {
     /// The process on a host has ended; the machine resets its connections.
     pub fn process_ended(&self, host: &Host) {
         self.leave(host, || Address::Refusing);
+        self.reset(host);
+    }
+
+    /// Resets all connections of a host, as a proxy or a firewall might.
+    pub fn reset(&self, host: &Host) {
         self.update(|conn, delay| conn.reset_if(delay, |end| end == host));
     }
 
