@@ -42,6 +42,7 @@ pub mod protobuf;
 pub mod quantity;
 pub mod rebalance;
 pub mod registry;
+pub mod scan;
 pub mod schedule;
 pub mod schema;
 pub mod select;
