@@ -20,6 +20,7 @@ pub mod reconcile;
 pub mod route;
 pub mod runtime;
 pub mod scaling;
+mod tally;
 mod usage;
 pub mod view;
 #[cfg(test)]

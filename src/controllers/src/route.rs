@@ -112,7 +112,7 @@ pub fn work_of(cluster: &Cluster, change: &Change, deleted_uid: Option<&str>, in
         if after.deletion.is_some() && change.before.as_ref().is_none_or(|before| before.deletion.is_none()) {
             // Other dependents of its owners that are being deleted are checked again.
             for owner in after.owners.iter() {
-                terminating_dependents(cluster, &owner.uid, into);
+                into.extend(cluster.tallies.finalizing(&owner.uid).into_iter().map(|key| (Controller::Garbage, key)));
             }
         }
     }
@@ -346,14 +346,6 @@ fn owners_changed(change: &Change) -> bool {
     match (&change.before, &change.after) {
         (Some(before), Some(after)) => before.owners != after.owners,
         _ => false,
-    }
-}
-
-fn terminating_dependents(cluster: &Cluster, uid: &str, into: &mut BTreeSet<Work>) {
-    for dependent in cluster.owned_by(uid) {
-        if dependent.deletion.is_some() {
-            into.insert((Controller::Garbage, dependent.key.clone()));
-        }
     }
 }
 

@@ -21,10 +21,11 @@ use crate::brake::Brake;
 use crate::definition::{self, Definition};
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
-use crate::object::{Object, Owner, Ready};
+use crate::object::{Object, Owner};
 use crate::plan::WRITES_MAX;
 use crate::reconcile::addresses::Range;
 use crate::scaling::ScalingHistory;
+use crate::tally::{self, Tallies};
 
 /// The cached objects of one cluster, as of one revision.
 #[derive(Debug, Default)]
@@ -37,6 +38,7 @@ pub struct Cluster {
     by_label: HashMap<(String, String, String), BTreeSet<Key>>,
     /// Definitions by group and kind.
     by_kind: HashMap<(String, String), BTreeSet<Key>>,
+    pub(crate) tallies: Tallies,
 }
 
 /// A change of one cached object.
@@ -104,7 +106,9 @@ impl Cluster {
             }
             None => self.index(&object),
         }
-        Change { key, before, after: Some(object) }
+        let change = Change { key, before, after: Some(object) };
+        self.tallies.note(self, &change);
+        change
     }
 
     pub fn remove(&mut self, key: &Key) -> Change {
@@ -112,7 +116,9 @@ impl Cluster {
         if let Some(before) = &before {
             self.unindex(before);
         }
-        Change { key: key.clone(), before, after: None }
+        let change = Change { key: key.clone(), before, after: None };
+        self.tallies.note(self, &change);
+        change
     }
 
     fn index(&mut self, object: &Object) {
@@ -491,8 +497,7 @@ impl View<'_> {
     /// Whether the node sends no heartbeats, reports that it is not ready, or does not exist.
     #[must_use]
     pub fn is_unavailable(&self, node: &str) -> bool {
-        let node = self.cluster.node(node).and_then(|node| node.node());
-        node.is_none_or(|node| matches!(node.ready, Ready::No | Ready::Unknown))
+        !tally::is_available(self.cluster.node(node).map(|node| &**node))
     }
 
     /// Loads the whole object at `key`.

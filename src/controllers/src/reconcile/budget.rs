@@ -2,20 +2,69 @@
 //! evicted now. Evictions reduce that number in the status themselves.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use quilt_objects::int_or_string::{self, Rounding};
+use quilt_objects::select::LabelSelector;
+use quilt_objects::stored::StoredObject;
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::{condition, place};
 use quilt_proto::Key;
 use serde_json::{Map, Value, json};
 
-use crate::object::{Object, label_selector};
+use crate::object::{Object, Owner, label_selector};
 use crate::plan::Plan;
+use crate::tally::{Tally, add};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// How long an allowed eviction counts against the budget while its Pod is not being deleted.
 const EVICTION_TIMEOUT_SECS: u64 = 120;
+/// Controllers of controllers that are followed. Objects can own each other.
+const OWNERS_MAX: usize = 8;
+
+/// The Pods that a budget covers: those that it selects, unless they are being deleted or have finished.
+struct Covered {
+    selector: LabelSelector,
+    pods: usize,
+    ready: usize,
+    /// How many of them each controller has, by all that identifies it.
+    by_controller: BTreeMap<[String; 4], (Owner, usize)>,
+}
+
+impl Covered {
+    /// Those that were kept for the budget, or new ones.
+    fn take(view: &View<'_>, key: &Key, selector: LabelSelector) -> Box<Self> {
+        view.cluster.tallies.take::<Self>(key).filter(|kept| kept.selector == selector).unwrap_or_else(|| {
+            let pods = view.cluster.pods_matching(key.parts().namespace, &selector);
+            let mut covered = Box::new(Self { selector, pods: 0, ready: 0, by_controller: BTreeMap::new() });
+            for pod in pods {
+                covered.note(pod, view.is_ready(pod), 1);
+            }
+            covered
+        })
+    }
+
+    fn contains(&self, pod: &Object) -> bool {
+        pod.is_active_pod() && self.selector.matches_labels(&pod.labels)
+    }
+}
+
+impl Tally for Covered {
+    fn note(&mut self, pod: &Object, is_ready: bool, by: isize) {
+        if !self.contains(pod) {
+            return;
+        }
+        add(&mut self.pods, by);
+        add(&mut self.ready, if is_ready { by } else { 0 });
+        if let Some(owner) = pod.controller() {
+            let id = [&owner.uid, &owner.name, &owner.kind, &owner.api_version].map(String::clone);
+            let (_, count) = self.by_controller.entry(id.clone()).or_insert_with(|| (owner.clone(), 0));
+            add(count, by);
+            if *count == 0 {
+                self.by_controller.remove(&id);
+            }
+        }
+    }
+}
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -24,15 +73,13 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
     // Without a selector a budget covers nothing.
-    let covered: Vec<&Arc<Object>> = match label_selector(place::get(&budget.value, &["spec", "selector"])) {
-        Some(selector) => view.cluster.pods_matching(key.parts().namespace, &selector),
-        None => Vec::new(),
-    };
-    let pods: Vec<&Arc<Object>> = covered.into_iter().filter(|pod| pod.is_active_pod()).collect();
-    let evicted = being_evicted(&mut plan, &budget.value, &pods, context.now);
-    let healthy = pods.iter().filter(|pod| !evicted.contains_key(pod.name()) && view.is_ready(pod)).count();
-    let healthy = i64::try_from(healthy).unwrap_or(i64::MAX);
-    let (expected, desired) = expected_and_desired(view, &budget.value, &pods)?;
+    let selector = label_selector(place::get(&budget.value, &["spec", "selector"]));
+    let covered = Covered::take(view, key, selector.unwrap_or_else(LabelSelector::nothing));
+    let (evicted, evicted_ready) = being_evicted(&mut plan, view, &budget, &covered, context.now);
+    let healthy = i64::try_from(covered.ready.saturating_sub(evicted_ready)).unwrap_or(i64::MAX);
+    let (expected, desired) = expected_and_desired(view, &budget, &covered)?;
+    let pods = covered.pods;
+    view.cluster.tallies.keep(key, covered, pods);
     let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
 
     let mut changed = budget.value.clone();
@@ -60,31 +107,39 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// Pods whose eviction was allowed recently and that are not being deleted yet.
-fn being_evicted(plan: &mut Plan, budget: &Value, pods: &[&Arc<Object>], now: Timestamp) -> Map<String, Value> {
-    let mut evicted = Map::new();
-    for (name, since) in place::map(budget, &["status", "disruptedPods"]).into_iter().flatten() {
+/// Pods whose eviction was allowed recently and that are not being deleted yet, and how many of them are ready.
+fn being_evicted(
+    plan: &mut Plan,
+    view: &View<'_>,
+    budget: &StoredObject,
+    covered: &Covered,
+    now: Timestamp,
+) -> (Map<String, Value>, usize) {
+    let (mut evicted, mut ready) = (Map::new(), 0);
+    for (name, since) in place::map(&budget.value, &["status", "disruptedPods"]).into_iter().flatten() {
         let until = since.as_str().and_then(Timestamp::parse).map(|since| since.plus_secs(EVICTION_TIMEOUT_SECS));
         let Some(until) = until.filter(|until| *until > now) else { continue };
-        if pods.iter().any(|pod| pod.name() == name) {
+        let pod = view.cluster.key("", "pods", budget.key.parts().namespace, name);
+        if let Some(pod) = pod.and_then(|key| view.cluster.get(&key)).filter(|pod| covered.contains(pod)) {
+            ready += usize::from(view.is_ready(pod));
             plan.requeue(until);
             evicted.insert(name.clone(), since.clone());
         }
     }
-    evicted
+    (evicted, ready)
 }
 
 /// How many Pods there should be, and how many of them have to be healthy.
-fn expected_and_desired(view: &View<'_>, budget: &Value, pods: &[&Arc<Object>]) -> Result<(i64, i64), LoadError> {
-    let bound = |name: &str| place::get(budget, &["spec", name]);
-    let count = i64::try_from(pods.len()).unwrap_or(i64::MAX);
+fn expected_and_desired(view: &View<'_>, budget: &StoredObject, covered: &Covered) -> Result<(i64, i64), LoadError> {
+    let bound = |name: &str| place::get(&budget.value, &["spec", name]);
+    let count = i64::try_from(covered.pods).unwrap_or(i64::MAX);
     if let Some(most) = bound("maxUnavailable") {
-        let expected = expected_pods(view, pods)?;
+        let expected = expected_pods(view, &budget.key, covered)?;
         return Ok((expected, (expected - share(most, expected)).max(0)));
     }
     match bound("minAvailable") {
         Some(least) if least.is_string() => {
-            let expected = expected_pods(view, pods)?;
+            let expected = expected_pods(view, &budget.key, covered)?;
             Ok((expected, share(least, expected)))
         }
         Some(least) => Ok((count, share(least, count))),
@@ -98,23 +153,28 @@ fn share(bound: &Value, whole: i64) -> i64 {
 }
 
 /// The sum of `spec.replicas` of the controllers of these Pods. A Pod without such a controller counts as one.
-fn expected_pods(view: &View<'_>, pods: &[&Arc<Object>]) -> Result<i64, LoadError> {
-    let mut replicas: BTreeMap<String, i64> = BTreeMap::new();
-    for pod in pods {
-        let (uid, count) = replicas_of(view, pod)?.unwrap_or_else(|| (pod.uid.clone(), 1));
-        replicas.insert(uid, count);
+fn expected_pods(view: &View<'_>, budget: &Key, covered: &Covered) -> Result<i64, LoadError> {
+    // It is in the namespace of the Pods, and so their references lead from it to the same objects.
+    let Some(budget) = view.cluster.get(budget) else { return Ok(0) };
+    let (mut replicas, mut single) = (BTreeMap::new(), covered.pods);
+    for (owner, pods) in covered.by_controller.values() {
+        if let Some((uid, count)) = replicas_of(view, budget, owner, OWNERS_MAX)? {
+            replicas.insert(uid, count);
+            single = single.saturating_sub(*pods);
+        }
     }
-    Ok(replicas.values().fold(0, |sum: i64, count| sum.saturating_add(*count)))
+    let single = i64::try_from(single).unwrap_or(i64::MAX);
+    Ok(replicas.into_values().fold(single, i64::saturating_add))
 }
 
-/// The topmost controller of `object` that has `spec.replicas`, and that number.
-fn replicas_of(view: &View<'_>, object: &Object) -> Result<Option<(String, i64)>, LoadError> {
-    let Some(owner) = object.controller() else { return Ok(None) };
+/// The topmost of `owner` and at most `above` controllers above it that has `spec.replicas`, and that number.
+fn replicas_of(view: &View<'_>, object: &Object, owner: &Owner, above: usize) -> Result<Option<(String, i64)>, LoadError> {
     let Ok(key) = view.cluster.owner_key(object, owner) else { return Ok(None) };
-    if let Some(set) = view.cluster.get(&key)
-        && let Some(above) = replicas_of(view, set)?
+    if let Some(set) = view.cluster.get(&key).filter(|_| above > 0)
+        && let Some(next) = set.controller()
+        && let Some(found) = replicas_of(view, set, next, above - 1)?
     {
-        return Ok(Some(above));
+        return Ok(Some(found));
     }
     let Some(loaded) = view.load(&key)? else { return Ok(None) };
     let replicas = place::int(&loaded.value, &["spec", "replicas"]);

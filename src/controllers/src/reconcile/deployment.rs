@@ -17,6 +17,7 @@ use quilt_proto::Key;
 use serde_json::Value;
 
 use self::status::progress_deadline;
+use super::replicaset;
 use crate::object::{Object, Phase, label_selector};
 use crate::plan::{ObjectReference, Plan};
 use crate::pods;
@@ -150,7 +151,7 @@ fn claim(
         if adopted {
             place::push(&mut loaded.value, &["metadata", "ownerReferences"], owner.clone());
         }
-        let active = view.cluster.pods_of(&object.uid).filter(|pod| pod.is_active_pod()).count();
+        let active = replicaset::active_pods(view, object);
         sets.push(Set { loaded, changed: adopted, active: i64::try_from(active).unwrap_or(i64::MAX) });
     }
     Ok(Some(sets))

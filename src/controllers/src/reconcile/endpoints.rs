@@ -1,46 +1,31 @@
 //! Endpoints and `EndpointSlices` of the Pods that a Service selects. Without a selector, users write the Endpoints.
 
-use std::collections::BTreeMap;
+mod legacy;
+mod members;
+
+use std::sync::Arc;
 
 use quilt_objects::place;
-use quilt_objects::select::LabelSelector;
 use quilt_objects::stored::StoredObject;
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
+use self::members::{Member, Members};
 use super::mirroring;
-use super::slices::{Group, Slices};
+use super::slices::{self, Group, Slices, Unchanged};
 use crate::deletion;
-use crate::object::{Object, Phase, PodFacts, map_selector};
-use crate::plan::{Plan, size};
+use crate::object::map_selector;
+use crate::plan::Plan;
 use crate::pods;
 use crate::view::{LoadError, ReconcileContext, View};
 
 const SLICE_MAX: usize = 100;
 const MANAGER: &str = "endpointslice-controller.k8s.io";
-const ZONE: &str = "topology.kubernetes.io/zone";
 const HEADLESS: &str = "service.kubernetes.io/headless";
-
-/// Endpoints with more than this would not fit into an object. They keep as many addresses as in Kubernetes, ready ones
-/// first, and say so with its annotation.
-const SUBSETS_BYTES_MAX: usize = 1_400 << 10;
-const TRUNCATED_ADDRESSES: usize = 1_000;
-const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
-
-/// A Pod that the Service selects.
-struct Member<'a> {
-    pod: &'a Object,
-    facts: &'a PodFacts,
-    hostname: Option<String>,
-    ready: bool,
-    serving: bool,
-}
-
-/// Members and the ports that they serve, by those ports as text: named target ports may differ from Pod to Pod.
-type Members<'a> = BTreeMap<String, (Value, Vec<Member<'a>>)>;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
+    let kept = view.cluster.tallies.take::<Members>(key);
     let parts = key.parts();
     let Some(endpoints_key) = view.cluster.key("", "endpoints", parts.namespace, parts.name) else { return Ok(plan) };
     let Some(service) = view.load(key)? else {
@@ -56,10 +41,12 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
     if let Some(selector) = map_selector(place::get(&service.value, &["spec", "selector"])) {
-        let groups = members(view, &service, &selector)?;
+        let mut members = Members::update(kept, view, &service, selector)?;
         // The slices first: large Endpoints alone fill a plan.
-        write_slices(&mut plan, view, &service, &groups, context)?;
-        write_endpoints(&mut plan, view, &endpoints_key, &service, &groups, context)?;
+        write_slices(&mut plan, view, &service, &mut members, context)?;
+        members.addresses.write(&mut plan, view, &endpoints_key, &service, context)?;
+        let count = members.count();
+        view.cluster.tallies.keep(key, members, count);
     } else {
         mirroring::mirror(&mut plan, view, &endpoints_key, context)?;
     }
@@ -67,95 +54,6 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         plan.rely_on(key, service.revision);
     }
     Ok(plan)
-}
-
-fn members<'a>(view: &View<'a>, service: &StoredObject, selector: &LabelSelector) -> Result<Members<'a>, LoadError> {
-    let publish_all = place::flag(&service.value, &["spec", "publishNotReadyAddresses"]);
-    let ports = place::items(&service.value, &["spec", "ports"]);
-    let by_name = ports.iter().any(|port| port.get("targetPort").is_some_and(Value::is_string));
-    // Host names are needed for DNS, which has records of individual Pods only for headless Services.
-    let headless = place::text_or_empty(&service.value, &["spec", "clusterIP"]) == "None";
-    let mut groups = Members::new();
-    let numbered = resolve(ports, None);
-    let mut unnamed = Vec::new();
-    let namespace = service.key.parts().namespace;
-    for pod in view.cluster.pods_matching(namespace, selector) {
-        let Some(facts) = pod.pod() else { continue };
-        if facts.ip.is_empty() || facts.phase >= Phase::Succeeded {
-            continue;
-        }
-        let loaded = if by_name || headless { view.load(&pod.key)? } else { None };
-        if by_name && loaded.is_none() {
-            continue;
-        }
-        let hostname = loaded.as_ref().filter(|_| headless).and_then(|pod| {
-            let text = |field| place::text_or_empty(&pod.value, &["spec", field]);
-            (!text("hostname").is_empty() && text("subdomain") == service.name()).then(|| text("hostname").to_owned())
-        });
-        let serving = view.is_ready(pod);
-        let member =
-            Member { pod, facts, hostname, ready: (serving && pod.deletion.is_none()) || publish_all, serving };
-        if by_name {
-            let ports = resolve(ports, loaded.as_ref().map(|pod| &pod.value));
-            groups.entry(ports.to_string()).or_insert_with(|| (ports, Vec::new())).1.push(member);
-        } else {
-            unnamed.push(member);
-        }
-    }
-    if !unnamed.is_empty() {
-        groups.insert(numbered.to_string(), (numbered, unnamed));
-    }
-    for (_, members) in groups.values_mut() {
-        members.sort_by_key(|member| (&member.facts.ip, &member.pod.key));
-    }
-    Ok(groups)
-}
-
-impl Member<'_> {
-    /// Adds what an address of Endpoints and an endpoint of a slice have in common.
-    fn describe(&self, mut entry: Value) -> Value {
-        let Self { pod, facts, .. } = self;
-        let target = json!({ "kind": "Pod", "namespace": pod.namespace(), "name": pod.name(), "uid": pod.uid });
-        place::set(&mut entry, &["targetRef"], target);
-        if !facts.node.is_empty() {
-            place::set(&mut entry, &["nodeName"], facts.node.as_str());
-        }
-        if let Some(hostname) = &self.hostname {
-            place::set(&mut entry, &["hostname"], hostname.as_str());
-        }
-        entry
-    }
-
-    fn address(&self) -> Value {
-        self.describe(json!({ "ip": self.facts.ip }))
-    }
-
-    fn endpoint(&self) -> Value {
-        let mut endpoint = self.describe(json!({ "addresses": [self.facts.ip] }));
-        let conditions =
-            json!({ "ready": self.ready, "serving": self.serving, "terminating": self.pod.deletion.is_some() });
-        place::set(&mut endpoint, &["conditions"], conditions);
-        endpoint
-    }
-
-    /// With its zone, and the hints that the Service's `trafficDistribution` asks for.
-    fn located_endpoint(&self, view: &View<'_>, distribution: &str) -> Value {
-        let mut endpoint = self.endpoint();
-        let Some(node) = view.cluster.node(&self.facts.node).filter(|_| view.settings.upstream_objects) else {
-            return endpoint;
-        };
-        let zone = node.labels.get(ZONE).filter(|zone| !zone.is_empty());
-        place::set_or_remove(&mut endpoint, &["zone"], zone.map(|zone| json!(zone)));
-        if self.ready && matches!(distribution, "PreferClose" | "PreferSameZone" | "PreferSameNode") {
-            if let Some(zone) = zone {
-                place::set(&mut endpoint, &["hints", "forZones"], json!([{"name": zone}]));
-            }
-            if distribution == "PreferSameNode" {
-                place::set(&mut endpoint, &["hints", "forNodes"], json!([{"name": node.name()}]));
-            }
-        }
-        endpoint
-    }
 }
 
 /// The Service's ports as one Pod serves them, without named ports that the Pod does not have.
@@ -206,86 +104,40 @@ fn labels(service: &Value) -> serde_json::Map<String, Value> {
     labels
 }
 
-/// The subsets of Endpoints, with at most `most` addresses together.
-fn subsets(groups: &Members<'_>, mut most: usize) -> Vec<Value> {
-    let mut subsets = vec![json!({}); groups.len()];
-    for (list, ready) in [("addresses", true), ("notReadyAddresses", false)] {
-        for ((_, members), subset) in groups.values().zip(&mut subsets) {
-            // Terminating Pods are only ready where the Service publishes all addresses.
-            let shown =
-                members.iter().filter(|member| member.ready == ready && (ready || member.pod.deletion.is_none()));
-            let addresses: Vec<Value> = shown.take(most).map(Member::address).collect();
-            most -= addresses.len();
-            if !addresses.is_empty() {
-                place::set(subset, &[list], addresses);
-            }
-        }
-    }
-    let with_ports = |((ports, _), mut subset): (&(Value, _), Value)| {
-        subset.as_object().filter(|subset| !subset.is_empty())?;
-        if ports.as_array().is_some_and(|ports| !ports.is_empty()) {
-            place::set(&mut subset, &["ports"], ports.clone());
-        }
-        Some(subset)
-    };
-    groups.values().zip(subsets).filter_map(with_ports).collect()
-}
-
-fn write_endpoints(
-    plan: &mut Plan,
-    view: &View<'_>,
-    key: &Key,
-    service: &StoredObject,
-    groups: &Members<'_>,
-    context: &mut ReconcileContext,
-) -> Result<(), LoadError> {
-    let all = subsets(groups, usize::MAX);
-    let is_truncated = all.iter().map(size).sum::<usize>() > SUBSETS_BYTES_MAX;
-    let subsets = if is_truncated { subsets(groups, TRUNCATED_ADDRESSES) } else { all };
-    let labels = labels(&service.value);
-    // Returns whether that changes anything.
-    let fill = |endpoints: &mut Value| {
-        let fields: [(&[&str], Option<Value>); 3] = [
-            (&["subsets"], (!subsets.is_empty()).then(|| subsets.into())),
-            (&["metadata", "labels"], (!labels.is_empty()).then(|| labels.into())),
-            (&["metadata", "annotations", OVER_CAPACITY], is_truncated.then(|| "truncated".into())),
-        ];
-        let is_changed = fields.iter().any(|(path, value)| place::get(endpoints, path) != value.as_ref());
-        fields.into_iter().for_each(|(path, value)| place::set_or_remove(endpoints, path, value));
-        is_changed
-    };
-    let Some(mut endpoints) = view.load(key)? else {
-        let parts = key.parts();
-        let mut value = json!({ "metadata": context.new_metadata(parts.namespace, parts.name) });
-        fill(&mut value);
-        plan.create(key.clone(), value);
-        return Ok(());
-    };
-    // They may be of a time when the Service had no selector.
-    mirroring::remove(plan, view, &endpoints, context.now)?;
-    if fill(&mut endpoints.value) {
-        plan.update(endpoints);
-    }
-    Ok(())
-}
-
+/// Distributes the members over the slices. Those that are settled take no part, unless their room is needed.
 fn write_slices(
     plan: &mut Plan,
     view: &View<'_>,
     service: &StoredObject,
-    groups: &Members<'_>,
+    members: &mut Members,
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
     let distribution = service.text(&["spec", "trafficDistribution"]);
-    let group = |ports: &Value, members: &[Member<'_>]| Group {
-        address_type: "IPv4",
-        ports: ports.clone(),
-        endpoints: members.iter().map(|member| member.located_endpoint(view, distribution)).collect(),
+    let groups = |loose: &[Vec<Arc<Member>>]| -> Vec<Group> {
+        let group = |alike: &Vec<Arc<Member>>| {
+            let ports = alike.first().map(|first| first.port_list()).unwrap_or_default();
+            Group::new("IPv4", ports, alike.iter().map(|member| member.endpoint(distribution)).collect())
+        };
+        loose.iter().map(group).collect()
     };
-    let mut wanted: Vec<Group> = groups.values().map(|(ports, members)| group(ports, members)).collect();
-    if wanted.is_empty() {
+    let cached = slices::cached(view, service.uid(), MANAGER);
+    members.unsettle_changed(&cached);
+    let open = |members: &Members| slices::load(view, cached.iter().copied().filter(|slice| !members.is_settled(&slice.key)));
+    let (mut existing, mut loose) = (open(members)?, members.loose());
+    let mut wanted = groups(&loose);
+    if existing.len() < cached.len() {
+        let mut has_more = false;
+        for (alike, unplaced) in loose.iter().zip(slices::count_unplaced(&existing, &wanted, SLICE_MAX)) {
+            has_more |= alike.first().is_some_and(|first| members.make_room(&first.ports, unplaced, SLICE_MAX));
+        }
+        if has_more {
+            (existing, loose) = (open(members)?, members.loose());
+            wanted = groups(&loose);
+        }
+    }
+    if members.count() == 0 {
         // A Service without Pods has one empty slice, so that clients can tell it from one that was not reconciled yet.
-        wanted.push(group(&json!([]), &[]));
+        wanted.push(Group::new("IPv4", json!([]), Vec::new()));
     }
     let parts = service.key.parts();
     let slices = Slices {
@@ -297,5 +149,10 @@ fn write_slices(
         labels: labels(&service.value),
         annotations: None,
     };
-    slices.write(plan, view, wanted, context)
+    for Unchanged { key, revision, group, listed } in slices.write(plan, view, existing, wanted, context)? {
+        if let Some(alike) = loose.get(group) {
+            members.settle(key, revision, listed.iter().filter_map(|at| alike.get(*at).cloned()).collect());
+        }
+    }
+    Ok(())
 }

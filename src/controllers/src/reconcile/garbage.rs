@@ -41,6 +41,11 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
+/// Whether its deletion waits for this controller.
+pub(crate) fn is_finalizing(object: &Object) -> bool {
+    object.deletion.is_some() && object.finalizers.iter().any(|held| held == ORPHAN || held == FOREGROUND)
+}
+
 /// Removes the references to the owner from its dependents, then the finalizer from the owner.
 fn orphan(plan: &mut Plan, view: &View<'_>, owner: &Object) -> Result<(), LoadError> {
     for dependent in view.cluster.owned_by(&owner.uid) {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::well_known::LAST_APPLIED;
 use quilt_proto::Key;
@@ -39,7 +38,7 @@ pub(super) fn mirror(
     let (labels, mut annotations) = (metadata("labels"), metadata("annotations"));
     let is_deleted = place::get(&endpoints.value, &["metadata", "deletionTimestamp"]).is_some();
     if is_deleted || annotations.contains_key(LEADER) || labels.get(SKIP).is_some_and(|skip| skip == "true") {
-        return remove(plan, view, &endpoints, context.now);
+        return remove(plan, view, endpoints.uid(), context.now);
     }
     annotations.retain(|name, _| !OWN_ANNOTATIONS.contains(&name.as_str()));
     let parts = key.parts();
@@ -53,7 +52,8 @@ pub(super) fn mirror(
         annotations: Some(annotations),
     };
     let Mirrored { groups, invalid, surplus } = Mirrored::of(&endpoints.value);
-    slices.write(plan, view, groups, context)?;
+    let existing = slices::load(view, slices::cached(view, endpoints.uid(), MANAGER))?;
+    slices.write(plan, view, existing, groups, context)?;
     if plan.writes.is_empty() {
         return Ok(());
     }
@@ -73,14 +73,14 @@ pub(super) fn mirror(
     Ok(())
 }
 
-/// Removes the slices that were mirrored from `endpoints`.
+/// Removes the slices that were mirrored from the Endpoints `uid`.
 pub(super) fn remove(
     plan: &mut Plan,
     view: &View<'_>,
-    endpoints: &StoredObject,
+    uid: &str,
     now: Timestamp,
 ) -> Result<(), LoadError> {
-    for slice in slices::existing(view, endpoints.uid(), MANAGER)? {
+    for slice in slices::load(view, slices::cached(view, uid, MANAGER))? {
         deletion::delete_object(plan, view, slice, now)?;
     }
     Ok(())
@@ -124,7 +124,7 @@ impl Mirrored {
                 endpoints.push(endpoint(address, is_ready));
             }
         }
-        let group = |((address_type, _), (ports, endpoints))| Group { address_type, ports, endpoints };
+        let group = |((address_type, _), (ports, endpoints))| Group::new(address_type, ports, endpoints);
         mirrored.groups = groups.into_iter().map(group).collect();
         mirrored
     }

@@ -1,5 +1,7 @@
 //! `ReplicaSets`, and `ReplicationControllers`, their predecessors with a plain map as selector: keep `spec.replicas` Pods, adopt matching orphans, release Pods that no longer match.
 
+mod counts;
+
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,9 +13,11 @@ use quilt_objects::well_known::POD_DELETION_COST;
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
+use self::counts::Counts;
+pub(super) use self::counts::active_pods;
 use crate::admission::Report;
 use crate::deletion::delete_pod;
-use crate::object::{Labels, Object, Phase, label_selector, map_selector};
+use crate::object::{Object, Phase, label_selector, map_selector};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::pods;
 use crate::view::{Allowance, LoadError, ReconcileContext, View};
@@ -36,15 +40,25 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let owner = pods::controller_reference(api_version, kind, &set.value);
     let reference = ObjectReference::of(api_version, kind, &set.value);
 
-    let claimed = claim(&mut plan, view, key, &uid, &selector, &owner, |_| true)?;
-    let mut active: Vec<Arc<Object>> = claimed.into_iter().filter(|pod| pod.is_active_pod()).collect();
-    let mut status = status(view, &set.value, &active, context.now, &mut plan);
-
     let desired = usize::try_from(place::int(&set.value, &["spec", "replicas"]).unwrap_or(1)).unwrap_or_default();
-    if active.len() < desired && !view.cluster.is_terminating(key.parts().namespace) {
+    let counts = Counts::take(view, object, &set.value, &selector);
+    // The Pods themselves are only needed to adopt, release or delete some.
+    let (mut active, mut with_adopted) = (Vec::new(), None);
+    if counts.strays > 0 || counts.active > desired {
+        active = claim(&mut plan, view, key, &uid, &selector, &owner, |_| true)?;
+        active.retain(|pod| pod.is_active_pod() && pod.namespace() == object.namespace());
+        for adopted in active.iter().filter(|pod| pod.controller().is_none()) {
+            with_adopted.get_or_insert_with(|| counts.clone()).count(adopted, view.is_ready(adopted), 1);
+        }
+    }
+    let present = with_adopted.as_ref().unwrap_or(&counts);
+    let (mut status, present) = (present.status(&set.value, context.now, &mut plan), present.active);
+    view.cluster.tallies.keep(key, counts, present);
+
+    if present < desired && !view.cluster.is_terminating(key.parts().namespace) {
         let template = place::get(&set.value, &["spec", "template"]).cloned().unwrap_or_default();
         let parts = key.parts();
-        for _ in active.len()..desired {
+        for _ in present..desired {
             if plan.is_full() {
                 break;
             }
@@ -57,7 +71,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
     } else if active.len() > desired {
         let pods_per_node = pods_per_node(view, object, &active);
-        active.sort_by_key(|pod| deletion_rank(view, pod, &pods_per_node));
+        active.sort_by_cached_key(|pod| deletion_rank(view, pod, &pods_per_node));
         for pod in active.iter().take(active.len() - desired) {
             if plan.is_full() {
                 break;
@@ -180,40 +194,4 @@ fn deletion_rank(view: &View<'_>, pod: &Object, pods_per_node: &HashMap<String, 
         Reverse(pod.created),
         pod.key.clone(),
     )
-}
-
-fn status(view: &View<'_>, set: &Value, active: &[Arc<Object>], now: Timestamp, plan: &mut Plan) -> Value {
-    let wait = u64::try_from(place::int(set, &["spec", "minReadySeconds"]).unwrap_or_default()).unwrap_or_default();
-    let template: Labels = place::map(set, &["spec", "template", "metadata", "labels"])
-        .map(|labels| {
-            labels.iter().filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect()
-        })
-        .unwrap_or_default();
-    // The Pods of a set mostly share their labels, which may be thousands.
-    let alike = active.chunk_by(|a, b| Arc::ptr_eq(&a.labels, &b.labels));
-    let labelled = alike.filter(|pods| template.iter().all(|(name, value)| pods[0].labels.get(name) == Some(value)));
-    let (mut ready, mut available) = (0, 0);
-    for pod in active.iter().filter(|pod| view.is_ready(pod)) {
-        ready += 1;
-        let since = pod.pod().and_then(|facts| facts.ready_since).unwrap_or_default();
-        if wait == 0 || since.plus_secs(wait) <= now {
-            available += 1;
-        } else {
-            plan.requeue(since.plus_secs(wait));
-        }
-    }
-    let mut status = json!({ "replicas": active.len() });
-    let counts = [
-        ("fullyLabeledReplicas", labelled.map(<[_]>::len).sum()),
-        ("readyReplicas", ready),
-        ("availableReplicas", available),
-    ];
-    for (name, count) in counts {
-        if count > 0 {
-            place::set(&mut status, &[name], json!(count));
-        }
-    }
-    place::set_or_remove(&mut status, &["observedGeneration"], place::get(set, &["metadata", "generation"]).cloned());
-    place::keep(&mut status, place::get(set, &["status"]).unwrap_or(&Value::Null), &["conditions"]);
-    status
 }

@@ -6,9 +6,11 @@ use std::collections::HashMap;
 use quilt_objects::place;
 use quilt_objects::stored::StoredObject;
 use quilt_objects::well_known::{MANAGED_BY, SERVICE_NAME};
+use quilt_proto::{Key, Revision};
 use serde_json::{Map, Value, json};
 
 use crate::deletion;
+use crate::object::Object;
 use crate::plan::Plan;
 use crate::view::{LoadError, ReconcileContext, View};
 
@@ -17,10 +19,9 @@ const SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
 /// Endpoints that can share a slice.
 pub(super) struct Group {
     /// `IPv4` or `IPv6`.
-    pub(super) address_type: &'static str,
-    /// Those of Endpoints.
-    pub(super) ports: Value,
-    pub(super) endpoints: Vec<Value>,
+    address_type: &'static str,
+    ports: Value,
+    endpoints: Vec<Value>,
 }
 
 /// What all slices of one owner have in common.
@@ -39,41 +40,57 @@ pub(super) struct Slices<'a> {
 }
 
 /// What one slice is to contain.
+#[derive(Default)]
 struct Slice {
-    /// `None` for a new one.
-    known: Option<StoredObject>,
     /// Index of its group; `None` if it has no use.
     group: Option<usize>,
     /// Indexes of endpoints in that group.
     members: Vec<usize>,
 }
 
+/// A slice that needs no write.
+pub(super) struct Unchanged {
+    pub(super) key: Key,
+    pub(super) revision: Revision,
+    /// Index of its group.
+    pub(super) group: usize,
+    /// Indexes of endpoints in that group.
+    pub(super) listed: Vec<usize>,
+}
+
 impl Slices<'_> {
-    /// Makes the owner's slices contain these groups. An empty group gets an empty slice.
+    /// Makes `existing` and new slices contain these groups. An empty group gets an empty slice.
     pub(super) fn write(
         mut self,
         plan: &mut Plan,
         view: &View<'_>,
+        existing: Vec<StoredObject>,
         mut groups: Vec<Group>,
         context: &mut ReconcileContext,
-    ) -> Result<(), LoadError> {
-        let existing = existing(view, place::text_or_empty(&self.owner, &["uid"]), self.manager)?;
+    ) -> Result<Vec<Unchanged>, LoadError> {
         self.labels.insert(SERVICE_NAME.into(), self.service.into());
         self.labels.insert(MANAGED_BY.into(), self.manager.into());
-        groups.iter_mut().for_each(|group| name_ports(&mut group.ports));
-        for Slice { known, group, members } in distribute(existing, &groups, self.capacity) {
+        let slices = distribute(&existing, &groups, self.capacity);
+        let (mut existing, mut unchanged) = (existing.into_iter(), Vec::new());
+        for Slice { group, members } in slices {
             if plan.is_full() {
                 break;
             }
-            let content = group.and_then(|group| groups.get_mut(group)).map(|group| group.take(&members));
-            match (known, content) {
-                (Some(known), Some(content)) => self.update(plan, known, content),
+            let content = group.and_then(|number| Some((number, groups.get_mut(number)?.take(&members))));
+            match (existing.next(), content) {
+                (Some(mut known), Some((group, content))) => {
+                    if self.update(&mut known, content) {
+                        plan.update(known);
+                    } else {
+                        unchanged.push(Unchanged { key: known.key, revision: known.revision, group, listed: members });
+                    }
+                }
                 (Some(surplus), None) => deletion::delete_object(plan, view, surplus, context.now)?,
-                (None, Some(content)) => self.create(plan, view, content, context),
+                (None, Some((_, content))) => self.create(plan, view, content, context),
                 (None, None) => {}
             }
         }
-        Ok(())
+        Ok(unchanged)
     }
 
     fn create(&self, plan: &mut Plan, view: &View<'_>, slice: Group, context: &mut ReconcileContext) {
@@ -94,7 +111,8 @@ impl Slices<'_> {
         plan.create(key, value);
     }
 
-    fn update(&self, plan: &mut Plan, mut known: StoredObject, slice: Group) {
+    /// Returns whether that changes anything.
+    fn update(&self, known: &mut StoredObject, slice: Group) -> bool {
         let metadata = known.value.get("metadata").cloned();
         if place::items(&known.value, &["endpoints"]) != slice.endpoints
             || known.value.get("ports") != Some(&slice.ports)
@@ -106,9 +124,7 @@ impl Slices<'_> {
         }
         place::set(&mut known.value, &["metadata", "labels"], self.labels.clone());
         self.annotate(&mut known.value);
-        if known.value.get("metadata") != metadata.as_ref() {
-            plan.update(known);
-        }
+        known.value.get("metadata") != metadata.as_ref()
     }
 
     fn annotate(&self, slice: &mut Value) {
@@ -120,6 +136,17 @@ impl Slices<'_> {
 }
 
 impl Group {
+    /// `ports` are those of Endpoints.
+    pub(super) fn new(address_type: &'static str, mut ports: Value, endpoints: Vec<Value>) -> Self {
+        name_ports(&mut ports);
+        Self { address_type, ports, endpoints }
+    }
+
+    /// The type of a slice never changes.
+    fn fits(&self, slice: &StoredObject) -> bool {
+        slice.text(&["addressType"]) == self.address_type
+    }
+
     /// Moves some endpoints to a group of their own.
     fn take(&mut self, members: &[usize]) -> Self {
         let endpoints = members.iter().filter_map(|member| self.endpoints.get_mut(*member).map(Value::take));
@@ -128,28 +155,21 @@ impl Group {
 }
 
 /// What distinguishes an endpoint from the others, whatever its conditions are.
-fn identity(endpoint: &Value) -> String {
+fn identity(endpoint: &Value) -> (&str, &str) {
     let address = place::items(endpoint, &["addresses"]).first().and_then(Value::as_str);
-    [address.unwrap_or_default(), place::text_or_empty(endpoint, &["targetRef", "name"])].join(" ")
+    (address.unwrap_or_default(), place::text_or_empty(endpoint, &["targetRef", "name"]))
 }
 
-/// Leaves endpoints where they are. New ones fill the slices of their group, then slices without a use, then new ones.
-fn distribute(existing: Vec<StoredObject>, groups: &[Group], capacity: usize) -> Vec<Slice> {
-    let unused = |known| Slice { known: Some(known), group: None, members: Vec::new() };
-    let mut slices: Vec<Slice> = existing.into_iter().map(unused).collect();
-    // The type of a slice never changes.
-    let can_hold = |slice: &Slice, group: &Group| {
-        slice.group.is_none()
-            && slice.known.as_ref().is_some_and(|known| known.text(&["addressType"]) == group.address_type)
-    };
+/// Leaves endpoints where they are. Returns what stays in each slice, and the endpoints of each group that are in none.
+fn leave_in_place(existing: &[StoredObject], groups: &[Group], capacity: usize) -> (Vec<Slice>, Vec<Vec<usize>>) {
+    let mut slices: Vec<Slice> = existing.iter().map(|_| Slice::default()).collect();
     let mut unplaced = Vec::with_capacity(groups.len());
     for (number, group) in groups.iter().enumerate() {
         let mut left: HashMap<_, usize> = group.endpoints.iter().map(identity).zip(0..).collect();
-        for slice in slices.iter_mut().filter(|slice| can_hold(slice, group)) {
-            let Some(known) = slice.known.as_ref().filter(|known| known.value.get("ports") == Some(&group.ports))
-            else {
+        for (slice, known) in slices.iter_mut().zip(existing) {
+            if slice.group.is_some() || !group.fits(known) || known.value.get("ports") != Some(&group.ports) {
                 continue;
-            };
+            }
             let endpoints = place::items(&known.value, &["endpoints"]).iter();
             slice.members = endpoints.filter_map(|endpoint| left.remove(&identity(endpoint))).take(capacity).collect();
             slice.group = (!slice.members.is_empty()).then_some(number);
@@ -158,6 +178,18 @@ fn distribute(existing: Vec<StoredObject>, groups: &[Group], capacity: usize) ->
         left.sort_unstable();
         unplaced.push(left);
     }
+    (slices, unplaced)
+}
+
+/// How many endpoints of each group are in none of these slices.
+pub(super) fn count_unplaced(existing: &[StoredObject], groups: &[Group], capacity: usize) -> Vec<usize> {
+    leave_in_place(existing, groups, capacity).1.iter().map(Vec::len).collect()
+}
+
+/// The contents of the existing slices, and then of new ones. New endpoints fill the slices of their group, then slices
+/// without a use, then new ones.
+fn distribute(existing: &[StoredObject], groups: &[Group], capacity: usize) -> Vec<Slice> {
+    let (mut slices, unplaced) = leave_in_place(existing, groups, capacity);
     for (number, (group, left)) in groups.iter().zip(unplaced).enumerate() {
         let mut left = left.into_iter();
         for slice in slices.iter_mut().filter(|slice| slice.group == Some(number)) {
@@ -165,25 +197,28 @@ fn distribute(existing: Vec<StoredObject>, groups: &[Group], capacity: usize) ->
         }
         let mut needs_empty_slice = group.endpoints.is_empty();
         while left.len() > 0 || std::mem::take(&mut needs_empty_slice) {
-            let members = left.by_ref().take(capacity).collect();
-            match slices.iter_mut().find(|slice| can_hold(slice, group)) {
-                Some(unused) => (unused.group, unused.members) = (Some(number), members),
-                None => slices.push(Slice { known: None, group: Some(number), members }),
+            let filled = Slice { group: Some(number), members: left.by_ref().take(capacity).collect() };
+            match slices.iter().zip(existing).position(|(slice, known)| slice.group.is_none() && group.fits(known)) {
+                Some(unused) => slices[unused] = filled,
+                None => slices.push(filled),
             }
         }
     }
     slices
 }
 
-/// The slices of the owner `uid` that `manager` maintains.
-pub(super) fn existing(view: &View<'_>, uid: &str, manager: &str) -> Result<Vec<StoredObject>, LoadError> {
+/// The slices of the owner `uid` that `manager` maintains, in the order of their keys.
+pub(super) fn cached<'a>(view: &View<'a>, uid: &str, manager: &str) -> Vec<&'a Object> {
     let owned = view.cluster.owned_by(uid).filter(|object| object.key.parts().resource == SLICES.1);
     let own = owned.filter(|object| object.labels.get(MANAGED_BY).is_some_and(|by| by == manager));
-    let mut existing = Vec::new();
-    for object in own {
-        existing.extend(view.load(&object.key)?);
-    }
-    Ok(existing)
+    own.map(|object| &**object).collect()
+}
+
+pub(super) fn load<'a>(
+    view: &View<'_>,
+    slices: impl IntoIterator<Item = &'a Object>,
+) -> Result<Vec<StoredObject>, LoadError> {
+    slices.into_iter().filter_map(|slice| view.load(&slice.key).transpose()).collect()
 }
 
 /// Clients rely on every port of a slice having a name, even an empty one.

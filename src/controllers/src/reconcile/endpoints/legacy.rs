@@ -1,0 +1,181 @@
+//! [`Addresses`]: the Endpoints of a Service. They are one object however many Pods there are, so large ones are not
+//! written for every change. Slices never wait for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use quilt_objects::canonical::{self, Canonical};
+use quilt_objects::place;
+use quilt_objects::stored::StoredObject;
+use quilt_proto::{Key, Record};
+use serde_json::{Value, json};
+
+use super::members::Member;
+use super::{SLICE_MAX, labels};
+use crate::plan::{Plan, size};
+use crate::reconcile::mirroring;
+use crate::view::{self, LoadError, ReconcileContext, Urgency, View};
+
+/// Endpoints with more than this would not fit into an object. They keep as many addresses as in Kubernetes, ready ones
+/// first, and say so with its annotation.
+const SUBSETS_BYTES_MAX: usize = 1_400 << 10;
+const TRUNCATED_ADDRESSES: usize = 1_000;
+const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
+/// Endpoints that are larger than a slice stay as they are for a millisecond per address, but no longer than this.
+const PAUSE_MS_MAX: usize = 1_000;
+
+/// Whether it is not ready, and the member. This is the order in which addresses get a place.
+type Address = (bool, Arc<Member>);
+
+#[derive(Default)]
+pub(super) struct Addresses {
+    all: BTreeSet<Address>,
+    /// Their size as JSON.
+    bytes: usize,
+    /// The last one with a place, if they were truncated.
+    last: Option<Address>,
+    compared: Compared,
+    /// The revision and the uid that the Endpoints had last.
+    seen: Option<(u64, String)>,
+    /// The cluster time at which the pause ends.
+    paused_until_ms: u64,
+}
+
+/// What is known of the Endpoints since an address with a place has last changed.
+#[derive(Default)]
+enum Compared {
+    #[default]
+    Nothing,
+    /// They are right once they are this.
+    Planned(Canonical),
+    /// They are right at this revision.
+    Right(u64),
+}
+
+impl Addresses {
+    pub(super) fn insert(&mut self, member: &Arc<Member>) {
+        // Terminating Pods are only ready where the Service publishes all addresses.
+        if member.ready || !member.terminating {
+            let address = (!member.ready, Arc::clone(member));
+            self.bytes += size(&member.address());
+            self.note_change(&address);
+            self.all.insert(address);
+        }
+    }
+
+    pub(super) fn remove(&mut self, member: &Arc<Member>) {
+        let address = (!member.ready, Arc::clone(member));
+        if self.all.remove(&address) {
+            self.bytes -= size(&member.address());
+            self.note_change(&address);
+        }
+    }
+
+    fn note_change(&mut self, address: &Address) {
+        if self.bytes <= SUBSETS_BYTES_MAX || self.last.as_ref().is_none_or(|last| address <= last) {
+            self.compared = Compared::Nothing;
+        }
+    }
+
+    /// Makes the Endpoints at `key` list the addresses, now or after their pause.
+    pub(super) fn write(
+        &mut self,
+        plan: &mut Plan,
+        view: &View<'_>,
+        key: &Key,
+        service: &StoredObject,
+        context: &mut ReconcileContext,
+    ) -> Result<(), LoadError> {
+        let Some(record) = view.source.record(key)? else {
+            let parts = key.parts();
+            let mut value = json!({ "metadata": context.new_metadata(parts.namespace, parts.name) });
+            self.fill(&mut value, service);
+            self.compared = Compared::Nothing;
+            plan.create(key.clone(), value);
+            return Ok(());
+        };
+        let uid = self.observe(key, &record, context.cluster_ms)?;
+        // They may be of a time when the Service had no selector.
+        mirroring::remove(plan, view, &uid, context.now)?;
+        if matches!(self.compared, Compared::Right(revision) if revision == record.mod_revision) {
+            return Ok(());
+        }
+        let left_ms = self.paused_until_ms.saturating_sub(context.cluster_ms);
+        if left_ms > 0 && self.all.len() > SLICE_MAX && view.urgency == Urgency::Normal {
+            plan.requeue(context.after_ms(left_ms));
+            return Ok(());
+        }
+        let mut endpoints = view::parse(key, &record)?;
+        if self.fill(&mut endpoints.value, service) {
+            let is_large = self.all.len() > SLICE_MAX;
+            self.compared =
+                if is_large { Compared::Planned(canonical::encode(&endpoints.value)) } else { Compared::Nothing };
+            plan.update(endpoints);
+        } else {
+            self.compared = Compared::Right(record.mod_revision);
+        }
+        Ok(())
+    }
+
+    /// Begins a pause if the Endpoints have been written: a plan alone may still be rejected. Returns their uid.
+    fn observe(&mut self, key: &Key, record: &Record, cluster_ms: u64) -> Result<String, LoadError> {
+        let revision = record.mod_revision;
+        let is_planned = matches!(&self.compared, Compared::Planned(planned) if planned.splice(revision) == record.value);
+        let uid = match &self.seen {
+            Some((seen, uid)) if *seen == revision => return Ok(uid.clone()),
+            Some((_, uid)) if is_planned => uid.clone(),
+            _ => read_uid(key, record)?,
+        };
+        if is_planned {
+            self.compared = Compared::Right(revision);
+        }
+        if self.seen.is_some() {
+            self.paused_until_ms = cluster_ms + self.all.len().min(PAUSE_MS_MAX) as u64;
+        }
+        self.seen = Some((revision, uid.clone()));
+        Ok(uid)
+    }
+
+    /// Returns whether that changes anything.
+    fn fill(&mut self, endpoints: &mut Value, service: &StoredObject) -> bool {
+        let all = (self.bytes <= SUBSETS_BYTES_MAX).then(|| self.subsets(usize::MAX));
+        let all = all.filter(|all| all.iter().map(size).sum::<usize>() <= SUBSETS_BYTES_MAX);
+        let is_truncated = all.is_none();
+        self.last = if is_truncated { self.all.iter().nth(TRUNCATED_ADDRESSES - 1).cloned() } else { None };
+        let subsets = all.unwrap_or_else(|| self.subsets(TRUNCATED_ADDRESSES));
+        let labels = labels(&service.value);
+        let fields: [(&[&str], Option<Value>); 3] = [
+            (&["subsets"], (!subsets.is_empty()).then(|| subsets.into())),
+            (&["metadata", "labels"], (!labels.is_empty()).then(|| labels.into())),
+            (&["metadata", "annotations", OVER_CAPACITY], is_truncated.then(|| "truncated".into())),
+        ];
+        let is_changed = fields.iter().any(|(path, value)| place::get(endpoints, path) != value.as_ref());
+        fields.into_iter().for_each(|(path, value)| place::set_or_remove(endpoints, path, value));
+        is_changed
+    }
+
+    /// The subsets of Endpoints, with at most `most` addresses together.
+    fn subsets(&self, most: usize) -> Vec<Value> {
+        let mut subsets: BTreeMap<&str, Value> = BTreeMap::new();
+        for (_, member) in self.all.iter().take(most) {
+            let subset = subsets.entry(&*member.ports).or_insert_with(|| match member.port_list() {
+                Value::Array(ports) if !ports.is_empty() => json!({ "ports": ports }),
+                _ => json!({}),
+            });
+            place::push(subset, &[if member.ready { "addresses" } else { "notReadyAddresses" }], member.address());
+        }
+        subsets.into_values().collect()
+    }
+}
+
+/// Builds no document of the addresses.
+fn read_uid(key: &Key, record: &Record) -> Result<String, LoadError> {
+    #[derive(serde::Deserialize)]
+    struct Head {
+        #[serde(default)]
+        metadata: Value,
+    }
+    let head: Head =
+        serde_json::from_slice(&record.value).map_err(|source| LoadError::Corrupt { key: key.clone(), source })?;
+    Ok(place::text_or_empty(&head.metadata, &["uid"]).to_owned())
+}

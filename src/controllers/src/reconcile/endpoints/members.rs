@@ -1,0 +1,279 @@
+//! [`Members`]: the Pods that a Service selects, and what has been compared with them since they have last changed.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use quilt_objects::place;
+use quilt_objects::select::LabelSelector;
+use quilt_objects::stored::StoredObject;
+use quilt_proto::{Key, Revision};
+use serde_json::{Value, json};
+
+use super::legacy::Addresses;
+use super::resolve;
+use crate::object::{Object, Phase};
+use crate::tally::{self, Tally};
+use crate::view::{LoadError, View};
+
+/// All that Endpoints and slices say of a Pod. They list members in the order of the fields.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Member {
+    /// The ports that it serves, as JSON: named target ports may differ from Pod to Pod.
+    pub(super) ports: Arc<str>,
+    ip: Box<str>,
+    pub(super) key: Key,
+    uid: Box<str>,
+    node: Box<str>,
+    hostname: Option<Box<str>>,
+    /// Empty if its node has none. `None` if it has no node, or slices say nothing of zones yet.
+    zone: Option<Box<str>>,
+    pub(super) ready: bool,
+    serving: bool,
+    pub(super) terminating: bool,
+}
+
+/// A slice that needs no write as long as it has this revision and none of its members changes.
+struct Settled {
+    revision: Revision,
+    members: Vec<Arc<Member>>,
+}
+
+pub(super) struct Members {
+    /// The revision of the Service, and whether slices have zones.
+    made_for: (Revision, bool),
+    selector: LabelSelector,
+    /// Pods that may have changed since the last reconcile.
+    changed: BTreeSet<Key>,
+    /// Each with the settled slice that lists it, if any does.
+    all: HashMap<Key, (Arc<Member>, Option<Key>)>,
+    /// Those that no settled slice lists.
+    loose: BTreeSet<Arc<Member>>,
+    settled: BTreeMap<Key, Settled>,
+    pub(super) addresses: Addresses,
+}
+
+impl Tally for Members {
+    fn note(&mut self, pod: &Object, _: bool, _: isize) {
+        if has_address(pod) && self.selector.matches_labels(&pod.labels) {
+            self.changed.insert(pod.key.clone());
+        }
+    }
+}
+
+fn has_address(pod: &Object) -> bool {
+    pod.pod().is_some_and(|facts| !facts.ip.is_empty() && facts.phase < Phase::Succeeded)
+}
+
+impl Members {
+    /// Brings the members that were kept up to date. Any change of the Service begins anew.
+    pub(super) fn update(
+        kept: Option<Box<Self>>,
+        view: &View<'_>,
+        service: &StoredObject,
+        selector: LabelSelector,
+    ) -> Result<Box<Self>, LoadError> {
+        let made_for = (service.revision, view.settings.upstream_objects);
+        let mut members = kept.filter(|kept| kept.made_for == made_for).unwrap_or_else(|| {
+            let pods = view.cluster.pods_matching(service.key.parts().namespace, &selector);
+            Box::new(Self {
+                made_for,
+                changed: pods.into_iter().map(|pod| pod.key.clone()).collect(),
+                selector,
+                all: HashMap::new(),
+                loose: BTreeSet::new(),
+                settled: BTreeMap::new(),
+                addresses: Addresses::default(),
+            })
+        });
+        let mut reader = Reader::new(service);
+        for key in std::mem::take(&mut members.changed) {
+            let pod = view.cluster.get(&key).filter(|pod| has_address(pod) && members.selector.matches_labels(&pod.labels));
+            let member = match pod {
+                Some(pod) => reader.read(view, pod)?,
+                None => None,
+            };
+            members.replace(&key, member);
+        }
+        Ok(members)
+    }
+
+    fn replace(&mut self, key: &Key, new: Option<Member>) {
+        if self.all.get(key).map(|(old, _)| &**old) == new.as_ref() {
+            return;
+        }
+        if let Some((old, slice)) = self.all.remove(key) {
+            if let Some(slice) = slice {
+                self.unsettle(&slice);
+            }
+            self.loose.remove(&old);
+            self.addresses.remove(&old);
+        }
+        if let Some(new) = new.map(Arc::new) {
+            self.addresses.insert(&new);
+            self.loose.insert(Arc::clone(&new));
+            self.all.insert(new.key.clone(), (new, None));
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.all.len()
+    }
+
+    /// The members that no settled slice lists, by their ports.
+    pub(super) fn loose(&self) -> Vec<Vec<Arc<Member>>> {
+        let loose: Vec<Arc<Member>> = self.loose.iter().cloned().collect();
+        loose.chunk_by(|one, next| one.ports == next.ports).map(<[_]>::to_vec).collect()
+    }
+
+    pub(super) fn is_settled(&self, slice: &Key) -> bool {
+        self.settled.contains_key(slice)
+    }
+
+    /// Notes that this version of a slice lists exactly these members, and says the right things of them.
+    pub(super) fn settle(&mut self, slice: Key, revision: Revision, members: Vec<Arc<Member>>) {
+        for member in &members {
+            self.loose.remove(member);
+            if let Some((_, listed_in)) = self.all.get_mut(&member.key) {
+                *listed_in = Some(slice.clone());
+            }
+        }
+        self.settled.insert(slice, Settled { revision, members });
+    }
+
+    fn unsettle(&mut self, slice: &Key) {
+        for member in self.settled.remove(slice).into_iter().flat_map(|settled| settled.members) {
+            if let Some((_, listed_in)) = self.all.get_mut(&member.key) {
+                *listed_in = None;
+            }
+            self.loose.insert(member);
+        }
+    }
+
+    /// Unsettles the slices that someone has changed or deleted. `slices` are the present ones, in the order of their keys.
+    pub(super) fn unsettle_changed(&mut self, slices: &[&Object]) {
+        let is_same = |key: &Key, settled: &Settled| {
+            let found = slices.binary_search_by(|slice| slice.key.cmp(key));
+            found.is_ok_and(|at| slices[at].revision == settled.revision)
+        };
+        let changed = self.settled.iter().filter(|(key, settled)| !is_same(key, settled));
+        let changed: Vec<Key> = changed.map(|(key, _)| key.clone()).collect();
+        for slice in &changed {
+            self.unsettle(slice);
+        }
+    }
+
+    /// Unsettles the first slices with these ports that have room, until that is enough for `wanted` further members.
+    /// Returns whether there are any.
+    pub(super) fn make_room(&mut self, ports: &str, mut wanted: usize, capacity: usize) -> bool {
+        let mut found = Vec::new();
+        for (key, Settled { members, .. }) in &self.settled {
+            if wanted > 0 && members.len() < capacity && members.first().is_some_and(|first| *first.ports == *ports) {
+                wanted = wanted.saturating_sub(capacity - members.len());
+                found.push(key.clone());
+            }
+        }
+        for slice in &found {
+            self.unsettle(slice);
+        }
+        !found.is_empty()
+    }
+}
+
+/// Makes members of Pods.
+struct Reader<'a> {
+    service: &'a StoredObject,
+    ports: &'a [Value],
+    /// Those of the member before, to share them. The same for all unless a target port has a name.
+    resolved: Arc<str>,
+    by_name: bool,
+    /// Host names are needed for DNS, which has records of individual Pods only for headless Services.
+    headless: bool,
+    publish_all: bool,
+}
+
+impl<'a> Reader<'a> {
+    fn new(service: &'a StoredObject) -> Self {
+        let ports = place::items(&service.value, &["spec", "ports"]);
+        Self {
+            service,
+            ports,
+            resolved: resolve(ports, None).to_string().into(),
+            by_name: ports.iter().any(|port| port.get("targetPort").is_some_and(Value::is_string)),
+            headless: service.text(&["spec", "clusterIP"]) == "None",
+            publish_all: place::flag(&service.value, &["spec", "publishNotReadyAddresses"]),
+        }
+    }
+
+    fn read(&mut self, view: &View<'_>, pod: &Object) -> Result<Option<Member>, LoadError> {
+        let Some(facts) = pod.pod() else { return Ok(None) };
+        let loaded = if self.by_name || self.headless { view.load(&pod.key)? } else { None };
+        if self.by_name {
+            let Some(loaded) = &loaded else { return Ok(None) };
+            let resolved = resolve(self.ports, Some(&loaded.value)).to_string();
+            if *self.resolved != *resolved {
+                self.resolved = resolved.into();
+            }
+        }
+        let hostname = loaded.as_ref().filter(|_| self.headless).and_then(|pod| {
+            let (hostname, subdomain) = (pod.text(&["spec", "hostname"]), pod.text(&["spec", "subdomain"]));
+            (!hostname.is_empty() && subdomain == self.service.name()).then(|| hostname.into())
+        });
+        let node = view.cluster.node(&facts.node).filter(|_| view.settings.upstream_objects);
+        let (serving, terminating) = (view.is_ready(pod), pod.deletion.is_some());
+        Ok(Some(Member {
+            ports: Arc::clone(&self.resolved),
+            ip: Box::from(&*facts.ip),
+            key: pod.key.clone(),
+            uid: Box::from(&*pod.uid),
+            node: Box::from(&*facts.node),
+            hostname,
+            zone: node.map(|node| tally::zone(node).into()),
+            ready: (serving && !terminating) || self.publish_all,
+            serving,
+            terminating,
+        }))
+    }
+}
+
+impl Member {
+    pub(super) fn port_list(&self) -> Value {
+        serde_json::from_str(&self.ports).unwrap_or_default()
+    }
+
+    /// Adds what an address of Endpoints and an endpoint of a slice have in common.
+    fn describe(&self, mut entry: Value) -> Value {
+        let parts = self.key.parts();
+        let target = json!({ "kind": "Pod", "namespace": parts.namespace, "name": parts.name, "uid": self.uid });
+        place::set(&mut entry, &["targetRef"], target);
+        if !self.node.is_empty() {
+            place::set(&mut entry, &["nodeName"], &*self.node);
+        }
+        if let Some(hostname) = self.hostname.as_deref() {
+            place::set(&mut entry, &["hostname"], hostname);
+        }
+        entry
+    }
+
+    pub(super) fn address(&self) -> Value {
+        self.describe(json!({ "ip": self.ip }))
+    }
+
+    /// With its zone, and the hints that the Service's `trafficDistribution` asks for.
+    pub(super) fn endpoint(&self, distribution: &str) -> Value {
+        let conditions = json!({ "ready": self.ready, "serving": self.serving, "terminating": self.terminating });
+        let mut endpoint = self.describe(json!({ "addresses": [self.ip] }));
+        place::set(&mut endpoint, &["conditions"], conditions);
+        let Some(zone) = self.zone.as_deref() else { return endpoint };
+        let has_hints = self.ready && matches!(distribution, "PreferClose" | "PreferSameZone" | "PreferSameNode");
+        if !zone.is_empty() {
+            place::set(&mut endpoint, &["zone"], zone);
+            if has_hints {
+                place::set(&mut endpoint, &["hints", "forZones"], json!([{"name": zone}]));
+            }
+        }
+        if has_hints && distribution == "PreferSameNode" {
+            place::set(&mut endpoint, &["hints", "forNodes"], json!([{"name": self.node}]));
+        }
+        endpoint
+    }
+}

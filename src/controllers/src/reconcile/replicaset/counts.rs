@@ -1,0 +1,136 @@
+//! [`Counts`]: the numbers in the status of a set.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quilt_objects::place;
+use quilt_objects::select::LabelSelector;
+use quilt_objects::timestamp::Timestamp;
+use serde_json::{Value, json};
+
+use crate::object::{Labels, Object};
+use crate::plan::Plan;
+use crate::tally::{Tally, add};
+use crate::view::View;
+
+#[derive(Clone)]
+pub(super) struct Counts {
+    uid: String,
+    selector: LabelSelector,
+    template: Labels,
+    /// Its own Pods that match, and are neither being deleted nor finished.
+    pub(super) active: usize,
+    /// Those of them that have all labels of the template.
+    labelled: usize,
+    ready: usize,
+    /// How many have become ready at each time.
+    ready_since: BTreeMap<Timestamp, usize>,
+    /// Pods to adopt or to release.
+    pub(super) strays: usize,
+    /// The labels that were compared with the template last, and the result. The Pods of a set mostly share their labels,
+    /// which may be thousands.
+    compared: Option<(Arc<Labels>, bool)>,
+}
+
+impl Counts {
+    /// Those that were kept for the set, or new ones.
+    pub(super) fn take(view: &View<'_>, object: &Object, set: &Value, selector: &LabelSelector) -> Box<Self> {
+        let labels = place::map(set, &["spec", "template", "metadata", "labels"]).into_iter().flatten();
+        let template: Labels =
+            labels.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
+        if let Some(kept) = view.cluster.tallies.take::<Self>(&object.key)
+            && (&kept.uid, &kept.selector, &kept.template) == (&object.uid, selector, &template)
+        {
+            return kept;
+        }
+        let mut counts = Box::new(Self {
+            uid: object.uid.clone(),
+            selector: selector.clone(),
+            template,
+            active: 0,
+            labelled: 0,
+            ready: 0,
+            ready_since: BTreeMap::new(),
+            strays: 0,
+            compared: None,
+        });
+        let matching = view.cluster.pods_matching(object.namespace(), selector);
+        let orphans = matching.into_iter().filter(|pod| pod.controller().is_none());
+        let own = view.cluster.pods_of(&object.uid).filter(|pod| pod.namespace() == object.namespace());
+        for pod in own.chain(orphans) {
+            counts.note(pod, view.is_ready(pod), 1);
+        }
+        counts
+    }
+
+    /// Counts an active Pod of the set.
+    pub(super) fn count(&mut self, pod: &Object, is_ready: bool, by: isize) {
+        add(&mut self.active, by);
+        if !self.compared.as_ref().is_some_and(|(labels, _)| Arc::ptr_eq(labels, &pod.labels)) {
+            let has_all = self.template.iter().all(|(name, value)| pod.labels.get(name) == Some(value));
+            self.compared = Some((Arc::clone(&pod.labels), has_all));
+        }
+        if matches!(self.compared, Some((_, true))) {
+            add(&mut self.labelled, by);
+        }
+        if is_ready {
+            add(&mut self.ready, by);
+            let since = pod.pod().and_then(|facts| facts.ready_since).unwrap_or_default();
+            let count = self.ready_since.entry(since).or_default();
+            add(count, by);
+            if *count == 0 {
+                self.ready_since.remove(&since);
+            }
+        }
+    }
+
+    pub(super) fn status(&self, set: &Value, now: Timestamp, plan: &mut Plan) -> Value {
+        let wait = u64::try_from(place::int(set, &["spec", "minReadySeconds"]).unwrap_or_default()).unwrap_or_default();
+        let mut available = self.ready;
+        let newest_first = self.ready_since.iter().rev();
+        for (since, count) in newest_first.take_while(|(since, _)| wait > 0 && since.plus_secs(wait) > now) {
+            available = available.saturating_sub(*count);
+            plan.requeue(since.plus_secs(wait));
+        }
+        let mut status = json!({ "replicas": self.active });
+        let counts =
+            [("fullyLabeledReplicas", self.labelled), ("readyReplicas", self.ready), ("availableReplicas", available)];
+        for (name, count) in counts {
+            if count > 0 {
+                place::set(&mut status, &[name], json!(count));
+            }
+        }
+        let generation = place::get(set, &["metadata", "generation"]).cloned();
+        place::set_or_remove(&mut status, &["observedGeneration"], generation);
+        place::keep(&mut status, place::at(set, &["status"]), &["conditions"]);
+        status
+    }
+}
+
+impl Tally for Counts {
+    fn note(&mut self, pod: &Object, is_ready: bool, by: isize) {
+        let is_stray = match pod.controller() {
+            Some(owner) if owner.uid != self.uid => false,
+            Some(_) if self.selector.matches_labels(&pod.labels) => {
+                if pod.is_active_pod() {
+                    self.count(pod, is_ready, by);
+                }
+                false
+            }
+            Some(_) => pod.deletion.is_none(),
+            None => pod.is_active_pod() && self.selector.matches_labels(&pod.labels),
+        };
+        if is_stray {
+            add(&mut self.strays, by);
+        }
+    }
+}
+
+/// The number of Pods that a set controls, and that are neither being deleted nor finished.
+pub(in crate::reconcile) fn active_pods(view: &View<'_>, set: &Object) -> usize {
+    let exact = |counts: &Counts| (counts.uid == set.uid && counts.strays == 0).then_some(counts.active);
+    let kept = view.cluster.tallies.read(&set.key, exact).flatten();
+    kept.unwrap_or_else(|| {
+        view.cluster.pods_of(&set.uid).filter(|pod| pod.is_active_pod() && pod.namespace() == set.namespace()).count()
+    })
+}
