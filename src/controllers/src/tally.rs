@@ -17,7 +17,7 @@ use crate::view::{Change, Cluster};
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 /// Fewer Pods are counted anew each time. Tests have few Pods, and are to use tallies.
-const PODS_MIN: usize = if cfg!(test) { 2 } else { 32 };
+pub(crate) const PODS_MIN: usize = if cfg!(test) { 2 } else { 32 };
 /// A Pod is in this many tallies at most, on average over the cached objects. That bounds their memory.
 const TALLIES_PER_OBJECT: usize = 8;
 
@@ -94,7 +94,11 @@ impl Tallies {
         if object.pod().is_some() {
             for (pod, by) in [(before, -1), (after, 1)] {
                 let Some(pod) = pod else { continue };
-                kept.note_pod(pod, || is_available(pod.pod().and_then(|facts| cluster.node(&facts.node)).map(|node| &**node)), by);
+                kept.note_pod(
+                    pod,
+                    || is_available(pod.pod().and_then(|facts| cluster.node(&facts.node)).map(|node| &**node)),
+                    by,
+                );
             }
         } else if object.node().is_some() {
             if node_traits(before) != node_traits(after) {

@@ -168,7 +168,12 @@ fn expected_pods(view: &View<'_>, budget: &Key, covered: &Covered) -> Result<i64
 }
 
 /// The topmost of `owner` and at most `above` controllers above it that has `spec.replicas`, and that number.
-fn replicas_of(view: &View<'_>, object: &Object, owner: &Owner, above: usize) -> Result<Option<(String, i64)>, LoadError> {
+fn replicas_of(
+    view: &View<'_>,
+    object: &Object,
+    owner: &Owner,
+    above: usize,
+) -> Result<Option<(String, i64)>, LoadError> {
     let Ok(key) = view.cluster.owner_key(object, owner) else { return Ok(None) };
     if let Some(set) = view.cluster.get(&key).filter(|_| above > 0)
         && let Some(next) = set.controller()

@@ -122,7 +122,8 @@ fn write_slices(
     };
     let cached = slices::cached(view, service.uid(), MANAGER);
     members.unsettle_changed(&cached);
-    let open = |members: &Members| slices::load(view, cached.iter().copied().filter(|slice| !members.is_settled(&slice.key)));
+    let open =
+        |members: &Members| slices::load(view, cached.iter().copied().filter(|slice| !members.is_settled(&slice.key)));
     let (mut existing, mut loose) = (open(members)?, members.loose());
     let mut wanted = groups(&loose);
     if existing.len() < cached.len() {

@@ -74,12 +74,7 @@ pub(super) fn mirror(
 }
 
 /// Removes the slices that were mirrored from the Endpoints `uid`.
-pub(super) fn remove(
-    plan: &mut Plan,
-    view: &View<'_>,
-    uid: &str,
-    now: Timestamp,
-) -> Result<(), LoadError> {
+pub(super) fn remove(plan: &mut Plan, view: &View<'_>, uid: &str, now: Timestamp) -> Result<(), LoadError> {
     for slice in slices::load(view, slices::cached(view, uid, MANAGER))? {
         deletion::delete_object(plan, view, slice, now)?;
     }

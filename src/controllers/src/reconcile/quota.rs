@@ -1,8 +1,11 @@
 //! Usage of quotas. Whoever creates an object charges the quotas for it, so usage is counted again only when it may have
 //! become less, and for new and changed quotas.
 
+mod pods;
+
+use quilt_objects::admission::Resource;
 use quilt_objects::admission::quota::{self, Count};
-use quilt_objects::admission::{Resource, usage};
+use quilt_objects::amounts::Amounts;
 use quilt_objects::place;
 use quilt_objects::registry::registry;
 use quilt_objects::timestamp::Timestamp;
@@ -23,13 +26,21 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
         return Ok(plan);
     };
     let mut count = Count::new(&stored.value);
-    for (group, plural) in quota::users(place::get(&stored.value, &["spec"]).unwrap_or(&Value::Null)) {
+    let (spec, mut of_pods) = (place::at(&stored.value, &["spec"]), Amounts::default());
+    for (group, plural) in quota::users(spec) {
         let resource = Resource::new(&group, &plural);
-        if let Some(prefix) = prefix(view, resource, key.parts().namespace) {
-            add(&mut plan, view, &mut count, resource, &prefix, now)?;
+        if resource == pods::PODS {
+            of_pods = pods::count(&mut plan, view, key, spec, now)?;
+        } else if let Some(prefix) = prefix(view, resource, key.parts().namespace) {
+            add(view, &mut count, resource, &prefix, now)?;
         }
     }
-    let status = count.status();
+    let mut status = count.status();
+    for (name, amount) in of_pods.iter() {
+        if let Some(used) = place::get_mut(&mut status, &["used", name]) {
+            *used = amount.to_string().into();
+        }
+    }
     if stored.value.get("status") != Some(&status) {
         place::set(&mut stored.value, &["status"], status);
         plan.update(stored);
@@ -47,7 +58,6 @@ fn prefix(view: &View<'_>, resource: Resource<'_>, namespace: &str) -> Option<Ke
 }
 
 fn add(
-    plan: &mut Plan,
     view: &View<'_>,
     count: &mut Count<'_>,
     resource: Resource<'_>,
@@ -68,9 +78,6 @@ fn add(
             let object: Value =
                 serde_json::from_slice(&record.value).map_err(|source| LoadError::Corrupt { key, source })?;
             count.add(resource, &object, now);
-            if let Some(released) = usage::released_at(&object).filter(|released| *released >= now) {
-                plan.requeue(released.plus_secs(1));
-            }
         }
     }
 }

@@ -120,7 +120,8 @@ impl Addresses {
     /// Begins a pause if the Endpoints have been written: a plan alone may still be rejected. Returns their uid.
     fn observe(&mut self, key: &Key, record: &Record, cluster_ms: u64) -> Result<String, LoadError> {
         let revision = record.mod_revision;
-        let is_planned = matches!(&self.compared, Compared::Planned(planned) if planned.splice(revision) == record.value);
+        let is_planned =
+            matches!(&self.compared, Compared::Planned(planned) if planned.splice(revision) == record.value);
         let uid = match &self.seen {
             Some((seen, uid)) if *seen == revision => return Ok(uid.clone()),
             Some((_, uid)) if is_planned => uid.clone(),

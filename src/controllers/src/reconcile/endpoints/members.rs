@@ -87,7 +87,8 @@ impl Members {
         });
         let mut reader = Reader::new(service);
         for key in std::mem::take(&mut members.changed) {
-            let pod = view.cluster.get(&key).filter(|pod| has_address(pod) && members.selector.matches_labels(&pod.labels));
+            let pod =
+                view.cluster.get(&key).filter(|pod| has_address(pod) && members.selector.matches_labels(&pod.labels));
             let member = match pod {
                 Some(pod) => reader.read(view, pod)?,
                 None => None,

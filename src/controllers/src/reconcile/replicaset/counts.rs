@@ -39,12 +39,12 @@ impl Counts {
         let template: Labels =
             labels.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
         if let Some(kept) = view.cluster.tallies.take::<Self>(&object.key)
-            && (&kept.uid, &kept.selector, &kept.template) == (&object.uid, selector, &template)
+            && (&*kept.uid, &kept.selector, &kept.template) == (&*object.uid, selector, &template)
         {
             return kept;
         }
         let mut counts = Box::new(Self {
-            uid: object.uid.clone(),
+            uid: String::from(&*object.uid),
             selector: selector.clone(),
             template,
             active: 0,
@@ -128,7 +128,7 @@ impl Tally for Counts {
 
 /// The number of Pods that a set controls, and that are neither being deleted nor finished.
 pub(in crate::reconcile) fn active_pods(view: &View<'_>, set: &Object) -> usize {
-    let exact = |counts: &Counts| (counts.uid == set.uid && counts.strays == 0).then_some(counts.active);
+    let exact = |counts: &Counts| (*counts.uid == *set.uid && counts.strays == 0).then_some(counts.active);
     let kept = view.cluster.tallies.read(&set.key, exact).flatten();
     kept.unwrap_or_else(|| {
         view.cluster.pods_of(&set.uid).filter(|pod| pod.is_active_pod() && pod.namespace() == set.namespace()).count()

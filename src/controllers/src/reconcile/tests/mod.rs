@@ -24,6 +24,7 @@ mod service;
 mod statefulset;
 mod statefulset_claims;
 mod taint;
+mod tallies;
 mod workload;
 
 use quilt_proto::Key;

@@ -246,6 +246,23 @@ fn endpoints_stay_in_their_slices() {
     assert_eq!(slice_lengths(&world), [0]);
 }
 
+/// Endpoints that are larger than a slice gather the changes of a moment. The slices have each at once.
+#[test]
+fn large_endpoints_pause_between_writes() {
+    let (mut world, _) = large_service(150, "");
+    let listed = |world: &World| {
+        let endpoints = world.get(&World::key("", "endpoints", "default", "web")).expect("present");
+        (place::items(&endpoints["subsets"][0], &["addresses"]).len(), slice_lengths(world).iter().sum::<usize>())
+    };
+    for (number, expected) in [(1, (151, 151)), (2, (151, 152)), (3, (151, 153))] {
+        ready_pod(&mut world, &format!("new-{number}"), &format!("10.2.0.{number}"));
+        world.settle();
+        assert_eq!(listed(&world), expected);
+    }
+    world.pass(1, &["n1"]);
+    assert_eq!(listed(&world), (153, 153));
+}
+
 /// Endpoints that would not fit into an object are truncated, and say so. The slices have all Pods.
 #[test]
 fn endpoints_that_are_too_large_are_truncated() {
@@ -258,9 +275,17 @@ fn endpoints_that_are_too_large_are_truncated() {
     };
     assert_eq!(listed(&world), (1_000, json!("truncated")));
     assert_eq!(slice_lengths(&world).iter().sum::<usize>(), PODS);
+    let service = World::key("", "services", "default", "web");
+    for (ip, writes) in [("10.9.0.1", false), ("10.0.0.1", true)] {
+        ready_pod(&mut world, "zz", ip);
+        let plan = world.plan(Controller::Endpoints, &service);
+        let is_written = plan.writes.iter().any(|write| write.key().parts().resource == "endpoints");
+        assert_eq!(is_written, writes, "only the first addresses matter: {ip}");
+    }
     for (pod, _) in &world.all("", "pods")[1_001..] {
         world.delete(pod);
     }
     world.settle();
+    world.pass(1, &["n1"]);
     assert_eq!(listed(&world), (1_001, Value::Null));
 }

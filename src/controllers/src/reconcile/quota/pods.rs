@@ -1,0 +1,115 @@
+//! [`PodUsage`]: what the Pods of a namespace use of one quota. Only those that have changed are read again.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use quilt_objects::admission::{Resource, scopes, usage};
+use quilt_objects::amounts::Amounts;
+use quilt_objects::timestamp::Timestamp;
+use quilt_proto::Key;
+use serde_json::Value;
+
+use crate::object::Object;
+use crate::plan::Plan;
+use crate::tally::{PODS_MIN, Tally};
+use crate::view::{LoadError, View};
+
+pub(super) const PODS: Resource<'_> = Resource::new("", "pods");
+
+#[derive(Default)]
+struct PodUsage {
+    /// Of the quota.
+    spec: Value,
+    /// Pods that may use something else than they did at the last count.
+    changed: BTreeSet<Key>,
+    /// What each Pod in the scope of the quota uses, as text.
+    pods: HashMap<Key, Arc<str>>,
+    /// The Pods that use the same, by that text.
+    alike: HashMap<Arc<str>, (Amounts, BTreeSet<Key>)>,
+}
+
+impl Tally for PodUsage {
+    fn note(&mut self, pod: &Object, _: bool, by: isize) {
+        if by > 0 || self.pods.contains_key(&pod.key) {
+            self.changed.insert(pod.key.clone());
+        } else {
+            self.changed.remove(&pod.key);
+        }
+    }
+}
+
+/// What the Pods in the scope of the quota at `key` use together.
+pub(super) fn count(
+    plan: &mut Plan,
+    view: &View<'_>,
+    key: &Key,
+    spec: &Value,
+    now: Timestamp,
+) -> Result<Amounts, LoadError> {
+    let kept = view.cluster.tallies.take::<PodUsage>(key).filter(|kept| kept.spec == *spec);
+    let mut tally = kept.unwrap_or_else(|| {
+        let changed = view.cluster.resource("", "pods", key.parts().namespace).map(|pod| pod.key.clone()).collect();
+        Box::new(PodUsage { spec: spec.clone(), changed, ..PodUsage::default() })
+    });
+    for key in std::mem::take(&mut tally.changed) {
+        tally.remove(&key);
+        let Some(record) = view.source.record(&key)? else { continue };
+        let pod: Value =
+            serde_json::from_slice(&record.value).map_err(|source| LoadError::Corrupt { key: key.clone(), source })?;
+        if let Some(released) = usage::released_at(&pod).filter(|released| *released >= now) {
+            plan.requeue(released.plus_secs(1));
+            tally.changed.insert(key.clone());
+        }
+        if scopes::select(spec, PODS, &pod) {
+            tally.insert(key, usage::of(PODS, &pod, now));
+        }
+    }
+    // It also saves reading the Pods that are out of scope.
+    let some = view.cluster.resource("", "pods", key.parts().namespace).take(PODS_MIN).count();
+    let (sum, pods) = (tally.sum(), tally.pods.len().max(some));
+    view.cluster.tallies.keep(key, tally, pods);
+    Ok(sum)
+}
+
+impl PodUsage {
+    fn insert(&mut self, key: Key, usage: Amounts) {
+        // With the format of each quantity, which comparisons ignore.
+        let entry = self.alike.entry(format!("{usage:?}").into());
+        self.pods.insert(key.clone(), Arc::clone(entry.key()));
+        entry.or_insert_with(|| (usage, BTreeSet::new())).1.insert(key);
+    }
+
+    fn remove(&mut self, key: &Key) {
+        if let Some(text) = self.pods.remove(key)
+            && let Some((_, keys)) = self.alike.get_mut(&text)
+            && keys.remove(key)
+            && keys.is_empty()
+        {
+            self.alike.remove(&text);
+        }
+    }
+
+    fn sum(&self) -> Amounts {
+        // A sum has the format of its first amount, so the order must not depend on history.
+        let mut alike: Vec<_> = self.alike.values().collect();
+        alike.sort_unstable_by(|(_, one), (_, other)| one.first().cmp(&other.first()));
+        let mut sum = Amounts::default();
+        for (usage, keys) in alike {
+            sum.add(&multiply(usage, keys.len()));
+        }
+        sum
+    }
+}
+
+fn multiply(amounts: &Amounts, factor: usize) -> Amounts {
+    let mut product = Amounts::default();
+    if factor > 1 {
+        let half = multiply(amounts, factor / 2);
+        product.add(&half);
+        product.add(&half);
+    }
+    if !factor.is_multiple_of(2) {
+        product.add(amounts);
+    }
+    product
+}
