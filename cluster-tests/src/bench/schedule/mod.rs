@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use serde::Serialize;
 
+use self::servers::Part;
 use super::options::Steps;
 use super::report::round;
 
@@ -54,10 +55,13 @@ impl Row {
 
 /// Runs the steps that need servers, and reports its progress to `say`.
 pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
-    if !plan.steps.wants(&servers::ROWS) {
-        return Ok(Vec::new());
+    let mut rows = Vec::new();
+    for part in [Part::NewPods, Part::ReplacedPods] {
+        if plan.steps.wants(part.rows()) {
+            rows.extend(servers::measure(plan, part, say).await?);
+        }
     }
-    servers::measure(plan, say).await
+    Ok(rows)
 }
 
 /// All rows as a table.

@@ -15,8 +15,27 @@ use crate::bench::servers::Servers;
 use crate::client::Client;
 use crate::cluster::{items, text};
 
-pub(super) const ROWS: [&str; 5] = ["ready-cpu/100p", "ready-cpu/1000p", "pod-create-cpu", "bound", "bound-cpu"];
+/// Steps that share their servers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    NewPods,
+    ReplacedPods,
+}
 
+impl Part {
+    pub(super) const fn rows(self) -> &'static [&'static str] {
+        match self {
+            Self::NewPods => &["ready-cpu/100p", "ready-cpu/1000p", "pod-create-cpu", "bound", "bound-cpu"],
+            Self::ReplacedPods => &["replace-cpu/100p", "replace-cpu/1000p", "replace-cpu/10000p"],
+        }
+    }
+}
+
+/// Pods of the Deployments in which some are replaced, and how many.
+const REPLACED_AMONG: [usize; 3] = [100, 1_000, 10_000];
+const REPLACED: usize = 15;
+/// After each. Large Endpoints pause for a second after both of their writes, and no two Pods are to share one.
+const REPLACED_INTERVAL: Duration = Duration::from_millis(2_200);
 /// Pods of the two Deployments, and the nodes that run them.
 const FEW: usize = 100;
 const MANY: usize = 1_000;
@@ -32,7 +51,7 @@ const HEARTBEAT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const LIMIT: Duration = Duration::from_secs(600);
 
-pub(super) async fn measure(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
+pub(super) async fn measure(plan: &Plan, part: Part, say: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
     say("starting three replicas");
     let servers = Servers::quiltd(None, &plan.under).await?;
     servers.settled().await?;
@@ -41,16 +60,9 @@ pub(super) async fn measure(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Ve
     let cluster = servers.cluster()?;
     let clients = cluster.ids().into_iter().map(|id| tenant(cluster, id)).collect::<Result<Vec<_>>>()?;
     let mut side = Side { servers: &servers, fleet, clients, rows: Vec::new(), say };
-    side.join(RUNNING_NODES).await?;
-    if plan.steps.wants(&["ready-cpu/100p", "ready-cpu/1000p"]) {
-        side.fleet.run_placements();
-        let few = side.ready(FEW, None).await?;
-        side.ready(MANY, Some(Goal::AtMost(GROWTH_MAX * few))).await?;
-        side.fleet.stop_polling().await;
-    }
-    if plan.steps.wants(&["pod-create-cpu", "bound", "bound-cpu"]) {
-        side.join(plan.created.div_ceil(PODS_EACH)).await?;
-        side.bound(plan.created).await?;
+    match part {
+        Part::NewPods => side.new_pods(plan).await?,
+        Part::ReplacedPods => side.replaced_pods(plan).await?,
     }
     let rows = std::mem::take(&mut side.rows);
     drop(side);
@@ -83,8 +95,70 @@ impl Side<'_> {
         self.fleet.beat(HEARTBEAT).await
     }
 
+    async fn new_pods(&mut self, plan: &Plan) -> Result<()> {
+        self.join(RUNNING_NODES).await?;
+        if plan.steps.wants(&["ready-cpu/100p", "ready-cpu/1000p"]) {
+            self.fleet.run_placements();
+            let few = self.ready(FEW).await?;
+            self.note(&format!("ready-cpu/{FEW}p"), "us", few, None);
+            let many = self.ready(MANY).await?;
+            self.note(&format!("ready-cpu/{MANY}p"), "us", many, Some(Goal::AtMost(GROWTH_MAX * few)));
+            self.fleet.stop_polling().await;
+        }
+        if plan.steps.wants(&["pod-create-cpu", "bound", "bound-cpu"]) {
+            self.join(plan.created.div_ceil(PODS_EACH)).await?;
+            self.bound(plan.created).await?;
+        }
+        Ok(())
+    }
+
+    async fn replaced_pods(&mut self, plan: &Plan) -> Result<()> {
+        self.join(REPLACED_AMONG.iter().sum::<usize>().div_ceil(PODS_EACH)).await?;
+        self.fleet.run_placements();
+        let mut goal = None;
+        for pods in REPLACED_AMONG {
+            let row = format!("replace-cpu/{pods}p");
+            if plan.steps.wants(&[row.as_str()]) {
+                self.ready(pods).await?;
+                let each = self.replace(pods).await?;
+                self.note(&row, "us", each, goal);
+                goal.get_or_insert(Goal::AtMost(GROWTH_MAX * each));
+            }
+        }
+        self.fleet.stop_polling().await;
+        Ok(())
+    }
+
+    /// Deletes Pods of the Deployment of this size, each after the successor of the last is ready. Returns the CPU time
+    /// of each.
+    async fn replace(&mut self, pods: usize) -> Result<f64> {
+        (self.say)(&format!("replacing {REPLACED} of them"));
+        let path = format!("{}/pods", self.path("api/v1"));
+        let deployment = format!("{}/deployments/app-{pods}", self.path("apis/apps/v1"));
+        let client = self.clients.first().context("a replica")?.clone();
+        let list = client.get(&format!("{path}?labelSelector=app%3Dapp-{pods}&limit={REPLACED}")).await?.expect(200)?;
+        ensure!(items(&list).count() == REPLACED, "too few Pods are listed");
+        let pids = self.servers.pids();
+        let replacing = async |_: &mut Fleet| {
+            let replacing = async {
+                for pod in items(&list) {
+                    // Simulated nodes report no ends.
+                    let name = text(&pod["metadata"]["name"]);
+                    client.delete(&format!("{path}/{name}?gracePeriodSeconds=0")).await?.expect(200)?;
+                    tokio::time::sleep(REPLACED_INTERVAL).await;
+                    let is_whole = |now: &Value| now["status"]["readyReplicas"] == pods;
+                    client.wait_until("a ready successor", &deployment, is_whole).await?;
+                }
+                Ok(())
+            };
+            cpu_us(&pids, replacing).await
+        };
+        let ((), cpu) = self.fleet.rest(replacing).await?;
+        Ok(cpu / REPLACED as f64)
+    }
+
     /// A Deployment with a Service, until all its Pods are ready. Returns the CPU time of each.
-    async fn ready(&mut self, pods: usize, goal: Option<Goal>) -> Result<f64> {
+    async fn ready(&mut self, pods: usize) -> Result<f64> {
         (self.say)(&format!("a Deployment with {pods} Pods"));
         let name = format!("app-{pods}");
         let deployments = format!("{}/deployments", self.path("apis/apps/v1"));
@@ -109,9 +183,7 @@ impl Side<'_> {
             cpu_us(&pids, starting).await
         };
         let ((), cpu) = self.fleet.rest(starting).await?;
-        let each = cpu / pods as f64;
-        self.note(&format!("ready-cpu/{pods}p"), "us", each, goal);
-        Ok(each)
+        Ok(cpu / pods as f64)
     }
 
     /// Pods that wait while all nodes are cordoned. Measures their creation, and then the time from the moment when nodes
