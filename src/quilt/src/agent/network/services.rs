@@ -34,7 +34,7 @@ pub(super) struct Services {
     service_of_slice: HashMap<Key, String>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 struct Slice {
     ports: Vec<NamedPort>,
     /// Without ports.
@@ -54,6 +54,14 @@ impl Services {
 
     /// Returns whether the journal has changed.
     pub(super) fn put_slice(&mut self, key: Key, slice: Option<&Value>) -> bool {
+        let service = slice.and_then(|slice| place::text(slice, &["metadata", "labels", SERVICE_NAME]));
+        let now = service.map(|service| format!("{}/{service}", key.parts().namespace));
+        let slice = slice.map(read_slice);
+        // Nodes get a Service as a whole, and it is not rendered for what they do not see, such as a Pod that is not ready.
+        let known = now.as_ref().and_then(|name| self.slices.get(name)?.get(&key));
+        if known.is_some() && known == slice.as_ref() {
+            return false;
+        }
         let before = self.service_of_slice.remove(&key);
         if let Some(name) = &before
             && let Some(slices) = self.slices.get_mut(name)
@@ -63,10 +71,8 @@ impl Services {
                 self.slices.remove(name);
             }
         }
-        let service = slice.and_then(|slice| place::text(slice, &["metadata", "labels", SERVICE_NAME]));
-        let now = service.map(|service| format!("{}/{service}", key.parts().namespace));
         if let Some((name, slice)) = now.as_ref().zip(slice) {
-            self.slices.entry(name.clone()).or_default().insert(key.clone(), read_slice(slice));
+            self.slices.entry(name.clone()).or_default().insert(key.clone(), slice);
             self.service_of_slice.insert(key, name.clone());
         }
         let has_left = before.filter(|before| Some(before) != now.as_ref()).is_some_and(|name| self.render(&name));
