@@ -335,7 +335,7 @@ impl Host for ControllerHost<'_> {
     fn default_classes(&self) -> Result<Vec<Class>, Stop> {
         let classes = self.view.cluster.resource("scheduling.k8s.io", "priorityclasses", "");
         let marked = classes.filter_map(|class| match &class.facts {
-            Facts::Priority(class) if class.global_default => Some(class.clone()),
+            Facts::Priority(class) if class.global_default => Some(class.as_ref().clone()),
             _ => None,
         });
         Ok(marked.collect())

@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
+use quilt_objects::summary::Text;
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::leader_service::{HeartbeatsReply, HeartbeatsRequest, NodeName};
 use quilt_proto::usage::{Measured, PodUsage, UsageReply, UsageRequest};
@@ -49,7 +50,7 @@ struct NodeRecord {
 /// What a node last reported in its Node object.
 #[derive(Debug, PartialEq, Eq)]
 struct Report {
-    uid: String,
+    uid: Text,
     ready: Ready,
     heartbeat: Option<Timestamp>,
 }

@@ -3,71 +3,46 @@
 
 mod read;
 
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::fmt::Debug;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use quilt_objects::admission::priority::Class;
-use quilt_objects::custom::approval;
 use quilt_objects::event::ObjectReference;
-use quilt_objects::node_rules::Toleration;
-use quilt_objects::place;
 use quilt_objects::select::LabelSelector;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::well_known::{PLACEMENT_ID, POD_AGENT, POD_DELETION_COST, REPLACES, SPEC_HASH, SPREAD};
-use quilt_proto::{Key, Revision};
+pub use quilt_objects::summary::{Labels, NodeFacts, NodeNetwork, Owner, Phase, PodFacts, Port, Ready, Taint};
+use quilt_objects::summary::{Meta, Summary};
+use quilt_proto::Key;
 use serde_json::Value;
 
 use crate::definition::Definition;
-use crate::reconcile::{attachment, job};
-
-pub type Labels = BTreeMap<String, String>;
 
 #[derive(Clone, Debug)]
 pub struct Object {
-    /// Where it is stored.
-    pub key: Key,
-    pub revision: Revision,
-    /// `metadata.uid`.
-    pub uid: String,
-    /// `metadata.labels`.
-    pub labels: Arc<Labels>,
-    /// Those that [`is_cached_annotation`] accepts. A map would need several times the memory.
-    annotations: Box<[(Arc<str>, Arc<str>)]>,
-    /// `metadata.ownerReferences`.
-    pub owners: Arc<[Owner]>,
-    /// `metadata.finalizers`.
-    pub finalizers: Box<[String]>,
-    /// `metadata.deletionTimestamp`: when its grace period ends.
-    pub deletion: Option<Timestamp>,
-    /// `metadata.creationTimestamp`.
-    pub created: Timestamp,
+    /// For a Pod or a Node, the one in `facts`.
+    summary: Arc<Summary<dyn Debug + Send + Sync>>,
     pub facts: Facts,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Owner {
-    pub api_version: String,
-    pub kind: String,
-    pub name: String,
-    pub uid: String,
-    /// Whether the owner is the managing controller.
-    pub controller: bool,
-    /// Whether foreground deletion of the owner waits for this object.
-    pub blocks: bool,
+impl Deref for Object {
+    type Target = Meta;
+
+    fn deref(&self) -> &Meta {
+        &self.summary.meta
+    }
 }
 
 /// What is cached besides metadata, by kind.
 #[derive(Clone, Debug)]
 pub enum Facts {
     Plain,
-    Pod(PodFacts),
-    Node(NodeFacts),
-    Service(ServiceFacts),
+    Pod(Arc<Summary<PodFacts>>),
+    Node(Arc<Summary<NodeFacts>>),
+    Service(Box<ServiceFacts>),
     /// The selector of a ReplicaSet, a StatefulSet, a DaemonSet, a Job or a disruption budget.
     Selects(Option<LabelSelector>),
     Definition(Box<Definition>),
-    Priority(Class),
+    Priority(Box<Class>),
     Quota(Box<QuotaFacts>),
     /// The selectors of a ClusterRole that gathers the rules of others.
     Gathers(Vec<LabelSelector>),
@@ -114,139 +89,15 @@ pub struct Balancer {
     pub is_managed: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Port {
-    pub number: u16,
-    pub protocol: String,
-}
-
-impl Port {
-    /// `field` has its number.
-    pub(crate) fn read(port: &Value, field: &str) -> Option<Self> {
-        let number = u16::try_from(place::int(port, &[field])?).ok().filter(|number| *number > 0)?;
-        Some(Self { number, protocol: place::text(port, &["protocol"]).unwrap_or("TCP").to_owned() })
-    }
-
-    pub(crate) fn is(&self, protocol: &str, number: u16) -> bool {
-        self.number == number && self.protocol == protocol
-    }
-}
-
-impl std::fmt::Display for Port {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "{}/{}", self.number, self.protocol)
-    }
-}
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuotaFacts {
     pub spec: Value,
     pub status: Value,
 }
 
-#[derive(Clone, Debug, Default)]
-pub struct PodFacts {
-    /// `spec.nodeName`, empty while unbound.
-    pub node: String,
-    /// While unbound, the only node to which it can be bound: that of a `DaemonSet`'s Pod.
-    pub only_node: Option<Box<str>>,
-    pub phase: Phase,
-    /// Since when condition Ready is True.
-    pub ready_since: Option<Timestamp>,
-    /// `status.podIP`.
-    pub ip: String,
-    /// When the last container has ended, for Pods that have.
-    pub ended: Option<Timestamp>,
-    /// Restarts of all containers.
-    pub restarts: u64,
-    /// A container waits to be started again after a failure, or has failed.
-    pub failing: bool,
-    /// The scheduler has found no node for it.
-    pub unschedulable: bool,
-    /// When it was bound to its node.
-    pub bound: Option<Timestamp>,
-    /// Those of taints with effect `NoExecute`.
-    pub tolerations: Arc<[Toleration]>,
-    /// Names of the PersistentVolumeClaims that it uses.
-    pub claims: Box<[Box<str>]>,
-    /// So many of these, from the first, are those of its `ephemeral` volumes.
-    pub ephemeral_claims: usize,
-    /// Grows with each change of its spec, such as a resize.
-    pub generation: i64,
-    /// The ports of its node that it takes.
-    pub host_ports: Box<[Port]>,
-}
-
-/// `status.phase` of a Pod.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Phase {
-    /// Not all containers have started.
-    #[default]
-    Pending,
-    Unknown,
-    Running,
-    Succeeded,
-    Failed,
-}
-
-#[derive(Clone, Debug, Default)]
-pub struct NodeFacts {
-    pub ready: Ready,
-    /// `lastHeartbeatTime` of condition Ready: when the node last reported a change.
-    pub heartbeat: Option<Timestamp>,
-    /// `spec.unschedulable`.
-    pub cordoned: bool,
-    /// Taints that keep Pods away.
-    pub taints: Vec<Taint>,
-    /// Taint `quilt.sh/draining` is set.
-    pub draining: bool,
-    /// Taint `node.kubernetes.io/out-of-service` is set.
-    pub out_of_service: bool,
-    /// When the `NoExecute` taint of a node that is not ready or unreachable was set.
-    pub unavailable_since: Option<Timestamp>,
-    /// If its agent carries the traffic of Services.
-    pub network: Option<Box<NodeNetwork>>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeNetwork {
-    /// The public ones first.
-    pub addresses: Vec<Ipv4Addr>,
-    /// Where the agent serves logs.
-    pub agent_port: Option<u16>,
-}
-
-/// A taint of effect `NoSchedule` or `NoExecute`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Taint {
-    pub key: String,
-    pub value: String,
-    pub effect: String,
-    /// `timeAdded`.
-    pub since: Option<Timestamp>,
-}
-
-/// Condition Ready of a Node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Ready {
-    Yes,
-    /// False because the agent has registered and has not reported yet.
-    Registered,
-    No,
-    /// Unknown, or no such condition.
-    #[default]
-    Unknown,
-}
-
 impl Object {
-    /// The owner that is its managing controller.
     #[must_use]
-    pub fn controller(&self) -> Option<&Owner> {
-        self.owners.iter().find(|owner| owner.controller)
-    }
-
-    #[must_use]
-    pub const fn pod(&self) -> Option<&PodFacts> {
+    pub fn pod(&self) -> Option<&PodFacts> {
         match &self.facts {
             Facts::Pod(facts) => Some(facts),
             _ => None,
@@ -254,7 +105,7 @@ impl Object {
     }
 
     #[must_use]
-    pub const fn node(&self) -> Option<&NodeFacts> {
+    pub fn node(&self) -> Option<&NodeFacts> {
         match &self.facts {
             Facts::Node(facts) => Some(facts),
             _ => None,
@@ -277,17 +128,6 @@ impl Object {
         }
     }
 
-    #[must_use]
-    pub fn name(&self) -> &str {
-        self.key.parts().name
-    }
-
-    /// The object's namespace; empty for cluster-scoped kinds.
-    #[must_use]
-    pub fn namespace(&self) -> &str {
-        self.key.parts().namespace
-    }
-
     /// This Pod, as the subject of an Event.
     #[must_use]
     pub fn reference(&self) -> ObjectReference {
@@ -306,41 +146,12 @@ impl Object {
         self.pod().is_some_and(|pod| pod.claims.iter().any(|claim| **claim == *name))
     }
 
-    #[must_use]
-    pub fn annotation(&self, name: &str) -> Option<&str> {
-        debug_assert!(is_cached_annotation(name), "annotation {name} is not cached");
-        self.annotations.iter().find(|(known, _)| **known == *name).map(|(_, value)| &**value)
-    }
-
-    /// Uses the memory of another object for what is the same in both, as in all Pods of one owner.
+    /// Uses the memory of another object for what is the same in both. Pods and Nodes do already.
     pub(crate) fn share(&mut self, other: &Self) {
-        if self.labels == other.labels {
-            self.labels = Arc::clone(&other.labels);
-        }
-        if self.owners == other.owners {
-            self.owners = Arc::clone(&other.owners);
-        }
-        for ((name, value), (other_name, other_value)) in self.annotations.iter_mut().zip(&other.annotations) {
-            if name == other_name {
-                *name = Arc::clone(other_name);
-                if value == other_value {
-                    *value = Arc::clone(other_value);
-                }
-            }
-        }
-        if let (Facts::Pod(own), Facts::Pod(other)) = (&mut self.facts, &other.facts)
-            && own.tolerations == other.tolerations
-        {
-            own.tolerations = Arc::clone(&other.tolerations);
+        if let Some(summary) = Arc::get_mut(&mut self.summary) {
+            summary.meta.share(other);
         }
     }
-}
-
-/// Whether a controller reads this annotation from the cache.
-fn is_cached_annotation(name: &str) -> bool {
-    [PLACEMENT_ID, SPEC_HASH, REPLACES, SPREAD, POD_AGENT, POD_DELETION_COST, approval::ANNOTATION].contains(&name)
-        || name == attachment::MANAGED
-        || name.starts_with(job::INDEX_ANNOTATIONS)
 }
 
 /// The selector of a controller; `None`, which selects nothing, when it is absent or malformed.

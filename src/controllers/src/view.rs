@@ -1,7 +1,9 @@
 //! [`View`]: what a reconcile reads: the cached objects of a cluster with their indexes, and whole objects from the
 //! replica's own state.
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::Hash;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -27,17 +29,19 @@ use crate::reconcile::addresses::Range;
 use crate::scaling::ScalingHistory;
 use crate::tally::{self, Tallies};
 
+type Keys = BTreeSet<Arc<Key>>;
+
 /// The cached objects of one cluster, as of one revision.
 #[derive(Debug, Default)]
 pub struct Cluster {
     id: String,
     revision: Revision,
-    objects: BTreeMap<Key, Arc<Object>>,
-    by_owner: HashMap<String, BTreeSet<Key>>,
-    by_node: HashMap<String, BTreeSet<Key>>,
-    by_label: HashMap<(String, String, String), BTreeSet<Key>>,
+    objects: BTreeMap<Arc<Key>, Arc<Object>>,
+    by_owner: HashMap<String, Keys>,
+    by_node: HashMap<String, Keys>,
+    by_label: HashMap<(String, String, String), Keys>,
     /// Definitions by group and kind.
-    by_kind: HashMap<(String, String), BTreeSet<Key>>,
+    by_kind: HashMap<(String, String), Keys>,
     pub(crate) tallies: Tallies,
 }
 
@@ -82,22 +86,18 @@ impl Cluster {
 
     pub fn put(&mut self, mut object: Object) -> Change {
         let known = self.objects.get(&object.key);
-        if let Some(known) = known {
-            // The indexes have this copy.
-            object.key = known.key.clone();
-        }
         let sibling = || self.objects.get(self.by_owner.get(&object.owners.first()?.uid)?.first()?);
         if let Some(similar) = known.or_else(sibling) {
             object.share(similar);
         }
         let (key, object) = (object.key.clone(), Arc::new(object));
-        let before = self.objects.insert(key.clone(), Arc::clone(&object));
+        let before = self.objects.insert(Arc::clone(&object.handle), Arc::clone(&object));
         match before.as_deref().map(|before| (before, before.pod().zip(object.pod()))) {
             // Most changes are those of a Pod's status, or its binding.
             Some((before, Some((old, new)))) if before.owners == object.owners && before.labels == object.labels => {
                 if old.node != new.node {
-                    remove_from_index(&mut self.by_node, &old.node, &key);
-                    self.index_by_node(&new.node, &key);
+                    remove_from_index(&mut self.by_node, old.node.as_str(), &key);
+                    self.index_by_node(&new.node, &object.handle);
                 }
             }
             Some((before, _)) => {
@@ -123,22 +123,22 @@ impl Cluster {
 
     fn index(&mut self, object: &Object) {
         for owner in object.owners.iter() {
-            self.by_owner.entry(owner.uid.clone()).or_default().insert(object.key.clone());
+            self.by_owner.entry(owner.uid.clone()).or_default().insert(Arc::clone(&object.handle));
         }
         if let Some(definition) = object.definition() {
-            self.by_kind.entry(kind_index_key(definition)).or_default().insert(object.key.clone());
+            self.by_kind.entry(kind_index_key(definition)).or_default().insert(Arc::clone(&object.handle));
         }
         if let Some(pod) = object.pod() {
-            self.index_by_node(&pod.node, &object.key);
+            self.index_by_node(&pod.node, &object.handle);
             for entry in label_index_keys(object) {
-                self.by_label.entry(entry).or_default().insert(object.key.clone());
+                self.by_label.entry(entry).or_default().insert(Arc::clone(&object.handle));
             }
         }
     }
 
-    fn index_by_node(&mut self, node: &str, key: &Key) {
+    fn index_by_node(&mut self, node: &str, key: &Arc<Key>) {
         if !node.is_empty() {
-            self.by_node.entry(node.to_owned()).or_default().insert(key.clone());
+            self.by_node.entry(node.to_owned()).or_default().insert(Arc::clone(key));
         }
     }
 
@@ -150,7 +150,7 @@ impl Cluster {
             remove_from_index(&mut self.by_kind, &kind_index_key(definition), &object.key);
         }
         if let Some(pod) = object.pod() {
-            remove_from_index(&mut self.by_node, &pod.node, &object.key);
+            remove_from_index(&mut self.by_node, pod.node.as_str(), &object.key);
             for entry in label_index_keys(object) {
                 remove_from_index(&mut self.by_label, &entry, &object.key);
             }
@@ -300,7 +300,11 @@ fn label_index_keys(object: &Object) -> impl Iterator<Item = (String, String, St
     object.labels.iter().map(move |(label, value)| (namespace.to_owned(), label.clone(), value.clone()))
 }
 
-fn remove_from_index<K: std::hash::Hash + Eq>(index: &mut HashMap<K, BTreeSet<Key>>, entry: &K, key: &Key) {
+fn remove_from_index<K: Borrow<Q> + Hash + Eq, Q: Hash + Eq + ?Sized>(
+    index: &mut HashMap<K, Keys>,
+    entry: &Q,
+    key: &Key,
+) {
     if let Some(keys) = index.get_mut(entry) {
         keys.remove(key);
         if keys.is_empty() {

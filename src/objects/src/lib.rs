@@ -49,6 +49,7 @@ pub mod select;
 mod shorten;
 pub mod status;
 pub mod stored;
+pub mod summary;
 pub mod system_objects;
 pub mod table;
 mod time_zone;

@@ -1,11 +1,12 @@
 //! [`Node`]: what the scheduler knows of one Node.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use quilt_objects::node_rules::Toleration;
+use quilt_objects::summary::{NodeFacts, Ready, Summary};
 use quilt_objects::well_known::{AGENT, GPU, GPU_INVENTORY, POD_NETWORK};
 use quilt_proto::{Key, Record, Revision};
-use serde::Deserialize;
 use serde_json::Value;
 
 use crate::resources::{PODS, Resources};
@@ -13,15 +14,17 @@ use crate::resources::{PODS, Resources};
 /// Pods that an agent's node takes when it does not report a number.
 const AGENT_PODS: i64 = 110;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Node {
+    /// What is stored. Controllers hold the same.
+    pub summary: Arc<Summary<NodeFacts>>,
     /// `None` only for hypothetical Nodes.
     pub key: Option<Key>,
     pub revision: Revision,
     /// Revision at which it was created.
     pub created: Revision,
     pub name: String,
-    pub labels: BTreeMap<String, String>,
+    pub labels: Arc<BTreeMap<String, String>>,
     pub taints: Vec<Taint>,
     /// `spec.unschedulable`.
     pub cordoned: bool,
@@ -36,13 +39,11 @@ pub struct Node {
     pub needs_images: bool,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Taint {
     pub key: String,
-    #[serde(default)]
     pub value: Option<String>,
     /// `NoSchedule`, `PreferNoSchedule` or `NoExecute`.
-    #[serde(default)]
     pub effect: String,
 }
 
@@ -95,69 +96,38 @@ impl Node {
     /// # Errors
     /// The record is corrupt.
     pub fn read(key: &Key, record: &Record) -> Result<Self, serde_json::Error> {
-        let raw: Raw = serde_json::from_slice(&record.value)?;
-        let meta = raw.metadata.unwrap_or_default();
-        let spec = raw.spec.unwrap_or_default();
-        let status = raw.status.unwrap_or_default();
-        let labels = meta.labels.unwrap_or_default();
-        let mut annotations = meta.annotations.unwrap_or_default();
-        let inventory = annotations.remove(GPU_INVENTORY).unwrap_or_default();
-        let devices: Vec<Value> = serde_json::from_str(&inventory).unwrap_or_default();
+        let summary = NodeFacts::read(key, Revision::new(record.mod_revision), &record.value)?;
+        let meta = &summary.meta;
+        let devices: Vec<Value> =
+            meta.annotation(GPU_INVENTORY).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
         let gpus: Vec<String> =
             devices.iter().filter_map(|device| device.get("id")?.as_str().map(str::to_owned)).collect();
-        let mut allocatable =
-            status.allocatable.or(status.capacity).map(|map| Resources::read(&map)).unwrap_or_default();
+        let mut allocatable = match &summary.allocatable {
+            Some(amounts) => Resources::read(&serde_json::from_str(amounts)?),
+            None => Resources::default(),
+        };
         if !gpus.is_empty() {
             allocatable.set(GPU, i64::try_from(gpus.len()).unwrap_or(i64::MAX));
         }
-        let conditions = status.conditions.unwrap_or_default();
+        let taints = summary.taints.iter().chain(&summary.soft_taints).map(|taint| Taint {
+            key: taint.key.clone(),
+            value: (!taint.value.is_empty()).then(|| taint.value.clone()),
+            effect: taint.effect.clone(),
+        });
         Ok(Self {
-            key: Some(key.clone()),
-            revision: Revision::new(record.mod_revision),
+            key: Some(meta.key.clone()),
+            revision: meta.revision,
             created: Revision::new(record.create_revision),
-            name: key.parts().name.to_owned(),
-            unreported_is_unlimited: labels.contains_key(AGENT),
-            labels,
-            taints: spec.taints.unwrap_or_default(),
-            cordoned: spec.unschedulable.unwrap_or_default(),
-            ready: conditions.iter().any(|condition| condition.kind == "Ready" && condition.status == "True"),
+            name: meta.name().to_owned(),
+            unreported_is_unlimited: meta.labels.contains_key(AGENT),
+            labels: Arc::clone(&meta.labels),
+            taints: taints.collect(),
+            cordoned: summary.cordoned,
+            ready: summary.ready == Ready::Yes,
             allocatable,
             gpus,
-            needs_images: annotations.get(POD_NETWORK).is_some_and(|value| value == "true"),
+            needs_images: meta.annotation(POD_NETWORK) == Some("true"),
+            summary,
         })
     }
-}
-
-#[derive(Deserialize)]
-struct Raw {
-    metadata: Option<RawMeta>,
-    spec: Option<RawSpec>,
-    status: Option<RawStatus>,
-}
-
-#[derive(Default, Deserialize)]
-struct RawMeta {
-    labels: Option<BTreeMap<String, String>>,
-    annotations: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Default, Deserialize)]
-struct RawSpec {
-    taints: Option<Vec<Taint>>,
-    unschedulable: Option<bool>,
-}
-
-#[derive(Default, Deserialize)]
-struct RawStatus {
-    allocatable: Option<BTreeMap<String, Value>>,
-    capacity: Option<BTreeMap<String, Value>>,
-    conditions: Option<Vec<RawCondition>>,
-}
-
-#[derive(Deserialize)]
-struct RawCondition {
-    #[serde(rename = "type", default)]
-    kind: String,
-    #[serde(default)]
-    status: String,
 }

@@ -51,17 +51,17 @@ pub struct Snapshot {
     last_change: u64,
     /// How many nodes have been removed.
     removed: u64,
-    pods: HashMap<Key, Box<Pod>>,
+    pods: HashMap<Arc<Key>, Box<Pod>>,
     /// The Pod that was put last.
-    recent: Option<Key>,
-    by_uid: HashMap<Arc<str>, Key>,
-    by_owner: HashMap<Arc<str>, BTreeSet<Key>>,
+    recent: Option<Arc<Key>>,
+    by_uid: HashMap<Arc<str>, Arc<Key>>,
+    by_owner: HashMap<Arc<str>, BTreeSet<Arc<Key>>>,
     /// The indexes that the Pods of each owner have.
     indexes: HashMap<Arc<str>, Indexes>,
     /// The Pods that are bound to each node.
-    by_node: HashMap<String, BTreeSet<Key>>,
+    by_node: HashMap<String, BTreeSet<Arc<Key>>>,
     /// The pending Pods for which others were evicted, by the node where that was.
-    nominated: HashMap<String, BTreeSet<Key>>,
+    nominated: HashMap<String, BTreeSet<Arc<Key>>>,
     /// The number of bound Pods of each priority, without ended ones.
     priorities: BTreeMap<i64, usize>,
     ledgers: HashMap<String, Ledger>,
@@ -174,29 +174,32 @@ impl Snapshot {
         self.order.zones()
     }
 
-    pub fn put_pod(&mut self, key: &Key, mut pod: Pod) {
+    /// The Pod that most likely has the same template as that at `key` with this owner.
+    pub(crate) fn similar_pod(&self, key: &Key, owner: Option<&str>) -> Option<&Pod> {
+        let sibling = || self.pods_of(owner?).next();
+        self.pod(key).or_else(sibling).or_else(|| self.pod(self.recent.as_ref()?))
+    }
+
+    pub fn put_pod(&mut self, key: &Key, pod: Pod) {
         self.remove_pod(key);
-        self.by_uid.insert(Arc::clone(&pod.uid), key.clone());
-        let siblings = pod.owner.as_ref().and_then(|owner| self.by_owner.get(&owner.uid));
-        let similar = siblings.and_then(BTreeSet::first).or(self.recent.as_ref());
-        if let Some(similar) = similar.and_then(|key| self.pods.get(key)) {
-            pod.share(similar);
-        }
-        self.recent = Some(key.clone());
+        let handle = &pod.summary.meta.handle;
+        let key = if **handle == *key { Arc::clone(handle) } else { Arc::new(key.clone()) };
+        self.by_uid.insert(Arc::clone(&pod.uid), Arc::clone(&key));
+        self.recent = Some(Arc::clone(&key));
         if let Some(owner) = &pod.owner {
-            self.by_owner.entry(Arc::clone(&owner.uid)).or_default().insert(key.clone());
+            self.by_owner.entry(Arc::clone(&owner.uid)).or_default().insert(Arc::clone(&key));
             if let Some(index) = held_index(&pod) {
                 self.indexes.entry(Arc::clone(&owner.uid)).or_default().hold(index);
             }
         }
         if !pod.node.is_empty() {
-            insert(&mut self.by_node, &pod.node, key);
+            insert(&mut self.by_node, &pod.node, &key);
             if !pod.ended {
                 *self.priorities.entry(pod.priority).or_default() += 1;
             }
             self.change_ledger(&pod.node, |ledger| ledger.add(&pod));
         } else if let Some(node) = pod.nomination() {
-            insert(&mut self.nominated, node, key);
+            insert(&mut self.nominated, node, &key);
             self.note_change_of(node);
         }
         self.peers.register(&pod.rules);
@@ -206,7 +209,7 @@ impl Snapshot {
         if !pod.node.is_empty() && !pod.ended {
             self.volumes.add(&pod);
         }
-        self.pods.insert(key.clone(), Box::new(pod));
+        self.pods.insert(key, Box::new(pod));
     }
 
     /// Removes a Pod, and what it uses on its node.
@@ -296,7 +299,7 @@ impl Snapshot {
     }
 
     /// The Pods whose managing controller is `uid`.
-    pub fn pods_of(&self, uid: &str) -> impl Iterator<Item = &Pod> {
+    pub fn pods_of<'a>(&'a self, uid: &str) -> impl Iterator<Item = &'a Pod> + use<'a> {
         self.by_owner.get(uid).into_iter().flatten().filter_map(|key| self.pod(key))
     }
 
@@ -410,11 +413,11 @@ impl Snapshot {
     }
 }
 
-fn insert(index: &mut HashMap<String, BTreeSet<Key>>, node: &str, key: &Key) {
-    index.entry(node.to_owned()).or_default().insert(key.clone());
+fn insert(index: &mut HashMap<String, BTreeSet<Arc<Key>>>, node: &str, key: &Arc<Key>) {
+    index.entry(node.to_owned()).or_default().insert(Arc::clone(key));
 }
 
-fn remove(index: &mut HashMap<String, BTreeSet<Key>>, node: &str, key: &Key) {
+fn remove(index: &mut HashMap<String, BTreeSet<Arc<Key>>>, node: &str, key: &Key) {
     if let Some(keys) = index.get_mut(node) {
         keys.remove(key);
         if keys.is_empty() {

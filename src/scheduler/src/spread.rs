@@ -38,7 +38,7 @@ pub fn moves(snapshot: &Snapshot, owner: &str) -> u32 {
     let active = || snapshot.pods_of(owner).filter(|pod| !pod.terminating && !pod.ended);
     // They all request the same, so one stands for each. Its GPUs are those of its present node.
     let Some(newest) = active().max_by_key(|pod| pod.created) else { return 0 };
-    let pod = Pod { node: String::new(), gpu_ids: Vec::new(), ..newest.clone() };
+    let pod = Pod { node: "".into(), gpu_ids: Vec::new(), ..newest.clone() };
     let others = Others::of(snapshot, &pod, &[]);
     let mut nodes: Vec<(&Node, Cow<'_, Ledger>)> =
         snapshot.nodes().map(|node| (node, Cow::Borrowed(snapshot.ledger(&node.name)))).collect();

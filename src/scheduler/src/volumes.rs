@@ -131,16 +131,16 @@ impl VolumeIndex {
     /// Counts a bound Pod.
     pub(crate) fn add(&mut self, pod: &Pod) {
         for claim in &*pod.claims {
-            self.users.entry(claim.clone()).or_default().push(pod.node.clone());
-            self.used.entry(pod.node.clone()).or_default().push(claim.clone());
+            self.users.entry(claim.clone()).or_default().push(pod.node.to_string());
+            self.used.entry(pod.node.to_string()).or_default().push(claim.clone());
         }
     }
 
     /// Undoes [`VolumeIndex::add`].
     pub(crate) fn remove(&mut self, pod: &Pod) {
         for claim in &*pod.claims {
-            remove_one(&mut self.users, claim, &pod.node);
-            remove_one(&mut self.used, &pod.node, claim);
+            remove_one(&mut self.users, claim, &pod.node.to_string());
+            remove_one(&mut self.used, &pod.node.to_string(), claim);
         }
     }
 

@@ -40,7 +40,7 @@ pub(crate) fn run(hosts: usize, pods: usize, say: &mut dyn FnMut(&str)) -> Resul
             Decision::Unschedulable(_) => None,
         };
         if let (Some(node), Some(key)) = (&chosen, pod.key.clone()) {
-            snapshot.put_pod(&key, Pod { node: node.clone(), ..pod });
+            snapshot.put_pod(&key, Pod { node: node.as_str().into(), ..pod });
         }
         decided.push((app, chosen));
     }

@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use quilt_proto::{Key, KeyPrefix, Record};
+use quilt_objects::summary::{PodFacts, Summary, Text};
+use quilt_objects::well_known::PLACEMENT_ID;
+use quilt_proto::{Key, KeyPrefix, Record, Revision};
 use quilt_raft::ReadError;
 use serde::Deserialize;
 
@@ -17,14 +19,14 @@ pub type OnNode = Vec<(Key, String)>;
 #[derive(Debug, Default)]
 pub struct PodsByNode {
     /// For each node, its Pods and their placement ids.
-    nodes: HashMap<Arc<str>, BTreeMap<Key, String>>,
-    places: HashMap<Key, Arc<str>>,
+    nodes: HashMap<Arc<str>, BTreeMap<Arc<Key>, Text>>,
+    places: HashMap<Arc<Key>, Arc<str>>,
 }
 
 impl PodsByNode {
     pub fn on(&self, node: &str) -> OnNode {
         let pods = self.nodes.get(node).into_iter().flatten();
-        pods.map(|(key, placement)| (key.clone(), placement.clone())).collect()
+        pods.map(|(key, placement)| (Key::clone(key), placement.to_string())).collect()
     }
 
     /// All nodes with Pods.
@@ -40,7 +42,7 @@ impl Index for PodsByNode {
     }
 
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
-        let pod = record.map(|record| Pod::read(&key, record)).transpose()?;
+        let place = record.map(|record| Place::read(&key, record)).transpose()?;
         if let Some(node) = self.places.remove(&key)
             && let Some(pods) = self.nodes.get_mut(&node)
         {
@@ -49,12 +51,41 @@ impl Index for PodsByNode {
                 self.nodes.remove(&node);
             }
         }
-        let Some((node, placement)) = pod.and_then(Pod::place) else { return Ok(()) };
-        let node = self.nodes.get_key_value(node.as_str()).map_or_else(|| node.into(), |(known, _)| Arc::clone(known));
-        self.nodes.entry(Arc::clone(&node)).or_default().insert(key.clone(), placement);
+        let Some(Place { key, node, placement }) = place.flatten() else { return Ok(()) };
+        let node = self.nodes.get_key_value(node.as_str()).map_or(node.0, |(known, _)| Arc::clone(known));
+        self.nodes.entry(Arc::clone(&node)).or_default().insert(Arc::clone(&key), placement);
         self.places.insert(key, node);
         Ok(())
     }
+}
+
+/// Where a Pod is bound.
+struct Place {
+    key: Arc<Key>,
+    node: Text,
+    placement: Text,
+}
+
+impl Place {
+    /// On the leader, controllers and scheduler have parsed the Pod. Elsewhere its summary would be more than is needed.
+    fn read(key: &Key, record: &Record) -> Result<Option<Self>, ReadError> {
+        match PodFacts::find(key, Revision::new(record.mod_revision), &record.value) {
+            Some(summary) => Ok(Self::of(&summary)),
+            None => Ok(Pod::read(key, record)?.place(key)),
+        }
+    }
+
+    fn of(pod: &Summary<PodFacts>) -> Option<Self> {
+        let meta = &pod.meta;
+        let fills_a_slot = meta.controller().is_some_and(|owner| is_workload(&owner.api_version, &owner.kind));
+        let placement = meta.shared_annotation(PLACEMENT_ID).filter(|_| fills_a_slot).unwrap_or(&meta.uid);
+        let place = || Self { key: Arc::clone(&meta.handle), node: pod.node.clone(), placement: placement.clone() };
+        (!pod.node.is_empty()).then(place)
+    }
+}
+
+fn is_workload(api_version: &str, kind: &str) -> bool {
+    kind == WORKLOADS.kind && api_version == WORKLOADS.api_version
 }
 
 /// The fields of a Pod that the index needs.
@@ -99,13 +130,52 @@ impl Pod {
         serde_json::from_slice(&record.value).map_err(|error| corrupt(key, &error))
     }
 
-    /// The node and the placement id; `None` while the Pod is not bound.
-    fn place(self) -> Option<(String, String)> {
+    /// `None` while the Pod is not bound.
+    fn place(self, key: &Key) -> Option<Place> {
         let node = self.spec?.node_name.filter(|node| !node.is_empty())?;
-        let fills_a_slot = self.metadata.owner_references.into_iter().flatten().any(|owner| {
-            owner.controller == Some(true) && owner.kind == WORKLOADS.kind && owner.api_version == WORKLOADS.api_version
-        });
+        let fills_a_slot = self
+            .metadata
+            .owner_references
+            .into_iter()
+            .flatten()
+            .any(|owner| owner.controller == Some(true) && is_workload(&owner.api_version, &owner.kind));
         let slot = self.metadata.annotations.and_then(|annotations| annotations.placement).filter(|_| fills_a_slot);
-        Some((node, slot.unwrap_or(self.metadata.uid)))
+        Some(Place {
+            key: Arc::new(key.clone()),
+            node: node.into(),
+            placement: slot.unwrap_or(self.metadata.uid).into(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::store::parsed_objects;
+
+    #[test]
+    fn a_pod_whose_summary_is_held_is_not_parsed() {
+        let key = PODS.key("held", "default", "p").expect("a key");
+        for (kind, node, placement) in
+            [("Workload", "n", Some("slot")), ("Other", "n", Some("u")), ("Workload", "", None)]
+        {
+            let owner = json!({"apiVersion": "quilt.sh/v1", "kind": kind, "controller": true});
+            let metadata = json!({"uid": "u", "annotations": {PLACEMENT_ID: "slot"}, "ownerReferences": [owner]});
+            let value = json!({"metadata": metadata, "spec": {"nodeName": node}}).to_string().into();
+            let record = Record { mod_revision: 3, value, ..Record::default() };
+            let indexed = || {
+                let mut index = PodsByNode::default();
+                parsed_objects::take();
+                index.put(key.clone(), Some(&record)).expect("read");
+                (index.on(node).pop().map(|(_, placement)| placement), parsed_objects::take())
+            };
+            let placement = placement.map(str::to_owned);
+            let held = PodFacts::read(&key, Revision::new(3), &record.value).expect("a pod");
+            assert_eq!(indexed(), (placement.clone(), 0));
+            drop(held);
+            assert_eq!(indexed(), (placement, 1));
+        }
     }
 }

@@ -16,7 +16,7 @@ use crate::plan::{EventType, Plan};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Node, annotation: its kubelet leaves attaching to this controller.
-pub(crate) const MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+pub(crate) const MANAGED: &str = quilt_objects::summary::ATTACH_MANAGED;
 const GROUP: &str = "storage.k8s.io";
 const ATTACHED: [&str; 2] = ["status", "volumesAttached"];
 /// What the names of CSI volumes begin with in a node's status.

@@ -255,7 +255,7 @@ fn reference(view: &View<'_>, object: &Object) -> Option<ObjectReference> {
         kind: definition.accepted.kind.clone().into(),
         namespace: parts.namespace.to_owned(),
         name: parts.name.to_owned(),
-        uid: object.uid.clone(),
+        uid: object.uid.to_string(),
     })
 }
 

@@ -28,8 +28,6 @@ pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const CONTROLLER: &str = "kubernetes.io/job-controller";
 /// The label and the annotation with the index of an indexed Job's Pod.
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
-/// Begin of the annotations that count the failures of an index.
-pub const INDEX_ANNOTATIONS: &str = "batch.kubernetes.io/job-index-";
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();

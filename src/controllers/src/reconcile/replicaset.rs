@@ -171,7 +171,7 @@ fn pods_per_node(view: &View<'_>, set: &Object, own: &[Arc<Object>]) -> HashMap<
     let others = siblings.flat_map(|sibling| view.cluster.pods_of(&sibling.uid)).filter(|pod| pod.is_active_pod());
     let mut nodes: HashMap<String, usize> = HashMap::new();
     for facts in own.iter().chain(others).filter_map(|pod| pod.pod()) {
-        *nodes.entry(facts.node.clone()).or_default() += 1;
+        *nodes.entry(facts.node.to_string()).or_default() += 1;
     }
     nodes
 }
@@ -188,7 +188,7 @@ fn deletion_rank(view: &View<'_>, pod: &Object, pods_per_node: &HashMap<String, 
         facts.phase,
         view.is_ready(pod),
         cost.unwrap_or_default(),
-        Reverse(pods_per_node.get(&facts.node).copied().unwrap_or_default()),
+        Reverse(pods_per_node.get(facts.node.as_str()).copied().unwrap_or_default()),
         Reverse(facts.ready_since.unwrap_or_default()),
         Reverse(facts.restarts),
         Reverse(pod.created),

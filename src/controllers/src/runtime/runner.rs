@@ -270,7 +270,7 @@ impl Runner {
             let change = self.cluster.remove(key);
             self.note_size(event, &change);
             let cached = change.before.as_ref().map(|before| before.uid.clone());
-            let uid = cached.or_else(|| Some(Self::read(key, event.previous.as_ref()?)?.uid));
+            let uid = cached.or_else(|| Some(Self::read(key, event.previous.as_ref()?)?.uid.clone()));
             work_of(&self.cluster, &change, uid.as_deref(), &mut work);
             if parts.group.is_empty() && parts.resource == "nodes" {
                 self.shared.heartbeats.forget(self.cluster.id(), parts.name);

@@ -170,7 +170,7 @@ fn candidate<'a>(snapshot: &'a Snapshot, budgets: &Budgets, pod: &'a Pod, node: 
 
 /// When a Pod was started. One that was not counts as the last.
 fn since(pod: &Pod) -> Timestamp {
-    pod.started.unwrap_or(Timestamp(u64::MAX))
+    pod.summary.started.unwrap_or(Timestamp(u64::MAX))
 }
 
 impl Candidate<'_> {

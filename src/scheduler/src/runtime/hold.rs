@@ -52,7 +52,8 @@ impl Runner {
     pub(super) fn hold(&mut self, key: &Key, binding: Binding) {
         let pod = &binding.pod;
         self.queue.sleep(key, pod.priority, pod.created, Instant::now());
-        self.snapshot.put_pod(key, Pod { node: binding.node.clone(), gpu_ids: binding.gpus.clone(), ..pod.clone() });
+        self.snapshot
+            .put_pod(key, Pod { node: binding.node.as_str().into(), gpu_ids: binding.gpus.clone(), ..pod.clone() });
         self.held.insert(key.clone(), binding);
     }
 

@@ -205,10 +205,12 @@ impl Runner {
     fn put(&mut self, key: &Key, record: &Record) {
         let parts = key.parts();
         match (parts.group, parts.resource) {
-            ("", "pods") => match Pod::read_with(key, record, self.has_rules) {
-                Ok(pod) => self.put_pod(key, pod),
-                Err(error) => tracing::error!(?key, %error, "corrupt object"),
-            },
+            ("", "pods") => {
+                match Pod::read_with(key, record, self.has_rules, |owner| self.snapshot.similar_pod(key, owner)) {
+                    Ok(pod) => self.put_pod(key, pod),
+                    Err(error) => tracing::error!(?key, %error, "corrupt object"),
+                }
+            }
             ("", "nodes") => match Node::read(key, record) {
                 Ok(node) => {
                     // Most changes of a node are reports that make no difference to pending Pods.

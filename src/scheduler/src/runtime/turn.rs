@@ -163,7 +163,7 @@ impl Runner {
                         continue;
                     }
                     let taken = Pod {
-                        node: binding.node.clone(),
+                        node: binding.node.as_str().into(),
                         gpu_ids: binding.gpus.clone(),
                         replica_index: binding.index.or(pod.replica_index),
                         ..pod

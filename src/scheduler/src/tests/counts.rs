@@ -117,7 +117,10 @@ fn indexed_numbers_are_those_of_a_count() {
                 super::merge(&mut value["spec"], &rules(&mut rng));
                 let read = Pod::read(&key, &record(&value, 1)).expect("a pod");
                 let node = if rng.index(4) == 0 { String::new() } else { name };
-                snapshot.put_pod(&key, Pod { node, ended: rng.index(9) == 0, terminating: rng.index(7) == 0, ..read });
+                snapshot.put_pod(
+                    &key,
+                    Pod { node: node.into(), ended: rng.index(9) == 0, terminating: rng.index(7) == 0, ..read },
+                );
             }
         }
         counted += check(&snapshot, step);

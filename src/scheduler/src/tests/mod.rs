@@ -89,7 +89,7 @@ fn cluster(nodes: impl IntoIterator<Item = Node>) -> Snapshot {
 }
 
 fn put(snapshot: &mut Snapshot, name: &str, pod: Pod, node: &str) {
-    snapshot.put_pod(&pod_key(name), Pod { node: node.to_owned(), ..pod });
+    snapshot.put_pod(&pod_key(name), Pod { node: node.into(), ..pod });
 }
 
 fn chosen(decision: Decision) -> String {

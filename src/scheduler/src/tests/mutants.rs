@@ -62,7 +62,7 @@ fn bindings(view: &View, mut snapshot: Snapshot, compares: Compares) -> Txn {
         let key = pod.key.clone().expect("stored");
         let binding = Binding { pod: pod.clone(), node: node.clone(), gpus, index: None };
         if batch.add(&binding, &snapshot, &read, NOW) {
-            snapshot.put_pod(&key, Pod { node, ..pod });
+            snapshot.put_pod(&key, Pod { node: node.into(), ..pod });
         }
     }
     let (mut txn, bases) = batch.finish();
@@ -74,8 +74,11 @@ fn bindings(view: &View, mut snapshot: Snapshot, compares: Compares) -> Txn {
 /// Compares the bindings with those of the last call, which it replaces. Returns what is broken at this revision.
 async fn broken(replica: &Replica, places: &mut Vec<(String, String)>) -> Option<String> {
     let (_, snapshot) = look(replica).await;
-    let now: Vec<(String, String)> =
-        snapshot.pods().filter(|pod| !pod.node.is_empty()).map(|pod| (pod.uid.to_string(), pod.node.clone())).collect();
+    let now: Vec<(String, String)> = snapshot
+        .pods()
+        .filter(|pod| !pod.node.is_empty())
+        .map(|pod| (pod.uid.to_string(), pod.node.to_string()))
+        .collect();
     let moved = places.iter().find_map(|(uid, old)| {
         let (_, new) = now.iter().find(|(known, _)| known == uid)?;
         (new != old).then(|| format!("BoundOnce: {uid} was bound to {old} and then to {new}"))

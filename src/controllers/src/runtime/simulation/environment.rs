@@ -218,10 +218,10 @@ impl Environment {
         if facts.node.is_empty() {
             bind(state, &pod, random);
         } else if pod.deletion.is_none() && facts.phase == Phase::Pending {
-            self.processes.insert(pod.uid.clone(), Process { pod: pod.key.clone(), node: facts.node.clone() });
+            self.processes.insert(pod.uid.to_string(), Process { pod: pod.key.clone(), node: facts.node.to_string() });
             state.run_pod(&pod.key, &facts.node);
         } else {
-            self.processes.remove(&pod.uid);
+            self.processes.remove(pod.uid.as_str());
             let (succeeds, now) = (pod.deletion.is_none() && random.below(5) > 0, state.now);
             let terminated = json!({"exitCode": u8::from(!succeeds), "finishedAt": now});
             let status = json!({"phase": if succeeds { "Succeeded" } else { "Failed" },

@@ -94,7 +94,7 @@ impl Invariants {
 
     fn counted_once(&mut self, state: &World) -> Result<(), Violation> {
         let own = || pods(state).filter(|pod| app(pod) == "sum");
-        self.job_pods.extend(own().map(|pod| pod.uid.clone()));
+        self.job_pods.extend(own().map(|pod| pod.uid.to_string()));
         let released = self.job_pods.len() - own().filter(|pod| job::is_tracked(pod)).count();
         let status = &object(state, "jobs", "sum")["status"];
         let counted = number(&status["succeeded"]) + number(&status["failed"]);
@@ -106,7 +106,7 @@ impl Invariants {
     fn one_job_per_time(&mut self, state: &World) -> Result<(), Violation> {
         let mut unfinished = 0;
         for job in state.cluster.resource("batch", "jobs", "default").filter(|job| job.controller().is_some()) {
-            let first = self.cron_jobs.entry(job.key.clone()).or_insert_with(|| job.uid.clone());
+            let first = self.cron_jobs.entry(job.key.clone()).or_insert_with(|| job.uid.to_string());
             require(*first == job.uid, "a CronJob has one Job for each time", || job.name().to_owned())?;
             unfinished += usize::from(!job::is_finished(&object(state, "jobs", job.name())));
         }

@@ -54,7 +54,7 @@ impl Outages {
         for event in plan.events.iter().filter(|event| event.reason == "TaintManagerEviction") {
             let pod = state.cluster.get(&World::key("", "pods", "default", &event.regarding.name));
             let node = &pod.and_then(|pod| pod.pod()).expect("a Pod").node;
-            let seconds = self.own_fault.get(node).copied().unwrap_or_default();
+            let seconds = self.own_fault.get(node.as_str()).copied().unwrap_or_default();
             // An outage that follows shows only after half a timeout, and counts against the node until then.
             if seconds < Settings::default().node_timeout_secs / 2 {
                 let detail = format!("{} leaves {node}, which has failed for {seconds} s", event.regarding.name);
