@@ -1,11 +1,11 @@
-//! Targets for the bodies of requests: JSON, YAML and protobuf.
+//! Targets for the bodies of requests: JSON, YAML and protobuf; and for the readers of stored JSON.
 
 use prost::encoding::bytes;
 use quilt_objects::decode::{self, FieldValidation};
 use quilt_objects::kind::{Kind, split_api_version};
 use quilt_objects::manifest::{self, Format, ManifestError};
 use quilt_objects::registry::registry;
-use quilt_objects::{canonical, hooks, table, validate};
+use quilt_objects::{canonical, hooks, protobuf, scan, table, validate};
 use serde_json::{Value, json};
 
 use crate::text;
@@ -33,6 +33,23 @@ pub(crate) fn check_json(input: &[u8]) -> Option<()> {
     let parsed = decode::parse(input).ok()?;
     let kind = find_kind(&parsed.value)?;
     check_object(kind, decode::parsed(kind, parsed, FieldValidation::Warn).ok()?.object);
+    Some(())
+}
+
+/// The readers of stored JSON survive any bytes, and find in JSON without white space what a parser finds.
+pub(crate) fn check_stored_json(input: &[u8]) -> Option<()> {
+    let pods = registry().kind("", "v1", "Pod")?;
+    let projection = table::Projection::new(pods, table::IncludeObject::Object, table::MetaVersion::V1)?;
+    let _results = (protobuf::encode(input), projection.row(pods, input, 0), scan::elements(input).count());
+    let object: Value = serde_json::from_slice(input).ok()?;
+    let json = object.to_string();
+    for (name, value) in object.as_object()? {
+        let found = scan::member(json.as_bytes(), name).expect("a member");
+        assert_eq!(found, value.to_string().as_bytes());
+        assert_eq!(scan::text(found).as_deref(), value.as_str());
+        assert_eq!(scan::members(found).count(), value.as_object().map_or(0, serde_json::Map::len));
+        assert_eq!(scan::elements(found).count(), value.as_array().map_or(0, Vec::len));
+    }
     Some(())
 }
 

@@ -46,6 +46,7 @@ pub const TARGETS: &[Target] = &[
     target!("quantity", texts::check_quantity),
     target!("schema", schemas::check_schema),
     Target { name: "spdy", run: spdy::check, seeds: spdy::seeds },
+    target!("stored-json", documents::check_stored_json),
     target!("strategic-patch", |input| patches::check(PatchType::Strategic, input)),
     target!("yaml", documents::check_yaml),
 ];

@@ -70,6 +70,11 @@ impl JsonPath {
         walk(&self.steps, document)
     }
 
+    /// The field names with which the path begins. It reads nothing outside the value that they lead to.
+    pub(crate) fn leading_fields(&self) -> impl Iterator<Item = &str> {
+        self.steps.iter().map_while(|step| if let Step::Field(name) = step { Some(name.as_str()) } else { None })
+    }
+
     /// The first value at this path.
     #[must_use]
     pub fn first<'a>(&'a self, document: &'a Value) -> Option<&'a Value> {

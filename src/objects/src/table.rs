@@ -7,10 +7,12 @@ pub(crate) mod apps;
 pub(crate) mod cluster;
 pub(crate) mod core;
 pub(crate) mod pods;
+mod projection;
 pub(crate) mod settings;
 pub(crate) mod storage;
 
 pub use age::{duration_text, unix_seconds};
+pub use projection::Projection;
 use serde_json::{Value, json};
 
 use crate::kind::Kind;
@@ -43,6 +45,9 @@ pub enum Shown {
 }
 
 pub struct Printer {
+    /// The fields that `cells` reads besides the name and the times of creation and deletion: dotted paths, which pass
+    /// through lists. It is not given any others of a stored object.
+    pub reads: &'static str,
     pub columns: &'static [Column],
     /// The cells of an object at unix second `now`, one for each column. Accepts objects of any shape.
     pub cells: fn(&Value, i64) -> Vec<Value>,
@@ -92,7 +97,8 @@ pub(crate) const CREATED_AT: Column = column("Created At", Cell::Time, "When the
 
 /// The columns of kinds that have none of their own.
 pub(crate) static PLAIN: Printer =
-    Printer { columns: &[NAME, AGE], cells: |object, now| vec![name(object), age(object, now)] };
+    Printer {
+    reads: "", columns: &[NAME, AGE], cells: |object, now| vec![name(object), age(object, now)] };
 
 /// `columnDefinitions` of a kind.
 #[must_use]

@@ -49,6 +49,10 @@ fn column(column: &Value) -> Option<Column> {
 }
 
 impl Column {
+    pub(crate) fn path(&self) -> &JsonPath {
+        &self.path
+    }
+
     pub(crate) fn definition(&self) -> Value {
         json!({"name": self.name, "type": self.ty, "format": self.format, "priority": self.priority,
             "description": self.description})

@@ -9,8 +9,26 @@ use super::{DecodeError, FieldValidation, MAX_DEPTH, MAX_VALUES, json, parse, pr
 use crate::custom::prune::prune;
 use crate::custom::structural::Structural;
 use crate::kind::{Kind, Target, split_api_version};
-use crate::protobuf::{encode, envelope, field_bytes, field_varint};
+use crate::protobuf::encode;
 use crate::registry::registry;
+
+fn envelope(api_version: &str, kind: &str, message: &[u8]) -> Vec<u8> {
+    let meta = [field_bytes(1, api_version.as_bytes()), field_bytes(2, kind.as_bytes())].concat();
+    [b"k8s\0".to_vec(), field_bytes(1, &meta), field_bytes(2, message), field_bytes(3, b""), field_bytes(4, b"")]
+        .concat()
+}
+
+fn field_bytes(number: u32, bytes: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    prost::encoding::bytes::encode(number, &bytes.to_vec(), &mut out);
+    out
+}
+
+fn field_varint(number: u32, value: u64) -> Vec<u8> {
+    let mut out = Vec::new();
+    prost::encoding::uint64::encode(number, &value, &mut out);
+    out
+}
 
 fn kind(group: &str, plural: &str) -> &'static Kind {
     registry().resource(group, "v1", plural).expect("served")
@@ -309,7 +327,7 @@ proptest! {
         let (kind, object) = generator::object(seed);
         let target: Target<'_> = kind.target();
         let from_json = value(target, object, FieldValidation::Strict).expect("the generator follows the schema").object;
-        let body = encode(&from_json).expect("a built-in kind");
+        let body = encode(from_json.to_string().as_bytes()).expect("a built-in kind");
         let from_wire = protobuf(registry(), target, &body).expect("the encoder follows the schema").object;
         assert_eq!(from_wire, from_json);
         // Decoding is idempotent.

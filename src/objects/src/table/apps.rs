@@ -42,6 +42,8 @@ fn of_replicas(object: &Value, ready: &str) -> Value {
 }
 
 pub(crate) static DEPLOYMENTS: Printer = Printer {
+    reads: "spec.template.spec.containers.name spec.template.spec.containers.image spec.selector spec.replicas \
+        status.readyReplicas status.updatedReplicas status.availableReplicas",
     columns: &[
         NAME,
         text("Ready", "Ready pods of desired pods."),
@@ -81,6 +83,8 @@ fn replica_cells(object: &Value, now: i64) -> Vec<Value> {
 }
 
 pub(crate) static REPLICA_SETS: Printer = Printer {
+    reads: "spec.template.spec.containers.name spec.template.spec.containers.image spec.selector spec.replicas \
+        status",
     columns: REPLICA_COLUMNS,
     cells: |object, now| {
         let mut cells = replica_cells(object, now);
@@ -90,6 +94,8 @@ pub(crate) static REPLICA_SETS: Printer = Printer {
 };
 
 pub(crate) static REPLICATION_CONTROLLERS: Printer = Printer {
+    reads: "spec.template.spec.containers.name spec.template.spec.containers.image spec.selector spec.replicas \
+        status",
     columns: REPLICA_COLUMNS,
     cells: |object, now| {
         let mut cells = replica_cells(object, now);
@@ -100,6 +106,7 @@ pub(crate) static REPLICATION_CONTROLLERS: Printer = Printer {
 
 /// The columns of the subresource `scale`, for every kind.
 pub(crate) static SCALE: Printer = Printer {
+    reads: "spec status",
     columns: &[
         NAME,
         integer("Desired", "Number of desired Pods."),
@@ -113,6 +120,8 @@ pub(crate) static SCALE: Printer = Printer {
 };
 
 pub(crate) static STATEFUL_SETS: Printer = Printer {
+    reads: "spec.template.spec.containers.name spec.template.spec.containers.image spec.replicas \
+        status.readyReplicas",
     columns: &[NAME, text("Ready", "Ready pods of desired pods."), AGE, CONTAINERS, IMAGES],
     cells: |object, now| {
         with_template(vec![name(object), of_replicas(object, "readyReplicas"), age(object, now)], object)
@@ -120,6 +129,8 @@ pub(crate) static STATEFUL_SETS: Printer = Printer {
 };
 
 pub(crate) static DAEMON_SETS: Printer = Printer {
+    reads: "spec.template.spec.containers.name spec.template.spec.containers.image spec.template.spec.nodeSelector \
+        spec.selector status",
     columns: &[
         NAME,
         integer("Desired", "Nodes that should run a pod."),
@@ -151,6 +162,8 @@ pub(crate) static DAEMON_SETS: Printer = Printer {
 };
 
 pub(crate) static JOBS: Printer = Printer {
+    reads: "spec.template.spec.containers.name spec.template.spec.containers.image spec.selector spec.parallelism \
+        spec.completions status",
     columns: &[
         NAME,
         text("Status", "State of the job."),
@@ -187,6 +200,8 @@ fn job_status(object: &Value) -> &'static str {
 }
 
 pub(crate) static CRON_JOBS: Printer = Printer {
+    reads: "spec.schedule spec.timeZone spec.suspend spec.jobTemplate.spec.selector \
+        spec.jobTemplate.spec.template.spec.containers status",
     columns: &[
         NAME,
         text("Schedule", "When jobs are created."),
@@ -220,6 +235,7 @@ pub(crate) static CRON_JOBS: Printer = Printer {
 };
 
 pub(crate) static POD_TEMPLATES: Printer = Printer {
+    reads: "template.metadata.labels template.spec.containers",
     columns: &[
         NAME,
         text("Containers", "Names of the template's containers."),
@@ -235,6 +251,7 @@ pub(crate) static POD_TEMPLATES: Printer = Printer {
 };
 
 pub(crate) static CONTROLLER_REVISIONS: Printer = Printer {
+    reads: "metadata.ownerReferences revision",
     columns: &[NAME, text("Controller", "Owner of the revision."), text("Revision", "Number of the revision."), AGE],
     cells: |object, now| {
         let owners = place::items(object, &["metadata", "ownerReferences"]);
@@ -253,6 +270,7 @@ pub(crate) static CONTROLLER_REVISIONS: Printer = Printer {
 };
 
 pub(crate) static WORKLOADS: Printer = Printer {
+    reads: "spec status",
     columns: &[
         NAME,
         text("Ready", "Running replicas of desired replicas."),

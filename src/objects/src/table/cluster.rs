@@ -10,9 +10,11 @@ use crate::{condition, place};
 
 /// Of the kinds for which Kubernetes has no columns.
 pub(crate) static CREATED: Printer =
-    Printer { columns: &[NAME, CREATED_AT], cells: |object, _| vec![name(object), created_at(object)] };
+    Printer {
+    reads: "", columns: &[NAME, CREATED_AT], cells: |object, _| vec![name(object), created_at(object)] };
 
 pub(crate) static RESOURCE_QUOTAS: Printer = Printer {
+    reads: "spec.hard status",
     columns: &[
         NAME,
         text("Request", "Used and allowed requests and counts."),
@@ -32,6 +34,7 @@ pub(crate) static RESOURCE_QUOTAS: Printer = Printer {
 };
 
 pub(crate) static ROLE_BINDINGS: Printer = Printer {
+    reads: "roleRef subjects",
     columns: &[
         NAME,
         text("Role", "Role that is granted."),
@@ -79,6 +82,7 @@ fn either(object: &Value, path: &[&str]) -> Value {
 }
 
 pub(crate) static POD_DISRUPTION_BUDGETS: Printer = Printer {
+    reads: "spec status.disruptionsAllowed",
     columns: &[
         NAME,
         text("Min Available", "Pods that must be available."),
@@ -98,6 +102,7 @@ pub(crate) static POD_DISRUPTION_BUDGETS: Printer = Printer {
 };
 
 pub(crate) static HORIZONTAL_POD_AUTOSCALERS: Printer = Printer {
+    reads: "spec status",
     columns: &[
         NAME,
         text("Reference", "What is scaled."),
@@ -167,11 +172,13 @@ fn describe_metric(metric: &Value, current: Option<&Value>) -> String {
 }
 
 pub(crate) static LEASES: Printer = Printer {
+    reads: "spec.holderIdentity",
     columns: &[NAME, text("Holder", "Holder of the lease."), AGE],
     cells: |object, now| vec![name(object), cell(object, &["spec", "holderIdentity"]), age(object, now)],
 };
 
 pub(crate) static PRIORITY_CLASSES: Printer = Printer {
+    reads: "value globalDefault preemptionPolicy",
     columns: &[
         NAME,
         integer("Value", "Priority of its pods."),
@@ -191,16 +198,19 @@ pub(crate) static PRIORITY_CLASSES: Printer = Printer {
 };
 
 pub(crate) static RUNTIME_CLASSES: Printer = Printer {
+    reads: "handler",
     columns: &[NAME, text("Handler", "Runtime configuration."), AGE],
     cells: |object, now| vec![name(object), cell(object, &["handler"]), age(object, now)],
 };
 
 pub(crate) static WEBHOOK_CONFIGURATIONS: Printer = Printer {
+    reads: "webhooks.name",
     columns: &[NAME, integer("Webhooks", "Number of webhooks."), AGE],
     cells: |object, now| vec![name(object), place::items(object, &["webhooks"]).len().into(), age(object, now)],
 };
 
 pub(crate) static API_SERVICES: Printer = Printer {
+    reads: "spec.service status",
     columns: &[
         NAME,
         text("Service", "Service that serves the group and version."),
@@ -228,6 +238,7 @@ pub(crate) static API_SERVICES: Printer = Printer {
 };
 
 pub(crate) static SIGNING_REQUESTS: Printer = Printer {
+    reads: "spec.signerName spec.username spec.expirationSeconds status",
     columns: &[
         NAME,
         AGE,
@@ -259,6 +270,7 @@ pub(crate) static SIGNING_REQUESTS: Printer = Printer {
 };
 
 pub(crate) static NODE_METRICS: Printer = Printer {
+    reads: "usage window",
     columns: &[
         NAME,
         text("CPU", "CPU in use."),
@@ -276,6 +288,7 @@ pub(crate) static NODE_METRICS: Printer = Printer {
 };
 
 pub(crate) static POD_METRICS: Printer = Printer {
+    reads: "containers window",
     columns: &[
         NAME,
         text("CPU", "CPU in use, over all containers."),

@@ -10,6 +10,7 @@ use crate::{condition, place};
 const SHOWN_MAX: usize = 3;
 
 pub(crate) static SERVICES: Printer = Printer {
+    reads: "spec status.loadBalancer",
     columns: &[
         NAME,
         text("Type", "Type of the service."),
@@ -69,6 +70,7 @@ fn some_of(texts: &[String]) -> String {
 }
 
 pub(crate) static ENDPOINTS: Printer = Printer {
+    reads: "subsets.addresses.ip subsets.ports",
     columns: &[NAME, text("Endpoints", "Ready addresses with their ports."), AGE],
     cells: |object, now| {
         let mut texts = Vec::new();
@@ -88,6 +90,7 @@ pub(crate) static ENDPOINTS: Printer = Printer {
 };
 
 pub(crate) static ENDPOINT_SLICES: Printer = Printer {
+    reads: "addressType ports endpoints.addresses",
     columns: &[
         NAME,
         text("AddressType", "Family of the addresses."),
@@ -113,6 +116,7 @@ pub(crate) static ENDPOINT_SLICES: Printer = Printer {
 };
 
 pub(crate) static INGRESSES: Printer = Printer {
+    reads: "spec.rules.host spec.tls spec.ingressClassName status",
     columns: &[
         NAME,
         text("Class", "Controller that serves it."),
@@ -143,6 +147,7 @@ pub(crate) static INGRESSES: Printer = Printer {
 };
 
 pub(crate) static INGRESS_CLASSES: Printer = Printer {
+    reads: "spec",
     columns: &[
         NAME,
         text("Controller", "Controller of the class."),
@@ -164,6 +169,7 @@ pub(crate) static INGRESS_CLASSES: Printer = Printer {
 };
 
 pub(crate) static NETWORK_POLICIES: Printer = Printer {
+    reads: "spec.podSelector",
     columns: &[NAME, text("Pod-Selector", "Pods it applies to."), AGE],
     cells: |object, now| {
         let selector = crate::select::LabelSelector::from_object(place::get(object, &["spec", "podSelector"]));
@@ -173,11 +179,14 @@ pub(crate) static NETWORK_POLICIES: Printer = Printer {
 };
 
 pub(crate) static NAMESPACES: Printer = Printer {
+    reads: "status.phase",
     columns: &[NAME, text("Status", "Active or Terminating."), AGE],
     cells: |object, now| vec![name(object), cell(object, &["status", "phase"]), age(object, now)],
 };
 
 pub(crate) static NODES: Printer = Printer {
+    reads: "metadata.labels spec.unschedulable status.nodeInfo status.addresses status.conditions.type \
+        status.conditions.status",
     columns: &[
         NAME,
         text("Status", "Whether the node is ready and schedulable."),
@@ -236,6 +245,7 @@ fn node_address(node: &Value, address_type: &str) -> String {
 }
 
 pub(crate) static CONFIG_MAPS: Printer = Printer {
+    reads: "data binaryData",
     columns: &[NAME, text("Data", "Number of entries."), AGE],
     cells: |object, now| {
         let data = entries(object, &["data"]) + entries(object, &["binaryData"]);
@@ -244,6 +254,7 @@ pub(crate) static CONFIG_MAPS: Printer = Printer {
 };
 
 pub(crate) static SECRETS: Printer = Printer {
+    reads: "type data",
     columns: &[NAME, text("Type", "Type of the secret."), text("Data", "Number of entries."), AGE],
     cells: |object, now| {
         vec![name(object), cell(object, &["type"]), entries(object, &["data"]).into(), age(object, now)]
@@ -251,11 +262,15 @@ pub(crate) static SECRETS: Printer = Printer {
 };
 
 pub(crate) static SERVICE_ACCOUNTS: Printer = Printer {
+    reads: "secrets",
     columns: &[NAME, text("Secrets", "Number of listed secrets."), AGE],
     cells: |object, now| vec![name(object), place::items(object, &["secrets"]).len().into(), age(object, now)],
 };
 
 pub(crate) static EVENTS: Printer = Printer {
+    reads: "type reason message note involvedObject regarding series count deprecatedCount source deprecatedSource \
+        reportingComponent reportingController eventTime firstTimestamp lastTimestamp deprecatedFirstTimestamp \
+        deprecatedLastTimestamp",
     columns: &[
         text("Last Seen", "Time since the last occurrence."),
         text("Type", "Normal or Warning."),

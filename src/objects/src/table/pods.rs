@@ -6,6 +6,15 @@ use super::{AGE, NAME, Printer, age, cell_or, name, text, unix_seconds, wide};
 use crate::{condition, phase, place};
 
 pub(crate) static PODS: Printer = Printer {
+    reads: "spec.containers.name spec.initContainers.name spec.initContainers.restartPolicy spec.nodeName \
+        spec.readinessGates status.phase status.reason status.podIP status.podIPs status.nominatedNodeName \
+        status.conditions.type status.conditions.status status.conditions.reason \
+        status.containerStatuses.ready status.containerStatuses.restartCount \
+        status.containerStatuses.state.running status.containerStatuses.state.waiting.reason \
+        status.containerStatuses.state.terminated status.containerStatuses.lastState.terminated.finishedAt \
+        status.initContainerStatuses.name status.initContainerStatuses.ready \
+        status.initContainerStatuses.started status.initContainerStatuses.restartCount \
+        status.initContainerStatuses.state status.initContainerStatuses.lastState.terminated.finishedAt",
     columns: &[
         NAME,
         text("Ready", "Ready containers of all containers."),

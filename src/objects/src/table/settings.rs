@@ -6,6 +6,7 @@ use super::{AGE, NAME, Printer, age, cell, cell_or, integer, joined, name, text}
 use crate::{condition, place};
 
 pub(crate) static SERVICE_CIDRS: Printer = Printer {
+    reads: "spec",
     columns: &[NAME, text("CIDRs", "Ranges of cluster IPs."), AGE],
     cells: |object, now| {
         let cidrs = place::items(object, &["spec", "cidrs"]).iter().filter_map(Value::as_str);
@@ -14,6 +15,7 @@ pub(crate) static SERVICE_CIDRS: Printer = Printer {
 };
 
 pub(crate) static IP_ADDRESSES: Printer = Printer {
+    reads: "spec",
     columns: &[NAME, text("ParentRef", "Object that has the address.")],
     cells: |object, _| {
         let part = |field| place::text_or_empty(object, &["spec", "parentRef", field]);
@@ -27,6 +29,7 @@ fn join_parts<const N: usize>(parts: [&str; N], separator: &str) -> String {
 }
 
 pub(crate) static VALIDATING_POLICIES: Printer = Printer {
+    reads: "spec.paramKind spec.validations",
     columns: &[
         NAME,
         integer("Validations", "Number of validations."),
@@ -37,6 +40,7 @@ pub(crate) static VALIDATING_POLICIES: Printer = Printer {
 };
 
 pub(crate) static MUTATING_POLICIES: Printer = Printer {
+    reads: "spec.paramKind spec.mutations",
     columns: &[NAME, integer("Mutations", "Number of mutations."), text("ParamKind", "Kind of its parameters."), AGE],
     cells: |object, now| describe_policy(object, "mutations", now),
 };
@@ -49,6 +53,7 @@ fn describe_policy(object: &Value, list: &str, now: i64) -> Vec<Value> {
 }
 
 pub(crate) static POLICY_BINDINGS: Printer = Printer {
+    reads: "spec.policyName spec.paramRef",
     columns: &[NAME, text("PolicyName", "Policy that it applies."), text("ParamRef", "Its parameters."), AGE],
     cells: |object, now| {
         let part = |field| place::text(object, &["spec", "paramRef", field]);
@@ -65,6 +70,7 @@ pub(crate) static POLICY_BINDINGS: Printer = Printer {
 };
 
 pub(crate) static FLOW_SCHEMAS: Printer = Printer {
+    reads: "spec.priorityLevelConfiguration spec.matchingPrecedence spec.distinguisherMethod status",
     columns: &[
         NAME,
         text("PriorityLevel", "Level of its requests."),
@@ -87,6 +93,7 @@ pub(crate) static FLOW_SCHEMAS: Printer = Printer {
 };
 
 pub(crate) static PRIORITY_LEVELS: Printer = Printer {
+    reads: "spec",
     columns: &[
         NAME,
         text("Type", "Limited or Exempt."),
@@ -108,6 +115,7 @@ pub(crate) static PRIORITY_LEVELS: Printer = Printer {
 };
 
 pub(crate) static RESOURCE_CLAIMS: Printer = Printer {
+    reads: "status.allocation status.reservedFor",
     columns: &[NAME, text("State", "Whether it is allocated and reserved."), AGE],
     cells: |object, now| {
         let when = |path: &[&str], word| if place::get(object, path).is_some() { word } else { "" };
@@ -122,6 +130,7 @@ pub(crate) static RESOURCE_CLAIMS: Printer = Printer {
 };
 
 pub(crate) static RESOURCE_SLICES: Printer = Printer {
+    reads: "spec.nodeName spec.driver spec.pool",
     columns: &[
         NAME,
         text("Node", "Node of its devices."),
@@ -137,6 +146,7 @@ pub(crate) static RESOURCE_SLICES: Printer = Printer {
 };
 
 pub(crate) static ATTRIBUTES_CLASSES: Printer = Printer {
+    reads: "driverName",
     columns: &[NAME, text("DriverName", "Driver of its volumes."), AGE],
     cells: |object, now| vec![name(object), cell(object, &["driverName"]), age(object, now)],
 };

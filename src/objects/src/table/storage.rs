@@ -31,6 +31,7 @@ fn terminating_or<'a>(object: &'a Value, phase: &'a str) -> &'a str {
 }
 
 pub(crate) static PERSISTENT_VOLUMES: Printer = Printer {
+    reads: "metadata.annotations spec status",
     columns: &[
         NAME,
         text("Capacity", "Size."),
@@ -65,6 +66,7 @@ pub(crate) static PERSISTENT_VOLUMES: Printer = Printer {
 };
 
 pub(crate) static PERSISTENT_VOLUME_CLAIMS: Printer = Printer {
+    reads: "metadata.annotations spec status",
     columns: &[
         NAME,
         text("Status", "Whether it is bound."),
@@ -98,6 +100,7 @@ pub(crate) static PERSISTENT_VOLUME_CLAIMS: Printer = Printer {
 };
 
 pub(crate) static STORAGE_CLASSES: Printer = Printer {
+    reads: "metadata.annotations provisioner reclaimPolicy volumeBindingMode allowVolumeExpansion",
     columns: &[
         NAME,
         text("Provisioner", "Provisioner of its volumes."),
@@ -124,6 +127,7 @@ pub(crate) static STORAGE_CLASSES: Printer = Printer {
 };
 
 pub(crate) static CSI_DRIVERS: Printer = Printer {
+    reads: "spec",
     columns: &[
         NAME,
         column("AttachRequired", Cell::Flag, "Whether volumes are attached before they are mounted."),
@@ -154,11 +158,13 @@ pub(crate) static CSI_DRIVERS: Printer = Printer {
 };
 
 pub(crate) static CSI_NODES: Printer = Printer {
+    reads: "spec.drivers",
     columns: &[NAME, integer("Drivers", "Number of drivers on the node."), AGE],
     cells: |object, now| vec![name(object), place::items(object, &["spec", "drivers"]).len().into(), age(object, now)],
 };
 
 pub(crate) static VOLUME_ATTACHMENTS: Printer = Printer {
+    reads: "spec status.attached",
     columns: &[
         NAME,
         text("Attacher", "Driver that attaches."),

@@ -1,10 +1,13 @@
 //! Rows as `kubectl get` shows them.
 
+use quilt_test_support::Rng;
 use serde_json::{Value, json};
 
-use super::{Definitions, IncludeObject, MetaVersion, Shown, row, table};
+use super::{Definitions, IncludeObject, MetaVersion, Projection, Shown, row, table};
+use crate::canonical;
 use crate::kind::Kind;
 use crate::registry::registry;
+use crate::schema::{Node, Shape};
 
 const NOW_MS: u64 = 1_000_000_000;
 
@@ -12,8 +15,62 @@ fn kind(group: &str, version: &str, name: &str) -> &'static Kind {
     registry().kind(group, version, name).expect("a built-in kind")
 }
 
+/// The row that is written from the stored bytes is that of the whole document.
+fn check_projection(kind: &Kind, object: &Value, include: IncludeObject) {
+    let stored = canonical::encode(object).splice(7);
+    let whole = row(kind, &canonical::parse(kind, &stored).expect("an object"), NOW_MS, include, MetaVersion::V1);
+    let projection = Projection::new(kind, include, MetaVersion::V1).expect("a built-in kind");
+    let projected = projection.row(kind, &stored, NOW_MS).expect("JSON");
+    assert_eq!(String::from_utf8_lossy(&projected), whole.to_string(), "{} {object}", kind.kind);
+}
+
+/// A value with most of its fields, and with the words that printers look for.
+fn generate(node: Node<'_>, name: &str, depth: u64, rng: &mut Rng) -> Value {
+    match node.shape() {
+        Shape::Object(object) if name != "openAPIV3Schema" => {
+            let mut map = serde_json::Map::new();
+            for field in object.fields() {
+                let inner = node.at(field.ty);
+                // Large parts that no column shows would take most of the time.
+                let is_rare = depth > 1 && inner.element().unwrap_or(inner).object().is_some();
+                let is_rare = is_rare && !matches!(&*field.name, "spec" | "containers" | "terminated" | "waiting");
+                if rng.below(4) < if is_rare { 1 } else { 3 } {
+                    map.insert(field.name.to_string(), generate(inner, &field.name, depth + 1, rng));
+                }
+            }
+            map.into()
+        }
+        Shape::List(element, _) => (0..rng.below(3)).map(|_| generate(node.at(*element), name, depth, rng)).collect(),
+        Shape::Map(element) => {
+            let key = *rng.one(&["storage", "kubernetes.io/role", "volume.beta.kubernetes.io/storage-class"]);
+            json!({key: generate(node.at(*element), name, depth + 1, rng)})
+        }
+        Shape::Bool => (rng.below(2) == 0).into(),
+        Shape::Int32 | Shape::Int64 | Shape::IntOrString => rng.below(3).into(),
+        Shape::Time | Shape::MicroTime => format!("1970-01-0{}T00:00:00Z", 1 + rng.below(9)).into(),
+        _ => match name {
+            "type" => json!(rng.one(&["Ready", "Initialized", "Complete", "LoadBalancer", "InternalIP", "Available"])),
+            "status" => json!(rng.one(&["True", "False"])),
+            "restartPolicy" => json!("Always"),
+            _ => json!(rng.one(&["a", "b", "\"ä\n"])),
+        },
+    }
+}
+
+#[test]
+fn printers_read_only_the_fields_that_they_name() {
+    let mut rng = Rng::new(1);
+    for kind in registry().kinds() {
+        for round in 0..if kind.kind == "Pod" { 100 } else { 15 } {
+            let include = [IncludeObject::Metadata, IncludeObject::Object, IncludeObject::None][round % 3];
+            check_projection(kind, &generate(kind.node(), "", 0, &mut rng), include);
+        }
+    }
+}
+
 /// The cells that are always shown, as one line.
 fn line(kind: &Kind, object: &Value) -> String {
+    check_projection(kind, object, IncludeObject::Metadata);
     let columns = crate::hooks::of(kind).printer.columns;
     let row = row(kind, object, NOW_MS, IncludeObject::None, MetaVersion::V1);
     let cells = row["cells"].as_array().expect("cells");
