@@ -97,8 +97,7 @@ pub(crate) const CREATED_AT: Column = column("Created At", Cell::Time, "When the
 
 /// The columns of kinds that have none of their own.
 pub(crate) static PLAIN: Printer =
-    Printer {
-    reads: "", columns: &[NAME, AGE], cells: |object, now| vec![name(object), age(object, now)] };
+    Printer { reads: "", columns: &[NAME, AGE], cells: |object, now| vec![name(object), age(object, now)] };
 
 /// `columnDefinitions` of a kind.
 #[must_use]

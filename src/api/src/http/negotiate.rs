@@ -10,6 +10,8 @@ use quilt_objects::table::MetaVersion;
 pub enum Encoding {
     Json,
     Yaml,
+    /// Never the result of [`accept`]: see [`accept_protobuf`].
+    Protobuf,
 }
 
 impl Encoding {
@@ -18,6 +20,7 @@ impl Encoding {
         match self {
             Self::Json => "application/json",
             Self::Yaml => "application/yaml",
+            Self::Protobuf => "application/vnd.kubernetes.protobuf",
         }
     }
 }
@@ -73,6 +76,25 @@ pub fn names_a_type(headers: &HeaderMap, shapes: Shapes) -> bool {
 pub fn accept(headers: &HeaderMap, shapes: Shapes) -> Result<Form, NotAcceptable> {
     let Some(entries) = entries(headers) else { return Ok(Form::JSON) };
     entries.iter().find_map(|entry| form_of(entry, shapes)).ok_or(NotAcceptable)
+}
+
+/// The shape that the client wants as protobuf, if it prefers that to all that [`accept`] supports. As in Kubernetes,
+/// Tables have no such form.
+#[must_use]
+pub fn accept_protobuf(headers: &HeaderMap) -> Option<Shape> {
+    for mut entry in entries(headers)? {
+        if form_of(&entry, Shapes::All).is_some() {
+            return None;
+        }
+        if entry.media == Encoding::Protobuf.media_type() {
+            Encoding::Json.media_type().clone_into(&mut entry.media);
+            let form = form_of(&entry, Shapes::All);
+            if let Some(form) = form.filter(|form| form.shape != Shape::Table && form.meta == MetaVersion::V1) {
+                return Some(form.shape);
+            }
+        }
+    }
+    None
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -305,6 +327,23 @@ mod tests {
         let only_table = headers(ACCEPT, "application/json;as=Table;v=v1;g=meta.k8s.io");
         assert_eq!(accept(&only_table, Shapes::ObjectOnly), Err(NotAcceptable));
         assert_eq!(accept(&HeaderMap::new(), Shapes::All), Ok(json));
+    }
+
+    #[test]
+    fn protobuf_is_chosen_if_it_comes_first() {
+        let cases = [
+            ("PROTOBUF", Some(Shape::Object)),
+            ("PROTOBUF;stream=watch, */*", Some(Shape::Object)),
+            ("application/cbor,PROTOBUF,application/json", Some(Shape::Object)),
+            ("PROTOBUF;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json", Some(Shape::Metadata)),
+            ("PROTOBUF;as=Table;g=meta.k8s.io;v=v1,application/json", None),
+            ("application/json,PROTOBUF", None),
+            ("PROTOBUF;q=0.5,application/json", None),
+        ];
+        for (value, expected) in cases {
+            let value = value.replace("PROTOBUF", Encoding::Protobuf.media_type());
+            assert_eq!(accept_protobuf(&headers(ACCEPT, &value)), expected, "{value}");
+        }
     }
 
     /// Client libraries name a media type; `curl` and kube-rs do not.

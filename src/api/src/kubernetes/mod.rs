@@ -79,7 +79,7 @@ pub fn serves(kind: &Kind) -> bool {
 }
 
 pub async fn serve(api: &Arc<Api>, mut request: Request<Body>) -> Response<Body> {
-    let conversion = protobuf::negotiate(&mut request);
+    let wants_protobuf = protobuf::negotiate(&mut request);
     let gzip = accepts_gzip(request.headers());
     let trail = Trail::of(request.extensions());
     let mut login = None;
@@ -90,8 +90,8 @@ pub async fn serve(api: &Arc<Api>, mut request: Request<Body>) -> Response<Body>
         api.logins.note(method, response.status());
     }
     let mut response = trail.keep(response);
-    if let Some(conversion) = conversion {
-        response = Box::pin(protobuf::convert(response, conversion)).await;
+    if wants_protobuf {
+        response = Box::pin(protobuf::convert(response)).await;
     }
     if gzip { compress(response) } else { response }
 }
@@ -164,6 +164,7 @@ async fn route_request(
         name: String::new(),
         query,
         headers: parts.headers,
+        wants_protobuf: parts.extensions.get::<protobuf::Wanted>().is_some(),
         credentials,
         attributes: Arc::new(Attributes::path(&parts.method.as_str().to_lowercase(), &route::in_cluster(path))),
         authorized: None,

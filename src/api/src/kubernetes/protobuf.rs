@@ -1,76 +1,71 @@
-//! Answers in protobuf, for clients that accept nothing else. Objects are stored as JSON, which is the cheapest answer, so
-//! this converts the JSON that a verb has made.
+//! Which requests are answered in protobuf. Lists and watches are rendered as protobuf item by item. Every other verb
+//! makes JSON, which is transcoded here.
 
 use axum::body::Body;
-use bytes::Bytes;
-use futures::StreamExt;
-use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE};
+use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, UPGRADE};
 use http::{HeaderValue, Request, Response};
-use quilt_objects::protobuf::{encode, encode_event};
+use quilt_objects::protobuf::encode;
 use quilt_objects::registry::registry;
-use quilt_objects::status::{Reason, Status};
 
-use crate::http::negotiate::{Shapes, accept};
+use crate::http::negotiate::{Encoding, Shape, Shapes, accept, accept_protobuf};
 use crate::http::problem::Problem;
-use crate::http::query::Query;
 use crate::http::route::{self, Target};
 
-const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
+/// Whether clients that prefer protobuf get it although they accept JSON too, as client-go does. JSON is cheaper for a
+/// replica, which stores it, but the client saves much more than the replica spends.
+const IS_SERVED_IF_PREFERRED: bool = false;
 
-/// The largest JSON that is converted. It takes several times as much memory meanwhile.
-const JSON_BYTES_MAX: usize = 8 << 20;
+/// Their answers come from a container or a node, and are passed on as they are.
+const RELAYED: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
 
+/// The largest JSON that is transcoded as a whole. Only lists of metrics can be larger.
+const JSON_BYTES_MAX: usize = 64 << 20;
+
+/// Marks a request that is answered in protobuf.
 #[derive(Clone, Copy)]
-pub(super) enum Conversion {
-    Object,
-    Events,
+pub(super) struct Wanted;
+
+/// Whether the request is answered in protobuf. If so, marks it, and makes it ask for the same shape as JSON.
+pub(super) fn negotiate(request: &mut Request<Body>) -> bool {
+    let Some(shape) = choose_shape(request) else { return false };
+    let json = match shape {
+        Shape::Metadata => "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1",
+        Shape::Object | Shape::Table => "application/json",
+    };
+    request.headers_mut().insert(ACCEPT, HeaderValue::from_static(json));
+    request.extensions_mut().insert(Wanted);
+    true
 }
 
-/// If the request needs a conversion, makes it ask for JSON.
-pub(super) fn negotiate(request: &mut Request<Body>) -> Option<Conversion> {
-    let accepted = request.headers().get(ACCEPT)?.to_str().ok()?;
-    let is_wanted = accepted.split(',').any(|entry| entry.trim().trim_end_matches(";stream=watch") == MEDIA_TYPE);
-    if !is_wanted || accept(request.headers(), Shapes::All).is_ok() {
+fn choose_shape(request: &Request<Body>) -> Option<Shape> {
+    let headers = request.headers();
+    // Most other requests are told apart without parsing anything.
+    headers.get_all(ACCEPT).iter().find(|value| value.to_str().is_ok_and(|value| value.contains("protobuf")))?;
+    // A WebSocket has one line of JSON in each message.
+    let shape = accept_protobuf(headers).filter(|_| !headers.contains_key(UPGRADE))?;
+    let Target::Resource(path) = route::parse(request.uri().path()).ok()?.target else { return None };
+    let kind = registry().resource(&path.group, &path.version, &path.resource)?;
+    if kind.group == "quilt.sh" || path.subresource.is_some_and(|name| RELAYED.contains(&name.as_str())) {
         return None;
     }
-    let Target::Resource(path) = route::parse(request.uri().path()).ok()?.target else { return None };
-    registry().resource(&path.group, &path.version, &path.resource).filter(|kind| kind.group != "quilt.sh")?;
-    let is_watch = path.watch || Query::parse(request.uri().query()).ok()?.flag("watch").ok()?;
-    request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
-    Some(if is_watch { Conversion::Events } else { Conversion::Object })
+    // Metrics may come from an aggregated server, which negotiates for itself.
+    let is_preferred = IS_SERVED_IF_PREFERRED && kind.group != "metrics.k8s.io";
+    (is_preferred || accept(headers, Shapes::All).is_err()).then_some(shape)
 }
 
-pub(super) async fn convert(response: Response<Body>, conversion: Conversion) -> Response<Body> {
-    if !response.headers().get(CONTENT_TYPE).is_some_and(|media| media.as_bytes().starts_with(b"application/json")) {
+/// Transcodes a response that is JSON.
+pub(super) async fn convert(response: Response<Body>) -> Response<Body> {
+    let is_json =
+        response.headers().get(CONTENT_TYPE).is_some_and(|media| media.as_bytes().starts_with(b"application/json"));
+    if !is_json {
         return response;
     }
     let (mut parts, body) = response.into_parts();
-    parts.headers.remove(CONTENT_LENGTH);
-    let (media_type, body) = if matches!(conversion, Conversion::Events) && parts.status.is_success() {
-        ("application/vnd.kubernetes.protobuf;stream=watch", convert_events(body))
-    } else {
-        let Ok(json) = axum::body::to_bytes(body, JSON_BYTES_MAX).await else {
-            let why =
-                format!("answers in protobuf have at most {} MiB: set a limit, or accept JSON", JSON_BYTES_MAX >> 20);
-            return Problem::from(Status::new(Reason::NotAcceptable, why)).response();
-        };
-        let encoded = serde_json::from_slice(&json).ok().and_then(|object| encode(&object));
-        encoded.map_or_else(|| ("application/json", json.into()), |encoded| (MEDIA_TYPE, encoded.into()))
+    let Ok(json) = axum::body::to_bytes(body, JSON_BYTES_MAX).await else {
+        return Problem::too_large("the answer as protobuf", JSON_BYTES_MAX).response();
     };
-    parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
-    Response::from_parts(parts, body)
-}
-
-/// Each event is a line.
-fn convert_events(body: Body) -> Body {
-    let mut pending = Vec::new();
-    Body::from_stream(body.into_data_stream().map(move |chunk| {
-        pending.extend_from_slice(&chunk?);
-        let complete = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-        let lines: Vec<u8> = pending.drain(..complete).collect();
-        let events = serde_json::Deserializer::from_slice(&lines).into_iter().map(|event| encode_event(&event.ok()?));
-        let frames =
-            events.collect::<Option<Vec<_>>>().ok_or_else(|| axum::Error::new("an event has no protobuf form"))?;
-        Ok::<_, axum::Error>(Bytes::from(frames.concat()))
-    }))
+    let Some(encoded) = encode(&json) else { return Response::from_parts(parts, json.into()) };
+    parts.headers.remove(CONTENT_LENGTH);
+    parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static(Encoding::Protobuf.media_type()));
+    Response::from_parts(parts, encoded.into())
 }

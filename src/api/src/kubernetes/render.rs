@@ -1,7 +1,7 @@
-//! Renders stored records as objects, Tables or metadata only, in JSON or YAML.
+//! Renders stored records as objects, Tables or metadata only, in JSON, YAML or protobuf.
 //!
 //! Objects of a kind without sensitive fields are sent as JSON without parsing them: a constant prefix, then the stored
-//! bytes.
+//! bytes. Their other forms are written from those bytes too, without a document.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use quilt_objects::always_written::Missing;
 use quilt_objects::canonical::Prefix;
 use quilt_objects::convert::Conversion;
 use quilt_objects::kind::{Kind, Origin};
-use quilt_objects::table::{self, Definitions, IncludeObject};
+use quilt_objects::table::{self, Definitions, IncludeObject, Projection};
+use quilt_objects::{protobuf, scan};
 use quilt_proto::Record;
-use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 pub(crate) use crate::http::headers::warn;
@@ -39,6 +39,8 @@ pub(crate) struct Renderer {
     /// For custom resources: those that requests wrote after this revision are stored as the present schema makes them.
     schema_since: u64,
     missing: Missing,
+    /// Only for Tables.
+    projection: Option<Arc<Projection>>,
 }
 
 /// Parses `?includeObject=`.
@@ -52,13 +54,6 @@ pub(crate) fn include(text: Option<&str>) -> Result<IncludeObject, Problem> {
     })
 }
 
-/// Finds the metadata of a stored object without parsing the rest.
-#[derive(Deserialize)]
-struct MetadataOnly<'a> {
-    #[serde(borrow)]
-    metadata: &'a RawValue,
-}
-
 impl Renderer {
     pub(crate) fn new(request: &KubeRequest, form: Form, include: IncludeObject) -> Self {
         let (kind, api) = (Arc::clone(&request.kind), &request.api);
@@ -66,7 +61,9 @@ impl Renderer {
         let (root_key, now_ms) = (api.options.root_key.clone(), api.replica.wall_ms());
         let schema_since = request.definition.as_ref().map_or(u64::MAX, |definition| definition.schema_since().get());
         let missing = Missing::of(&kind);
-        Self { kind, form, prefix, root_key, include, now_ms, schema_since, missing }
+        let projection = (form.shape == Shape::Table).then(|| Projection::new(&kind, include, form.meta));
+        let projection = projection.flatten().map(Arc::new);
+        Self { kind, form, prefix, root_key, include, now_ms, schema_since, missing, projection }
     }
 
     /// A renderer with the same form for the current kind of the request.
@@ -78,42 +75,115 @@ impl Renderer {
         self.form
     }
 
+    /// This renderer for a list or a watch. Their items and events are protobuf if the client wants that; all other
+    /// answers are transcoded as a whole.
+    pub(crate) fn streaming(mut self, request: &KubeRequest) -> Self {
+        if request.wants_protobuf {
+            self.form.encoding = Encoding::Protobuf;
+        }
+        self
+    }
+
     /// Appends a record as a JSON object of its own.
     pub(crate) fn object(&self, record: &Record, out: &mut BytesMut) -> Result<(), Problem> {
         match self.form.shape {
             Shape::Object => self.whole(record, Typed::Yes, out),
             Shape::Metadata => self.metadata(record, out),
-            Shape::Table => {
-                let table = self.table(&self.document(record)?, Definitions::Shown);
-                append(out, &table);
-                Ok(())
-            }
+            Shape::Table => self.stored_table(record, Definitions::Shown, out),
         }
+    }
+
+    /// What is between two items of a list.
+    pub(crate) fn separator(&self) -> &'static [u8] {
+        if self.form.encoding == Encoding::Protobuf { b"" } else { b"," }
     }
 
     /// Appends a record as an item of a list, or as a row of a Table.
     pub(crate) fn item(&self, record: &Record, out: &mut BytesMut) -> Result<(), Problem> {
+        if self.form.encoding == Encoding::Protobuf {
+            return self.transcode(record, |json| protobuf::encode_item(self.kind.node(), json), out);
+        }
         match self.form.shape {
             // As in upstream, items of built-in kinds have no `apiVersion` and `kind` in a list, and custom resources
             // do.
             Shape::Object if self.kind.origin == Origin::BuiltIn => self.whole(record, Typed::No, out),
             Shape::Object => self.whole(record, Typed::Yes, out),
             Shape::Metadata => self.metadata(record, out),
-            Shape::Table => {
-                let row = self.row(&self.document(record)?);
-                append(out, &row);
-                Ok(())
-            }
+            Shape::Table => self.stored_row(record, out),
         }
     }
 
     /// Appends the object of a watch event. Only the first event of a Table has column definitions.
     pub(crate) fn event(&self, record: &Record, columns: Definitions, out: &mut BytesMut) -> Result<(), Problem> {
-        if self.form.shape != Shape::Table {
-            return self.object(record, out);
+        match (self.form.encoding, self.form.shape) {
+            (Encoding::Protobuf, _) => self.transcode(record, protobuf::encode, out),
+            (_, Shape::Table) => self.stored_table(record, columns, out),
+            _ => self.object(record, out),
         }
-        let table = self.table(&self.document(record)?, columns);
-        append(out, &table);
+    }
+
+    /// The `Content-Type` of a watch.
+    pub(crate) fn watch_media_type(&self) -> &'static str {
+        match self.form.encoding {
+            Encoding::Protobuf => "application/vnd.kubernetes.protobuf;stream=watch",
+            encoding => encoding.media_type(),
+        }
+    }
+
+    /// Appends a watch event whose object [`Self::event`] has written: a line of JSON, or protobuf after its length.
+    pub(crate) fn frame(&self, event_type: &str, object: &[u8], out: &mut BytesMut) {
+        if self.form.encoding == Encoding::Protobuf {
+            out.extend_from_slice(&protobuf::encode_event_head(event_type, object.len()));
+            out.extend_from_slice(object);
+            return;
+        }
+        for part in [&b"{\"type\":\""[..], event_type.as_bytes(), b"\",\"object\":", object, b"}\n"] {
+            out.extend_from_slice(part);
+        }
+    }
+
+    /// Appends a watch event with a bookmark or a Status, which is given as JSON.
+    pub(crate) fn frame_json(&self, event_type: &str, json: &[u8], out: &mut BytesMut) {
+        let encoded = if self.form.encoding == Encoding::Protobuf { protobuf::encode(json) } else { None };
+        self.frame(event_type, encoded.as_deref().unwrap_or(json), out);
+    }
+
+    fn transcode(
+        &self,
+        record: &Record,
+        encode: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
+        out: &mut BytesMut,
+    ) -> Result<(), Problem> {
+        let mut json = BytesMut::with_capacity(record.value.len() + 128);
+        self.object(record, &mut json)?;
+        out.extend_from_slice(&encode(&json).ok_or_else(|| self.corrupt())?);
+        Ok(())
+    }
+
+    fn corrupt(&self) -> Problem {
+        Problem::internal(&format!("a stored object of {} is corrupt", self.kind.plural))
+    }
+
+    fn stored_row(&self, record: &Record, out: &mut BytesMut) -> Result<(), Problem> {
+        match &self.projection {
+            Some(projection) if self.as_stored(record).is_some() => {
+                let row = projection.row(&self.kind, &record.value, self.now_ms);
+                out.extend_from_slice(&row.ok_or_else(|| self.corrupt())?);
+            }
+            _ => append(out, &self.row(&self.document(record)?)),
+        }
+        Ok(())
+    }
+
+    /// A Table of one row.
+    fn stored_table(&self, record: &Record, columns: Definitions, out: &mut BytesMut) -> Result<(), Problem> {
+        let version = scan::find(&record.value, &["metadata", "resourceVersion"]).and_then(scan::text);
+        let metadata = json!({"resourceVersion": version.unwrap_or_default()});
+        let empty = table::table(&self.kind, columns, metadata, Vec::new(), self.form.meta).to_string();
+        // The rows come last.
+        out.extend_from_slice(empty.strip_suffix("]}").unwrap_or_default().as_bytes());
+        self.stored_row(record, out)?;
+        out.extend_from_slice(b"]}");
         Ok(())
     }
 
@@ -138,13 +208,24 @@ impl Renderer {
         }
     }
 
-    /// What comes before the items of a list, with `metadata` if it is known already.
-    pub(crate) fn list_head(&self, metadata: Option<&Value>) -> String {
-        let (kind, api_version) = match self.form.shape {
+    fn list_type(&self) -> (String, String) {
+        match self.form.shape {
             Shape::Object => (self.kind.list_kind.to_string(), self.kind.api_version()),
             Shape::Metadata => ("PartialObjectMetadataList".into(), self.form.meta.api_version().into()),
             Shape::Table => ("Table".into(), self.form.meta.api_version().into()),
-        };
+        }
+    }
+
+    /// What comes before the items of a list in protobuf, which have `items_bytes` together.
+    pub(crate) fn protobuf_list_head(&self, metadata: &Value, items_bytes: u64) -> Result<Bytes, Problem> {
+        let (kind, api_version) = self.list_type();
+        let head = protobuf::encode_list_head(&api_version, &kind, metadata.to_string().as_bytes(), items_bytes);
+        head.map(Bytes::from).ok_or_else(|| Problem::internal(&format!("{kind} has no protobuf form")))
+    }
+
+    /// What comes before the items of a list, with `metadata` if it is known already.
+    pub(crate) fn list_head(&self, metadata: Option<&Value>) -> String {
+        let (kind, api_version) = self.list_type();
         let mut head = format!("{{\"kind\":{},\"apiVersion\":{}", json!(kind), json!(api_version));
         if let Some(metadata) = metadata {
             head.push_str(&format!(",\"metadata\":{metadata}"));
@@ -186,10 +267,7 @@ impl Renderer {
     }
 
     fn whole(&self, record: &Record, typed: Typed, out: &mut BytesMut) -> Result<(), Problem> {
-        if record.sealed.is_empty()
-            && self.is_served_as_stored(record)
-            && let Some((head, tail)) = self.prefix.serve(&record.value)
-        {
+        if let Some((head, tail)) = self.as_stored(record) {
             match typed {
                 Typed::Yes => {
                     out.extend_from_slice(head);
@@ -208,12 +286,14 @@ impl Renderer {
         Ok(())
     }
 
-    fn is_served_as_stored(&self, record: &Record) -> bool {
-        match Conversion::of(&self.kind) {
+    /// The two parts of the object, if it is served as it is stored.
+    fn as_stored<'a>(&'a self, record: &'a Record) -> Option<(&'a [u8], &'a [u8])> {
+        let is_complete = match Conversion::of(&self.kind) {
             Conversion::None => !self.missing.is_in(&record.value),
             Conversion::Custom => record.mod_revision > self.schema_since,
             Conversion::Event | Conversion::Autoscaler => false,
-        }
+        };
+        self.prefix.serve(&record.value).filter(|_| is_complete && record.sealed.is_empty())
     }
 
     fn metadata(&self, record: &Record, out: &mut BytesMut) -> Result<(), Problem> {
@@ -222,13 +302,11 @@ impl Renderer {
             append(out, &table::partial_metadata(&self.document(record)?, self.form.meta));
             return Ok(());
         }
-        let object: MetadataOnly<'_> = serde_json::from_slice(&record.value).map_err(|error| {
-            Problem::internal(&format!("a stored object of {} is corrupt: {error}", self.kind.plural))
-        })?;
+        let metadata = scan::member(&record.value, "metadata").ok_or_else(|| self.corrupt())?;
         out.extend_from_slice(br#"{"kind":"PartialObjectMetadata","apiVersion":""#);
         out.extend_from_slice(self.form.meta.api_version().as_bytes());
         out.extend_from_slice(br#"","metadata":"#);
-        out.extend_from_slice(object.metadata.get().as_bytes());
+        out.extend_from_slice(metadata);
         out.extend_from_slice(b"}");
         Ok(())
     }
@@ -271,6 +349,9 @@ fn append(out: &mut BytesMut, value: &Value) {
 pub(crate) fn respond(code: StatusCode, encoding: Encoding, json: Bytes) -> Result<Response<Body>, Problem> {
     let body = match encoding {
         Encoding::Json => Body::from(json),
+        Encoding::Protobuf => {
+            Body::from(protobuf::encode(&json).ok_or_else(|| Problem::internal("the answer has no protobuf form"))?)
+        }
         Encoding::Yaml => {
             let value: Value = serde_json::from_slice(&json).map_err(|error| Problem::internal(&error.to_string()))?;
             Body::from(quilt_objects::manifest::yaml::document(&value))

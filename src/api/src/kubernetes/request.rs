@@ -51,6 +51,8 @@ pub(crate) struct KubeRequest {
     pub(crate) name: String,
     pub(crate) query: Query,
     pub(crate) headers: HeaderMap,
+    /// Whether the answer is sent as protobuf. The headers then ask for the JSON from which it is made.
+    pub(crate) wants_protobuf: bool,
     pub(crate) credentials: Credentials,
     /// What authorization decides on.
     pub(crate) attributes: Arc<Attributes>,

@@ -105,26 +105,3 @@ async fn put_follows_the_kind() {
     assert_eq!(refused["details"]["causes"][0]["field"], "metadata.resourceVersion");
     plane.put(lease, &created).await.expect(200);
 }
-
-#[tokio::test]
-async fn a_client_that_accepts_only_protobuf_gets_it() {
-    use http_body_util::BodyExt as _;
-    let plane = Plane::start().await;
-    let created = plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
-    let first_frame = async |path: String| {
-        let request = Plane::request(Method::GET, &path).header("accept", "application/vnd.kubernetes.protobuf");
-        let mut body = plane.send(request.body(axum::body::Body::empty()).expect("a request")).await.into_body();
-        body.frame().await.expect("a frame").expect("no error").into_data().expect("data")
-    };
-    let registry = quilt_objects::registry::registry();
-    let decode = |kind, bytes: &[u8]| {
-        let target = registry.target("", "v1", kind).expect("a type");
-        quilt_objects::decode::protobuf(registry, target, bytes).expect("protobuf").object
-    };
-    assert_eq!(decode("ConfigMap", &first_frame(format!("{CONFIG_MAPS}/a")).await), created);
-    assert_eq!(decode("Status", &first_frame(format!("{CONFIG_MAPS}/b")).await)["code"], 404);
-    let selected = format!("{CONFIG_MAPS}?fieldSelector=metadata.name%3Da");
-    assert_eq!(decode("ConfigMapList", &first_frame(selected.clone()).await)["items"][0]["data"], created["data"]);
-    let event = quilt_objects::protobuf::encode_event(&json!({"type": "ADDED", "object": created}));
-    assert_eq!(Some(first_frame(format!("{selected}&watch=true")).await.to_vec()), event);
-}

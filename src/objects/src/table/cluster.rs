@@ -10,8 +10,7 @@ use crate::{condition, place};
 
 /// Of the kinds for which Kubernetes has no columns.
 pub(crate) static CREATED: Printer =
-    Printer {
-    reads: "", columns: &[NAME, CREATED_AT], cells: |object, _| vec![name(object), created_at(object)] };
+    Printer { reads: "", columns: &[NAME, CREATED_AT], cells: |object, _| vec![name(object), created_at(object)] };
 
 pub(crate) static RESOURCE_QUOTAS: Printer = Printer {
     reads: "spec.hard status",

@@ -129,10 +129,13 @@ impl Content {
                 let kind = kind?;
                 let subresources = kind.subresources.iter().map(|sub| &sub.kind);
                 let others = subresources.filter_map(|it| registry().target(&it.group, &it.version, &it.kind));
-                let mut targets = std::iter::once(kind.target()).chain([registry().delete_options()]).chain(others);
-                targets
-                    .find_map(|target| decode::protobuf(registry(), target, bytes).ok())
-                    .map(|decoded| decoded.object)
+                let api_version = kind.api_version();
+                let lists = [(api_version.as_str(), &*kind.list_kind), ("meta.k8s.io/v1", "PartialObjectMetadataList")];
+                let lists =
+                    lists.into_iter().filter_map(|(version, kind)| quilt_objects::protobuf::target(version, kind));
+                let mut targets = [kind.target(), registry().delete_options()].into_iter().chain(others).chain(lists);
+                let decoded = targets.find_map(|target| decode::protobuf(registry(), target, bytes).ok());
+                decoded.map(|decoded| decoded.object)
             }
             Self::Encoded(bytes) => {
                 let parsed = decode::parse_long(bytes).or_else(|_| decode::yaml(bytes));

@@ -1,0 +1,61 @@
+//! Lists in protobuf. The length of the whole list comes before its items, so they are rendered before the response
+//! begins. The first of them are kept. The others are only measured, and rendered again from the same snapshot while they
+//! are sent.
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::{Stream, StreamExt, stream};
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Response};
+
+use super::{PAGE, Pages, Reading};
+use crate::http::compress::{LARGE_BYTES, Large};
+use crate::http::negotiate::Encoding;
+use crate::http::problem::Problem;
+
+/// Enough for the pages of 500 objects that client-go asks for.
+const KEPT_BYTES_MAX: u64 = 4 << 20;
+
+pub(super) async fn respond(mut pages: Pages) -> Result<Response<Body>, Problem> {
+    let (mut kept, mut kept_bytes) = (Vec::new(), 0);
+    while pages.state == Reading::More && kept_bytes < KEPT_BYTES_MAX {
+        let chunk = render_next(&mut pages).await?;
+        kept_bytes += chunk.len() as u64;
+        kept.extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
+    }
+    let (rest, mut rest_bytes) = (Box::new(pages.clone()), 0);
+    while pages.state == Reading::More {
+        rest_bytes += render_next(&mut pages).await?.len() as u64;
+    }
+    let head = pages.renderer.protobuf_list_head(&pages.metadata()?, kept_bytes + rest_bytes)?;
+    let first = stream::iter(std::iter::once(head).chain(kept).map(Ok));
+    let mut response = Response::new(Body::from_stream(first.chain(render_again(rest, rest_bytes))));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(Encoding::Protobuf.media_type()));
+    if kept_bytes > LARGE_BYTES as u64 {
+        response.extensions_mut().insert(Large);
+    }
+    Ok(response)
+}
+
+async fn render_next(pages: &mut Pages) -> Result<Bytes, Problem> {
+    let chunk = pages.step(PAGE).await?;
+    if pages.state == Reading::More {
+        // Other requests of this thread get their turn.
+        tokio::task::yield_now().await;
+    }
+    Ok(chunk)
+}
+
+fn render_again(pages: Box<Pages>, bytes: u64) -> impl Stream<Item = Result<Bytes, Problem>> + Send + 'static {
+    stream::try_unfold((pages, bytes), |(mut pages, left)| async move {
+        let changed = || Problem::internal("a list has changed while it was sent");
+        while pages.state == Reading::More {
+            let chunk = render_next(&mut pages).await?;
+            if !chunk.is_empty() {
+                let left = left.checked_sub(chunk.len() as u64).ok_or_else(changed)?;
+                return Ok(Some((chunk, (pages, left))));
+            }
+        }
+        if left == 0 { Ok(None) } else { Err(changed()) }
+    })
+}
