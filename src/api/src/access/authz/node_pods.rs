@@ -1,6 +1,7 @@
 //! [`NodePods`]: what the Pods of each node refer to, so that a kubelet reaches this and nothing else.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 use quilt_objects::place;
 use quilt_objects::well_known::MIRROR;
@@ -28,12 +29,17 @@ pub(crate) type References = BTreeSet<(Referred, String)>;
 
 #[derive(Debug, Default)]
 pub(crate) struct NodePods {
-    nodes: HashMap<String, HashMap<Key, References>>,
-    node_of: HashMap<Key, String>,
+    nodes: HashMap<Arc<str>, HashMap<Arc<Key>, Sorted>>,
+    node_of: HashMap<Arc<Key>, Arc<str>>,
+    /// Those of the Pod that was put last. Pods of one owner mostly come together, and have the same.
+    recent: Sorted,
 }
 
+/// [`References`] in a fraction of their memory.
+type Sorted = Arc<[(Referred, String)]>;
+
 impl NodePods {
-    fn pods(&self, node: &str) -> impl Iterator<Item = (&Key, &References)> {
+    fn pods(&self, node: &str) -> impl Iterator<Item = (&Arc<Key>, &Sorted)> {
         self.nodes.get(node).into_iter().flatten()
     }
 
@@ -43,12 +49,12 @@ impl NodePods {
 
     pub(crate) fn refers(&self, node: &str, namespace: &str, what: Referred, name: &str) -> bool {
         let wanted = (what, name.to_owned());
-        self.pods(node).any(|(key, references)| key.parts().namespace == namespace && references.contains(&wanted))
+        self.pods(node).any(|(key, references)| key.parts().namespace == namespace && references.binary_search(&wanted).is_ok())
     }
 
     /// Namespace and name of the claims that Pods of a node refer to.
     pub(crate) fn claims(&self, node: &str) -> Vec<(String, String)> {
-        let of_pod = |(key, references): (&Key, &References)| {
+        let of_pod = |(key, references): (&Arc<Key>, &Sorted)| {
             let namespace = key.parts().namespace.to_owned();
             let claims = references.iter().filter(|(what, _)| *what == Referred::PersistentVolumeClaim);
             claims.map(|(_, name)| (namespace.clone(), name.clone())).collect::<Vec<_>>()
@@ -63,10 +69,11 @@ impl Index for NodePods {
     }
 
     fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
+        let mut before = None;
         if let Some(node) = self.node_of.remove(&key)
             && let Some(pods) = self.nodes.get_mut(&node)
         {
-            pods.remove(&key);
+            before = pods.remove(&key);
             if pods.is_empty() {
                 self.nodes.remove(&node);
             }
@@ -75,8 +82,14 @@ impl Index for NodePods {
         let pod: Value = serde_json::from_slice(&record.value).map_err(|error| corrupt(&key, &error))?;
         let node = place::text_or_empty(&pod, &["spec", "nodeName"]);
         if !node.is_empty() {
-            self.nodes.entry(node.to_owned()).or_default().insert(key.clone(), references(&pod));
-            self.node_of.insert(key, node.to_owned());
+            let found: Sorted = references(&pod).into_iter().collect();
+            if found != self.recent {
+                self.recent = before.filter(|before| *before == found).unwrap_or(found);
+            }
+            let node = self.nodes.get_key_value(node).map_or_else(|| node.into(), |(known, _)| Arc::clone(known));
+            let key = Arc::new(key);
+            self.nodes.entry(Arc::clone(&node)).or_default().insert(Arc::clone(&key), Arc::clone(&self.recent));
+            self.node_of.insert(key, node);
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 //! again only after something that it depends on has changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Bound;
 
 use quilt_api::store::cidr::Ipv4Block;
 use quilt_objects::system_objects::dns_address;
@@ -62,11 +63,17 @@ impl Policies {
     }
 
     pub(super) fn put_pod(&mut self, namespace: &str, name: &str, pod: Option<&Value>) -> Affected {
-        let new = pod.and_then(Pod::read);
+        let mut new = pod.and_then(Pod::read);
         if self.namespaces.get(namespace).and_then(|known| known.pods.get(name)) == new.as_ref() {
             return Affected::new();
         }
         let pods = &mut self.namespaces.entry(namespace.to_owned()).or_default().pods;
+        if let Some(new) = &mut new {
+            // The Pods of one owner are neighbours by name.
+            let before = pods.range::<str, _>((Bound::Unbounded, Bound::Included(name))).next_back();
+            let after = pods.range::<str, _>((Bound::Excluded(name), Bound::Unbounded)).next();
+            before.into_iter().chain(after).for_each(|(_, neighbour)| new.share(neighbour));
+        }
         let old = match &new {
             Some(new) => pods.insert(name.to_owned(), new.clone()),
             None => pods.remove(name),

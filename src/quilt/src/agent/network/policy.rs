@@ -4,9 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use quilt_api::store::cidr::{Ipv4Block, routable};
 use quilt_objects::select::LabelSelector;
+use quilt_objects::summary::share;
 use quilt_objects::{phase, place};
 use quilt_types::network::{PolicyRule, PortRange, Protocol};
 use serde_json::Value;
@@ -26,7 +28,7 @@ type Range = [Ipv4Addr; 2];
 const EVERYWHERE: Range = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Labels(Vec<(String, String)>);
+pub(super) struct Labels(Arc<[(String, String)]>);
 
 impl Labels {
     pub(super) fn read(object: &Value) -> Self {
@@ -48,7 +50,7 @@ pub(super) struct Pod {
     host_network: bool,
     address: Option<Ipv4Addr>,
     labels: Labels,
-    ports: Vec<NamedPort>,
+    ports: Arc<[NamedPort]>,
 }
 
 impl Pod {
@@ -76,12 +78,18 @@ impl Pod {
         })
     }
 
+    /// Uses the memory of `other` for what is the same in both.
+    pub(super) fn share(&mut self, other: &Self) {
+        share(&mut self.labels, &other.labels);
+        share(&mut self.ports, &other.ports);
+    }
+
     /// The agents answer DNS queries themselves. For policies they are the usual Pod of CoreDNS, at this address.
     pub(super) fn dns(address: Option<Ipv4Addr>) -> Self {
         let ports = [("dns", Protocol::Udp), ("dns-tcp", Protocol::Tcp)];
         Self {
             address,
-            labels: Labels(vec![(DNS_LABEL.0.to_owned(), DNS_LABEL.1.to_owned())]),
+            labels: Labels([(DNS_LABEL.0.to_owned(), DNS_LABEL.1.to_owned())].into()),
             ports: ports.map(|(name, protocol)| NamedPort { name: name.to_owned(), protocol, number: 53 }).into(),
             ..Self::default()
         }
