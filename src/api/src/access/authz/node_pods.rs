@@ -49,7 +49,8 @@ impl NodePods {
 
     pub(crate) fn refers(&self, node: &str, namespace: &str, what: Referred, name: &str) -> bool {
         let wanted = (what, name.to_owned());
-        self.pods(node).any(|(key, references)| key.parts().namespace == namespace && references.binary_search(&wanted).is_ok())
+        self.pods(node)
+            .any(|(key, references)| key.parts().namespace == namespace && references.binary_search(&wanted).is_ok())
     }
 
     /// Namespace and name of the claims that Pods of a node refer to.
