@@ -78,6 +78,11 @@ pub fn to_served(kind: &Kind, object: &mut Value) -> Result<(), Unconverted> {
     Ok(())
 }
 
+/// The name under which a top-level field of a built-in kind is stored.
+pub(crate) fn stored_name<'a>(kind: &Kind, name: &'a str) -> &'a str {
+    if Conversion::of(kind) == Conversion::Event { event::core_name(name) } else { name }
+}
+
 /// Changes a custom resource to the version `to`, and applies the schema of that version.
 fn to_version(kind: &Kind, object: &mut Value, to: &str, purpose: Purpose) -> Result<(), Unconverted> {
     if is_for_webhook(kind, object, to) {

@@ -25,6 +25,10 @@ pub(super) fn from_core(event: &mut Map<String, Value>) {
     }
 }
 
+pub(super) fn core_name(name: &str) -> &str {
+    NAMES.iter().find(|(served, _)| *served == name).map_or(name, |(_, stored)| *stored)
+}
+
 fn rename(map: &mut Map<String, Value>, from: &str, to: &str) {
     if let Some(value) = map.remove(from) {
         map.insert(to.to_owned(), value);

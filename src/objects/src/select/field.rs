@@ -184,10 +184,15 @@ pub fn value_of<'a>(object: &'a Value, field: &str) -> Cow<'a, str> {
         other => path_of(other),
     };
     let steps: Vec<&str> = path.split('.').collect();
-    match (place::get(object, &steps), field) {
-        (None, "spec.unschedulable" | "spec.hostNetwork") => Cow::Borrowed("false"),
-        (None, "status.replicas" | "status.succeeded" | "status.successful") => Cow::Borrowed("0"),
-        _ => text_at(object, path),
+    if place::get(object, &steps).is_none() { Cow::Borrowed(absent_value(field)) } else { text_at(object, path) }
+}
+
+/// The value of a field of a built-in kind in an object that lacks it.
+pub(super) fn absent_value(field: &str) -> &'static str {
+    match field {
+        "spec.unschedulable" | "spec.hostNetwork" => "false",
+        "status.replicas" | "status.succeeded" | "status.successful" => "0",
+        _ => "",
     }
 }
 
