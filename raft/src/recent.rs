@@ -1,4 +1,4 @@
-//! [`Recent`]: when each resource was last written, and small records that most requests read. With both, a reader often
+//! [`Recent`]: when each resource was written, and small records that most requests read. With both, a reader often
 //! knows without the store that nothing has changed.
 
 use std::collections::{BTreeMap, HashMap};
@@ -15,6 +15,10 @@ const RECORDS_MAX: usize = 2_048;
 const RECORD_BYTES_MAX: usize = 4 << 10;
 /// Parts of a key that name its resource: cluster, group and resource.
 const RESOURCE_PARTS: usize = 3;
+/// Spans that are kept for a resource. If there are more, the oldest two become one.
+const SPANS_MAX: usize = 16;
+/// A write that follows the last one of its resource by at most this many revisions extends its span.
+const SPAN_GAP_MAX: u64 = 32;
 
 pub(crate) struct Recent {
     writes: RwLock<Writes>,
@@ -24,8 +28,27 @@ pub(crate) struct Recent {
 struct Writes {
     /// Every write after this revision is known.
     since: Revision,
-    /// The revision of the last write, by the encoded prefix of the resource.
-    last: BTreeMap<Box<[u8]>, Revision>,
+    /// The spans that contain all writes of a resource, oldest first, by its encoded prefix.
+    spans: BTreeMap<Box<[u8]>, Vec<Span>>,
+}
+
+/// The revisions after `after`, up to and including `upto`.
+#[derive(Clone, Copy)]
+pub(crate) struct Span {
+    pub(crate) after: Revision,
+    pub(crate) upto: Revision,
+}
+
+fn add_write(spans: &mut Vec<Span>, revision: Revision) {
+    if let Some(last) = spans.last_mut().filter(|last| revision.get() <= last.upto.get() + SPAN_GAP_MAX) {
+        last.upto = revision;
+        return;
+    }
+    if spans.len() >= SPANS_MAX {
+        let oldest = spans.remove(0);
+        spans[0].after = oldest.after;
+    }
+    spans.push(Span { after: Revision::new(revision.get().saturating_sub(1)), upto: revision });
 }
 
 struct Kept {
@@ -41,7 +64,7 @@ fn resource(key: &[u8]) -> &[u8] {
 
 impl Recent {
     pub(crate) fn new(revision: Revision) -> Self {
-        Self { writes: RwLock::new(Writes { since: revision, last: BTreeMap::new() }), records: RwLock::default() }
+        Self { writes: RwLock::new(Writes { since: revision, spans: BTreeMap::new() }), records: RwLock::default() }
     }
 
     /// Notes the writes of one apply. Has to be called before a view can show them.
@@ -52,20 +75,20 @@ impl Recent {
         let mut writes = self.writes.write();
         for event in events {
             let resource = resource(event.key.bytes());
-            if let Some(last) = writes.last.get_mut(resource) {
-                *last = event.revision;
+            if let Some(spans) = writes.spans.get_mut(resource) {
+                add_write(spans, event.revision);
                 continue;
             }
-            if writes.last.len() >= RESOURCES_MAX {
-                *writes = Writes { since: event.revision, last: BTreeMap::new() };
+            if writes.spans.len() >= RESOURCES_MAX {
+                *writes = Writes { since: event.revision, spans: BTreeMap::new() };
             }
-            writes.last.insert(resource.into(), event.revision);
+            add_write(writes.spans.entry(resource.into()).or_default(), event.revision);
         }
     }
 
     /// The state was replaced by one at `revision`, and the writes in between are unknown.
     pub(crate) fn reset(&self, revision: Revision) {
-        *self.writes.write() = Writes { since: revision, last: BTreeMap::new() };
+        *self.writes.write() = Writes { since: revision, spans: BTreeMap::new() };
         self.records.write().clear();
     }
 
@@ -74,9 +97,18 @@ impl Recent {
     pub(crate) fn is_unchanged(&self, prefix: &[u8], at: Revision) -> bool {
         let prefix = resource(prefix);
         let writes = self.writes.read();
-        let from = writes.last.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
+        let from = writes.spans.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
         let mut under = from.take_while(|(resource, _)| resource.starts_with(prefix));
-        at >= writes.since && under.all(|(_, last)| *last <= at)
+        at >= writes.since && under.all(|(_, spans)| spans.last().is_none_or(|last| last.upto <= at))
+    }
+
+    /// The parts of `within` in which the resource of `prefix` may have been written, in order.
+    pub(crate) fn spans(&self, prefix: &[u8], within: Span) -> Vec<Span> {
+        let writes = self.writes.read();
+        let unknown = Span { after: within.after, upto: writes.since };
+        let known = writes.spans.get(resource(prefix)).into_iter().flatten().copied();
+        let clip = |span: Span| Span { after: span.after.max(within.after), upto: span.upto.min(within.upto) };
+        std::iter::once(unknown).chain(known).map(clip).filter(|span| span.after < span.upto).collect()
     }
 
     /// The record of `key` at revision `at`, if it is kept and known to be the same there.
@@ -155,5 +187,30 @@ mod tests {
 
         let recent = Recent::new(Revision::new(7));
         assert!(recent.is_unchanged(b"c\0", Revision::new(7)) && !recent.is_unchanged(b"c\0", Revision::new(6)));
+    }
+
+    /// The keys of a quiet resource are found without reading the history of the others, however old the writes are.
+    #[tokio::test]
+    async fn written_keys_skip_other_resources() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let key = |resource: &str, name: usize| Key::new("c", "", resource, "", &name.to_string()).expect("a key");
+        let mut revisions = vec![replica.own_view().revision()];
+        for round in 0..2 * SPANS_MAX {
+            let busy = (0..100).map(|name| Op::put(&key("busy", name), "v"));
+            let ops = busy.chain([Op::put(&key("quiet", round), "v")]).collect();
+            replica.propose(Txn::new(vec![], ops), LONG).await.expect("proposed");
+            revisions.push(replica.read(Consistency::Linearizable, LONG).await.expect("readable").revision());
+        }
+        let written = |resource: &str, after: usize, upto: usize, limit: usize| {
+            let prefix = KeyPrefix::resource("c", "", resource).expect("a prefix");
+            let view = replica.own_view().at(revisions[upto]).expect("reached");
+            view.written_keys(&prefix, revisions[after], limit).expect("readable")
+        };
+        for (after, upto, limit) in [(20, 32, 1), (25, 26, 1), (7, 7, 1), (0, 32, 5000), (3, 9, 5000)] {
+            let expected = (after..upto).map(|round| key("quiet", round)).collect();
+            assert_eq!(written("quiet", after, upto, limit), Some(expected), "{after} to {upto}");
+        }
+        assert_eq!(written("busy", 0, 32, 1000), None);
+        replica.shutdown().await;
     }
 }

@@ -14,7 +14,11 @@ use quilt_state::{ExpiredKeys, Store, ViewError};
 
 use crate::applied::Applied;
 use crate::error::ReadError;
+use crate::recent::Span;
 use pending::Pending;
+
+/// Changes that [`View::written_keys`] reads at a time.
+const CHANGES_PER_READ: usize = 256;
 
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -252,6 +256,45 @@ impl View {
         limit: usize,
     ) -> Result<(BTreeSet<Key>, Revision), ReadError> {
         self.read(prefix.cluster_part(), after, |view| view.changed_keys(prefix, after, limit))
+    }
+
+    /// All keys under `prefix`, a resource or a part of one, that changed after revision `after` up to this view.
+    /// Only the parts of the history in which the resource was written are read. `None` if those have more than about
+    /// `limit` changes of the cluster.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn written_keys(
+        &self,
+        prefix: &KeyPrefix,
+        after: Revision,
+        limit: usize,
+    ) -> Result<Option<BTreeSet<Key>>, ReadError> {
+        let (mut written, mut changes) = (BTreeSet::new(), 0);
+        for span in self.applied.recent().spans(prefix.bytes(), Span { after, upto: self.revision }) {
+            let view = Self { revision: span.upto, ..self.clone() };
+            let mut reached = span.after;
+            loop {
+                let (keys, upto) = view.changed_keys(prefix, reached, CHANGES_PER_READ)?;
+                written.extend(keys);
+                if upto >= span.upto {
+                    break;
+                }
+                (reached, changes) = (upto, changes + CHANGES_PER_READ);
+                if changes >= limit {
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(Some(written))
+    }
+
+    /// Checks that `cluster` can still be read at this revision.
+    ///
+    /// # Errors
+    /// [`ReadError::Compacted`] or [`ReadError::Dropped`].
+    pub fn check_readable(&self, cluster: &str) -> Result<(), ReadError> {
+        self.read(cluster, self.revision, |_| Ok(()))
     }
 
     /// The oldest revision at which `cluster` can be read and from which it can be watched.
