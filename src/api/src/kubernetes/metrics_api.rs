@@ -89,9 +89,10 @@ pub(crate) async fn list(request: &KubeRequest) -> Result<Response<Body>, Proble
         KeyPrefix::namespace(cluster, group, resource, &request.namespace)
     };
     let prefix = prefix.map_err(|error| Problem::bad_request(error.to_string()))?;
+    let mut candidates = selection.candidates(request, view, prefix);
     let (mut subjects, mut after) = (Vec::new(), None);
     loop {
-        let page = view.scan(&prefix, after.as_ref(), PAGE)?;
+        let page = candidates.page(after.as_ref(), PAGE).await?;
         for (key, record) in &page.records {
             if selection.matches(key, record)? {
                 subjects.push(Subject::read(key, record)?);

@@ -1,42 +1,33 @@
-//! [`Selection`]: the label and field selectors of a list or watch. They are applied to stored records with as little
-//! parsing as possible.
+//! [`Selection`]: the label and field selectors of a list or watch. They are applied to the stored bytes of records; only
+//! custom resources whose selected field comes from a default or a webhook are parsed.
 
 use std::sync::Arc;
 
 use quilt_objects::convert;
 use quilt_objects::kind::Kind;
 use quilt_objects::select::field::Operator;
+use quilt_objects::select::stored::{Attribute, Found, Term, has_labels};
 use quilt_objects::select::{FieldSelector, LabelSelector};
 use quilt_proto::{Key, KeyPrefix, Record};
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use quilt_raft::View;
+use serde_json::Value;
 
 use crate::http::problem::Problem;
 use crate::http::query::ListOptions;
 use crate::kubernetes::request::KubeRequest;
-use crate::store::contains;
+use crate::store::candidates::Candidates;
+
+const NAME: &str = "metadata.name";
+const NAMESPACE: &str = "metadata.namespace";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Selection {
     kind: Arc<Kind>,
     labels: LabelSelector,
     fields: FieldSelector,
-    /// A record whose bytes lack one of these cannot match, and is not parsed.
-    needles: Vec<Vec<u8>>,
-    needs_document: bool,
-}
-
-/// The part of an object that label selectors need.
-#[derive(Deserialize)]
-struct Labelled {
-    #[serde(default)]
-    metadata: Labels,
-}
-
-#[derive(Deserialize, Default)]
-struct Labels {
-    #[serde(default)]
-    labels: Option<Map<String, Value>>,
+    /// For each term of `fields`, where its value is stored.
+    attributes: Vec<Attribute>,
+    terms: Vec<Term>,
 }
 
 impl Selection {
@@ -45,23 +36,23 @@ impl Selection {
             LabelSelector::parse(&options.label_selector).map_err(|error| Problem::bad_request(error.to_string()))?;
         let fields = FieldSelector::parse(&options.field_selector, kind)
             .map_err(|error| Problem::bad_request(error.to_string()))?;
-        let by_key = |field: &str| field == "metadata.name" || field == "metadata.namespace";
-        let needs_document = fields.terms().iter().any(|term| !by_key(&term.field));
-        let needles = fields
-            .terms()
-            .iter()
-            .filter(|term| term.operator == Operator::Equal && !by_key(&term.field))
-            .filter(|term| {
-                term.value.len() > 2
-                    && term.value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._/".contains(&byte))
-            })
-            // A selector can match the default of a field that the record does not contain. Defaults are empty,
-            // booleans or numbers, so those values cannot be searched for.
-            .filter(|term| !matches!(term.value.as_str(), "true" | "false") && term.value.parse::<f64>().is_err())
-            .filter(|term| is_stored_literally(&term.field))
-            .map(|term| term.value.clone().into_bytes())
-            .collect();
-        Ok(Self { kind: Arc::clone(kind), labels, fields, needles, needs_document })
+        let attributes: Vec<_> = fields.terms().iter().map(|term| Attribute::field(kind, &term.field)).collect();
+        let of_fields = (fields.terms().iter().zip(&attributes))
+            .filter(|(term, _)| term.operator == Operator::Equal && term.field != NAMESPACE)
+            .map(|(term, attribute)| Term { attribute: attribute.clone(), values: Some(vec![term.value.clone()]) });
+        let of_labels = labels.requirements().iter().filter_map(|requirement| Term::of_label(kind, requirement));
+        let terms = of_fields.chain(of_labels).collect();
+        Ok(Self { kind: Arc::clone(kind), labels, fields, attributes, terms })
+    }
+
+    /// Conditions that every selected object fulfils: first those on fields, then those on labels.
+    pub(crate) fn terms(&self) -> &[Term] {
+        &self.terms
+    }
+
+    /// Reads the records under `prefix` that may be selected.
+    pub(crate) fn candidates(&self, request: &KubeRequest, view: View, prefix: KeyPrefix) -> Candidates {
+        Candidates::new(&request.api.store, view, prefix, self.terms())
     }
 
     pub(crate) fn is_everything(&self) -> bool {
@@ -69,13 +60,13 @@ impl Selection {
     }
 
     /// Whether the selectors depend on more than the metadata.
-    pub(crate) const fn needs_document(&self) -> bool {
-        self.needs_document
+    pub(crate) fn needs_document(&self) -> bool {
+        self.fields.terms().iter().any(|term| term.field != NAME && term.field != NAMESPACE)
     }
 
     /// Refuses field selectors that do not match the object that the path names.
     pub(crate) fn agrees_with_name(&self, name: &str) -> Result<(), Problem> {
-        if name.is_empty() || self.fields.is_everything() || self.fields.required("metadata.name") == Some(name) {
+        if name.is_empty() || self.fields.is_everything() || self.fields.required(NAME) == Some(name) {
             return Ok(());
         }
         Err(Problem::bad_request("fieldSelector metadata.name doesn't match requested name"))
@@ -86,43 +77,47 @@ impl Selection {
         if !request.name.is_empty() {
             return Ok(KeyPrefix::exact(&request.key(&request.name)?));
         }
-        if let Some(name) = self.fields.required("metadata.name")
+        if let Some(name) = self.fields.required(NAME)
             && (!request.kind.is_namespaced() || !request.namespace.is_empty())
         {
             return Ok(KeyPrefix::exact(&request.key(name)?));
         }
-        request.prefix()
+        let (cluster, kind) = (request.cluster.id.as_str(), &request.kind);
+        let namespace = self.fields.required(NAMESPACE).filter(|_| request.namespace.is_empty());
+        namespace
+            .and_then(|namespace| KeyPrefix::namespace(cluster, &kind.storage_group, &kind.plural, namespace).ok())
+            .map_or_else(|| request.prefix(), Ok)
     }
 
-    /// Whether the selectors match a record. A corrupt record is an error, so that it is not silently left out.
+    /// Whether the selectors match a record. One that is not an object is an error, so that it is not silently left out.
     pub(crate) fn matches(&self, key: &Key, record: &Record) -> Result<bool, Problem> {
-        if self.is_everything() {
-            return Ok(true);
+        if let Some(matches) = self.matches_stored(key, &record.value) {
+            return Ok(matches);
         }
-        let corrupt =
-            |error: serde_json::Error| Problem::internal(&format!("stored object {key:?} is corrupt: {error}"));
-        if self.needs_document {
-            if !self.needles.iter().all(|needle| contains(&record.value, needle)) {
-                return Ok(false);
-            }
-            let mut object: Value = serde_json::from_slice(&record.value).map_err(corrupt)?;
-            convert::to_served(&self.kind, &mut object)?;
-            return Ok(self.labels.matches_object(&object) && self.fields.matches(&object));
-        }
-        let parts = key.parts();
-        let by_key = self.fields.matches_with(|field| match field {
-            "metadata.name" => parts.name.into(),
-            _ => parts.namespace.into(),
-        });
-        if !by_key || self.labels.is_everything() {
-            return Ok(by_key);
-        }
-        let labelled: Labelled = serde_json::from_slice(&record.value).map_err(corrupt)?;
-        Ok(self.labels.matches(labelled.metadata.labels.as_ref()))
+        let mut object: Value = serde_json::from_slice(&record.value)
+            .map_err(|error| Problem::internal(&format!("stored object {key:?} is corrupt: {error}")))?;
+        convert::to_served(&self.kind, &mut object)?;
+        Ok(self.labels.matches_object(&object) && self.fields.matches(&object))
     }
-}
 
-/// Whether the record contains the value of this field as a selector spells it. Some fields are derived.
-fn is_stored_literally(field: &str) -> bool {
-    field == "spec.nodeName"
+    /// `None` if the stored bytes do not tell.
+    fn matches_stored(&self, key: &Key, stored: &[u8]) -> Option<bool> {
+        if !self.labels.is_everything() && !has_labels(&self.labels, stored)? {
+            return Some(false);
+        }
+        for (term, attribute) in self.fields.terms().iter().zip(&self.attributes) {
+            let is_equal = match term.field.as_str() {
+                NAME => key.parts().name == term.value,
+                NAMESPACE => key.parts().namespace == term.value,
+                _ => match attribute.read(stored) {
+                    Found::Text(text) => text == term.value,
+                    Found::Absent | Found::Unknown => return None,
+                },
+            };
+            if is_equal != (term.operator == Operator::Equal) {
+                return Some(false);
+            }
+        }
+        Some(true)
+    }
 }

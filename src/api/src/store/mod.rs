@@ -4,6 +4,7 @@ pub(crate) mod agent_networks;
 pub mod api_only;
 pub mod budget;
 pub mod cache;
+pub mod candidates;
 pub mod cidr;
 pub mod cluster_kinds;
 pub mod commit;
@@ -26,6 +27,7 @@ use quilt_raft::{Feature, Replica};
 
 use self::agent_networks::AgentNetworks;
 use self::api_only::ApiOnly;
+use self::candidates::AttributeIndexes;
 use self::cluster_kinds::ParsedDefinitions;
 use self::index::Indexes;
 pub use self::objects::*;
@@ -51,6 +53,7 @@ pub struct Store {
     /// Set if the control plane stands in for a kube-apiserver without controllers.
     pub api_only: Option<ApiOnly>,
     agent_networks: Indexes<AgentNetworks>,
+    attribute_indexes: AttributeIndexes,
     definitions: ParsedDefinitions,
 }
 
@@ -65,6 +68,7 @@ impl Store {
             by_uid: ByUid::default(),
             api_only: None,
             agent_networks: Indexes::default(),
+            attribute_indexes: AttributeIndexes::default(),
             definitions: ParsedDefinitions::default(),
         }
     }

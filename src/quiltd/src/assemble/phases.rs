@@ -223,6 +223,7 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
     }
     tasks.spawn(|stop| quilt_api::limits::run(Arc::clone(&api.limits), stop));
     tasks.spawn(|stop| Arc::clone(api).scrape_kubelets(Api::SCRAPE_INTERVAL, stop));
+    tasks.spawn(|stop| quilt_api::store::candidates::delete_unused_indexes(Arc::clone(&api.store), stop));
     tasks.spawn(|stop| finish_drops(replica.clone(), stop));
     tasks.spawn(|stop| operator::queue::run(replica.clone(), stop));
     tasks.spawn_until_stop(log_leadership(replica.clone()));

@@ -73,11 +73,11 @@ pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Re
     }
     let selection = Selection::parse(&request.kind, &list)?;
     let start = list::start(request, &list).await?;
-    let prefix = selection.prefix(request)?;
+    let mut candidates = selection.candidates(request, start.view.clone(), selection.prefix(request)?);
     let mut after = start.after.clone();
     let mut left = if list.limit == 0 { u64::MAX } else { list.limit };
     loop {
-        let mut page = start.view.scan(&prefix, after.as_ref(), PAGE)?;
+        let mut page = candidates.page(after.as_ref(), PAGE).await?;
         if let Some(hook) = request.conversion_hook().filter(|_| selection.needs_document()) {
             Box::pin(hook.records(&mut page.records)).await?;
         }

@@ -1,5 +1,7 @@
 //! GET of a collection: pages of one snapshot, streamed from the stored bytes. The list is never in memory as a whole.
 
+mod protobuf;
+
 use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -20,6 +22,7 @@ use crate::http::query::{ListOptions, ReadAt};
 use crate::kubernetes::render::{Renderer, include, respond};
 use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::selection::Selection;
+use crate::store::candidates::Candidates;
 use crate::write::conversion::Hook;
 
 /// Most records and bytes of one read. It blocks its thread, and stays in memory until the client has received it.
@@ -65,9 +68,11 @@ impl Token {
 }
 
 /// The state of one response.
+#[derive(Clone)]
 struct Pages {
     view: View,
     prefix: KeyPrefix,
+    candidates: Candidates,
     selection: Selection,
     renderer: Renderer,
     hook: Option<Hook>,
@@ -120,10 +125,15 @@ pub(super) async fn respond_with_list(
 ) -> Result<Response<Body>, Problem> {
     let prefix = selection.prefix(request)?;
     let Start { view, after, remaining } = start;
+    let renderer = renderer.streaming(request);
     let encoding = renderer.form().encoding;
     let left = (limit > 0).then_some(limit);
     let (hook, begun, state) = (request.conversion_hook(), false, Reading::More);
-    let mut pages = Pages { view, prefix, selection, renderer, hook, after, remaining, left, begun, state };
+    let candidates = selection.candidates(request, view.clone(), prefix.clone());
+    let mut pages = Pages { view, prefix, candidates, selection, renderer, hook, after, remaining, left, begun, state };
+    if encoding == Encoding::Protobuf {
+        return Box::pin(protobuf::respond(pages)).await;
+    }
     // Once the response has begun its status is sent, so errors of the first read are found before.
     let mut first = BytesMut::from(pages.step(FIRST_PAGE).await?);
     // Only large responses are compressed, which may not show yet.
@@ -181,8 +191,7 @@ fn continue_after(after: &Key, rv: u64, left: Option<u64>) -> Token {
 impl Pages {
     /// Reads and renders up to `limit`. Defaults can make objects larger than they are stored, so both are limited.
     async fn step(&mut self, limit: Limit) -> Result<Bytes, Problem> {
-        let mut out = BytesMut::new();
-        let page = self.view.scan(&self.prefix, self.after.as_ref(), limit);
+        let page = self.candidates.page(self.after.as_ref(), limit).await;
         let mut page = page.map_err(|error| self.read_error(error))?;
         let last = page.records.len();
         if let Some(hook) = &self.hook {
@@ -191,11 +200,9 @@ impl Pages {
             let count = left.and_then(|left| usize::try_from(left).ok()).map_or(last, |left| left.min(last));
             Box::pin(hook.records(&mut page.records[..count])).await?;
         }
+        // Growing step by step would copy the page several times.
+        let mut out = BytesMut::with_capacity(page.records.iter().map(|(_, record)| record.value.len() + 1).sum());
         for (at, (key, record)) in page.records.iter().enumerate() {
-            if self.left == Some(0) {
-                self.state = Reading::Full;
-                return Ok(out.freeze());
-            }
             if self.selection.matches(key, record)? {
                 self.write(record, &mut out)?;
                 self.left = self.left.map(|left| left - 1);
@@ -205,8 +212,10 @@ impl Pages {
                 // A list that continues on a later state may find more objects than were counted.
                 *count = count.saturating_sub(1);
             }
-            if self.left == Some(0) && at + 1 == last && page.more {
-                self.state = Reading::Full;
+            if self.left == Some(0) {
+                // Whether there is a next page must not depend on an index, which only some replicas have.
+                let more = if at + 1 < last { Ok(true) } else { self.candidates.has_records_after(key) };
+                self.state = if more.map_err(|error| self.read_error(error))? { Reading::Full } else { Reading::End };
                 return Ok(out.freeze());
             }
             if out.len() > limit.bytes {
@@ -236,7 +245,7 @@ impl Pages {
 
     fn write(&mut self, record: &Record, out: &mut BytesMut) -> Result<(), Problem> {
         if self.begun {
-            out.extend_from_slice(b",");
+            out.extend_from_slice(self.renderer.separator());
         }
         self.begun = true;
         self.renderer.item(record, out)

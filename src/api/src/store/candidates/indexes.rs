@@ -1,0 +1,123 @@
+//! [`AttributeIndexes`]: which labels and fields have an index on this replica, and for how long.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quilt_raft::{ReadError, View};
+use tokio::time::Instant;
+
+use super::index::{AttributeIndex, Subject};
+
+/// Most indexes of a cluster. No more are added once those of the cluster, or all, have that much memory.
+const CLUSTER_INDEXES_MAX: usize = 32;
+const CLUSTER_BYTES_MAX: usize = 64 << 20;
+const BYTES_MAX: usize = 256 << 20;
+
+/// An index that was not used for this long is deleted.
+const KEPT_FOR: Duration = Duration::from_secs(600);
+/// After this long without use it gives way to a new one. Until then further selectors scan, so that a client with
+/// ever new labels cannot have indexes built all the time.
+const PROTECTED_FOR: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(crate) struct AttributeIndexes {
+    clusters: Mutex<HashMap<String, OfCluster>>,
+}
+
+type OfCluster = HashMap<Subject, Kept>;
+
+struct Kept {
+    index: Arc<AttributeIndex>,
+    last_used: Instant,
+}
+
+fn bytes(indexes: &OfCluster) -> usize {
+    indexes.values().map(|kept| kept.index.bytes()).sum()
+}
+
+impl AttributeIndexes {
+    /// The index, if there is one. That does not count as a use.
+    pub(super) fn peek(&self, cluster: &str, subject: &Subject) -> Option<Arc<AttributeIndex>> {
+        self.clusters.lock().get(cluster)?.get(subject).map(|kept| Arc::clone(&kept.index))
+    }
+
+    pub(super) fn note_use(&self, cluster: &str, subject: &Subject) {
+        if let Some(kept) = self.clusters.lock().get_mut(cluster).and_then(|indexes| indexes.get_mut(subject)) {
+            kept.last_used = Instant::now();
+        }
+    }
+
+    /// The index, which may not be built yet. `None` if there is no room for it.
+    pub(super) fn admit(&self, cluster: &str, subject: &Subject) -> Option<Arc<AttributeIndex>> {
+        // Declared first, so that it is freed after the lock is released.
+        let _evicted;
+        let mut clusters = self.clusters.lock();
+        let all_bytes: usize = clusters.values().map(bytes).sum();
+        let indexes = clusters.entry(cluster.to_owned()).or_default();
+        let is_full =
+            indexes.len() >= CLUSTER_INDEXES_MAX || bytes(indexes) >= CLUSTER_BYTES_MAX || all_bytes >= BYTES_MAX;
+        if is_full && !indexes.contains_key(subject) {
+            let idle = indexes.iter().filter(|(_, kept)| kept.last_used.elapsed() >= PROTECTED_FOR);
+            // The largest, so that replacing small indexes by large ones cannot add up.
+            let largest = idle.max_by_key(|(_, kept)| kept.index.bytes())?.0.clone();
+            _evicted = indexes.remove(&largest);
+            if bytes(indexes) >= CLUSTER_BYTES_MAX {
+                return None;
+            }
+        }
+        let new = || Kept { index: Arc::new(AttributeIndex::new(subject.clone())), last_used: Instant::now() };
+        Some(Arc::clone(&indexes.entry(subject.clone()).or_insert_with(new).index))
+    }
+
+    /// Deletes the indexes that are no longer used, and those of deleted clusters.
+    pub(super) fn delete_unused(&self, view: &View) {
+        let mut unused = Vec::new();
+        self.clusters.lock().retain(|cluster, indexes| {
+            let is_dropped = matches!(view.check_readable(cluster), Err(ReadError::Dropped));
+            unused.extend(indexes.extract_if(|_, kept| is_dropped || kept.last_used.elapsed() >= KEPT_FOR));
+            !indexes.is_empty()
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_objects::select::stored::{Attribute, Term};
+    use quilt_proto::{ClusterId, ReplicaId};
+    use quilt_raft::Replica;
+
+    use super::*;
+    use crate::store::PODS;
+
+    fn subject(cluster: &str, label: usize) -> Subject {
+        let term = Term { attribute: Attribute::label(PODS.kind(), &format!("l{label}")), values: None };
+        Subject::of(&PODS.prefix(cluster).expect("a prefix"), &term)
+    }
+
+    /// A cluster that asks for ever new labels gets a limited number of indexes, and takes none from others. Indexes
+    /// are deleted with their cluster, and when they are not used.
+    #[tokio::test]
+    async fn indexes_are_limited_and_deleted() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        replica.admin().drop_cluster(ClusterId("gone".into())).await.expect("dropped");
+        let (view, all) = (replica.own_view(), AttributeIndexes::default());
+        let admits = |cluster: &str, label: usize| all.admit(cluster, &subject(cluster, label)).is_some();
+        let has = |cluster: &str, label: usize| all.peek(cluster, &subject(cluster, label)).is_some();
+        let age = |by: Duration| {
+            let mut clusters = all.clusters.lock();
+            clusters.values_mut().flat_map(HashMap::values_mut).for_each(|kept| kept.last_used -= by);
+        };
+        assert_eq!((0..100).filter(|label| admits("a", *label)).count(), CLUSTER_INDEXES_MAX);
+        assert!(admits("a", 0) && admits("b", 0) && admits("gone", 0));
+        age(PROTECTED_FOR);
+        all.note_use("a", &subject("a", 0));
+        assert_eq!((100..200).filter(|label| admits("a", *label)).count(), CLUSTER_INDEXES_MAX - 1);
+        all.delete_unused(&view);
+        assert!(has("a", 0) && !has("a", 1) && has("b", 0) && !has("gone", 0));
+        age(KEPT_FOR);
+        all.delete_unused(&view);
+        assert!(all.clusters.lock().is_empty());
+    }
+}

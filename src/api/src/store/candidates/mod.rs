@@ -1,0 +1,197 @@
+//! [`Candidates`]: reads the records that a selector may match, from an index of a label or field if that pays
+//! (docs/decisions/0049).
+//!
+//! An index only names keys. Their records are read at the revision of the view, and the caller matches them, so a
+//! needless candidate costs time and never changes an answer.
+
+mod index;
+mod indexes;
+mod postings;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_objects::select::stored::Term;
+use quilt_proto::{Key, KeyPrefix};
+use quilt_raft::{Limit, Page, ReadError, View};
+
+use self::index::{AttributeIndex, Batch, Effort, Subject};
+pub(crate) use self::indexes::AttributeIndexes;
+use crate::store::Store;
+
+/// Reading fewer records than this is not worth an index.
+const LARGE: usize = 256;
+
+/// Most terms of a selector that are considered for an index.
+const TERMS_MAX: usize = 8;
+
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The records under a prefix in one view, less some that do not fulfil all terms.
+#[derive(Clone)]
+pub(crate) struct Candidates {
+    store: Arc<Store>,
+    view: View,
+    prefix: KeyPrefix,
+    terms: Vec<(Subject, Term)>,
+    source: Source,
+    /// Records read so far.
+    read: usize,
+    /// Whether so many were read that it pays to build an index, or to bring one up to date.
+    is_large: bool,
+    /// A request builds at most one index; the next one with this selector may add another.
+    has_built: bool,
+}
+
+#[derive(Clone)]
+enum Source {
+    Undecided,
+    Scan,
+    Index(Batch),
+}
+
+/// The resource of a prefix. `None` if it is a single key.
+fn resource_of(prefix: &KeyPrefix) -> Option<KeyPrefix> {
+    let parts: Vec<&str> = std::str::from_utf8(prefix.bytes()).ok()?.split_terminator('\0').collect();
+    let (&[cluster, group, resource] | &[cluster, group, resource, _]) = parts.as_slice() else { return None };
+    KeyPrefix::resource(cluster, group, resource).ok()
+}
+
+impl Candidates {
+    /// `view` must not have pending operations.
+    pub(crate) fn new(store: &Arc<Store>, view: View, prefix: KeyPrefix, terms: &[Term]) -> Self {
+        let resource = if terms.is_empty() { None } else { resource_of(&prefix) };
+        let with_subject = |term: &Term| Some((Subject::of(resource.as_ref()?, term), term.clone()));
+        let terms = terms.iter().take(TERMS_MAX).filter_map(with_subject).collect();
+        let (store, source) = (Arc::clone(store), Source::Undecided);
+        Self { store, view, prefix, terms, source, read: 0, is_large: false, has_built: false }
+    }
+
+    /// As [`View::scan`]. `after` must not go back from one call to the next.
+    pub(crate) async fn page(&mut self, after: Option<&Key>, limit: Limit) -> Result<Page, ReadError> {
+        // A `continue` token can name any key of the resource.
+        let mut after = after.filter(|key| key.bytes() >= self.prefix.bytes()).cloned();
+        if after.as_ref().is_some_and(|key| !self.prefix.contains(key)) {
+            return self.view.check_readable(self.prefix.cluster_part()).map(|()| Page::default());
+        }
+        if self.read >= LARGE && !self.is_large {
+            (self.is_large, self.source) = (true, Source::Undecided);
+        }
+        loop {
+            let page = match &self.source {
+                Source::Undecided if self.terms.is_empty() => self.view.scan(&self.prefix, after.as_ref(), limit)?,
+                Source::Undecided => {
+                    self.source = Box::pin(self.choose_source(after.clone())).await?;
+                    continue;
+                }
+                Source::Scan => self.view.scan(&self.prefix, after.as_ref(), limit)?,
+                Source::Index(batch) => {
+                    let page = self.read_batch(batch, after.as_ref(), limit)?;
+                    if page.records.is_empty() && page.more {
+                        after = batch.keys.last().cloned();
+                        self.source = Source::Undecided;
+                        continue;
+                    }
+                    page
+                }
+            };
+            self.read += page.records.len();
+            records_read::add(page.records.len());
+            return Ok(page);
+        }
+    }
+
+    /// Whether any record follows `after`, a key under the prefix, be it a candidate or not.
+    pub(crate) fn has_records_after(&self, after: &Key) -> Result<bool, ReadError> {
+        Ok(!self.view.scan(&self.prefix, Some(after), Limit { records: 1, bytes: 1 })?.records.is_empty())
+    }
+
+    fn read_batch(&self, batch: &Batch, after: Option<&Key>, limit: Limit) -> Result<Page, ReadError> {
+        // A view that can no longer be read is an error even without candidates.
+        self.view.check_readable(self.prefix.cluster_part())?;
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut keys = batch.keys[batch.keys.partition_point(|key| Some(key) <= after)..].iter();
+        for key in keys.by_ref() {
+            let Some(record) = self.view.get(key)? else { continue };
+            bytes += record.value.len();
+            records.push((key.clone(), record));
+            if records.len() >= limit.records || bytes >= limit.bytes {
+                break;
+            }
+        }
+        Ok(Page { records, more: batch.more || keys.next().is_some() })
+    }
+
+    async fn choose_source(&mut self, after: Option<Key>) -> Result<Source, ReadError> {
+        if self.is_large && !self.has_built && self.best_index().is_none_or(|(count, ..)| count > LARGE) {
+            self.has_built = true;
+            self.build_index().await?;
+        }
+        let Some((_, index, (subject, term))) = self.best_index() else { return Ok(Source::Scan) };
+        let mut batch = index.look_up(&self.view, term, &self.prefix, after.as_ref(), Effort::Inline)?;
+        if batch.is_none() && self.is_large {
+            let (view, term, prefix) = (self.view.clone(), term.clone(), self.prefix.clone());
+            let look_up = async move {
+                index.refresh(&view).await?;
+                index.look_up(&view, &term, &prefix, after.as_ref(), Effort::BelowScan)
+            };
+            batch = self.run_apart(look_up).await?.flatten();
+        }
+        let Some(batch) = batch else { return Ok(Source::Scan) };
+        self.store.attribute_indexes.note_use(self.prefix.cluster_part(), subject);
+        Ok(if batch.is_dense && batch.keys.len() > LARGE { Source::Scan } else { Source::Index(batch) })
+    }
+
+    /// Of the indexes that are built, the one with the fewest candidates: their number, the index and its term.
+    fn best_index(&self) -> Option<(usize, Arc<AttributeIndex>, &(Subject, Term))> {
+        let built = self.terms.iter().filter_map(|of| {
+            let index = self.store.attribute_indexes.peek(self.prefix.cluster_part(), &of.0)?;
+            Some((index.estimate(&of.1)?, index, of))
+        });
+        built.min_by_key(|(count, ..)| *count)
+    }
+
+    /// Builds the index of the first term that has none, if there is room for it.
+    async fn build_index(&self) -> Result<(), ReadError> {
+        let (indexes, cluster) = (&self.store.attribute_indexes, self.prefix.cluster_part());
+        let lacking = self
+            .terms
+            .iter()
+            .find(|(subject, term)| indexes.peek(cluster, subject).is_none_or(|index| index.estimate(term).is_none()));
+        let Some(index) = lacking.and_then(|(subject, _)| indexes.admit(cluster, subject)) else { return Ok(()) };
+        let view = self.view.clone();
+        self.run_apart(async move { index.refresh(&view).await }).await.map(drop)
+    }
+
+    /// Runs long work away from the threads that serve connections. `None` if the process is stopping.
+    async fn run_apart<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, ReadError>> + Send + 'static,
+    ) -> Result<Option<T>, ReadError> {
+        self.store.parsers.place(Some(self.prefix.cluster_part()), usize::MAX).run(work).await.transpose()
+    }
+}
+
+/// Deletes the indexes that are no longer used, and those of deleted clusters, until `stop` completes.
+pub async fn delete_unused_indexes(store: Arc<Store>, stop: impl Future<Output = ()>) {
+    tokio::pin!(stop);
+    while tokio::time::timeout(CLEANUP_INTERVAL, &mut stop).await.is_err() {
+        store.attribute_indexes.delete_unused(&store.replica.own_view());
+    }
+}
+
+/// Counts the records that the thread of a test has read for lists and for their indexes.
+pub mod records_read {
+    use std::cell::Cell;
+
+    thread_local!(static COUNT: Cell<usize> = const { Cell::new(0) });
+
+    pub(super) fn add(records: usize) {
+        COUNT.set(COUNT.get().wrapping_add(records));
+    }
+
+    /// The number since the last call.
+    pub fn take() -> usize {
+        COUNT.replace(0)
+    }
+}
