@@ -22,6 +22,7 @@ use crate::http::offload::Parsers;
 use crate::http::request_body::{BodyError, BodyLimits, BodyReader};
 use crate::kubernetes::documents::Documents;
 use crate::kubernetes::metrics::MetricSource;
+use crate::kubernetes::verbs::watch::Feeds;
 use crate::store::Store;
 use crate::store::api_only::ApiOnly;
 use crate::store::budget::Budgets;
@@ -98,6 +99,7 @@ pub struct Api {
     pub budgets: Arc<Budgets>,
     pub(crate) bodies: BodyReader,
     pub(crate) documents: Documents,
+    pub(crate) feeds: Feeds,
     pub(crate) logins: Logins,
     pub(super) metric_sources: RwLock<Vec<MetricSource>>,
     /// Open connections to Pods, by tenant.
@@ -134,6 +136,7 @@ impl Api {
             store,
             writer,
             documents: Documents::default(),
+            feeds: Feeds::default(),
             logins: Logins::default(),
             metric_sources: RwLock::default(),
             streams: Arc::default(),

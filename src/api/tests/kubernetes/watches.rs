@@ -1,5 +1,12 @@
 //! Watches: from the current state or a revision, with selectors, and with bookmarks.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Wake, Waker};
+
+use axum::body::{Body, BodyDataStream};
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt};
 use serde_json::{Value, json};
 
 use crate::support::{CONFIG_MAPS, PODS, Plane, config_map, pod};
@@ -108,13 +115,101 @@ async fn tables_and_old_paths() {
     assert_eq!(old.named().await, pair("ADDED", "p"));
     let request = Plane::request(http::Method::GET, &format!("{PODS}?watch=1&timeoutSeconds=1"))
         .header("accept", "application/json;as=Table;v=v1;g=meta.k8s.io");
-    let answer = plane.call(request.body(axum::body::Body::empty()).expect("a request")).await;
+    let answer = plane.call(request.body(Body::empty()).expect("a request")).await;
     let text = String::from_utf8_lossy(&answer.bytes).into_owned();
     let events: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     assert_eq!(events.len(), 2);
     assert!(events[0]["object"]["columnDefinitions"].as_array().is_some_and(|columns| !columns.is_empty()));
     assert!(events[1]["object"]["columnDefinitions"].as_array().is_none_or(Vec::is_empty));
     assert_eq!(events[1]["object"]["rows"][0]["cells"][0], "q");
+}
+
+/// A watch of Pods from now on that has begun to wait.
+async fn waiting(plane: &Plane, query: &str, accept: &str) -> BodyDataStream {
+    let list = plane.get(PODS).await.expect(200);
+    let version = list["metadata"]["resourceVersion"].as_str().expect("a version");
+    let path = format!("{PODS}?watch=1&resourceVersion={version}&{query}");
+    let request = Plane::request(http::Method::GET, &path).header("accept", accept);
+    let mut stream = plane.send(request.body(Body::empty()).expect("a request")).await.into_body().into_data_stream();
+    assert!(stream.next().now_or_never().is_none());
+    stream
+}
+
+async fn next_chunk(stream: &mut BodyDataStream) -> Bytes {
+    stream.next().await.expect("an event").expect("no error")
+}
+
+/// Watchers get the very same bytes if form and type of the event are the same, whatever their selectors are.
+#[tokio::test]
+async fn an_event_is_encoded_once_for_each_form_and_type() {
+    const JSON: &str = "application/json";
+    const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
+    const METADATA: &str = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io";
+    let plane = Plane::start().await;
+    plane.post(PODS, &pod("p")).await.expect(201);
+    let _company = waiting(&plane, "", JSON).await;
+    let table = [
+        ("", JSON, "MODIFIED", "Pod"),
+        ("labelSelector=app", JSON, "MODIFIED", "Pod"),
+        ("labelSelector=app%3Dq", JSON, "ADDED", "Pod"),
+        ("labelSelector=app!%3Dp", JSON, "ADDED", "Pod"),
+        ("labelSelector=app%3Dp", JSON, "DELETED", "Pod"),
+        ("", TABLE, "MODIFIED", "Table"),
+        ("labelSelector=app", TABLE, "MODIFIED", "Table"),
+        ("", METADATA, "MODIFIED", "PartialObjectMetadata"),
+        ("", METADATA, "MODIFIED", "PartialObjectMetadata"),
+    ];
+    let mut streams = Vec::new();
+    for (query, accept, ..) in table {
+        streams.push(waiting(&plane, query, accept).await);
+    }
+    plane.patch(&format!("{PODS}/p"), MERGE, &json!({"metadata": {"labels": {"app": "q"}}})).await.expect(200);
+    let mut chunks: Vec<(_, Bytes)> = Vec::new();
+    for (stream, (_, _, event_type, kind)) in streams.iter_mut().zip(table) {
+        let chunk = next_chunk(stream).await;
+        let event: Value = serde_json::from_slice(&chunk).expect("JSON");
+        assert_eq!((&event["type"], &event["object"]["kind"]), (&json!(event_type), &json!(kind)));
+        for (form, other) in &chunks {
+            assert_eq!(other.as_ptr() == chunk.as_ptr(), *form == (event_type, kind), "{event_type} {kind}");
+        }
+        chunks.push(((event_type, kind), chunk));
+    }
+}
+
+#[derive(Default)]
+struct Wakeups(AtomicUsize);
+
+impl Wake for Wakeups {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[tokio::test]
+async fn an_event_wakes_only_the_watchers_that_get_it() {
+    let plane = Plane::start().await;
+    let mut all = waiting(&plane, "", "application/json").await;
+    let mut watchers = Vec::new();
+    for (query, expected) in [
+        ("fieldSelector=spec.nodeName%3Dn1", 1),
+        ("fieldSelector=spec.nodeName%3Dn2", 0),
+        ("labelSelector=app%3Dp", 1),
+        ("labelSelector=app%3Dq", 0),
+        ("labelSelector=app!%3Dp", 0),
+    ] {
+        let (mut stream, wakeups) = (waiting(&plane, query, "application/json").await, Arc::new(Wakeups::default()));
+        let waker = Waker::from(Arc::clone(&wakeups));
+        assert!(stream.poll_next_unpin(&mut Context::from_waker(&waker)).is_pending());
+        watchers.push((query, stream, wakeups, expected));
+    }
+    let mut last = waiting(&plane, "", "application/json").await;
+    let mut bound = pod("p");
+    bound["spec"]["nodeName"] = "n1".into();
+    plane.post(PODS, &bound).await.expect(201);
+    assert_eq!(next_chunk(&mut all).await, next_chunk(&mut last).await);
+    for (query, _, wakeups, expected) in &watchers {
+        assert_eq!(wakeups.0.load(Ordering::Relaxed), *expected, "{query}");
+    }
 }
 
 #[tokio::test]

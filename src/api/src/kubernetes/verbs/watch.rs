@@ -1,8 +1,18 @@
 //! Watches: the current state if the client asks for it, then every change, one line of JSON each.
 //!
-//! A watcher is a cursor over the replica's history. Nothing is queued for it, so nothing can be dropped: a slow one
-//! reads on from history, and gets a 410 in the stream once that was compacted.
+//! A watcher is a cursor over the replica's history. Watchers of one prefix that are current share a feed, which matches
+//! and encodes each event once. Nothing can be dropped: a slow watcher reads on with its cursor, from history if need be,
+//! and gets a 410 in the stream once that was compacted.
 
+mod change;
+mod feed;
+mod mailbox;
+mod routes;
+mod source;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,20 +25,24 @@ use http::{HeaderValue, Response};
 use quilt_objects::canonical;
 use quilt_objects::status::Status;
 use quilt_objects::table::Definitions;
-use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
-use quilt_raft::{Batch, EventStream, ReadError, View, WatchError};
+use quilt_proto::{Event, Key, Record, Revision};
+use quilt_raft::{EventStream, ReadError, WatchError};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
+use self::change::{Delivery, EventType, Style};
+pub(crate) use self::feed::Feeds;
+use self::routes::Interest;
+use self::source::{Found, Source};
 use crate::http::negotiate::{Encoding, Shape, Shapes, accept};
 use crate::http::problem::Problem;
 use crate::http::query::{ReadAt, WatchOptions, WatchStart};
 use crate::kubernetes::permission;
 use crate::kubernetes::render::{Renderer, include};
 use crate::kubernetes::request::KubeRequest;
-use crate::kubernetes::selection::Selection;
 use crate::kubernetes::verbs::list::PAGE;
+use crate::store::candidates::Candidates;
 use crate::write::conversion::Hook;
 
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
@@ -38,6 +52,8 @@ const BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
 const REMOVED_EVERY: Duration = Duration::from_millis(20);
 /// Without `timeoutSeconds` a watch lasts a random time between this and twice this, as upstream.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// Shared events that are ready are joined into chunks of about this size, since each chunk is a frame of its own.
+const CHUNK_BYTES: usize = 64 << 10;
 
 pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All)?;
@@ -46,9 +62,9 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
     }
     let include_object = include(request.query.get("includeObject"))?;
     let options = WatchOptions::parse(&request.query)?;
-    let selection = Selection::parse(&request.kind, &options.list)?;
-    selection.agrees_with_name(&request.name)?;
-    let prefix = selection.prefix(request)?;
+    let interest = Interest::parse(&request.kind, &options.list)?;
+    interest.selection.agrees_with_name(&request.name)?;
+    let prefix = interest.selection.prefix(request)?;
     let ((view, authorized), initial) = match options.start {
         WatchStart::State { at, .. } => (request.authorized_view(at).await?, true),
         WatchStart::After(0) => (request.authorized_view(ReadAt::Latest).await?, false),
@@ -63,21 +79,30 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
     let now = Instant::now();
     let end = now + options.timeout.unwrap_or_else(default_timeout);
     let replica = &request.api.replica;
+    let feed = request.api.feeds.open(replica, &prefix, &request.kind);
+    let candidates = initial.then(|| interest.selection.candidates(request, view, prefix));
+    let mut source = Source::new(feed, interest, from);
+    let hook = request.conversion_hook();
+    // Selectors apply to what the webhook returns.
+    if hook.is_some() {
+        source.leave_feed();
+    }
     let watcher = Watcher {
-        events: replica.watch(prefix.clone(), from),
-        custom: request.definition.as_ref().map(|of| (of.changes(replica, from), request.clone())),
+        source,
+        ready: VecDeque::new(),
+        definition: request.definition.as_ref().map(|of| of.changes(replica, from)),
+        request: (request.definition.is_some() || form.shape == Shape::Table).then(|| Box::new(request.clone())),
         removed_at: None,
-        initial: initial.then_some(Initial { view, prefix, after: None }),
+        initial: candidates.map(|candidates| Box::new(Initial { candidates, after: None })),
         renderer: Renderer::new(request, form, include_object),
-        hook: request.conversion_hook(),
-        selection,
+        style: Style { kind: Arc::clone(&request.kind), form, include: include_object, columns: Definitions::Shown },
+        hook,
         mark_initial_end: matches!(options.start, WatchStart::State { mark_end: true, .. }),
         bookmark_at: options.bookmarks.then(|| next_bookmark(now, end)),
         end,
-        columns: Definitions::Shown,
+        timer: Box::pin(tokio::time::sleep_until(end)),
         unavailable: request.api.unavailable(),
         refused: Box::pin(permission::lost(request.clone(), authorized, from)),
-        position: from.get(),
         state: StreamState::Open,
     };
     let mut response = Response::new(Body::from_stream(watcher.stream()));
@@ -101,8 +126,7 @@ fn next_bookmark(now: Instant, end: Instant) -> Instant {
 
 /// What is left to send of the initial state.
 struct Initial {
-    view: View,
-    prefix: KeyPrefix,
+    candidates: Candidates,
     after: Option<Key>,
 }
 
@@ -114,7 +138,7 @@ enum StreamState {
 
 /// What a watch waits for.
 enum Wakeup {
-    Changes(Result<Batch, WatchError>),
+    Changes(Result<Found, WatchError>),
     Timer,
     Unavailable,
     /// The client may not watch any more.
@@ -124,9 +148,9 @@ enum Wakeup {
 }
 
 /// Returns when the definition of a custom kind has changed. Never returns for a built-in kind.
-async fn redefined(custom: &mut Option<(EventStream, KubeRequest)>) -> Revision {
-    match custom {
-        Some((changes, _)) => match changes.next().await {
+async fn redefined(definition: &mut Option<EventStream>) -> Revision {
+    match definition {
+        Some(changes) => match changes.next().await {
             Ok(batch) => batch.upto,
             Err(_) => std::future::pending().await,
         },
@@ -135,28 +159,51 @@ async fn redefined(custom: &mut Option<(EventStream, KubeRequest)>) -> Revision 
 }
 
 struct Watcher {
-    events: EventStream,
-    /// The changes of a custom kind's definition, and the request, which finds the kind again.
-    custom: Option<(EventStream, KubeRequest)>,
+    source: Source,
+    /// What the source has returned and is not sent yet.
+    ready: VecDeque<Delivery>,
+    /// The changes of a custom kind's definition.
+    definition: Option<EventStream>,
+    /// Only kept to find a custom kind again, and for the present time in Tables.
+    request: Option<Box<KubeRequest>>,
     /// The revision at which the kind ceased to be served. The watch ends after the events up to it.
     removed_at: Option<Revision>,
-    initial: Option<Initial>,
+    initial: Option<Box<Initial>>,
     renderer: Renderer,
+    /// What `renderer` makes.
+    style: Style,
     hook: Option<Hook>,
-    selection: Selection,
     mark_initial_end: bool,
     bookmark_at: Option<Instant>,
     end: Instant,
-    columns: Definitions,
+    /// It stays registered from one event to the next.
+    timer: Pin<Box<Sleep>>,
     unavailable: Pin<Box<dyn Future<Output = ()> + Send>>,
     refused: Pin<Box<dyn Future<Output = Problem> + Send>>,
-    position: u64,
     state: StreamState,
+}
+
+/// The next bytes of the stream. A single event is sent without copying it.
+#[derive(Default)]
+struct Chunk {
+    parts: Vec<Bytes>,
+    bytes: usize,
+}
+
+impl Chunk {
+    fn push(&mut self, part: Bytes) {
+        self.bytes += part.len();
+        self.parts.push(part);
+    }
+
+    fn join(mut self) -> Option<Bytes> {
+        if self.parts.len() > 1 { Some(self.parts.concat().into()) } else { self.parts.pop() }
+    }
 }
 
 impl Watcher {
     fn stream(self) -> impl Stream<Item = Result<Bytes, std::convert::Infallible>> + Send + 'static {
-        futures::stream::unfold(self, |mut watcher| async move {
+        futures::stream::unfold(Box::new(self), |mut watcher| async move {
             let chunk = watcher.next().await?;
             Some((Ok(chunk), watcher))
         })
@@ -167,69 +214,56 @@ impl Watcher {
         if self.state == StreamState::Ended {
             return None;
         }
-        let mut out = BytesMut::new();
-        while out.is_empty() && self.state == StreamState::Open {
+        let mut out = Chunk::default();
+        while out.bytes == 0 && self.state == StreamState::Open {
             if let Err(problem) = self.advance(&mut out).await {
-                line(&mut out, "ERROR", problem.to_json().as_bytes());
+                out.push(line("ERROR", problem.to_json().as_bytes()));
                 self.state = StreamState::Ended;
             }
         }
-        (!out.is_empty()).then(|| out.freeze())
+        out.join()
     }
 
-    async fn advance(&mut self, out: &mut BytesMut) -> Result<(), Problem> {
+    async fn advance(&mut self, out: &mut Chunk) -> Result<(), Problem> {
         if let Some(initial) = self.initial.take() {
-            return self.send_initial(initial, out).await;
+            return Box::pin(self.send_initial(initial, out)).await;
+        }
+        if !self.ready.is_empty() {
+            return self.send_ready(CHUNK_BYTES, out);
         }
         let mut wake = self.bookmark_at.map_or(self.end, |at| at.min(self.end));
         if let Some(removed_at) = self.removed_at {
-            if self.events.position() >= removed_at {
+            if self.source.position() >= removed_at {
                 self.state = StreamState::Ended;
                 return Ok(());
             }
             wake = wake.min(Instant::now() + REMOVED_EVERY);
         }
+        if self.timer.deadline() != wake {
+            self.timer.as_mut().reset(wake);
+        }
         let wakeup = tokio::select! {
-            batch = self.events.next() => Wakeup::Changes(batch),
-            () = tokio::time::sleep_until(wake) => Wakeup::Timer,
+            found = self.source.next() => Wakeup::Changes(found),
+            () = &mut self.timer => Wakeup::Timer,
             () = &mut self.unavailable => Wakeup::Unavailable,
             refusal = &mut self.refused => Wakeup::Refused(refusal),
-            revision = redefined(&mut self.custom) => Wakeup::Redefined(revision),
+            revision = redefined(&mut self.definition) => Wakeup::Redefined(revision),
         };
         match wakeup {
-            Wakeup::Changes(Ok(batch)) => {
-                let Some(events) = self.converted(batch.events).await? else {
-                    self.state = StreamState::Ended;
-                    return Ok(());
-                };
-                for event in &events {
-                    self.send(event, out)?;
-                }
-                self.position = self.position.max(batch.upto.get());
-            }
+            Wakeup::Changes(Ok(Found::Events(events))) => self.send_events(events, out).await?,
+            Wakeup::Changes(Ok(Found::Deliveries(deliveries))) => self.receive(deliveries, out).await?,
             Wakeup::Changes(Err(WatchError::Compacted { floor })) => {
-                return Err(Status::too_old(self.position, floor.get()).into());
+                return Err(Status::too_old(self.source.position().get(), floor.get()).into());
             }
             Wakeup::Changes(Err(WatchError::Storage(why))) => return Err(Problem::internal(&why)),
             Wakeup::Refused(refusal) => return Err(refusal),
             // The cluster was deleted, or the replica stops. The client learns which by its next request.
             Wakeup::Changes(Err(WatchError::Dropped | WatchError::Stopped)) => self.state = StreamState::Ended,
-            Wakeup::Redefined(revision) => {
-                let Some((_, request)) = &mut self.custom else { return Ok(()) };
-                match request.renew_kind().await {
-                    Ok(()) => (self.renderer, self.hook) = (self.renderer.renewed(request), request.conversion_hook()),
-                    Err(problem) if problem.code() == 404 => {
-                        self.removed_at = Some(revision);
-                        self.custom = None;
-                    }
-                    // Continues with the kind that the watch began with.
-                    Err(_) => {}
-                }
-            }
+            Wakeup::Redefined(revision) => Box::pin(self.renew_kind(revision)).await,
             Wakeup::Timer => {
                 let now = Instant::now();
                 if self.bookmark_at.is_some_and(|at| at <= now) {
-                    self.bookmark(None, out);
+                    Box::pin(self.send_position(out)).await?;
                     self.bookmark_at = Some(next_bookmark(now, self.end));
                 }
                 if now >= self.end {
@@ -237,10 +271,70 @@ impl Watcher {
                 }
             }
             Wakeup::Unavailable => {
+                // Its future must not be polled again.
+                self.unavailable = Box::pin(std::future::ready(()));
                 if self.bookmark_at.is_some() {
-                    self.bookmark(None, out);
+                    Box::pin(self.send_position(out)).await?;
                 }
                 self.state = StreamState::Ended;
+            }
+        }
+        Ok(())
+    }
+
+    /// Follows a change of the definition at `revision`.
+    async fn renew_kind(&mut self, revision: Revision) {
+        let Some(request) = &mut self.request else { return };
+        match request.renew_kind().await {
+            Ok(()) => {
+                (self.renderer, self.hook) = (self.renderer.renewed(request), request.conversion_hook());
+                self.style.kind = Arc::clone(&request.kind);
+            }
+            Err(problem) if problem.code() == 404 => (self.removed_at, self.definition) = (Some(revision), None),
+            // Continues with the kind that the watch began with.
+            Err(_) => {}
+        }
+        if self.hook.is_some() || self.removed_at.is_some() {
+            self.source.leave_feed();
+        }
+    }
+
+    /// Takes over what the feed has matched.
+    async fn receive(&mut self, deliveries: VecDeque<Delivery>, out: &mut Chunk) -> Result<(), Problem> {
+        if self.hook.is_none() {
+            self.ready = deliveries;
+            return Ok(());
+        }
+        // They were on their way when the kind got a webhook.
+        let events = deliveries.iter().map(|delivery| Arc::clone(&delivery.change.event)).collect();
+        Box::pin(self.send_events(events, out)).await
+    }
+
+    /// Sends deliveries until the chunk has `bytes`.
+    fn send_ready(&mut self, bytes: usize, out: &mut Chunk) -> Result<(), Problem> {
+        while out.bytes < bytes
+            && let Some(delivery) = self.ready.pop_front()
+        {
+            out.push(delivery.encode_once(&self.style, |event, event_type| self.encode(event, event_type))?);
+            self.omit_columns();
+        }
+        // An idle watcher does not keep the room of its largest burst.
+        if self.ready.is_empty() {
+            self.ready = VecDeque::new();
+        }
+        Ok(())
+    }
+
+    /// Sends changes that no feed has matched, as the selectors see them.
+    async fn send_events(&mut self, events: Vec<Arc<Event>>, out: &mut Chunk) -> Result<(), Problem> {
+        let Some(events) = self.converted(events).await? else {
+            self.state = StreamState::Ended;
+            return Ok(());
+        };
+        for event in &events {
+            if let Some(event_type) = EventType::of(event, &self.source.interest.selection)? {
+                out.push(self.encode(event, event_type)?);
+                self.omit_columns();
             }
         }
         Ok(())
@@ -249,7 +343,8 @@ impl Watcher {
     /// The events in the version of the request. `None` if the watch ends before the webhook has answered.
     async fn converted(&mut self, events: Vec<Arc<Event>>) -> Result<Option<Vec<Arc<Event>>>, Problem> {
         let Some(hook) = &self.hook else { return Ok(Some(events)) };
-        let needs_previous = |event: &Event| event.record.is_none() || !self.selection.is_everything();
+        let is_everything = self.source.interest.selection.is_everything();
+        let needs_previous = |event: &Event| event.record.is_none() || !is_everything;
         tokio::select! {
             converted = Box::pin(hook.events(&events, needs_previous)) => converted.map(Some),
             () = &mut self.unavailable => Ok(None),
@@ -257,17 +352,19 @@ impl Watcher {
     }
 
     /// Sends one page of the initial state, and after the last one the bookmark that ends it.
-    async fn send_initial(&mut self, mut initial: Initial, out: &mut BytesMut) -> Result<(), Problem> {
-        let mut page = initial.view.scan(&initial.prefix, initial.after.as_ref(), PAGE)?;
+    async fn send_initial(&mut self, mut initial: Box<Initial>, out: &mut Chunk) -> Result<(), Problem> {
+        let Initial { candidates, after } = &mut *initial;
+        let mut page = candidates.page(after.as_ref(), PAGE).await?;
         if let Some(hook) = &self.hook {
             Box::pin(hook.records(&mut page.records)).await?;
         }
         for (key, record) in &page.records {
-            if self.selection.matches(key, record)? {
-                self.event("ADDED", record, out)?;
+            if self.source.interest.selection.matches(key, record)? {
+                out.push(render(&self.renderer, EventType::Added, record, self.style.columns)?);
+                self.omit_columns();
             }
             // Defaults can make objects larger than they are stored.
-            if out.len() > PAGE.bytes {
+            if out.bytes > PAGE.bytes {
                 initial.after = Some(key.clone());
                 self.initial = Some(initial);
                 return Ok(());
@@ -278,46 +375,58 @@ impl Watcher {
                 initial.after = Some(key.clone());
                 self.initial = Some(initial);
             }
-            _ if self.mark_initial_end => self.bookmark(Some(&json!({"k8s.io/initial-events-end": "true"})), out),
+            _ if self.mark_initial_end => out.push(self.bookmark(Some(&json!({"k8s.io/initial-events-end": "true"})))),
             _ => {}
         }
         Ok(())
     }
 
-    /// Sends a change as the selectors see it: an object that stops matching is deleted for this client.
-    fn send(&mut self, event: &Event, out: &mut BytesMut) -> Result<(), Problem> {
-        let matches = |record: &Option<Arc<Record>>| match record {
-            Some(record) => self.selection.matches(&event.key, record),
-            None => Ok(false),
-        };
-        let (before, after) = (matches(&event.previous)?, matches(&event.record)?);
-        match (before, after, &event.previous, &event.record) {
-            (false, true, _, Some(record)) => self.event("ADDED", record, out),
-            (true, true, _, Some(record)) => self.event("MODIFIED", record, out),
-            (true, false, Some(previous), _) => {
-                let last = at_revision(previous, event.revision)?;
-                self.event("DELETED", &last, out)
+    fn encode(&self, event: &Event, event_type: EventType) -> Result<Bytes, Problem> {
+        // Ages in a row are those at the time of the event, whenever the watch began.
+        let request = self.request.as_ref().filter(|_| self.style.form.shape == Shape::Table);
+        let renewed = request.map(|request| self.renderer.renewed(request));
+        let renderer = renewed.as_ref().unwrap_or(&self.renderer);
+        match (event_type, &event.previous, &event.record) {
+            (EventType::Deleted, Some(previous), _) => {
+                render(renderer, event_type, &at_revision(previous, event.revision)?, self.style.columns)
             }
-            _ => Ok(()),
+            (EventType::Added | EventType::Modified, _, Some(record)) => {
+                render(renderer, event_type, record, self.style.columns)
+            }
+            _ => Err(Problem::internal("an event lacks its object")),
         }
     }
 
-    fn event(&mut self, kind: &str, record: &Record, out: &mut BytesMut) -> Result<(), Problem> {
-        let mut object = BytesMut::with_capacity(record.value.len() + 64);
-        self.renderer.event(record, self.columns, &mut object)?;
-        if self.renderer.form().shape == Shape::Table {
-            self.columns = Definitions::Omitted;
+    /// Only the first event of a Table has column definitions.
+    fn omit_columns(&mut self) {
+        if self.style.form.shape == Shape::Table {
+            self.style.columns = Definitions::Omitted;
         }
-        line(out, kind, &object);
+    }
+
+    /// Sends all that the feed has for this watch, and then the revision that it has reached.
+    async fn send_position(&mut self, out: &mut Chunk) -> Result<(), Problem> {
+        let deliveries = self.source.settle().await;
+        if !deliveries.is_empty() {
+            self.receive(deliveries, out).await?;
+            self.send_ready(usize::MAX, out)?;
+        }
+        if self.state == StreamState::Open {
+            out.push(self.bookmark(None));
+        }
         Ok(())
     }
 
-    /// Sends the revision that this watch has reached.
-    fn bookmark(&mut self, annotations: Option<&Value>, out: &mut BytesMut) {
-        self.position = self.position.max(self.events.position().get());
-        let object = self.renderer.bookmark(self.position, annotations);
-        line(out, "BOOKMARK", object.to_string().as_bytes());
+    fn bookmark(&self, annotations: Option<&Value>) -> Bytes {
+        let object = self.renderer.bookmark(self.source.position().get(), annotations);
+        line("BOOKMARK", object.to_string().as_bytes())
     }
+}
+
+fn render(renderer: &Renderer, event_type: EventType, record: &Record, columns: Definitions) -> Result<Bytes, Problem> {
+    let mut object = BytesMut::with_capacity(record.value.len() + 64);
+    renderer.event(record, columns, &mut object)?;
+    Ok(line(event_type.name(), &object))
 }
 
 /// The last version of an object, with the resourceVersion of its deletion. The record keeps its own revision, which shows
@@ -328,10 +437,7 @@ fn at_revision(previous: &Record, revision: Revision) -> Result<Record, Problem>
     Ok(Record { value, ..previous.clone() })
 }
 
-fn line(out: &mut BytesMut, kind: &str, object: &[u8]) {
-    out.extend_from_slice(b"{\"type\":\"");
-    out.extend_from_slice(kind.as_bytes());
-    out.extend_from_slice(b"\",\"object\":");
-    out.extend_from_slice(object);
-    out.extend_from_slice(b"}\n");
+fn line(kind: &str, object: &[u8]) -> Bytes {
+    let parts: [&[u8]; 5] = [b"{\"type\":\"", kind.as_bytes(), b"\",\"object\":", object, b"}\n"];
+    parts.concat().into()
 }

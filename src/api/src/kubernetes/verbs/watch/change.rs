@@ -1,0 +1,100 @@
+//! [`Change`]: an event that several watchers receive, with the bytes that any of them has made of it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quilt_objects::kind::Kind;
+use quilt_objects::table::{Definitions, IncludeObject};
+use quilt_proto::{Event, Record};
+
+use crate::http::negotiate::Form;
+use crate::http::problem::Problem;
+use crate::kubernetes::selection::Selection;
+
+/// What a change is for one selection: an object that stops matching is deleted for its watchers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EventType {
+    Added,
+    Modified,
+    Deleted,
+}
+
+impl EventType {
+    /// `None` if the object matches neither before nor after.
+    pub(super) fn of(event: &Event, selection: &Selection) -> Result<Option<Self>, Problem> {
+        #[cfg(test)]
+        super::tests::count_match();
+        let matches = |record: &Option<Arc<Record>>| match record {
+            Some(record) => selection.matches(&event.key, record),
+            None => Ok(false),
+        };
+        Ok(match (matches(&event.previous)?, matches(&event.record)?) {
+            (false, true) => Some(Self::Added),
+            (true, true) => Some(Self::Modified),
+            (true, false) => Some(Self::Deleted),
+            (false, false) => None,
+        })
+    }
+
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Added => "ADDED",
+            Self::Modified => "MODIFIED",
+            Self::Deleted => "DELETED",
+        }
+    }
+}
+
+/// All that the bytes of an event depend on, besides the event and its type.
+#[derive(Clone)]
+pub(super) struct Style {
+    /// A served version under one state of its definition.
+    pub(super) kind: Arc<Kind>,
+    pub(super) form: Form,
+    pub(super) include: IncludeObject,
+    pub(super) columns: Definitions,
+}
+
+impl PartialEq for Style {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.kind, &other.kind)
+            && (self.form, self.include, self.columns) == (other.form, other.include, other.columns)
+    }
+}
+
+/// It is freed, with its encodings, when the last watcher has sent it.
+pub(super) struct Change {
+    pub(super) event: Arc<Event>,
+    encoded: Mutex<Vec<(Style, EventType, Bytes)>>,
+}
+
+impl Change {
+    pub(super) fn new(event: Arc<Event>) -> Arc<Self> {
+        Arc::new(Self { event, encoded: Mutex::default() })
+    }
+}
+
+/// A change for one watcher.
+pub(super) struct Delivery {
+    pub(super) change: Arc<Change>,
+    pub(super) event_type: EventType,
+}
+
+impl Delivery {
+    /// The bytes to send. Only the first watcher with this style calls `encode`.
+    pub(super) fn encode_once(
+        &self,
+        style: &Style,
+        encode: impl FnOnce(&Event, EventType) -> Result<Bytes, Problem>,
+    ) -> Result<Bytes, Problem> {
+        let mut encoded = self.change.encoded.lock();
+        let known = encoded.iter().find(|(other, event_type, _)| *event_type == self.event_type && other == style);
+        if let Some((.., bytes)) = known {
+            return Ok(bytes.clone());
+        }
+        let bytes = encode(&self.change.event, self.event_type)?;
+        encoded.push((style.clone(), self.event_type, bytes.clone()));
+        Ok(bytes)
+    }
+}

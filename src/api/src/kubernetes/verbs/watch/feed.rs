@@ -1,0 +1,196 @@
+//! [`Feed`]: one task that reads the events under a prefix for all its watchers, and wakes those that want them.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quilt_objects::kind::Kind;
+use quilt_proto::{Event, KeyPrefix, Revision};
+use quilt_raft::{EventStream, Replica};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot;
+
+use super::mailbox::{Mailbox, Member};
+use super::routes::{Interest, Routes};
+
+/// After so many events and comparisons, the watchers are woken and other tasks run.
+const STEPS_PER_TURN: usize = 64;
+
+/// A wake-up costs a frame, a TLS record and a system call, whether it is for one event or for ten. So a feed pauses this
+/// long for each watcher that it has woken, and what happens meanwhile is sent together.
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(30);
+/// Timers cannot be shorter. Up to 33 woken watchers cause no pause.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(10);
+
+/// A prefix, and the address of the kind that selectors are applied to.
+type FeedKey = (KeyPrefix, usize);
+
+/// The feeds of a replica. Each exists as long as it has a watcher.
+#[derive(Clone, Default)]
+pub(crate) struct Feeds(Arc<Mutex<HashMap<FeedKey, Weak<Feed>>>>);
+
+impl Feeds {
+    pub(super) fn open(&self, replica: &Replica, prefix: &KeyPrefix, kind: &Arc<Kind>) -> Arc<Feed> {
+        let mut feeds = self.0.lock();
+        let entry = feeds.entry(key_of(prefix, kind)).or_default();
+        if let Some(feed) = entry.upgrade() {
+            return feed;
+        }
+        let feed = Arc::new(Feed {
+            feeds: self.clone(),
+            replica: replica.clone(),
+            prefix: prefix.clone(),
+            kind: Arc::clone(kind),
+            task: Mutex::new(None),
+        });
+        *entry = Arc::downgrade(&feed);
+        feed
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+}
+
+fn key_of(prefix: &KeyPrefix, kind: &Arc<Kind>) -> FeedKey {
+    (prefix.clone(), Arc::as_ptr(kind).addr())
+}
+
+pub(super) struct Feed {
+    feeds: Feeds,
+    replica: Replica,
+    prefix: KeyPrefix,
+    /// Kept, so that no other kind gets its address.
+    kind: Arc<Kind>,
+    /// The task starts with the first subscription. A watcher has at most one command of each sort on its way.
+    task: Mutex<Option<UnboundedSender<Command>>>,
+}
+
+impl Feed {
+    /// A cursor over the events of this feed after `from`.
+    pub(super) fn read(&self, from: Revision) -> EventStream {
+        self.replica.watch(self.prefix.clone(), from)
+    }
+
+    /// Asks for the changes after revision `after`. The mailbox is closed at once if the feed has passed any of them.
+    pub(super) fn subscribe(&self, interest: Arc<Interest>, after: Revision) -> Subscription {
+        let mut task = self.task.lock();
+        let commands = task.take().filter(|commands| !commands.is_closed()).unwrap_or_else(|| {
+            let (commands, received) = unbounded_channel();
+            tokio::spawn(run(self.read(after), after, received));
+            commands
+        });
+        let mailbox = Arc::new(Mailbox::new(interest, after));
+        // A command that is not received drops its member, which closes the mailbox.
+        drop(commands.send(Command::Join(Member(Arc::clone(&mailbox)))));
+        *task = Some(commands.clone());
+        Subscription { mailbox, commands }
+    }
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        let (mut feeds, key) = (self.feeds.0.lock(), key_of(&self.prefix, &self.kind));
+        // A new watcher may have replaced this feed already.
+        if feeds.get(&key).is_some_and(|feed| feed.strong_count() == 0) {
+            feeds.remove(&key);
+        }
+    }
+}
+
+enum Command {
+    Join(Member),
+    /// Advances a mailbox to the position of the feed.
+    Advance(Arc<Mailbox>, oneshot::Sender<()>),
+    Leave(Arc<Mailbox>),
+}
+
+/// The watcher's end of a mailbox.
+pub(super) struct Subscription {
+    pub(super) mailbox: Arc<Mailbox>,
+    commands: UnboundedSender<Command>,
+}
+
+impl Subscription {
+    /// Returns when the mailbox knows how far the feed has come. Events for others do not tell it.
+    pub(super) async fn advance(&self) {
+        let (done, advanced) = oneshot::channel();
+        drop(self.commands.send(Command::Advance(Arc::clone(&self.mailbox), done)));
+        // A feed that has ended has advanced all its mailboxes.
+        let _ended = advanced.await;
+    }
+
+    /// Makes the feed close the mailbox.
+    pub(super) fn cancel(&self) {
+        drop(self.commands.send(Command::Leave(Arc::clone(&self.mailbox))));
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.cancel();
+    }
+}
+
+/// Runs until there is no watcher, or the events end. Then each watcher learns the reason from a cursor of its own.
+/// `passed` is the revision of the last event that a new member cannot get any more.
+async fn run(mut events: EventStream, mut passed: Revision, mut commands: UnboundedReceiver<Command>) {
+    let mut routes = Routes::default();
+    loop {
+        tokio::select! {
+            // A watcher that has just caught up must join before the next events pass.
+            biased;
+            command = commands.recv() => match command {
+                None => return,
+                Some(Command::Join(member)) => {
+                    if member.0.reached() >= passed {
+                        routes.add(member);
+                    }
+                }
+                Some(Command::Advance(mailbox, done)) => {
+                    mailbox.advance(events.position());
+                    let _ended = done.send(());
+                }
+                Some(Command::Leave(mailbox)) => {
+                    mailbox.advance(events.position());
+                    routes.remove(&mailbox);
+                }
+            },
+            batch = events.next() => {
+                let Ok(batch) = batch else { break };
+                passed = batch.upto;
+                let is_current = events.position() >= events.head();
+                let woken = u32::try_from(deliver(&routes, batch.events).await).unwrap_or(u32::MAX);
+                let pause = PAUSE_PER_WATCHER.saturating_mul(woken).min(PAUSE_MAX);
+                // A feed that is behind has its batches already.
+                if pause >= PAUSE_MIN && is_current {
+                    tokio::time::sleep(pause).await;
+                }
+            }
+        }
+    }
+    commands.close();
+    routes.advance(events.position());
+}
+
+/// Returns the number of wake-ups.
+async fn deliver(routes: &Routes, events: Vec<Arc<Event>>) -> usize {
+    let (mut filled, mut steps, mut woken) = (Vec::new(), 0, 0);
+    let mut wake = |filled: &mut Vec<Arc<Mailbox>>| {
+        woken += filled.len();
+        filled.drain(..).for_each(|mailbox| mailbox.wake());
+    };
+    for event in events {
+        steps += 1 + routes.deliver(event, &mut filled);
+        if steps >= STEPS_PER_TURN {
+            steps = 0;
+            wake(&mut filled);
+            tokio::task::yield_now().await;
+        }
+    }
+    wake(&mut filled);
+    woken
+}

@@ -1,0 +1,312 @@
+//! Watchers that share a feed get what a plain filter over all history gives, and cost what they select.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use quilt_objects::kind::Kind;
+use quilt_objects::registry::registry;
+use quilt_objects::select::{FieldSelector, LabelSelector};
+use quilt_proto::{ClusterId, Key, KeyPrefix, Op, ReplicaId, Revision, Txn};
+use quilt_raft::{Options, Parts, Replica, WatchError};
+use serde_json::{Value, json};
+
+use super::change::EventType;
+use super::feed::Feeds;
+use super::mailbox::{BYTES_MAX, Mailbox, Member};
+use super::routes::{Interest, Routes};
+use super::source::{Found, Source};
+use crate::http::query::{Query, WatchOptions};
+
+thread_local!(static MATCHES: Cell<usize> = const { Cell::new(0) });
+
+/// Counts a comparison of an event with a selection.
+pub(super) fn count_match() {
+    MATCHES.set(MATCHES.get() + 1);
+}
+
+/// Label selectors and field selectors: with one equality, with several, and with none.
+const LABELS: [&str; 8] = ["", "app=a", "app=b", "app in (a,b)", "app=a,tier=a", "app!=a", "!tier", "tier,app=b"];
+const FIELDS: [&str; 7] = [
+    "",
+    "spec.nodeName=a",
+    "spec.nodeName=",
+    "spec.nodeName!=a",
+    "spec.nodeName=b,metadata.name=p1",
+    "metadata.namespace=n1",
+    "status.phase=",
+];
+
+fn pods() -> Arc<Kind> {
+    Arc::clone(registry().resource("", "v1", "pods").expect("built in"))
+}
+
+fn interest(labels: &str, fields: &str) -> Interest {
+    let mut options = WatchOptions::parse(&Query::default()).expect("valid").list;
+    (options.label_selector, options.field_selector) = (labels.into(), fields.into());
+    Interest::parse(&pods(), &options).expect("valid")
+}
+
+fn pod(namespace: &str, name: &str, labels: &Value, node: Option<&str>) -> Value {
+    let spec = node.map_or_else(|| json!({}), |node| json!({"nodeName": node}));
+    json!({"metadata": {"name": name, "namespace": namespace, "labels": labels}, "spec": spec})
+}
+
+/// A replica whose ring holds a few events, and all that was written to it.
+struct World {
+    replica: Replica,
+    feeds: Feeds,
+    objects: HashMap<Key, Value>,
+    /// The revision of each change, with the object before and after.
+    history: Vec<(Revision, Option<Value>, Option<Value>)>,
+}
+
+impl World {
+    async fn start() -> Self {
+        let options = Options { event_ring_bytes: 4 << 10, ..Options::new(ReplicaId(1), "memory") };
+        let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
+        replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
+        let mut world = Self { replica, feeds: Feeds::default(), objects: HashMap::new(), history: Vec::new() };
+        world.write("n0", "first", Some(pod("n0", "first", &json!({}), None))).await;
+        world
+    }
+
+    fn head(&self) -> Revision {
+        self.history.last().expect("written").0
+    }
+
+    /// Returns when watchers can see the change.
+    async fn write(&mut self, namespace: &str, name: &str, object: Option<Value>) {
+        let key = Key::new("default", "", "pods", namespace, name).expect("valid");
+        let before = self.objects.remove(&key);
+        self.objects.extend(object.clone().map(|object| (key.clone(), object)));
+        if before == object {
+            return;
+        }
+        let op = object.as_ref().map_or_else(|| Op::delete(&key), |object| Op::put(&key, object.to_string()));
+        let mut written = self.replica.watch(KeyPrefix::exact(&key), self.replica.own_view().revision());
+        self.replica.propose(Txn::new(Vec::new(), vec![op]), Duration::from_secs(10)).await.expect("stored");
+        self.history.push((written.next().await.expect("published").upto, before, object));
+    }
+
+    fn watch(&self, namespace: Option<&str>, labels: &str, fields: &str, from: Revision) -> Client {
+        let prefix = match namespace {
+            Some(namespace) => KeyPrefix::namespace("default", "", "pods", namespace),
+            None => KeyPrefix::resource("default", "", "pods"),
+        };
+        let feed = self.feeds.open(&self.replica, &prefix.expect("valid"), &pods());
+        let in_namespace = namespace.map(|namespace| format!(",metadata.namespace={namespace}")).unwrap_or_default();
+        Client {
+            source: Source::new(feed, interest(labels, fields), from),
+            labels: LabelSelector::parse(labels).expect("valid"),
+            fields: FieldSelector::parse_any(&format!("{fields}{in_namespace}")).expect("valid"),
+            from,
+            seen: Vec::new(),
+        }
+    }
+
+    /// Asserts that a client has exactly what a filter over the documents gives up to its position.
+    fn check(&self, client: &Client, position: Revision) {
+        let matches = |object: &Option<Value>| {
+            object.as_ref().is_some_and(|object| client.labels.matches_object(object) && client.fields.matches(object))
+        };
+        let changes = self.history.iter().filter(|(at, ..)| client.from < *at && *at <= position);
+        let expected = changes.filter_map(|(at, before, after)| match (matches(before), matches(after)) {
+            (false, false) => None,
+            (false, true) => Some((*at, EventType::Added)),
+            (true, true) => Some((*at, EventType::Modified)),
+            (true, false) => Some((*at, EventType::Deleted)),
+        });
+        assert_eq!(client.seen, expected.collect::<Vec<_>>(), "{} and {:?}", client.labels, client.fields);
+    }
+
+    /// Reads until the client has everything.
+    async fn finish(&self, client: &mut Client) {
+        loop {
+            client.read().expect("not ended");
+            if client.bookmark().await >= self.head() {
+                return self.check(client, self.head());
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+struct Client {
+    source: Source,
+    labels: LabelSelector,
+    fields: FieldSelector,
+    from: Revision,
+    seen: Vec<(Revision, EventType)>,
+}
+
+impl Client {
+    /// Takes what is ready, and gives up waiting otherwise.
+    fn read(&mut self) -> Result<(), WatchError> {
+        if let Some(found) = self.source.next().now_or_never() {
+            self.note(found?);
+        }
+        Ok(())
+    }
+
+    async fn bookmark(&mut self) -> Revision {
+        let deliveries = self.source.settle().await;
+        self.note(Found::Deliveries(deliveries));
+        self.source.position()
+    }
+
+    fn note(&mut self, found: Found) {
+        let selection = &self.source.interest.selection;
+        match found {
+            Found::Events(events) => self.seen.extend(events.iter().filter_map(|event| {
+                Some((event.revision, EventType::of(event, selection).expect("readable")?))
+            })),
+            Found::Deliveries(deliveries) => {
+                self.seen.extend(deliveries.iter().map(|one| (one.change.event.revision, one.event_type)));
+            }
+        }
+    }
+}
+
+/// Does one thing to the world or its clients. The numbers choose what.
+async fn step(world: &mut World, clients: &mut Vec<Client>, [action, a, b, c, d]: [usize; 5]) {
+    let value = |choice: usize| [None, Some("a"), Some("b")][choice % 3];
+    let (namespace, name) = (["n0", "n1"][a % 2], ["p0", "p1"][a / 2 % 2]);
+    let chosen = a % clients.len().max(1);
+    match (action % 16, clients.get_mut(chosen)) {
+        (0..=5, _) => {
+            let labels = [("app", value(b)), ("tier", value(c))].into_iter();
+            let labels: Value = labels.filter_map(|(key, value)| Some((key, value?))).collect();
+            world.write(namespace, name, Some(pod(namespace, name, &labels, value(d)))).await;
+        }
+        (6, _) => world.write(namespace, name, None).await,
+        (7..=10, Some(_)) => {
+            for client in clients.iter_mut().skip(chosen) {
+                client.read().expect("not ended");
+                world.check(client, client.source.position());
+            }
+        }
+        (11, Some(client)) => {
+            let position = client.bookmark().await;
+            world.check(client, position);
+        }
+        (12, Some(client)) if b.is_multiple_of(2) => client.source.leave_feed(),
+        (12, Some(_)) => drop(clients.swap_remove(chosen)),
+        _ => {
+            let from = if d.is_multiple_of(2) { world.head() } else { world.history[d % world.history.len()].0 };
+            let namespace = a.is_multiple_of(4).then_some("n1");
+            clients.push(world.watch(namespace, LABELS[b % LABELS.len()], FIELDS[c % FIELDS.len()], from));
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 24,
+        rng_seed: RngSeed::Fixed(31),
+        failure_persistence: None,
+        max_shrink_iters: 200,
+        ..ProptestConfig::default()
+    })]
+
+    /// Whenever watchers begin, read, ask for bookmarks or leave, and whatever they select.
+    #[test]
+    fn watches_equal_a_filter_over_history(steps in prop::collection::vec(prop::array::uniform5(0..5040_usize), 150)) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        runtime.block_on(async {
+            let (mut world, mut clients) = (World::start().await, Vec::new());
+            for numbers in steps {
+                step(&mut world, &mut clients, numbers).await;
+            }
+            for client in &mut clients {
+                world.finish(client).await;
+            }
+            drop(clients);
+            assert!(world.feeds.is_empty());
+        });
+    }
+}
+
+/// Subscribes all clients.
+async fn subscribe(clients: &mut [Client]) {
+    for client in clients {
+        client.read().expect("not ended");
+        client.bookmark().await;
+        assert!(client.source.is_subscribed());
+    }
+}
+
+/// An event is compared once with each selector that has one of its terms, however many watchers there are.
+#[tokio::test]
+async fn an_event_is_compared_only_with_selectors_that_can_match() {
+    let mut world = World::start().await;
+    let by_node = (0..200).map(|node| world.watch(None, "", &format!("spec.nodeName=n{node}"), world.head()));
+    let by_label = (0..200).map(|_| world.watch(None, "app=a", "", world.head()));
+    let mut clients: Vec<_> = by_node.chain(by_label).collect();
+    subscribe(&mut clients).await;
+    for (app, node, comparisons) in [("b", "other", 0), ("b", "n7", 1), ("a", "n7", 2), ("b", "n8", 3)] {
+        MATCHES.set(0);
+        world.write("n0", "p", Some(pod("n0", "p", &json!({"app": app}), Some(node)))).await;
+        for client in &mut clients {
+            world.finish(client).await;
+        }
+        assert_eq!(MATCHES.get(), comparisons, "{app} on {node}");
+    }
+}
+
+/// A watcher that gets nothing does not fall behind: not when the ring wraps, and not when history is compacted.
+#[tokio::test]
+async fn a_quiet_watcher_outlives_ring_and_history() {
+    let mut world = World::start().await;
+    let mut clients = ["app=a", "app=b"].map(|labels| world.watch(None, labels, "", world.head()));
+    subscribe(&mut clients).await;
+    for count in 0..30 {
+        world.write("n0", "p", Some(pod("n0", "p", &json!({"app": "b", "count": count.to_string()}), None))).await;
+    }
+    world.finish(&mut clients[1]).await;
+    world.replica.admin().compact(&ClusterId::built_in(), world.head()).await.expect("compacted");
+    world.write("n0", "p", Some(pod("n0", "p", &json!({"app": "a"}), None))).await;
+    world.finish(&mut clients[0]).await;
+    assert_eq!(clients[0].seen, [(world.head(), EventType::Added)]);
+}
+
+/// A watcher that does not read holds a bounded number of changes, gets the others from history, and subscribes again.
+#[tokio::test]
+async fn a_slow_watcher_reads_on_from_history() {
+    let mut world = World::start().await;
+    let mut clients = ["app=a", "app=a"].map(|labels| world.watch(None, labels, "", world.head()));
+    subscribe(&mut clients).await;
+    let [slow, fast] = &mut clients;
+    for count in 0..6 {
+        let mut object = pod("n0", "p", &json!({"app": "a"}), None);
+        object["spec"]["padding"] = "x".repeat(BYTES_MAX / 5).into();
+        world.write("n0", &format!("p{count}"), Some(object)).await;
+        world.finish(fast).await;
+    }
+    slow.read().expect("not ended");
+    assert_eq!((slow.seen.len(), slow.source.is_subscribed()), (4, false));
+    world.finish(slow).await;
+    subscribe(&mut clients).await;
+}
+
+#[test]
+fn routes_forget_watchers_that_have_left() {
+    let mut routes = Routes::default();
+    let selectors = LABELS.iter().flat_map(|labels| FIELDS.map(|fields| [(*labels, fields); 2])).flatten();
+    let mailboxes: Vec<_> = selectors
+        .map(|(labels, fields)| Arc::new(Mailbox::new(Arc::new(interest(labels, fields)), Revision::ZERO)))
+        .collect();
+    for mailbox in &mailboxes {
+        routes.add(Member(Arc::clone(mailbox)));
+    }
+    for mailbox in &mailboxes {
+        assert!(!mailbox.take().is_closed);
+        routes.remove(mailbox);
+        assert!(mailbox.take().is_closed);
+    }
+    assert!(routes.is_empty());
+}
