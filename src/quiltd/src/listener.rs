@@ -3,6 +3,8 @@
 //! Each connection has its own task. The TLS handshake, the first request and the time between requests have deadlines,
 //! so a silent client delays no others. Handlers find the client's certificate in the extensions of a request.
 
+mod cork;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +26,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
+use self::cork::Cork;
 use crate::connections::{CloseReason, Connection, ConnectionLimits, Connections};
 use crate::header_limit::HeaderLimit;
 use crate::kv::Kv;
@@ -194,7 +197,7 @@ async fn serve_stream<S>(
 {
     let Client { address: peer, certificate, http2 } = client;
     let connection = Arc::new(connection);
-    let stream = HeaderLimit::new(stream, Arc::clone(&connection));
+    let stream = Cork::new(HeaderLimit::new(stream, Arc::clone(&connection)), http2);
     let requests = Arc::clone(&connection);
     // A client that connects again may get another replica from DNS or a load balancer.
     let contact_lost = services.replica.contact_lost();
@@ -211,10 +214,10 @@ async fn serve_stream<S>(
             })
         })
     });
-    let served = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).into_owned();
+    let served = builder.serve_connection_with_upgrades(TokioIo::new(stream.clone()), service).into_owned();
     let mut served = Multiplexed::new(served, http2);
     let reason = tokio::select! {
-        result = &mut served => {
+        result = stream.drive(&mut served) => {
             if let Err(error) = result {
                 tracing::debug!(%peer, %error, "connection ended");
             }
@@ -229,7 +232,7 @@ async fn serve_stream<S>(
     }
     // Sends GOAWAY to an HTTP/2 client, and completes the requests that it has sent before.
     served.connection().graceful_shutdown();
-    while tokio::time::timeout(CLOSE_TIMEOUT, &mut served).await.is_err() {
+    while tokio::time::timeout(CLOSE_TIMEOUT, stream.drive(&mut served)).await.is_err() {
         if !connection.is_busy() {
             return;
         }
