@@ -1,4 +1,5 @@
-//! Watches: the current state if the client asks for it, then every change, one line of JSON each.
+//! Watches: the current state if the client asks for it, then every change, each a line of JSON or a frame
+//! of protobuf.
 //!
 //! A watcher is a cursor over the replica's history. Watchers of one prefix that are current share a feed, which matches
 //! and encodes each event once. Nothing can be dropped: a slow watcher reads on with its cursor, from history if need be,
@@ -87,6 +88,8 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
     if hook.is_some() {
         source.leave_feed();
     }
+    let renderer = Renderer::new(request, form, include_object).streaming(request);
+    let (form, media_type) = (renderer.form(), renderer.watch_media_type());
     let watcher = Watcher {
         source,
         ready: VecDeque::new(),
@@ -94,7 +97,7 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         request: (request.definition.is_some() || form.shape == Shape::Table).then(|| Box::new(request.clone())),
         removed_at: None,
         initial: candidates.map(|candidates| Box::new(Initial { candidates, after: None })),
-        renderer: Renderer::new(request, form, include_object),
+        renderer,
         style: Style { kind: Arc::clone(&request.kind), form, include: include_object, columns: Definitions::Shown },
         hook,
         mark_initial_end: matches!(options.start, WatchStart::State { mark_end: true, .. }),
@@ -106,7 +109,7 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         state: StreamState::Open,
     };
     let mut response = Response::new(Body::from_stream(watcher.stream()));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
     Ok(response)
 }
 
@@ -217,7 +220,7 @@ impl Watcher {
         let mut out = Chunk::default();
         while out.bytes == 0 && self.state == StreamState::Open {
             if let Err(problem) = self.advance(&mut out).await {
-                out.push(line("ERROR", problem.to_json().as_bytes()));
+                out.push(self.frame_json("ERROR", &problem.to_json()));
                 self.state = StreamState::Ended;
             }
         }
@@ -419,14 +422,22 @@ impl Watcher {
 
     fn bookmark(&self, annotations: Option<&Value>) -> Bytes {
         let object = self.renderer.bookmark(self.source.position().get(), annotations);
-        line("BOOKMARK", object.to_string().as_bytes())
+        self.frame_json("BOOKMARK", &object.to_string())
+    }
+
+    fn frame_json(&self, event_type: &str, json: &str) -> Bytes {
+        let mut frame = BytesMut::new();
+        self.renderer.frame_json(event_type, json.as_bytes(), &mut frame);
+        frame.freeze()
     }
 }
 
 fn render(renderer: &Renderer, event_type: EventType, record: &Record, columns: Definitions) -> Result<Bytes, Problem> {
     let mut object = BytesMut::with_capacity(record.value.len() + 64);
     renderer.event(record, columns, &mut object)?;
-    Ok(line(event_type.name(), &object))
+    let mut frame = BytesMut::with_capacity(object.len() + 64);
+    renderer.frame(event_type.name(), &object, &mut frame);
+    Ok(frame.freeze())
 }
 
 /// The last version of an object, with the resourceVersion of its deletion. The record keeps its own revision, which shows
@@ -435,9 +446,4 @@ fn at_revision(previous: &Record, revision: Revision) -> Result<Record, Problem>
     let value = canonical::resplice(&previous.value, previous.splice_at, previous.mod_revision, revision.get())
         .map_err(|error| Problem::internal(&error.to_string()))?;
     Ok(Record { value, ..previous.clone() })
-}
-
-fn line(kind: &str, object: &[u8]) -> Bytes {
-    let parts: [&[u8]; 5] = [b"{\"type\":\"", kind.as_bytes(), b"\",\"object\":", object, b"}\n"];
-    parts.concat().into()
 }

@@ -162,9 +162,11 @@ impl Client {
     fn note(&mut self, found: Found) {
         let selection = &self.source.interest.selection;
         match found {
-            Found::Events(events) => self.seen.extend(events.iter().filter_map(|event| {
-                Some((event.revision, EventType::of(event, selection).expect("readable")?))
-            })),
+            Found::Events(events) => self.seen.extend(
+                events
+                    .iter()
+                    .filter_map(|event| Some((event.revision, EventType::of(event, selection).expect("readable")?))),
+            ),
             Found::Deliveries(deliveries) => {
                 self.seen.extend(deliveries.iter().map(|one| (one.change.event.revision, one.event_type)));
             }
