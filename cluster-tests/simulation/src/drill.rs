@@ -147,8 +147,8 @@ pub fn leaders_die(seed: u64, times: u32, idle: Duration) -> Cost {
     })
 }
 
-/// Kills the leader's process `times` times, just after a write that one follower has missed: in turn the follower that
-/// starts an election first, and the other. That follower then reads and writes.
+/// Kills the leader's process `times` times, just after a write that one follower has missed: in turn the one with
+/// the lower and with the higher id. That follower then reads and writes.
 #[must_use]
 pub fn leaders_die_ahead_of_a_follower(seed: u64, times: usize) -> Cost {
     drill(seed, async |drill| {

@@ -124,9 +124,11 @@ fn the_page_has_every_rule() {
 fn cluster_time_continues_when_leaders_die() {
     let cost = drill::leaders_die(1, 50, Duration::from_secs(20));
     assert_eq!(cost.violation, None);
+    assert_eq!(cost.elections, 50);
     let (passed, cluster) = cost.passed_ms;
     assert!(cluster <= passed + 10 && cluster + 500 >= passed, "{cluster} ms of cluster time in {passed} ms");
     assert!(cost.median_ms().is_some_and(|ms| ms <= 25), "{cost:?}");
+    assert!(cost.writes_ms.iter().all(|ms| *ms < 100), "followers with equal logs have split the vote: {cost:?}");
 }
 
 /// Whichever follower has the shorter log, one election replaces a killed leader, and no write or read waits for a lease

@@ -41,8 +41,8 @@ struct LeaseState {
     postponed: Instant,
     /// Another replica has a more complete log and should start an election first.
     lacks_entries: bool,
-    /// When a candidate last asked whose log lacks entries of this replica's.
-    candidate_behind: Option<Instant>,
+    /// Until then this replica stands for election because the leader's process has ended.
+    stands_until: Instant,
     /// Whether the disk is good enough to lead.
     may_campaign: bool,
 }
@@ -59,7 +59,7 @@ impl Lease {
             is_over: false,
             postponed: now,
             lacks_entries: false,
-            candidate_behind: None,
+            stands_until: now,
             may_campaign: true,
         };
         Self { delays, state: Mutex::new(state), sooner: Notify::new(), is_silent: AtomicBool::new(false) }
@@ -180,14 +180,15 @@ impl Lease {
         self.state.lock().lacks_entries = true;
     }
 
-    /// A candidate has a less complete log, and gets no vote here.
-    pub(crate) fn note_candidate_behind(&self) {
-        self.state.lock().candidate_behind = Some(TypeConfig::now());
+    /// This replica stands for election until `until`, and other followers may do so at the same moment.
+    pub(super) fn stand(&self, until: Instant) {
+        self.state.lock().stands_until = until;
     }
 
-    /// Whether such a candidate has asked at or after `since`.
-    pub(super) fn is_ahead_of_candidate(&self, since: Instant) -> bool {
-        self.state.lock().candidate_behind.is_some_and(|at| at >= since)
+    /// Whether it does so now. It then refuses the pre-vote of a candidate with the same log and a higher id, so that two
+    /// candidates do not encourage each other and split the vote.
+    pub(crate) fn stands(&self) -> bool {
+        TypeConfig::now() < self.state.lock().stands_until
     }
 
     /// Sets whether this replica may start an election.

@@ -2,8 +2,8 @@
 //!
 //! A *reset* of the control connection means that the process at the other end may have ended, not that it is slow. If
 //! the leader's own connection is closed too and its host refuses a new one, it has: the lease ends, and the followers
-//! start an election at once, one after the other by rank. Otherwise they do so only if the leader stays silent for the
-//! shortest lease. Pre-vote makes a mistaken attempt harmless.
+//! start an election at once. Otherwise they do so one after the other by rank, and only if the leader stays silent for
+//! the shortest lease. Pre-vote makes a mistaken attempt harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,28 +68,29 @@ async fn still_follows(raft: &Raft, leader: u64) -> bool {
 
 /// For half a lease after the reset, starts elections if the leader's process has provably ended.
 async fn campaign_at_once(raft: &Raft, peers: &Peers, leader: u64, reset_at: Instant, lease: &Lease, disk: &Disk) {
+    let until = reset_at + lease.shortest() / 2;
     let mut turn = None;
     // The other voters may notice the end a moment later, so the first attempts follow each other closely.
     let mut pause = POLL;
-    while TypeConfig::now() < reset_at + lease.shortest() / 2
+    while TypeConfig::now() < until
         && let Some(rank) = led_by(raft, leader)
     {
         if peers.has_ended(leader) {
-            lease.process_ended(leader);
-            let now = TypeConfig::now();
-            let due = *turn.get_or_insert_with(|| {
-                tracing::info!(leader, "the leader's process has ended");
-                peers.open_data_connections();
-                now + STAGGER * rank
-            });
             let (voters, campaigns_last) = {
                 let metrics = raft.metrics();
                 let metrics = metrics.borrow_watched();
                 (metrics.membership_config.voter_ids().count(), disk.campaigns_last(&metrics, peers))
             };
-            // Of two remaining voters, the one with the shorter log cannot win, so the other need not wait for it.
-            let is_only_choice = pause == POLL && voters == 3 && lease.is_ahead_of_candidate(reset_at);
-            if (now >= due || is_only_choice) && !campaigns_last {
+            let now = TypeConfig::now();
+            let due = *turn.get_or_insert_with(|| {
+                tracing::info!(leader, "the leader's process has ended");
+                peers.open_data_connections();
+                // Of two remaining voters, only one grants the other's pre-vote, so neither has to wait.
+                if voters == 3 { now } else { now + STAGGER * rank }
+            });
+            lease.process_ended(leader);
+            if now >= due && !campaigns_last {
+                lease.stand(until);
                 lease.postpone_election();
                 if !still_follows(raft, leader).await || !campaign(raft).await {
                     return;
