@@ -19,6 +19,9 @@ use crate::types::{Entry, LogId, TypeConfig, Vote, log_id};
 
 /// Size limit of entries read at a time for replication and apply; openraft limits only their number.
 const READ_BYTES_MAX: u64 = 1 << 20;
+/// The same for a read that does not continue the previous one. A new leader finds the end of a follower's log by binary
+/// search, and each probe carries entries that the follower most likely has. No write is committed until then.
+const PROBE_BYTES_MAX: u64 = 16 << 10;
 
 /// The log as openraft sees it, which also serves as its reader. Cheap to clone.
 #[derive(Clone)]
@@ -27,6 +30,8 @@ pub(crate) struct LogStore {
     disk: Arc<Disk>,
     /// Whether an append has failed. Until openraft has learned of that, the log may be shorter than it believes.
     refused: Arc<AtomicBool>,
+    /// Where the last read for replication ended. Each follower has a reader of its own.
+    read_until: Option<u64>,
 }
 
 fn failed(error: &LogError) -> io::Error {
@@ -49,7 +54,7 @@ fn report(what: &'static str) -> quilt_storage::Completion {
 
 impl LogStore {
     pub(crate) fn new(engine: Arc<dyn LogEngine>, disk: Arc<Disk>) -> Self {
-        Self { engine, disk, refused: Arc::default() }
+        Self { engine, disk, refused: Arc::default(), read_until: None }
     }
 
     /// Wraps a completion so that the write counts as under way to the disk from now on.
@@ -150,7 +155,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if start >= end {
             return Ok(Vec::new());
         }
-        let records = match self.engine.read_limited(start..end, READ_BYTES_MAX) {
+        let bytes_max = if self.read_until == Some(start) { READ_BYTES_MAX } else { PROBE_BYTES_MAX };
+        let records = match self.engine.read_limited(start..end, bytes_max) {
             // Only replication reads here, and only a stream that has no use any more finds its entries purged: it has
             // failed, or another leader's snapshot has replaced the log. openraft would take an error for a broken disk.
             Err(LogError::Missing { first, .. }) if start < first => {
@@ -159,6 +165,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             }
             read => read.map_err(|error| failed(&error))?,
         };
+        self.read_until = Some(start + records.len() as u64);
         records.into_iter().map(|record| codec::from_record(record).map_err(Into::into)).collect()
     }
 }
@@ -176,6 +183,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        if vote.committed && self.disk.holds_vote(&Vote { committed: false, ..*vote }) {
+            // This only adds that the candidate has won. The durable vote refuses the same candidates and leaders, and
+            // entries become durable after this one.
+            self.engine.save_vote(codec::encode_vote(vote), self.timed(report("vote")));
+            self.disk.note_vote(Some(*vote));
+            return Ok(());
+        }
         let (done, durable) = oneshot::channel();
         let done = self.timed(move |result| {
             // The receiver is dropped only when the replica has stopped.
@@ -232,5 +246,29 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let position = LogPosition { index: upto.index, term: *upto.leader_id, leader: 0 };
         self.engine.purge(position, report("purge"));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::entry::RaftEntry as _;
+    use quilt_storage::LogRecord;
+
+    use super::*;
+    use crate::replica::Parts;
+
+    /// Probes of a follower's log are small; replication that continues after one is not.
+    #[tokio::test]
+    async fn only_a_read_that_continues_is_large() {
+        let log = Parts::memory().log;
+        let blank = codec::to_record(&Entry::new_blank(log_id(1, 0)));
+        log.append((0..50_000).map(|index| LogRecord { index, ..blank.clone() }).collect(), report("append"));
+        let mut reader = LogStore::new(log, Arc::default());
+        let probed = reader.limited_get_log_entries(0, 20_000).await.expect("they are there").len() as u64;
+        assert!((1..=PROBE_BYTES_MAX).contains(&probed), "{probed}");
+        let continued = reader.limited_get_log_entries(probed, 20_000).await.expect("they are there").len() as u64;
+        assert!(continued > probed * 10, "{continued} after {probed}");
+        let again = reader.limited_get_log_entries(30_000, 50_000).await.expect("they are there").len() as u64;
+        assert_eq!(again, probed);
     }
 }

@@ -238,7 +238,8 @@ fn voted(service: &Service, reply: &VoteResponse<TypeConfig>) -> VoteReply {
 async fn would_vote(service: &Service, request: &VoteRequest<TypeConfig>) -> Result<VoteReply, String> {
     let known = service.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await;
     let (vote, last) = known.map_err(|error| error.to_string())?;
-    let goes_first = request.last_log_id == last && service.id() < request.vote.leader_id.voted_for && service.lease.stands();
+    let goes_first =
+        request.last_log_id == last && service.id() < request.vote.leader_id.voted_for && service.lease.stands();
     let granted = !service.lease.holds() && !goes_first && request.last_log_id >= last && request.vote >= vote;
     Ok(voted(service, &VoteResponse::new(vote, last, granted)))
 }
