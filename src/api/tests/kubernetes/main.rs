@@ -29,6 +29,7 @@ mod request_scope;
 mod revocation;
 mod roles;
 mod secrets;
+mod selective_lists;
 mod service_accounts;
 mod services;
 mod short_lived;
