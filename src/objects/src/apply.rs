@@ -272,13 +272,9 @@ pub fn keep_times(old: &Value, new: &mut Value) {
 
 /// Whether two objects are equal apart from their records and their resourceVersion.
 fn same_content(old: &Value, new: &Value) -> bool {
-    let fields = |value: &'_ Value, skip: &'static [&'static str]| {
-        let map = value.as_object().cloned().unwrap_or_default();
-        map.into_iter().filter(move |(key, _)| !skip.contains(&key.as_str()))
-    };
-    let metadata =
-        |value: &Value| fields(value.get("metadata").unwrap_or(&Value::Null), &["managedFields", "resourceVersion"]);
-    fields(old, &["metadata"]).eq(fields(new, &["metadata"])) && metadata(old).eq(metadata(new))
+    let metadata = |value| place::get(value, &["metadata"]).unwrap_or(&Value::Null);
+    place::equal_except(old, new, &["metadata"])
+        && place::equal_except(metadata(old), metadata(new), &["managedFields", "resourceVersion"])
 }
 
 /// The fields that a write through this subresource cannot change.

@@ -149,6 +149,13 @@ pub fn keep(target: &mut Value, source: &Value, path: &[&str]) {
     set_or_remove(target, path, get(source, path).cloned());
 }
 
+/// Whether two objects have the same fields, apart from `ignored`. Any other value has no fields.
+pub fn equal_except(one: &Value, other: &Value, ignored: &[&str]) -> bool {
+    let [one, other] = [one, other]
+        .map(|value| value.as_object().into_iter().flatten().filter(|(key, _)| !ignored.contains(&key.as_str())));
+    one.eq(other)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -145,19 +145,6 @@ fn bound_to(kind: &Kind, object: &Value) -> Vec<u8> {
 
 /// Whether two objects only differ in their resourceVersion.
 pub(crate) fn same(old: &Value, new: &Value) -> bool {
-    let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else { return old == new };
-    old.len() == new.len()
-        && old.iter().zip(new).all(|((old_key, old_value), (new_key, new_value))| {
-            old_key == new_key
-                && if old_key == "metadata" { same_metadata(old_value, new_value) } else { old_value == new_value }
-        })
-}
-
-fn same_metadata(old: &Value, new: &Value) -> bool {
-    let without = |value: &Value| {
-        let mut map = value.as_object().cloned().unwrap_or_default();
-        map.remove("resourceVersion");
-        map
-    };
-    without(old) == without(new)
+    place::equal_except(old, new, &["metadata"])
+        && place::equal_except(&old["metadata"], &new["metadata"], &["resourceVersion"])
 }

@@ -19,11 +19,14 @@ pub fn plan(
     wanted: &Value,
     force: Force,
 ) -> Result<(WritePlan<Value>, bool), Problem> {
-    let exists = view.revision_of(&write.key(write.name)?)?.is_some();
+    let key = write.key(write.name)?;
+    let record = view.get(&key)?;
+    let exists = record.is_some();
     // The apply has already recorded the owners of the fields.
     let tracked = ObjectWrite { field_manager: None, ..*write };
     if exists || part != Part::Main {
-        let plan = update::plan(&tracked, view, part, &|old| applied(write, Some(old), wanted, force))?;
+        let make = |old: &Value| applied(write, Some(old), wanted, force);
+        let plan = update::plan_stored(&tracked, view, part, &key, record, &make)?;
         return Ok((plan, exists));
     }
     Ok((create::plan_in_place(&tracked, view, applied(write, None, wanted, force)?)?, exists))

@@ -2,6 +2,7 @@
 
 use quilt_objects::place;
 use quilt_objects::status::Status;
+use quilt_proto::{Key, Record};
 use quilt_raft::View;
 use serde_json::Value;
 
@@ -18,13 +19,24 @@ pub fn plan(
     part: Part,
     make: &(dyn Fn(&Value) -> Result<Value, Problem> + Sync),
 ) -> Result<WritePlan<Value>, Problem> {
-    let (kind, root_key) = (write.kind, &write.store().root_key);
     let key = write.key(write.name)?;
-    let record = view.get(&key)?.ok_or_else(|| Problem::not_found(kind, write.name))?;
-    let old = records::parse(root_key, kind, &record)?;
+    plan_stored(write, view, part, &key, view.get(&key)?, make)
+}
+
+/// As [`plan`], for a caller that has read the record at `key`.
+pub(super) fn plan_stored(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    part: Part,
+    key: &Key,
+    record: Option<Record>,
+    make: &(dyn Fn(&Value) -> Result<Value, Problem> + Sync),
+) -> Result<WritePlan<Value>, Problem> {
+    let record = record.ok_or_else(|| Problem::not_found(write.kind, write.name))?;
+    let old = records::parse(&write.store().root_key, write.kind, &record)?;
     let new = make(&old)?;
     check_preconditions(write, &old, &new)?;
-    admission::plan(write, view, part, &key, Some((&old, &record)), new)
+    admission::plan(write, view, part, key, Some((&old, &record)), new)
 }
 
 /// Checks the uid and the resourceVersion in the new version, if any, against the stored object.

@@ -397,8 +397,9 @@ fn validate(kind: &Kind, part: Part, old: Option<&Value>, object: &Value, rules:
             Cow::Owned(go_form::without_empty_structs(kind, object))
         }
     };
-    let (object, old) = (strip(object), old.map(strip));
-    let (object, old) = (&*object, old.as_deref());
+    let stripped = strip(object);
+    let old = old.map(|old| if old == object { Cow::Borrowed(&*stripped) } else { strip(old) });
+    let (object, old) = (&*stripped, old.as_deref());
     let mut findings = match (old, part) {
         (Some(old), Part::Status | Part::Approval) => validate::check_status(kind, object, old, rules),
         (Some(old), Part::Resize) => validate::pod::resize::check(kind, object, old, rules),

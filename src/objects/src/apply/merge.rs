@@ -25,7 +25,8 @@ impl Type<'_> {
             (Topology::Members, Value::Object(old), Value::Null) if !old.is_empty() => live.clone(),
             (Topology::Items(_) | Topology::Values, Value::Array(old), Value::Null) if !old.is_empty() => live.clone(),
             (Topology::Members, Value::Object(old), Value::Object(new)) => {
-                let mut map = old.clone();
+                let others = old.iter().filter(|(key, _)| !new.contains_key(*key));
+                let mut map: Map<_, _> = others.map(|(key, value)| (key.clone(), value.clone())).collect();
                 for (key, value) in new {
                     let value = match old.get(key) {
                         Some(old) => self.member(key).merged(old, value),

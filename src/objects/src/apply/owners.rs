@@ -120,7 +120,7 @@ impl<'a> Change<'a> {
         let last = managers.take(self.writer);
         managers.set(Record { manager: self.writer.clone(), fields, time: now.to_owned() });
         let mut merged = ty.merged(live, applied);
-        if let Some(last) = last {
+        if let Some(last) = last.filter(|last| self.omits_fields_of(last, managers)) {
             // An applied empty list stays, although it contains nothing that could be owned.
             merged = ty.merged(&self.prune(merged, managers, &last), applied);
         }
@@ -149,10 +149,6 @@ impl<'a> Change<'a> {
     fn prune(&self, merged: Value, managers: &Managers, last: &Record) -> Value {
         let own_version = &self.writer.api_version;
         let last_version = &last.manager.api_version;
-        let still_applied = managers.get(self.writer).is_some_and(|own| own.fields.contains(&last.fields));
-        if last.fields.is_empty() || (own_version == last_version && still_applied) {
-            return merged;
-        }
         let Some(ty) = self.ty(last_version) else { return merged };
         let Some(whole) = self.convert(&merged, own_version, last_version) else { return merged };
         let last_fields = ty.with_parents(&last.fields);
@@ -167,6 +163,12 @@ impl<'a> Change<'a> {
             Some(result) => result.into_owned(),
             None => merged,
         }
+    }
+
+    /// Whether the writer may have left out a field of its `last` apply.
+    fn omits_fields_of(&self, last: &Record, managers: &Managers) -> bool {
+        let still_applied = managers.get(self.writer).is_some_and(|own| own.fields.contains(&last.fields));
+        !(last.fields.is_empty() || (self.writer.api_version == last.manager.api_version && still_applied))
     }
 
     /// `pruned` with all fields of `whole` that somebody owns. Both are in the version `at`.

@@ -30,6 +30,14 @@ const REPAIRS_MAX: usize = 100;
 /// # Errors
 /// Invalid YAML, no document or several, and more values or levels than a JSON body may have.
 pub fn yaml(body: &[u8]) -> Result<Parsed, DecodeError> {
+    // Programs apply JSON, which has a faster parser. YAML has its own rules for floats and repeated keys.
+    if body.starts_with(b"{\"")
+        && body.len() <= MAX_BODY_BYTES
+        && let Ok(value) = super::parse_unique(body)
+        && !has_float(&value)
+    {
+        return Ok(value.into());
+    }
     let mut documents = yaml_documents(body)?.into_iter();
     match (documents.next(), documents.next()) {
         (Some(document), None) => Ok(document.parsed),
@@ -39,6 +47,14 @@ pub fn yaml(body: &[u8]) -> Result<Parsed, DecodeError> {
             column: 1,
             problem: "a second document begins here, but a request may have only one object".into(),
         }),
+    }
+}
+
+fn has_float(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().any(has_float),
+        Value::Object(map) => map.values().any(has_float),
+        _ => value.is_number() && !value.is_i64(),
     }
 }
 

@@ -92,11 +92,7 @@ pub(crate) async fn patch(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
 pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All)?;
     let dry_run = request.query.dry_run()?;
-    let document = decode::yaml(&bytes)?;
-    if request.api.replica.is_active(Feature::UpstreamRules) {
-        refuse_undeclared(request, &document.value)?;
-    }
-    let decoded = apply::decode(&*request.kind, document, request.query.field_validation()?)?;
+    let decoded = decode_applied(request, &bytes)?;
     let mut wanted = decoded.object;
     if place::text_or_empty(&wanted, &["metadata", "name"]).is_empty() {
         place::set(&mut wanted, &["metadata", "name"], request.name.as_str());
@@ -112,6 +108,19 @@ pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
     .await?;
     let code = if created.into_inner() { StatusCode::CREATED } else { StatusCode::OK };
     update::respond_with_object(request, form, code, outcome, &[decoded.warnings, warnings].concat())
+}
+
+fn decode_applied(request: &KubeRequest, bytes: &[u8]) -> Result<Decoded, Problem> {
+    let (document, validation) = (decode::yaml(bytes)?, request.query.field_validation()?);
+    // A body without unknown or duplicate fields is decoded only once.
+    if let Ok(decoded) = apply::decode(&*request.kind, document, FieldValidation::Strict) {
+        return Ok(decoded);
+    }
+    let document = decode::yaml(bytes)?;
+    if request.api.replica.is_active(Feature::UpstreamRules) {
+        refuse_undeclared(request, &document.value)?;
+    }
+    Ok(apply::decode(&*request.kind, document, validation)?)
 }
 
 /// An apply cannot own an unknown field, whatever `fieldValidation` says.

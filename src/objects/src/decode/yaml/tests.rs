@@ -212,3 +212,15 @@ proptest::proptest! {
         proptest::prop_assert_eq!(read(&json.to_string()), Ok(json));
     }
 }
+
+#[test]
+fn json_is_read_as_the_yaml_parser_reads_it() {
+    for text in [
+        r#"{"a":[1,-2,true,null,"yes","\u00e4\n"],"<<":{"b":"~"},"c":{}}"#,
+        r#"{"a":1.0,"b":1e3,"c":18446744073709551615,"d":-0}"#,
+        r#"{"a":1,"a":2}"#,
+    ] {
+        let documents = yaml_documents(text.as_bytes()).expect("valid");
+        assert_eq!(yaml(text.as_bytes()).expect("valid"), documents[0].parsed, "{text}");
+    }
+}
