@@ -8,13 +8,19 @@ use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-pub(in crate::transport) use tonic::transport::Channel;
 use tonic::transport::Endpoint;
+use tower::util::MapRequest;
 
+use super::one_frame::end_forward_early;
 use super::purpose::Purpose;
 use super::stream::PeerStream;
 use super::tls::{self, Tls};
 use crate::host::Handle;
+
+type Request = http::Request<tonic::body::Body>;
+
+/// A connection for gRPC.
+pub(in crate::transport) type Channel = MapRequest<tonic::transport::Channel, fn(Request) -> Request>;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection that does not answer a ping for this long is closed, which detects silent network failures.
@@ -73,5 +79,5 @@ fn channel(id: u64, address: &str, tls: Arc<Tls>, purpose: Purpose) -> Result<Ch
             Ok::<_, io::Error>(TokioIo::new(PeerStream::new(stream, id, None)))
         }
     });
-    Ok(endpoint.connect_with_connector_lazy(connector))
+    Ok(Channel::new(endpoint.connect_with_connector_lazy(connector), end_forward_early))
 }

@@ -3,6 +3,7 @@
 
 mod accept;
 mod dial;
+mod one_frame;
 #[cfg(test)]
 mod peer_authentication;
 mod purpose;
