@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Bound;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::RwLock;
 use quilt_objects::select::stored::{Attribute, Found, Term};
@@ -63,6 +64,8 @@ pub(super) struct AttributeIndex {
     hasher: RandomState,
     /// The postings and the revision that they show; `None` until they are built. Never held while records are read.
     built: RwLock<Option<(Revision, Postings)>>,
+    /// The memory of the postings. Requests of other clusters read it, and must not wait for the lock.
+    bytes: AtomicUsize,
     /// Held during long work, so that it is done once for all requests that wait.
     refreshing: tokio::sync::Mutex<()>,
 }
@@ -73,12 +76,13 @@ impl AttributeIndex {
             subject,
             hasher: RandomState::new(),
             built: RwLock::default(),
+            bytes: AtomicUsize::new(0),
             refreshing: tokio::sync::Mutex::default(),
         }
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.built.read().as_ref().map_or(0, |(_, postings)| postings.bytes())
+        self.bytes.load(Ordering::Relaxed)
     }
 
     /// How many objects fulfilled `term` when the index was last used. `None` if it is not built.
@@ -107,6 +111,7 @@ impl AttributeIndex {
             // Other clusters get their turn.
             tokio::task::yield_now().await;
         }
+        self.bytes.store(postings.bytes(), Ordering::Relaxed);
         let mut built = self.built.write();
         let outdated = match &*built {
             Some((reached, _)) if *reached >= view.revision() => None,
@@ -174,6 +179,7 @@ impl AttributeIndex {
         if let Some((reached, postings)) = self.built.write().as_mut().filter(|built| built.0 < view.revision()) {
             keys.iter().zip(states).for_each(|(key, state)| self.put(postings, key, state));
             *reached = view.revision();
+            self.bytes.store(postings.bytes(), Ordering::Relaxed);
         }
         Ok(true)
     }
