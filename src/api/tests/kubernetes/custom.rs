@@ -53,7 +53,7 @@ impl Plane {
         self.patch(&format!("{DEFINITIONS}/databases.example.com"), MERGE, change).await.expect(200);
     }
 
-    async fn defined() -> Self {
+    pub(crate) async fn defined() -> Self {
         let plane = Self::start().await;
         plane.define(&definition()).await;
         plane

@@ -15,6 +15,7 @@ mod custom;
 mod deletion;
 mod documents;
 mod field_managers;
+mod forms;
 mod history;
 mod https_server;
 mod kubelets;

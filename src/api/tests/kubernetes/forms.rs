@@ -1,0 +1,154 @@
+//! Answers in protobuf, and Tables that are written from the stored bytes.
+
+use axum::body::Body;
+use http::Method;
+use http_body_util::BodyExt as _;
+use quilt_objects::registry::registry;
+use quilt_objects::{decode, protobuf};
+use serde_json::{Value, json};
+
+use crate::custom::DATABASES;
+use crate::support::{CONFIG_MAPS, PODS, Plane, config_map, pod};
+
+const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
+const METADATA: &str = "application/vnd.kubernetes.protobuf;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
+const TABLE: &str = "application/json;as=Table;g=meta.k8s.io;v=v1";
+
+fn take_varint(bytes: &mut &[u8]) -> usize {
+    let (digits, rest) = bytes.split_at(bytes.iter().position(|byte| *byte < 0x80).expect("a number") + 1);
+    *bytes = rest;
+    digits.iter().rev().fold(0, |value, digit| value << 7 | usize::from(digit & 0x7f))
+}
+
+/// The values of a field, in a message that has only messages and texts.
+fn fields(mut message: &[u8], number: usize) -> Vec<&[u8]> {
+    let mut found = Vec::new();
+    while !message.is_empty() {
+        let (tag, length) = (take_varint(&mut message), take_varint(&mut message));
+        let (value, rest) = message.split_at(length);
+        found.extend((tag >> 3 == number).then_some(value));
+        message = rest;
+    }
+    found
+}
+
+/// Decodes an object as the type that its envelope names.
+fn decode(bytes: &[u8]) -> Value {
+    let meta = fields(bytes.strip_prefix(b"k8s\0").expect("an envelope"), 1)[0];
+    let text = |number| std::str::from_utf8(fields(meta, number)[0]).expect("text");
+    decode::protobuf(registry(), protobuf::target(text(1), text(2)).expect("a type"), bytes).expect("protobuf").object
+}
+
+#[tokio::test]
+async fn a_client_that_accepts_only_protobuf_gets_it() {
+    let plane = Plane::start().await;
+    let created = plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
+    let get = async |path: String, accept: &str| {
+        let response = plane.get_as(&path, accept).await;
+        assert_eq!(response.headers["content-type"], PROTOBUF);
+        decode(&response.bytes)
+    };
+    assert_eq!(get(format!("{CONFIG_MAPS}/a"), PROTOBUF).await, created);
+    assert_eq!(get(format!("{CONFIG_MAPS}/b"), PROTOBUF).await["code"], 404);
+    assert_eq!(get(format!("{CONFIG_MAPS}?watch=true&labelSelector=%21"), PROTOBUF).await["code"], 400);
+    let partial =
+        json!({"apiVersion": "meta.k8s.io/v1", "kind": "PartialObjectMetadata", "metadata": created["metadata"]});
+    assert_eq!(get(format!("{CONFIG_MAPS}/a"), METADATA).await, partial);
+
+    plane.post(CONFIG_MAPS, &config_map("b")).await.expect(201);
+    for query in ["", "?limit=1", "?labelSelector=none"] {
+        let path = format!("{CONFIG_MAPS}{query}");
+        assert_eq!(get(path.clone(), PROTOBUF).await, plane.get(&path).await.expect(200), "{query}");
+    }
+    let list = get(format!("{CONFIG_MAPS}?fieldSelector=metadata.name%3Da"), METADATA).await;
+    assert_eq!(list["kind"], "PartialObjectMetadataList");
+    assert_eq!(list["items"], json!([{"metadata": created["metadata"]}]));
+}
+
+#[tokio::test]
+async fn watches_send_events_and_bookmarks_as_protobuf() {
+    let plane = Plane::start().await;
+    let created = plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
+    let query = "watch=true&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
+    for (accept, kind) in [(PROTOBUF, "ConfigMap"), (METADATA, "PartialObjectMetadata")] {
+        let path = format!("{CONFIG_MAPS}?fieldSelector=metadata.name%3Da&{query}");
+        let request = Plane::request(Method::GET, &path).header("accept", accept);
+        let response = plane.send(request.body(Body::empty()).expect("a request")).await;
+        assert_eq!(response.headers()["content-type"], format!("{PROTOBUF};stream=watch"));
+        let (mut body, mut events) = (response.into_body(), Vec::new());
+        while events.len() < 2 {
+            let chunk = body.frame().await.expect("a frame").expect("no error").into_data().expect("data");
+            let mut frames = &*chunk;
+            while let Some((length, rest)) = frames.split_first_chunk::<4>() {
+                let (event, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);
+                events.push((fields(event, 1)[0].to_vec(), decode(fields(fields(event, 2)[0], 1)[0])));
+                frames = rest;
+            }
+        }
+        let [(added, object), (bookmark, end)] = events.as_slice() else { panic!("{events:?}") };
+        assert_eq!((added.as_slice(), bookmark.as_slice()), (&b"ADDED"[..], &b"BOOKMARK"[..]));
+        assert_eq!((&object["metadata"], &object["kind"]), (&created["metadata"], &json!(kind)));
+        assert_eq!(end["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
+    }
+}
+
+/// Its end is rendered while it is sent, from the snapshot of its beginning.
+#[tokio::test]
+async fn a_list_in_protobuf_may_be_larger_than_what_is_kept_in_memory() {
+    let plane = Plane::start().await;
+    for number in 0..9 {
+        let metadata = json!({"name": format!("m{number}"), "labels": {"size": "large"}});
+        plane.post(CONFIG_MAPS, &json!({"metadata": metadata, "data": {"a": "x".repeat(1_000_000)}})).await.expect(201);
+    }
+    let request = Plane::request(Method::GET, &format!("{CONFIG_MAPS}?labelSelector=size")).header("accept", PROTOBUF);
+    let response = plane.send(request.body(Body::empty()).expect("a request")).await;
+    plane.delete(&format!("{CONFIG_MAPS}/m8"), &Value::Null).await.expect(200);
+    let bytes = response.into_body().collect().await.expect("a body").to_bytes();
+    let items = fields(fields(&bytes[4..], 2)[0], 2);
+    let sizes: Vec<usize> = items.iter().map(|item| fields(fields(item, 2)[0], 2)[0].len()).collect();
+    assert_eq!(sizes, [1_000_000; 9]);
+}
+
+#[tokio::test]
+async fn clients_that_prefer_protobuf_get_it_for_the_kinds_of_kubernetes() {
+    let plane = Plane::defined().await;
+    let go = format!("{PROTOBUF},application/json");
+    let workloads = "/apis/quilt.sh/v1/workloads";
+    for (path, media_type) in [(PODS, PROTOBUF), (DATABASES, "application/json"), (workloads, "application/json")] {
+        let response = plane.get_as(path, &go).await;
+        assert_eq!(
+            (response.status, response.headers["content-type"].to_str().ok()),
+            (200, Some(media_type)),
+            "{path}"
+        );
+    }
+    plane.get_as(DATABASES, PROTOBUF).await.refusal(406, "NotAcceptable");
+}
+
+/// The answer to a write is made from the whole document, and that to a read from the stored bytes.
+#[tokio::test]
+async fn tables_of_reads_are_those_of_writes() {
+    let plane = Plane::defined().await;
+    let column = |name: &str, path: &str| json!({"name": name, "type": "string", "jsonPath": path});
+    let columns = [column("A", ".spec.engine"), column("B", ".metadata.labels.*"), column("C", ".apiVersion")];
+    let patch = json!([{"op": "add", "path": "/spec/versions/0/additionalPrinterColumns", "value": columns}]);
+    let definition = format!("{}/databases.example.com", crate::custom::DEFINITIONS);
+    plane.patch(&definition, "application/json-patch+json", &patch).await.expect(200);
+    for include in ["Metadata", "Object", "None"] {
+        let name = include.to_lowercase();
+        let database = json!({"metadata": {"name": name, "labels": {"a": "b"}}, "spec": {"engine": "\"x\""}});
+        for (path, object) in [(PODS, pod(&name)), (DATABASES, database)] {
+            let request =
+                Plane::request(Method::POST, &format!("{path}?includeObject={include}")).header("accept", TABLE);
+            let mut written = plane.call(request.body(object.to_string().into()).expect("a request")).await.expect(201);
+            let mut read = plane.get_as(&format!("{path}/{name}?includeObject={include}"), TABLE).await.expect(200);
+            if path == PODS {
+                // The age may differ.
+                (written["rows"][0]["cells"][4], read["rows"][0]["cells"][4]) = (Value::Null, Value::Null);
+            } else {
+                assert_eq!(read["rows"][0]["cells"], json!([name, "\"x\"", "b", "example.com/v1"]));
+            }
+            assert_eq!(read, written, "{path} {include}");
+        }
+    }
+}
