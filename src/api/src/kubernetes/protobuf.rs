@@ -13,7 +13,7 @@ use crate::http::route::{self, Target};
 
 /// Whether clients that prefer protobuf get it although they accept JSON too, as client-go does. JSON is cheaper for a
 /// replica, which stores it, but the client saves much more than the replica spends.
-const IS_SERVED_IF_PREFERRED: bool = false;
+const IS_SERVED_IF_PREFERRED: bool = true;
 
 /// Their answers come from a container or a node, and are passed on as they are.
 const RELAYED: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];

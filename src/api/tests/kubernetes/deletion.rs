@@ -78,7 +78,11 @@ async fn deleted_objects_are_returned() {
         let one = format!("{path}/a");
         for (accept, expected) in [("application/json", kind), (go, kind), ("*/*", "Status")] {
             let created = plane.post(path, &object).await.expect(201);
-            let deleted = plane.delete_as(&one, accept).await.expect(200);
+            let mut answer = plane.delete_as(&one, accept).await;
+            if accept == go {
+                answer.body = crate::forms::decode(&answer.bytes);
+            }
+            let deleted = answer.expect(200);
             assert_eq!(deleted["kind"], expected, "{path} {accept}");
             if expected != "Status" {
                 assert_eq!(deleted["metadata"]["uid"], created["metadata"]["uid"]);

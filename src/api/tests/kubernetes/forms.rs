@@ -33,7 +33,7 @@ fn fields(mut message: &[u8], number: usize) -> Vec<&[u8]> {
 }
 
 /// Decodes an object as the type that its envelope names.
-fn decode(bytes: &[u8]) -> Value {
+pub(crate) fn decode(bytes: &[u8]) -> Value {
     let meta = fields(bytes.strip_prefix(b"k8s\0").expect("an envelope"), 1)[0];
     let text = |number| std::str::from_utf8(fields(meta, number)[0]).expect("text");
     decode::protobuf(registry(), protobuf::target(text(1), text(2)).expect("a type"), bytes).expect("protobuf").object
