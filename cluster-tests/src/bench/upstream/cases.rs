@@ -108,7 +108,7 @@ impl Work {
 
     pub(super) async fn measure(self, side: &Side, slice: usize) -> Result<Vec<Figure>> {
         let cost = match self {
-            Self::Send(request) => side.measure_cost(request.repeat(side, AT_ONCE)).await?,
+            Self::Send(request) => side.measure_cost(request.repeat(side, AT_ONCE.min(side.sizes.pods))).await?,
             Self::Deployment => side.measure_cost(deploy(side, slice)).await?,
             Self::WatchByLabel | Self::WatchByNode => side.measure_cost(self.create_watched(side)).await?,
             Self::List(request) => {
