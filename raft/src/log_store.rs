@@ -183,13 +183,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        if vote.committed && self.disk.holds_vote(&Vote { committed: false, ..*vote }) {
-            // This only adds that the candidate has won. The durable vote refuses the same candidates and leaders, and
-            // entries become durable after this one.
-            self.engine.save_vote(codec::encode_vote(vote), self.timed(report("vote")));
-            self.disk.note_vote(Some(*vote));
-            return Ok(());
-        }
         let (done, durable) = oneshot::channel();
         let done = self.timed(move |result| {
             // The receiver is dropped only when the replica has stopped.
