@@ -157,6 +157,11 @@ async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>, is_
                 let why = run_session(stream, &session).await;
                 session.send_replace(None);
                 tracing::info!(peer = dial.hello.to, %why, "control connection closed");
+                // A read or a write may be the first to find the end. Silence says nothing about the peer's process.
+                if why.kind() != io::ErrorKind::TimedOut {
+                    // The receiver is dropped when this replica stops.
+                    let _ = dial.resets.send(dial.hello.to);
+                }
                 if opened.elapsed() >= RETRY_MIN {
                     // The next attempt tells whether the peer's process has ended, and an election may wait for that.
                     pause = RETRY_UNDECIDED;
@@ -173,7 +178,7 @@ async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>, is_
 }
 
 async fn connect(dial: &Dial) -> io::Result<PeerStream> {
-    let stream = wire::control(&dial.tls, &dial.address, dial.hello.to, dial.resets.clone()).await?;
+    let stream = wire::control(&dial.tls, &dial.address, dial.hello.to).await?;
     introduce(stream, &dial.hello).await
 }
 

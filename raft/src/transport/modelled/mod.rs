@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quilt_proto::ReplicaId;
-use tokio::sync::mpsc;
 use tower::Service as _;
 
 pub(super) use call::Channel;
@@ -68,21 +67,16 @@ pub(crate) fn make_ready(_: &Listener) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a control connection. `resets` receives the peer's id when it closes or resets the connection.
-pub(super) async fn control(
-    tls: &Tls,
-    address: &str,
-    id: u64,
-    resets: mpsc::UnboundedSender<u64>,
-) -> io::Result<PeerStream> {
+/// Opens a control connection.
+pub(super) async fn control(tls: &Tls, address: &str, id: u64) -> io::Result<PeerStream> {
     let there = tls.net.reach(&tls.host, address).await?;
     if there.host.id() != id {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, "another replica answers at this address"));
     }
     let (ours, theirs) = conn::connect(&tls.net, &tls.host, &there.host);
     let peer = tls.host.id();
-    drop(there.host.spawn(there.accepts.control(PeerStream::new(theirs, peer, None))));
-    Ok(PeerStream::new(ours, id, Some(resets)))
+    drop(there.host.spawn(there.accepts.control(PeerStream::new(theirs, peer))));
+    Ok(PeerStream::new(ours, id))
 }
 
 #[allow(clippy::unnecessary_wraps)]

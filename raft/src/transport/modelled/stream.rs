@@ -1,4 +1,4 @@
-//! [`PeerStream`]: a control connection that knows its peer and reports when the peer closes it.
+//! [`PeerStream`]: a control connection that knows its peer.
 
 use std::io;
 use std::pin::Pin;
@@ -6,33 +6,23 @@ use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::mpsc;
 
 use super::conn::{End, Item};
 
 pub(crate) struct PeerStream {
     end: End,
     peer: u64,
-    /// Receives the peer's id once, when the peer closes or resets the connection.
-    resets: Option<mpsc::UnboundedSender<u64>>,
     /// Data that has arrived and was not read yet.
     held: Bytes,
 }
 
 impl PeerStream {
-    pub(super) fn new(end: End, peer: u64, resets: Option<mpsc::UnboundedSender<u64>>) -> Self {
-        Self { end, peer, resets, held: Bytes::new() }
+    pub(super) fn new(end: End, peer: u64) -> Self {
+        Self { end, peer, held: Bytes::new() }
     }
 
     pub(in crate::transport) const fn peer(&self) -> u64 {
         self.peer
-    }
-
-    fn ended(&mut self) {
-        if let Some(resets) = self.resets.take() {
-            // The receiver is dropped when this replica stops.
-            let _ = resets.send(self.peer);
-        }
     }
 }
 
@@ -43,13 +33,9 @@ impl AsyncRead for PeerStream {
             match this.end.reader.poll_next(cx) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(Item::Data(bytes))) => this.held = bytes,
-                Poll::Ready(Ok(Item::End)) => {
-                    this.ended();
-                    return Poll::Ready(Ok(()));
-                }
+                Poll::Ready(Ok(Item::End)) => return Poll::Ready(Ok(())),
                 Poll::Ready(Ok(Item::Head(_) | Item::Trailers(_))) => {}
                 Poll::Ready(Err(broken)) => {
-                    this.ended();
                     return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionReset, broken)));
                 }
             }

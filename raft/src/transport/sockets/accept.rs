@@ -34,7 +34,7 @@ async fn handshake(acceptor: TlsAcceptor, socket: TcpStream) -> io::Result<PeerS
     let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let peer = leaf.and_then(tls::replica_of);
     let peer = peer.ok_or_else(|| io::Error::other("the peer's certificate names no replica"))?;
-    Ok(PeerStream::new(stream, peer, None))
+    Ok(PeerStream::new(stream, peer))
 }
 
 /// Accepts peers until the replica stops. The runtime `apart` serves snapshots, the current one everything else.

@@ -7,7 +7,6 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
 use tonic::transport::Endpoint;
 use tower::util::MapRequest;
 
@@ -29,16 +28,11 @@ pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(2);
 pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Opens a control connection. `resets` receives the peer's id when it closes or resets the connection.
-pub(in crate::transport) async fn control(
-    tls: &Tls,
-    address: &str,
-    id: u64,
-    resets: mpsc::UnboundedSender<u64>,
-) -> io::Result<PeerStream> {
+/// Opens a control connection.
+pub(in crate::transport) async fn control(tls: &Tls, address: &str, id: u64) -> io::Result<PeerStream> {
     let socket = connect(address, Purpose::Control).await?;
     let stream = tls.control_connector().connect(tls::server_name(id), socket).await?;
-    Ok(PeerStream::new(stream, id, Some(resets)))
+    Ok(PeerStream::new(stream, id))
 }
 
 /// Prepares a connection for the log. The current runtime opens it on first use and reopens it when it is lost.
@@ -76,7 +70,7 @@ fn channel(id: u64, address: &str, tls: Arc<Tls>, purpose: Purpose) -> Result<Ch
         async move {
             let socket = connect(&address, purpose).await?;
             let stream = tls.data_connector().connect(tls::server_name(id), socket).await?;
-            Ok::<_, io::Error>(TokioIo::new(PeerStream::new(stream, id, None)))
+            Ok::<_, io::Error>(TokioIo::new(PeerStream::new(stream, id)))
         }
     });
     Ok(Channel::new(endpoint.connect_with_connector_lazy(connector), end_forward_early))

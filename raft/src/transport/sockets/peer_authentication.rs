@@ -14,7 +14,6 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
 use tonic::Code;
 
@@ -67,8 +66,7 @@ fn received_from(replica: &Replica) -> Vec<u64> {
 
 /// Introduces itself on a control connection.
 async fn connect_control(tls: &Tls, address: &str, hello: &Hello) -> io::Result<()> {
-    let (resets, _unused) = mpsc::unbounded_channel();
-    let stream = control(tls, address, 1, resets).await?;
+    let stream = control(tls, address, 1).await?;
     introduce(stream, hello).await.map(drop)
 }
 
@@ -142,7 +140,7 @@ async fn connect_with(
     let mut socket = TcpStream::connect(address).await?;
     socket.write_all(&[Purpose::Control.byte()]).await?;
     let stream = TlsConnector::from(Arc::new(config)).connect(tls::server_name(1), socket).await?;
-    introduce(PeerStream::new(stream, 1, None), hello).await.map(drop)
+    introduce(PeerStream::new(stream, 1), hello).await.map(drop)
 }
 
 /// A peer is refused, whatever its introduction says, if its certificate names no replica or another one, comes from
@@ -200,8 +198,7 @@ async fn a_client_checks_the_identity_of_the_server() {
     let authority = Authority::new();
     let (replica, address, _silent) = one_of_three(&authority).await;
     let tls = Arc::new(Tls::new(ReplicaId(2), authority.identity(ReplicaId(2))).expect("its own"));
-    let (resets, _unused) = mpsc::unbounded_channel();
-    let refused = in_time(control(&tls, &address, 3, resets)).await.err();
+    let refused = in_time(control(&tls, &address, 3)).await.err();
     assert!(refused.as_ref().is_some_and(|error| error.to_string().contains("not valid for name")), "{refused:?}");
 
     // The introduction is right, so that only the server's name can prevent the requests.

@@ -1,4 +1,4 @@
-//! [`PeerStream`]: a TLS connection between replicas that knows its peer and reports when the peer closes it.
+//! [`PeerStream`]: a TLS connection between replicas that knows its peer.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -6,7 +6,6 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
 
@@ -18,29 +17,15 @@ pub(in crate::transport) struct PeerId(pub(in crate::transport) u64);
 pub(in crate::transport) struct PeerStream {
     stream: TlsStream<TcpStream>,
     peer: PeerId,
-    /// Receives the peer's id once, when the peer closes or resets the connection: then its process has ended and is
-    /// not just slow.
-    resets: Option<mpsc::UnboundedSender<u64>>,
 }
 
 impl PeerStream {
-    pub(in crate::transport) fn new(
-        stream: impl Into<TlsStream<TcpStream>>,
-        peer: u64,
-        resets: Option<mpsc::UnboundedSender<u64>>,
-    ) -> Self {
-        Self { stream: stream.into(), peer: PeerId(peer), resets }
+    pub(in crate::transport) fn new(stream: impl Into<TlsStream<TcpStream>>, peer: u64) -> Self {
+        Self { stream: stream.into(), peer: PeerId(peer) }
     }
 
     pub(in crate::transport) const fn peer(&self) -> u64 {
         self.peer.0
-    }
-
-    fn ended(&mut self) {
-        if let Some(resets) = self.resets.take() {
-            // The receiver is dropped when this replica stops.
-            let _ = resets.send(self.peer.0);
-        }
     }
 
     fn inner(self: Pin<&mut Self>) -> Pin<&mut TlsStream<TcpStream>> {
@@ -57,15 +42,8 @@ impl Connected for PeerStream {
 }
 
 impl AsyncRead for PeerStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        let result = self.as_mut().inner().poll_read(cx, buf);
-        match &result {
-            Poll::Ready(Ok(())) if buf.filled().len() == before && buf.remaining() > 0 => self.ended(),
-            Poll::Ready(Err(_)) => self.ended(),
-            _ => {}
-        }
-        result
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.inner().poll_read(cx, buf)
     }
 }
 
