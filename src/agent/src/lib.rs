@@ -244,5 +244,8 @@ async fn serve(
 #[must_use]
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the one library of cryptography here")]
 pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    use rustls::crypto::ring::{default_provider, kx_group};
+    // The client's order decides. rustls would choose P-384, which takes a replica milliseconds for each handshake.
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }

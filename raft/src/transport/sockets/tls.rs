@@ -142,7 +142,10 @@ pub fn replica_of(certificate: &CertificateDer<'_>) -> Option<u64> {
 #[must_use]
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the one library of cryptography here")]
 pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    use rustls::crypto::ring::{default_provider, kx_group};
+    // X25519 comes first, as in Go and OpenSSL. rustls would choose P-384, which takes milliseconds for a handshake.
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }
 
 /// Begins the configuration of a TLS client.
