@@ -21,6 +21,8 @@ pub const BATCH_BYTES_MAX: usize = 32 << 10;
 /// Bytes of Events that one recorder may write about a cluster at once, and per second after that: about 20 Events.
 const BURST_BYTES: u64 = 256 << 10;
 const BYTES_PER_SECOND: u64 = 16 << 10;
+/// The pause once that is used up. Without it, each Event would be a transaction of its own.
+const PAUSE_MS: u64 = 1_000;
 /// Events remembered, so that a repetition increments the count of an Event instead of creating another.
 const REMEMBERED_MAX: usize = 2_000;
 /// Longer messages are truncated.
@@ -163,6 +165,7 @@ pub struct Recorder {
     /// Bytes that may be written, as of `counted_ms`. Negative after an Event that was larger than the rest.
     allowance: i64,
     counted_ms: Option<u64>,
+    paused_until_ms: u64,
     dropped: u64,
     /// The time in the name of the last Event.
     named_ns: u64,
@@ -177,6 +180,7 @@ impl Recorder {
             recorded: HashMap::new(),
             allowance: i64::try_from(BURST_BYTES).unwrap_or(i64::MAX),
             counted_ms: None,
+            paused_until_ms: 0,
             dropped: 0,
             named_ns: 0,
         }
@@ -206,7 +210,7 @@ impl Recorder {
         }
         self.refill(now_ms);
         let owed = u64::try_from(1_i64.saturating_sub(self.allowance)).unwrap_or(0);
-        Some(now_ms.saturating_add(owed.saturating_mul(1_000).div_ceil(BYTES_PER_SECOND)))
+        Some(now_ms.saturating_add(owed.saturating_mul(1_000).div_ceil(BYTES_PER_SECOND)).max(self.paused_until_ms))
     }
 
     fn refill(&mut self, now_ms: u64) {
@@ -238,6 +242,9 @@ impl Recorder {
             bytes = bytes.saturating_add(size);
             self.allowance = self.allowance.saturating_sub(i64::try_from(size).unwrap_or(i64::MAX));
             ops.push(op);
+        }
+        if self.allowance <= 0 {
+            self.paused_until_ms = now_ms.saturating_add(PAUSE_MS);
         }
         (!ops.is_empty()).then(|| Txn::new(Vec::new(), ops))
     }
@@ -407,8 +414,8 @@ mod tests {
         }
         assert!((BURST_BYTES - 1..BURST_BYTES + 4_096).contains(&written), "{written}");
         let due = recorder.due_ms(5).expect("much waits");
-        assert!((6..1_005).contains(&due), "{due}");
+        assert_eq!(due, 5 + PAUSE_MS);
         assert!(recorder.batch(due - 1, NOW, &mut draw).is_none());
-        assert!(recorder.batch(due, NOW, &mut draw).is_some());
+        assert!(recorder.batch(due, NOW, &mut draw).is_some_and(|txn| txn.ops.len() > 5), "they are written together");
     }
 }
