@@ -4,11 +4,15 @@
 //! stored with these fields. Those of earlier releases may lack them: parsing adds them, and [`Missing`] finds the
 //! objects that would otherwise be served as stored.
 
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock};
+
 use serde_json::{Map, Value};
 
 use crate::decode::zero;
 use crate::kind::{Kind, Origin};
-use crate::schema::{Field, Node, Shape};
+use crate::registry::registry;
+use crate::schema::{Field, Node, Shape, TypeId};
 
 /// Adds the missing fields to `object`. Idempotent.
 ///
@@ -92,20 +96,26 @@ fn values(node: Node<'_>, value: &mut Value, part: Section) {
 }
 
 /// Finds stored objects of one kind that lack fields that [`fill`] adds.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub struct Missing {
     /// The keys that every complete object has, as JSON text. Most kinds have none.
     keys: Vec<Vec<u8>>,
 }
 
 impl Missing {
+    /// Every request asks, so it is computed once.
     #[must_use]
-    pub fn of(kind: &Kind) -> Self {
-        let mut found = Self::default();
-        if applies(kind) {
-            found.add(kind.node(), Section::Root);
-        }
-        found
+    pub fn of(kind: &Kind) -> &'static Self {
+        static NONE: Missing = Missing { keys: Vec::new() };
+        static BY_TYPE: LazyLock<HashMap<TypeId, Missing>> = LazyLock::new(|| {
+            let find = |kind: &Arc<Kind>| {
+                let mut found = Missing::default();
+                found.add(kind.node(), Section::Root);
+                (kind.schema, found)
+            };
+            registry().kinds().iter().map(find).collect()
+        });
+        BY_TYPE.get(&kind.schema).filter(|_| applies(kind)).unwrap_or(&NONE)
     }
 
     /// Adds the fields at the root, in the spec and in the status. Those of list items are left out, since a list may
@@ -139,7 +149,6 @@ mod tests {
 
     use super::*;
     use crate::canonical;
-    use crate::registry::registry;
 
     fn kind(group: &str, version: &str, name: &str) -> &'static Kind {
         registry().kind(group, version, name).expect("in the table")

@@ -38,7 +38,7 @@ pub(crate) struct Renderer {
     now_ms: u64,
     /// For custom resources: those that requests wrote after this revision are stored as the present schema makes them.
     schema_since: u64,
-    missing: Missing,
+    missing: &'static Missing,
     /// Only for Tables.
     projection: Option<Arc<Projection>>,
 }
