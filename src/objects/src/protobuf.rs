@@ -120,6 +120,7 @@ impl<'a> Writer<'a> {
         push_varint(&mut self.out, length);
     }
 
+    #[inline]
     fn bytes(&mut self, number: u32, bytes: &[u8]) {
         self.header(number, bytes.len() as u64);
         self.out.extend_from_slice(bytes);
@@ -131,16 +132,23 @@ impl<'a> Writer<'a> {
         self.out.len()
     }
 
-    /// Writes the length of the message, and moves its content if that takes more than one byte.
+    /// Writes the length of the message.
+    #[inline]
     fn close(&mut self, start: usize) {
+        match (u8::try_from(self.out.len() - start), self.out.get_mut(start - 1)) {
+            (Ok(length @ ..0x80), Some(byte)) => *byte = length,
+            _ => self.close_long(start),
+        }
+    }
+
+    /// The same for a length of several bytes, for which the content is moved.
+    fn close_long(&mut self, start: usize) {
         let end = self.out.len();
         push_varint(&mut self.out, (end - start) as u64);
         let width = self.out.len() - end;
         let mut length = [0; 10];
         length.iter_mut().zip(self.out.iter().skip(end)).for_each(|(to, from)| *to = *from);
-        if width > 1 {
-            self.out.copy_within(start..end, start + width - 1);
-        }
+        self.out.copy_within(start..end, start + width - 1);
         self.out.truncate(end + width - 1);
         self.out.iter_mut().skip(start - 1).zip(length).take(width).for_each(|(to, from)| *to = from);
     }
@@ -152,7 +160,11 @@ impl<'a> Writer<'a> {
         let mut later = object.fields().iter();
         while self.json.has_next(b'}')? {
             let name = self.json.name()?.bytes()?;
-            let is_named = |field: &&Field| field.name.as_bytes() == &*name;
+            let is_named = |field: &&Field| {
+                // Most names of the same length differ in their last byte, which saves a call.
+                let own = field.name.as_bytes();
+                own.len() == name.len() && own.last() == name.last() && own == &*name
+            };
             let field = later.find(is_named).or_else(|| {
                 later = object.fields().iter();
                 later.find(is_named)
@@ -164,6 +176,13 @@ impl<'a> Writer<'a> {
                 _ => self.skip()?,
             }
         }
+        Some(())
+    }
+
+    #[inline]
+    fn text(&mut self, number: u32) -> Option<()> {
+        let text = self.json.string()?.bytes()?;
+        self.bytes(number, &text);
         Some(())
     }
 
@@ -179,6 +198,7 @@ impl<'a> Writer<'a> {
             return Some(());
         }
         match node.shape() {
+            Shape::String if self.json.peek()? == b'"' => self.text(number),
             Shape::List(element, ListWire::Repeated) => self.items(node.at(*element), number),
             Shape::Map(element) => self.entries(node.at(*element), number),
             _ => self.value(node, number),
@@ -212,10 +232,7 @@ impl<'a> Writer<'a> {
     /// Stored objects have the types of their fields. A value of another type becomes zero.
     fn value(&mut self, node: Node<'_>, number: u32) -> Option<()> {
         match node.shape() {
-            Shape::String if self.json.peek()? == b'"' => {
-                let text = self.json.string()?.bytes()?;
-                self.bytes(number, &text);
-            }
+            Shape::String if self.json.peek()? == b'"' => self.text(number)?,
             Shape::Bool => {
                 let is_true = self.json.value()? == b"true";
                 self.int(number, is_true.into());

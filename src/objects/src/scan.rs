@@ -62,6 +62,7 @@ impl<'a> Quoted<'a> {
     }
 
     /// The text, which is not checked to be UTF-8.
+    #[inline]
     pub(crate) fn bytes(self) -> Option<Cow<'a, [u8]>> {
         if self.has_escapes { Some(self.text()?.into_owned().into_bytes().into()) } else { Some(self.written().into()) }
     }

@@ -1,5 +1,6 @@
 //! Which requests are answered in protobuf. Lists and watches are rendered as protobuf item by item. Every other verb
-//! makes JSON, which is transcoded here.
+//! makes JSON, which is transcoded here. JSON is cheaper for a replica, which stores it, but a client that prefers protobuf
+//! saves more than the replica spends.
 
 use axum::body::Body;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, UPGRADE};
@@ -10,10 +11,6 @@ use quilt_objects::registry::registry;
 use crate::http::negotiate::{Encoding, Shape, Shapes, accept, accept_protobuf};
 use crate::http::problem::Problem;
 use crate::http::route::{self, Target};
-
-/// Whether clients that prefer protobuf get it although they accept JSON too, as client-go does. JSON is cheaper for a
-/// replica, which stores it, but the client saves much more than the replica spends.
-const IS_SERVED_IF_PREFERRED: bool = true;
 
 /// Their answers come from a container or a node, and are passed on as they are.
 const RELAYED: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
@@ -49,8 +46,7 @@ fn choose_shape(request: &Request<Body>) -> Option<Shape> {
         return None;
     }
     // Metrics may come from an aggregated server, which negotiates for itself.
-    let is_preferred = IS_SERVED_IF_PREFERRED && kind.group != "metrics.k8s.io";
-    (is_preferred || accept(headers, Shapes::All).is_err()).then_some(shape)
+    (kind.group != "metrics.k8s.io" || accept(headers, Shapes::All).is_err()).then_some(shape)
 }
 
 /// Transcodes a response that is JSON.

@@ -96,17 +96,17 @@ async fn watches_send_events_and_bookmarks_as_protobuf() {
 #[tokio::test]
 async fn a_list_in_protobuf_may_be_larger_than_what_is_kept_in_memory() {
     let plane = Plane::start().await;
-    for number in 0..9 {
+    for number in 0..42 {
         let metadata = json!({"name": format!("m{number}"), "labels": {"size": "large"}});
         plane.post(CONFIG_MAPS, &json!({"metadata": metadata, "data": {"a": "x".repeat(1_000_000)}})).await.expect(201);
     }
     let request = Plane::request(Method::GET, &format!("{CONFIG_MAPS}?labelSelector=size")).header("accept", PROTOBUF);
     let response = plane.send(request.body(Body::empty()).expect("a request")).await;
-    plane.delete(&format!("{CONFIG_MAPS}/m8"), &Value::Null).await.expect(200);
+    plane.delete(&format!("{CONFIG_MAPS}/m9"), &Value::Null).await.expect(200);
     let bytes = response.into_body().collect().await.expect("a body").to_bytes();
     let items = fields(fields(&bytes[4..], 2)[0], 2);
     let sizes: Vec<usize> = items.iter().map(|item| fields(fields(item, 2)[0], 2)[0].len()).collect();
-    assert_eq!(sizes, [1_000_000; 9]);
+    assert_eq!(sizes, [1_000_000; 42]);
 }
 
 #[tokio::test]
