@@ -35,6 +35,7 @@ mod quotas;
 mod recovery;
 mod restore;
 mod scripts;
+mod selection;
 mod service_accounts;
 mod shared_names;
 mod shim;
