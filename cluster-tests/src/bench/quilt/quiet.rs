@@ -12,6 +12,8 @@ const SLACK: f64 = 0.1;
 const SAMPLE: Duration = Duration::from_millis(250);
 /// CPU time is counted in hundredths of a second, so the average needs a longer sample.
 const IDLE_SAMPLE: Duration = Duration::from_secs(2);
+/// The same for work that costs little more than being idle.
+const LONG_IDLE_SAMPLE: Duration = Duration::from_secs(10);
 /// The servers are given this long to become idle.
 const LIMIT: Duration = Duration::from_secs(15);
 
@@ -37,7 +39,22 @@ async fn settle(pids: &[u32], usual: f64) -> Result<()> {
 /// Returns what `work` returns, and the CPU time of all servers in microseconds.
 pub(in crate::bench) async fn cpu_us<T>(pids: &[u32], work: impl Future<Output = Result<T>>) -> Result<(T, f64)> {
     settle(pids, 0.0).await?;
-    let usual = measure_cpus(pids, IDLE_SAMPLE).await?;
+    cpu_us_beyond(pids, measure_cpus(pids, IDLE_SAMPLE).await?, work).await
+}
+
+/// Like [`cpu_us`], for work with long pauses, in which an error of the idle CPU time adds up.
+pub(in crate::bench) async fn cpu_us_with_pauses<T>(
+    pids: &[u32],
+    work: impl Future<Output = Result<T>>,
+) -> Result<(T, f64)> {
+    settle(pids, 0.0).await?;
+    // The first sample can still have delayed work of earlier steps.
+    let (first, second) = (measure_cpus(pids, LONG_IDLE_SAMPLE).await?, measure_cpus(pids, LONG_IDLE_SAMPLE).await?);
+    cpu_us_beyond(pids, first.min(second), work).await
+}
+
+/// Leaves out what needs `usual` CPUs.
+async fn cpu_us_beyond<T>(pids: &[u32], usual: f64, work: impl Future<Output = Result<T>>) -> Result<(T, f64)> {
     let (begun, before) = (Instant::now(), usage::of(pids)?);
     let done = work.await?;
     settle(pids, usual).await?;

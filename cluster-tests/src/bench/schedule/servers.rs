@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use super::{Goal, Plan, Row};
 use crate::bench::quilt::availability::tenant;
 use crate::bench::quilt::fleet::Fleet;
-use crate::bench::quilt::quiet::cpu_us;
+use crate::bench::quilt::quiet::{cpu_us, cpu_us_with_pauses};
 use crate::bench::servers::Servers;
 use crate::client::Client;
 use crate::cluster::{items, text};
@@ -115,11 +115,14 @@ impl Side<'_> {
     async fn replaced_pods(&mut self, plan: &Plan) -> Result<()> {
         self.join(REPLACED_AMONG.iter().sum::<usize>().div_ceil(PODS_EACH)).await?;
         self.fleet.run_placements();
+        // All exist from the start: a node gets all its Pods when one changes, so their number must be the same.
+        for pods in REPLACED_AMONG {
+            self.ready(pods).await?;
+        }
         let mut goal = None;
         for pods in REPLACED_AMONG {
             let row = format!("replace-cpu/{pods}p");
             if plan.steps.wants(&[row.as_str()]) {
-                self.ready(pods).await?;
                 let each = self.replace(pods).await?;
                 self.note(&row, "us", each, goal);
                 goal.get_or_insert(Goal::AtMost(GROWTH_MAX * each));
@@ -132,7 +135,7 @@ impl Side<'_> {
     /// Deletes Pods of the Deployment of this size, each after the successor of the last is ready. Returns the CPU time
     /// of each.
     async fn replace(&mut self, pods: usize) -> Result<f64> {
-        (self.say)(&format!("replacing {REPLACED} of them"));
+        (self.say)(&format!("replacing {REPLACED} of {pods} Pods"));
         let path = format!("{}/pods", self.path("api/v1"));
         let deployment = format!("{}/deployments/app-{pods}", self.path("apis/apps/v1"));
         let client = self.clients.first().context("a replica")?.clone();
@@ -151,7 +154,7 @@ impl Side<'_> {
                 }
                 Ok(())
             };
-            cpu_us(&pids, replacing).await
+            cpu_us_with_pauses(&pids, replacing).await
         };
         let ((), cpu) = self.fleet.rest(replacing).await?;
         Ok(cpu / REPLACED as f64)
