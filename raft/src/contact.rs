@@ -4,7 +4,7 @@
 //! works in one direction only. So once a second each replica does what a linearizable read does. If that succeeds, it
 //! has reached a leader, and the leader has reached a majority.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ const CONTACT_TIMEOUT: Duration = LEASE_MAX;
 /// A timeout is waited for in this many steps, so that a suspension of the process counts as one of them. A step is also
 /// the pause between two confirmations.
 const STEPS: u32 = 5;
+const STEP: Duration = CONTACT_TIMEOUT.checked_div(STEPS).expect("there are steps");
 
 /// A voter is logged as silent after this many checks in a row.
 const SILENT_CHECKS: u32 = 3;
@@ -50,6 +51,25 @@ impl Contact {
     }
 }
 
+/// The confirmed indexes that are not applied yet, oldest first, each with the time for which a read has waited for it.
+#[derive(Default)]
+struct Backlog(VecDeque<(u64, Duration)>);
+
+impl Backlog {
+    fn add_time(&mut self, time: Duration) {
+        self.0.iter_mut().for_each(|(_, waited)| *waited += time);
+        // Of the overdue indexes, the newest decides.
+        while self.0.get(1).is_some_and(|(_, waited)| *waited >= CONTACT_TIMEOUT) {
+            self.0.pop_front();
+        }
+    }
+
+    fn is_overdue(&mut self, applied: u64) -> bool {
+        self.0.retain(|(index, _)| *index > applied);
+        self.0.front().is_some_and(|(_, waited)| *waited >= CONTACT_TIMEOUT)
+    }
+}
+
 /// Keeps the [`Contact`] of a replica up to date, and logs what changes.
 pub(crate) struct Monitor {
     pub(crate) raft: Raft,
@@ -62,29 +82,39 @@ pub(crate) struct Monitor {
 impl Monitor {
     /// Runs until the replica stops.
     pub(crate) async fn run(self) {
-        let mut silent = BTreeMap::new();
-        // The first index that was confirmed and not applied yet, and for how many steps that has been so.
-        let mut awaited = (0, 0);
+        let (mut silent, mut backlog) = (BTreeMap::new(), Backlog::default());
         loop {
-            if let Some(index) = self.confirm().await {
-                awaited = if self.applied.mark().index >= awaited.0 { (index, 0) } else { (awaited.0, awaited.1 + 1) };
-                self.publish(if awaited.1 < STEPS { Contact::Held } else { Contact::Behind });
+            if self.confirm(&mut backlog).await {
+                let is_behind = backlog.is_overdue(self.applied.mark().index);
+                self.publish(if is_behind { Contact::Behind } else { Contact::Held });
                 self.log_silent_voters(&mut silent);
             }
-            TypeConfig::sleep(CONTACT_TIMEOUT / STEPS).await;
+            TypeConfig::sleep(STEP).await;
+            self.count_step(&mut backlog);
         }
     }
 
-    /// Waits for a read index, for as long as that takes. `None` if the queue of reads is full.
-    async fn confirm(&self) -> Option<u64> {
+    /// Waits for a read index, for as long as that takes, and adds it to `backlog`. `false` if the queue of reads is full.
+    async fn confirm(&self, backlog: &mut Backlog) -> bool {
         let mut confirmed = std::pin::pin!(self.reads.index());
         for _ in 0..STEPS {
-            if let Ok(index) = TypeConfig::timeout(CONTACT_TIMEOUT / STEPS, confirmed.as_mut()).await {
-                return index.ok();
+            let begun = TypeConfig::now();
+            if let Ok(index) = TypeConfig::timeout(STEP, confirmed.as_mut()).await {
+                backlog.0.extend(index.iter().map(|index| (*index, Duration::ZERO)));
+                backlog.add_time((TypeConfig::now() - begun).min(STEP));
+                return index.is_ok();
             }
+            self.count_step(backlog);
         }
         self.publish(Contact::Lost);
-        confirmed.await.ok()
+        confirmed.await.map(|index| backlog.0.push_back((index, Duration::ZERO))).is_ok()
+    }
+
+    fn count_step(&self, backlog: &mut Backlog) {
+        backlog.add_time(STEP);
+        if backlog.is_overdue(self.applied.mark().index) && *self.contact.borrow() == Contact::Held {
+            self.publish(Contact::Behind);
+        }
     }
 
     fn publish(&self, now: Contact) {
@@ -126,5 +156,30 @@ impl Monitor {
                 tracing::warn!(replica, "degraded: a voter does not answer");
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each step confirms the index `10 * step`.
+    fn find_overdue_steps(step_time: Duration, applied: &[u64]) -> Vec<u64> {
+        let mut backlog = Backlog::default();
+        let overdue = (1..).zip(applied).filter(|(step, applied)| {
+            backlog.0.push_back((10 * step, Duration::ZERO));
+            backlog.add_time(step_time);
+            assert!(backlog.0.len() <= STEPS as usize);
+            backlog.is_overdue(**applied)
+        });
+        overdue.map(|(step, _)| step).collect()
+    }
+
+    #[test]
+    fn a_replica_is_behind_when_any_read_has_waited_too_long() {
+        assert_eq!(find_overdue_steps(STEP, &[0, 0, 0, 0, 0, 0, 0, 80]), [5, 6, 7]);
+        assert_eq!(find_overdue_steps(STEP, &[0, 0, 0, 0, 10, 10, 10]), [6, 7], "the second read still waits");
+        assert_eq!(find_overdue_steps(STEP * 2, &[0, 0, 0, 0]), [3, 4], "slow confirmations count");
+        assert!(find_overdue_steps(STEP, &[0, 0, 0, 0, 10, 20, 30, 40]).is_empty(), "each is applied in time");
     }
 }
