@@ -20,6 +20,9 @@ const STOPS: Duration = Duration::from_secs(10);
 /// A replica under load syncs this often within that time.
 const SYNCS: Duration = Duration::from_secs(5);
 
+/// After this many false syncs of each replica, clients have the answers to writes that only the first ones covered.
+const FALSE_SYNCS: u64 = 10;
+
 /// Elections that a slow disk may cause.
 const ELECTIONS: u64 = 2;
 
@@ -89,6 +92,14 @@ impl Disk {
                 DiskFault::Full(bytes) => shim.leave_space(bytes)?,
                 DiskFault::SlowSync(ms) => shim.slow_syncs(Duration::from_millis(ms))?,
                 DiskFault::LyingSync => shim.fake_syncs()?,
+            }
+        }
+        if fault == DiskFault::LyingSync {
+            let begun = Instant::now();
+            for (id, before) in ids.iter().zip(&before) {
+                while counts(cluster, *id)?.lies < before.lies + FALSE_SYNCS && begun.elapsed() < SYNCS {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
             }
         }
         let (since, canary) = (Instant::now(), Canary::start(cluster.directory(), &cluster.pids())?);

@@ -121,6 +121,14 @@ fn differs(
     {
         return missing(history, operation, *collection, revision, &[(*name, version)], findings);
     }
+    // An older version in place of an acknowledged one is a lost write too.
+    if let (Some(is), Some((name, version))) = (is, should)
+        && is.0 == *name
+        && is.1 < version.revision
+        && find_acknowledged(history, *collection, name, version).is_some()
+    {
+        missing(history, operation, *collection, revision, &[(*name, version)], findings);
+    }
     let timeline = replay.timeline(*collection);
     let known = is.and_then(|(name, _)| timeline.at(name, revision));
     let known = known.map(|known| (known.life == Life::There, known.revision));
@@ -132,6 +140,19 @@ fn differs(
         should.map(|(name, version)| (*name, version.revision)),
     );
     findings.add(violation(Promise::G2, operation, explanation, revision));
+}
+
+/// The successful write that made this version.
+fn find_acknowledged<'a>(
+    history: &'a History,
+    collection: u16,
+    name: &str,
+    version: &Version,
+) -> Option<&'a Operation> {
+    let object = Object { collection, name: name.to_owned() };
+    history.operations.iter().find(|one| {
+        one.request.object() == Some(&object) && one.request.value() == Some(&version.value) && one.outcome.succeeded()
+    })
 }
 
 /// An item that is missing in a list is a lost write if a client knew that it exists.
@@ -148,11 +169,7 @@ fn missing(
             format!("operation {} ({}) reports more pages, but there are none", operation.id, named(operation));
         return findings.add(violation(Promise::G2, operation, explanation, revision));
     };
-    let object = Object { collection, name: (*name).to_owned() };
-    let acknowledged = history.operations.iter().find(|one| {
-        one.request.object() == Some(&object) && one.request.value() == Some(&version.value) && one.outcome.succeeded()
-    });
-    let (promise, by) = match acknowledged {
+    let (promise, by) = match find_acknowledged(history, collection, name, version) {
         Some(one) => (Promise::G3, format!("acknowledged by operation {}", one.id)),
         None => (Promise::G2, "shown by watches".to_owned()),
     };

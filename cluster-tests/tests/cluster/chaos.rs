@@ -142,8 +142,7 @@ async fn a_greedy_tenant_ends_no_replica() -> Result<()> {
 }
 
 /// A disk acknowledges syncs that it does not do, and the power fails. Acknowledged writes are lost, and the run fails
-/// for that. With these seeds the power fails 60 to 200 ms after the first false sync. A run in which clients still wait
-/// for all that is lost shows nothing, so the next seed is tried.
+/// for that. A run in which clients still wait for all that is lost shows nothing, so the next seed is tried.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_write_fails_the_run() -> Result<()> {
     static SCENARIO: Scenario = LYING_DISK;
