@@ -1,7 +1,8 @@
 //! [`Assignments`]: the Pods that a node has to run at one revision, with everything that its agent needs to run them.
 //! The cost of building the list depends only on the Pods of this node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use quilt_objects::canonical::Prefix;
 use quilt_objects::{place, well_known};
 use quilt_proto::{Key, Revision};
 use quilt_raft::{ReadError, View};
-use quilt_types::workloads::Placement;
+use quilt_types::workloads::{Placement, Workload};
 use serde_json::{Value, json};
 
 use super::materials::Materials;
@@ -35,6 +36,8 @@ pub(super) struct Assignments {
     pub(super) tag: String,
     /// Keys of everything that the list depends on besides the Pods of the node, including objects that do not exist.
     pub(super) dependencies: Arc<[Key]>,
+    /// The first of `dependencies` are owners of the Pods. This has the [`fingerprint`] of each.
+    pub(super) owners: Vec<u64>,
     /// Deleted Pods that are not in the list. They are removed once the agent has received it.
     pub(super) ended: Vec<StoredObject>,
 }
@@ -132,7 +135,7 @@ impl Assignments {
         pods: OnNode,
     ) -> Result<Self, Problem> {
         let (pods, ended) = bound_pods(view, cluster, node, pods)?;
-        let mut workloads = Workloads { view, cluster, known: BTreeMap::new(), read: BTreeSet::new() };
+        let mut workloads = Workloads { view, cluster, known: BTreeMap::new(), read: BTreeMap::new() };
         let mut list = Vec::with_capacity(pods.len());
         for bound in pods {
             let workload = workloads.of(&bound.pod)?;
@@ -174,7 +177,8 @@ impl Assignments {
             document.push(b'}');
         }
         document.extend_from_slice(b"]}");
-        let dependencies = workloads.read.into_iter().chain(materials.into_keys()).collect();
+        let owners = workloads.read.values().copied().collect();
+        let dependencies = workloads.read.into_keys().chain(materials.into_keys()).collect();
         Ok(Self {
             node: node.key.clone(),
             node_id: node.uid().to_owned(),
@@ -182,6 +186,7 @@ impl Assignments {
             document: document.into(),
             tag: tag.finish(),
             dependencies,
+            owners,
             ended,
         })
     }
@@ -218,9 +223,40 @@ struct RenderedWorkload {
 impl RenderedWorkload {
     fn of(source: &Source, cluster: &str) -> Self {
         let document = source.render_as_stored(cluster);
-        let relevant = json!([document.id, document.spec]).to_string();
+        let relevant = Self::render_relevant(&document);
         Self { id: source.id().to_owned(), document: json!(document).to_string(), relevant }
     }
+
+    fn render_relevant(workload: &Workload) -> String {
+        json!([workload.id, workload.spec]).to_string()
+    }
+}
+
+/// The kinds of a Pod's controller that are read. A Deployment is read as the controller of one of these.
+const OWNERS: [ResourceKind; 5] = [WORKLOADS, REPLICA_SETS, STATEFUL_SETS, DAEMON_SETS, JOBS];
+
+fn source_of(resource: ResourceKind, object: StoredObject) -> Source {
+    if resource.kind == WORKLOADS.kind {
+        return Source::Own(object);
+    }
+    Source::Projected { api_version: resource.api_version.into(), kind: resource.kind.into(), object }
+}
+
+/// A hash of all that an owner contributes to the entity tag of a list.
+fn fingerprint(resource: ResourceKind, owner: Option<StoredObject>) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(owner.map(|owner| {
+        let references = place::get(&owner.value, &["metadata", "ownerReferences"]).cloned();
+        let (uid, cluster) = (owner.uid().to_owned(), owner.key.cluster().to_owned());
+        let workload = source_of(resource, owner).render_as_stored(&cluster);
+        (uid, references, RenderedWorkload::render_relevant(&workload))
+    }))
+}
+
+/// The [`fingerprint`] of the owner that is stored under `key`.
+pub(super) fn read_fingerprint(view: &View, key: &Key) -> Result<Option<u64>, ReadError> {
+    let owner = view.get(key)?.map(|record| store::parse(key, &record)).transpose()?;
+    let resource = OWNERS.into_iter().chain([DEPLOYMENTS]).find(|kind| kind.resource == key.parts().resource);
+    Ok(resource.map(|resource| fingerprint(resource, owner)))
 }
 
 /// Reads the workloads of a list, each only once.
@@ -229,8 +265,8 @@ struct Workloads<'a> {
     cluster: &'a str,
     /// By uid of the owner in the Pod.
     known: BTreeMap<String, RenderedWorkload>,
-    /// Keys of all objects that were read.
-    read: BTreeSet<Key>,
+    /// All objects that were read, with their [`fingerprint`].
+    read: BTreeMap<Key, u64>,
 }
 
 impl Workloads<'_> {
@@ -258,25 +294,15 @@ impl Workloads<'_> {
     }
 
     fn source(&mut self, pod: &StoredObject, owner: Owner<'_>) -> Result<Option<Source>, ReadError> {
-        if is_of(owner, WORKLOADS) {
-            return Ok(self.load(WORKLOADS, pod.namespace(), owner)?.map(Source::Own));
-        }
-        let Some(resource) =
-            [REPLICA_SETS, STATEFUL_SETS, DAEMON_SETS, JOBS].into_iter().find(|resource| is_of(owner, *resource))
-        else {
+        let Some(resource) = OWNERS.into_iter().find(|resource| is_of(owner, *resource)) else {
             return Ok(Some(Source::foreign(owner, pod.clone())));
         };
-        let projected = |resource: ResourceKind, object| Source::Projected {
-            api_version: resource.api_version.into(),
-            kind: resource.kind.into(),
-            object,
-        };
         let Some(object) = self.load(resource, pod.namespace(), owner)? else { return Ok(None) };
-        let top = match object.controller().filter(|top| is_of(*top, DEPLOYMENTS)) {
-            Some(top) => self.load(DEPLOYMENTS, pod.namespace(), top)?.map(|top| projected(DEPLOYMENTS, top)),
+        let top = match object.controller().filter(|top| resource.kind != WORKLOADS.kind && is_of(*top, DEPLOYMENTS)) {
+            Some(top) => self.load(DEPLOYMENTS, pod.namespace(), top)?.map(|top| source_of(DEPLOYMENTS, top)),
             None => None,
         };
-        Ok(Some(top.unwrap_or_else(|| projected(resource, object))))
+        Ok(Some(top.unwrap_or_else(|| source_of(resource, object))))
     }
 
     fn load(
@@ -285,8 +311,9 @@ impl Workloads<'_> {
         namespace: &str,
         owner: Owner<'_>,
     ) -> Result<Option<StoredObject>, ReadError> {
-        self.read.extend(resource.key(self.cluster, namespace, owner.name));
+        let Some(key) = resource.key(self.cluster, namespace, owner.name) else { return Ok(None) };
         let object = resource.get(self.view, self.cluster, namespace, owner.name)?;
+        self.read.entry(key).or_insert_with(|| fingerprint(resource, object.clone()));
         Ok(object.filter(|object| object.uid() == owner.uid))
     }
 }

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use quilt_api::store::{CONFIG_MAPS, NODES, PODS, StoredObject, parsed_objects};
+use quilt_api::store::{
+    CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, NODES, PODS, REPLICA_SETS, StoredObject, parsed_objects,
+};
 use serde_json::{Value, json};
 
 use super::{Joined, Plane};
@@ -137,6 +139,58 @@ async fn known_lists_are_not_built_again() {
     }
     let list = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
     assert_eq!(list["assignments"].as_array().map(Vec::len), Some(6), "an agent that has lost its list gets it");
+}
+
+/// An owner's status changes with every Pod on any node. That costs a poll one look into the owner, whatever the node
+/// has. Each change of an owner that concerns the list is still seen.
+#[tokio::test]
+async fn the_status_of_an_owner_builds_no_list() {
+    let plane = Plane::start().await;
+    let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let (node, _) = busy_node(&plane, &cluster).await;
+    let named = |name: &str, owner: Option<(&str, &str)>| {
+        let owner = owner.map(|(kind, name)| {
+            json!({"apiVersion": "apps/v1", "kind": kind, "name": name, "uid": name, "controller": true})
+        });
+        json!({"metadata": {"name": name, "namespace": "default", "uid": name, "ownerReferences": Vec::from_iter(owner)},
+            "spec": {"replicas": 2, "nodeName": "n1", "containers": [{"name": "main", "image": "i"}]}})
+    };
+    let store = async |kind: quilt_api::store::ResourceKind, object: Value| {
+        let key = kind.key(&cluster, "default", object["metadata"]["name"].as_str().expect("a name")).expect("a key");
+        plane.store(&StoredObject::new(key, object)).await;
+    };
+    let with = |mut object: Value, part: &str, value: Value| {
+        object[part] = value;
+        object
+    };
+    let (top, set, daemons) = (named("top", None), named("set", Some(("Deployment", "top"))), named("daemons", None));
+    store(DEPLOYMENTS, top.clone()).await;
+    store(REPLICA_SETS, set.clone()).await;
+    store(DAEMON_SETS, daemons.clone()).await;
+    store(PODS, named("one", Some(("ReplicaSet", "set")))).await;
+    store(PODS, named("two", Some(("DaemonSet", "daemons")))).await;
+    let poll = async |tag: &str| {
+        let known = [("X-Quilt-Node-Token", node.token.as_str()), ("If-None-Match", tag)];
+        parsed_objects::take();
+        let answer = plane.send("GET", &node.path("placements"), &known, "").await;
+        (answer.headers["etag"].to_str().expect("a tag").to_owned(), parsed_objects::take())
+    };
+    let (mut tag, _) = poll("\"none\"").await;
+    for (kind, owner) in [(DEPLOYMENTS, &top), (REPLICA_SETS, &set), (DAEMON_SETS, &daemons)] {
+        store(kind, with(owner.clone(), "status", json!({"readyReplicas": 1}))).await;
+        assert_eq!(poll(&tag).await, (tag.clone(), 2), "the Node and the {}", kind.kind);
+        assert_eq!(poll(&tag).await, (tag.clone(), 1), "the Node");
+    }
+    for (kind, owner) in [
+        (DEPLOYMENTS, with(top, "spec", json!({"replicas": 3}))),
+        (DAEMON_SETS, with(daemons, "status", json!({"desiredNumberScheduled": 7}))),
+        (REPLICA_SETS, named("set", None)),
+    ] {
+        store(kind, owner).await;
+        let (changed, _) = poll(&tag).await;
+        assert_ne!(changed, tag, "{}", kind.kind);
+        tag = changed;
+    }
 }
 
 #[tokio::test]
