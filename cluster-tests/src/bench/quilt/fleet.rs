@@ -26,7 +26,7 @@ use crate::tenant::{Tenant, with_fields};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest time for which a replica may hold a poll for placements.
-const WAIT_SECS: u64 = 30;
+pub(super) const WAIT_SECS: u64 = 30;
 /// Pause after a request that no replica has answered.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Uses of one join token, which is the most that the API allows.

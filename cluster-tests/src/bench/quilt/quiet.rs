@@ -12,8 +12,8 @@ const SLACK: f64 = 0.1;
 const SAMPLE: Duration = Duration::from_millis(250);
 /// CPU time is counted in hundredths of a second, so the average needs a longer sample.
 const IDLE_SAMPLE: Duration = Duration::from_secs(2);
-/// The same for work that costs little more than being idle.
-const LONG_IDLE_SAMPLE: Duration = Duration::from_secs(10);
+/// The same for work that costs little more than being idle. Every node renews its poll once in this time.
+const LONG_IDLE_SAMPLE: Duration = Duration::from_secs(super::fleet::WAIT_SECS);
 /// The servers are given this long to become idle.
 const LIMIT: Duration = Duration::from_secs(15);
 
@@ -48,9 +48,9 @@ pub(in crate::bench) async fn cpu_us_with_pauses<T>(
     work: impl Future<Output = Result<T>>,
 ) -> Result<(T, f64)> {
     settle(pids, 0.0).await?;
-    // The first sample can still have delayed work of earlier steps.
-    let (first, second) = (measure_cpus(pids, LONG_IDLE_SAMPLE).await?, measure_cpus(pids, LONG_IDLE_SAMPLE).await?);
-    cpu_us_beyond(pids, first.min(second), work).await
+    // Delayed work of earlier steps is over by then.
+    tokio::time::sleep(LONG_IDLE_SAMPLE).await;
+    cpu_us_beyond(pids, measure_cpus(pids, LONG_IDLE_SAMPLE).await?, work).await
 }
 
 /// Leaves out what needs `usual` CPUs.
