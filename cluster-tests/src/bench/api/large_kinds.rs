@@ -86,7 +86,8 @@ pub(super) async fn create(servers: &Servers, count: usize) -> Result<Vec<Figure
     let discovery = documents(&client, "/apis", AGGREGATED).await?;
     let group = documents(&client, "/openapi/v3/apis/large0.example.com/v1", ANY).await?;
     let all = documents(&client, "/openapi/v2", ANY).await?;
-    let memory = resident_mib(servers)? - before;
+    // The allocator may meanwhile return more memory of earlier rows than a few kinds need.
+    let memory = (resident_mib(servers)? - before).max(0.0);
     Ok(vec![
         Figure::new(case::LARGE_MEMORY, "MiB", vec![memory]),
         Figure::millis(case::LARGE_SERVED, &served),
