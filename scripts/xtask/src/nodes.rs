@@ -65,7 +65,8 @@ pub(crate) fn ensure() -> Result<PathBuf> {
 pub(crate) fn install_conda_packages(work: &Path, packages: &[&str]) -> Result<()> {
     if run(Command::new("micromamba").arg("--version")).is_ok() {
         let mut micromamba = Command::new("micromamba");
-        micromamba.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]);
+        // With --quiet it would not say why it fails.
+        micromamba.args(["create", "--yes", "--override-channels", "--channel", "conda-forge"]);
         micromamba.arg("--root-prefix").arg(work.join("mamba")).arg("--prefix").arg(work.join("prefix"));
         return run(micromamba.args(packages));
     }
