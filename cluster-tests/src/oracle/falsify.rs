@@ -35,6 +35,7 @@ pub(crate) enum Defect {
     FutureRead,
     StaleList,
     ListLacksOne,
+    ListShowsOlder,
     PageOfAnotherSnapshot,
     FalseNotFound,
     TwoWinners,
@@ -46,7 +47,7 @@ pub(crate) enum Defect {
     ListWithinTransaction,
 }
 
-pub(crate) const ALL: [(Defect, &str); 34] = [
+pub(crate) const ALL: [(Defect, &str); 35] = [
     (Defect::DropEvent, "Reliable"),
     (Defect::DropBehindList, "ListThenWatch"),
     (Defect::DropEverywhere, "Reliable"),
@@ -72,6 +73,7 @@ pub(crate) const ALL: [(Defect, &str); 34] = [
     (Defect::FutureRead, "Order"),
     (Defect::StaleList, "StaleRead"),
     (Defect::ListLacksOne, "Snapshot"),
+    (Defect::ListShowsOlder, "Acknowledged"),
     (Defect::PageOfAnotherSnapshot, "Snapshot"),
     (Defect::FalseNotFound, "Refusal"),
     (Defect::TwoWinners, "OneWinner"),
@@ -466,6 +468,22 @@ fn requests(run: &mut Run, what: Defect, rng: &mut Rng) -> Option<()> {
                 let lacking = usize::try_from(rng.below(items.len() as u64)).unwrap_or(0);
                 items.remove(lacking);
                 *more = false;
+            }
+        }
+        F::ListShowsOlder => {
+            // The first item of a list is the version before an acknowledged one.
+            let older = |list: &Operation| {
+                let Outcome::Items { items, .. } = &list.outcome else { return None };
+                let shown = items.first().filter(|_| list.id > 10)?;
+                let is_acknowledged =
+                    |write: &Operation| write.request.value() == Some(&shown.value) && write.outcome.succeeded();
+                history.operations.iter().find(|write| is_acknowledged(write))?;
+                log.iter().find(|change| change.revision == shown.revision)?.before.clone()
+            };
+            let place = some(rng, &operations(history, |list| older(list).is_some()))?;
+            let older = older(&history.operations[place])?;
+            if let Outcome::Items { items, .. } = &mut history.operations[place].outcome {
+                items[0] = older;
             }
         }
         F::PageOfAnotherSnapshot => {

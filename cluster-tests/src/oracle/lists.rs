@@ -125,9 +125,19 @@ fn differs(
     if let (Some(is), Some((name, version))) = (is, should)
         && is.0 == *name
         && is.1 < version.revision
-        && find_acknowledged(history, *collection, name, version).is_some()
+        && let Some(write) = find_acknowledged(history, *collection, name, version)
     {
-        missing(history, operation, *collection, revision, &[(*name, version)], findings);
+        let explanation = format!(
+            "operation {} ({}) at revision {revision} shows {name} of revision {}, not that of revision {}, \
+             acknowledged by operation {}",
+            operation.id,
+            named(operation),
+            is.1,
+            version.revision,
+            write.id
+        );
+        let lost = Violation::new(Promise::G3, "Acknowledged", explanation);
+        findings.add(lost.of(operation.id).of(write.id).through(operation.replica).at(revision));
     }
     let timeline = replay.timeline(*collection);
     let known = is.and_then(|(name, _)| timeline.at(name, revision));
