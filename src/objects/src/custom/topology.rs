@@ -2,7 +2,7 @@
 //!
 //! Where any value is allowed the type is [`Shape::Json`], or an object that preserves unknown fields.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use super::structural::{Additional, JsonType, Structural};
 use crate::registry::registry;
@@ -74,12 +74,14 @@ impl Builder {
     /// A resource (`is_resource`) has `apiVersion`, `kind` and `metadata` even if its schema does not declare them.
     fn object(&mut self, schema: &Structural, is_resource: bool) -> Object {
         let mut fields = if is_resource { self.envelope("ObjectMeta") } else { Vec::new() };
+        // A schema may have thousands of properties, so neither check looks at all others.
+        let (envelope, required) = (fields.len(), schema.limits.required.iter().collect::<HashSet<_>>());
         for (name, property) in &schema.properties {
-            if fields.iter().any(|field| *field.name == **name) {
+            if fields.iter().take(envelope).any(|field| *field.name == **name) {
                 continue;
             }
             fields.push(Field {
-                required: schema.limits.required.contains(name),
+                required: required.contains(name),
                 list_type: property.list_type.clone(),
                 atomic: property.atomic,
                 format: property.limits.format.clone().into(),

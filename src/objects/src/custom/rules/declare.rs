@@ -1,5 +1,6 @@
 //! The part of a schema that rules can see. Undeclared fields and fields without a type are not visible.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use crate::cel::declared::{Declared, Shape};
@@ -57,9 +58,10 @@ pub(super) fn declare(schema: &Structural, is_resource: bool) -> Option<Arc<Decl
 fn fields(schema: &Structural, is_resource: bool) -> (Shape, u64) {
     let mut fields = Vec::new();
     let mut bytes_min = 2;
+    let required: HashSet<_> = schema.limits.required.iter().collect();
     for (name, property) in &schema.properties {
         let Some(value) = declare(property, property.embedded_resource) else { continue };
-        if schema.limits.required.contains(name) && property.default.is_none() {
+        if required.contains(name) && property.default.is_none() {
             bytes_min += name.len() as u64 + value.bytes_min + 4;
         }
         fields.push((name.as_str(), value));
