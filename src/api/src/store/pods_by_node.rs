@@ -16,17 +16,36 @@ use crate::store::{PODS, WORKLOADS, corrupt};
 /// The Pods of one node, with their placement ids.
 pub type OnNode = Vec<(Key, String)>;
 
+/// Differs between two states in which the Pods of a node differ: a new or changed Pod raises `written`, and without one
+/// a deleted Pod lowers `count`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PodsVersion {
+    count: usize,
+    written: Revision,
+}
+
+#[derive(Debug, Default)]
+struct NodePods {
+    placements: BTreeMap<Arc<Key>, Text>,
+    /// None of them was written later.
+    written: Revision,
+}
+
 #[derive(Debug, Default)]
 pub struct PodsByNode {
-    /// For each node, its Pods and their placement ids.
-    nodes: HashMap<Arc<str>, BTreeMap<Arc<Key>, Text>>,
+    nodes: HashMap<Arc<str>, NodePods>,
     places: HashMap<Arc<Key>, Arc<str>>,
 }
 
 impl PodsByNode {
     pub fn on(&self, node: &str) -> OnNode {
-        let pods = self.nodes.get(node).into_iter().flatten();
+        let pods = self.nodes.get(node).into_iter().flat_map(|pods| &pods.placements);
         pods.map(|(key, placement)| (Key::clone(key), placement.to_string())).collect()
+    }
+
+    pub fn version_on(&self, node: &str) -> PodsVersion {
+        let version = |pods: &NodePods| PodsVersion { count: pods.placements.len(), written: pods.written };
+        self.nodes.get(node).map(version).unwrap_or_default()
     }
 
     /// All nodes with Pods.
@@ -46,14 +65,16 @@ impl Index for PodsByNode {
         if let Some(node) = self.places.remove(&key)
             && let Some(pods) = self.nodes.get_mut(&node)
         {
-            pods.remove(&key);
-            if pods.is_empty() {
+            pods.placements.remove(&key);
+            if pods.placements.is_empty() {
                 self.nodes.remove(&node);
             }
         }
         let Some(Place { key, node, placement }) = place.flatten() else { return Ok(()) };
         let node = self.nodes.get_key_value(node.as_str()).map_or(node.0, |(known, _)| Arc::clone(known));
-        self.nodes.entry(Arc::clone(&node)).or_default().insert(Arc::clone(&key), placement);
+        let pods = self.nodes.entry(Arc::clone(&node)).or_default();
+        pods.placements.insert(Arc::clone(&key), placement);
+        pods.written = pods.written.max(Revision::new(record.map_or(0, |record| record.mod_revision)));
         self.places.insert(key, node);
         Ok(())
     }
@@ -154,6 +175,35 @@ mod tests {
 
     use super::*;
     use crate::store::parsed_objects;
+
+    /// Every sequence of four writes and deletions of two Pods on two nodes, also for an index that is built later.
+    #[test]
+    fn equal_versions_mean_equal_pods() {
+        let put = |index: &mut PodsByNode, name: &str, pod: Option<(&str, u64)>| {
+            let record = pod.map(|(node, mod_revision)| {
+                let value = json!({"metadata": {"uid": "u"}, "spec": {"nodeName": node}}).to_string().into();
+                Record { mod_revision, value, ..Record::default() }
+            });
+            index.put(PODS.key("c", "default", name).expect("a key"), record.as_ref()).expect("read");
+        };
+        for sequence in 0..6_usize.pow(4) {
+            let (mut index, mut pods, mut seen) = (PodsByNode::default(), BTreeMap::new(), Vec::new());
+            for step in 0..4 {
+                let choice = sequence / 6_usize.pow(step) % 6;
+                let (name, node) = (["a", "b"][choice % 2], [Some("n"), Some("other"), None][choice / 2]);
+                let pod = node.map(|node| (node, u64::from(step) + 1));
+                put(&mut index, name, pod);
+                pods.insert(name, pod);
+                pods.retain(|_, pod| pod.is_some_and(|(node, _)| node == "n"));
+                let mut rebuilt = PodsByNode::default();
+                pods.iter().for_each(|(name, pod)| put(&mut rebuilt, name, *pod));
+                for version in [index.version_on("n"), rebuilt.version_on("n")] {
+                    assert!(seen.iter().all(|(other, were)| *other != version || *were == pods), "{sequence}");
+                    seen.push((version, pods.clone()));
+                }
+            }
+        }
+    }
 
     #[test]
     fn a_pod_whose_summary_is_held_is_not_parsed() {

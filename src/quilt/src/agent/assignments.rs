@@ -2,7 +2,7 @@
 //! The cost of building the list depends only on the Pods of this node.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use quilt_objects::canonical::Prefix;
 use quilt_objects::{place, well_known};
 use quilt_proto::{Key, Revision};
 use quilt_raft::{ReadError, View};
-use quilt_types::workloads::{Placement, Workload};
+use quilt_types::workloads::Placement;
 use serde_json::{Value, json};
 
 use super::materials::Materials;
@@ -36,8 +36,8 @@ pub(super) struct Assignments {
     pub(super) tag: String,
     /// Keys of everything that the list depends on besides the Pods of the node, including objects that do not exist.
     pub(super) dependencies: Arc<[Key]>,
-    /// The first of `dependencies` are owners of the Pods. This has the [`fingerprint`] of each.
-    pub(super) owners: Vec<u64>,
+    /// The first of `dependencies` are owners of the Pods. This has the fingerprint of each.
+    pub(super) owners: Arc<[u64]>,
     /// Deleted Pods that are not in the list. They are removed once the agent has received it.
     pub(super) ended: Vec<StoredObject>,
 }
@@ -222,13 +222,9 @@ struct RenderedWorkload {
 
 impl RenderedWorkload {
     fn of(source: &Source, cluster: &str) -> Self {
-        let document = source.render_as_stored(cluster);
-        let relevant = Self::render_relevant(&document);
-        Self { id: source.id().to_owned(), document: json!(document).to_string(), relevant }
-    }
-
-    fn render_relevant(workload: &Workload) -> String {
-        json!([workload.id, workload.spec]).to_string()
+        let workload = source.render_as_stored(cluster);
+        let relevant = json!([workload.id, workload.spec]).to_string();
+        Self { id: source.id().to_owned(), document: serde_json::to_string(&workload).unwrap_or_default(), relevant }
     }
 }
 
@@ -242,21 +238,25 @@ fn source_of(resource: ResourceKind, object: StoredObject) -> Source {
     Source::Projected { api_version: resource.api_version.into(), kind: resource.kind.into(), object }
 }
 
-/// A hash of all that an owner contributes to the entity tag of a list.
-fn fingerprint(resource: ResourceKind, owner: Option<StoredObject>) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::new().hash_one(owner.map(|owner| {
-        let references = place::get(&owner.value, &["metadata", "ownerReferences"]).cloned();
-        let (uid, cluster) = (owner.uid().to_owned(), owner.key.cluster().to_owned());
-        let workload = source_of(resource, owner).render_as_stored(&cluster);
-        (uid, references, RenderedWorkload::render_relevant(&workload))
-    }))
+/// Renders an owner, if it exists. Also returns its fingerprint: a hash of all that it contributes to the entity tag of a
+/// list.
+fn render_owner(resource: ResourceKind, owner: Option<StoredObject>) -> (Option<RenderedWorkload>, u64) {
+    let mut hasher = DefaultHasher::new();
+    let rendered = owner.map(|owner| {
+        place::get(&owner.value, &["metadata", "ownerReferences"]).hash(&mut hasher);
+        let cluster = owner.key.cluster().to_owned();
+        let rendered = RenderedWorkload::of(&source_of(resource, owner), &cluster);
+        rendered.relevant.hash(&mut hasher);
+        rendered
+    });
+    (rendered, hasher.finish())
 }
 
-/// The [`fingerprint`] of the owner that is stored under `key`.
+/// The fingerprint of the owner that is stored under `key`.
 pub(super) fn read_fingerprint(view: &View, key: &Key) -> Result<Option<u64>, ReadError> {
     let owner = view.get(key)?.map(|record| store::parse(key, &record)).transpose()?;
     let resource = OWNERS.into_iter().chain([DEPLOYMENTS]).find(|kind| kind.resource == key.parts().resource);
-    Ok(resource.map(|resource| fingerprint(resource, owner)))
+    Ok(resource.map(|resource| render_owner(resource, owner).1))
 }
 
 /// Reads the workloads of a list, each only once.
@@ -265,7 +265,7 @@ struct Workloads<'a> {
     cluster: &'a str,
     /// By uid of the owner in the Pod.
     known: BTreeMap<String, RenderedWorkload>,
-    /// All objects that were read, with their [`fingerprint`].
+    /// All objects that were read, with their fingerprint.
     read: BTreeMap<Key, u64>,
 }
 
@@ -280,40 +280,38 @@ impl Workloads<'_> {
         if let Some(known) = self.known.get(owner.uid) {
             return Ok(known.clone());
         }
-        let shown = match self.source(pod, owner)? {
-            Some(source) => RenderedWorkload::of(&source, self.cluster),
-            // The owner was just deleted, and the Pod will be deleted too.
-            None => RenderedWorkload {
-                id: owner.uid.to_owned(),
-                document: Value::Null.to_string(),
-                relevant: String::new(),
-            },
+        let shown = match OWNERS.into_iter().find(|resource| is_of(owner, *resource)) {
+            Some(resource) => self.load(resource, pod.namespace(), owner)?,
+            None => Some(RenderedWorkload::of(&Source::foreign(owner, pod.clone()), self.cluster)),
         };
+        // If the owner was just deleted, the Pod will be deleted too.
+        let shown = shown.unwrap_or_else(|| RenderedWorkload {
+            id: owner.uid.to_owned(),
+            document: Value::Null.to_string(),
+            relevant: String::new(),
+        });
         self.known.insert(owner.uid.to_owned(), shown.clone());
         Ok(shown)
     }
 
-    fn source(&mut self, pod: &StoredObject, owner: Owner<'_>) -> Result<Option<Source>, ReadError> {
-        let Some(resource) = OWNERS.into_iter().find(|resource| is_of(owner, *resource)) else {
-            return Ok(Some(Source::foreign(owner, pod.clone())));
-        };
-        let Some(object) = self.load(resource, pod.namespace(), owner)? else { return Ok(None) };
-        let top = match object.controller().filter(|top| resource.kind != WORKLOADS.kind && is_of(*top, DEPLOYMENTS)) {
-            Some(top) => self.load(DEPLOYMENTS, pod.namespace(), top)?.map(|top| source_of(DEPLOYMENTS, top)),
-            None => None,
-        };
-        Ok(Some(top.unwrap_or_else(|| source_of(resource, object))))
-    }
-
+    /// Renders `owner`, or the Deployment that controls it.
     fn load(
         &mut self,
         resource: ResourceKind,
         namespace: &str,
         owner: Owner<'_>,
-    ) -> Result<Option<StoredObject>, ReadError> {
+    ) -> Result<Option<RenderedWorkload>, ReadError> {
         let Some(key) = resource.key(self.cluster, namespace, owner.name) else { return Ok(None) };
         let object = resource.get(self.view, self.cluster, namespace, owner.name)?;
-        self.read.entry(key).or_insert_with(|| fingerprint(resource, object.clone()));
-        Ok(object.filter(|object| object.uid() == owner.uid))
+        let found = object.as_ref().filter(|object| object.uid() == owner.uid);
+        let is_top = [WORKLOADS.kind, DEPLOYMENTS.kind].contains(&resource.kind);
+        let top = match found.and_then(StoredObject::controller).filter(|top| !is_top && is_of(*top, DEPLOYMENTS)) {
+            Some(top) => self.load(DEPLOYMENTS, namespace, top)?,
+            None => None,
+        };
+        let is_found = found.is_some();
+        let (rendered, fingerprint) = render_owner(resource, object);
+        self.read.insert(key, fingerprint);
+        Ok(top.or(rendered).filter(|_| is_found))
     }
 }

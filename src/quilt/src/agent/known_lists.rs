@@ -7,17 +7,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quilt_api::RootKey;
 use quilt_api::http::problem::Problem;
 use quilt_api::store::StoredObject;
 use quilt_api::store::cache::Cache;
 use quilt_api::store::index::Indexes;
-use quilt_api::store::pods_by_node::PodsByNode;
-use quilt_proto::{Key, Revision};
+use quilt_api::store::pods_by_node::{PodsByNode, PodsVersion};
+use quilt_proto::{Key, KeyPrefix, Revision};
 use quilt_raft::{ReadError, View};
 
 use super::assignments::{Assignments, read_fingerprint};
 use crate::call::Call;
-use crate::reply::{Tag, is_known};
+use crate::reply::is_known;
 use crate::view::node::is_pod_agent;
 
 const NODES_MAX: usize = 50_000;
@@ -34,86 +35,109 @@ impl Default for KnownLists {
 #[derive(Clone)]
 struct Known {
     tag: String,
+    node_id: String,
+    is_pod_agent: bool,
+    pods: PodsVersion,
     dependencies: Arc<[Key]>,
-    /// The revisions of the first of `dependencies`, which are owners, and what they contribute to the tag.
-    owners: Vec<(Revision, u64)>,
-    /// See [`basis`].
-    basis: String,
+    /// What the first of `dependencies`, which are owners, contribute to the tag.
+    owners: Arc<[u64]>,
+    /// When each of `dependencies` was last written, as of `checked`.
+    revisions: Arc<[Option<Revision>]>,
+    checked: Revision,
 }
 
-/// A digest of the revisions of everything that a list is made of, except for owners.
-fn basis(view: &View, node: &StoredObject, pods: &[Key], others: &[Key]) -> Result<String, ReadError> {
-    let mut digest = Tag::default();
-    digest.add(node.uid().as_bytes());
-    digest.add(&[u8::from(is_pod_agent(node))]);
-    for key in pods.iter().chain(others) {
-        digest.add(key.bytes());
-        digest.add(&view.revision_of(key)?.unwrap_or_default().get().to_be_bytes());
-    }
-    Ok(digest.finish())
+fn read_revisions(view: &View, keys: &[Key]) -> Result<Arc<[Option<Revision>]>, ReadError> {
+    keys.iter().map(|key| view.revision_of(key)).collect()
 }
 
 impl Known {
-    /// Whether the list is still the same in `view`. If so, `known` has the owners' revisions of that view.
-    fn refresh(known: &mut Arc<Self>, view: &View, node: &StoredObject, pods: &[Key]) -> Result<bool, ReadError> {
-        let dependencies = Arc::clone(&known.dependencies);
-        let (owners, others) = dependencies.split_at(known.owners.len());
-        if known.basis != basis(view, node, pods, others)? {
-            return Ok(false);
-        }
-        for (index, key) in owners.iter().enumerate() {
-            let (revision, fingerprint) = known.owners[index];
-            let now = view.revision_of(key)?.unwrap_or_default();
-            if now != revision {
-                if read_fingerprint(view, key)? != Some(fingerprint) {
-                    return Ok(false);
+    /// This list as of `view`, unless one of its dependencies makes it another one.
+    fn check_dependencies(&self, view: &View) -> Result<Option<Self>, ReadError> {
+        let revisions = read_revisions(view, &self.dependencies)?;
+        for (index, key) in self.dependencies.iter().enumerate() {
+            if revisions[index] != self.revisions[index] {
+                let Some(fingerprint) = self.owners.get(index) else { return Ok(None) };
+                if read_fingerprint(view, key)? != Some(*fingerprint) {
+                    return Ok(None);
                 }
-                Arc::make_mut(known).owners[index].0 = now;
             }
         }
-        Ok(true)
+        Ok(Some(Self { revisions, checked: view.revision(), ..self.clone() }))
     }
 }
 
 impl KnownLists {
     /// The list of `node` for `view`, or for a newer view. If the client has it, it may be without its document.
-    pub(super) fn list(
+    ///
+    /// Lists are built on other threads. Thousands are needed at once when the nodes of a lost replica arrive, or when a
+    /// ConfigMap of all nodes changes, and heartbeats must not wait behind them.
+    pub(super) async fn list(
+        self: &Arc<Self>,
+        call: &Call<'_>,
+        bound: &Arc<Indexes<PodsByNode>>,
+        view: View,
+        node: StoredObject,
+    ) -> Result<Assignments, Problem> {
+        if let Some(list) = self.find(call, bound, &view, &node)? {
+            return Ok(list);
+        }
+        let place = call.api.store.parsers.place(Some(node.key.cluster()), usize::MAX);
+        let (lists, bound, api) = (Arc::clone(self), Arc::clone(bound), Arc::clone(call.api));
+        let built = place.run(async move { lists.build(&bound, &view, &api.options.root_key, &node) }).await;
+        built.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
+    }
+
+    fn find(
         &self,
         call: &Call<'_>,
         bound: &Indexes<PodsByNode>,
         view: &View,
-        cluster: &str,
+        node: &StoredObject,
+    ) -> Result<Option<Assignments>, Problem> {
+        let Some(known) = self.0.get(&node.key).filter(|known| is_known(call.headers, &known.tag)) else {
+            return Ok(None);
+        };
+        let (view, pods) = bound.read(view, node.key.cluster(), |pods| pods.version_on(node.name()))?;
+        if known.pods != pods || known.node_id != node.uid() || known.is_pod_agent != is_pod_agent(node) {
+            return Ok(None);
+        }
+        if !known.dependencies.iter().all(|key| view.is_unchanged(&KeyPrefix::exact(key), known.checked)) {
+            let Some(checked) = known.check_dependencies(&view)? else { return Ok(None) };
+            self.0.insert(node.key.clone(), Arc::new(checked));
+        }
+        Ok(Some(Assignments {
+            node: node.key.clone(),
+            node_id: known.node_id.clone(),
+            revision: view.revision(),
+            document: Bytes::new(),
+            tag: known.tag.clone(),
+            dependencies: Arc::clone(&known.dependencies),
+            owners: Arc::clone(&known.owners),
+            ended: Vec::new(),
+        }))
+    }
+
+    fn build(
+        &self,
+        bound: &Indexes<PodsByNode>,
+        view: &View,
+        root: &RootKey,
         node: &StoredObject,
     ) -> Result<Assignments, Problem> {
-        let (view, pods) = bound.read(view, cluster, |pods| pods.on(node.name()))?;
-        let keys: Vec<Key> = pods.iter().map(|(key, _)| key.clone()).collect();
-        if let Some(mut known) = self.0.get(&node.key).filter(|known| is_known(call.headers, &known.tag))
-            && Known::refresh(&mut known, &view, node, &keys)?
-        {
-            self.0.insert(node.key.clone(), Arc::clone(&known));
-            return Ok(Assignments {
-                node: node.key.clone(),
-                node_id: node.uid().to_owned(),
-                revision: view.revision(),
-                document: Bytes::new(),
-                tag: known.tag.clone(),
-                dependencies: Arc::clone(&known.dependencies),
-                owners: known.owners.iter().map(|(_, fingerprint)| *fingerprint).collect(),
-                ended: Vec::new(),
-            });
-        }
-        let list = Assignments::of(&view, cluster, &call.api.options.root_key, node, pods)?;
+        let (cluster, name) = (node.key.cluster(), node.name());
+        let (view, (pods, version)) = bound.read(view, cluster, |pods| (pods.on(name), pods.version_on(name)))?;
+        let list = Assignments::of(&view, cluster, root, node, pods)?;
         // Deleted Pods have to be found again until they are removed.
         if list.ended.is_empty() {
-            let (owners, others) = list.dependencies.split_at(list.owners.len());
-            let owners = owners.iter().zip(&list.owners);
-            let owners =
-                owners.map(|(key, fingerprint)| Ok((view.revision_of(key)?.unwrap_or_default(), *fingerprint)));
             let known = Known {
                 tag: list.tag.clone(),
+                node_id: list.node_id.clone(),
+                is_pod_agent: is_pod_agent(node),
+                pods: version,
                 dependencies: Arc::clone(&list.dependencies),
-                owners: owners.collect::<Result<_, ReadError>>()?,
-                basis: basis(&view, node, &keys, others)?,
+                owners: Arc::clone(&list.owners),
+                revisions: read_revisions(&view, &list.dependencies)?,
+                checked: view.revision(),
             };
             self.0.insert(node.key.clone(), Arc::new(known));
         }

@@ -41,11 +41,10 @@ pub(crate) async fn list(
 ) -> Result<Reply, Problem> {
     let until = Instant::now() + Duration::from_secs(wait_secs);
     call.build_index(&quilt.bound, cluster, node).await?;
-    let build = |view: &View| {
-        let agent = call.agent(view, cluster, node)?;
-        quilt.known_lists.list(call, &quilt.bound, view, cluster, &agent.node)
-    };
-    let mut list = call.read(build).await?;
+    let authenticate = |view: &View| Ok((view.clone(), call.agent(view, cluster, node)?.node));
+    // Boxed, so that a poll that waits has no room for it.
+    let read_list = |(view, node)| Box::pin(quilt.known_lists.list(call, &quilt.bound, view, node));
+    let mut list = read_list(call.read(authenticate).await?).await?;
     // Respond early if this replica stops or is cut off, so that the agent can use another one.
     let mut unavailable = call.api.unavailable();
     while wait_secs > 0 && is_known(call.headers, &list.tag) {
@@ -62,10 +61,9 @@ pub(crate) async fn list(
         tokio::time::sleep(SETTLE).await;
         let view = call.replica().read(Consistency::Stale, Duration::from_secs(1)).await?;
         // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
-        match build(&view) {
-            Ok(now) => list = now,
-            Err(_) => break,
-        }
+        let Ok(agent) = authenticate(&view) else { break };
+        let Ok(now) = read_list(agent).await else { break };
+        list = now;
     }
     if !list.ended.is_empty() {
         Box::pin(remove_ended_pods(call, cluster, &list)).await;

@@ -136,6 +136,13 @@ impl Plane {
         Self { quilt, replica: self.replica.clone(), admin: self.admin.clone(), key: self.key.clone() }
     }
 
+    /// Does long work on these threads, like a replica.
+    pub(crate) fn with_parsers(self, threads: tokio::runtime::Handle) -> Self {
+        let mut options = options();
+        options.parsers = Some(threads);
+        Self { quilt: Arc::new(Quilt::new(Api::new(options, self.replica.clone()))), ..self }
+    }
+
     /// The Kubernetes API with the same state.
     pub(crate) fn kubernetes(&self) -> Server {
         Server::new(api(&self.replica), Vec::new())
@@ -293,8 +300,12 @@ impl Plane {
     }
 }
 
+fn options() -> ApiOptions {
+    ApiOptions::new("0.1.0", RootKey::new([7; 32]))
+}
+
 fn api(replica: &Replica) -> Arc<Api> {
-    Api::new(ApiOptions::new("0.1.0", RootKey::new([7; 32])), replica.clone())
+    Api::new(options(), replica.clone())
 }
 
 pub(crate) fn registration(name: &str) -> Value {

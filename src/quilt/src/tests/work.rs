@@ -118,6 +118,7 @@ async fn known_lists_are_not_built_again() {
     };
     let (mut tag, _) = poll("\"none\"").await;
     for change in ["a report", "a ConfigMap", "a new Pod"] {
+        config_map(&plane, &cluster, &change.replace(' ', "-").to_lowercase()).await;
         assert_eq!(poll(&tag).await, (tag.clone(), 1), "before {change}");
         match change {
             "a report" => {
@@ -139,6 +140,33 @@ async fn known_lists_are_not_built_again() {
     }
     let list = plane.agent(&node, "GET", "placements", Value::Null).await.expect(200);
     assert_eq!(list["assignments"].as_array().map(Vec::len), Some(6), "an agent that has lost its list gets it");
+}
+
+/// While the threads for long work are busy, a poll for a new list waits, but heartbeats and other polls do not.
+#[tokio::test]
+async fn heartbeats_do_not_wait_for_lists_to_be_built() {
+    let threads = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().expect("a thread");
+    let plane = Plane::start().await.with_parsers(threads.handle().clone());
+    let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let (node, _) = busy_node(&plane, &cluster).await;
+    let list = plane.agent(&node, "GET", "placements", Value::Null).await;
+    let tag = list.headers["etag"].to_str().expect("a tag");
+
+    let (go_on, wait) = std::sync::mpsc::channel::<()>();
+    threads.spawn(async move { wait.recv().is_ok() });
+    let mut building = Box::pin(plane.agent(&node, "GET", "placements", Value::Null));
+    let others = async {
+        plane.agent(&node, "POST", "heartbeat", json!({"state": "ready"})).await.expect(200);
+        let known = [("X-Quilt-Node-Token", node.token.as_str()), ("If-None-Match", tag)];
+        assert_eq!(plane.send("GET", &node.path("placements"), &known, "").await.status, 304);
+    };
+    tokio::select! {
+        biased;
+        _ = &mut building => panic!("the list was built on the thread of the request"),
+        () = others => go_on.send(()).expect("the thread waits"),
+    }
+    assert_eq!(building.await.expect(200), list.body);
+    threads.shutdown_background();
 }
 
 /// An owner's status changes with every Pod on any node. That costs a poll one look into the owner, whatever the node
