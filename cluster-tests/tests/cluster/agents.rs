@@ -26,7 +26,7 @@ async fn a_killed_leader_makes_no_node_unready() -> Result<()> {
     let mut fleet = Fleet::new(&cluster, &settings).await?;
     fleet.register(NODES).await?;
     fleet.beat(HEARTBEAT).await?;
-    fleet.poll();
+    fleet.poll().await?;
     let (leader, follower) = cluster.leader_and_follower().await?;
     let tenant = Tenant::new(cluster.tenants(&[follower])?, &fleet.tenant.id);
     for number in 0..WORKLOADS {

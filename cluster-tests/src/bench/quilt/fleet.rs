@@ -232,11 +232,14 @@ impl Fleet {
     }
 
     /// Has all nodes poll for their placements from now on, each with one request after the other, as `quiltd agent`
-    /// does.
-    pub fn poll(&mut self) {
-        for node in &self.nodes {
-            self.polling.spawn(keep_polling(Arc::clone(node)));
+    /// does. Returns once each has its first list.
+    pub async fn poll(&mut self) -> Result<()> {
+        let first = stream::iter(&self.nodes).map(|node| node.poll(None, 0));
+        let tags: Vec<String> = first.buffered(AT_ONCE).try_collect().await?;
+        for (node, tag) in self.nodes.iter().zip(tags) {
+            self.polling.spawn(keep_polling(Arc::clone(node), tag));
         }
+        Ok(())
     }
 
     /// Has all nodes run their placements from now on: each polls, and reports new placements as ready.
@@ -379,11 +382,10 @@ async fn keep_running(node: Arc<Node>, number: usize) {
     }
 }
 
-async fn keep_polling(node: Arc<Node>) {
-    let mut known: Option<String> = None;
+async fn keep_polling(node: Arc<Node>, mut known: String) {
     loop {
-        match node.poll(known.as_deref(), WAIT_SECS).await {
-            Ok(tag) => known = Some(tag),
+        match node.poll(Some(&known), WAIT_SECS).await {
+            Ok(tag) => known = tag,
             Err(_) => tokio::time::sleep(RETRY_AFTER).await,
         }
     }

@@ -11,7 +11,7 @@ use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
 use super::availability::{Availability, tenant};
-use super::fleet::{Fleet, Node};
+use super::fleet::{Fleet, Node, WAIT_SECS};
 use super::quiet::cpu_us;
 use super::{Plan, Value};
 use crate::bench::client::Freshness;
@@ -40,9 +40,22 @@ const REPLICAS: usize = 100;
 /// The longest time until all placements have a node.
 const PLACING: Duration = Duration::from_secs(3_600);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// A pause before the servers are measured while nothing changes, and the time for which they are.
+/// A pause before the servers are measured while nothing changes, and the time for which they are: each node renews
+/// its poll once in it.
 const REST: Duration = Duration::from_secs(5);
-const STEADY: Duration = Duration::from_secs(20);
+const STEADY: Duration = Duration::from_secs(WAIT_SECS);
+/// The rows that need all nodes and their placements.
+const WITH_PLACEMENTS: [&str; 9] = [
+    "placement-cpu",
+    "report-cpu",
+    "poll-cpu",
+    "first-list-cpu",
+    "steady-cpu-polling",
+    "leader-memory-polling",
+    "follower-memory-polling",
+    "nodes-not-ready",
+    "placements-moved",
+];
 /// Silence until a node is not ready when the leader is killed, as by default.
 const SILENCE: Duration = Duration::from_secs(40);
 /// The time after that: silence, the grace of placements, and a margin.
@@ -94,8 +107,7 @@ impl<'a> Side<'a> {
         if self.plan.steps.wants(&["apply-cpu", "manifest-cpu"]) {
             self.manifests().await?;
         }
-        let living = ["living", "leader-memory", "nodes-not-ready", "placements-moved", "poll-cpu", "place", "report"];
-        let larger = self.plan.steps.wants(&living);
+        let larger = self.plan.steps.wants(&WITH_PLACEMENTS);
         if !larger && !self.plan.steps.wants(&["registration-cpu", "heartbeat-cpu"]) {
             return Ok(());
         }
@@ -110,7 +122,8 @@ impl<'a> Side<'a> {
         if larger {
             self.polls(first).await?;
             self.live("").await?;
-            self.fleet.poll();
+            let ((), cpu) = cpu_us(&self.servers.pids(), self.fleet.poll()).await?;
+            self.note("first-list-cpu", "us", per(cpu, self.fleet.nodes.len()));
             self.live("-polling").await?;
             self.kill_the_leader().await?;
         }
