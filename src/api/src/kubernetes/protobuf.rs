@@ -38,15 +38,15 @@ fn choose_shape(request: &Request<Body>) -> Option<Shape> {
     let headers = request.headers();
     // Most other requests are told apart without parsing anything.
     headers.get_all(ACCEPT).iter().find(|value| value.to_str().is_ok_and(|value| value.contains("protobuf")))?;
-    // A WebSocket has one line of JSON in each message.
-    let shape = accept_protobuf(headers).filter(|_| !headers.contains_key(UPGRADE))?;
+    let shape = accept_protobuf(headers)?;
     let Target::Resource(path) = route::parse(request.uri().path()).ok()?.target else { return None };
     let kind = registry().resource(&path.group, &path.version, &path.resource)?;
     if kind.group == "quilt.sh" || path.subresource.is_some_and(|name| RELAYED.contains(&name.as_str())) {
         return None;
     }
-    // Metrics may come from an aggregated server, which negotiates for itself.
-    (kind.group != "metrics.k8s.io" || accept(headers, Shapes::All).is_err()).then_some(shape)
+    // Metrics may come from an aggregated server, which negotiates for itself. WebSockets of released versions have JSON.
+    let prefers_json = kind.group == "metrics.k8s.io" || headers.contains_key(UPGRADE);
+    (!prefers_json || accept(headers, Shapes::All).is_err()).then_some(shape)
 }
 
 /// Transcodes a response that is JSON.

@@ -32,6 +32,11 @@ fn fields(mut message: &[u8], number: usize) -> Vec<&[u8]> {
     found
 }
 
+/// The type and the object of a watch event.
+pub(crate) fn decode_event(event: &[u8]) -> (Vec<u8>, Value) {
+    (fields(event, 1)[0].to_vec(), decode(fields(fields(event, 2)[0], 1)[0]))
+}
+
 /// Decodes an object as the type that its envelope names.
 pub(crate) fn decode(bytes: &[u8]) -> Value {
     let meta = fields(bytes.strip_prefix(b"k8s\0").expect("an envelope"), 1)[0];
@@ -81,7 +86,7 @@ async fn watches_send_events_and_bookmarks_as_protobuf() {
             let mut frames = &*chunk;
             while let Some((length, rest)) = frames.split_first_chunk::<4>() {
                 let (event, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);
-                events.push((fields(event, 1)[0].to_vec(), decode(fields(fields(event, 2)[0], 1)[0])));
+                events.push(decode_event(event));
                 frames = rest;
             }
         }

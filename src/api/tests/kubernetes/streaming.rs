@@ -14,8 +14,9 @@ use quilt_proto::{Key, Op, Txn};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
+use crate::forms::decode_event;
 use crate::logs::{Pair, announce, endpoint, plane};
-use crate::support::{ADMIN, PODS, Plane, TENANT};
+use crate::support::{ADMIN, CONFIG_MAPS, PODS, Plane, TENANT, config_map};
 
 /// The answer of the node: what it was asked for comes first on the connection, then what it receives.
 pub(crate) fn echo(request: Request<hyper::body::Incoming>) -> Response<Body> {
@@ -130,4 +131,33 @@ async fn refusals() {
     assert_eq!(plain["message"], "Upgrade request required");
     let (header, _) = ask(&plane, Method::GET, &format!("{PODS}/p/exec"), TENANT).await;
     assert!(header.starts_with("HTTP/1.1 403 ") || header.starts_with("HTTP/1.1 404 "), "{header}");
+}
+
+/// Each event is a binary message. A client that also accepts JSON gets text.
+#[tokio::test]
+async fn a_watch_over_websocket_has_protobuf_for_a_client_that_accepts_nothing_else() {
+    let plane = Plane::start().await;
+    let mut created = Vec::new();
+    for name in ["a", "b"] {
+        let mut object = config_map(name);
+        object["metadata"]["labels"] = json!({"watched": "yes"});
+        created.push(plane.post(CONFIG_MAPS, &object).await.expect(201));
+    }
+    let open = async |accept: &str| {
+        let headers = format!(
+            "x-api-key: {ADMIN}\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
+             sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\naccept: {accept}"
+        );
+        let path = format!("{CONFIG_MAPS}?watch=true&labelSelector=watched");
+        let (header, client) = ask_with(&plane, Method::GET, &path, &headers).await;
+        assert!(header.starts_with("HTTP/1.1 101 "), "{header}");
+        client
+    };
+    let mut client = open("application/vnd.kubernetes.protobuf").await;
+    for object in created {
+        let message = kubelet::receive(&mut client).await.expect("a message");
+        assert_eq!(decode_event(&message), (b"ADDED".to_vec(), object));
+    }
+    let mut client = open("application/vnd.kubernetes.protobuf, application/json").await;
+    assert_eq!(client.read_u8().await.expect("a frame"), 0x81, "a whole text message");
 }

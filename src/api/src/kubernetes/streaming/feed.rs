@@ -3,9 +3,9 @@
 use std::future::ready;
 
 use axum::body::Body;
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures::{StreamExt, stream};
-use http::header::SEC_WEBSOCKET_PROTOCOL;
+use http::header::{CONTENT_TYPE, SEC_WEBSOCKET_PROTOCOL};
 use http::{Method, Response, StatusCode};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -13,6 +13,7 @@ use quilt_streams::Answer;
 use quilt_streams::websocket::{self, Framing};
 
 use super::{SWITCH_TIMEOUT, TOKEN_PROTOCOL};
+use crate::http::negotiate::Encoding;
 use crate::kubernetes::request::KubeRequest;
 
 const BASE64: &str = "base64.binary.k8s.io";
@@ -55,11 +56,15 @@ impl Feed {
             Err(refusal) => return refusal.map(Body::new),
         };
         let is_base64 = answer.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|name| name == BASE64);
+        let media_type = response.headers().get(CONTENT_TYPE).map_or(&[][..], |media| media.as_bytes());
+        let is_protobuf = media_type.starts_with(Encoding::Protobuf.media_type().as_bytes());
         let chunks = response.into_body().into_data_stream().scan((), |_, chunk| ready(chunk.ok()));
         let (framing, parts) = if is_log {
             // Clients take an empty message for the sign that the log is open.
             let parts = stream::iter([Bytes::new()]).chain(chunks).boxed();
             (if is_base64 { Framing::Base64 } else { Framing::Binary }, parts)
+        } else if is_protobuf {
+            (Framing::Binary, chunks.map(split_protobuf_events).flat_map(stream::iter).boxed())
         } else {
             (Framing::Text, chunks.map(split_events).flat_map(stream::iter).boxed())
         };
@@ -77,6 +82,15 @@ fn split_events(mut chunk: Bytes) -> Vec<Bytes> {
     let mut events = Vec::new();
     while let Some(end) = chunk.iter().position(|byte| *byte == b'\n') {
         events.push(chunk.split_to(end + 1));
+    }
+    events
+}
+
+/// In protobuf a chunk has whole events, each after its length. A message has a length of its own.
+fn split_protobuf_events(mut chunk: Bytes) -> Vec<Bytes> {
+    let mut events = Vec::new();
+    while let Ok(length) = chunk.try_get_u32() {
+        events.push(chunk.split_to(chunk.len().min(length as usize)));
     }
     events
 }

@@ -140,7 +140,7 @@ async fn send_input(to: &mut (impl AsyncWrite + Unpin), input: &[u8]) {
 }
 
 /// The next message. `None` when the server closes the WebSocket.
-async fn receive(from: &mut (impl AsyncRead + Unpin)) -> Option<Vec<u8>> {
+pub(super) async fn receive(from: &mut (impl AsyncRead + Unpin)) -> Option<Vec<u8>> {
     loop {
         let kind = timeout(LONG, from.read_u8()).await.expect("in time").expect("a frame");
         let length = match from.read_u8().await.expect("a length") {
