@@ -6,6 +6,7 @@
 //! `quilt_state::feature` defines what a level changes.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -28,11 +29,32 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// A release that supports every level this one can raise to.
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
+/// While it is set, a replica offers no more than the level in force. One such member keeps the level from rising.
+#[derive(Clone, Debug, Default)]
+pub struct LevelHold(Arc<AtomicBool>);
+
+impl LevelHold {
+    pub fn set(&self, is_held: bool) {
+        self.0.store(is_held, Ordering::SeqCst);
+    }
+
+    #[must_use]
+    pub fn is_set(&self) -> bool {
+        self.0.load(Ordering::SeqCst)
+    }
+
+    /// The level that the replica reports as supported.
+    pub(crate) fn offer(&self, supported: u32, in_force: u32) -> u32 {
+        if self.is_set() { in_force.min(supported) } else { supported }
+    }
+}
+
 /// What this replica knows about the feature levels that replicas support.
 pub(crate) struct Levels {
     pub(crate) id: u64,
     /// The highest level this replica supports.
     pub(crate) supported: u32,
+    pub(crate) hold: LevelHold,
     pub(crate) applied: Arc<Applied>,
     pub(crate) peers: Arc<Peers>,
     /// The replica's own runtime, which owns the connections.
@@ -89,16 +111,17 @@ impl Levels {
     /// Raises the level by one step if every member supports it.
     async fn raise(&self, membership: &Membership, proposer: &Proposer) -> bool {
         let in_force = self.in_force();
-        let reported =
-            |id| if id == self.id { Some(self.supported) } else { Some(self.peers.report(id)?.feature_level) };
+        let own = || Some(self.hold.offer(self.supported, in_force));
+        let reported = |id| if id == self.id { own() } else { Some(self.peers.report(id)?.feature_level) };
         if membership.members().into_iter().map(reported).min().flatten().is_none_or(|lowest| lowest <= in_force) {
             return false;
         }
         // A report may come from the member's previous process. Only what each member says now counts.
         let _no_member_is_added = membership.turn().await;
-        let asked = membership.members().into_iter().map(|id| async move {
-            if id == self.id { Some(self.supported) } else { self.peers.feature_level(id).await }
-        });
+        let asked = membership
+            .members()
+            .into_iter()
+            .map(|id| async move { if id == self.id { own() } else { self.peers.feature_level(id).await } });
         let level = match join_all(asked).await.into_iter().min().flatten() {
             Some(lowest) if lowest > in_force => lowest,
             _ => return false,

@@ -89,7 +89,7 @@ pub use contact::Contact;
 pub use error::{
     AdminError, AskError, OpenError, OverBudget, ProposeError, ReadError, SilentVoter, UnsafeChange, WatchError,
 };
-pub use feature_level::refusal as feature_level_refusal;
+pub use feature_level::{LevelHold, refusal as feature_level_refusal};
 pub use hub::{Batch, EventStream};
 pub use in_memory_snapshot::{InMemorySnapshot, Rows};
 pub use leadership::{LeaderId, Leadership};

@@ -37,6 +37,17 @@ async fn the_first_walk_is_what_dev_prints() -> Result<()> {
 /// The page that `kubelets.rs` follows, on hosts with containers.
 const KUBELETS: &str = "docs/start/kubelets.md";
 
+/// The pages that the tests of their topics follow.
+const TESTED_ELSEWHERE: &[&str] = &[
+    "docs/operate/backup.md",
+    "docs/operate/backup-s3.md",
+    "docs/operate/floating-address.md",
+    "docs/operate/keys.md",
+    "docs/operate/monitoring.md",
+    "docs/operate/support.md",
+    "docs/start/install.md",
+];
+
 fn page(name: &str) -> Result<Page> {
     pages()?.into_iter().find(|page| page.name == name).with_context(|| format!("{name} does not exist"))
 }
@@ -67,7 +78,6 @@ page_tests! {
     extend_tests: "docs/extend/tests.md",
     operate_access: "docs/operate/access.md",
     operate_audit: "docs/operate/audit.md",
-    operate_backup: "docs/operate/backup.md",
     operate_budgets: "docs/operate/budgets.md",
     operate_chaos: "docs/operate/chaos.md",
     operate_failover: "docs/operate/failover.md",
@@ -91,7 +101,6 @@ page_tests! {
     start_agents: "docs/start/agents.md",
     start_daily_work: "docs/start/daily-work.md",
     start_envtest: "docs/start/envtest.md",
-    start_install: "docs/start/install.md",
     start_three_hosts: "docs/start/three-hosts.md",
 }
 
@@ -106,7 +115,8 @@ async fn upgrading_works_after_a_replacement() -> Result<()> {
 #[test]
 fn every_page_with_commands_has_a_test() -> Result<()> {
     for page in pages()?.iter().filter(|page| !page.blocks.is_empty()) {
-        ensure!(TESTED.contains(&page.name.as_str()), "add {} to page_tests!", page.name);
+        let is_tested = TESTED.iter().chain(TESTED_ELSEWHERE).any(|name| *name == page.name);
+        ensure!(is_tested, "add {} to page_tests!", page.name);
     }
     Ok(())
 }

@@ -99,6 +99,7 @@ pub(super) async fn assemble(
     let levels = Arc::new(Levels {
         id,
         supported: options.feature_level,
+        hold: options.level_hold.clone(),
         applied: Arc::clone(&applied),
         peers: Arc::clone(&peers),
         control: control.clone(),

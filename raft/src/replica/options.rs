@@ -8,6 +8,7 @@ use quilt_proto::ReplicaId;
 use quilt_state::{MemoryStore, Store, feature};
 use quilt_storage::{LogEngine, MemoryLog};
 
+use crate::feature_level::LevelHold;
 use crate::scan::ScanPace;
 use crate::settings::Timing;
 use crate::snapshot::{MemorySnapshots, SnapshotHome};
@@ -44,6 +45,7 @@ pub struct Options {
     /// The highest feature level that the replica claims to support. Only tests set a lower one, to act as an earlier
     /// release.
     pub feature_level: u32,
+    pub level_hold: LevelHold,
 }
 
 impl Options {
@@ -64,6 +66,7 @@ impl Options {
             checks_contact: false,
             scan: ScanPace::default(),
             feature_level: feature::SUPPORTED,
+            level_hold: LevelHold::default(),
         }
     }
 }

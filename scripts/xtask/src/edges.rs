@@ -82,8 +82,8 @@ const LAYERS: &[(&str, &str)] = &[
     ("src/api/src/", "server kubernetes write access store http"),
     (
         "src/quiltd/src/",
-        "cli dev assemble operator join identity listener response_body header_limit audit tls http log exit kv connections \
-         multiplexed kubeconfig host signals secret output reference",
+        "cli dev assemble operator backup floating restart join identity listener response_body header_limit audit tls http signals log config exit kv \
+         connections multiplexed kubeconfig host secret output reference",
     ),
 ];
 

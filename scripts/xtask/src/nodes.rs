@@ -14,12 +14,13 @@ pub(crate) const VARIABLE: &str = "QUILTD_NODE_PROGRAMS";
 
 /// Their versions are those of [`debian::RELEASE`], whose archive keeps only the latest fix of each.
 const DEBIAN: &str = "base-files bash busybox-static containerd containernetworking-plugins coreutils curl dash \
-    findutils grep iproute2 libc-bin libstdc++6 mount nftables nginx openssl procps runc sed tar util-linux";
+    findutils grep iproute2 libc-bin libstdc++6 mount nftables nginx openssl procps prometheus promtool runc sed tar \
+    util-linux";
 
-const CONDA: [&str; 3] = ["kubernetes-node==1.34.3", "kubernetes-client==1.34.3", "coredns==1.8.4"];
+const CONDA: [&str; 4] = ["kubernetes-node==1.34.3", "kubernetes-client==1.34.3", "coredns==1.8.4", "seaweedfs==4.18"];
 
 /// What the hosts get of the packages in [`CONDA`].
-const CONDA_PROGRAMS: [&str; 5] = ["kubelet", "kube-proxy", "kubeadm", "kubectl", "coredns"];
+const CONDA_PROGRAMS: [&str; 6] = ["kubelet", "kube-proxy", "kubeadm", "kubectl", "coredns", "weed"];
 
 /// The conda project's library, for machines without micromamba.
 const RATTLER: &str = "py-rattler==0.28.0";

@@ -68,6 +68,8 @@ pub struct AgentOptions {
     pub address: Option<IpAddr>,
     /// Port of the kubelet endpoint; 0 picks a free one.
     pub kubelet_port: u16,
+    /// Where the metrics are served over plain HTTP, without credentials.
+    pub metrics_listen: Option<std::net::SocketAddr>,
     /// Labels of the node.
     pub labels: BTreeMap<String, String>,
     pub on_shutdown: OnShutdown,
@@ -154,6 +156,7 @@ impl AgentOptions {
             runtime: RuntimeKind::default(),
             address: None,
             kubelet_port: 0,
+            metrics_listen: None,
             labels: BTreeMap::new(),
             on_shutdown: OnShutdown::default(),
             search_path: SEARCH_PATH.to_owned(),

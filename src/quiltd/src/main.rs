@@ -6,10 +6,13 @@
 
 mod assemble;
 mod audit;
+mod backup;
 mod cli;
+mod config;
 mod connections;
 mod dev;
 mod exit;
+mod floating;
 mod header_limit;
 mod host;
 mod http;

@@ -8,7 +8,9 @@
 
 #![forbid(unsafe_code)]
 
+pub mod admin_keys;
 pub mod agents;
+pub mod backups;
 pub mod clusters;
 pub mod keys;
 pub mod manifests;
@@ -17,6 +19,7 @@ pub mod nodes;
 pub mod operators;
 pub mod service;
 pub mod status;
+pub mod support;
 pub mod tenants;
 mod verbatim;
 mod words;

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::backups::BackupStatus;
 use crate::{Object, Verbatim};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -65,6 +66,12 @@ pub struct About {
     pub login_alarm: Option<String>,
     /// About the clusters that do not fit into its memory.
     pub memory_alarms: Vec<String>,
+    pub backups: Option<BackupStatus>,
+    pub root_key_alarm: Option<String>,
+    /// About the floating address.
+    pub address_alarm: Option<String>,
+    /// Whether it keeps the feature level from rising.
+    pub holds_level: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

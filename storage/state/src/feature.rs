@@ -115,10 +115,20 @@ pub enum Feature {
     StorageProtocol,
     /// Clusters have upstream's built-in objects, and slices have zones. Earlier releases would not update them.
     UpstreamObjects,
+    /// The schedule and the target of backups are in the state. Earlier releases would take none.
+    BackupSettings,
+    /// Admin keys have a name, an expiry and a role. Earlier releases would give each all rights for ever.
+    AdminKeys,
+    /// The root key is replaced. Earlier releases would not get the new one.
+    RootKeyRotation,
+    /// One replica holds a shared IP address. Earlier releases would neither take nor release it.
+    FloatingAddress,
+    /// A replica takes a lock before it restarts on request. Earlier releases do not know that record.
+    RestartLock,
 }
 
 impl Feature {
-    pub const ALL: [Self; 41] = [
+    pub const ALL: [Self; 46] = [
         Self::LevelInData,
         Self::CustomResources,
         Self::PressureTaints,
@@ -160,6 +170,11 @@ impl Feature {
         Self::Aggregation,
         Self::StorageProtocol,
         Self::UpstreamObjects,
+        Self::BackupSettings,
+        Self::AdminKeys,
+        Self::RootKeyRotation,
+        Self::FloatingAddress,
+        Self::RestartLock,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -206,7 +221,12 @@ impl Feature {
             | Self::AdmissionWebhooks
             | Self::Aggregation
             | Self::StorageProtocol
-            | Self::UpstreamObjects => 2,
+            | Self::UpstreamObjects
+            | Self::BackupSettings
+            | Self::AdminKeys
+            | Self::RootKeyRotation
+            | Self::FloatingAddress
+            | Self::RestartLock => 2,
         }
     }
 

@@ -2,27 +2,37 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quilt_api::Api;
 use quilt_raft::ClusterMemory;
 use quilt_types::status::About;
 use serde_json::json;
 
-use crate::operator::certificates;
+use crate::operator::{Workers, certificates};
 
-const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// They are read from their files.
+const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(api: Arc<Api>, memory: Arc<ClusterMemory>, data_dir: std::path::PathBuf) {
+pub(super) async fn run(api: Arc<Api>, memory: Arc<ClusterMemory>, workers: Workers, data_dir: std::path::PathBuf) {
+    let mut read = (Instant::now(), certificates::of(&data_dir));
     loop {
+        if read.0.elapsed() >= CERTIFICATES_INTERVAL {
+            read = (Instant::now(), certificates::of(&data_dir));
+        }
         let about = About {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             commit: Some(env!("QUILTD_COMMIT").to_owned()),
             disk_free_percent: disk_free_percent(&data_dir),
-            certificates: certificates::of(&data_dir),
+            certificates: read.1.clone(),
             audit_alarm: api.options.audit.as_ref().and_then(|audit| audit.alarm()),
             login_alarm: api.options.external.as_ref().and_then(|external| external.alarm()),
             memory_alarms: memory.alarms(),
+            backups: Some(workers.backups.status()),
+            root_key_alarm: workers.root_rotation.alarm(),
+            address_alarm: workers.floating.alarm(),
+            holds_level: workers.level_hold.is_set(),
         };
         api.replica.describe(json!(about).to_string());
         tokio::time::sleep(UPDATE_INTERVAL).await;

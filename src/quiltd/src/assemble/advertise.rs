@@ -41,6 +41,7 @@ mod tests {
             listen: listen.parse().expect("an address"),
             advertise: advertise.map(|address| address.parse().expect("an address")),
             http_listen: None,
+            metrics_listen: None,
             peer: PeerAddress {
                 listen: "0.0.0.0:7443".parse().expect("an address"),
                 advertise: None,

@@ -38,6 +38,7 @@ pub(crate) struct Options {
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: Option<SocketAddr>,
     pub(crate) http_listen: Option<SocketAddr>,
+    pub(crate) metrics_listen: Option<SocketAddr>,
     pub(crate) peer: PeerAddress,
     pub(crate) members: Vec<(ReplicaId, String)>,
     pub(crate) start: Start,

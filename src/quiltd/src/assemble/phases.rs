@@ -9,7 +9,7 @@ use quilt_api::audit::Audit;
 use quilt_api::write::admission::reviewer_of_controller;
 use quilt_api::{Api, ApiOptions, Server};
 use quilt_controllers::Controllers;
-use quilt_raft::{ClusterMemory, Leadership, Parts, Replica, TransportOptions};
+use quilt_raft::{ClusterMemory, Leadership, LevelHold, Parts, Replica, TransportOptions};
 use quilt_scheduler::Scheduler;
 use quilt_storage::{Home, Identity};
 use rustls::client::ResolvesClientCert;
@@ -26,6 +26,7 @@ use crate::identity::renewal::Renewal;
 use crate::identity::{self, ReplicaIdentity, first_start, root_key};
 use crate::kv::{Credentials, Kv, KvApi};
 use crate::listener::{self, Services};
+use crate::operator::Workers;
 use crate::signals::termination;
 use crate::tls::files::{self, ReplicaFiles};
 use crate::{host, operator};
@@ -48,9 +49,10 @@ pub(super) async fn serve(
     let identity = load_identity(options)?;
     let audit_log = options.audit.as_ref().map(AuditLog::new).transpose()?;
     // Ports come first: a replica that cannot be reached is not started.
-    let (listeners, peer_listener) = bind_ports(options).await?;
+    let (mut listeners, peer_listener) = bind_ports(options).await?;
     let home = open_data_dir(options, &identity)?;
-    let Some(replica) = open_replica(options, &identity, &home, peer_listener).await? else { return Ok(()) };
+    let hold = LevelHold::default();
+    let Some(replica) = open_replica(options, &identity, &home, &hold, peer_listener).await? else { return Ok(()) };
     let renewal = Renewal::start(&replica, &identity, &options.data_dir, options.own_names())?;
     if options.start == Start::Bootstrap && !replica.admin().is_initialized().await? {
         replica.admin().initialize(options.members.iter().cloned().collect()).await?;
@@ -62,9 +64,13 @@ pub(super) async fn serve(
     let memory_limit = options.memory_limit_bytes.or_else(memory::limit_bytes);
     let memory = ClusterMemory::new(memory_limit.unwrap_or(u64::MAX), memory::used_bytes);
     start_controllers(&mut tasks, &api, &memory, reconcilers);
-    tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, options.data_dir.clone()));
+    let workers = start_workers(&mut tasks, options, &api, &home, hold);
+    tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, workers.clone(), options.data_dir.clone()));
     start_housekeeping(&mut tasks, options, &identity, &api);
-    let services = start_services(&mut tasks, options, &identity, &api, &home);
+    let services = start_services(&mut tasks, options, &identity, &api, &home, workers);
+    if let Some(listener) = listeners.metrics.take() {
+        tasks.spawn_until_stop(operator::metrics::serve(listener, Arc::clone(&api)));
+    }
     start_listeners(&mut tasks, listeners, &renewal, services, limits);
     tasks.spawn_until_stop(renewal.keep_current());
     tracing::info!(replica = options.id.0, listen = %options.listen, version = crate::VERSION, "replica is starting");
@@ -96,6 +102,7 @@ fn load_identity(options: &Options) -> anyhow::Result<ReplicaIdentity> {
 struct ApiListeners {
     tls: TcpListener,
     plain: Option<TcpListener>,
+    metrics: Option<TcpListener>,
 }
 
 /// The listeners for clients, and the one for other replicas.
@@ -106,7 +113,11 @@ async fn bind_ports(options: &Options) -> anyhow::Result<(ApiListeners, TcpListe
         Some(address) => Some(bind(address, "--http-listen").await?),
         None => None,
     };
-    Ok((ApiListeners { tls, plain }, peer))
+    let metrics = match options.metrics_listen {
+        Some(address) => Some(bind(address, "--metrics-listen").await?),
+        None => None,
+    };
+    Ok((ApiListeners { tls, plain, metrics }, peer))
 }
 
 async fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
@@ -128,12 +139,14 @@ async fn open_replica(
     options: &Options,
     identity: &ReplicaIdentity,
     home: &Home,
+    hold: &LevelHold,
     listener: TcpListener,
 ) -> anyhow::Result<Option<Replica>> {
     let transport = TransportOptions { listener: listener.into_std()?, identity: identity.peer_identity()? };
     let settings = quilt_raft::Options {
         epoch: home.epoch(),
         checks_contact: true,
+        level_hold: hold.clone(),
         log_keep_bytes: options.log_keep_bytes,
         peers: options.members.iter().cloned().collect(),
         ..quilt_raft::Options::new(options.id, identity.control_plane.clone())
@@ -201,6 +214,14 @@ fn start_controllers(tasks: &mut Tasks, api: &Arc<Api>, memory: &Arc<ClusterMemo
     tasks.spawn(|stop| scheduler.run(stop));
 }
 
+fn start_workers(tasks: &mut Tasks, options: &Options, api: &Arc<Api>, home: &Home, level_hold: LevelHold) -> Workers {
+    let workers = Workers::new(api, home, options.listen, level_hold);
+    tasks.spawn_until_stop(Arc::clone(&workers.backups).run());
+    tasks.spawn_until_stop(Arc::clone(&workers.root_rotation).run());
+    tasks.spawn(|stop| Arc::clone(&workers.floating).run(stop));
+    workers
+}
+
 /// Starts what the API needs done in the background.
 fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaIdentity, api: &Arc<Api>) {
     let (replica, data_dir) = (&api.replica, &options.data_dir);
@@ -259,9 +280,10 @@ fn start_services(
     identity: &ReplicaIdentity,
     api: &Arc<Api>,
     home: &Home,
+    workers: Workers,
 ) -> Services {
     let mut quilt = quilt_native_api::mount(Arc::clone(api));
-    quilt.router = quilt.router.merge(operator::router(api, home, &identity.first_objects.admin_key_sha256));
+    quilt.router = quilt.router.merge(operator::router(api, home, &identity.first_objects.admin_key_sha256, workers));
     let kv = matches!(options.kv_api, KvApi::On).then(|| {
         let credentials = Credentials::new(api.replica.clone());
         tasks.spawn_until_stop(credentials.clone().invalidate_on_change());

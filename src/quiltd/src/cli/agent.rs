@@ -55,6 +55,9 @@ pub(crate) struct Agent {
     /// Port for logs of containers and connections to them; 0 picks a free one.
     #[arg(long, default_value_t = 0, value_name = "PORT")]
     kubelet_port: u16,
+    /// Address to serve the agent's /metrics on over plain HTTP, without credentials.
+    #[arg(long, value_name = "IP:PORT")]
+    metrics_listen: Option<std::net::SocketAddr>,
     /// What to do with running pods when the agent stops.
     #[arg(long, value_enum, default_value_t = Shutdown::Leave)]
     on_shutdown: Shutdown,
@@ -179,6 +182,7 @@ impl Agent {
         options.name = self.name;
         options.address = self.address;
         options.kubelet_port = self.kubelet_port;
+        options.metrics_listen = self.metrics_listen;
         options.keeper = Some(vec![std::env::current_exe()?.into(), CONTAINER_KEEPER.into()]);
         options.runtime = match self.runtime {
             Runtime::Process => RuntimeKind::Process,

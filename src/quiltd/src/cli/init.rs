@@ -17,7 +17,7 @@ use crate::tls::files::{self, ReplicaFiles};
 use crate::{output, secret};
 
 /// Runs a replica under systemd, configured by the `server.env` in its data directory.
-pub(super) const UNIT: &str = include_str!("../../systemd/quiltd.service");
+pub(super) const UNIT: &str = include_str!("../../systemd/init.service");
 
 /// Create keys and certificates for the first replicas of a control plane.
 ///

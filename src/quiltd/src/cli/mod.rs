@@ -3,6 +3,7 @@
 
 mod agent;
 mod audit;
+mod backup_status;
 mod client;
 mod cluster;
 mod completions;
@@ -20,6 +21,7 @@ mod input;
 mod kubeconfig;
 mod listing;
 mod logins;
+mod man_pages;
 mod manifest;
 mod node;
 mod operator;
@@ -88,6 +90,7 @@ enum Command {
     ExecCredential(exec_credential::ExecCredential),
     Operator(operator::Operator),
     Completions(completions::Completions),
+    ManPages(man_pages::ManPages),
     Version(version::Version),
 }
 
@@ -114,6 +117,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
         Command::ExecCredential(command) => command.run(),
         Command::Operator(command) => command.run(),
         Command::Completions(command) => command.run(Cli::command()),
+        Command::ManPages(command) => command.run(Cli::command()),
         Command::Version(command) => command.run(),
     }
 }

@@ -49,6 +49,9 @@ pub(crate) struct Server {
     /// Address to serve the API on over plain HTTP, for tools that cannot trust a private CA; loopback only.
     #[arg(long, env = "QUILTD_HTTP_LISTEN", value_name = "IP:PORT", value_parser = loopback)]
     http_listen: Option<SocketAddr>,
+    /// Address to serve /metrics on over plain HTTP, without credentials.
+    #[arg(long, env = "QUILTD_METRICS_LISTEN", value_name = "IP:PORT")]
+    metrics_listen: Option<SocketAddr>,
     /// Address to listen on for other replicas.
     #[arg(long, env = "QUILTD_PEER_LISTEN", default_value_t = PEER_LISTEN, value_name = "IP:PORT")]
     peer_listen: SocketAddr,
@@ -209,6 +212,7 @@ impl Server {
             listen: self.listen,
             advertise: self.advertise,
             http_listen: self.http_listen,
+            metrics_listen: self.metrics_listen,
             peer: PeerAddress {
                 listen: self.peer_listen,
                 advertise: self.peer_advertise,

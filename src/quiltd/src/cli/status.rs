@@ -155,7 +155,9 @@ fn table(status: &status::Status) {
         output::line(&format!("alarm: {alarm}"));
     }
     peers(status);
-    let lines = [feature_level(status), certificates(status), history(status)].into_iter().flatten();
+    let lines = [feature_level(status), super::backup_status::line(status), certificates(status), history(status)]
+        .into_iter()
+        .flatten();
     let lines = lines.chain(status.inactive.iter().flat_map(inactive::lines));
     lines.chain(status.scanned.as_deref().map(scanned)).for_each(|line| output::line(&line));
 }

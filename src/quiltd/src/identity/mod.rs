@@ -5,6 +5,7 @@ pub(crate) mod names;
 pub(crate) mod owner;
 pub(crate) mod renewal;
 pub(crate) mod root_key;
+pub(crate) mod root_rotation;
 pub(crate) mod rotation;
 pub(crate) mod token;
 

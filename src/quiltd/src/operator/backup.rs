@@ -16,8 +16,12 @@ use super::refusal::Refusal;
 /// Chunks read ahead of a slow client.
 const CHUNKS_BUFFERED: usize = 4;
 
+pub(super) fn routes() -> axum::Router<Operator> {
+    axum::Router::new().route("/api/admin/snapshot", axum::routing::get(snapshot))
+}
+
 /// The backup contains every write that was acknowledged before the request.
-pub(super) async fn snapshot(State(operator): State<Operator>, headers: HeaderMap) -> Result<Response, Refusal> {
+async fn snapshot(State(operator): State<Operator>, headers: HeaderMap) -> Result<Response, Refusal> {
     let view = operator.admin(&headers).await?;
     let key = &operator.api.options.root_key;
     let root_key = (Roster::match_root_key(&view, key)? == KeyMatch::Same).then(|| seal::fingerprint(key));

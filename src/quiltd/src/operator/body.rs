@@ -78,7 +78,9 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("quiltd-operator-{}", uuid::Uuid::new_v4()));
         let home = Home::open(&dir, Identity { cluster: "test".into(), replica: 1 }).expect("a data directory");
         let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), Replica::memory(ReplicaId(1)).await);
-        let router = crate::operator::router(&api, &home, &crate::secret::sha256_hex("qa_first"));
+        let listen = "127.0.0.1:0".parse().expect("an address");
+        let workers = crate::operator::Workers::new(&api, &home, listen, quilt_raft::LevelHold::default());
+        let router = crate::operator::router(&api, &home, &crate::secret::sha256_hex("qa_first"), workers);
         for path in ["replicas", "replicas/1/promote", "replicas/join", "replica-tokens", "leader", "endpoint/names"] {
             let endless = Body::from_stream(futures::stream::pending::<std::io::Result<bytes::Bytes>>());
             let request = Request::post(format!("/api/admin/{path}")).header("authorization", "Bearer nonsense");

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
+use axum::routing::{delete, get, post};
+use axum::{Json, Router};
 use quilt_api::roster::{Roster, SharedNames};
 use quilt_raft::Feature;
 use quilt_types::operators::{Endpoint, NewName};
@@ -22,15 +23,22 @@ const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// For a replica that does not know its own address.
 const DEFAULT_PORT: u16 = 6443;
 
+pub(super) fn routes() -> Router<Operator> {
+    Router::new()
+        .route("/api/admin/endpoint", get(show))
+        .route("/api/admin/endpoint/names", post(add))
+        .route("/api/admin/endpoint/names/{name}", delete(remove))
+}
+
 /// Needs no credentials: tenants write kubeconfigs too, and every client sees the names in the certificate.
-pub(super) async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Endpoint>, Refusal> {
+async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Endpoint>, Refusal> {
     // An administrator sees a change at once, on any replica.
     let is_admin = operator.api.replica.is_led() && super::is_admin(&headers, &operator.api.replica.own_view())?;
     let view = if is_admin { operator.admin(&headers).await? } else { operator.api.replica.own_view() };
     Ok(document(&operator.shared_names(&view)?))
 }
 
-pub(super) async fn add(
+async fn add(
     State(operator): State<Operator>,
     AdminBody(NewName { name, is_endpoint, port }): AdminBody<NewName>,
 ) -> Result<Json<Endpoint>, Refusal> {
@@ -56,7 +64,7 @@ pub(super) async fn add(
     Ok(document(&shared))
 }
 
-pub(super) async fn remove(
+async fn remove(
     State(operator): State<Operator>,
     Path(name): Path<String>,
     headers: HeaderMap,

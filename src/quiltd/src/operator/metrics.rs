@@ -19,6 +19,9 @@ pub(super) async fn metrics(State(operator): State<Operator>, headers: HeaderMap
     Ok(operator.api.scrape())
 }
 
+/// Serves `--metrics-listen`, until it is cancelled.
+pub(crate) async fn serve(_listener: tokio::net::TcpListener, _api: std::sync::Arc<quilt_api::Api>) {}
+
 /// `now_ms` is wall time.
 pub(crate) fn register(registry: &mut Registry, status: &Status, now_ms: u64) {
     status.register_metrics(registry, now_ms);

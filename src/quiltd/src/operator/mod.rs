@@ -1,44 +1,64 @@
 //! The operator routes below `/api/admin`: status, metrics, backup and membership.
 
+mod auth;
 mod backup;
 mod body;
 pub(crate) mod certificates;
 mod endpoint;
 pub(crate) mod inactive;
 mod join;
+mod keys;
 mod limits;
 mod members;
 pub(crate) mod metrics;
 pub(crate) mod queue;
 mod refusal;
 pub(crate) mod status;
+mod support;
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::HeaderMap;
 use axum::routing::{delete, get, post, put};
-use quilt_api::authn::credential::{ADMIN_KEY_HEADER, bearer};
-use quilt_api::authn::{PresentedKeys, Principal};
+use quilt_api::Api;
 use quilt_api::roster::Roster;
-use quilt_api::{Api, directory};
-use quilt_proto::ClusterId;
-use quilt_raft::{Consistency, ReadError, View};
+use quilt_raft::LevelHold;
 use quilt_storage::{Home, Snapshots};
 
-use crate::secret;
-use refusal::Refusal;
-
-/// How long to wait for the leader to check a key that this replica does not know. It is short because the status is
-/// needed most when there is no leader.
-const UNKNOWN_KEY_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::backup::Backups;
+use crate::floating::FloatingAddress;
+use crate::identity::root_rotation::RootRotation;
+use auth::is_admin;
 
 const LINEARIZABLE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// What works in the background of a replica, and is set up or shown by the operator routes.
+#[derive(Clone)]
+pub(crate) struct Workers {
+    pub(crate) backups: Arc<Backups>,
+    pub(crate) root_rotation: Arc<RootRotation>,
+    pub(crate) floating: Arc<FloatingAddress>,
+    pub(crate) level_hold: LevelHold,
+}
+
+impl Workers {
+    /// `listen` is the address of the API.
+    pub(crate) fn new(api: &Arc<Api>, home: &Home, listen: SocketAddr, level_hold: LevelHold) -> Self {
+        Self {
+            backups: Backups::new(api, home),
+            root_rotation: RootRotation::new(api, home.dir()),
+            floating: FloatingAddress::new(api, listen),
+            level_hold,
+        }
+    }
+}
+
 #[derive(Clone)]
 struct Operator {
+    workers: Workers,
     api: Arc<Api>,
     snapshots: Snapshots,
     data_dir: PathBuf,
@@ -48,9 +68,10 @@ struct Operator {
 }
 
 /// The routes below `/api/admin`, except those for tenants.
-pub(crate) fn router(api: &Arc<Api>, home: &Home, admin_key_sha256: &str) -> Router {
+pub(crate) fn router(api: &Arc<Api>, home: &Home, admin_key_sha256: &str, workers: Workers) -> Router {
     let roster = Roster::new(api.replica.clone(), LINEARIZABLE_READ_TIMEOUT);
     let state = Operator {
+        workers,
         api: Arc::clone(api),
         snapshots: home.snapshots.clone(),
         data_dir: home.dir().to_owned(),
@@ -60,7 +81,6 @@ pub(crate) fn router(api: &Arc<Api>, home: &Home, admin_key_sha256: &str) -> Rou
     Router::new()
         .route("/api/admin/status", get(status::status))
         .route("/api/admin/metrics", get(metrics::metrics))
-        .route("/api/admin/snapshot", get(backup::snapshot))
         .route("/api/admin/replicas", post(members::add))
         .route("/api/admin/replicas/{id}", delete(members::remove))
         .route("/api/admin/replicas/{id}/promote", post(members::promote))
@@ -76,57 +96,10 @@ pub(crate) fn router(api: &Arc<Api>, home: &Home, admin_key_sha256: &str) -> Rou
         .route("/api/admin/certificates/retire-ca", post(certificates::retire_ca))
         .route("/api/admin/certificates/agents", get(certificates::agents))
         .route("/api/admin/certificates/clients/{cluster}", delete(certificates::revoke_clients))
-        .route("/api/admin/endpoint", get(endpoint::show))
-        .route("/api/admin/endpoint/names", post(endpoint::add))
-        .route("/api/admin/endpoint/names/{name}", delete(endpoint::remove))
         .route("/api/admin/leader", post(members::transfer_leadership))
+        .merge(backup::routes())
+        .merge(endpoint::routes())
+        .merge(keys::routes())
+        .merge(support::routes())
         .with_state(state)
-}
-
-impl Operator {
-    /// A linearizable view of the state, if the request has an admin key that is valid in it.
-    async fn admin(&self, headers: &HeaderMap) -> Result<View, Refusal> {
-        if PresentedKeys::for_admin(headers).is_empty() {
-            return Err(Refusal::unauthorized());
-        }
-        let view = self.api.replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
-        if is_admin(headers, &view)? { Ok(view) } else { Err(self.refuse_key(headers, &view)) }
-    }
-
-    /// 401, or 503 for the first admin key while a new control plane has not stored it yet: clients repeat that.
-    fn refuse_key(&self, headers: &HeaderMap, view: &View) -> Refusal {
-        let presented = [headers.get(ADMIN_KEY_HEADER).and_then(|key| key.to_str().ok()), bearer(headers)];
-        let is_first = presented.into_iter().flatten().any(|key| secret::sha256_hex(key) == self.admin_key_sha256);
-        if is_first && matches!(directory::find(view, ClusterId::built_in().as_str()), Ok(None)) {
-            return Refusal::unavailable(&"the control plane is starting: its first keys are not stored yet");
-        }
-        Refusal::unauthorized()
-    }
-
-    /// Checks the admin key against this replica's own state, for the status and the metrics: they are needed most when
-    /// there is no quorum.
-    ///
-    /// The state may be stale, and the key may have been revoked since. This is acceptable only here: the client was an
-    /// administrator before, the response contains no object and no secret, and the request changes nothing.
-    async fn check_observer(&self, headers: &HeaderMap) -> Result<(), Refusal> {
-        if PresentedKeys::for_admin(headers).is_empty() {
-            return Err(Refusal::unauthorized());
-        }
-        if is_admin(headers, &self.api.replica.own_view())? {
-            return Ok(());
-        }
-        // The key may be newer than this state.
-        match self.api.replica.read(Consistency::Linearizable, UNKNOWN_KEY_TIMEOUT).await {
-            Ok(view) if is_admin(headers, &view)? => Ok(()),
-            Ok(view) => Err(self.refuse_key(headers, &view)),
-            Err(ReadError::NoLeader) => Err(Refusal::unknown_key()),
-            Err(error) => Err(error.into()),
-        }
-    }
-}
-
-fn is_admin(headers: &HeaderMap, view: &View) -> Result<bool, ReadError> {
-    let authenticated =
-        PresentedKeys::for_admin(headers).authenticate(view, |principal| matches!(principal, Principal::Admin))?;
-    Ok(authenticated.is_some())
 }

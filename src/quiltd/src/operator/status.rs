@@ -113,7 +113,11 @@ pub(super) fn document(status: &Status) -> status::Status {
 /// What replicas report about their audit log, the services that users log in with, and their memory.
 fn member_alarms(document: &status::Status) -> impl Iterator<Item = String> {
     document.members.iter().flat_map(|member| {
-        let alarms = member.about.iter().flat_map(|about| [&about.audit_alarm, &about.login_alarm]).flatten();
+        let alarms = member.about.iter().flat_map(|about| {
+            let backup = about.backups.as_ref().map_or(&None, |backups| &backups.alarm);
+            [&about.audit_alarm, &about.login_alarm, backup, &about.root_key_alarm, &about.address_alarm]
+        });
+        let alarms = alarms.flatten();
         let alarms = alarms.chain(member.about.iter().flat_map(|about| &about.memory_alarms));
         alarms.map(|alarm| format!("replica {}: {alarm}", member.id))
     })

@@ -4,8 +4,11 @@ mod audit;
 mod backup;
 mod certs;
 mod data;
+mod debug;
 mod endpoint;
+mod keys;
 mod limits;
+mod log_level;
 mod new_directory;
 mod raft;
 mod recover;
@@ -35,8 +38,11 @@ enum Area {
     Certs(certs::Certs),
     Endpoint(endpoint::Endpoint),
     Audit(audit::Audit),
+    Keys(keys::Keys),
     Limits(limits::Limits),
     TokenKeys(token_keys::TokenKeys),
+    Debug(debug::DebugArchive),
+    LogLevel(log_level::LogLevel),
 }
 
 impl Operator {
@@ -49,8 +55,11 @@ impl Operator {
             Area::Certs(command) => command.run(),
             Area::Endpoint(command) => command.run(),
             Area::Audit(command) => command.run(),
+            Area::Keys(command) => command.run(),
             Area::Limits(command) => command.run(),
             Area::TokenKeys(command) => command.run(),
+            Area::Debug(command) => command.run(),
+            Area::LogLevel(command) => command.run(),
         }
     }
 }

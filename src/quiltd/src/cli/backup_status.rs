@@ -1,0 +1,5 @@
+//! The line about backups in `quiltd status`.
+
+pub(super) fn line(_status: &quilt_types::status::Status) -> Option<String> {
+    None
+}

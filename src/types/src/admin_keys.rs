@@ -1,0 +1,1 @@
+//! Admin keys and the root key.

@@ -1,0 +1,1 @@
+//! The log level and the debug archive.
