@@ -7,6 +7,7 @@
 mod agents;
 mod authorities;
 mod names;
+mod settings;
 mod tokens;
 
 use std::ops::ControlFlow;

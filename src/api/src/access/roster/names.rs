@@ -2,14 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use quilt_proto::{Compare, Key, KeyPrefix, Revision};
+use quilt_proto::KeyPrefix;
 use quilt_raft::View;
 use serde::{Deserialize, Serialize};
 
 use super::{Roster, RosterError};
-use crate::store::commit::WritePlan;
-use crate::store::put_record;
-use crate::store::{TENANT_RANGE_GROUP, tenant_range};
 
 const RESOURCE: &str = "sharednames";
 
@@ -36,13 +33,13 @@ impl Roster {
     /// # Errors
     /// See [`RosterError`].
     pub fn shared_names(view: &View) -> Result<Option<SharedNames>, RosterError> {
-        view.get(&key()?)?.map(|record| parse(&record.value)).transpose()
+        Self::setting(view, RESOURCE)
     }
 
     /// The prefix of the shared names, for watching them.
     #[must_use]
     pub fn shared_names_prefix() -> Option<KeyPrefix> {
-        KeyPrefix::resource("", TENANT_RANGE_GROUP, RESOURCE).ok()
+        Self::setting_prefix(RESOURCE)
     }
 
     /// Changes the shared names, and returns the result. If none were ever stored, they start with `first`. The caller
@@ -55,28 +52,11 @@ impl Roster {
         first: &BTreeSet<String>,
         change: impl Fn(&mut SharedNames),
     ) -> Result<SharedNames, RosterError> {
-        self.write(|view| {
-            let key = key()?;
-            let (stored, unchanged) = match view.get(&key)? {
-                Some(record) => (Some(parse(&record.value)?), Compare::at(&key, Revision::new(record.mod_revision))),
-                None => (None, Compare::absent(&key)),
-            };
-            let mut shared = stored.clone().unwrap_or_else(|| SharedNames { names: first.clone(), endpoint: None });
+        self.change_setting(RESOURCE, |stored| {
+            let mut shared = stored.unwrap_or_else(|| SharedNames { names: first.clone(), endpoint: None });
             change(&mut shared);
-            if stored.as_ref() == Some(&shared) {
-                return Ok(WritePlan::Unchanged(shared));
-            }
-            let put = put_record(&key, &serde_json::json!(shared));
-            Ok(WritePlan::commit(vec![unchanged], vec![put], shared))
+            shared
         })
         .await
     }
-}
-
-fn key() -> Result<Key, RosterError> {
-    tenant_range(RESOURCE, "", "all").ok_or_else(|| RosterError::Stored("the shared names have no key".into()))
-}
-
-fn parse(value: &[u8]) -> Result<SharedNames, RosterError> {
-    serde_json::from_slice(value).map_err(|error| RosterError::Stored(format!("the shared names are corrupt: {error}")))
 }
