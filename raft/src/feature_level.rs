@@ -29,7 +29,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// A release that supports every level this one can raise to.
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// While it is set, a replica offers no more than the level in force. One such member keeps the level from rising.
+/// While it is set, this replica does not raise the level.
 #[derive(Clone, Debug, Default)]
 pub struct LevelHold(Arc<AtomicBool>);
 
@@ -41,11 +41,6 @@ impl LevelHold {
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::SeqCst)
-    }
-
-    /// The level that the replica reports as supported.
-    pub(crate) fn offer(&self, supported: u32, in_force: u32) -> u32 {
-        if self.is_set() { in_force.min(supported) } else { supported }
     }
 }
 
@@ -102,7 +97,7 @@ impl Levels {
             if leadership.wait_for(|now| now.held().is_some()).await.is_err() {
                 return;
             }
-            if !self.raise(&membership, &proposer).await {
+            if self.hold.is_set() || !self.raise(&membership, &proposer).await {
                 TypeConfig::sleep(TICK).await;
             }
         }
@@ -111,19 +106,18 @@ impl Levels {
     /// Raises the level by one step if every member supports it.
     async fn raise(&self, membership: &Membership, proposer: &Proposer) -> bool {
         let in_force = self.in_force();
-        let own = || Some(self.hold.offer(self.supported, in_force));
-        let reported = |id| if id == self.id { own() } else { Some(self.peers.report(id)?.feature_level) };
+        let reported =
+            |id| if id == self.id { Some(self.supported) } else { Some(self.peers.report(id)?.feature_level) };
         if membership.members().into_iter().map(reported).min().flatten().is_none_or(|lowest| lowest <= in_force) {
             return false;
         }
         // A report may come from the member's previous process. Only what each member says now counts.
         let _no_member_is_added = membership.turn().await;
-        let asked = membership
-            .members()
-            .into_iter()
-            .map(|id| async move { if id == self.id { own() } else { self.peers.feature_level(id).await } });
+        let asked = membership.members().into_iter().map(|id| async move {
+            if id == self.id { Some(self.supported) } else { self.peers.feature_level(id).await }
+        });
         let level = match join_all(asked).await.into_iter().min().flatten() {
-            Some(lowest) if lowest > in_force => lowest,
+            Some(lowest) if lowest > in_force && !self.hold.is_set() => lowest,
             _ => return false,
         };
         let raised = FeatureLevel { level, release: RELEASE.to_owned() };

@@ -263,7 +263,6 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         disk: Arc::clone(&inner.disk),
         about: Arc::clone(&inner.about),
         feature_level: inner.options.feature_level,
-        level_hold: inner.options.level_hold.clone(),
         snapshots: Arc::clone(&inner.snapshots),
         leadership: inner.leadership.clone(),
     };

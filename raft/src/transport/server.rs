@@ -59,7 +59,6 @@ pub(crate) struct Service {
     pub(crate) disk: Arc<Disk>,
     pub(crate) about: Arc<RwLock<Bytes>>,
     pub(crate) feature_level: u32,
-    pub(crate) level_hold: crate::LevelHold,
     pub(crate) snapshots: Arc<dyn SnapshotHome>,
     pub(crate) leadership: watch::Receiver<Leadership>,
 }

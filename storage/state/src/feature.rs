@@ -123,12 +123,10 @@ pub enum Feature {
     RootKeyRotation,
     /// One replica holds a shared IP address. Earlier releases would neither take nor release it.
     FloatingAddress,
-    /// A replica takes a lock before it restarts on request. Earlier releases do not know that record.
-    RestartLock,
 }
 
 impl Feature {
-    pub const ALL: [Self; 46] = [
+    pub const ALL: [Self; 45] = [
         Self::LevelInData,
         Self::CustomResources,
         Self::PressureTaints,
@@ -174,7 +172,6 @@ impl Feature {
         Self::AdminKeys,
         Self::RootKeyRotation,
         Self::FloatingAddress,
-        Self::RestartLock,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -225,8 +222,7 @@ impl Feature {
             | Self::BackupSettings
             | Self::AdminKeys
             | Self::RootKeyRotation
-            | Self::FloatingAddress
-            | Self::RestartLock => 2,
+            | Self::FloatingAddress => 2,
         }
     }
 

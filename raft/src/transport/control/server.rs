@@ -222,7 +222,7 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
                 disk_spare_bytes: Some(service.disk.space.own().spare_bytes),
                 membership_index,
                 asker_is_member,
-                feature_level: service.level_hold.offer(service.feature_level, mark.feature_level),
+                feature_level: service.feature_level,
             })
         }
         _ => return Err("not a request".into()),
