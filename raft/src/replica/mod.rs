@@ -389,7 +389,7 @@ impl Replica {
             wall_ahead_ms: Some(0),
             room: Some(inner.disk.space.room()),
             spare_bytes: None,
-            feature_level: inner.options.level_hold.offer(inner.options.feature_level, mark.feature_level),
+            feature_level: inner.options.feature_level,
             at: TypeConfig::now(),
         };
         let report = |id| if id == inner.options.id.0 { Some(own()) } else { inner.peers.report(id) };
