@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use quilt_proto::state::command::Kind;
@@ -11,6 +12,7 @@ use quilt_state::{Horizon, Store};
 use crate::host::watch;
 
 use crate::hash_consensus::{Hash, MILESTONE};
+use crate::latency::Latency;
 use crate::meter::Metering;
 use crate::recent::Recent;
 
@@ -47,6 +49,17 @@ pub(crate) struct Applied {
     gate: RwLock<()>,
     recent: Recent,
     metering: Metering,
+    pub(crate) statistics: Statistics,
+}
+
+/// For metrics, since the replica was opened.
+#[derive(Default)]
+pub(crate) struct Statistics {
+    /// Of a transaction, from its proposal here to its outcome.
+    pub(crate) commit: Latency,
+    /// Of a batch of entries.
+    pub(crate) apply: Latency,
+    pub(crate) leader_changes: AtomicU64,
 }
 
 impl Applied {
@@ -55,7 +68,15 @@ impl Applied {
         let milestones = Mutex::default();
         let recent = Recent::new(horizon.revision);
         let current = RwLock::new(Current { store, horizon });
-        Self { current, mark, milestones, gate: RwLock::new(()), recent, metering: Metering::new() }
+        Self {
+            current,
+            mark,
+            milestones,
+            gate: RwLock::new(()),
+            recent,
+            metering: Metering::new(),
+            statistics: Statistics::default(),
+        }
     }
 
     /// Log index and state hash at the last milestones, newest last.

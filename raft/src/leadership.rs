@@ -5,6 +5,7 @@
 //! acknowledged this leader within its lease, or when it asks another replica to take over, whichever comes first.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::type_config::TypeConfigExt;
@@ -101,12 +102,18 @@ pub(crate) async fn publish(
     let mut role = raft.server_metrics();
     let mut metrics = raft.metrics();
     let mut mark = applied.watch();
+    let mut led_term = None;
     loop {
         let term = mark.borrow_and_update().term;
         // Marks both as seen, so that any later change wakes this task.
         drop(role.borrow_and_update());
         let (now, next) = {
             let seen = metrics.borrow_and_update();
+            if seen.current_leader.is_some()
+                && led_term.replace(seen.current_term).is_some_and(|led| led != seen.current_term)
+            {
+                applied.statistics.leader_changes.fetch_add(1, Ordering::Relaxed);
+            }
             let promised = promised_until(&seen, lease, |id| peers.promise(id));
             let promised = promised.map(|until| until.saturating_duration_since(TypeConfig::now()));
             let (now, left) = evaluate(&seen, term, *transferred_term.borrow_and_update(), promised, lease);

@@ -10,6 +10,7 @@ mod error;
 mod replica;
 mod settings;
 mod status;
+mod stopwatch;
 
 // Write: a request on its way to the leader, into the log, and back with its outcome.
 mod clock;
@@ -66,6 +67,7 @@ mod storage_suite;
 mod host;
 #[cfg(simulated)]
 mod inspect;
+mod latency;
 mod transport;
 mod types;
 
@@ -105,6 +107,7 @@ pub use settings::Timing;
 pub use snapshot::{SnapshotFailed, SnapshotHome, SnapshotSink, SnapshotSource, WantedFile};
 pub use space::{DISK_RESERVE, DISK_RESERVE_BYTES, Room};
 pub use status::{FeatureLevels, Floor, History, Load, Member, Role, Status};
+pub use stopwatch::{Stage, StageGuard, Stopwatch};
 pub use transport::{Listener, PeerIdentity, TransportOptions};
 #[cfg(not(simulated))]
 pub use transport::{Probe, crypto_provider, peer_name, reachable, replica_of, tls_client};

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::type_config::TypeConfigExt;
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use quilt_storage::{LogEngine, LogError, LogPosition};
 use tokio::sync::oneshot;
@@ -60,9 +61,11 @@ impl LogStore {
     /// Wraps a completion so that the write counts as under way to the disk from now on.
     fn timed(&self, done: impl FnOnce(Result<(), LogError>) + Send + 'static) -> quilt_storage::Completion {
         let disk = Arc::clone(&self.disk);
+        let began = TypeConfig::now();
         disk.pace.begin();
         Box::new(move |result| {
             disk.pace.end();
+            disk.latency.observe_since(began);
             done(result);
         })
     }

@@ -19,6 +19,7 @@ use crate::applied::Mark;
 use crate::error::{OverBudget, ProposeError};
 use crate::host::{self, watch};
 use crate::leadership::LeaderId;
+use crate::stopwatch::{Stage, Stopwatch};
 use crate::types::TypeConfig;
 
 type Instant = openraft::alias::InstantOf<TypeConfig>;
@@ -71,6 +72,7 @@ struct Open {
     refusal: Option<Box<OverBudget>>,
     /// The outcome that the leader sent, and when it arrived.
     leader_outcome: Option<(Outcome, Instant)>,
+    stopwatch: Option<Stopwatch>,
 }
 
 impl Open {
@@ -91,6 +93,8 @@ struct Table {
     due: VecDeque<u64>,
     /// The leadership that requests were last sent to.
     sent_to: u64,
+    /// When the first one was sent to it.
+    led_since: Instant,
     /// When to check open requests for resends again.
     check_at: Instant,
     /// How far the log has been searched for this replica's requests.
@@ -128,6 +132,7 @@ impl Requests {
             bytes: 0,
             due: VecDeque::new(),
             sent_to: 0,
+            led_since: TypeConfig::now(),
             check_at: TypeConfig::now(),
             seen,
             stopped: false,
@@ -165,6 +170,7 @@ impl Requests {
         expires_at_ms: u64,
         deadline: Duration,
         fence: Option<LeaderId>,
+        stopwatch: Option<Stopwatch>,
     ) -> Result<oneshot::Receiver<RequestResult>, ProposeError> {
         let mut table = self.table.lock();
         if table.stopped {
@@ -203,6 +209,7 @@ impl Requests {
             sends: 0,
             refusal: None,
             leader_outcome: None,
+            stopwatch,
         };
         table.open.insert(sequence, open);
         table.due.push_back(sequence);
@@ -218,6 +225,9 @@ impl Requests {
         let session = table.session?;
         let now = TypeConfig::now();
         let table = &mut *table;
+        if leadership != table.sent_to {
+            table.led_since = now;
+        }
         if leadership != table.sent_to || now >= table.check_at {
             table.queue_resends(now, leadership != table.sent_to);
             table.sent_to = leadership;
@@ -236,6 +246,12 @@ impl Requests {
                 break;
             }
             bytes += open.bytes;
+            if let Some(stopwatch) = open.stopwatch.as_ref().filter(|_| open.sent.is_none_or(|at| at < table.led_since))
+            {
+                // Also the time in which it has waited for an earlier leader.
+                stopwatch.correct(Stage::Forward);
+                stopwatch.switch(Stage::Sync, now);
+            }
             open.sent = Some(now);
             open.due = false;
             open.sends = open.sends.saturating_add(1);
@@ -291,8 +307,14 @@ impl Requests {
         }
     }
 
-    /// Entries have been applied here. Called in log order, after their rows became readable.
-    pub(crate) fn applied<S: Store + ?Sized>(&self, outcomes: &[RequestOutcome], mark: Mark, machine: &Machine<S>) {
+    /// Entries have been applied here, from `began` on. Called in log order, after their rows became readable.
+    pub(crate) fn applied<S: Store + ?Sized>(
+        &self,
+        outcomes: &[RequestOutcome],
+        mark: Mark,
+        machine: &Machine<S>,
+        began: Instant,
+    ) {
         let mut table = self.table.lock();
         if let Some(session) = table.session {
             for RequestOutcome { request_id, outcome, .. } in outcomes {
@@ -300,6 +322,9 @@ impl Requests {
                 let invalid = matches!(outcome.result, None | Some(outcome::Result::Invalid(_)));
                 if invalid && !machine.session_is_open(session) {
                     continue; // refused because the session is closed: `settle_session` answers all of these
+                }
+                if let Some(stopwatch) = table.open.get(&id.sequence).and_then(|open| open.stopwatch.as_ref()) {
+                    stopwatch.switch(Stage::Apply, began);
                 }
                 table.answer(id.sequence, RequestResult::Outcome(outcome.clone()));
             }
@@ -441,7 +466,7 @@ mod tests {
     async fn a_request_is_over_budget_once_every_attempt_was_refused() {
         let requests = Requests::new(Mark::default());
         requests.table.lock().session = Some(7);
-        let begin = || requests.begin(7, Txn::default(), 1_000, Duration::from_secs(60), None).expect("accepted");
+        let begin = || requests.begin(7, Txn::default(), 1_000, Duration::from_secs(60), None, None).expect("accepted");
         let (mut refused_twice, mut lost_once) = (begin(), begin());
         let send_to = |leadership| requests.take_due(leadership, 9, usize::MAX).map_or(0, |batch| batch.txns.len());
         assert_eq!([send_to(1), send_to(2)], [2, 2]);

@@ -174,6 +174,7 @@ impl Applier {
             Payload::Entry(entry) => Some(entry),
             Payload::Blank | Payload::Membership(_) => None,
         });
+        let began = TypeConfig::now();
         let changing = listeners.applied.metering().changing();
         listeners.applied.announce_removals(entries.clone());
         let mut done = self.machine.apply(&inputs).map_err(failed)?;
@@ -185,8 +186,9 @@ impl Applier {
         listeners.applied.publish(horizon, term, self.machine.hash().halves());
         listeners.written.note(&done.events);
         listeners.hub.publish(std::mem::take(&mut done.events), &done.dropped, revision);
-        listeners.requests.applied(&done.outcomes, self.mark(), &self.machine);
+        listeners.requests.applied(&done.outcomes, self.mark(), &self.machine, began);
         listeners.waiters.applied(&done.outcomes);
+        listeners.applied.statistics.apply.observe_since(began);
         let mut outcomes = done.outcomes.into_iter().peekable();
         for (index, responder) in responders {
             let mut own: Vec<Outcome> = Vec::new();

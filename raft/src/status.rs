@@ -127,6 +127,9 @@ pub struct Status {
     pub removed: bool,
     /// Conditions that need an operator's attention, one sentence each.
     pub alarms: Vec<String>,
+    /// Every kind of alarm, and how many of them there are.
+    #[serde(skip)]
+    pub alarm_counts: Vec<(&'static str, usize)>,
     /// Why the replica has stopped, if it has.
     pub error: Option<String>,
 }

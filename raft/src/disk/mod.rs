@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 pub(crate) use pace::Pace;
 pub(crate) use watch::DiskWatch;
 
+use crate::latency::Latency;
 use crate::space::{Room, Space};
 use crate::transport::Peers;
 use crate::types::{Metrics, TypeConfig, Vote};
@@ -35,6 +36,8 @@ const HANDING_OVER: Duration = Duration::from_secs(2);
 pub(crate) struct Disk {
     pub(crate) pace: Pace,
     pub(crate) space: Space,
+    /// Of a write to the log, until it is durable.
+    pub(crate) latency: Latency,
     is_slow: AtomicBool,
     seen: Mutex<Seen>,
     /// The durable vote, which no crash can take back.

@@ -1,16 +1,61 @@
-//! The metrics of a replica's Raft, log and state. All of them come from its [`Status`].
+//! The metrics of a replica's Raft, log and state.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
+use super::Replica;
 use crate::rebuild::Repaired;
 use crate::status::Status;
 
+impl Replica {
+    /// Registers what its [`Status`] does not have.
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        let statistics = &self.inner.applied.statistics;
+        for (latency, name, help) in [
+            (&self.inner.disk.latency, "quiltd_log_sync_duration_seconds", "Time until a write to the log is durable"),
+            (&statistics.commit, "quiltd_raft_commit_duration_seconds", "Time from a proposal here to its outcome"),
+            (&statistics.apply, "quiltd_raft_apply_duration_seconds", "Time to apply a batch of log entries"),
+        ] {
+            registry.register(name, help, latency.0.clone());
+        }
+        let changes = ConstCounter::new(statistics.leader_changes.load(Ordering::Relaxed));
+        registry.register("quiltd_raft_leader_changes", "New leaders that this replica has seen", changes);
+        if let Some((free, size)) = self.inner.snapshots.space() {
+            registry.register("quiltd_disk_free_bytes", "Free space for the data directory", ConstGauge::new(free));
+            registry.register(
+                "quiltd_disk_size_bytes",
+                "Size of the data directory's file system",
+                ConstGauge::new(size),
+            );
+        }
+    }
+}
+
 impl Status {
+    fn register_peers(&self, registry: &mut Registry) {
+        let (lag, silence) =
+            (Family::<_, Gauge<u64, AtomicU64>>::default(), Family::<_, Gauge<f64, AtomicU64>>::default());
+        for member in self.members.iter().filter(|member| member.id != self.id) {
+            let labels = [("peer", member.id.0)];
+            if let Some(entries) = member.lag_entries {
+                lag.get_or_create(&labels).set(entries);
+            }
+            if let Some(ms) = member.last_heard_ms {
+                silence.get_or_create(&labels).set(Duration::from_millis(ms).as_secs_f64());
+            }
+        }
+        registry.register("quiltd_raft_peer_lag_entries", "Log entries of this leader that a peer lacks", lag);
+        registry.register("quiltd_raft_peer_last_contact_seconds", "Time since the last message of a peer", silence);
+    }
+
     /// Registers the values of this status. `now_ms` is wall time.
     pub fn register_metrics(&self, registry: &mut Registry, now_ms: u64) {
+        self.register_peers(registry);
         let mut gauge = |name: &str, value: u64, help: &str| registry.register(name, help, ConstGauge::new(value));
         let (leads, has_leader) = (self.leader == Some(self.id), self.contact.has_leader());
         gauge("quiltd_raft_leader", leads.into(), "Whether this replica is the leader, and a majority follows it");
@@ -20,6 +65,9 @@ impl Status {
         gauge("quiltd_raft_failures_tolerated", self.failures_tolerated, help);
         gauge("quiltd_raft_term", self.term, "Current term");
         gauge("quiltd_raft_applied_index", self.applied_index, "Index of the last applied log entry");
+        gauge("quiltd_raft_committed_index", self.committed_index, "Index of the last log entry known to be committed");
+        gauge("quiltd_raft_proposals_pending", self.load.proposals_waiting as u64, "Commands queued on this leader");
+        gauge("quiltd_feature_level", self.feature_level.in_force.into(), "Feature level in force");
         gauge("quiltd_log_bytes", self.log_bytes, "Size of the Raft log");
         gauge("quiltd_revision", self.revision, "Newest applied revision");
         let help = "Oldest revision at which every cluster can be read and watched";

@@ -53,6 +53,7 @@ use crate::service::{Handler, Services};
 use crate::snapshot::SnapshotHome;
 use crate::state_machine::Raft;
 use crate::status::{self, FeatureLevels, History, Load, Member, Status};
+use crate::stopwatch::Stage;
 use crate::transport::{PeerIdentity, PeerReport, Peers, Tls, TransportOptions};
 use crate::types::TypeConfig;
 use crate::view::{Consistency, View};
@@ -207,6 +208,7 @@ impl Replica {
         use openraft::Instant as _;
 
         let began = TypeConfig::now();
+        let stage = Stage::Forward.enter();
         let mut session = self.inner.requests.session();
         let registered = async {
             let session = session.wait_for(Option::is_some).await.map_err(|_| ProposeError::Stopped)?;
@@ -218,8 +220,10 @@ impl Replica {
         let left = deadline.saturating_sub(began.elapsed());
         let timeout_ms = clock::millis(left).saturating_add(EXPIRY_MARGIN_MS);
         let expires_at_ms = self.inner.clock.now_ms().saturating_add(timeout_ms);
-        let answer = self.inner.requests.begin(session, txn, expires_at_ms, left, fence)?;
-        match answer.await {
+        let stopwatch = stage.as_ref().map(|stage| stage.0.clone());
+        let answer = self.inner.requests.begin(session, txn, expires_at_ms, left, fence, stopwatch)?.await;
+        self.inner.applied.statistics.commit.observe_since(began);
+        match answer {
             Ok(RequestResult::Outcome(outcome)) => Decision::of(outcome),
             Ok(RequestResult::NotApplied) => Err(ProposeError::NotApplied),
             Ok(RequestResult::NotLeader) => Err(ProposeError::NotLeader),
@@ -250,6 +254,7 @@ impl Replica {
     /// See [`ReadError`].
     pub async fn read(&self, consistency: Consistency, deadline: Duration) -> Result<View, ReadError> {
         let inner = &self.inner;
+        let _stage = if consistency == Consistency::Stale { None } else { Stage::Read.enter() };
         let reading = async {
             match consistency {
                 Consistency::Linearizable if self.is_cut_off().await => return Err(ReadError::NoLeader),
@@ -346,30 +351,42 @@ impl Replica {
         self.inner.hub.watch_tag(resource, tag, from)
     }
 
-    fn alarms(&self, members: &[Member], leadership: Leadership) -> Vec<String> {
-        let mut alarms = self.inner.alarms.lock().clone();
-        if self.inner.removal.is_confirmed() {
-            alarms.push(removal::ALARM.to_owned());
-        }
-        alarms.extend(self.inner.peers.other_epochs.alarms(self.inner.options.id.0, self.inner.options.epoch));
-        if leadership.held().is_some() {
-            let unreached = members.iter().filter(|member| !member.voter && member.last_heard_ms.is_none());
-            alarms.extend(unreached.map(|Member { id, address, .. }| {
-                format!(
-                    "replica {id} has not answered at {address}: start it; if that address is wrong, run quiltd operator \
-                     raft remove {id}, and let it join again with an empty directory and the right --peer-advertise"
-                )
-            }));
-        }
-        let mut clocks = self.inner.peers.wall_clocks();
-        clocks.push(WallClock { id: self.inner.options.id, ahead_ms: 0 });
-        alarms.extend(wall::alarms(&clocks, self.inner.clock.wall_is_behind()));
-        alarms.extend(members.iter().filter_map(|member| member.disk_room?.alarm(member.id)));
-        for member in members.iter().filter(|member| member.disk_is_slow == Some(true)) {
+    /// By their kind.
+    fn alarms(&self, members: &[Member], leadership: Leadership) -> [(&'static str, Vec<String>); 7] {
+        let inner = &self.inner;
+        let is_unreached =
+            |member: &&Member| leadership.held().is_some() && !member.voter && member.last_heard_ms.is_none();
+        let unreached = members.iter().filter(is_unreached).map(|Member { id, address, .. }| {
+            format!(
+                "replica {id} has not answered at {address}: start it; if that address is wrong, run quiltd operator \
+                 raft remove {id}, and let it join again with an empty directory and the right --peer-advertise"
+            )
+        });
+        let mut clocks = inner.peers.wall_clocks();
+        clocks.push(WallClock { id: inner.options.id, ahead_ms: 0 });
+        let slow = members.iter().filter(|member| member.disk_is_slow == Some(true)).map(|member| {
             let (id, ms) = (member.id, member.log_sync_us.unwrap_or(0) / 1_000);
-            alarms.push(format!("the disk of replica {id} is slow: a sync of its log takes {ms} ms"));
-        }
-        alarms
+            format!("the disk of replica {id} is slow: a sync of its log takes {ms} ms")
+        });
+        let of_state = inner.alarms.lock().clone();
+        [
+            ("state", of_state),
+            ("removed", Vec::from_iter(inner.removal.is_confirmed().then(|| removal::ALARM.to_owned()))),
+            ("epoch", inner.peers.other_epochs.alarms(inner.options.id.0, inner.options.epoch)),
+            ("unreached", unreached.collect()),
+            ("clock", wall::alarms(&clocks, inner.clock.wall_is_behind())),
+            ("disk_full", members.iter().filter_map(|member| member.disk_room?.alarm(member.id)).collect()),
+            ("disk_slow", slow.collect()),
+        ]
+    }
+
+    /// Asks the peers for current reports, and waits up to `timeout`. Otherwise those in the status are a second old.
+    pub async fn refresh_reports(&self, timeout: Duration) {
+        let peers = Arc::clone(&self.inner.peers);
+        let pings = self.on_runtime(async move {
+            futures::future::join_all(peers.all().iter().map(|peer| peers.feature_level(peer.id))).await;
+        });
+        let _ = TypeConfig::timeout(timeout, pings).await;
     }
 
     /// A consistent picture of this replica.
@@ -401,6 +418,7 @@ impl Replica {
         let (leadership, ready) = (*inner.leadership.borrow(), *inner.reads.ready().borrow());
         let contact = self.contact();
         let leader = status::leader(&metrics).filter(|_| !removed && contact.has_leader()).map(ReplicaId);
+        let alarms = self.alarms(&members, leadership);
         Status {
             id: inner.options.id,
             cluster: inner.options.cluster.clone(),
@@ -423,7 +441,8 @@ impl Replica {
             cluster_time_ms: self.cluster_time_ms(),
             quorum_acknowledged_ms: status::quorum_acknowledged_ms(&metrics),
             removed,
-            alarms: self.alarms(&members, leadership),
+            alarm_counts: alarms.iter().map(|(kind, texts)| (*kind, texts.len())).collect(),
+            alarms: alarms.into_iter().flat_map(|(_, texts)| texts).collect(),
             feature_level,
             members,
             membership_changing: metrics.membership_config.get_joint_config().len() > 1,
@@ -526,6 +545,7 @@ impl Replica {
         if self.is_cut_off().await {
             return Err(AskError::NoLeader);
         }
+        let _stage = Stage::Forward.enter();
         let asking = self.inner.services.ask(service, request, deadline);
         self.unless_stopped(asking).await.unwrap_or(Err(AskError::Stopped))
     }
