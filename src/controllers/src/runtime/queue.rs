@@ -1,13 +1,15 @@
 //! [`Queue`]: which key is reconciled next. Work is queued once however often it is pushed, is never done twice at the
 //! same time, backs off after failures, and waits until the view shows its own last write.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use quilt_proto::Revision;
 use tokio::time::Instant;
 
 use crate::route::Work;
+use crate::runtime::metrics::{QueueMetrics, Queued};
 
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_secs(30);
@@ -29,7 +31,7 @@ const KEPT_CAPACITY: usize = 1_000;
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     ready: VecDeque<Work>,
-    queued: HashSet<Work>,
+    queued: HashMap<Work, Queued>,
     /// Being done; `true` when it was pushed again meanwhile.
     busy: HashMap<Work, bool>,
     /// Revision of the last write that each made.
@@ -44,15 +46,21 @@ pub(super) struct Queue {
     /// When the last write that could wait was made.
     paced: HashMap<Work, Instant>,
     sequence: u64,
+    metrics: QueueMetrics,
 }
 
 impl Queue {
+    pub(super) fn new(metrics: QueueMetrics) -> Self {
+        Self { metrics, ..Self::default() }
+    }
+
     pub(super) fn push(&mut self, work: Work) {
         if let Some(again) = self.busy.get_mut(&work) {
             *again = true;
             return;
         }
-        if self.queued.insert(work.clone()) {
+        if let Entry::Vacant(entry) = self.queued.entry(work.clone()) {
+            entry.insert(self.metrics.count_add(work.0));
             self.ready.push_back(work);
         }
     }
@@ -102,7 +110,9 @@ impl Queue {
                 }
                 _ => {
                     self.written.remove(&work);
-                    self.queued.remove(&work);
+                    if let Some(queued) = self.queued.remove(&work) {
+                        self.metrics.observe_wait(work.0, &queued);
+                    }
                     self.busy.insert(work.clone(), false);
                     return Some(work);
                 }
@@ -110,7 +120,7 @@ impl Queue {
         }
         // After a start everything is queued once.
         if self.queued.is_empty() && self.queued.capacity() > KEPT_CAPACITY {
-            (self.ready, self.queued) = (VecDeque::new(), HashSet::new());
+            (self.ready, self.queued) = (VecDeque::new(), HashMap::new());
         }
         None
     }
@@ -173,6 +183,7 @@ impl Queue {
         let failures = self.failures.entry(work.clone()).or_default();
         let pause = RETRY_MIN.saturating_mul(1 << (*failures).min(13)).min(RETRY_MAX);
         *failures += 1;
+        self.metrics.count_retry(work.0);
         self.busy.remove(work);
         self.push_at(work.clone(), now + pause);
     }

@@ -184,7 +184,7 @@ impl Runner {
 
     /// Drops what was in flight, lists the cluster and watches it from the same revision.
     async fn start_over(&mut self) -> Result<EventStream, RunnerError> {
-        self.queue = Queue::default();
+        self.queue = Queue::new(self.shared.metrics.queues.clone());
         self.in_flight = FuturesUnordered::new();
         (self.in_review, self.reviewed) = Default::default();
         self.writing_events = false;
@@ -315,7 +315,9 @@ impl Runner {
                 continue;
             }
             let (begun, done) = (Instant::now(), work.clone());
-            if self.step(work, &source) && !self.inbox.run_requests.is_waiting() {
+            let can_wait = self.step(work, &source);
+            self.shared.metrics.queues.observe_work(done.0, begun);
+            if can_wait && !self.inbox.run_requests.is_waiting() {
                 self.queue.rest(done, begun.elapsed(), Instant::now());
             }
         }

@@ -3,6 +3,7 @@
 
 mod explanations;
 mod hold;
+mod metrics;
 mod queue;
 mod runner;
 mod turn;
@@ -11,44 +12,18 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::registry::Registry;
 use quilt_proto::Revision;
 use quilt_proto::leader_service::{SpreadReply, SpreadRequest};
 use quilt_raft::{ClusterMemory, ClusterRunners, LeaderId, NotRunning, Replica};
 use tokio::sync::oneshot;
 
+pub use metrics::Metrics;
 use runner::{Runner, Shared};
 
 /// How long a caller waits for the run it requested. The run is finished in any case.
 const RUN_DEADLINE: Duration = Duration::from_secs(2);
 /// Questions that may wait at the scheduler of one cluster.
 const QUESTIONS_MAX: usize = 16;
-
-#[derive(Debug, Default)]
-pub struct Metrics {
-    pub(crate) decisions: Counter,
-    pub(crate) bound: Counter,
-    pub(crate) unschedulable: Counter,
-    pub(crate) rejected: Counter,
-}
-
-impl Metrics {
-    pub fn register(&self, registry: &mut Registry) {
-        for (counter, name, help) in [
-            (&self.decisions, "quiltd_scheduler_decisions", "Attempts to find a node for a Pod"),
-            (&self.bound, "quiltd_scheduler_bound_pods", "Pods bound to a node"),
-            (
-                &self.unschedulable,
-                "quiltd_scheduler_unschedulable_pods",
-                "Times that a Pod was marked as unschedulable",
-            ),
-            (&self.rejected, "quiltd_scheduler_conflicts", "Transactions rejected because an object had changed"),
-        ] {
-            registry.register(name, help, counter.clone());
-        }
-    }
-}
 
 /// The scheduler of one replica. Cheap to clone; [`Scheduler::run`] does the work.
 #[derive(Clone)]

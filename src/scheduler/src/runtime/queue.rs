@@ -1,7 +1,7 @@
 //! [`Queue`]: pending Pods. Those that may fit now are ordered by priority, then by age; those that no node takes sleep
 //! until a change may help them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use quilt_proto::{Key, Revision};
@@ -29,6 +29,8 @@ pub(super) struct Queue {
     sleeping: BTreeMap<(Instant, Key), Rank>,
     places: HashMap<Key, Place>,
     failures: HashMap<Key, u32>,
+    /// Those of the sleeping Pods whose binding has failed.
+    backing_off: HashSet<Key>,
     woken: Option<Instant>,
     /// When all sleeping Pods are to be woken.
     wake_due: Option<Instant>,
@@ -61,6 +63,7 @@ impl Queue {
             }
             Some(Place::Sleeping(until)) => {
                 self.sleeping.remove(&(until, key.clone()));
+                self.backing_off.remove(key);
             }
             None => {}
         }
@@ -76,6 +79,7 @@ impl Queue {
                 break;
             }
             let rank = entry.remove();
+            self.backing_off.remove(&rank.2);
             self.places.insert(rank.2.clone(), Place::Ready(rank.clone()));
             self.ready.insert(rank, ());
         }
@@ -102,6 +106,7 @@ impl Queue {
         let pause = RETRY_MIN.saturating_mul(1 << (*failures).min(12)).min(RETRY_MAX);
         *failures += 1;
         self.sleep_until(key, priority, created, now + pause);
+        self.backing_off.insert(key.clone());
     }
 
     fn sleep_until(&mut self, key: &Key, priority: i64, created: Revision, until: Instant) {
@@ -122,6 +127,7 @@ impl Queue {
 
     pub(super) fn wake_all(&mut self, now: Instant) {
         (self.woken, self.wake_due) = (Some(now), None);
+        self.backing_off.clear();
         for (_, rank) in std::mem::take(&mut self.sleeping) {
             self.places.insert(rank.2.clone(), Place::Ready(rank.clone()));
             self.ready.insert(rank, ());
@@ -132,6 +138,11 @@ impl Queue {
     pub(super) fn next_due(&self) -> Option<Instant> {
         let first = self.sleeping.first_key_value().map(|((until, _), _)| *until);
         first.into_iter().chain(self.wake_due).min()
+    }
+
+    /// How many Pods may fit now, wait after a failure, and are taken by no node.
+    pub(super) fn count_pods(&self) -> [usize; 3] {
+        [self.ready.len(), self.backing_off.len(), self.sleeping.len().saturating_sub(self.backing_off.len())]
     }
 
     /// Whether no Pod is left that may fit now.

@@ -21,6 +21,7 @@ use crate::pod::Pod;
 use crate::preempt::Preemptor;
 use crate::refusals::{Refusals, same_demands};
 use crate::runtime::explanations::Explanations;
+use crate::runtime::metrics::PendingPods;
 use crate::runtime::queue::Queue;
 use crate::runtime::{Metrics, QUESTIONS_MAX, SpreadQuestion};
 use crate::snapshot::Snapshot;
@@ -79,6 +80,7 @@ pub(super) struct Runner {
 impl ClusterRunner for Runner {
     async fn run(&mut self) -> Result<Infallible, RunnerError> {
         let mut events = self.start_over().await?;
+        let mut pending = PendingPods::new(&self.shared.metrics);
         loop {
             self.reached = self.reached.max(events.position());
             // Nothing is decided on a snapshot without the last own write.
@@ -89,6 +91,7 @@ impl ClusterRunner for Runner {
                 }
                 self.answer_questions();
             }
+            pending.set(self.queue.count_pods());
             self.write_events();
             let events_due = self.events_due();
             let ready = self.is_current() && !self.queue.is_quiet();
