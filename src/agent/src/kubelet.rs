@@ -1,7 +1,7 @@
-//! [`KubeletServer`]: the endpoint of the node, with paths of a kubelet: `/containerLogs/…`, `/healthz`, and the
-//! connections to containers of [`crate::streaming`].
+//! [`KubeletServer`]: the endpoint of the node, with paths of a kubelet: `/containerLogs/…`, `/healthz`, those of
+//! [`crate::metrics`], and the connections to containers of [`crate::streaming`].
 //!
-//! All but `/healthz` is only for the control plane: the client needs a certificate signed by the CA that the agent trusts.
+//! Logs and connections are only for the control plane: the client needs a certificate signed by the CA that the agent trusts.
 //! The control plane in turn pins the certificate of this endpoint, which it got at registration.
 
 use std::convert::Infallible;
@@ -18,6 +18,7 @@ use hyper::body::{Frame, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use quilt_types::nodes::NodeEndpoint;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::CertificateDer;
@@ -32,6 +33,7 @@ use crate::clock;
 use crate::error::AgentError;
 use crate::logs::request::{self, LogRequest};
 use crate::logs::stream::send;
+use crate::metrics::NodeMetrics;
 use crate::pods::Pods;
 use crate::pods::status::ContainerState;
 use crate::streaming::Streaming;
@@ -56,6 +58,7 @@ pub(crate) struct KubeletServer {
     /// Replaced when the control plane has other CAs.
     tls: Arc<Mutex<TlsAcceptor>>,
     streaming: Streaming,
+    metrics: Arc<NodeMetrics>,
     pods: Arc<Pods>,
 }
 
@@ -64,9 +67,10 @@ impl KubeletServer {
         certificate: &KubeletCertificate,
         authority: &[CertificateDer<'static>],
         pods: Arc<Pods>,
+        metrics: Arc<NodeMetrics>,
     ) -> Result<Self, AgentError> {
         let tls = Arc::new(Mutex::new(acceptor(certificate, authority)?));
-        Ok(Self { tls, streaming: Streaming::new(pods.clone()), pods })
+        Ok(Self { tls, streaming: Streaming::new(pods.clone()), metrics, pods })
     }
 
     /// Accepts clients with certificates of these CAs only, from the next connection on.
@@ -118,13 +122,15 @@ impl KubeletServer {
             Some([_, ..]) => Client::Authenticated,
             _ => Client::Anonymous,
         };
-        let Self { pods, streaming, .. } = self;
+        let Self { pods, streaming, metrics, .. } = self;
         let service = service_fn(move |request: Request<Incoming>| {
-            let (pods, streaming) = (pods.clone(), streaming.clone());
+            let (pods, streaming, metrics) = (pods.clone(), streaming.clone(), metrics.clone());
             async move {
                 let is_upgrade = request.headers().contains_key(header::UPGRADE);
                 Ok::<_, Infallible>(if is_upgrade && client == Client::Authenticated {
                     streaming.respond(request).map(|body| body.map_err(|never| match never {}).boxed())
+                } else if let Some(response) = scrape(&metrics, client, &request).await {
+                    response
                 } else {
                     handle(&pods, client, &request)
                 })
@@ -161,6 +167,30 @@ fn acceptor(
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
+/// `None` if the path is none for scrapers.
+async fn scrape(metrics: &NodeMetrics, client: Client, request: &Request<Incoming>) -> Option<Response<Body>> {
+    let path = request.uri().path();
+    let proxied = path.strip_prefix(&metrics.proxy_prefix).filter(|_| client == Client::Authenticated);
+    let endpoint = NodeEndpoint::at(proxied.unwrap_or(path))?;
+    if request.method() != Method::GET {
+        return Some(refuse_method());
+    }
+    let response = if proxied.is_none()
+        && let Err(refusal) = metrics.access.check(request.headers(), endpoint.subresource()).await
+    {
+        refusal
+    } else {
+        metrics.serve(endpoint).await
+    };
+    Some(response.map(|body| body.map_err(|never| match never {}).boxed()))
+}
+
+fn refuse_method() -> Response<Body> {
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed");
+    response.headers_mut().insert(header::ALLOW, header::HeaderValue::from_static("GET"));
+    response
+}
+
 fn handle(pods: &Pods, client: Client, request: &Request<Incoming>) -> Response<Body> {
     let path = request.uri().path();
     if path == "/healthz" {
@@ -174,9 +204,7 @@ fn handle(pods: &Pods, client: Client, request: &Request<Incoming>) -> Response<
         return text(StatusCode::UNAUTHORIZED, "a client certificate of the control plane is required");
     }
     if request.method() != Method::GET {
-        let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed");
-        response.headers_mut().insert(header::ALLOW, header::HeaderValue::from_static("GET"));
-        return response;
+        return refuse_method();
     }
     match parsed {
         Err(wrong) => text(StatusCode::BAD_REQUEST, &wrong),

@@ -10,7 +10,8 @@
 //!                     ├─► network     with real containers: routes, Services, policies and DNS
 //!                     ├─► eviction    with real containers: of pods, when the node is short of something
 //!                     ├─► gateway     the API, as containers reach it
-//!                     └─► kubelet     HTTPS endpoint, only for the control plane
+//!                     └─► kubelet     HTTPS endpoint
+//!                          ├─► metrics     of the agent, the host and containers
 //!                          ├─► logs        of containers
 //!                          └─► streaming   connections of clients to containers
 //! ```
@@ -43,6 +44,7 @@ mod identity;
 mod join;
 mod kubelet;
 mod logs;
+pub mod metrics;
 mod network;
 mod options;
 mod pod;
@@ -71,6 +73,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use futures::future::OptionFuture;
 use quilt_durable as durable;
 use tokio::net::TcpListener;
 use tokio::sync::RwLock;
@@ -85,6 +88,7 @@ use crate::gateway::Gateway;
 use crate::identity::DataDirectory;
 use crate::join::NodeInfo;
 use crate::kubelet::KubeletServer;
+use crate::metrics::NodeMetrics;
 use crate::network::Network;
 use crate::pods::Pods;
 use crate::replicas::{Refresh, Replicas};
@@ -152,6 +156,10 @@ async fn open_runtime(
     Ok(Arc::new(ProcessRuntime::new(options, api)))
 }
 
+async fn bind(address: SocketAddr) -> Result<TcpListener, AgentError> {
+    TcpListener::bind(address).await.map_err(|source| AgentError::Listen { address, source })
+}
+
 /// Joins the cluster, and runs pods. What it leaves in `tasks` has to be ended.
 async fn serve(
     options: &AgentOptions,
@@ -170,7 +178,8 @@ async fn serve(
     };
     let certificate = certificate::KubeletCertificate::load_or_create(data, &name, address)?;
     let listen = SocketAddr::new(address, options.kubelet_port);
-    let listener = TcpListener::bind(listen).await.map_err(|source| AgentError::Listen { address: listen, source })?;
+    let listener = bind(listen).await?;
+    let metrics_listener = OptionFuture::from(options.metrics_listen.map(bind)).await.transpose()?;
     let kubelet_port = listener.local_addr().map_err(|source| AgentError::Listen { address: listen, source })?.port();
     let node = NodeInfo::new(options, name, address, kubelet_port, certificate.sha256());
 
@@ -207,7 +216,11 @@ async fn serve(
         started: Instant::now(),
         cleaning: RwLock::new(()),
     });
-    let server = KubeletServer::new(&certificate, &authority.certificates, pods.clone())?;
+    let metrics = NodeMetrics::new(options, session.clone(), pods.clone());
+    let server = KubeletServer::new(&certificate, &authority.certificates, pods.clone(), metrics.clone())?;
+    if let Some(listener) = metrics_listener {
+        tasks.spawn(metrics::serve_plain(listener, move || metrics.collect()));
+    }
     tasks.spawn(server.clone().serve(listener));
     let mut trust = Trust::new(Arc::clone(data), control, server, certificate, authority);
     let mut sync = Sync::new(session.clone(), pods.clone(), Finished(data.join("finished")));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quilt_types::agents::{Assignments, Events, Heartbeat, PlacementReport, PodTokens, WAIT_SECS_MAX};
 use quilt_types::network::ClusterNetwork;
-use quilt_types::nodes::Allocation;
+use quilt_types::nodes::{AccessDecision, AccessReview, Allocation};
 use quilt_types::service::Success;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use thiserror::Error;
@@ -125,6 +125,10 @@ impl Session {
     pub(crate) async fn report_events(&self, body: &Events) -> Result<(), SessionError> {
         self.send::<Success>(ApiRequest::post(self.path("/events"), body)).await?;
         Ok(())
+    }
+
+    pub(crate) async fn review_access(&self, body: &AccessReview) -> Result<AccessDecision, SessionError> {
+        Ok(self.send(ApiRequest::post(self.path("/access-reviews"), body)).await?.body)
     }
 
     fn path(&self, tail: &str) -> String {

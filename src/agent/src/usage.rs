@@ -36,12 +36,12 @@ pub(crate) struct UsageMeter {
 
 /// The counters at one time.
 #[derive(Debug)]
-struct Reading {
-    at: Instant,
-    cpu_time: Duration,
-    memory_kib: u64,
+pub(crate) struct Reading {
+    pub(crate) at: Instant,
+    pub(crate) cpu_time: Duration,
+    pub(crate) memory_kib: u64,
     /// By their id.
-    containers: BTreeMap<String, Usage>,
+    pub(crate) containers: BTreeMap<String, Usage>,
 }
 
 impl UsageMeter {
@@ -75,7 +75,7 @@ impl UsageMeter {
 }
 
 impl Reading {
-    fn take(containers: BTreeMap<String, Usage>) -> Option<Self> {
+    pub(crate) fn take(containers: BTreeMap<String, Usage>) -> Option<Self> {
         let memory = std::fs::read_to_string("/proc/meminfo").ok()?;
         let memory_kib = memory_line(&memory, "MemTotal:")?.saturating_sub(memory_line(&memory, "MemAvailable:")?);
         let cpu_time = cpu_time(busy_ticks(&std::fs::read_to_string("/proc/stat").ok()?)?);
@@ -119,7 +119,7 @@ fn running_containers(pods: &Pods) -> Vec<MeasuredContainer> {
 }
 
 /// The average use of CPU in a time, in billionths of a CPU.
-fn cpu_nano(used: Duration, window: Duration) -> u64 {
+pub(crate) fn cpu_nano(used: Duration, window: Duration) -> u64 {
     u64::try_from(used.as_nanos() * 1_000_000_000 / window.as_nanos().max(1)).unwrap_or(u64::MAX)
 }
 

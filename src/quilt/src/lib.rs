@@ -404,6 +404,9 @@ impl Quilt {
             Route::Agent { cluster, node, verb: AgentVerb::Tokens { placement } } => {
                 agent::tokens::create(self, call, cluster, node, placement).await
             }
+            Route::Agent { cluster, node, verb: AgentVerb::AccessReviews } => {
+                agent::access_reviews::review(call, cluster, node, body).await
+            }
             Route::Agent { cluster, node, verb: AgentVerb::Events } => {
                 agent::events::report(call, cluster, node, body).await
             }

@@ -80,6 +80,7 @@ pub(crate) enum AgentVerb<'a> {
     Report { placement: &'a str },
     Tokens { placement: &'a str },
     Events,
+    AccessReviews,
     Deregister,
     Peers,
     Network,

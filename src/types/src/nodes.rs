@@ -124,3 +124,47 @@ pub struct NetworkSettings {
     /// Unix seconds.
     pub allocated_at: u64,
 }
+
+/// What an agent serves to scrapers, as a kubelet does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeEndpoint {
+    Metrics,
+    Resource,
+    Cadvisor,
+    Summary,
+}
+
+impl NodeEndpoint {
+    #[must_use]
+    pub fn at(path: &str) -> Option<Self> {
+        match path {
+            "/metrics" => Some(Self::Metrics),
+            "/metrics/resource" => Some(Self::Resource),
+            "/metrics/cadvisor" => Some(Self::Cadvisor),
+            "/stats/summary" => Some(Self::Summary),
+            _ => None,
+        }
+    }
+
+    /// The subresource of the Node that a scraper has to be allowed to `get`.
+    #[must_use]
+    pub fn subresource(self) -> &'static str {
+        if self == Self::Summary { "stats" } else { "metrics" }
+    }
+}
+
+/// Asks whether a client of the agent may `get` a subresource of its Node.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct AccessReview {
+    /// The bearer token of the client.
+    pub token: String,
+    /// Such as `metrics` or `stats`.
+    pub subresource: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct AccessDecision {
+    /// Whom the token belongs to, if it is valid in this cluster.
+    pub user: Option<String>,
+    pub allowed: bool,
+}

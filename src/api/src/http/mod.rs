@@ -8,5 +8,7 @@ pub mod offload;
 pub mod problem;
 pub mod query;
 pub mod request_body;
+pub(crate) mod request_labels;
+pub(crate) mod request_metrics;
 pub mod route;
 pub(crate) mod tls;

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 
 use parking_lot::Mutex;
+use quilt_raft::{Stage, Stopwatch};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
@@ -67,7 +68,10 @@ impl Place {
     pub async fn run<T: Send + 'static>(self, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
         let Self::Apart { threads, turns } = self else { return Some(work.await) };
         // The threads take tasks in the order in which they become ready, so a turn begins before that.
+        let queued = Stage::Queue.enter();
         let turn = Arc::clone(&turns).acquire_owned().await.ok()?;
+        drop(queued);
+        let work = Stopwatch::scope(Stopwatch::current(), work);
         let mut tasks = JoinSet::new();
         tasks.spawn_on(in_turns(turns, turn, Box::pin(work)), &threads);
         tasks.join_next().await?.ok()

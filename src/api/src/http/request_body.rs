@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
+use quilt_raft::Stage;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -68,6 +69,7 @@ impl BodyReader {
 
     /// Receives a body of at most `bytes_max`. It uses the budget until its last clone is dropped.
     pub(crate) async fn read(&self, mut body: Body, bytes_max: usize) -> Result<Bytes, BodyError> {
+        let _stage = Stage::Receive.enter();
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
         if announced > bytes_max {
             return Err(BodyError::TooLarge { bytes_max });

@@ -24,6 +24,8 @@ pub enum Target {
     },
     /// `/metrics`.
     Metrics,
+    /// `/metrics/slis`.
+    HealthMetrics,
     /// `/version`.
     Version,
     /// `/api`: the core group's versions.
@@ -121,6 +123,7 @@ fn target(segments: &[String]) -> Result<Target, RouteError> {
     match text.as_slice() {
         [] => Ok(Target::Paths),
         ["metrics"] => Ok(Target::Metrics),
+        ["metrics", "slis"] => Ok(Target::HealthMetrics),
         ["version"] => Ok(Target::Version),
         ["healthz", check @ ..] => health(Endpoint::Healthz, check),
         ["livez", check @ ..] => health(Endpoint::Livez, check),

@@ -20,7 +20,9 @@ use crate::access::authn::logins::Logins;
 use crate::access::limits::{Limits, Watches};
 use crate::http::offload::Parsers;
 use crate::http::request_body::{BodyError, BodyLimits, BodyReader};
+use crate::http::request_metrics::RequestMetrics;
 use crate::kubernetes::documents::Documents;
+use crate::kubernetes::health::HealthMetrics;
 use crate::kubernetes::metrics::MetricSource;
 use crate::kubernetes::verbs::watch::Feeds;
 use crate::store::Store;
@@ -101,6 +103,8 @@ pub struct Api {
     pub(crate) documents: Documents,
     pub(crate) feeds: Feeds,
     pub(crate) logins: Logins,
+    pub(crate) requests: Arc<RequestMetrics>,
+    pub(super) health: HealthMetrics,
     pub(super) metric_sources: RwLock<Vec<MetricSource>>,
     /// Open connections to Pods, by tenant.
     pub(crate) streams: Arc<Watches>,
@@ -138,6 +142,8 @@ impl Api {
             documents: Documents::default(),
             feeds: Feeds::default(),
             logins: Logins::default(),
+            requests: Arc::default(),
+            health: HealthMetrics::default(),
             metric_sources: RwLock::default(),
             streams: Arc::default(),
             draining: watch::Sender::new(false),

@@ -6,6 +6,10 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
 use quilt_raft::{Consistency, Contact};
 
 use crate::http::problem::Problem;
@@ -19,6 +23,32 @@ const LOCAL_READ_DEADLINE: std::time::Duration = std::time::Duration::from_milli
 struct Check {
     name: &'static str,
     failure: Option<String>,
+}
+
+/// The results of the checks, for `/metrics/slis`.
+#[derive(Default)]
+pub(super) struct HealthMetrics {
+    latest: Family<[(&'static str, &'static str); 2], Gauge>,
+    total: Family<[(&'static str, &'static str); 3], Counter>,
+}
+
+/// Runs all checks first: nothing else may probe this replica.
+pub(super) async fn collect_metrics(api: &Arc<Api>) -> Registry {
+    for endpoint in [Endpoint::Healthz, Endpoint::Livez, Endpoint::Readyz] {
+        check(api, endpoint).await;
+    }
+    let mut registry = Registry::default();
+    registry.register("kubernetes_healthcheck", "Whether a health check passes", api.health.latest.clone());
+    registry.register("kubernetes_healthchecks", "Results of a health check", api.health.total.clone());
+    registry
+}
+
+const fn name_of(endpoint: Endpoint) -> &'static str {
+    match endpoint {
+        Endpoint::Healthz => "healthz",
+        Endpoint::Livez => "livez",
+        Endpoint::Readyz => "readyz",
+    }
 }
 
 impl Api {
@@ -39,6 +69,11 @@ async fn check(api: &Arc<Api>, endpoint: Endpoint) -> Vec<Check> {
         let failure = api.draining().borrow().then(|| "this replica is shutting down".to_owned());
         checks.push(Check { name: "shutdown", failure });
     }
+    for check in &checks {
+        let (name, kind, passes) = (("name", check.name), ("type", name_of(endpoint)), check.failure.is_none());
+        api.health.latest.get_or_create(&[name, kind]).set(passes.into());
+        api.health.total.get_or_create(&[name, ("status", if passes { "success" } else { "error" }), kind]).inc();
+    }
     checks
 }
 
@@ -58,11 +93,7 @@ pub(crate) async fn serve(
     }
     let excluded: Vec<&str> = query.all("exclude").collect();
     checks.retain(|check| !excluded.contains(&check.name));
-    let name = match endpoint {
-        Endpoint::Healthz => "healthz",
-        Endpoint::Livez => "livez",
-        Endpoint::Readyz => "readyz",
-    };
+    let name = name_of(endpoint);
     let failed = checks.iter().any(|check| check.failure.is_some());
     let body = if failed || query.has("verbose") { report(name, &checks, failed) } else { "ok".to_owned() };
     let mut response = Response::new(Body::from(body));

@@ -34,6 +34,7 @@ use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderMap, Method, Request, Response};
 use quilt_objects::kind::{Kind, Verb};
+use quilt_raft::Stage;
 
 use crate::access::audit::Trail;
 use crate::access::authn::logins::Method as Login;
@@ -42,7 +43,8 @@ use crate::access::limits::Permit;
 use crate::access::{ClusterPath, Credentials};
 use crate::http::compress::{accepts_gzip, compress};
 use crate::http::problem::{Problem, Refusal};
-use crate::http::query::{Query, ReadAt};
+use crate::http::query::{DryRun, Query, ReadAt};
+use crate::http::request_labels::RequestLabels;
 use crate::http::route::{self, ResourcePath, RouteError, Target};
 use crate::kubernetes::context::Api;
 use crate::kubernetes::render::warn;
@@ -78,13 +80,14 @@ pub fn serves(kind: &Kind) -> bool {
     kind.allows(Verb::Get) || is_answered()
 }
 
-pub async fn serve(api: &Arc<Api>, mut request: Request<Body>) -> Response<Body> {
+/// Completes `labels` as soon as it is known what the request is about.
+pub(crate) async fn serve(api: &Arc<Api>, mut request: Request<Body>, labels: &mut RequestLabels) -> Response<Body> {
     let wants_protobuf = protobuf::negotiate(&mut request);
     let gzip = accepts_gzip(request.headers());
     let trail = Trail::of(request.extensions());
     let mut login = None;
     // The states of all verbs together are too large to be moved around.
-    let response = Box::pin(route_request(api, request, &mut login)).await;
+    let response = Box::pin(route_request(api, request, &mut login, labels)).await;
     let response = response.unwrap_or_else(|problem| problem.response());
     if let Some(method) = login {
         api.logins.note(method, response.status());
@@ -110,6 +113,7 @@ async fn route_request(
     api: &Arc<Api>,
     request: Request<Body>,
     login: &mut Option<Login>,
+    labels: &mut RequestLabels,
 ) -> Result<Response<Body>, Problem> {
     let (mut parts, body) = request.into_parts();
     if let Some(token) = streaming::token_of_protocol(&parts.headers) {
@@ -121,6 +125,7 @@ async fn route_request(
     // Probes and the version need no credential at the root. Below `/clusters/{id}` they do, so that nobody can find
     // out which clusters exist.
     if let Ok(route::Route { cluster: None, target }) = &parsed {
+        labels.name_document(target);
         match target {
             Target::Health { endpoint, check } => {
                 return health::serve(api, *endpoint, check.as_deref(), &query).await;
@@ -130,7 +135,10 @@ async fn route_request(
         }
     }
     let reviewed = match &api.options.external {
-        Some(external) => Box::pin(external.identify(&api.store, &parts.headers)).await,
+        Some(external) => {
+            let _stage = Stage::Webhook.enter();
+            Box::pin(external.identify(&api.store, &parts.headers)).await
+        }
         None => None,
     };
     let named = parsed.as_ref().ok().and_then(|route| route.cluster.as_deref());
@@ -175,7 +183,9 @@ async fn route_request(
     let resource = match target {
         Ok(Target::Resource(resource)) => resource,
         Ok(target) if is_anonymous => return Box::pin(document(&request, target)).await.map_err(anonymous::hide),
-        Ok(Target::Metrics) if parts.method == Method::GET => return metrics::serve(&request).await,
+        Ok(target @ (Target::Metrics | Target::HealthMetrics)) if parts.method == Method::GET => {
+            return metrics::serve(&request, &target).await;
+        }
         Ok(target) => {
             if !matches!(parts.method, Method::GET | Method::HEAD) {
                 return request.refuse(Problem::method_not_allowed(None, parts.method.as_str())).await;
@@ -190,6 +200,8 @@ async fn route_request(
     };
     // Whoever has no access to a resource does not find out whether it exists.
     request.attributes = Arc::new(Attributes::of(&parts.method, &resource, &request.query));
+    labels.name_resource(&resource, if request.is_apply() { "apply" } else { &request.attributes.verb });
+    labels.is_dry_run = !parts.method.is_safe() && request.query.dry_run().is_ok_and(|dry_run| dry_run == DryRun::All);
     let mut service = aggregation::find(&request, &resource.group, &resource.version);
     if service.is_none()
         && let Err(unknown) = request.find_kind(&resource).await
@@ -232,7 +244,7 @@ async fn document(request: &KubeRequest, target: Target) -> Result<Response<Body
         Target::OpenApiDocument(name) => documents::open_api(request, &name).await,
         Target::OpenIdConfiguration => documents::open_id::configuration(request).await,
         Target::OpenIdKeys => documents::open_id::key_set(request).await,
-        Target::Metrics | Target::Resource(_) => Err(Problem::no_such_path()),
+        Target::Metrics | Target::HealthMetrics | Target::Resource(_) => Err(Problem::no_such_path()),
     }
 }
 

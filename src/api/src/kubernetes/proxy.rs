@@ -6,6 +6,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
 use quilt_objects::admission::review::Operation;
 use quilt_objects::place;
 use quilt_objects::status::{Reason, Status};
+use quilt_types::nodes::NodeEndpoint;
 use serde_json::{Value, json};
 
 use crate::http::problem::Problem;
@@ -100,7 +101,9 @@ async fn pass_on(
     if kind.kind == "Node" {
         let node = KubeletEndpoint::of(&view, &forward.request.cluster.id, &object)?;
         drop(view);
-        check_node(&node, &named, path)?;
+        if let Some(path) = check_node(&node, &named, forward.request.cluster.id.as_str(), path)? {
+            *outgoing.uri_mut() = path.parse().map_err(|_| invalid())?;
+        }
         let (parts, body) = outgoing.into_parts();
         let mut request = Request::builder().method(parts.method).uri(parts.uri);
         request.headers_mut().ok_or_else(invalid)?.extend(parts.headers);
@@ -127,17 +130,21 @@ async fn pass_on(
 }
 
 /// Only a certificate of the cluster shows that a node is its own. Any tenant can name the agent of another in a Node, and
-/// ask it for the logs of a Pod by its name.
-fn check_node(node: &KubeletEndpoint, named: &Named<'_>, path: &str) -> Result<(), Problem> {
+/// ask it for the logs of a Pod by its name. So the path for the metrics of an agent, which this returns, names the cluster:
+/// the agents of other clusters do not have it.
+fn check_node(node: &KubeletEndpoint, named: &Named<'_>, cluster: &str, path: &str) -> Result<Option<String>, Problem> {
     if !named.port.is_empty() && named.port.parse() != Ok(node.port()) {
         return Err(Problem::bad_request(format!("only port {} of node {:?} is served", node.port(), named.name)));
     }
-    if node.is_pinned() && path != "/healthz" {
-        let message =
-            "the proxy serves only /healthz of agents, and of kubelets without a certificate of their cluster";
+    if !node.is_pinned() || path == "/healthz" {
+        return Ok(None);
+    }
+    if node.is_kubelet() || NodeEndpoint::at(path).is_none() {
+        let message = "the proxy serves only /healthz, /metrics, /metrics/resource, /metrics/cadvisor and /stats/summary of \
+            agents, and only /healthz of kubelets without a certificate of their cluster";
         return Err(Status::new(Reason::NotFound, message).into());
     }
-    Ok(())
+    Ok(Some(format!("/clusters/{cluster}{path}")))
 }
 
 /// Without a number it is the first port of the containers, or else that of the scheme.

@@ -16,6 +16,7 @@ use http::header::{CONNECTION, EXPECT};
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use quilt_raft::Stopwatch;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::OwnedSemaphorePermit;
 use tower::{Service, ServiceExt};
@@ -28,6 +29,8 @@ use crate::access::identity::PeerCertificate;
 use crate::http::headers::mark_unique;
 use crate::http::problem::{Abandon, Problem};
 use crate::http::request_body::{UnreadBody, discard};
+use crate::http::request_labels::RequestLabels;
+use crate::http::request_metrics::MeasuredRequest;
 use crate::kubernetes;
 use crate::kubernetes::context::Api;
 
@@ -83,10 +86,15 @@ impl Server {
         let mut request = request.map(|body| unread.capture(body, expects_continue));
         let id = audit_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or_default();
         let trail = Trail::begin(self.api.options.audit.as_ref(), &self.api.replica, &mut request, id);
-        let mut response = self.respond(request).await;
+        let mount = self.mounts.iter().find(|mount| (mount.serves)(request.uri().path()));
+        let mut measured = MeasuredRequest::begin(&self.api.requests, &request, mount.is_some(), audit_id.clone());
+        let stopwatch = Some(measured.stopwatch.clone());
+        let response = Stopwatch::scope(stopwatch, self.respond(request, mount, &mut measured.labels)).await;
         if response.extensions().get::<Abandon>().is_some() {
+            measured.code = StatusCode::GATEWAY_TIMEOUT.as_u16();
             return Err(Abandoned);
         }
+        let mut response = measured.finish(response);
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
             Box::pin(self.api.limits.delay_refusal()).await;
         }
@@ -102,8 +110,12 @@ impl Server {
         Ok(trail.answer(response))
     }
 
-    async fn respond(&self, request: Request<Body>) -> Response<Body> {
-        let mount = self.mounts.iter().find(|mount| (mount.serves)(request.uri().path()));
+    async fn respond(
+        &self,
+        request: Request<Body>,
+        mount: Option<&Mount>,
+        labels: &mut RequestLabels,
+    ) -> Response<Body> {
         let is_kubernetes = mount.is_none();
         if let Some(refusal) = refused_headers::refusal(&request, is_kubernetes) {
             return refusal;
@@ -118,7 +130,7 @@ impl Server {
             Err(problem) if is_kubernetes => return problem.response(),
             Err(problem) => return problem.envelope().into_response(&fresh_id()),
         };
-        let Some(mount) = mount else { return kubernetes::serve(&self.api, request).await };
+        let Some(mount) = mount else { return kubernetes::serve(&self.api, request, labels).await };
         let login = Login::of_quilt(request.headers());
         let result: Result<Response<Body>, Infallible> = mount.router.clone().oneshot(request).await;
         let Ok(response) = result;

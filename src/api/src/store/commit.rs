@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quilt_proto::state::op;
 use quilt_proto::{Compare, Key, Op, Revision, Txn};
-use quilt_raft::{Consistency, Decision, ProposeError, Replica, View};
+use quilt_raft::{Consistency, Decision, ProposeError, Replica, Stage, View};
 use tokio::time::Instant;
 
 use crate::http::problem::Refusal;
@@ -134,7 +134,7 @@ pub async fn plan_and_commit<T, E: Refusal>(
     let mut linearizable = false;
     let mut was_invalid = false;
     for _ in 0..PLANS_MAX {
-        match plan(&view) {
+        match Stage::Admission.measure(|| plan(&view)) {
             Ok(WritePlan::Commit(change)) if dry_run == DryRun::All => {
                 if linearizable {
                     return Ok(WriteOutcome::unchanged(change.answer));

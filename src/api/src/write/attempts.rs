@@ -13,7 +13,7 @@ use quilt_objects::kind::Kind;
 use quilt_objects::names;
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Key;
-use quilt_raft::{Replica, View};
+use quilt_raft::{Replica, Stage, View};
 use ring::digest::{Context, SHA256};
 use tokio::time::Instant;
 use uuid::{Builder, Uuid};
@@ -172,6 +172,7 @@ impl Attempts {
     }
 
     async fn fetch_missing(&self) -> Result<(), Problem> {
+        let _stage = Stage::Webhook.enter();
         let started = Instant::now();
         match self.missing_conversions() {
             Some(conversions) => conversions.complete().await?,

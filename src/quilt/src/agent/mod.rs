@@ -1,6 +1,7 @@
 //! `/api/agent/clusters/{c}/nodes/...`: routes for agents, which require a join token or a node token. Every invalid
 //! credential gets the same 401, so that agents cannot find out which clusters and nodes exist.
 
+pub(crate) mod access_reviews;
 pub(crate) mod allocation;
 mod assignments;
 pub(crate) mod deregister;

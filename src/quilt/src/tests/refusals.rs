@@ -171,6 +171,13 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
             &[("events", "devices", true)],
             json!({"events": []}),
         ),
+        case(
+            "POST",
+            format!("{agents}/{node}/access-reviews"),
+            Who::Agent,
+            &[("token", "string", true), ("subresource", "string", true)],
+            json!({"token": "unknown", "subresource": "metrics"}),
+        ),
         case("POST", format!("{agents}/{node}/deregister"), Who::Agent, &[], json!({})),
         case("POST", "/api/admin/tenants".into(), Who::Operator, &[("name", "string", true)], json!({"name": "fresh"})),
         case("GET", "/api/admin/tenants".into(), Who::Operator, &[], Value::Null),

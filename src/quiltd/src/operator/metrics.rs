@@ -1,5 +1,6 @@
 //! `GET /api/admin/metrics`, and the metrics that come from the status of this replica.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use axum::extract::State;
@@ -7,8 +8,12 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
+use quilt_agent::metrics::{register_process, serve_plain};
+use quilt_api::Api;
 use quilt_raft::Status;
+use tokio::net::TcpListener;
 
 use super::refusal::Refusal;
 use super::{Operator, certificates};
@@ -20,14 +25,25 @@ pub(super) async fn metrics(State(operator): State<Operator>, headers: HeaderMap
 }
 
 /// Serves `--metrics-listen`, until it is cancelled.
-pub(crate) async fn serve(_listener: tokio::net::TcpListener, _api: std::sync::Arc<quilt_api::Api>) {}
+pub(crate) async fn serve(listener: TcpListener, api: Arc<Api>) {
+    serve_plain(listener, move || api.collect_metrics()).await;
+}
 
 /// `now_ms` is wall time.
 pub(crate) fn register(registry: &mut Registry, status: &Status, now_ms: u64) {
+    let build = Info::new([("version", env!("CARGO_PKG_VERSION")), ("commit", env!("QUILTD_COMMIT"))]);
+    registry.register("quiltd_build", "The version of this replica", build);
+    register_process(registry);
     status.register_metrics(registry, now_ms);
     let document = super::status::document(status);
     let alarms = document.alarms.len();
     registry.register("quiltd_alarms", "Number of active alarms, see quiltd status", ConstGauge::new(alarms));
+    let by_kind = Family::<_, Gauge>::default();
+    let counts = super::status::alarms(status, &document).into_iter().map(|(kind, texts)| (kind, texts.len()));
+    for (kind, count) in counts.chain(status.alarm_counts.iter().copied()) {
+        by_kind.get_or_create(&[("kind", kind)]).set((count > 0).into());
+    }
+    registry.register("quiltd_alarm", "Whether an alarm of this kind is active", by_kind);
     let expiry = Family::<_, Gauge<u64, AtomicU64>>::default();
     for (_, certificate) in certificates::reported(&document).into_iter().filter(|(id, _)| *id == status.id.0) {
         let left = certificate.expires_at.saturating_sub(now_ms / 1_000);
@@ -42,14 +58,14 @@ mod tests {
 
     use quilt_api::access::authn::external::{ExternalFiles, ExternalLogins};
     use quilt_api::store::tenant_range;
-    use quilt_api::{Api, ApiOptions, RootKey};
+    use quilt_api::{ApiOptions, RootKey};
     use quilt_proto::{Op, ReplicaId, Txn};
     use quilt_raft::{Repaired, Replica, Scanned};
     use serde_json::json;
 
     use super::*;
 
-    /// Every metric is described once, by its full name, and the manual has exactly these names and types.
+    /// Every metric is described once, by its full name, and the manual has its name and type.
     #[tokio::test]
     async fn metrics_are_well_formed() {
         let replica = Replica::memory(ReplicaId(1)).await;
@@ -103,6 +119,8 @@ mod tests {
             text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
         for line in text.lines().filter(|line| !line.starts_with("# HELP ") && !line.starts_with("# TYPE ")) {
             let name = line.split([' ', '{']).next().expect("a name");
+            let mut histograms = ["_bucket", "_sum", "_count"].iter().filter_map(|suffix| name.strip_suffix(suffix));
+            let name = histograms.find(|name| declared.get(name) == Some(&"histogram")).unwrap_or(name);
             for keyword in ["HELP", "TYPE"] {
                 assert_eq!(text.matches(&format!("# {keyword} {name} ")).count(), 1, "{line}");
             }
@@ -112,7 +130,11 @@ mod tests {
             let (name, rest) = row.strip_prefix("| `")?.split_once("` | ")?;
             Some((name, rest.split_once(" | ")?.0))
         });
-        assert_eq!(declared, documented.collect::<BTreeMap<_, _>>());
+        // Some metrics need peers or requests. The tests with processes check that the manual has no others.
+        let documented: BTreeMap<_, _> = documented.collect();
+        for (name, kind) in &declared {
+            assert_eq!(documented.get(name), Some(kind), "{name}");
+        }
         replica.shutdown().await;
     }
 }

@@ -7,7 +7,7 @@ use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use quilt_raft::{Contact, Handler, Replica, Role, Status};
-use quilt_types::status::{self, AnsweredBy};
+use quilt_types::status::{self, About, AnsweredBy};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -20,6 +20,8 @@ use crate::tls::validity;
 pub(crate) const SERVICE: &str = "operator/status";
 /// After this time without a response from the leader, a replica shows its own status.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the leader waits for current reports of the others.
+const REPORTS_TIMEOUT: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -88,8 +90,11 @@ pub(super) async fn leader_status(replica: &Replica) -> Option<status::Status> {
 pub(crate) fn service(replica: &Replica) -> Handler {
     let replica = replica.clone();
     std::sync::Arc::new(move |_| {
-        let document = json!(document(&replica.status())).to_string();
-        Box::pin(async move { Ok(document.into()) })
+        let replica = replica.clone();
+        Box::pin(async move {
+            replica.refresh_reports(REPORTS_TIMEOUT).await;
+            Ok(json!(document(&replica.status())).to_string().into())
+        })
     })
 }
 
@@ -102,41 +107,39 @@ pub(super) fn document(status: &Status) -> status::Status {
     for (member, about) in document.members.iter_mut().zip(about) {
         member.about = about.and_then(|text| serde_json::from_str(&text).ok());
     }
-    let mut reported = Vec::from_iter(availability_alarm(status));
-    reported.extend(certificates::alarms(&document, validity::now()));
-    reported.extend(member_alarms(&document));
-    document.alarms.extend(reported);
+    let alarms = alarms(status, &document);
+    document.alarms.extend(alarms.into_iter().flat_map(|(_, texts)| texts));
     document.summary = summary(status);
     document
 }
 
-/// What replicas report about their audit log, the services that users log in with, and their memory.
-fn member_alarms(document: &status::Status) -> impl Iterator<Item = String> {
-    document.members.iter().flat_map(|member| {
-        let alarms = member.about.iter().flat_map(|about| {
-            let backup = about.backups.as_ref().map_or(&None, |backups| &backups.alarm);
-            [&about.audit_alarm, &about.login_alarm, backup, &about.root_key_alarm, &about.address_alarm]
-        });
-        let alarms = alarms.flatten();
-        let alarms = alarms.chain(member.about.iter().flat_map(|about| &about.memory_alarms));
-        alarms.map(|alarm| format!("replica {}: {alarm}", member.id))
-    })
-}
-
-/// An election is no alarm: a replica keeps its contact through it.
-fn availability_alarm(status: &Status) -> Option<String> {
-    let id = status.id;
+/// The alarms that Raft does not raise itself, by their kind. An election is none: a replica keeps its contact through it.
+pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'static str, Vec<String>)> {
+    let (id, contact) = (status.id, status.contact);
+    let own = |is_raised: bool, text: String| Vec::from_iter((is_raised && !status.removed).then_some(text));
+    let of_members = |reported: fn(&About) -> &[String]| {
+        let members = document.members.iter().filter_map(|member| Some((member.id, member.about.as_deref()?)));
+        members
+            .flat_map(|(id, about)| reported(about).iter().map(move |alarm| format!("replica {id}: {alarm}")))
+            .collect()
+    };
     let silent: Vec<String> = status.silent_voters.iter().map(ToString::to_string).collect();
-    match (status.contact, silent.as_slice()) {
-        _ if status.removed => None,
-        (Contact::Starting | Contact::Lost, _) => {
-            Some(format!("no leader: replica {id} has no contact with a majority"))
-        }
-        (Contact::Behind, _) => Some(format!("replica {id} is far behind the leader")),
-        (Contact::Held, []) => None,
-        (Contact::Held, [one]) => Some(format!("degraded: replica {one} does not answer replica {id}")),
-        (Contact::Held, more) => Some(format!("degraded: replicas {} do not answer replica {id}", more.join(", "))),
-    }
+    let degraded = match silent.as_slice() {
+        [one] => format!("degraded: replica {one} does not answer replica {id}"),
+        more => format!("degraded: replicas {} do not answer replica {id}", more.join(", ")),
+    };
+    vec![
+        ("no_leader", own(!contact.has_leader(), format!("no leader: replica {id} has no contact with a majority"))),
+        ("behind", own(contact == Contact::Behind, format!("replica {id} is far behind the leader"))),
+        ("degraded", own(contact == Contact::Held && !silent.is_empty(), degraded)),
+        ("certificate", certificates::alarms(document, validity::now())),
+        ("audit", of_members(|about| about.audit_alarm.as_slice())),
+        ("login", of_members(|about| about.login_alarm.as_slice())),
+        ("backup", of_members(|about| about.backups.as_ref().map_or(&[], |backups| backups.alarm.as_slice()))),
+        ("root_key", of_members(|about| about.root_key_alarm.as_slice())),
+        ("address", of_members(|about| about.address_alarm.as_slice())),
+        ("memory", of_members(|about| &about.memory_alarms)),
+    ]
 }
 
 fn summary(status: &Status) -> String {

@@ -8,6 +8,7 @@ use futures::StreamExt;
 use http::Response;
 use quilt_objects::status::Status;
 use quilt_objects::system_objects::JOINING_NODES;
+use quilt_raft::Stage;
 
 use super::Limits;
 use super::class::Class;
@@ -184,6 +185,7 @@ impl Permit {
     /// Waits until the replica can work on the request. What is returned has to be kept meanwhile.
     pub async fn begin(&self) -> Result<Option<Working>, Problem> {
         let Some(place) = &self.place else { return Ok(None) };
+        let _stage = Stage::Queue.enter();
         let working = place.queue.begin(&place.waiting).await;
         working
             .map(Some)

@@ -252,7 +252,17 @@ pub(crate) async fn paths(request: &KubeRequest) -> Result<Response<Body>, Probl
         }
         paths.push(format!("/apis/{group}/{version}"));
     }
-    let others = ["/healthz", "/livez", "/openapi/v2", "/openapi/v3", "/openid/v1/jwks", "/readyz", "/version"];
+    let others = [
+        "/healthz",
+        "/livez",
+        "/metrics",
+        "/metrics/slis",
+        "/openapi/v2",
+        "/openapi/v3",
+        "/openid/v1/jwks",
+        "/readyz",
+        "/version",
+    ];
     paths.extend(others.map(str::to_owned));
     paths.insert(0, "/.well-known/openid-configuration".to_owned());
     respond_value(StatusCode::OK, Encoding::Json, &json!({"paths": paths}))

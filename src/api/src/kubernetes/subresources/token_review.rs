@@ -5,7 +5,8 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
-use quilt_raft::View;
+use quilt_raft::{Consistency, View};
+use quilt_types::nodes::{AccessDecision, AccessReview};
 use serde_json::{Value, json};
 
 use crate::access;
@@ -14,6 +15,7 @@ use crate::access::authn::bootstrap_token::BootstrapToken;
 use crate::access::authn::service_account::{ReviewedToken, ServiceAccountToken};
 use crate::access::authn::service_account_claims::{api_audiences, issuer};
 use crate::access::authz::kubelet_rights::CONTROL_PLANE;
+use crate::access::authz::{self, Attributes};
 use crate::access::identity::Identity;
 use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
@@ -56,6 +58,34 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         place::set(&mut review, &["metadata"], json!({}));
     }
     respond_value(StatusCode::CREATED, Encoding::Json, &review)
+}
+
+impl Api {
+    /// What a kubelet finds out with a `TokenReview` and a `SubjectAccessReview`, for an agent and its own node.
+    ///
+    /// # Errors
+    /// The latest state cannot be read.
+    pub async fn review_node_access(
+        &self,
+        cluster: &Cluster,
+        node: &str,
+        review: AccessReview,
+    ) -> Result<AccessDecision, Problem> {
+        let token = Presented::new(self, cluster, &review.token).await;
+        let view = self.replica.read(Consistency::Linearizable, self.options.deadline).await?;
+        let Some((identity, _)) = token.identify(&view, cluster, Vec::new())? else {
+            return Ok(AccessDecision::default());
+        };
+        let attributes = Attributes {
+            verb: "get".into(),
+            resource: "nodes".into(),
+            subresource: review.subresource,
+            name: node.into(),
+            ..Attributes::default()
+        };
+        let allowed = authz::allows(&self.writer.authorizer, &view, cluster, &identity, &attributes)?.is_some();
+        Ok(AccessDecision { user: Some(identity.user), allowed })
+    }
 }
 
 /// A token to review, in each form that it may have.

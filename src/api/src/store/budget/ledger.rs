@@ -120,6 +120,8 @@ pub(super) struct ClusterAccount {
     pub(super) tenant: Option<Arc<str>>,
     pub(super) used: Amounts,
     history: History,
+    /// By the label of their resource in the metrics.
+    pub(super) objects: BTreeMap<&'static str, i64>,
 }
 
 #[derive(Debug, Default)]

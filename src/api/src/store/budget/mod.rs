@@ -6,6 +6,7 @@
 
 mod demand;
 mod ledger;
+mod metrics;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -14,10 +15,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
-use prometheus_client::registry::Registry;
 use quilt_proto::{Event, Key, Record, Revision, Txn};
 use quilt_raft::{Meter, OverBudget, Reservation};
 use quilt_types::tenants::Usage;
@@ -31,8 +28,6 @@ use self::rules::Limit;
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a request for usage waits for the count after a start.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
-
-type Labels = [(&'static str, String); 2];
 
 /// The meter of a replica.
 pub struct Budgets {
@@ -72,34 +67,6 @@ impl Budgets {
         let Amounts { history, objects, pods, clusters, .. } = used;
         let usage = Usage { bytes: used.bytes(), history_bytes: history, objects, pods, clusters };
         self.is_counted.borrow().then_some(usage)
-    }
-
-    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
-        let (usage, budgets) = (Family::<Labels, Gauge>::default(), Family::<Labels, Gauge>::default());
-        let refusals = Family::<Labels, Counter>::default();
-        let is_counted = *self.is_counted.borrow();
-        let ledger = self.ledger.lock();
-        let is_enforced = ledger.is_enforced;
-        let tenants = ledger.tenants.iter().filter(|(_, account)| is_counted && account.name.is_some());
-        let tenants: Vec<_> =
-            tenants.map(|(id, account)| (Arc::clone(id), account.used, account.policy, account.refused)).collect();
-        drop(ledger);
-        for (id, used, policy, refused) in tenants {
-            for limit in Limit::ALL {
-                let labels = [("tenant", id.to_string()), ("limit", limit.name().to_owned())];
-                usage.get_or_create(&labels).set(limit.amount(used));
-                if let Some(allowed) = limit.allowed(&policy.budget_of(&id)) {
-                    budgets.get_or_create(&labels).set(allowed);
-                }
-                refusals.get_or_create(&labels).inc_by(refused[limit as usize]);
-            }
-        }
-        let enforced = ConstGauge::new(i64::from(is_enforced));
-        registry.register("quiltd_tenant_budgets_enforced", "Whether the budgets of tenants are enforced", enforced);
-        registry.register("quiltd_tenant_usage", "What a tenant uses of its budget", usage);
-        registry.register("quiltd_tenant_budget", "What a tenant may use", budgets);
-        let help = "Writes that this replica refused as the leader, because of the budget of their tenant";
-        registry.register("quiltd_tenant_refused_writes", help, refusals);
     }
 
     fn admit_at(
@@ -146,7 +113,10 @@ impl Meter for Budgets {
     fn count(&self, key: &Key, record: &Record, replaced_at: Option<Revision>) {
         let mut ledger = self.ledger.lock();
         match replaced_at {
-            None => ledger.add_latest(key, record),
+            None => {
+                ledger.add_latest(key, record);
+                ledger.count_object(key, 1);
+            }
             Some(revision) => ledger.add_history(key, record, revision),
         }
     }
@@ -165,6 +135,7 @@ impl Meter for Budgets {
         if let Some(record) = &event.record {
             ledger.add_latest(&event.key, record);
         }
+        ledger.count_object(&event.key, i64::from(event.record.is_some()) - i64::from(event.previous.is_some()));
     }
 
     fn compact(&self, cluster: &str, floor: Revision) {

@@ -5,7 +5,7 @@ use quilt_types::agents::{
     Assignments, Events, Heartbeat, Peers, PlacementReport, PodTokens, Registered, Registration, WAIT_SECS_MAX,
 };
 use quilt_types::network::ClusterNetwork;
-use quilt_types::nodes::Allocation;
+use quilt_types::nodes::{AccessDecision, AccessReview, Allocation};
 use serde_json::json;
 
 use super::Group;
@@ -74,6 +74,12 @@ pub(super) static GROUP: Group = Group {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/events",
             route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Events },
             operations: &[post::<Events>("reportEvents", "Report Kubernetes Events about Pods of the node")],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/access-reviews",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::AccessReviews },
+            operations: &[post::<AccessReview>("reviewAccess", "Ask whether a token may read the metrics of the node")
+                .answers::<AccessDecision>(200)],
         },
         Path {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/deregister",

@@ -1,0 +1,105 @@
+//! The metrics of what is stored: in all, by resource, and by tenant.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock};
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+use quilt_objects::registry::registry;
+use quilt_proto::Key;
+
+use super::Budgets;
+use super::ledger::{Amounts, Ledger};
+use super::rules::Limit;
+use crate::http::request_labels::OTHER_RESOURCE;
+
+/// So many tenants have series of their own: those that are nearest to a limit.
+const TENANTS_MAX: usize = 100;
+
+/// The label of each built-in resource, by its group and name in keys.
+static RESOURCES: LazyLock<HashMap<&str, HashMap<&str, String>>> = LazyLock::new(|| {
+    let mut groups: HashMap<_, HashMap<_, _>> = HashMap::new();
+    for kind in registry().kinds() {
+        let (group, plural) = (&*kind.storage_group, &*kind.plural);
+        let label = if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") };
+        groups.entry(group).or_default().insert(plural, label);
+    }
+    groups
+});
+
+impl Ledger {
+    /// `change` is 1 for a new object, and -1 for a deleted one.
+    pub(super) fn count_object(&mut self, key: &Key, change: i64) {
+        if change != 0
+            && let Some(cluster) = self.clusters.get_mut(key.cluster())
+        {
+            let parts = key.parts();
+            let label = RESOURCES.get(parts.group).and_then(|group| group.get(parts.resource));
+            *cluster.objects.entry(label.map_or(OTHER_RESOURCE, String::as_str)).or_default() += change;
+        }
+    }
+}
+
+impl Budgets {
+    /// While the state is being counted, most are missing.
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let enforced = ConstGauge::new(i64::from(self.ledger.lock().is_enforced));
+        registry.register("quiltd_tenant_budgets_enforced", "Whether the budgets of tenants are enforced", enforced);
+        let is_counted = *self.is_counted.borrow();
+        if is_counted {
+            self.register_objects(registry);
+            self.register_tenants(registry);
+        }
+    }
+
+    fn register_objects(&self, registry: &mut Registry) {
+        let objects = Family::<_, Gauge>::default();
+        for (resource, count) in self.ledger.lock().clusters.values().flat_map(|cluster| &cluster.objects) {
+            objects.get_or_create(&[("resource", *resource)]).inc_by(*count);
+        }
+        registry.register("apiserver_storage_objects", "Stored objects of all clusters", objects);
+    }
+
+    fn register_tenants(&self, registry: &mut Registry) {
+        let ledger = self.ledger.lock();
+        let tenants = ledger.tenants.iter().filter(|(_, account)| account.name.is_some());
+        let mut tenants: Vec<_> = tenants
+            .map(|(id, account)| (Arc::clone(id), account.used, account.policy.budget_of(id), account.refused))
+            .collect();
+        drop(ledger);
+        let mut total = Amounts::default();
+        tenants.iter().for_each(|(_, used, ..)| total += *used);
+        registry.register("quiltd_tenants", "Number of tenants", ConstGauge::new(tenants.len()));
+        registry.register("quiltd_clusters", "Number of clusters", ConstGauge::new(total.clusters));
+        registry.register(
+            "quiltd_state_bytes",
+            "Size of the latest versions of all objects",
+            ConstGauge::new(total.live),
+        );
+        registry.register("quiltd_history_bytes", "Size of their earlier versions", ConstGauge::new(total.history));
+
+        tenants.sort_by_cached_key(|(id, used, budget, _)| {
+            let percent = |limit: Limit| Some(limit.amount(*used).saturating_mul(100) / limit.allowed(budget)?.max(1));
+            (Reverse(Limit::ALL.into_iter().filter_map(percent).max()), Arc::clone(id))
+        });
+        let (usage, budgets) = (Family::<_, Gauge>::default(), Family::<_, Gauge>::default());
+        let refusals = Family::<_, Counter>::default();
+        for (id, used, budget, refused) in tenants.into_iter().take(TENANTS_MAX) {
+            for limit in Limit::ALL {
+                let labels = [("tenant", id.to_string()), ("limit", limit.name().to_owned())];
+                usage.get_or_create(&labels).set(limit.amount(used));
+                if let Some(allowed) = limit.allowed(&budget) {
+                    budgets.get_or_create(&labels).set(allowed);
+                }
+                refusals.get_or_create(&labels).inc_by(refused[limit as usize]);
+            }
+        }
+        registry.register("quiltd_tenant_usage", "What a tenant uses of its budget", usage);
+        registry.register("quiltd_tenant_budget", "What a tenant may use", budgets);
+        let help = "Writes that this replica refused as the leader, because of the budget of their tenant";
+        registry.register("quiltd_tenant_refused_writes", help, refusals);
+    }
+}
