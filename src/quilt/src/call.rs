@@ -11,7 +11,7 @@ use http::HeaderMap;
 use quilt_api::Api;
 use quilt_api::access::audit::Trail;
 use quilt_api::access::authn::token::{self, JOIN_TOKEN_HEADER, JoinToken, NODE_TOKEN_HEADER, NodeToken};
-use quilt_api::access::authn::{Authenticated, Bound, PresentedKeys, Principal, Role};
+use quilt_api::access::authn::{AdminKey, Authenticated, Bound, PresentedKeys, Principal, Role};
 use quilt_api::access::identity::Identity;
 use quilt_api::access::{self, Authorized};
 use quilt_api::http::problem::{Code, Problem, Refusal};
@@ -22,6 +22,7 @@ use quilt_api::store::index::{Index, Indexes};
 use quilt_api::write::Attempts;
 use quilt_proto::Compare;
 use quilt_raft::{Consistency, Feature, Replica, View};
+use quilt_types::admin_keys::AdminRole;
 use tokio::time::Instant;
 
 use super::idempotency::{Completeness, IdempotentRequest};
@@ -196,11 +197,21 @@ impl Call<'_> {
         Ok((tenant, entry))
     }
 
-    /// Checks that the request has an admin key. Returns the compares for the transaction.
+    /// Checks that the request has an admin key that may use this route. Returns the compares for the transaction.
     pub(crate) fn operator(&self, view: &View) -> Result<Vec<Compare>, Problem> {
-        let presented = PresentedKeys::for_admin(self.headers);
-        let authenticated = presented.authenticate(view, |principal| *principal == Principal::Admin)?;
-        authenticated.map(|authenticated| authenticated.compares).ok_or_else(|| unknown_key(view))
+        Ok(self.admin_key(view)?.1)
+    }
+
+    /// As [`Call::operator`], and returns the key too.
+    pub(crate) fn admin_key(&self, view: &View) -> Result<(AdminKey, Vec<Compare>), Problem> {
+        let presented = PresentedKeys::for_admin(self.headers, self.replica().cluster_time_ms());
+        let (key, compares) = presented.authenticate_admin(view)?.ok_or_else(|| unknown_key(view))?;
+        if key.role == AdminRole::View && self.role > Role::View {
+            self.trail.forbidden();
+            let (error, hint) = AdminKey::READ_ONLY;
+            return Err(refuse::with(Code::Forbidden, error).hint(hint));
+        }
+        Ok((key, compares))
     }
 
     /// The cluster, and the join token of this request for it.
@@ -269,7 +280,7 @@ impl Tenant {
         let (id, bound) = match &principal {
             Principal::Tenant { id, bound, .. } => (id.clone(), bound.clone()),
             Principal::Limited(key) => (key.tenant.clone(), key.bound.clone()),
-            Principal::Admin | Principal::User(_) => return None,
+            Principal::Admin(_) | Principal::User(_) => return None,
         };
         let bound = bound.filter(|_| replica.is_active(Feature::BoundCredentials));
         Some(Self { id, principal, bound, compares })

@@ -22,7 +22,7 @@ pub(super) fn has_credential(call: &Call<'_>, route: &Route<'_>) -> bool {
         Credential::Tenant => !call.tenant_keys.is_empty(),
         Credential::JoinToken => token::presented(call.headers, JOIN_TOKEN_HEADER).is_some(),
         Credential::NodeToken => token::presented(call.headers, NODE_TOKEN_HEADER).is_some(),
-        Credential::AdminKey => !PresentedKeys::for_admin(call.headers).is_empty(),
+        Credential::AdminKey => !PresentedKeys::for_admin(call.headers, call.replica().cluster_time_ms()).is_empty(),
     }
 }
 
@@ -49,8 +49,9 @@ pub(super) async fn identify(
         Credential::JoinToken => token("join", JOIN_TOKEN_HEADER)?,
         Credential::NodeToken => token("node", NODE_TOKEN_HEADER)?,
         Credential::AdminKey => {
-            check_credential(call, route).await?;
-            "operator".to_owned()
+            // A short-lived key must not get the answers that others got: they can contain keys.
+            let (key, _) = call.check(|view| call.admin_key(view)).await?;
+            if key.bound.is_some() { format!("operator:{}", key.id) } else { "operator".to_owned() }
         }
         Credential::Tenant | Credential::None => tenant.insert(call.check(|view| call.tenant(view)).await?).sender(),
     };

@@ -45,7 +45,7 @@ pub(crate) struct Joined {
     pub(crate) peer_certificate: String,
     pub(crate) serving_ca: String,
     pub(crate) peer_ca: String,
-    /// The key that encrypts secrets, hexadecimal.
+    /// The text of `root.key`.
     pub(crate) root_key: String,
     /// For `bootstrap.json`, although a replica that has joined never bootstraps a control plane.
     pub(crate) admin_key_sha256: String,

@@ -38,13 +38,6 @@ pub(crate) fn write_error() -> Option<&'static std::io::Error> {
     WRITE_ERROR.get()
 }
 
-/// Whether stdout goes to the journal of systemd (systemd.exec(5), `$JOURNAL_STREAM`).
-pub(crate) fn stdout_is_journal() -> bool {
-    let Some(journal) = std::env::var_os("JOURNAL_STREAM") else { return false };
-    rustix::fs::fstat(std::io::stdout())
-        .is_ok_and(|out| journal.to_str() == Some(&format!("{}:{}", out.st_dev, out.st_ino)))
-}
-
 /// Writes one line to stderr.
 pub(crate) fn note(text: &str) {
     let lines: Vec<Cow<'_, str>> = text.split('\n').map(printable).collect();

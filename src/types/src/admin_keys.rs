@@ -1,1 +1,117 @@
-//! Admin keys and the root key.
+//! Admin keys, login tokens and the root key. Times are in Unix seconds.
+
+use serde::{Deserialize, Serialize};
+
+use crate::words::words;
+
+words! {
+    /// What an admin key may do.
+    AdminRole {
+        /// Everything.
+        Admin = "admin",
+        /// Read everything except Secrets, backups and the root key.
+        View = "view",
+    }
+}
+
+/// An admin key, without its secret.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AdminKey {
+    pub id: String,
+    pub name: String,
+    pub role: AdminRole,
+    pub created_at: u64,
+    pub expires_at: Option<u64>,
+}
+
+/// The valid keys and unused login tokens, the oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AdminKeys {
+    pub keys: Vec<AdminKey>,
+    /// They have no name.
+    pub login_tokens: Vec<AdminKey>,
+    /// The ID of the key that has sent the request.
+    pub own_id: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewAdminKey {
+    /// For people, and for the audit log. It need not be unique.
+    pub name: String,
+    pub role: Option<AdminRole>,
+    /// By default the key does not expire.
+    pub ttl_secs: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CreatedAdminKey {
+    pub id: String,
+    pub name: String,
+    /// The key itself. It is shown only here.
+    pub key: String,
+    pub role: AdminRole,
+    pub expires_at: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewLoginToken {
+    /// How long the token can be used: an hour by default, at most a day.
+    pub ttl_secs: Option<u64>,
+    /// That of the key.
+    pub role: Option<AdminRole>,
+    /// How long the key is valid after the login. By default it does not expire.
+    pub key_ttl_secs: Option<u64>,
+}
+
+/// Can be exchanged once for an admin key.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LoginToken {
+    pub id: String,
+    pub token: String,
+    pub expires_at: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Login {
+    /// That of the new key.
+    pub name: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RootKeyStatus {
+    /// Of the key in use.
+    pub fingerprint: String,
+    pub rotation: Option<Rotation>,
+}
+
+/// A replacement of the root key that is under way.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rotation {
+    /// The fingerprint of the old key.
+    pub replaces: String,
+    pub requested_at: u64,
+    /// What it does or waits for, as a sentence.
+    pub progress: String,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ExportedRootKey {
+    /// The text of `root.key`.
+    pub root_key: String,
+}
+
+/// Confirms that an exported key is on the operator's disk.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedRootKey {
+    pub fingerprint: String,
+}

@@ -145,9 +145,7 @@ impl Credentials {
 /// The identity of an authenticated principal.
 pub fn identity(principal: Principal, guards: Vec<Compare>) -> Identity {
     match principal {
-        Principal::Admin => {
-            Identity { user: "quilt:admin".into(), kind: IdentityKind::Admin, guards, ..Identity::control_plane() }
-        }
+        Principal::Admin(key) => key.identity(guards),
         Principal::Tenant { id, key_id, extra, bound } => Identity {
             user: format!("quilt:tenant:{id}"),
             uid: key_id,

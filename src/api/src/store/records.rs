@@ -138,7 +138,7 @@ fn with_metadata<'a>(path: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// The identity of an object, which its encrypted fields are bound to.
-fn bound_to(kind: &Kind, object: &Value) -> Vec<u8> {
+pub(crate) fn bound_to(kind: &Kind, object: &Value) -> Vec<u8> {
     let metadata = |field: &str| place::text_or_empty(object, &["metadata", field]).to_owned();
     [kind.kind.to_string(), metadata("namespace"), metadata("name"), metadata("uid")].join("\0").into_bytes()
 }

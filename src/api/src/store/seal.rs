@@ -5,7 +5,9 @@
 //! the associated data, so that the secrets of one object cannot be moved into another.
 
 use std::fmt;
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -29,7 +31,8 @@ pub enum SealError {
     Open,
 }
 
-/// Encrypts `plain` for the object that `bound_to` identifies.
+/// Encrypts `plain` for the object that `bound_to` identifies, with the current key. Records that contain the result
+/// must be listed in `access/roster/reseal.rs`.
 ///
 /// # Errors
 /// [`SealError::Seal`].
@@ -39,12 +42,12 @@ pub fn seal(root: &RootKey, bound_to: &[u8], plain: &[u8]) -> Result<Vec<u8>, Se
     random.fill(&mut data_key).map_err(|_| SealError::Seal)?;
     let mut out = Vec::with_capacity(1 + 2 * (NONCE_LEN + TAG_BYTES) + KEY_BYTES + plain.len());
     out.push(VERSION);
-    append(&random, root.bytes(), bound_to, &data_key, &mut out)?;
+    append(&random, &root.bytes(), bound_to, &data_key, &mut out)?;
     append(&random, &data_key, bound_to, plain, &mut out)?;
     Ok(out)
 }
 
-/// Decrypts the result of [`seal`] for the same object.
+/// Decrypts the result of [`seal`] for the same object, with any key of the ring.
 ///
 /// # Errors
 /// [`SealError::Form`] or [`SealError::Open`].
@@ -54,15 +57,27 @@ pub fn open(root: &RootKey, bound_to: &[u8], sealed: &[u8]) -> Result<Vec<u8>, S
         return Err(SealError::Form);
     }
     let (wrapped, text) = rest.split_at_checked(NONCE_LEN + WRAPPED_BYTES).ok_or(SealError::Form)?;
-    let data_key = open_one(root.bytes(), bound_to, wrapped)?;
+    let data_key = root.0.read().iter().find_map(|key| open_one(key, bound_to, wrapped).ok()).ok_or(SealError::Open)?;
     let data_key: [u8; KEY_BYTES] = data_key.try_into().map_err(|_| SealError::Form)?;
     open_one(&data_key, bound_to, text)
 }
 
-/// A name for a root key that reveals nothing about it. It is stored, so it must never change.
+/// Seals again with the current key; `None` if that has sealed it already.
+pub(crate) fn reseal(root: &RootKey, bound_to: &[u8], sealed: &[u8]) -> Result<Option<Vec<u8>>, SealError> {
+    if open(&RootKey::new(root.bytes()), bound_to, sealed).is_ok() {
+        return Ok(None);
+    }
+    seal(root, bound_to, &open(root, bound_to, sealed)?).map(Some)
+}
+
+/// A name for the current key that reveals nothing about it. It is stored, so it must never change.
 #[must_use]
 pub fn fingerprint(root: &RootKey) -> String {
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, root.bytes()), b"quiltd root key fingerprint");
+    fingerprint_of(&root.bytes())
+}
+
+fn fingerprint_of(key: &[u8; KEY_BYTES]) -> String {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"quiltd root key fingerprint");
     tag.as_ref().iter().take(FINGERPRINT_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -96,19 +111,69 @@ fn open_one(under: &[u8; KEY_BYTES], bound_to: &[u8], part: &[u8]) -> Result<Vec
     Ok(plain.to_vec())
 }
 
-/// Encrypts the keys that encrypt stored secrets, and signing keys. It is never replicated or logged.
+/// Encrypts the keys that encrypt stored secrets, and signing keys. It is never in the log or the state.
+///
+/// It is a ring of at least one key: the first is the current one, and the others only decrypt. Clones share the ring.
 #[derive(Clone)]
-pub struct RootKey([u8; 32]);
+pub struct RootKey(Arc<RwLock<Vec<[u8; KEY_BYTES]>>>);
 
 impl RootKey {
     #[must_use]
-    pub const fn new(bytes: [u8; 32]) -> Self {
-        Self(bytes)
+    pub fn new(bytes: [u8; KEY_BYTES]) -> Self {
+        Self::of(vec![bytes])
+    }
+
+    fn of(keys: Vec<[u8; KEY_BYTES]>) -> Self {
+        Self(Arc::new(RwLock::new(keys)))
+    }
+
+    fn keys(&self) -> Vec<[u8; KEY_BYTES]> {
+        self.0.read().clone()
+    }
+
+    /// Reads [`RootKey::text`], also as editors save it.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let words = text.trim_start_matches('\u{feff}').split_whitespace();
+        let keys: Vec<_> = words.map(|word| hex::FromHex::from_hex(word).ok()).collect::<Option<_>>()?;
+        (!keys.is_empty()).then(|| Self::of(keys))
+    }
+
+    /// The keys in hexadecimal, one on each line.
+    #[must_use]
+    pub fn text(&self) -> String {
+        self.0.read().iter().map(hex::encode).collect::<Vec<_>>().join("\n")
+    }
+
+    /// The current key.
+    #[must_use]
+    pub(crate) fn bytes(&self) -> [u8; KEY_BYTES] {
+        self.0.read()[0]
     }
 
     #[must_use]
-    pub const fn bytes(&self) -> &[u8; 32] {
-        &self.0
+    pub fn fingerprints(&self) -> Vec<String> {
+        self.0.read().iter().map(fingerprint_of).collect()
+    }
+
+    /// A new ring of the key with this fingerprint.
+    #[must_use]
+    pub fn only(&self, fingerprint: &str) -> Option<Self> {
+        self.keys().into_iter().find(|key| fingerprint_of(key) == fingerprint).map(Self::new)
+    }
+
+    /// A new ring of these keys, and then those that only `other` has.
+    #[must_use]
+    pub fn followed_by(&self, other: &Self) -> Self {
+        let (own, mut more) = (self.keys(), other.keys());
+        more.retain(|key| !own.contains(key));
+        Self::of([own, more].concat())
+    }
+
+    /// Gives this ring and its clones the keys of `other`.
+    pub fn replace(&self, other: &Self) {
+        let keys = other.keys();
+        *self.0.write() = keys;
     }
 }
 
@@ -125,6 +190,29 @@ mod tests {
     #[test]
     fn the_fingerprint_never_changes() {
         assert_eq!(fingerprint(&RootKey::new([7; 32])), "3993335bde58ca42f3dc9234ecf763f1");
+    }
+
+    #[test]
+    fn a_ring_seals_with_its_first_key_and_opens_with_all() {
+        let (old, new, ring) = (RootKey::new([1; 32]), RootKey::new([2; 32]), RootKey::new([1; 32]));
+        let (shared, before) = (ring.clone(), seal(&ring, b"a", b"text").expect("sealed"));
+        assert_eq!(ring.text(), "01".repeat(32), "earlier releases read this form");
+        ring.replace(&ring.followed_by(&new));
+        assert_eq!(reseal(&shared, b"a", &before), Ok(None));
+        ring.replace(&new.followed_by(&ring));
+        assert_eq!(shared.fingerprints(), [fingerprint(&new), fingerprint(&old)]);
+        let after = reseal(&shared, b"a", &before).expect("opened").expect("sealed again");
+        assert_eq!((open(&new, b"a", &after), open(&old, b"a", &after)), (Ok(b"text".to_vec()), Err(SealError::Open)));
+    }
+
+    #[test]
+    fn a_text_that_ends_within_a_key_is_refused() {
+        let ring = RootKey::new([1; 32]).followed_by(&RootKey::new([2; 32]));
+        let text = ring.text().replace('\n', "\r\n");
+        assert_eq!(RootKey::parse(&text).map(|read| read.keys()), Some(ring.keys()));
+        for end in 0..text.len() {
+            assert_eq!(text.get(..end).and_then(RootKey::parse).is_some(), (64..=66).contains(&end), "{end}");
+        }
     }
 
     /// A sealed text can only be opened with the same key, for the same object, and unmodified.

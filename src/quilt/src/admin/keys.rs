@@ -1,5 +1,7 @@
 //! `/api/admin/tenants/{t}/keys`, and `/api/keys` for the tenant itself: creates, lists and revokes API keys.
 
+use quilt_api::access::authn::bound::GENERATIONS_MAX;
+use quilt_api::access::authn::credential::api_key_record;
 use quilt_api::access::authn::role::{KeyKind, KeyRecord};
 use quilt_api::access::authn::secret::{Secret, SecretKind, fresh_id};
 use quilt_api::access::authn::{Bound, Role};
@@ -23,8 +25,6 @@ use crate::reply::Reply;
 const KEYS_MAX: usize = 1_000;
 /// Most expired keys that are deleted with the creation of another one.
 const EXPIRED_MAX: usize = 100;
-/// Most short-lived keys that have created each other. Each request with the last one reads all of them.
-const GENERATIONS_MAX: usize = 8;
 
 /// Whose keys a request manages.
 #[derive(Clone, Copy, Debug)]
@@ -51,14 +51,36 @@ impl Keys<'_> {
 
     /// The bound of a new key.
     fn bound(self, call: &Call<'_>, view: &View) -> Result<Option<Bound>, Problem> {
-        let Self::Own = self else { return Ok(None) };
-        let bound = call.tenant(view)?.bound.as_deref().cloned();
+        let bound = match self {
+            Self::Of(_) => call.admin_key(view)?.0.bound,
+            Self::Own => call.tenant(view)?.bound,
+        };
         if bound.as_ref().is_some_and(|bound| bound.keys.len() >= GENERATIONS_MAX) {
             let message = format!("this key is the last of {GENERATIONS_MAX} short-lived keys that created each other");
             return Err(refuse::with(Code::Forbidden, message).hint("create the key with one that does not expire"));
         }
-        Ok(bound)
+        Ok(bound.as_deref().cloned())
     }
+}
+
+/// The record of a new tenant's first key, which has the bound of the admin key.
+pub(super) fn first_key(call: &Call<'_>, view: &View, tenant: &str, key_id: &str) -> Result<Value, Problem> {
+    let created_at = call.replica().wall_ms() / 1000;
+    let Some(bound) = Keys::Of(tenant).bound(call, view)? else {
+        return Ok(api_key_record(tenant, key_id, created_at));
+    };
+    let record = KeyRecord {
+        kind: KeyKind::Limited,
+        key_id: key_id.into(),
+        tenant_id: Some(tenant.into()),
+        role: Some(Role::Owner.to_string()),
+        created_at,
+        expires_at: Some(bound.expires_at),
+        expires_at_cluster_ms: Some(bound.expires_at_cluster_ms),
+        bound: Some(bound),
+        ..KeyRecord::default()
+    };
+    Ok(record.to_json())
 }
 
 /// The records of a tenant's keys.

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use quilt_api::access::authn::credential::{TenantRecord, api_key_record};
+use quilt_api::access::authn::credential::TenantRecord;
 use quilt_api::access::authn::secret::{Secret, SecretKind, fresh_id};
 use quilt_api::http::problem::{Code, Problem};
 use quilt_api::store::commit::WritePlan;
@@ -16,7 +16,7 @@ use quilt_types::tenants::{CreatedTenant, NewTenant, Tenant, TenantChange, Tenan
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::keys::keys_of;
+use super::keys::{first_key, keys_of};
 use crate::Quilt;
 use crate::call::Call;
 use crate::clusters::leave_directory;
@@ -87,7 +87,7 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
             let ops = vec![
                 put_record(&tenant_key, &json!(tenant)),
                 put_record(&name_key, &json!({"tenant_id": id})),
-                put_record(&credential_key, &api_key_record(&id, &key_id, created_at)),
+                put_record(&credential_key, &first_key(call, view, &id, &key_id)?),
             ];
             let api_key = secret.plain().to_owned();
             let answer = CreatedTenant { tenant_id: tenant.id, name: tenant.name, key_id: key_id.clone(), api_key };

@@ -27,21 +27,22 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
     let issuer = replica.status().cluster;
     let written = call
         .write(|view| {
-            let mut compares = call.operator(view)?;
+            let (sender, mut compares) = call.admin_key(view)?;
             let (record, tenant_key, revision) = find(view, tenant)?;
             let ttl_secs = in_range("ttl_secs", ttl_secs, 60, TTL_SECS_MAX.cast_signed())?.unsigned_abs();
             if !is_active {
                 return Err(Problem::unavailable("a replica of an earlier release would not accept the token")
                     .hint("upgrade all replicas; quiltd status shows their releases"));
             }
-            let wall_ms = replica.wall_ms();
+            let (wall_ms, cluster_ms, bound) = (replica.wall_ms(), replica.cluster_time_ms(), sender.bound.as_deref());
             let signer = TENANT_TOKENS.signer(view, &call.api.options.root_key, &issuer, wall_ms / 1000)?;
             let new = NewTenantToken {
                 tenant,
                 token_epoch: record.token_epoch,
-                ttl_secs,
+                ttl_secs: bound.map_or(ttl_secs, |bound| bound.secs_left(cluster_ms).min(ttl_secs)),
                 wall_ms,
-                cluster_ms: replica.cluster_time_ms(),
+                cluster_ms,
+                keys: bound.map(|bound| bound.keys.as_slice()).unwrap_or_default(),
             };
             let token = new.sign(&signer).map_err(refuse::internal)?;
             let answer = Token { token, expires_at: new.expires_at() };

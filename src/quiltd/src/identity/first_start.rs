@@ -38,7 +38,7 @@ pub(crate) async fn bootstrap(
         let leads = matches!(*leadership.borrow_and_update(), Leadership::Leader(_));
         if leads {
             match create(&replica, &first, &root, deadline).await {
-                Ok(()) => return identity::show_admin_key(&data_dir),
+                Ok(()) => return identity::show_key_files(&data_dir),
                 Err(error) => tracing::warn!(%error, "cannot create the first objects yet"),
             }
         }

@@ -42,7 +42,7 @@ pub(crate) struct ReplicaIdentity {
 }
 
 /// The file `bootstrap.json`. It contains only hashes of keys.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Bootstrap {
     control_plane: String,
     admin_key_sha256: String,
@@ -53,6 +53,9 @@ struct Bootstrap {
     /// The first replicas and their peer addresses, if the file was written by `quiltd init`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     initial_cluster: BTreeMap<u64, String>,
+    /// The replica has created the root key itself, so the operator has no copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_created_root_key: bool,
 }
 
 /// The ID and the peer address with which a replica has joined.
@@ -110,7 +113,7 @@ pub(crate) fn authorities(paths: &ReplicaFiles) -> anyhow::Result<Option<Authori
     Ok(serving.zip(peer).map(|(serving, peer)| Authorities { serving, peer }))
 }
 
-/// First start of a single replica. The admin key is printed later, when it is valid.
+/// First start of a single replica.
 pub(crate) fn create(paths: &ReplicaFiles, id: ReplicaId, names: &[String]) -> anyhow::Result<()> {
     let serving_ca = Authority::create("quiltd serving CA")?;
     let peer_ca = Authority::create("quiltd peer CA")?;
@@ -119,32 +122,22 @@ pub(crate) fn create(paths: &ReplicaFiles, id: ReplicaId, names: &[String]) -> a
     issue(paths, id, &serving_ca, &peer_ca, names)?;
     files::write_private(&paths.root_key(), hex::encode(secret::random()?).as_bytes())?;
     files::write_private(&paths.new_admin_key(), admin_key.as_bytes())?;
-    write_bootstrap(paths, &uuid::Uuid::new_v4().to_string(), &admin_key, None, &BTreeMap::new())?;
-    Ok(())
+    let bootstrap = Bootstrap {
+        control_plane: uuid::Uuid::new_v4().to_string(),
+        admin_key_sha256: secret::sha256_hex(&admin_key),
+        has_created_root_key: true,
+        ..Bootstrap::default()
+    };
+    files::write_private(&paths.bootstrap(), &serde_json::to_vec_pretty(&bootstrap)?)
 }
 
-/// Prints the admin key that this replica has created, once. If output goes to the systemd journal, which other users
-/// may read, the key stays in its file.
-fn show_admin_key(data_dir: &Path) {
+/// Prints where the admin key is that this replica has created. The key itself would end up in a log.
+fn show_key_files(data_dir: &Path) {
     let paths = ReplicaFiles::new(data_dir);
-    let file = paths.new_admin_key();
-    if !file.exists() {
-        return;
+    if paths.new_admin_key().exists() {
+        output::line(&format!("admin key: in {}", paths.new_admin_key().display()));
+        output::line(&format!("certificate authority: {}", paths.serving_ca().display()));
     }
-    if output::stdout_is_journal() {
-        output::line(&format!("admin key: in {}; move it to a safe place", file.display()));
-    } else {
-        match files::read_private(&file) {
-            Ok(key) => output::line(&format!("admin key (shown once): {key}")),
-            Err(error) => tracing::error!("cannot read the admin key: {error:#}"),
-        }
-        if output::write_error().is_none()
-            && let Err(error) = std::fs::remove_file(&file)
-        {
-            tracing::warn!(%error, file = %file.display(), "cannot delete the file of the admin key; delete it yourself");
-        }
-    }
-    output::line(&format!("certificate authority: {}", paths.serving_ca().display()));
 }
 
 /// Writes both certificate authorities, with their keys.
@@ -190,9 +183,8 @@ pub(crate) fn write_joined(
     let bootstrap = Bootstrap {
         control_plane: control_plane.to_owned(),
         admin_key_sha256: admin_key_sha256.to_owned(),
-        api_key_sha256: None,
         joined: Some(membership),
-        initial_cluster: BTreeMap::new(),
+        ..Bootstrap::default()
     };
     files::write_private(&paths.bootstrap(), &serde_json::to_vec_pretty(&bootstrap)?)
 }
@@ -209,8 +201,8 @@ pub(crate) fn write_bootstrap(
         control_plane: control_plane.to_owned(),
         admin_key_sha256: secret::sha256_hex(admin_key),
         api_key_sha256: api_key.map(secret::sha256_hex),
-        joined: None,
         initial_cluster: initial_cluster.clone(),
+        ..Bootstrap::default()
     };
     files::write_private(&paths.bootstrap(), &serde_json::to_vec_pretty(&bootstrap)?)
 }

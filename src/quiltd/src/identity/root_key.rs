@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A root key, and the file that it was read from.
+/// A ring of root keys, and the file that it was read from.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyFile {
     pub(crate) key: RootKey,
@@ -27,12 +27,12 @@ pub(crate) struct KeyFile {
 
 impl KeyFile {
     pub(crate) fn parse(path: &Path, text: &str) -> anyhow::Result<Self> {
-        let mut bytes = [0; 32];
-        if hex::decode_to_slice(text.trim_start_matches('\u{feff}').trim(), &mut bytes).is_err() {
-            let error = anyhow::anyhow!("'{}' is not a root key: expected 64 hexadecimal digits", path.display());
+        let Some(key) = RootKey::parse(text) else {
+            let error =
+                anyhow::anyhow!("'{}' is not a root key: expected 64 hexadecimal digits on each line", path.display());
             return Err(hinted(error, "use root.key from the data directory of any replica"));
-        }
-        Ok(Self { key: RootKey::new(bytes), path: path.to_owned() })
+        };
+        Ok(Self { key, path: path.to_owned() })
     }
 
     /// The key in a data directory.
@@ -41,14 +41,19 @@ impl KeyFile {
         Self::parse(&path, &files::read_private(&path)?)
     }
 
+    /// What to write to `root.key`.
+    pub(crate) fn text(&self) -> String {
+        self.key.text()
+    }
+
     pub(crate) fn fingerprint(&self) -> String {
         fingerprint(&self.key)
     }
 
-    /// Refuses this key unless it has the `expected` fingerprint, which is that of the directory or backup `data`.
+    /// Refuses the ring unless a key has the `expected` fingerprint, which is that of the directory or backup `data`.
     pub(crate) fn expect(&self, expected: Option<&str>, data: &Path) -> anyhow::Result<()> {
         match expected {
-            Some(expected) if expected != self.fingerprint() => Err(self.refusal(Some(expected), data)),
+            Some(expected) if self.key.only(expected).is_none() => Err(self.refusal(Some(expected), data)),
             _ => Ok(()),
         }
     }
@@ -121,8 +126,8 @@ mod tests {
 
     #[test]
     fn a_key_is_read_as_editors_save_it() {
-        let parsed = |text: &str| KeyFile::parse(Path::new("k"), text).map(|file| *file.key.bytes());
-        assert_eq!(parsed(&format!("\u{feff}{}\r\n", "AB".repeat(32))).expect("a key"), [0xab; 32]);
+        let parsed = |text: &str| KeyFile::parse(Path::new("k"), text).map(|file| file.text());
+        assert_eq!(parsed(&format!("\u{feff}{}\r\n", "AB".repeat(32))).expect("a key"), "ab".repeat(32));
         for wrong in ["", "qa_secret", &"ab".repeat(31), &"ab".repeat(33)] {
             let error = parsed(wrong).expect_err("no key").to_string();
             assert!(error.starts_with("'k' is not a root key: expected 64") && !error.contains("secret"), "{error}");

@@ -1,7 +1,7 @@
 //! [`Credentials`]: checks the admin key of a call against this replica's own state.
 //!
-//! The digests of valid keys are cached until any credential changes. A watch invalidates the cache, so it lags the
-//! applied state only by the delivery of events.
+//! The digests of keys that do not expire are cached until any credential changes. A watch invalidates the cache, so it
+//! lags the applied state only by the delivery of events.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,9 +10,10 @@ use std::time::Duration;
 use axum::http::HeaderMap;
 use parking_lot::RwLock;
 use quilt_api::authn::credential::{ADMIN_KEY_HEADER, bearer};
-use quilt_api::authn::{Digest, PresentedKeys, Principal};
+use quilt_api::authn::{AdminKey, Digest, PresentedKeys};
 use quilt_proto::KeyPrefix;
-use quilt_raft::{Consistency, ReadError, Replica};
+use quilt_raft::{Consistency, ReadError, Replica, View};
+use quilt_types::admin_keys::AdminRole;
 use tonic::Status;
 
 /// A local read only waits while a replica catches up after its start.
@@ -45,25 +46,23 @@ impl Credentials {
 
     /// Whether the headers carry an admin key that is known to be valid.
     pub(super) fn is_cached(&self, headers: &HeaderMap) -> bool {
-        presented(headers).is_some_and(|digest| self.cache.read().valid.contains(&digest))
+        presented(headers).is_some_and(|key| self.cache.read().valid.contains(&Digest::of(key)))
     }
 
     /// Fails unless the headers carry a valid admin key. Does not use the cache, but adds the key to it.
     pub(super) async fn check(&self, headers: &HeaderMap) -> Result<(), Status> {
-        let Some(digest) = presented(headers) else { return Err(unauthenticated()) };
+        let Some(key) = presented(headers) else { return Err(unauthenticated()) };
         let invalidations = self.cache.read().invalidations;
         let view = self.replica.read(Consistency::Stale, LOCAL_READ_TIMEOUT).await;
         let view = view.map_err(|_| Status::unavailable("this replica has not caught up yet"))?;
-        let authenticated =
-            PresentedKeys::for_admin(headers).authenticate(&view, |principal| matches!(principal, Principal::Admin));
-        match authenticated {
-            Ok(Some(_)) => {}
-            Ok(None) => return self.check_linearizable(headers).await,
-            Err(error) => return Err(Status::unavailable(error.to_string())),
+        match authorize(&PresentedKeys::of_text(key, self.replica.cluster_time_ms()), &view)? {
+            Some(AdminKey { bound: None, .. }) => {}
+            Some(_) => return Ok(()),
+            None => return self.check_linearizable(headers).await,
         }
         let mut cache = self.cache.write();
         if cache.watching && cache.invalidations == invalidations && cache.valid.len() < CACHED_KEYS_MAX {
-            cache.valid.insert(digest);
+            cache.valid.insert(Digest::of(key));
         }
         Ok(())
     }
@@ -73,9 +72,8 @@ impl Credentials {
         let unavailable = |error: ReadError| Status::unavailable(error.to_string());
         let view =
             self.replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await.map_err(unavailable)?;
-        let authenticated =
-            PresentedKeys::for_admin(headers).authenticate(&view, |principal| matches!(principal, Principal::Admin));
-        if authenticated.map_err(unavailable)?.is_some() { Ok(()) } else { Err(unauthenticated()) }
+        let presented = PresentedKeys::for_admin(headers, self.replica.cluster_time_ms());
+        authorize(&presented, &view)?.map(drop).ok_or_else(unauthenticated)
     }
 
     /// Watches the credentials, and clears the cache when one changes. It never returns.
@@ -107,9 +105,17 @@ impl Cache {
     }
 }
 
-fn presented(headers: &HeaderMap) -> Option<Digest> {
+/// The role `view` is refused: values may be secrets.
+fn authorize(presented: &PresentedKeys, view: &View) -> Result<Option<AdminKey>, Status> {
+    match presented.authenticate_admin(view).map_err(|error| Status::unavailable(error.to_string()))? {
+        Some((key, _)) if key.role == AdminRole::View => Err(Status::permission_denied(AdminKey::READ_ONLY.0)),
+        found => Ok(found.map(|(key, _)| key)),
+    }
+}
+
+fn presented(headers: &HeaderMap) -> Option<&str> {
     let text = headers.get(ADMIN_KEY_HEADER).and_then(|value| value.to_str().ok()).or_else(|| bearer(headers))?;
-    Some(Digest::of(text.trim()))
+    Some(text.trim())
 }
 
 fn unauthenticated() -> Status {

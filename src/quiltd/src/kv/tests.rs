@@ -5,11 +5,13 @@ use std::time::Duration;
 use axum::body::Body;
 use futures::StreamExt;
 use prost::Message as _;
-use quilt_api::authn::{Secret, SecretKind};
+use quilt_api::authn::{PresentedKeys, Secret, SecretKind};
 use quilt_api::bootstrap::{ControlPlane, control_plane};
 use quilt_api::limits::Settings;
+use quilt_api::roster::Roster;
 use quilt_proto::{Key, KeyPrefix, Op, ReplicaId, Txn};
 use quilt_raft::{Consistency, Limit, Replica};
+use quilt_types::admin_keys::{AdminRole, NewAdminKey};
 use tonic::{Code, Request, Status};
 
 use super::service::Service;
@@ -168,6 +170,17 @@ async fn watches_are_limited_to_their_prefix() {
     let seen: Vec<_> =
         seen.iter().map(|event| (event.kind(), event.item.as_ref().map_or(0, |item| item.mod_revision))).collect();
     assert_eq!(seen, expected);
+}
+
+#[tokio::test]
+async fn an_admin_key_needs_all_rights() {
+    let kv = Fixture::new().await;
+    let (roster, sender) = (Roster::new(kv.replica.clone(), DEADLINE), PresentedKeys::of_text(kv.admin.plain(), 0));
+    for (role, code) in [(AdminRole::View, Code::PermissionDenied), (AdminRole::Admin, Code::Ok)] {
+        let new = NewAdminKey { name: "a".into(), role: Some(role), ttl_secs: Some(3600) };
+        let created = roster.create_admin_key(&sender, &new).await.expect("created");
+        assert_eq!(kv.put_as(Some(&created.key)).await, code);
+    }
 }
 
 /// Calls without a key or with a tenant's key are refused. A revoked admin key stops working although it was cached.

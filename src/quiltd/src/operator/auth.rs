@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use quilt_api::authn::credential::{ADMIN_KEY_HEADER, bearer};
-use quilt_api::authn::{PresentedKeys, Principal};
+use quilt_api::authn::{AdminKey, PresentedKeys};
 use quilt_api::directory;
 use quilt_proto::ClusterId;
 use quilt_raft::{Consistency, ReadError, View};
+use quilt_types::admin_keys::AdminRole;
 
 use super::refusal::Refusal;
 use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
@@ -18,13 +19,26 @@ use crate::secret;
 const UNKNOWN_KEY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Operator {
-    /// A linearizable view of the state, if the request has an admin key that is valid in it.
+    pub(super) fn presented_keys(&self, headers: &HeaderMap) -> PresentedKeys {
+        PresentedKeys::for_admin(headers, self.api.replica.cluster_time_ms())
+    }
+
+    /// A linearizable view of the state, if the request has an admin key with all rights that is valid in it.
     pub(super) async fn admin(&self, headers: &HeaderMap) -> Result<View, Refusal> {
-        if PresentedKeys::for_admin(headers).is_empty() {
+        let (view, key) = self.viewer(headers).await?;
+        if key.role == AdminRole::Admin { Ok(view) } else { Err(Refusal::read_only()) }
+    }
+
+    /// As [`Operator::admin`], for a key of any role, which it returns too.
+    pub(super) async fn viewer(&self, headers: &HeaderMap) -> Result<(View, AdminKey), Refusal> {
+        if self.presented_keys(headers).is_empty() {
             return Err(Refusal::unauthorized());
         }
         let view = self.api.replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
-        if is_admin(headers, &view)? { Ok(view) } else { Err(self.refuse_key(headers, &view)) }
+        match self.presented_keys(headers).authenticate_admin(&view)? {
+            Some((key, _)) => Ok((view, key)),
+            None => Err(self.refuse_key(headers, &view)),
+        }
     }
 
     /// 401, or 503 for the first admin key while a new control plane has not stored it yet: clients repeat that.
@@ -43,15 +57,16 @@ impl Operator {
     /// The state may be stale, and the key may have been revoked since. This is acceptable only here: the client was an
     /// administrator before, the response contains no object and no secret, and the request changes nothing.
     pub(super) async fn check_observer(&self, headers: &HeaderMap) -> Result<(), Refusal> {
-        if PresentedKeys::for_admin(headers).is_empty() {
+        let presented = self.presented_keys(headers);
+        if presented.is_empty() {
             return Err(Refusal::unauthorized());
         }
-        if is_admin(headers, &self.api.replica.own_view())? {
+        if presented.authenticate_admin(&self.api.replica.own_view())?.is_some() {
             return Ok(());
         }
         // The key may be newer than this state.
         match self.api.replica.read(Consistency::Linearizable, UNKNOWN_KEY_TIMEOUT).await {
-            Ok(view) if is_admin(headers, &view)? => Ok(()),
+            Ok(view) if presented.authenticate_admin(&view)?.is_some() => Ok(()),
             Ok(view) => Err(self.refuse_key(headers, &view)),
             Err(ReadError::NoLeader) => Err(Refusal::unknown_key()),
             Err(error) => Err(error.into()),
@@ -59,8 +74,8 @@ impl Operator {
     }
 }
 
+/// Whether the request has an admin key with all rights that does not expire.
 pub(super) fn is_admin(headers: &HeaderMap, view: &View) -> Result<bool, ReadError> {
-    let authenticated =
-        PresentedKeys::for_admin(headers).authenticate(view, |principal| matches!(principal, Principal::Admin))?;
-    Ok(authenticated.is_some())
+    let found = PresentedKeys::for_admin(headers, u64::MAX).authenticate_admin(view)?;
+    Ok(found.is_some_and(|(key, _)| key.role == AdminRole::Admin))
 }

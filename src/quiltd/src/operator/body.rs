@@ -51,7 +51,7 @@ async fn check_token(headers: &HeaderMap, operator: &Operator) -> Result<(), Ref
 }
 
 /// An empty body is the same as `{}`.
-async fn receive<T: DeserializeOwned>(body: Body, operator: &Operator) -> Result<T, Refusal> {
+pub(super) async fn receive<T: DeserializeOwned>(body: Body, operator: &Operator) -> Result<T, Refusal> {
     let bytes = operator.api.read_body(body, BYTES_MAX).await?;
     let text: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
     let document = decode::parse_unique(text).map_err(|error| invalid(&error))?;
@@ -81,7 +81,17 @@ mod tests {
         let listen = "127.0.0.1:0".parse().expect("an address");
         let workers = crate::operator::Workers::new(&api, &home, listen, quilt_raft::LevelHold::default());
         let router = crate::operator::router(&api, &home, &crate::secret::sha256_hex("qa_first"), workers);
-        for path in ["replicas", "replicas/1/promote", "replicas/join", "replica-tokens", "leader", "endpoint/names"] {
+        for path in [
+            "replicas",
+            "replicas/1/promote",
+            "replicas/join",
+            "replica-tokens",
+            "leader",
+            "endpoint/names",
+            "keys",
+            "login",
+            "login-tokens",
+        ] {
             let endless = Body::from_stream(futures::stream::pending::<std::io::Result<bytes::Bytes>>());
             let request = Request::post(format!("/api/admin/{path}")).header("authorization", "Bearer nonsense");
             let answer = router.clone().oneshot(request.body(endless).expect("a request")).await;

@@ -117,7 +117,7 @@ pub(super) async fn agents(
     State(operator): State<Operator>,
     headers: HeaderMap,
 ) -> Result<Json<AgentsWithout>, Refusal> {
-    let view = operator.admin(&headers).await?;
+    let (view, _) = operator.viewer(&headers).await?;
     let ca = operator.api.options.serving_ca.sha256();
     // With thousands of nodes this takes a while.
     let read = tokio::task::spawn_blocking(move || agents_without(&view, &ca)).await;

@@ -38,6 +38,7 @@ pub(super) async fn ca(State(operator): State<Operator>) -> Response {
 
 pub(super) async fn create_token(
     State(operator): State<Operator>,
+    headers: HeaderMap,
     AdminBody(NewReplicaToken { ttl_secs, max_uses }): AdminBody<NewReplicaToken>,
 ) -> Result<(StatusCode, Json<CreatedReplicaToken>), Refusal> {
     let within = |name: &str, value: u64, range: std::ops::RangeInclusive<u64>| {
@@ -49,7 +50,8 @@ pub(super) async fn create_token(
     let ca_hash = ca_hash(&operator.api.options.serving_ca.get()).map_err(|error| {
         Refusal::conflict(format!("{error:#}"), "tls/ca.crt of this replica must contain the serving CA certificate")
     })?;
-    let created = operator.roster.create_token(ttl_secs, max_uses).await?;
+    let (_, sender) = operator.viewer(&headers).await?;
+    let created = operator.roster.create_token(ttl_secs, max_uses, sender.bound.as_deref()).await?;
     let token = ReplicaToken { secret: created.secret.plain().to_owned(), ca_hash };
     Ok((StatusCode::CREATED, Json(CreatedReplicaToken { info: created.info, token: token.text() })))
 }
@@ -59,7 +61,7 @@ pub(super) async fn list_tokens(
     State(operator): State<Operator>,
     headers: HeaderMap,
 ) -> Result<Json<ReplicaTokens>, Refusal> {
-    let view = operator.admin(&headers).await?;
+    let (view, _) = operator.viewer(&headers).await?;
     let mut tokens = Roster::tokens(&view)?;
     tokens.sort_by(|a, b| (a.created_at, &a.token_id).cmp(&(b.created_at, &b.token_id)));
     Ok(Json(ReplicaTokens { tokens }))
@@ -93,10 +95,7 @@ pub(super) async fn join(
     let replica = &operator.api.replica;
     let root = &operator.api.options.root_key;
     let view = replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
-    let authorities = Roster::authorities(&view, root)?.ok_or_else(|| {
-        let hint = "copy ca.key and peer-ca.key, which quiltd init wrote, to tls/ of a replica and restart it";
-        Refusal::conflict("this control plane has no keys for its CA certificates", hint)
-    })?;
+    let authorities = Roster::authorities(&view, root)?.ok_or_else(Refusal::no_authorities)?;
     let status = replica.status();
     // An earlier release does not send the header.
     let supported = headers.get(FEATURE_LEVEL).and_then(|level| level.to_str().ok()?.parse().ok()).unwrap_or(0);
@@ -123,7 +122,8 @@ pub(super) async fn join(
             peer_certificate: certificates.1,
             serving_ca: authorities.serving.certificate,
             peer_ca: authorities.peer.certificate,
-            root_key: hex::encode(root.bytes()),
+            // Read after the roster has the replica: a rotation either waits for it, or has put its key here.
+            root_key: root.text(),
             admin_key_sha256: operator.admin_key_sha256.clone(),
             shared_names,
         }),

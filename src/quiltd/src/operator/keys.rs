@@ -1,5 +1,183 @@
-//! `/api/admin/keys`.
+//! `/api/admin/keys`, `/api/admin/login-tokens`, `/api/admin/login` and `/api/admin/root-key`.
 
-pub(super) fn routes() -> axum::Router<super::Operator> {
-    axum::Router::new()
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::routing::{delete, get, post};
+use axum::{Json, Router};
+use quilt_api::authn::Digest;
+use quilt_api::authn::credential::bearer;
+use quilt_api::roster::{Export, RootKeyRecord, Roster, RosterError};
+use quilt_api::seal;
+use quilt_raft::{Consistency, Feature};
+use quilt_types::admin_keys::{
+    AdminKeys, CreatedAdminKey, ExportedRootKey, Login, LoginToken, NewAdminKey, NewLoginToken, RootKeyStatus,
+    Rotation, SavedRootKey,
+};
+use quilt_types::keys::KEY_TTL_SECS_MAX;
+use quilt_types::service::{SUCCESS, Success};
+
+use super::body::{AdminBody, receive};
+use super::refusal::Refusal;
+use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
+
+const NAME_CHARS_MAX: usize = 128;
+const LOGIN_TTL_SECS: u64 = 3600;
+const LOGIN_TTL_SECS_MAX: u64 = 86_400;
+
+type Created<T> = Result<(StatusCode, Json<T>), Refusal>;
+
+pub(super) fn routes() -> Router<Operator> {
+    Router::new()
+        .route("/api/admin/keys", get(list_keys).post(create_key))
+        .route("/api/admin/keys/{id}", delete(revoke_key))
+        .route("/api/admin/login-tokens", post(create_login_token))
+        .route("/api/admin/login", post(log_in))
+        .route("/api/admin/root-key", get(show_root_key))
+        .route("/api/admin/root-key/export", post(export_root_key))
+        .route("/api/admin/root-key/saved", post(confirm_export))
+        .route("/api/admin/root-key/rotate", post(rotate_root_key))
+}
+
+async fn list_keys(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<AdminKeys>, Refusal> {
+    let (view, own) = operator.viewer(&headers).await?;
+    Ok(Json(operator.roster.list_admin_keys(&view, own.id)?))
+}
+
+async fn create_key(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+    AdminBody(new): AdminBody<NewAdminKey>,
+) -> Created<CreatedAdminKey> {
+    check_name(&new.name)?;
+    check_ttl("ttl_secs", new.ttl_secs, KEY_TTL_SECS_MAX.unsigned_abs())?;
+    require_feature(&operator, Feature::AdminKeys).await?;
+    let created = operator.roster.create_admin_key(&operator.presented_keys(&headers), &new).await?;
+    tracing::info!(id = created.id, name = created.name, role = %created.role, "created an admin key");
+    Ok((StatusCode::CREATED, Json(created)))
+}
+
+async fn revoke_key(
+    State(operator): State<Operator>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+) -> Result<Json<Success>, Refusal> {
+    operator.admin(&headers).await?;
+    require_feature(&operator, Feature::AdminKeys).await?;
+    operator.roster.revoke_admin_key(&operator.presented_keys(&headers), &id).await?;
+    tracing::info!(id, "revoked an admin key or a login token");
+    Ok(Json(SUCCESS))
+}
+
+async fn create_login_token(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+    AdminBody(NewLoginToken { ttl_secs, role, key_ttl_secs }): AdminBody<NewLoginToken>,
+) -> Created<LoginToken> {
+    check_ttl("ttl_secs", ttl_secs, LOGIN_TTL_SECS_MAX)?;
+    check_ttl("key_ttl_secs", key_ttl_secs, KEY_TTL_SECS_MAX.unsigned_abs())?;
+    require_feature(&operator, Feature::AdminKeys).await?;
+    let (sender, ttl_secs) = (operator.presented_keys(&headers), ttl_secs.unwrap_or(LOGIN_TTL_SECS));
+    Ok((StatusCode::CREATED, Json(operator.roster.create_login_token(&sender, ttl_secs, role, key_ttl_secs).await?)))
+}
+
+/// The token is checked before the body is received, and used only by a valid request.
+async fn log_in(State(operator): State<Operator>, headers: HeaderMap, body: Body) -> Created<CreatedAdminKey> {
+    let token = Digest::of(bearer(&headers).ok_or(RosterError::LoginToken)?);
+    let view = operator.api.replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
+    operator.roster.check_login_token(&view, &token)?;
+    let Login { name } = receive(body, &operator).await?;
+    check_name(&name)?;
+    let created = operator.roster.log_in(&token, &name).await?;
+    tracing::info!(id = created.id, name, role = %created.role, "created an admin key for a login");
+    Ok((StatusCode::CREATED, Json(created)))
+}
+
+async fn show_root_key(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<RootKeyStatus>, Refusal> {
+    let (view, _) = operator.viewer(&headers).await?;
+    Ok(Json(describe_root_key(&operator, Roster::root_key(&view)?)))
+}
+
+fn describe_root_key(operator: &Operator, record: Option<RootKeyRecord>) -> RootKeyStatus {
+    match record {
+        Some(RootKeyRecord { fingerprint, rotation, .. }) => RootKeyStatus { fingerprint, rotation },
+        None => RootKeyStatus { fingerprint: seal::fingerprint(&operator.api.options.root_key), rotation: None },
+    }
+}
+
+async fn export_root_key(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+) -> Result<Json<ExportedRootKey>, Refusal> {
+    let status = describe_root_key(&operator, Roster::root_key(&operator.admin(&headers).await?)?);
+    let ring = &operator.api.options.root_key;
+    let current = ring.only(&status.fingerprint);
+    let current =
+        current.ok_or_else(|| Refusal::unavailable(&"this replica does not have the current root key yet"))?;
+    tracing::info!(fingerprint = status.fingerprint, "exported the root key");
+    Ok(Json(ExportedRootKey { root_key: current.followed_by(ring).text() }))
+}
+
+/// Ends the alarm. It is a request of its own, because the client may fail to write its file.
+async fn confirm_export(
+    State(operator): State<Operator>,
+    AdminBody(SavedRootKey { fingerprint }): AdminBody<SavedRootKey>,
+) -> Result<Json<Success>, Refusal> {
+    if operator.api.store.has_feature(Feature::RootKeyRotation).await {
+        operator.roster.store_fingerprint(&operator.api.options.root_key).await?;
+    }
+    let confirm = |record: &mut RootKeyRecord| {
+        if record.fingerprint == fingerprint {
+            record.export = Some(Export::Done);
+        }
+    };
+    if describe_root_key(&operator, operator.roster.change_root_key(confirm).await?).fingerprint != fingerprint {
+        let hint = "export it again: quiltd operator keys export FILE";
+        return Err(Refusal::conflict("the saved key is not the current root key", hint));
+    }
+    Ok(Json(SUCCESS))
+}
+
+/// Begins a rotation, unless one is under way.
+async fn rotate_root_key(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+) -> Result<(StatusCode, Json<RootKeyStatus>), Refusal> {
+    operator.admin(&headers).await?;
+    require_feature(&operator, Feature::RootKeyRotation).await?;
+    operator.roster.store_fingerprint(&operator.api.options.root_key).await?;
+    let requested_at = operator.api.replica.wall_ms() / 1000;
+    let begin = |record: &mut RootKeyRecord| {
+        let (replaces, progress) = (record.fingerprint.clone(), "creating a new key".to_owned());
+        record.rotation.get_or_insert(Rotation { replaces, requested_at, progress });
+    };
+    let record = operator.roster.change_root_key(begin).await?.ok_or_else(Refusal::no_authorities)?;
+    Ok((StatusCode::ACCEPTED, Json(describe_root_key(&operator, Some(record)))))
+}
+
+async fn require_feature(operator: &Operator, feature: Feature) -> Result<(), Refusal> {
+    if operator.api.store.has_feature(feature).await {
+        return Ok(());
+    }
+    let hint = "finish the upgrade; quiltd status shows which replica holds the level back";
+    Err(Refusal::conflict(format!("keys cannot be changed below feature level {}", feature.level()), hint))
+}
+
+fn check_name(name: &str) -> Result<(), Refusal> {
+    if name.is_empty()
+        || name.trim() != name
+        || name.chars().count() > NAME_CHARS_MAX
+        || name.contains(char::is_control)
+    {
+        let hint = format!("use 1 to {NAME_CHARS_MAX} printable characters, without a space at either end");
+        return Err(Refusal::invalid("invalid name", hint));
+    }
+    Ok(())
+}
+
+fn check_ttl(field: &str, secs: Option<u64>, max: u64) -> Result<(), Refusal> {
+    match secs.filter(|secs| !(1..=max).contains(secs)) {
+        Some(secs) => Err(Refusal::invalid(format!("invalid {field}: {secs}"), format!("use 1 to {max} seconds"))),
+        None => Ok(()),
+    }
 }

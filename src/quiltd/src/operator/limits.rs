@@ -30,7 +30,7 @@ fn apply_changes(changes: &LimitChanges, settings: &mut Settings) {
 }
 
 pub(super) async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Settings>, Refusal> {
-    let view = operator.admin(&headers).await?;
+    let (view, _) = operator.viewer(&headers).await?;
     Ok(Json(Settings::read(&view)?))
 }
 

@@ -5,6 +5,7 @@ use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use quilt_api::BodyError;
+use quilt_api::authn::AdminKey;
 use quilt_api::roster::RosterError;
 use quilt_raft::{AdminError, ProposeError, ReadError};
 use quilt_types::service::ErrorBody;
@@ -27,6 +28,16 @@ impl Refusal {
     pub(super) fn unauthorized() -> Self {
         let hint = "send it as X-Quilt-Admin-Key or as a bearer token";
         Self::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", "a valid admin key is required", hint)
+    }
+
+    pub(super) fn read_only() -> Self {
+        let (error, hint) = AdminKey::READ_ONLY;
+        Self::new(StatusCode::FORBIDDEN, "FORBIDDEN", error, hint)
+    }
+
+    pub(super) fn no_authorities() -> Self {
+        let hint = "copy ca.key and peer-ca.key, which quiltd init wrote, to tls/ of a replica and restart it";
+        Self::conflict("this control plane has no keys for its CA certificates", hint)
     }
 
     /// The key may be valid, but this replica does not know it and there is no leader to ask.
@@ -139,6 +150,19 @@ impl From<RosterError> for Refusal {
             RosterError::Token => {
                 let hint = "create a new one: quiltd token create";
                 Self::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", text, hint)
+            }
+            RosterError::AdminKey => Self::unauthorized(),
+            RosterError::LoginToken => {
+                Self::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", text, "create a new one: quiltd setup token login")
+            }
+            RosterError::NoAdminKey(_) => {
+                Self::new(StatusCode::NOT_FOUND, "NOT_FOUND", text, "quiltd operator keys list shows them")
+            }
+            RosterError::LastAdminKey => {
+                Self::conflict(text, "create another one first: quiltd operator keys create NAME")
+            }
+            RosterError::Generations => {
+                Self::new(StatusCode::FORBIDDEN, "FORBIDDEN", text, "use a key that does not expire")
             }
             RosterError::NoToken(_) => {
                 Self::new(StatusCode::NOT_FOUND, "NOT_FOUND", text, "quiltd token list shows them")

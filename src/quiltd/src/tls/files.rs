@@ -75,7 +75,7 @@ impl ReplicaFiles {
         self.root.join("root.key")
     }
 
-    /// The admin key that a single replica has created, until it is printed.
+    /// The admin key that a single replica has created at its first start.
     pub(crate) fn new_admin_key(&self) -> PathBuf {
         self.root.join("admin.key")
     }

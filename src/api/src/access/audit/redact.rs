@@ -14,8 +14,19 @@ use crate::store::records;
 pub(super) const HIDDEN: &str = "***";
 
 /// Fields that carry a credential, in any body.
-const CREDENTIALS: [&str; 8] =
-    ["stringData", "token", "api_key", "join_token", "node_token", "password", "client_secret", "clientSecret"];
+const CREDENTIALS: [&str; 11] = [
+    "stringData",
+    "token",
+    "api_key",
+    "join_token",
+    "node_token",
+    "root_key",
+    "secret_access_key",
+    "session_token",
+    "password",
+    "client_secret",
+    "clientSecret",
+];
 
 /// Fields of the Quilt API that may contain a Secret.
 pub(super) const MANIFESTS: [&str; 5] = ["manifest", "raw_manifest", "normalized_spec", "output", "materials"];
@@ -179,7 +190,7 @@ fn texts(value: &mut Value, manifests: &[&str]) {
 /// Whether a text contains a Secret, a private key, a kubeconfig, a token, or a key of this product.
 pub(super) fn looks_secret(text: &str) -> bool {
     const MARKS: [&str; 3] = ["PRIVATE KEY-----", "client-key-data", "current-context"];
-    const KEYS: [&str; 5] = ["qk_", "qa_", "qj_", "qn_", "qr_"];
+    const KEYS: [&str; 6] = ["qk_", "qa_", "qj_", "qn_", "qr_", "ql_"];
     /// Shorter than any secret of this product or signed token.
     const LENGTH_MIN: usize = 40;
 

@@ -95,11 +95,15 @@ impl Trail {
         request.extensions_mut().insert(trail.clone());
         // Operator routes know no identities.
         if request.uri().path().starts_with("/api/admin/")
-            && let Ok(Some(operator)) = PresentedKeys::for_admin(request.headers())
-                .authenticate(&replica.own_view(), |principal| *principal == Principal::Admin)
+            && let Ok(Some(operator)) = PresentedKeys::for_admin(request.headers(), replica.cluster_time_ms())
+                .authenticate(&replica.own_view(), |principal| matches!(principal, Principal::Admin(_)))
         {
-            trail.sent_by(&access::identity(operator.principal, Vec::new()));
-            trail.allowed(String::new);
+            let identity = access::identity(operator.principal, Vec::new());
+            trail.sent_by(&identity);
+            // For the role `view`, the route decides.
+            if identity.is_in(access::identity::MASTERS) {
+                trail.allowed(String::new);
+            }
         }
         trail
     }

@@ -19,6 +19,8 @@ use crate::store::tenant_range;
 pub(crate) const ANNOTATION: [&str; 3] = ["metadata", "annotations", "quilt.sh/bound"];
 /// What comes before the bound in the last URI of a certificate.
 const URN: &str = "urn:quilt:bound:";
+/// Most short-lived keys that have created each other. Each request with the last one reads all of them.
+pub const GENERATIONS_MAX: usize = 8;
 
 /// The default has expired. It stands for a bound that cannot be read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +31,7 @@ pub struct Bound {
     /// The epoch of the tenant token from which it is derived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_epoch: Option<u64>,
-    /// The digests of the API keys from which it is derived. Each of them has to exist.
+    /// The digests of the API keys and admin keys from which it is derived. Each of them has to exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
 }
@@ -40,13 +42,7 @@ impl Bound {
         if self.token_epoch.is_some_and(|epoch| epoch < tenant.token_epoch) {
             return Ok(None);
         }
-        let mut guards = Vec::with_capacity(self.keys.len());
-        for digest in &self.keys {
-            let Some(key) = tenant_range("credentials", "", digest) else { return Ok(None) };
-            let Some(record) = view.get_cached(&key)? else { return Ok(None) };
-            guards.push(Compare::at(&key, Revision::new(record.mod_revision)));
-        }
-        Ok(Some(guards))
+        key_guards(Some(self), view)
     }
 
     /// The whole seconds that are left at cluster time `now_ms`.
@@ -67,6 +63,17 @@ impl Bound {
         let text = URL_SAFE_NO_PAD.decode(uri.strip_prefix(URN)?).unwrap_or_default();
         Some(Arc::new(serde_json::from_slice(&text).unwrap_or_default()))
     }
+}
+
+/// The preconditions that no key of a bound was revoked; `None` if one was.
+pub(crate) fn key_guards(bound: Option<&Bound>, view: &View) -> Result<Option<Vec<Compare>>, ReadError> {
+    let mut guards = Vec::new();
+    for digest in bound.iter().flat_map(|bound| &bound.keys) {
+        let Some(key) = tenant_range("credentials", "", digest) else { return Ok(None) };
+        let Some(record) = view.get_cached(&key)? else { return Ok(None) };
+        guards.push(Compare::at(&key, Revision::new(record.mod_revision)));
+    }
+    Ok(Some(guards))
 }
 
 /// The preconditions that neither the tenant of a credential has changed, nor its bound was revoked. `None` if it was.

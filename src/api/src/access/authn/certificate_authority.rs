@@ -133,7 +133,7 @@ fn key(cluster: &str, resource: &str, name: &str) -> Result<Key, AuthorityError>
 }
 
 /// What an encrypted private key is bound to.
-fn bound_to(cluster: &str, id: &str) -> Vec<u8> {
+pub(crate) fn bound_to(cluster: &str, id: &str) -> Vec<u8> {
     format!("{AUTHORITIES}/{cluster}/{id}").into_bytes()
 }
 

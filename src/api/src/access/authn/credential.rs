@@ -14,6 +14,7 @@ use quilt_types::Object;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::admin_key::AdminKey;
 use super::bootstrap_token::BootstrapToken;
 use super::bound::{self, Bound};
 use super::certificate::PresentedCertificate;
@@ -35,8 +36,8 @@ pub const ADMIN_KEY_HEADER: &str = "x-quilt-admin-key";
 /// Whom a valid credential belongs to.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Principal {
-    /// The operator, who belongs to no tenant.
-    Admin,
+    /// An operator, who belongs to no tenant.
+    Admin(AdminKey),
     /// An owner key or a token.
     Tenant {
         id: String,
@@ -91,11 +92,10 @@ impl PresentedKeys {
         Self::of([header(headers, API_KEY_HEADER)], now_ms, bearer_candidate(headers, now_ms))
     }
 
-    /// Credentials for the routes of admins: `X-Quilt-Admin-Key` first, then Bearer.
+    /// Credentials for the routes of admins: `X-Quilt-Admin-Key` first, then Bearer. `now_ms` is cluster time.
     #[must_use]
-    pub fn for_admin(headers: &HeaderMap) -> Self {
-        // Admin keys do not expire, and no key that does is accepted.
-        Self::of([header(headers, ADMIN_KEY_HEADER), bearer(headers)], u64::MAX, None)
+    pub fn for_admin(headers: &HeaderMap, now_ms: u64) -> Self {
+        Self::of([header(headers, ADMIN_KEY_HEADER), bearer(headers)], now_ms, None)
     }
 
     /// Credentials for the Kubernetes API, which accepts every kind. `now_ms` is cluster time.
@@ -178,6 +178,17 @@ impl PresentedKeys {
         })
     }
 
+    /// The first admin key that is valid in `view`, of any role, and the preconditions of its writes.
+    ///
+    /// # Errors
+    /// When `view` cannot be read.
+    pub fn authenticate_admin(&self, view: &View) -> Result<Option<(AdminKey, Vec<Compare>)>, ReadError> {
+        Ok(match self.authenticate(view, |principal| matches!(principal, Principal::Admin(_)))? {
+            Some(Authenticated { principal: Principal::Admin(key), compares }) => Some((key, compares)),
+            _ => None,
+        })
+    }
+
     /// The first credential that is valid in `view` and whose principal `accept` allows.
     ///
     /// # Errors
@@ -241,11 +252,15 @@ impl PresentedKey {
         let stored: KeyRecord = serde_json::from_slice(&record.value).unwrap_or_default();
         let Some(principal) = stored.principal(self.digest.as_str(), self.now_ms) else { return Ok(None) };
         let mut compares = vec![Compare::at(&key, Revision::new(record.mod_revision))];
-        if let Some(id) = stored.tenant_id.as_ref().filter(|_| principal != Principal::Admin) {
-            let Some(tenant) = active_tenant(view, id)? else { return Ok(None) };
-            let Some(guards) = bound::guards(stored.bound.as_ref(), view, tenant)? else { return Ok(None) };
-            compares.extend(guards);
-        }
+        let guards = match stored.tenant_id.as_ref().filter(|_| !matches!(principal, Principal::Admin(_))) {
+            Some(id) => {
+                let Some(tenant) = active_tenant(view, id)? else { return Ok(None) };
+                bound::guards(stored.bound.as_ref(), view, tenant)?
+            }
+            None => bound::key_guards(stored.bound.as_ref(), view)?,
+        };
+        let Some(guards) = guards else { return Ok(None) };
+        compares.extend(guards);
         Ok(Some(Authenticated { principal, compares }))
     }
 }

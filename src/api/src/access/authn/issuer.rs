@@ -27,7 +27,7 @@ use crate::store::{parse_record, put_record, typed_record, visit};
 /// Resource of the records that name the key in use.
 pub(super) const ISSUERS: &str = "issuers";
 /// Resource of the keys.
-pub(super) const SIGNING_KEYS: &str = "signingkeys";
+pub(crate) const SIGNING_KEYS: &str = "signingkeys";
 
 #[derive(Debug, thiserror::Error)]
 pub enum IssuerError {

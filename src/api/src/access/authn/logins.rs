@@ -54,7 +54,7 @@ impl Method {
 
     pub(super) fn of_key(text: &str) -> Self {
         match SecretKind::of(text) {
-            Some(SecretKind::AdminKey) => Self::AdminKey,
+            Some(SecretKind::AdminKey | SecretKind::LoginToken) => Self::AdminKey,
             Some(SecretKind::ApiKey) => Self::ApiKey,
             Some(SecretKind::JoinToken | SecretKind::NodeToken | SecretKind::ReplicaToken) => Self::NodeToken,
             None => Self::External,

@@ -3,6 +3,7 @@
 //! All of it is synchronous and reads one view. The caller chooses the view, and repeats the check on a linearizable
 //! one before it refuses a request.
 
+mod admin_key;
 pub(crate) mod bootstrap_token;
 pub mod bound;
 pub(crate) mod certificate;
@@ -24,6 +25,7 @@ pub mod tenant_token;
 pub mod token;
 mod webhook_review;
 
+pub use admin_key::AdminKey;
 pub use bound::Bound;
 pub use certificate::ClientCertificate;
 pub use credential::{Authenticated, PresentedKeys, Principal};

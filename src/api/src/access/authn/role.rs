@@ -5,17 +5,19 @@ use std::sync::Arc;
 
 use quilt_proto::Compare;
 use quilt_raft::{ReadError, View};
+use quilt_types::admin_keys::AdminRole;
 pub use quilt_types::keys::Role;
 use quilt_types::request_body;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::admin_key::AdminKey;
 use super::bound::Bound;
 use super::credential::{ActiveTenant, Principal, active_tenant};
 use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, Scope};
 
 /// The group of such keys, before the name of the role. Each cluster binds these groups to the ClusterRole of that name.
-const GROUP: &str = "quilt:keys:";
+pub(super) const GROUP: &str = "quilt:keys:";
 
 /// A key with a role below [`Role::Owner`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +48,7 @@ impl LimitedKey {
     }
 }
 
-fn name_as_extra(name: String) -> BTreeMap<String, Vec<String>> {
+pub(super) fn name_as_extra(name: String) -> BTreeMap<String, Vec<String>> {
     (!name.is_empty()).then(|| ("quilt.sh/key-name".to_owned(), vec![name])).into_iter().collect()
 }
 
@@ -75,7 +77,12 @@ pub struct KeyRecord {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyKind {
+    /// Grants everything, and never expires.
     Admin,
+    /// An admin key with the role `view` or an expiry.
+    LimitedAdmin,
+    /// Was of the kind `Admin`. The record stays, because a replica stores the key of its `bootstrap.json` if there is none.
+    Revoked,
     /// Grants everything of its tenant, and never expires.
     Tenant,
     /// With a role, an expiry or a single cluster. Release 0.1.0 refuses this kind, where it would grant everything to
@@ -117,13 +124,26 @@ impl KeyRecord {
         Some(Arc::new(Bound { expires_at: self.expires_at.unwrap_or_default(), expires_at_cluster_ms, ..inherited }))
     }
 
+    /// `None` unless it is an admin key with a role that this release knows.
+    pub(crate) fn admin_role(&self) -> Option<AdminRole> {
+        match self.kind {
+            KeyKind::Admin => Some(AdminRole::Admin),
+            KeyKind::LimitedAdmin => AdminRole::parse(self.role.as_deref()?),
+            _ => None,
+        }
+    }
+
     /// Whom the key belongs to; `None` if it has expired, or if this release does not know what it grants.
     pub(super) fn principal(&self, digest: &str, now_ms: u64) -> Option<Principal> {
         let role = match self.kind {
-            KeyKind::Admin => return Some(Principal::Admin),
+            _ if self.has_expired(now_ms) => return None,
+            KeyKind::Admin | KeyKind::LimitedAdmin => {
+                let (id, name, bound) = (self.key_id.clone(), self.name.clone(), self.own_bound(digest));
+                return Some(Principal::Admin(AdminKey { id, name, role: self.admin_role()?, bound }));
+            }
             KeyKind::Tenant => Role::Owner,
-            KeyKind::Limited if !self.has_expired(now_ms) => Role::parse(self.role.as_deref()?)?,
-            KeyKind::Limited | KeyKind::Unknown => return None,
+            KeyKind::Limited => Role::parse(self.role.as_deref()?)?,
+            KeyKind::Revoked | KeyKind::Unknown => return None,
         };
         let tenant = self.tenant_id.clone()?;
         let (key_id, name, bound) =

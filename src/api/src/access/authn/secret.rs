@@ -22,10 +22,13 @@ pub enum SecretKind {
     NodeToken,
     /// Lets replicas join the control plane, `qr_`.
     ReplicaToken,
+    /// Is exchanged for an admin key, `ql_`.
+    LoginToken,
 }
 
 impl SecretKind {
-    const ALL: [Self; 5] = [Self::ApiKey, Self::AdminKey, Self::JoinToken, Self::NodeToken, Self::ReplicaToken];
+    const ALL: [Self; 6] =
+        [Self::ApiKey, Self::AdminKey, Self::JoinToken, Self::NodeToken, Self::ReplicaToken, Self::LoginToken];
 
     /// The kind of a text that has the prefix of one.
     pub(super) fn of(text: &str) -> Option<Self> {
@@ -39,6 +42,7 @@ impl SecretKind {
             Self::JoinToken => "qj_",
             Self::NodeToken => "qn_",
             Self::ReplicaToken => "qr_",
+            Self::LoginToken => "ql_",
         }
     }
 }

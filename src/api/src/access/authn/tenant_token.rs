@@ -11,7 +11,7 @@ use quilt_raft::{ReadError, View};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::bound::Bound;
+use super::bound::{Bound, key_guards};
 use super::credential::{Authenticated, Principal, active_tenant};
 use super::issuer::{Signer, TENANT_TOKENS};
 use super::jwt::{SigningError, UnverifiedToken};
@@ -39,6 +39,9 @@ struct Claims {
     token_epoch: u64,
     /// When the token expires, in cluster time.
     expires_at_cluster_ms: u64,
+    /// See [`NewTenantToken::keys`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    keys: Vec<String>,
 }
 
 /// What a new token is for.
@@ -51,6 +54,8 @@ pub struct NewTenantToken<'a> {
     /// Unix milliseconds.
     pub wall_ms: u64,
     pub cluster_ms: u64,
+    /// The digests of the short-lived admin keys with which it is revoked.
+    pub keys: &'a [String],
 }
 
 impl NewTenantToken<'_> {
@@ -72,6 +77,7 @@ impl NewTenantToken<'_> {
             jti: fresh_id(),
             token_epoch: self.token_epoch,
             expires_at_cluster_ms: self.cluster_ms + self.ttl_secs * 1000,
+            keys: self.keys.to_vec(),
         };
         signer.key.sign(&json!(claims))
     }
@@ -123,13 +129,14 @@ impl PresentedToken {
         if claims.token_epoch < tenant.token_epoch {
             return Ok(None);
         }
-        let compares: Vec<Compare> = vec![key.unchanged, tenant.unchanged];
         let bound = Bound {
             expires_at: claims.exp,
             expires_at_cluster_ms: claims.expires_at_cluster_ms,
             token_epoch: Some(claims.token_epoch),
-            keys: Vec::new(),
+            keys: claims.keys.clone(),
         };
+        let Some(guards) = key_guards(Some(&bound), view)? else { return Ok(None) };
+        let compares: Vec<Compare> = [key.unchanged, tenant.unchanged].into_iter().chain(guards).collect();
         let principal = Principal::Tenant {
             id: claims.sub.clone(),
             key_id: String::new(),
@@ -150,7 +157,8 @@ mod tests {
     fn the_form_of_a_token() {
         let key = SigningKey::from_pkcs8("k", &SigningKey::generate().expect("a key")).expect("a key");
         let signer = Signer { issuer: "https://quilt".into(), key, compares: Vec::new(), ops: Vec::new() };
-        let new = NewTenantToken { tenant: "t", token_epoch: 0, ttl_secs: 60, wall_ms: 1_000, cluster_ms: 0 };
+        let new =
+            NewTenantToken { tenant: "t", token_epoch: 0, ttl_secs: 60, wall_ms: 1_000, cluster_ms: 0, keys: &[] };
         assert!(is_one(&new.sign(&signer).expect("signed")));
         let other = json!({"iss": "https://idp", "aud": "quilt", "sub": "ada", "iat": 1, "exp": 61});
         assert!(!is_one(&signer.key.sign(&other).expect("signed")));

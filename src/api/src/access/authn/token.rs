@@ -55,6 +55,8 @@ pub fn internal(cluster: &str, resource: &str, name: &str) -> Option<Key> {
 const JOIN_TOKENS: &str = "jointokens";
 /// Resource of the tokens by which replicas join.
 pub(crate) const REPLICA_TOKENS: &str = "replicatokens";
+/// Resource of the tokens that are exchanged for an admin key.
+pub(crate) const LOGIN_TOKENS: &str = "logintokens";
 
 /// Whether a restore must leave out this record: a token that may have been used up since the backup, or a key that
 /// signs tokens. Some of these may have been revoked since, which a restored record of their tenant does not show.
@@ -63,7 +65,7 @@ pub fn spent_by_restore(key: &Key) -> bool {
     let parts = key.parts();
     matches!(
         (parts.group, parts.resource),
-        (INTERNAL_GROUP, JOIN_TOKENS) | (TENANT_RANGE_GROUP, REPLICA_TOKENS | ISSUERS | SIGNING_KEYS)
+        (INTERNAL_GROUP, JOIN_TOKENS) | (TENANT_RANGE_GROUP, REPLICA_TOKENS | LOGIN_TOKENS | ISSUERS | SIGNING_KEYS)
     )
 }
 

@@ -150,6 +150,20 @@ pub(crate) fn is_unlimited(identity: &Identity, cluster: &Cluster) -> bool {
         || identity.scope.covers(cluster) && (is_tenant || identity.is_in(MASTERS))
 }
 
+/// What an admin key with the role `view` may do. Bindings do not count: tenants write them.
+fn may_view(Attributes { verb, group, resource, subresource, .. }: &Attributes) -> bool {
+    match (group.as_str(), resource.as_str()) {
+        ("", "secrets") => false,
+        ("authentication.k8s.io", "selfsubjectreviews")
+        | ("authorization.k8s.io", "selfsubjectaccessreviews" | "selfsubjectrulesreviews") => verb == "create",
+        // A GET of other subresources, such as `exec` and `proxy`, does more than read.
+        _ => {
+            matches!(verb.as_str(), "get" | "list" | "watch")
+                && matches!(subresource.as_str(), "" | "status" | "scale" | "log")
+        }
+    }
+}
+
 /// What allows `identity` to do this in `cluster`; `None` if nothing does. The roles are those of `view` or newer ones.
 pub(crate) fn allows(
     authorizer: &Authorizer,
@@ -160,6 +174,9 @@ pub(crate) fn allows(
 ) -> Result<Option<Grant>, ReadError> {
     if is_unlimited(identity, cluster) {
         return Ok(Some(Grant::default()));
+    }
+    if identity.kind == IdentityKind::Admin {
+        return Ok(may_view(attributes).then(Grant::default));
     }
     if !identity.scope.covers(cluster) {
         return Ok(None);

@@ -18,11 +18,11 @@ use crate::store::seal::RootKey;
 use crate::store::seal::{self, SealError};
 use crate::store::tenant_range;
 
-const RESOURCE: &str = "authorities";
+pub(super) const RESOURCE: &str = "authorities";
 const SERVING: &str = "serving";
 const PEER: &str = "peer";
 const RENEWAL: &str = "renewal";
-const ROOT_KEY: &str = "root-key";
+pub(super) const ROOT_KEY: &str = "root-key";
 
 /// A certificate and its private key, as PEM.
 #[derive(Clone)]
@@ -57,15 +57,14 @@ pub enum KeyMatch {
 }
 
 impl Roster {
-    /// Compares a root key with the stored fingerprint. Without one, tries the key on a CA.
+    /// Looks for the stored fingerprint in a ring. Without one, tries the keys on a CA.
     ///
     /// # Errors
     /// See [`RosterError`].
     pub fn match_root_key(view: &View, root: &RootKey) -> Result<KeyMatch, RosterError> {
-        if let Some(record) = stored(view, ROOT_KEY)? {
-            let expected = place::text_or_empty(&record, &["fingerprint"]);
-            let is_same = expected == seal::fingerprint(root);
-            return Ok(if is_same { KeyMatch::Same } else { KeyMatch::Other(Some(expected.to_owned())) });
+        if let Some(record) = Self::root_key(view)? {
+            let is_same = root.only(&record.fingerprint).is_some();
+            return Ok(if is_same { KeyMatch::Same } else { KeyMatch::Other(Some(record.fingerprint)) });
         }
         let Some(record) = stored(view, SERVING)? else { return Ok(KeyMatch::Unknown) };
         match seal::open(root, SERVING.as_bytes(), &sealed_key(&record)?) {
@@ -195,7 +194,7 @@ fn sealed(root: &RootKey, name: &str, pair: &PemPair) -> Result<Value, RosterErr
     Ok(json!({ "certificate": pair.certificate, "sealed_key": STANDARD.encode(sealed) }))
 }
 
-fn key(name: &str) -> Result<Key, RosterError> {
+pub(super) fn key(name: &str) -> Result<Key, RosterError> {
     tenant_range(RESOURCE, "", name).ok_or_else(|| RosterError::Stored("the name of a CA cannot be in a key".into()))
 }
 

@@ -4,13 +4,15 @@
 //! replica that returned under its old id without its data could vote twice in one term. The roster is also the queue
 //! of the replicas that still have to become voters.
 
+mod admin_keys;
 mod agents;
 mod authorities;
 mod names;
+mod reseal;
+mod root_key;
 mod settings;
 mod tokens;
 
-use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quilt_proto::{Compare, Key, KeyPrefix, Op, ReplicaId, Revision};
@@ -18,16 +20,17 @@ use quilt_raft::{Limit, ProposeError, ReadError, Replica, View};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::access::authn::role::{KeyKind, KeyRecord};
+use crate::access::authn::bound::GENERATIONS_MAX;
 use crate::http::problem::Refusal;
 use crate::http::query::DryRun;
 use crate::store::commit::{WritePlan, plan_and_commit};
+use crate::store::put_record;
 use crate::store::{TENANT_RANGE_GROUP, tenant_range};
-use crate::store::{put_record, visit};
 
 pub use agents::{AgentsWithout, agents_without};
 pub use authorities::{Authorities, KeyMatch, PemPair};
 pub use names::SharedNames;
+pub use root_key::{Export, RootKeyRecord};
 pub use tokens::NewToken;
 
 const RESOURCE: &str = "replicas";
@@ -84,6 +87,16 @@ pub enum RosterError {
     NoToken(String),
     #[error("there is no cluster {0}")]
     NoCluster(String),
+    #[error("a valid admin key is required")]
+    AdminKey,
+    #[error("the login token is unknown, used, expired or revoked")]
+    LoginToken,
+    #[error("there is no admin key {0}")]
+    NoAdminKey(String),
+    #[error("the last key with the role admin that does not expire cannot be revoked")]
+    LastAdminKey,
+    #[error("this key is the last of {GENERATIONS_MAX} short-lived keys that created each other")]
+    Generations,
     /// A stored record cannot be used.
     #[error("{0}")]
     Stored(String),
@@ -130,23 +143,6 @@ impl Roster {
         let parts = key.parts();
         let is_entry = (key.cluster(), parts.group, parts.resource) == ("", TENANT_RANGE_GROUP, RESOURCE);
         parts.name.parse().ok().filter(|_| is_entry)
-    }
-
-    /// The digest of an admin key in hexadecimal, which a restored replica needs as one that joins does.
-    ///
-    /// # Errors
-    /// See [`RosterError`].
-    pub fn admin_key(view: &View) -> Result<Option<String>, RosterError> {
-        let Ok(prefix) = KeyPrefix::resource("", TENANT_RANGE_GROUP, "credentials") else { return Ok(None) };
-        let mut found = None;
-        visit(view, &prefix, |key, record| {
-            if serde_json::from_slice::<KeyRecord>(&record.value).is_ok_and(|record| record.kind == KeyKind::Admin) {
-                found = Some(key.parts().name.to_owned());
-                return Ok(ControlFlow::Break(()));
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-        Ok(found)
     }
 
     /// Adds a replica that joined without a token.

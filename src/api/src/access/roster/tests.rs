@@ -29,7 +29,7 @@ async fn standing(roster: &Roster, id: u64) -> Option<Standing> {
 #[tokio::test]
 async fn a_token_has_a_limited_number_of_uses() {
     let roster = roster().await;
-    let token = roster.create_token(600, 2).await.expect("created").secret.digest();
+    let token = roster.create_token(600, 2, None).await.expect("created").secret.digest();
     let members = founder();
     let keys: Vec<(Digest, String)> =
         (0..5).map(|n| (Digest::of(&format!("key {n}")), format!("cp-{n}9:7443"))).collect();
@@ -58,7 +58,7 @@ async fn ids_and_addresses_are_unique() {
     roster.set_standing(ReplicaId(1), Standing::Removed).await.expect("set");
     let used = roster.add_member(ReplicaId(1), "cp-1:7443").await;
     assert!(matches!(used, Err(RosterError::NumberUsed { id: 1, next: 2 })), "{used:?}");
-    let token = roster.create_token(600, 9).await.expect("created").secret.digest();
+    let token = roster.create_token(600, 9, None).await.expect("created").secret.digest();
     let first = roster.join(&token, &Digest::of("a"), "cp-2:7443", &founder()).await.expect("joined");
     assert_eq!(first, ReplicaId(2));
     let taken = roster.join(&token, &Digest::of("b"), "cp-2:7443", &founder()).await;
@@ -77,7 +77,7 @@ async fn ids_and_addresses_are_unique() {
 #[tokio::test]
 async fn tokens_are_revoked() {
     let roster = roster().await;
-    let created = roster.create_token(600, 1).await.expect("created");
+    let created = roster.create_token(600, 1, None).await.expect("created");
     let view = roster.replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");
     assert_eq!(Roster::tokens(&view).expect("readable"), std::slice::from_ref(&created.info));
     roster.revoke_token(&created.info.token_id).await.expect("revoked");

@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 use quilt_proto::{Compare, KeyPrefix, Op, ReplicaId, Revision};
 use quilt_raft::View;
 use quilt_types::operators::TokenInfo;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{ALL, Entry, JoinedBy, Roster, RosterError, Standing, key, next_id, put, stored};
+use crate::access::authn::bound::{Bound, key_guards};
 use crate::access::authn::secret::{Digest, Secret, SecretKind, fresh_id};
 use crate::access::authn::token::REPLICA_TOKENS;
 use crate::store::commit::WritePlan;
@@ -22,16 +24,30 @@ pub struct NewToken {
     pub info: TokenInfo,
 }
 
+#[derive(Serialize, Deserialize)]
+struct TokenRecord {
+    #[serde(flatten)]
+    info: TokenInfo,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    bound: Option<Bound>,
+}
+
 impl Roster {
-    /// Creates a token that lets `max_uses` replicas join within `ttl_secs`.
+    /// Creates a token that lets `max_uses` replicas join within `ttl_secs`. `bound` is that of its creator.
     ///
     /// # Errors
     /// See [`RosterError`].
-    pub async fn create_token(&self, ttl_secs: u64, max_uses: u64) -> Result<NewToken, RosterError> {
+    pub async fn create_token(
+        &self,
+        ttl_secs: u64,
+        max_uses: u64,
+        bound: Option<&Bound>,
+    ) -> Result<NewToken, RosterError> {
         let secret = Secret::generate(SecretKind::ReplicaToken);
         let key = token_key(&secret.digest())?;
         let created_at = self.now_secs();
-        let ttl_ms = ttl_secs.saturating_mul(1000);
+        let ttl_secs = bound.map_or(ttl_secs, |bound| bound.secs_left(self.replica.cluster_time_ms()).min(ttl_secs));
+        let ttl_ms = ttl_secs.saturating_mul(1000).max(1);
         let info = TokenInfo {
             token_id: fresh_id(),
             created_at,
@@ -41,7 +57,8 @@ impl Roster {
             expires_at_cluster_ms: self.replica.cluster_time_ms() + ttl_ms,
         };
         self.write(|_| {
-            let op = put_expiring_record(&key, &json!(info), ttl_ms);
+            let op =
+                put_expiring_record(&key, &json!(TokenRecord { info: info.clone(), bound: bound.cloned() }), ttl_ms);
             Ok(WritePlan::commit(vec![Compare::absent(&key)], vec![op], ()))
         })
         .await?;
@@ -108,7 +125,8 @@ impl Roster {
             }
             let token_key = token_key(token)?;
             let Some(record) = view.get(&token_key)? else { return Err(RosterError::Token) };
-            let mut info = token_info(&record.value)?;
+            let TokenRecord { mut info, bound } = parse_token(&record.value)?;
+            let guards = key_guards(bound.as_ref(), view)?.ok_or(RosterError::Token)?;
             let left_ms = info.expires_at_cluster_ms.saturating_sub(self.replica.cluster_time_ms());
             if info.uses_left == 0 || left_ms == 0 {
                 return Err(RosterError::Token);
@@ -121,14 +139,14 @@ impl Roster {
             info.uses_left -= 1;
             let spent = match info.uses_left {
                 0 => Op::delete(&token_key),
-                _ => put_expiring_record(&token_key, &json!(info), left_ms),
+                _ => put_expiring_record(&token_key, &json!(TokenRecord { info, bound }), left_ms),
             };
             let id = next_id(&all, members.keys().copied());
             let key = key(id)?;
             let joined_by = Some(joined_by.clone());
             let entry = Entry { id, address: address.to_owned(), standing: Standing::Joining, since, joined_by };
             let compares = vec![Compare::at(&token_key, Revision::new(record.mod_revision)), Compare::absent(&key)];
-            Ok(WritePlan::commit(compares, vec![spent, put(&key, &entry)], ReplicaId(id)))
+            Ok(WritePlan::commit(compares, vec![spent, put(&key, &entry)], ReplicaId(id)).with_compares(guards))
         })
         .await
     }
@@ -139,16 +157,19 @@ fn token_key(digest: &Digest) -> Result<quilt_proto::Key, RosterError> {
         .ok_or_else(|| RosterError::Stored("a token digest cannot be in a key".into()))
 }
 
-fn token_info(value: &[u8]) -> Result<TokenInfo, RosterError> {
+fn parse_token(value: &[u8]) -> Result<TokenRecord, RosterError> {
     serde_json::from_slice(value).map_err(|error| RosterError::Stored(format!("a replica token is corrupt: {error}")))
 }
 
 fn stored_tokens(view: &View) -> Result<Vec<(quilt_proto::Key, Revision, TokenInfo)>, RosterError> {
     let prefix = KeyPrefix::resource("", TENANT_RANGE_GROUP, REPLICA_TOKENS)
         .map_err(|error| RosterError::Stored(error.to_string()))?;
-    let page = view.scan(&prefix, None, ALL)?;
-    let token = |(key, record): (quilt_proto::Key, quilt_proto::Record)| {
-        Ok((key, Revision::new(record.mod_revision), token_info(&record.value)?))
-    };
-    page.records.into_iter().map(token).collect()
+    let mut valid = Vec::new();
+    for (key, record) in view.scan(&prefix, None, ALL)?.records {
+        let TokenRecord { info, bound } = parse_token(&record.value)?;
+        if key_guards(bound.as_ref(), view)?.is_some() {
+            valid.push((key, Revision::new(record.mod_revision), info));
+        }
+    }
+    Ok(valid)
 }

@@ -6,7 +6,7 @@ use quilt_proto::Compare;
 use quilt_raft::View;
 use serde_json::json;
 
-use super::front_proxy::{CLIENT, EXTRA, GROUP, UID, USER, authority_pem};
+use super::front_proxy::{CLIENT, EXTRA, GROUP, UID, USER, authorities_pem};
 use crate::access::authn::certificate_authority::{ClientAuthority, certificates};
 use crate::access::authn::der::pem;
 use crate::access::authn::secret::fresh_id;
@@ -31,7 +31,7 @@ pub(super) fn plan(store: &Store, view: &View, cluster: &str) -> Result<WritePla
     let list = |only: &str| json!([only]).to_string();
     for (field, text) in [
         ("client-ca-file", of_clients),
-        ("requestheader-client-ca-file", authority_pem(&store.root_key, cluster).map_err(|error| internal(&error))?),
+        ("requestheader-client-ca-file", authorities_pem(store, view, cluster).map_err(|error| internal(&error))?),
         ("requestheader-allowed-names", list(CLIENT)),
         ("requestheader-username-headers", list(USER)),
         ("requestheader-uid-headers", list(UID)),

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{API_SERVICES, ApiService, DISCOVERIES, authentication};
 use crate::access::authn::certificate_authority::AUTHORITIES;
 use crate::access::authn::token::INTERNAL_GROUP;
+use crate::access::roster::Roster;
 use crate::http::problem::Problem;
 use crate::store::commit::WritePlan;
 use crate::store::{CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, SERVICES, directory, put, put_record, record};
@@ -112,7 +113,8 @@ impl Clusters {
 
 impl Checked {
     async fn check_config_map(&mut self, writer: &Arc<Writer>, view: &View, cluster: &str) -> Result<(), Problem> {
-        if has_changed(view, &[CONFIG_MAPS.prefix(cluster), internal_prefix(cluster, AUTHORITIES)], self.config_map) {
+        let sources = [CONFIG_MAPS.prefix(cluster), internal_prefix(cluster, AUTHORITIES), Roster::root_key_prefix()];
+        if has_changed(view, &sources, self.config_map) {
             let plan = |view: &View| authentication::plan(&writer.store, view, cluster);
             if commit(writer, view, plan).await? {
                 commit(writer, &writer.store.replica.own_view(), plan).await?;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use quilt_raft::View;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
@@ -15,9 +16,10 @@ use ring::hmac;
 
 use crate::access::authn::certificate_authority::valid;
 use crate::access::identity::Identity;
+use crate::access::roster::Roster;
 use crate::store::Store;
 use crate::store::cache::Cache;
-use crate::store::seal::RootKey;
+use crate::store::seal::{RootKey, fingerprint};
 
 /// The common name of the client certificate.
 pub(super) const CLIENT: &str = "front-proxy-client";
@@ -36,8 +38,8 @@ const CLUSTERS_MAX: usize = 1_024;
 const ED25519_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
-/// Client certificates by cluster and hour.
-pub(crate) struct FrontProxy(Cache<(String, u64), Arc<str>>);
+/// Client certificates by cluster, fingerprint of the root key, and hour.
+pub(crate) struct FrontProxy(Cache<(String, String, u64), Arc<str>>);
 
 impl Default for FrontProxy {
     fn default() -> Self {
@@ -49,8 +51,9 @@ impl FrontProxy {
     /// A client certificate and its key, as PEM.
     pub(super) fn certificate(&self, store: &Store, cluster: &str) -> Result<Arc<str>, rcgen::Error> {
         let now_secs = store.replica.wall_ms() / 1000;
-        self.0.get_or_insert_with(&(cluster.to_owned(), now_secs / USED_SECS), || {
-            let (authority, authority_key) = authority(&store.root_key, cluster)?;
+        let (root, _) = root_keys(store, &store.replica.own_view());
+        self.0.get_or_insert_with(&(cluster.to_owned(), fingerprint(&root), now_secs / USED_SECS), || {
+            let (authority, authority_key) = authority(&root, cluster)?;
             let (mut params, key) = (valid(now_secs, VALID_SECS), KeyPair::generate()?);
             params.distinguished_name.push(DnType::CommonName, CLIENT);
             params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -61,9 +64,28 @@ impl FrontProxy {
     }
 }
 
+/// The root key whose authority signs, and the one that is about to. The old one signs until the end of a rotation, so
+/// that servers have time to read the new authority.
+fn root_keys(store: &Store, view: &View) -> (RootKey, Option<RootKey>) {
+    let ring = &store.root_key;
+    let record = Roster::root_key(view).ok().flatten().unwrap_or_default();
+    let current = ring.only(&record.fingerprint).unwrap_or_else(|| ring.clone());
+    let replaced = record.rotation.filter(|rotation| rotation.replaces != record.fingerprint);
+    match replaced.and_then(|rotation| ring.only(&rotation.replaces)) {
+        Some(old) => (old, Some(current)),
+        None => (current, None),
+    }
+}
+
+/// The authorities that servers have to trust.
+pub(super) fn authorities_pem(store: &Store, view: &View, cluster: &str) -> Result<String, rcgen::Error> {
+    let (signing, next) = root_keys(store, view);
+    std::iter::once(signing).chain(next).map(|root| authority_pem(&root, cluster)).collect()
+}
+
 fn authority(root: &RootKey, cluster: &str) -> Result<(CertificateParams, KeyPair), rcgen::Error> {
     let purpose = format!("quilt front-proxy authority/{cluster}");
-    let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, root.bytes()), purpose.as_bytes());
+    let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &root.bytes()), purpose.as_bytes());
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "quilt-front-proxy-ca");
     params.distinguished_name.push(DnType::OrganizationName, cluster);
@@ -73,7 +95,7 @@ fn authority(root: &RootKey, cluster: &str) -> Result<(CertificateParams, KeyPai
 }
 
 /// The same text on every replica and at every time: signatures of Ed25519 have no random part.
-pub(super) fn authority_pem(root: &RootKey, cluster: &str) -> Result<String, rcgen::Error> {
+fn authority_pem(root: &RootKey, cluster: &str) -> Result<String, rcgen::Error> {
     let (params, key) = authority(root, cluster)?;
     Ok(params.self_signed(&key)?.pem())
 }

@@ -128,7 +128,7 @@ pub(super) fn write(
     files::write_public(&paths.peer_ca(), peer.certificate.as_bytes())?;
     identity::issue(&paths, id, &Authority::from_pair(serving), &Authority::from_pair(peer), &Vec::from_iter(all))?;
     names::note_shared(&paths, &shared)?;
-    files::write_private(&paths.root_key(), hex::encode(key.key.bytes()).as_bytes())?;
+    files::write_private(&paths.root_key(), key.text().as_bytes())?;
     files::write_public(&data_dir.join("quiltd.service"), UNIT.as_bytes())?;
     addresses.write_environment(data_dir, Some(id))?;
     identity::write_joined(&paths, &backup.manifest.cluster, admin_key_sha256, membership)

@@ -1,0 +1,135 @@
+//! Seals again, with the current root key, whatever an earlier one has sealed.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use quilt_objects::stored::StoredObject;
+use quilt_objects::well_known::INTERNAL_GROUP;
+use quilt_proto::{Compare, Key, KeyPrefix, Op, Record, Revision};
+use quilt_raft::{Consistency, Limit, View};
+use serde_json::json;
+
+use super::{Roster, RosterError, authorities};
+use crate::access::authn::certificate_authority::{self, AUTHORITIES};
+use crate::access::authn::issuer::SIGNING_KEYS;
+use crate::store::commit::{WritePlan, op_bytes};
+use crate::store::seal::{self, RootKey, SealError};
+use crate::store::{SECRETS, TENANT_RANGE_GROUP, directory, put_expiring_record, records};
+
+/// One transaction. It is small, so that the writes of clients neither wait for it nor keep overtaking it.
+const BATCH: Limit = Limit { records: 32, bytes: 256 << 10 };
+
+/// Where a record has its sealed part.
+#[derive(Clone, Copy)]
+enum Sealed {
+    Secret,
+    /// In Base64 at this JSON pointer, bound to what the function returns.
+    Field(&'static str, fn(&Key) -> Vec<u8>),
+}
+
+const NAMED_KEY: Sealed = Sealed::Field("/sealed_key", |key| key.parts().name.into());
+const CLIENT_AUTHORITY: Sealed =
+    Sealed::Field("/sealed_key", |key| certificate_authority::bound_to(key.cluster(), key.parts().name));
+
+/// By group and resource, all that is sealed in the tenant range, and in each cluster.
+const IN_TENANT_RANGE: &[(&str, &str, Sealed)] = &[
+    (TENANT_RANGE_GROUP, authorities::RESOURCE, NAMED_KEY),
+    (TENANT_RANGE_GROUP, SIGNING_KEYS, NAMED_KEY),
+    (TENANT_RANGE_GROUP, "backupsettings", Sealed::Field("/credentials", |key| key.parts().resource.into())),
+];
+const IN_CLUSTER: &[(&str, &str, Sealed)] = &[
+    (INTERNAL_GROUP, SIGNING_KEYS, NAMED_KEY),
+    (INTERNAL_GROUP, AUTHORITIES, CLIENT_AUTHORITY),
+    ("", "secrets", Sealed::Secret),
+];
+
+impl Roster {
+    /// Returns the number of records that it has written.
+    ///
+    /// # Errors
+    /// The first one. The other clusters are still done, and another call does the rest.
+    pub async fn reseal_all(&self, root: &RootKey) -> Result<usize, RosterError> {
+        let clusters = directory::all(&self.replica.read(Consistency::Linearizable, self.deadline).await?)?;
+        let mut ranges = vec![(String::new(), IN_TENANT_RANGE)];
+        ranges.extend(clusters.into_iter().map(|cluster| (cluster.id, IN_CLUSTER)));
+        let mut total = Ok(0);
+        for (cluster, resources) in ranges {
+            for &(group, resource, sealed) in resources {
+                let Ok(prefix) = KeyPrefix::resource(&cluster, group, resource) else { continue };
+                let written = self.reseal_resource(root, &prefix, sealed).await;
+                total = total.and_then(|total| Ok(total + written?));
+            }
+        }
+        total
+    }
+
+    async fn reseal_resource(&self, root: &RootKey, prefix: &KeyPrefix, sealed: Sealed) -> Result<usize, RosterError> {
+        let (mut total, mut after) = (0, None);
+        loop {
+            let (written, last) =
+                self.write(|view| self.plan_batch(view, root, prefix, after.as_ref(), sealed)).await?;
+            total += written;
+            if last.is_none() {
+                return Ok(total);
+            }
+            after = last;
+        }
+    }
+
+    /// Answers how many records it writes, and the last key that it has looked at.
+    fn plan_batch(
+        &self,
+        view: &View,
+        root: &RootKey,
+        prefix: &KeyPrefix,
+        after: Option<&Key>,
+        sealed: Sealed,
+    ) -> Result<WritePlan<(usize, Option<Key>)>, RosterError> {
+        let (mut compares, mut ops, mut last) = (Vec::new(), Vec::new(), None);
+        for (key, record) in view.scan(prefix, after, BATCH)?.records {
+            match reseal_record(root, &key, &record, sealed, self.replica.cluster_time_ms()) {
+                Ok(Some(put)) => {
+                    compares.push(Compare::at(&key, Revision::new(record.mod_revision)));
+                    ops.push(put);
+                }
+                Ok(None) => {}
+                Err(error @ SealError::Seal) => return Err(RosterError::Stored(error.to_string())),
+                // Nobody can read it, so it must not keep the key from being replaced.
+                Err(error) => tracing::warn!(record = ?key, %error, "a damaged record is not sealed again"),
+            }
+            last = Some(key);
+            if ops.iter().map(op_bytes).sum::<usize>() >= BATCH.bytes {
+                break;
+            }
+        }
+        let answer = (ops.len(), last);
+        Ok(if ops.is_empty() { WritePlan::Unchanged(answer) } else { WritePlan::commit(compares, ops, answer) })
+    }
+}
+
+/// `None` if nothing in the record is sealed with an earlier key. `now_ms` is cluster time.
+fn reseal_record(
+    root: &RootKey,
+    key: &Key,
+    record: &Record,
+    sealed: Sealed,
+    now_ms: u64,
+) -> Result<Option<Op>, SealError> {
+    let mut stored = StoredObject::parse(key.clone(), record).map_err(|_| SealError::Form)?;
+    match sealed {
+        Sealed::Secret if record.sealed.is_empty() => Ok(None),
+        Sealed::Secret => {
+            let new = seal::reseal(root, &records::bound_to(SECRETS.kind(), &stored.value), &record.sealed)?;
+            Ok(new.map(|new| StoredObject { sealed: new.into(), ..stored }.put().into()))
+        }
+        Sealed::Field(pointer, bound_to) => {
+            let Some(field) = stored.value.pointer_mut(pointer).filter(|field| !field.is_null()) else {
+                return Ok(None);
+            };
+            let old = field.as_str().and_then(|text| STANDARD.decode(text).ok()).ok_or(SealError::Form)?;
+            let Some(new) = seal::reseal(root, &bound_to(key), &old)? else { return Ok(None) };
+            *field = json!(STANDARD.encode(new));
+            let ttl_ms = if record.expires_at_ms == 0 { 0 } else { record.expires_at_ms.saturating_sub(now_ms).max(1) };
+            Ok(Some(put_expiring_record(key, &stored.value, ttl_ms)))
+        }
+    }
+}
