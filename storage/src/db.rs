@@ -143,8 +143,11 @@ fn supports_direct_io(dir: &Path) -> bool {
 }
 
 pub(crate) fn open_state_read_only(dir: &Path, memory: &Memory) -> Result<DB, rocksdb::Error> {
-    let cache = Cache::new_lru_cache(READ_ONLY_CACHE_BYTES);
-    DB::open_cf_descriptors_read_only(&base(), dir, families(memory, &cache), false)
+    open_state_read_only_with(dir, memory, &Cache::new_lru_cache(READ_ONLY_CACHE_BYTES))
+}
+
+pub(crate) fn open_state_read_only_with(dir: &Path, memory: &Memory, cache: &Cache) -> Result<DB, rocksdb::Error> {
+    DB::open_cf_descriptors_read_only(&base(), dir, families(memory, cache), false)
 }
 
 pub(crate) fn open_log_read_only(dir: &Path) -> Result<DB, rocksdb::Error> {

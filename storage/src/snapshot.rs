@@ -29,6 +29,7 @@ use rocksdb::Cache;
 pub use manifest::{Manifest, ManifestError, ManifestFile};
 pub use receive::SnapshotReceiver;
 
+use crate::damage::DamageMarker;
 use crate::db::{self, Memory};
 use crate::files;
 use crate::format::{self, Stored};
@@ -107,6 +108,16 @@ impl Snapshot {
         let opened = File::open(&path).map_err(io_error(&path))?;
         opened.read_exact_at(&mut chunk, offset).map_err(io_error(&path))?;
         Ok(chunk.into())
+    }
+
+    /// Opens its state for reading. The snapshot must outlive the result.
+    ///
+    /// # Errors
+    /// A file is damaged or cannot be read.
+    pub fn open_state(&self) -> Result<RocksStore, SnapshotError> {
+        let memory = Memory::default();
+        let db = db::open_state_read_only_with(&self.dir.join(DATA), &memory, &db::block_cache(&memory));
+        Ok(RocksStore::new(db.map_err(crate::state::failed)?, DamageMarker::detached()))
     }
 
     fn path(&self, file: &ManifestFile) -> PathBuf {

@@ -149,6 +149,8 @@ pub(crate) const END: [u8; 64] = [0xff; 64];
 
 /// Rows read before any of them is visited.
 const PAGE_ROWS: usize = 4_096;
+/// Large rows end a page sooner.
+const PAGE_BYTES: usize = 1 << 20;
 
 /// Visits all rows of a family in ascending order. The visitor may read and write the store.
 ///
@@ -161,12 +163,13 @@ pub fn for_each_row<S: Store + ?Sized, E: From<StoreError>>(
 ) -> Result<(), E> {
     let mut from = Vec::new();
     loop {
-        let mut page = Vec::new();
+        let (mut page, mut bytes, mut full) = (Vec::new(), 0, false);
         store.scan(family, &from, &END, &mut |key, value| {
             page.push((key.to_vec(), Bytes::copy_from_slice(value)));
-            if page.len() == PAGE_ROWS { Step::Stop } else { Step::Next }
+            bytes += value.len();
+            full = page.len() == PAGE_ROWS || bytes >= PAGE_BYTES;
+            if full { Step::Stop } else { Step::Next }
         })?;
-        let full = page.len() == PAGE_ROWS;
         for (key, value) in page {
             visit(&key, value)?;
             from = key;
