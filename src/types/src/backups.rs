@@ -1,4 +1,4 @@
-//! Scheduled backups.
+//! Scheduled backups. Times are seconds since the Unix epoch.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,4 +7,113 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct BackupStatus {
     pub alarm: Option<String>,
+    /// 0 if the schedule is off.
+    pub every_seconds: u64,
+    pub local: Outcome,
+    /// The URL of the target, if there is one.
+    pub target: Option<String>,
+    /// The leader's is up to date.
+    pub upload: Outcome,
+    /// Of the daily download from the target.
+    pub read_back: Outcome,
+}
+
+/// How the attempts at one step have ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Outcome {
+    /// When the newest backup for which it succeeded was taken.
+    pub taken_at: Option<u64>,
+    pub bytes: u64,
+    /// Of the last attempt.
+    pub error: Option<String>,
+    /// Since the replica started.
+    pub failures: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Schedule {
+    /// 0 if it is off.
+    pub every_seconds: u64,
+    pub keep: u16,
+    pub keep_daily: u16,
+    pub keep_weekly: u16,
+    pub target: Option<Target>,
+}
+
+impl Default for Schedule {
+    fn default() -> Self {
+        Self { every_seconds: 3_600, keep: 24, keep_daily: 7, keep_weekly: 4, target: None }
+    }
+}
+
+/// A prefix in a bucket of an S3-compatible store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Target {
+    /// `s3://BUCKET/PREFIX`
+    pub url: String,
+    /// Amazon S3 if absent.
+    pub endpoint: Option<String>,
+    pub region: Option<String>,
+    /// Whether the endpoint names the bucket already.
+    pub virtual_hosted: bool,
+    /// PEM. The CAs of the host if absent.
+    pub ca: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Credentials {
+    pub access_key_id: String,
+    pub secret_access_key: String,
+    pub session_token: Option<String>,
+}
+
+/// What is absent stays as it is.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ScheduleChange {
+    pub every_seconds: Option<u64>,
+    pub keep: Option<u16>,
+    pub keep_daily: Option<u16>,
+    pub keep_weekly: Option<u16>,
+    /// Needs `credentials`.
+    pub target: Option<Target>,
+    pub credentials: Option<Credentials>,
+    /// Removes the target.
+    pub local_only: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoredBackup {
+    /// A path on a replica's host, or an `s3://` URL.
+    pub name: String,
+    pub taken_at: u64,
+    pub control_plane: String,
+    pub epoch: u64,
+    /// Such as `scheduled` or `manual`.
+    pub reason: String,
+    pub bytes: u64,
+}
+
+/// Backups that exist, were taken or are deleted. The oldest of each place comes first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupList {
+    /// The replica that has the files.
+    pub replica: Option<u64>,
+    pub backups: Vec<StoredBackup>,
+    /// One for each place, disk or target, at which the request has failed.
+    pub errors: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Prune {
+    pub dry_run: bool,
+    /// Names from a dry run. No others are deleted.
+    pub only: Option<Vec<String>>,
 }

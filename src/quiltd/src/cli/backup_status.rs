@@ -1,5 +1,37 @@
-//! The line about backups in `quiltd status`.
+//! The lines about backups in `quiltd status`.
 
-pub(super) fn line(_status: &quilt_types::status::Status) -> Option<String> {
-    None
+use quilt_types::backups::{BackupStatus, Outcome};
+use quilt_types::status::Status;
+
+use super::listing::{age, now};
+
+/// As `--every` takes it.
+pub(super) fn describe_period(seconds: u64) -> String {
+    match seconds {
+        0 => "off".to_owned(),
+        _ if seconds.is_multiple_of(3_600) => format!("every {}h", seconds / 3_600),
+        _ if seconds.is_multiple_of(60) => format!("every {}m", seconds / 60),
+        _ => format!("every {seconds}s"),
+    }
+}
+
+pub(super) fn line(status: &Status) -> Option<String> {
+    let reports =
+        status.members.iter().filter_map(|member| Some((member.id, member.about.as_ref()?.backups.as_ref()?)));
+    let (_, own) = reports.clone().max_by_key(|(id, _)| *id == status.id)?;
+    let newest = |step: fn(&BackupStatus) -> &Outcome| {
+        let newest = reports.clone().filter_map(|(_, report)| step(report).taken_at).max();
+        newest.map_or_else(|| "none yet".to_owned(), |at| format!("the newest is {} old", age(at, now())))
+    };
+    let mut text = format!("backups: {}; {}", describe_period(own.every_seconds), newest(|report| &report.local));
+    if let Some(target) = &own.target {
+        text += &format!("; in {target} {}", newest(|report| &report.upload));
+    }
+    for (id, report) in reports.filter(|(_, report)| report.alarm.is_none()) {
+        let upload = report.upload.error.iter().filter(|_| status.leader == Some(id));
+        for error in report.local.error.iter().chain(upload) {
+            text += &format!("\nthe last backup of replica {id} failed: {error}");
+        }
+    }
+    Some(text)
 }

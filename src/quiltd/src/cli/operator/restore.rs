@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::backup::{Backup, Contents, read_key};
 use super::new_directory::{self, Addresses};
+use super::snapshot::Store;
 use crate::cli::confirm::Confirm;
 use crate::cli::format::Output;
 use crate::cli::server::member;
@@ -36,14 +37,16 @@ use crate::tls::validity;
 /// Join tokens in the backup become invalid: they may have been used since.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  quiltd operator snapshot restore backup.quilt --root-key root.key --dry-run\n  quiltd operator snapshot restore backup.quilt --root-key root.key --listen 10.0.0.7:6443 \\\n    --peer-listen 10.0.0.7:7443\n  quiltd operator snapshot restore backup.quilt --yes -o jsonpath={.epoch} \\\n    --initial-cluster 1=10.0.0.1:7443,2=10.0.0.2:7443,3=10.0.0.3:7443"
+    after_help = "Examples:\n  quiltd operator snapshot restore backup.quilt --root-key root.key --dry-run\n  quiltd operator snapshot restore s3://backups/prod --root-key root.key \\\n    --endpoint https://s3.example.org --credentials-file s3.keys\n  quiltd operator snapshot restore backup.quilt --root-key root.key --listen 10.0.0.7:6443 \\\n    --peer-listen 10.0.0.7:7443\n  quiltd operator snapshot restore backup.quilt --yes -o jsonpath={.epoch} \\\n    --initial-cluster 1=10.0.0.1:7443,2=10.0.0.2:7443,3=10.0.0.3:7443"
 )]
 pub(super) struct Restore {
-    /// File with the backup.
+    /// Backup: a file or s3://BUCKET/KEY.quilt; a directory or s3://BUCKET/PREFIX stands for the newest one in it.
     file: PathBuf,
     /// File with the root key of the control plane, or - for standard input.
     #[arg(long, value_name = "FILE", required_unless_present = "initial_cluster")]
     root_key: Option<PathBuf>,
+    #[command(flatten)]
+    store: Store,
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
@@ -152,7 +155,8 @@ impl Plan<'_> {
         let forget = |key: &Key| {
             quilt_api::authn::spent_by_restore(key) || Roster::id_of(key).is_some_and(|id| former.contains(&id))
         };
-        let done = quilt_raft::restore(&self.backup.path, self.data_dir, &self.new_epoch(&forget)).map_err(refusal)?;
+        let done =
+            quilt_raft::restore(&self.backup.plain_file(), self.data_dir, &self.new_epoch(&forget)).map_err(refusal)?;
         if self.contents.is_key_checked {
             Home::name_root_key(self.data_dir, &self.key.fingerprint())?;
         }
@@ -167,8 +171,11 @@ impl Plan<'_> {
 
 impl Restore {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let (backup, dir) = (Backup::open(&self.file)?, self.target.data_dir.as_path());
+        let (backup, dir) = (Backup::find(&self.file, &self.store)?, self.target.data_dir.as_path());
         let given = self.root_key.as_deref().map(read_key).transpose()?;
+        if backup.path != self.file {
+            output::note(&format!("the newest is '{}'", backup.path.display()));
+        }
         output::note(&format!("backup: {}", backup.describe()));
         let has_keys = ReplicaFiles::new(dir).bootstrap().exists();
         let (key, existing) = match given {

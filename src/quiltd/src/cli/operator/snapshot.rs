@@ -1,26 +1,33 @@
 //! `quiltd operator snapshot`: backup and restore.
 
+mod schedule;
+mod store;
+mod stored;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Subcommand;
 
+use self::schedule::Schedule;
+pub(super) use self::store::Store;
 use super::backup::{Backup, read_key};
 use super::new_directory::require_keys;
 use super::restore::Restore;
 use crate::cli::client::Connection;
+use crate::cli::confirm::Confirm;
 use crate::cli::format::Output;
 use crate::exit::{Failure, Hinted};
 use crate::output;
 use crate::tls::files;
 
-/// Save, inspect, verify and restore backups.
+/// Schedule, take, list, verify and restore backups.
 ///
-/// A backup and root.key are all that a restore needs: keep a copy of that file, apart from the backups. Secrets and
-/// private keys in a backup are encrypted with it; everything else can be read by anyone who has the file.
+/// Every replica takes a backup each hour by itself. A backup and the root key are all that a restore needs: keep both off
+/// the hosts, apart from each other.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  quiltd operator snapshot save backup.quilt --ca ca.crt --token-file admin.key\n  quiltd operator snapshot verify backup.quilt --root-key root.key\n  quiltd operator snapshot restore backup.quilt --root-key root.key"
+    after_help = "Examples:\n  quiltd operator snapshot list\n  quiltd operator snapshot save backup.quilt --ca ca.crt --token-file admin.key\n  quiltd operator snapshot verify backup.quilt --root-key root.key\n  quiltd operator snapshot restore backup.quilt --root-key root.key"
 )]
 pub(crate) struct Snapshot {
     #[command(subcommand)]
@@ -29,13 +36,57 @@ pub(crate) struct Snapshot {
 
 #[derive(Debug, Subcommand)]
 enum SnapshotVerb {
-    /// Save a backup of the whole control plane, taken from any replica.
+    Schedule(Box<Schedule>),
+    /// Take a backup now as the schedule does: on the replica that answers, and in the bucket if there is one.
+    #[command(after_help = "Examples:\n  quiltd operator snapshot take")]
+    Take {
+        #[command(flatten)]
+        output: Output,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// List the backups of the replica that answers and those in the bucket, the oldest first.
+    #[command(
+        visible_alias = "ls",
+        after_help = "Examples:\n  quiltd operator snapshot list\n  quiltd operator snapshot list /var/lib/quiltd/backups\n  quiltd operator snapshot list s3://backups/prod --endpoint https://s3.example.org --credentials-file s3.keys"
+    )]
+    List {
+        /// Directory or s3://BUCKET/PREFIX to list instead, which needs no control plane.
+        location: Option<PathBuf>,
+        #[command(flatten)]
+        store: Store,
+        #[command(flatten)]
+        output: Output,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Delete the backups that the schedule no longer keeps, on the replica that answers and in the bucket.
+    ///
+    /// This also follows each backup. The newest one always stays. Asks for confirmation.
+    #[command(
+        after_help = "Examples:\n  quiltd operator snapshot prune --dry-run\n  quiltd operator snapshot prune --yes"
+    )]
+    Prune {
+        /// Print what would be deleted, and delete nothing.
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        confirm: Confirm,
+        #[command(flatten)]
+        output: Output,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Save a backup of the whole control plane to a file on this host, encrypted with the root key.
     #[command(
         after_help = "Examples:\n  quiltd operator snapshot save backup.quilt\n  quiltd operator snapshot save /backup/cp.quilt --address https://10.0.0.2:6443 --ca ca.crt --token-file admin.key"
     )]
     Save {
         /// File to write; an existing one is renamed to FILE.previous.
         file: PathBuf,
+        /// Do not encrypt the file. Anyone who has it can read all but Secrets and private keys.
+        #[arg(long)]
+        plain: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -44,8 +95,10 @@ enum SnapshotVerb {
         after_help = "Examples:\n  quiltd operator snapshot inspect backup.quilt\n  quiltd operator snapshot inspect backup.quilt -o jsonpath={.last_write}"
     )]
     Inspect {
-        /// File with the backup.
+        /// Backup: a file or s3://BUCKET/KEY.quilt; a directory or s3://BUCKET/PREFIX stands for the newest one in it.
         file: PathBuf,
+        #[command(flatten)]
+        store: Store,
         #[command(flatten)]
         output: Output,
     },
@@ -54,9 +107,11 @@ enum SnapshotVerb {
         after_help = "Examples:\n  quiltd operator snapshot verify backup.quilt\n  quiltd operator snapshot verify backup.quilt --root-key root.key"
     )]
     Verify {
-        /// File with the backup.
+        /// Backup: a file or s3://BUCKET/KEY.quilt; a directory or s3://BUCKET/PREFIX stands for the newest one in it.
         file: PathBuf,
-        /// Also check that the backup can be restored with the root key in this file, or - for standard input.
+        #[command(flatten)]
+        store: Store,
+        /// File with the root key, or - for standard input. Without it, only the checksum of an encrypted backup is checked.
         #[arg(long, value_name = "FILE")]
         root_key: Option<PathBuf>,
     },
@@ -66,23 +121,36 @@ enum SnapshotVerb {
 impl Snapshot {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self.verb {
-            SnapshotVerb::Save { file, connection } => save(&file, &connection),
-            SnapshotVerb::Inspect { file, output } => inspect(&file, &output),
-            SnapshotVerb::Verify { file, root_key } => verify(&file, root_key.as_deref()),
+            SnapshotVerb::Schedule(schedule) => schedule.run(),
+            SnapshotVerb::Take { output, connection } => stored::take(&connection, &output),
+            SnapshotVerb::List { location, store, output, connection } => {
+                stored::list(location.as_deref(), &store, &connection, &output)
+            }
+            SnapshotVerb::Prune { dry_run, confirm, output, connection } => {
+                stored::prune(dry_run, confirm, &connection, &output)
+            }
+            SnapshotVerb::Save { file, plain, connection } => save(&file, plain, &connection),
+            SnapshotVerb::Inspect { file, store, output } => inspect(&Backup::find(&file, &store)?, &output),
+            SnapshotVerb::Verify { file, store, root_key } => verify(&file, &store, root_key.as_deref()),
             SnapshotVerb::Restore(restore) => restore.run(),
         }
     }
 }
 
 /// An existing file is replaced only by a complete backup, and is kept until the next one.
-fn save(file: &Path, connection: &Connection) -> anyhow::Result<()> {
+fn save(file: &Path, plain: bool, connection: &Connection) -> anyhow::Result<()> {
+    if file.starts_with("s3:") {
+        return Err(Failure::Usage("save writes a file on this host".into())).hint(
+            "set the bucket with quiltd operator snapshot schedule --to, then run quiltd operator snapshot take",
+        );
+    }
     if file.exists() && !file.is_file() {
         return Err(Failure::Usage(format!("'{}' is not a regular file", file.display())))
             .hint("name the file to write, such as backup.quilt");
     }
     let beside = |suffix: &str| file.with_added_extension(suffix);
     let (partial, previous) = (beside(&format!("partial-{}", std::process::id())), beside("previous"));
-    connection.download("/api/admin/snapshot", &partial)?;
+    connection.download(&format!("/api/admin/snapshot?encrypt={}", !plain), &partial)?;
     let saved = Backup::open(&partial).context("the replica did not send a valid backup").and_then(|backup| {
         if file.exists() {
             keep(file, &previous).with_context(|| format!("cannot write '{}'", previous.display()))?;
@@ -93,6 +161,9 @@ fn save(file: &Path, connection: &Connection) -> anyhow::Result<()> {
     });
     let backup = saved.inspect_err(|_| drop(std::fs::remove_file(&partial)))?;
     output::line(&format!("saved '{}': {}", file.display(), backup.describe()));
+    if !plain && !backup.is_encrypted {
+        output::note("warning: below feature level 2, only Secrets and private keys in the file are encrypted");
+    }
     Ok(())
 }
 
@@ -104,8 +175,8 @@ fn keep(file: &Path, previous: &Path) -> std::io::Result<()> {
     std::fs::hard_link(file, previous).or_else(|_| std::fs::rename(file, previous))
 }
 
-fn inspect(file: &Path, output: &Output) -> anyhow::Result<()> {
-    let manifest = quilt_storage::inspect_backup(file)?;
+fn inspect(backup: &Backup, output: &Output) -> anyhow::Result<()> {
+    let manifest = &backup.manifest;
     let taken = i64::try_from(manifest.wall_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     let taken = taken.map(|at| at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()).unwrap_or_default();
     let hash = format!("{:016x}{:016x}", manifest.hash_high, manifest.hash_low);
@@ -113,7 +184,7 @@ fn inspect(file: &Path, output: &Output) -> anyhow::Result<()> {
         "format": manifest.format, "cluster": manifest.cluster, "epoch": manifest.epoch,
         "revision": manifest.revision, "keys": manifest.live_keys, "hash": hash, "last_write": taken,
         "index": manifest.index, "term": manifest.term, "bytes": manifest.size(), "files": manifest.files.len(),
-        "root_key": manifest.root_key,
+        "root_key": manifest.root_key, "encrypted": backup.is_encrypted,
     });
     output.show(&document, |_| {
         for (name, value) in [
@@ -124,6 +195,7 @@ fn inspect(file: &Path, output: &Output) -> anyhow::Result<()> {
             ("keys", manifest.live_keys.to_string()),
             ("hash", hash.clone()),
             ("root key", manifest.root_key.as_deref().unwrap_or("not named").to_owned()),
+            ("encrypted", if backup.is_encrypted { "yes" } else { "only Secrets and private keys" }.to_owned()),
             ("bytes", manifest.size().to_string()),
             ("format", manifest.format.to_string()),
         ] {
@@ -132,15 +204,25 @@ fn inspect(file: &Path, output: &Output) -> anyhow::Result<()> {
     })
 }
 
-fn verify(file: &Path, root_key: Option<&Path>) -> anyhow::Result<()> {
+fn verify(place: &Path, store: &Store, root_key: Option<&Path>) -> anyhow::Result<()> {
     let key = root_key.map(read_key).transpose()?;
     let hint = "save another backup; to check the data of a replica, use quiltd operator data check";
-    let backup = Backup::open(file).hint(hint)?;
-    let verified = quilt_storage::verify_backup(file, &backup.scratch(None)?).hint(hint)?;
-    for problem in &verified.problems {
-        output::line(problem);
+    let backup = Backup::find(place, store);
+    let backup = if place.is_file() && *store == Store::default() { backup.hint(hint) } else { backup }?;
+    let file = &backup.path;
+    if backup.is_encrypted && key.is_none() {
+        backup.verify_checksum().hint(hint)?;
+        output::note(
+            "warning: it is encrypted, so only its checksum is checked; add --root-key FILE to check its rows",
+        );
+    } else {
+        key.iter().try_for_each(|key| backup.decrypt(key, None))?;
+        let verified = quilt_storage::verify_backup(&backup.plain_file(), &backup.scratch(None)?).hint(hint)?;
+        for problem in &verified.problems {
+            output::line(problem);
+        }
+        anyhow::ensure!(verified.problems.is_empty(), "the rows of '{}' are inconsistent", file.display());
     }
-    anyhow::ensure!(verified.problems.is_empty(), "the rows of '{}' are inconsistent", file.display());
     if let Some(key) = &key {
         require_keys(&backup, &backup.contents(key, None)?)?;
     }

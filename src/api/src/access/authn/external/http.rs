@@ -21,7 +21,7 @@ const MESSAGE_CHARS_MAX: usize = 300;
 const REDIRECTS_MAX: usize = 3;
 
 /// Trusts the certificates in `authorities` (PEM), or those that the host trusts.
-pub(in crate::access::authn) fn tls(authorities: Option<&str>) -> Result<ClientConfig, String> {
+pub fn tls(authorities: Option<&str>) -> Result<ClientConfig, String> {
     let certificates = match authorities {
         Some(pem) => certificates(pem)?,
         None => rustls_native_certs::load_native_certs().certs,

@@ -32,6 +32,7 @@ use crate::store::Store;
 pub use super::webhook_review::ReviewVersion;
 pub(super) use calls::Calls;
 pub use files::{ExternalError, ExternalFiles};
+pub use http::tls as service_tls;
 pub use token_file::TokenFile;
 
 /// Whom a token belongs to, in the words of another service.

@@ -1,0 +1,28 @@
+//! The metrics of a replica's backups.
+
+use std::sync::atomic::AtomicU64;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+use quilt_types::backups::BackupStatus;
+
+/// `now_ms` is wall time.
+pub(crate) fn register_metrics(registry: &mut Registry, status: &BackupStatus, now_ms: u64) {
+    let [ages, sizes] = [(); 2].map(|()| Family::<_, Gauge<u64, AtomicU64>>::default());
+    let failures = Family::<_, Counter>::default();
+    for (step, outcome) in [("local", &status.local), ("upload", &status.upload), ("read_back", &status.read_back)] {
+        let labels = [("step", step)];
+        failures.get_or_create(&labels).inc_by(outcome.failures);
+        if let Some(taken_at) = outcome.taken_at {
+            ages.get_or_create(&labels).set((now_ms / 1_000).saturating_sub(taken_at));
+            sizes.get_or_create(&labels).set(outcome.bytes);
+        }
+    }
+    let period = ConstGauge::new(status.every_seconds);
+    registry.register("quiltd_backup_period_seconds", "Time between scheduled backups, 0 if they are off", period);
+    registry.register("quiltd_backup_age_seconds", "Age of the newest backup that has passed a step", ages);
+    registry.register("quiltd_backup_size_bytes", "Size of the newest backup that has passed a step", sizes);
+    registry.register("quiltd_backup_failures", "Failed attempts at a step of a backup", failures);
+}
