@@ -28,6 +28,9 @@ pub(crate) struct Arguments {
     /// The size of floods, in percent of the full one.
     #[arg(long, value_name = "N")]
     flood_percent: Option<usize>,
+    /// The MiB that are added to the state before it is backed up.
+    #[arg(long, value_name = "N")]
+    backup_mib: Option<u64>,
 }
 
 /// The length of a slice in a quick run.
@@ -68,6 +71,7 @@ fn plan(arguments: &Arguments, under: PathBuf) -> Plan {
         hostile: arguments.hostile.unwrap_or(if quick { HOSTILE_QUICK } else { HOSTILE }),
         large_kinds: arguments.large_kinds.unwrap_or(if quick { LARGE_KINDS_QUICK } else { LARGE_KINDS }).max(1),
         flood_percent: arguments.flood_percent.unwrap_or(if quick { 10 } else { 100 }).clamp(1, 100),
+        backup_mib: arguments.backup_mib.unwrap_or(if quick { 64 } else { 1_024 }),
         peer: options.peer(),
     };
     if let Some(minutes) = options.minutes {

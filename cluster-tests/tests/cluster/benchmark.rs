@@ -62,7 +62,7 @@ fn counts_are_within_their_goals() -> Result<()> {
 #[test]
 fn every_row_of_the_api_is_measured() -> Result<()> {
     let short = ["--minutes", "1", "--pairs", "1", "--objects", "300", "--hostile", "3", "--large-kinds", "2"];
-    let (table, written) = run("api", &[&short[..], &["--flood-percent", "1"]].concat())?;
+    let (table, written) = run("api", &[&short[..], &["--flood-percent", "1", "--backup-mib", "1"]].concat())?;
     for rows in ALL.iter().map(Case::rows) {
         let mut cases = elements(&written["cases"]);
         let case = cases.find(|case| Some(&case["row"]) == rows.first().map(|row| json!(row)).as_ref());

@@ -71,6 +71,8 @@ async fn a_backup_becomes_the_control_plane() -> Result<()> {
     let backup = cluster.directory().join("backup.quilt").display().to_string();
     cli.run(&format!("operator snapshot save {backup}")).await?;
     cli.run(&format!("operator snapshot verify {backup}")).await?;
+    cli.run(&format!("operator snapshot verify {backup} --root-key {}/root.key", cluster.flag(leader, "data-dir")?))
+        .await?;
     let head = cli.run(&format!("operator snapshot inspect {backup} -o json")).await?;
     let head: Value = serde_json::from_str(&head)?;
     let newest = create(&cluster, leader, "map-after").await?;

@@ -26,6 +26,8 @@ pub enum What {
     Floods,
     /// Many kinds with large schemas.
     LargeKinds,
+    /// A client beside a backup.
+    Backup,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +45,7 @@ const fn case(what: What, clients: usize, value_bytes: usize) -> Case {
 const KIB: usize = 1_024;
 
 /// In the order in which they run. The last ones leave the most data in the servers.
-pub const ALL: [Case; 10] = [
+pub const ALL: [Case; 11] = [
     case(What::Create, 256, 256),
     case(What::Create, 256, KIB),
     case(What::Get, 64, 5 * KIB),
@@ -54,6 +56,7 @@ pub const ALL: [Case; 10] = [
     case(What::Floods, 1, KIB),
     case(What::Hostile, 1, KIB),
     case(What::LargeKinds, 1, KIB * KIB),
+    case(What::Backup, 1, KIB),
 ];
 
 // Rows that do not come from slices.
@@ -70,6 +73,9 @@ pub(super) const LARGE_FIRST_OBJECT: &str = "large-kind-first-object";
 pub(super) const LARGE_DISCOVERY: &str = "large-kinds-discovery";
 pub(super) const LARGE_OPENAPI_V3: &str = "large-kinds-openapi-v3-group";
 pub(super) const LARGE_OPENAPI_V2: &str = "large-kinds-openapi-v2";
+pub(super) const BACKUP_CREATE: &str = "create-p99-beside-backup";
+pub(super) const BACKUP_TIME: &str = "backup-time";
+pub(super) const BACKUP_SIZE: &str = "backup-size";
 
 impl Case {
     /// The quantities that each slice gives.
@@ -90,7 +96,7 @@ impl Case {
             What::Roles => quantities![
                 "cpu-us-per-create-by-roles" "us" cpu_us, "create-by-roles" "1/s" per_second,
             ],
-            What::FirstObject | What::List | What::Hostile | What::Floods | What::LargeKinds => &[],
+            What::FirstObject | What::List | What::Hostile | What::Floods | What::LargeKinds | What::Backup => &[],
         }
     }
 
@@ -104,6 +110,7 @@ impl Case {
             What::FirstObject => vec![FIRST_OBJECT],
             What::List => vec![LIST_MEMORY, LIST_READ_BEFORE, LIST_FIRST_BYTE, LIST_WHOLE],
             What::Hostile => vec![HOSTILE_CREATE, HOSTILE_GET],
+            What::Backup => vec![BACKUP_CREATE, BACKUP_TIME, BACKUP_SIZE],
             What::Floods => super::floods::rows().collect(),
             What::LargeKinds => vec![
                 LARGE_MEMORY,

@@ -3,6 +3,7 @@
 //!
 //! What etcd has no counterpart for is compared with something simpler on the same replicas, or only measured.
 
+pub mod backup;
 pub mod case;
 mod definitions;
 mod floods;
@@ -43,6 +44,8 @@ pub struct Plan {
     pub large_kinds: usize,
     /// The size of floods, in percent of the full one.
     pub flood_percent: usize,
+    /// What is added to the state before it is backed up.
+    pub backup_mib: u64,
     pub peer: Option<Peer>,
 }
 
@@ -64,6 +67,7 @@ impl Plan {
             What::List => Duration::from_millis(10_000 + self.objects),
             What::Hostile => self.slices.time(2 * self.slices.pairs) + Duration::from_secs(self.hostile as u64),
             What::Floods => self.slices.time(floods::COUNT * self.slices.pairs) + Duration::from_secs(20),
+            What::Backup => Duration::from_secs(self.backup_mib * self.slices.pairs.min(backup::PAIRS_MAX) as u64 / 8),
             What::LargeKinds => Duration::from_secs(2 * self.large_kinds as u64),
         });
         cases.sum::<Duration>() + Duration::from_secs(30)
@@ -123,6 +127,7 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
             }
             What::Hostile => hostile::beside(&plan.slices, &sides.ours, plan.hostile, &case, say).await?,
             What::Floods => counted(&sides.ours, floods::beside(plan, &sides.ours, &case, say)).await?,
+            What::Backup => backup::beside(plan, &sides.ours, &case, say).await?,
             What::LargeKinds => {
                 let measure = async |servers: &Servers| large_kinds::create(servers, plan.large_kinds).await;
                 on_each(&sides, &case, measure).await?

@@ -1,0 +1,123 @@
+//! The pages about backups, on hosts with real containers and with SeaweedFS as the store.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::hosts::Hosts;
+use cluster_tests::pages;
+
+/// SeaweedFS listens on loopback. nginx serves it to the hosts as `https://s3.example.org`.
+const START_STORE: &str = r#"
+mkdir weed
+echo '{"identities": [{"name": "quiltd", "actions": ["Admin", "Read", "List", "Write"],
+    "credentials": [{"accessKey": "EXAMPLEID", "secretKey": "example-secret"}]}]}' > weed.json
+weed server -dir=weed -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.peers=none \
+    -master.volumeSizeLimitMB=64 -volume.port=8081 -volume.max=100 -s3 -s3.port.iceberg=0 -s3.config=weed.json > weed.log 2>&1 &
+echo 'user root; pid /run/s3.pid; error_log stderr; events {} http { access_log off; server {
+    listen 10.0.0.254:443 ssl; ssl_certificate /root/s3.crt; ssl_certificate_key /root/s3.key; client_max_body_size 0;
+    location / { proxy_pass http://127.0.0.1:8333; proxy_set_header Host $http_host; } } }' > s3.conf
+nginx -c /root/s3.conf
+name='echo 10.0.0.254 s3.example.org >> /etc/hosts; mkdir -p /etc/ssl/certs'
+eval "$name"
+for host in /run/hosts/*; do ssh "${host##*/}" "$name; cat > /etc/ssl/certs/ca-certificates.crt" < s3.crt; done
+"#;
+
+const CREATE_BUCKET: &str = r#"
+until curl -fs -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user EXAMPLEID:example-secret http://127.0.0.1:8333/backups; do
+    sleep 0.2
+done
+list() {
+    printf 'aws_access_key_id=EXAMPLEID\naws_secret_access_key=%s\n' "$1" |
+        quiltd operator snapshot list --credentials-file - --endpoint s3.example.org "${@:2}" 2>&1 || true
+}
+list example-secret s3://backups | grep certificate
+list wrong s3://backups --s3-ca s3.crt | grep SignatureDoesNotMatch
+list example-secret s3://backups --s3-ca s3.crt | grep 'no backups found'
+cp s3.crt /etc/ssl/certs/ca-certificates.crt
+"#;
+
+/// The ConfigMaps make an upload in several parts.
+const START_WORK: &str = r#"
+for n in 4 5; do
+    echo 'mirrors: {docker.io: {endpoint: ["http://10.0.0.254:5000"]}}' | ssh 10.0.0.$n 'cat > /etc/registries.yaml'
+    quiltd setup token agent | ssh 10.0.0.$n quiltd setup agent --join-file - --registries-file /etc/registries.yaml
+    kubectl run web-$n --image nginx:1.21 --overrides '{"spec": {"nodeName": "host-'$n'"}}'
+done
+for n in {1..14}; do head -c 500000 /dev/urandom > noise; kubectl create configmap noise-$n --from-file noise; done
+kubectl create secret generic kept --from-literal k=v
+kubectl wait pod --all --for condition=Ready --timeout 2m
+"#;
+
+/// The start time of each container's first process, read through the control plane and the agents.
+const DESCRIBE_WORK: &str = r#"
+for n in 4 5; do
+    until kubectl exec web-$n -- cut -d ' ' -f 22 /proc/1/stat; do sleep 0.2; done
+    kubectl get pod web-$n -o 'jsonpath={.metadata.uid} {..containerID} {..restartCount} {.status.podIP} '
+done
+kubectl get secret kept -o 'jsonpath={.data.k}'
+"#;
+
+/// A disk without room for a backup does not stop uploads.
+const TAKE_WITHOUT_ROOM: &str = r#"
+for n in 1 2 3; do
+    ssh -n 10.0.0.$n 'mkdir -p /var/lib/quiltd/backups; mount -t tmpfs -o size=30m tmpfs /var/lib/quiltd/backups'
+done
+quiltd operator snapshot take > taken 2>&1 || true
+cat taken
+grep 'but a backup and the reserve need' taken
+grep s3://backups/prod/ taken
+"#;
+
+/// The files of a host are in its memory.
+const LOSE_HOSTS: &str = r#"
+for n in 1 2 3; do ip link delete host-$n; kill -KILL "$(< /run/hosts/10.0.0.$n)"; rm /run/hosts/10.0.0.$n; done
+"#;
+
+const RUN_MORE: &str = r#"
+for n in 4 5; do kubectl run new-$n --image nginx:1.21 --overrides '{"spec": {"nodeName": "host-'$n'"}}'; done
+kubectl wait pod --all --for condition=Ready --timeout 2m
+quiltd operator snapshot take | grep s3://backups/prod/
+"#;
+
+async fn add_logs(hosts: &Hosts, result: Result<()>) -> Result<()> {
+    let Err(error) = result else { return Ok(()) };
+    Err(error.context(hosts.logs(12).await))
+}
+
+#[tokio::test]
+async fn the_page_about_backups_works() -> Result<()> {
+    let hosts = Hosts::start(3).await?;
+    hosts.follow_page("docs/start/three-hosts.md").await?;
+    add_logs(&hosts, hosts.follow_page("docs/operate/backup.md").await).await
+}
+
+#[tokio::test]
+async fn the_bucket_and_the_root_key_replace_all_hosts() -> Result<()> {
+    let hosts = Hosts::start(8).await?;
+    add_logs(&hosts, replace_all_hosts(&hosts).await).await
+}
+
+async fn replace_all_hosts(hosts: &Hosts) -> Result<()> {
+    let name = "docs/operate/backup-s3.md";
+    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name))?;
+    let (mut before, mut after) = (pages::read(name, &text).0, pages::read(name, "").0);
+    let loss = before.blocks.iter().position(|block| block.text.contains("snapshot list s3://")).context("a block")?;
+    after.blocks = before.blocks.split_off(loss);
+
+    let tls = rcgen::generate_simple_self_signed(["s3.example.org".to_owned()])?;
+    let (certificate, key) = (tls.cert.pem(), tls.signing_key.serialize_pem());
+    hosts.run(&format!("echo '{certificate}' > s3.crt; echo '{key}' > s3.key\n{START_STORE}")).await?;
+    hosts.follow_page("docs/start/three-hosts.md").await?;
+    hosts.run(START_WORK).await?;
+    hosts.run(CREATE_BUCKET).await?;
+    hosts.follow(&before).await?;
+    hosts.run(TAKE_WITHOUT_ROOM).await?;
+    let work = hosts.run(DESCRIBE_WORK).await?;
+
+    hosts.run(LOSE_HOSTS).await?;
+    hosts.follow(&after).await?;
+    hosts.run(RUN_MORE).await?;
+    let found = hosts.run(DESCRIBE_WORK).await?;
+    ensure!(found == work && work.contains("containerd://") && work.ends_with("dg=="), "{work}\nbecame\n{found}");
+    Ok(())
+}
