@@ -1,1 +1,26 @@
-//! The log level and the debug archive.
+//! The log level of a replica.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewLogLevel {
+    /// A level, or levels of modules, as `--log` has them.
+    pub level: String,
+    pub ttl_secs: u64,
+}
+
+impl NewLogLevel {
+    pub const TTL_SECS_MAX: u64 = 24 * 3_600;
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogLevel {
+    pub replica: u64,
+    /// From `--log`.
+    pub configured: String,
+    /// What takes precedence for `remaining_secs`.
+    pub temporary: Option<String>,
+    pub remaining_secs: Option<u64>,
+}

@@ -5,6 +5,7 @@ mod backup;
 mod certs;
 mod data;
 mod debug;
+mod each_replica;
 mod endpoint;
 mod keys;
 mod limits;
