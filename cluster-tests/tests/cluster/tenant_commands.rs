@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use cluster_tests::cli::Cli;
 use cluster_tests::client::{CONFIG_MAPS, Credential};
 use cluster_tests::cluster::{Cluster, Shape, text};
-use cluster_tests::wait::LIMIT;
+use cluster_tests::wait::{LIMIT, until};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
@@ -33,6 +33,9 @@ async fn a_workload_is_run_from_the_command_line() -> Result<()> {
     ensure!(spec["replicas"] == 3 && spec["environment"] == serde_json::json!({"MODE": "live"}), "{spec}");
     ensure!(spec["command"] == serde_json::json!(["sleep", "3600"]), "{spec}");
 
+    cli.run("node cordon node-2").await?;
+    ensure!(cli.run("node get node-2").await?.contains("ready, cordoned"));
+    cli.run("node uncordon node-2").await?;
     cli.run("node drain node-1 --wait").await?;
     ensure!(cli.run("placement list --node node-1").await?.lines().count() == 1, "node-1 is not empty");
     let moved = cli.run("placement list --workload web --node node-2").await?;
@@ -49,6 +52,33 @@ async fn a_workload_is_run_from_the_command_line() -> Result<()> {
     ensure!(cli.run("workload list").await?.lines().count() == 1, "a workload is left");
     cli.run("node delete node-2 --yes").await?;
     ensure!(cli.run("node list -o name").await? == "node-1");
+    cluster.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_counts_and_deletes_nothing() -> Result<()> {
+    let cluster = Cluster::start(Shape { replicas: 1, agents: 0 }).await?;
+    let (admin, key) = (Cli::of(&cluster, 1)?, cluster.directory().join("acme.key"));
+    std::fs::write(&key, admin.run("tenant create acme -o jsonpath={.api_key}").await?)?;
+    let acme = admin.with_key(&key);
+    let id = acme.run("cluster create prod --pod-cidr 10.42.0.0/16 --node-cidr-prefix 24 -o jsonpath={.id}").await?;
+    let node = serde_json::json!({"metadata": {"name": "only"}});
+    let client = cluster.admin(1)?.with(Credential::Bearer(std::fs::read_to_string(&key)?));
+    client.post(&format!("/clusters/{id}/api/v1/nodes"), &node).await?.expect(201)?;
+    for (cli, line, counts) in [
+        (&acme, "cluster delete prod", "(1 node, 4 namespaces, 0 pods)"),
+        (&admin, "tenant delete acme", "(1 cluster, "),
+    ] {
+        until("the plan has the counts", || async {
+            let plan = cli.run(&format!("{line} --dry-run --yes")).await?;
+            ensure!(plan.starts_with("would delete") && plan.contains(counts), "{plan}");
+            Ok(())
+        })
+        .await?;
+    }
+    ensure!(acme.run("cluster list").await?.contains("prod"));
+    admin.is_refused("tenant delete default --dry-run", 1, "the built-in tenant cannot be deleted", "").await?;
     cluster.passed();
     Ok(())
 }

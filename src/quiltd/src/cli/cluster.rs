@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use quilt_proto::ClusterId;
 use quilt_types::Verbatim;
 use quilt_types::clusters::{self, ClusterTimeouts, Clusters, JoinToken, NewCluster, NewJoinToken};
 use reqwest::Method;
@@ -85,6 +86,9 @@ enum ClusterVerb {
     Delete {
         /// Name or ID of the cluster.
         cluster: String,
+        /// Print what would be deleted, and delete nothing.
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         confirm: Confirm,
     },
@@ -142,14 +146,41 @@ impl Cluster {
                     );
                 })
             }
-            ClusterVerb::Delete { cluster, confirm } => {
+            ClusterVerb::Delete { cluster, dry_run, confirm } => {
                 let id = self.id(cluster)?;
-                confirm.ask(&format!("delete cluster '{cluster}', its nodes and everything in it?"))?;
+                anyhow::ensure!(
+                    !dry_run || id != ClusterId::built_in().as_str(),
+                    "the built-in cluster cannot be deleted"
+                );
+                let contents = self.count_contents(&id).map(|counts| format!(" ({counts})"));
+                // A cluster that is not readable can still be deleted.
+                let contents = if *dry_run { contents? } else { contents.unwrap_or_default() };
+                let plan = format!("delete cluster '{cluster}' and everything in it{contents}");
+                if *dry_run {
+                    output::line(&format!("would {plan}"));
+                    return Ok(());
+                }
+                confirm.ask(&format!("{plan}?"))?;
                 self.connection.execute(&Method::DELETE, &format!("{CLUSTERS}/{id}"), &())?;
                 output::note(&format!("cluster '{cluster}' deleted"));
                 Ok(())
             }
         }
+    }
+
+    /// Such as `2 nodes, 4 namespaces, 1 pod`.
+    fn count_contents(&self, id: &str) -> anyhow::Result<String> {
+        let count = |one: &str| {
+            let list: serde_json::Value = self.connection.get(&format!("/clusters/{id}/api/v1/{one}s?limit=1"))?;
+            let more = match list["metadata"]["remainingItemCount"].as_u64() {
+                Some(more) => more,
+                // A very long list is not counted.
+                None if list["metadata"]["continue"].is_string() => return Ok(format!("many {one}s")),
+                None => 0,
+            };
+            anyhow::Ok(output::counted(u64::from(list["items"][0].is_object()) + more, one, &format!("{one}s")))
+        };
+        Ok([count("node")?, count("namespace")?, count("pod")?].join(", "))
     }
 
     /// The ID of a cluster given by name or ID.

@@ -6,6 +6,8 @@ use clap::Subcommand;
 use quilt_types::Verbatim;
 use quilt_types::nodes::{self, NodeDetails, NodeState};
 use reqwest::Method;
+use serde::de::IgnoredAny;
+use serde_json::json;
 
 use crate::cli::client::{block_on, duration};
 use crate::cli::confirm::Confirm;
@@ -14,9 +16,10 @@ use crate::cli::listing::{self, Resource, age, cell};
 use crate::cli::placement::Placements;
 use crate::cli::scope::{Scope, TenantCluster};
 use crate::cli::{find, wait};
+use crate::exit::Failure;
 use crate::output;
 
-/// List, watch, drain and delete the nodes of a cluster.
+/// List, watch, cordon, drain and delete the nodes of a cluster.
 ///
 /// A node is given by its name or its ID. Hosts join as nodes with quiltd agent and a token of quiltd cluster
 /// join-token.
@@ -48,6 +51,13 @@ enum NodeVerb {
     #[command(after_help = "Examples:\n  quiltd node watch\n  quiltd node watch node-1 -o json")]
     Watch {
         /// Names or IDs of nodes; all by default.
+        nodes: Vec<String>,
+    },
+    /// Schedule no new placements on a node, and leave those that it has. quiltd node uncordon ends this.
+    #[command(after_help = "Examples:\n  quiltd node cordon node-1")]
+    Cordon {
+        /// Names or IDs of the nodes.
+        #[arg(required = true)]
         nodes: Vec<String>,
     },
     /// Move all placements to other nodes, and schedule no new ones. quiltd node uncordon ends this.
@@ -94,6 +104,7 @@ impl Node {
                 NodeVerb::Watch { nodes } => {
                     listing::watch(&cluster, Nodes { wanted: nodes.clone() }, &self.output).await
                 }
+                NodeVerb::Cordon { nodes } => cordon(&cluster, &named(&cluster, nodes).await?).await,
                 NodeVerb::Drain { nodes, wait, wait_timeout } => {
                     let nodes = named(&cluster, nodes).await?;
                     act(&cluster, &nodes, "drain", "is draining").await?;
@@ -131,6 +142,21 @@ async fn act(
     for node in nodes {
         cluster.execute(&Method::POST, &format!("nodes/{}/{action}", node.id)).await?;
         output::note(&format!("node '{}' {result}", output::printable(&node.name)));
+    }
+    Ok(())
+}
+
+/// Does what `kubectl cordon` does. The Node may have another name than the node, but its UID is the node's ID.
+async fn cordon(cluster: &TenantCluster, nodes: &[Verbatim<nodes::Node>]) -> anyhow::Result<()> {
+    let all = cluster.metadata("api/v1/nodes").await?;
+    for node in nodes {
+        let shown = output::printable(&node.name);
+        let name = all.iter().find(|metadata| metadata["uid"] == node.id).and_then(|found| found["name"].as_str());
+        let name = name.ok_or_else(|| Failure::NotFound(format!("node '{shown}' was deleted")))?;
+        let path = cluster.kubernetes(&format!("api/v1/nodes/{name}?fieldManager=quiltd"));
+        let IgnoredAny =
+            cluster.session.request(&Method::PATCH, &path, &json!({"spec": {"unschedulable": true}})).await?;
+        output::note(&format!("node '{shown}' accepts no new placements"));
     }
     Ok(())
 }

@@ -218,6 +218,9 @@ impl Session {
             if let Some(id) = &id {
                 sent = sent.header("idempotency-key", id);
             }
+            if *method == Method::PATCH && path.starts_with("/clusters/") {
+                sent = sent.header(header::CONTENT_TYPE, "application/merge-patch+json");
+            }
             if let Some(body) = body {
                 sent = sent.json(body);
             }

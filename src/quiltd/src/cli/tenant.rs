@@ -5,6 +5,7 @@ mod budget;
 use std::time::Duration;
 
 use clap::Subcommand;
+use quilt_api::store::tenant_policy::BUILT_IN_TENANT;
 use quilt_types::Verbatim;
 use quilt_types::keys::{self, CreatedKey, Key, Keys, Role};
 use quilt_types::tenants::{
@@ -132,6 +133,9 @@ enum TenantVerb {
     Delete {
         /// Name or ID of the tenant.
         tenant: String,
+        /// Print what would be deleted, and delete nothing.
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         confirm: Confirm,
     },
@@ -234,14 +238,30 @@ impl Tenant {
             TenantVerb::Enable { tenant } => {
                 self.change(tenant, &TenantChange { disabled: false }, "enabled: its keys and tokens are accepted")
             }
-            TenantVerb::Delete { tenant, confirm } => {
+            TenantVerb::Delete { tenant, dry_run, confirm } => {
                 let id = self.id(tenant)?;
-                confirm.ask(&format!("delete tenant '{tenant}', its keys, its clusters and everything in them?"))?;
+                anyhow::ensure!(!dry_run || id != BUILT_IN_TENANT, "the built-in tenant cannot be deleted");
+                let plan = format!("delete tenant '{tenant}', its keys and all that it owns{}", self.count_owned(&id)?);
+                if *dry_run {
+                    output::line(&format!("would {plan}"));
+                    return Ok(());
+                }
+                confirm.ask(&format!("{plan}?"))?;
                 connection.execute(&Method::DELETE, &format!("{TENANTS}/{id}"), &())?;
                 output::note(&format!("tenant '{tenant}' deleted"));
                 Ok(())
             }
         }
+    }
+
+    /// Such as ` (1 cluster, 140 objects, 12 pods)`; empty if the replica has not counted them.
+    fn count_owned(&self, id: &str) -> anyhow::Result<String> {
+        let Tenants { tenants, .. } = self.connection.get(TENANTS)?;
+        let usage = tenants.iter().find(|tenant| tenant.tenant_id == id).and_then(|tenant| tenant.usage);
+        let Some(usage) = usage else { return Ok(String::new()) };
+        let counts = [(usage.clusters, "cluster"), (usage.objects, "object"), (usage.pods, "pod")];
+        let counts = counts.map(|(count, one)| output::counted(count.unsigned_abs(), one, &format!("{one}s")));
+        Ok(format!(" ({})", counts.join(", ")))
     }
 
     fn change(&self, tenant: &str, change: &TenantChange, result: &str) -> anyhow::Result<()> {
