@@ -1,7 +1,7 @@
 //! The routes below `/api/admin` that manage the control plane itself. They are not in the OpenAPI document, and refuse
 //! unknown fields.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
@@ -107,6 +107,24 @@ pub struct Endpoint {
     /// The name in `url`.
     pub endpoint: Option<String>,
     pub names: BTreeSet<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vip: Option<Vip>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewVip {
+    pub ip: String,
+}
+
+/// The floating address. Only administrators see more than `ip`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Vip {
+    pub ip: String,
+    pub holder: Option<u64>,
+    /// Why replicas cannot hold it, by ID.
+    pub problems: BTreeMap<u64, String>,
 }
 
 /// The limits that change; the others stay.

@@ -22,6 +22,7 @@ use super::{Options, Start, about, advertise, memory};
 use crate::audit::AuditLog;
 use crate::connections::{ConnectionLimits, Connections};
 use crate::exit::{Failure, Hinted};
+use crate::floating::{FloatingAddress, Serving};
 use crate::identity::renewal::Renewal;
 use crate::identity::{self, ReplicaIdentity, first_start, root_key};
 use crate::kv::{Credentials, Kv, KvApi};
@@ -67,11 +68,12 @@ pub(super) async fn serve(
     let workers = start_workers(&mut tasks, options, &api, &home, hold);
     tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, workers.clone(), options.data_dir.clone()));
     start_housekeeping(&mut tasks, options, &identity, &api);
+    let floating = Arc::clone(&workers.floating);
     let services = start_services(&mut tasks, options, &identity, &api, &home, workers);
     if let Some(listener) = listeners.metrics.take() {
         tasks.spawn_until_stop(operator::metrics::serve(listener, Arc::clone(&api)));
     }
-    start_listeners(&mut tasks, listeners, &renewal, services, limits);
+    start_listeners(&mut tasks, listeners, &renewal, services, limits, floating);
     tasks.spawn_until_stop(renewal.keep_current());
     tracing::info!(replica = options.id.0, listen = %options.listen, version = crate::VERSION, "replica is starting");
 
@@ -218,7 +220,6 @@ fn start_workers(tasks: &mut Tasks, options: &Options, api: &Arc<Api>, home: &Ho
     let workers = Workers::new(api, home, options.listen, level_hold);
     tasks.spawn_until_stop(Arc::clone(&workers.backups).run());
     tasks.spawn_until_stop(Arc::clone(&workers.root_rotation).run());
-    tasks.spawn(|stop| Arc::clone(&workers.floating).run(stop));
     workers
 }
 
@@ -298,6 +299,7 @@ fn start_listeners(
     renewal: &Renewal,
     services: Services,
     limits: ConnectionLimits,
+    floating: Arc<FloatingAddress>,
 ) {
     let connections = Connections::new(limits);
     if let Some(plain) = listeners.plain {
@@ -306,6 +308,8 @@ fn start_listeners(
         tasks.spawn_watching(|stopping| listener::serve(plain, None, services, Arc::clone(&connections), stopping));
     }
     let acceptor = identity::acceptor(Arc::clone(&renewal.serving));
+    let serving = Serving { tls: acceptor.clone(), services: services.clone(), connections: Arc::clone(&connections) };
+    tasks.spawn(|stop| floating.run(serving, stop));
     tasks.spawn_watching(|stopping| listener::serve(listeners.tls, Some(acceptor), services, connections, stopping));
 }
 

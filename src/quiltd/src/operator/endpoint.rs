@@ -1,18 +1,20 @@
-//! `/api/admin/endpoint`: the names that all replicas share, and the one that kubeconfigs use.
+//! `/api/admin/endpoint`: the names that all replicas share, the one that kubeconfigs use, and the floating address.
 
+use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
-use axum::routing::{delete, get, post};
+use axum::routing::{delete, get, post, put};
 use axum::{Json, Router};
 use quilt_api::roster::{Roster, SharedNames};
 use quilt_raft::Feature;
-use quilt_types::operators::{Endpoint, NewName};
+use quilt_types::operators::{Endpoint, NewName, NewVip, Vip};
 
 use super::Operator;
 use super::body::AdminBody;
 use super::refusal::Refusal;
+use crate::floating;
 use crate::identity::names;
 use crate::tls::files::ReplicaFiles;
 
@@ -28,6 +30,7 @@ pub(super) fn routes() -> Router<Operator> {
         .route("/api/admin/endpoint", get(show))
         .route("/api/admin/endpoint/names", post(add))
         .route("/api/admin/endpoint/names/{name}", delete(remove))
+        .route("/api/admin/endpoint/vip", put(set_vip))
 }
 
 /// Needs no credentials: tenants write kubeconfigs too, and every client sees the names in the certificate.
@@ -35,7 +38,14 @@ async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Js
     // An administrator sees a change at once, on any replica.
     let is_admin = operator.api.replica.is_led() && super::is_admin(&headers, &operator.api.replica.own_view())?;
     let view = if is_admin { operator.admin(&headers).await? } else { operator.api.replica.own_view() };
-    Ok(document(&operator.shared_names(&view)?))
+    let shared = operator.shared_names(&view)?;
+    let mut document = document(&shared);
+    if let Some(address) = shared.floating
+        && operator.check_observer(&headers).await.is_ok()
+    {
+        document.vip = Some(operator.workers.floating.describe(address).await);
+    }
+    Ok(document)
 }
 
 async fn add(
@@ -47,21 +57,52 @@ async fn add(
         let hint = format!("put it into the certificates only: quiltd operator endpoint add '{name}'");
         return Err(Refusal::invalid(format!("clients cannot connect to the wildcard {name}"), hint));
     }
-    let port = port.map_or_else(|| operator.api.options.advertise.map_or(DEFAULT_PORT, |own| own.port()), u16::from);
+    let own_port = operator.api.options.advertise.map_or(DEFAULT_PORT, |own| own.port());
     let add = |shared: &mut SharedNames| {
         if shared.names.len() < NAMES_MAX {
             shared.names.insert(name.clone());
         }
         if is_endpoint && shared.names.contains(&name) {
-            shared.endpoint = Some((name.clone(), port));
+            let floating = shared.floating.filter(|address| address.ip().to_string() == name);
+            let default_port = floating.map_or(own_port, |address| address.port());
+            shared.endpoint = Some((name.clone(), port.map_or(default_port, u16::from)));
         }
     };
-    let shared = operator.change_shared_names(add).await?;
-    if !shared.names.contains(&name) {
-        let hint = "remove one first: quiltd operator endpoint remove NAME";
-        return Err(Refusal::conflict(format!("the limit of {NAMES_MAX} shared names is reached"), hint));
+    let shared = operator.change_shared_names(Feature::SharedNames, add).await?;
+    if shared.names.contains(&name) { Ok(document(&shared)) } else { Err(too_many_names()) }
+}
+
+/// Kubeconfigs are left alone: the address is of no use to them before a replica holds it.
+async fn set_vip(
+    State(operator): State<Operator>,
+    AdminBody(NewVip { ip }): AdminBody<NewVip>,
+) -> Result<Json<Endpoint>, Refusal> {
+    let ip = floating::parse(&ip).map_err(|why| Refusal::invalid(format!("invalid ip {ip:?}"), why))?;
+    let floating = &operator.workers.floating;
+    if operator.shared_names(&operator.api.replica.own_view())?.floating.is_none()
+        && let Some(how) = floating.find_other_use(ip).await
+    {
+        let hint = "choose an unused address in the network of the replicas";
+        return Err(Refusal::conflict(format!("{ip} cannot be the floating address: {how}"), hint));
+    }
+    let set = |shared: &mut SharedNames| {
+        if shared.floating.is_none() && (shared.names.len() < NAMES_MAX || shared.names.contains(&ip.to_string())) {
+            shared.names.insert(ip.to_string());
+            shared.floating = Some(SocketAddrV4::new(ip, floating.listen.port()));
+        }
+    };
+    let shared = operator.change_shared_names(Feature::FloatingAddress, set).await?;
+    let stored = *shared.floating.ok_or_else(too_many_names)?.ip();
+    if stored != ip {
+        let hint = format!("remove it first: quiltd operator endpoint remove {stored}");
+        return Err(Refusal::conflict(format!("{stored} is the floating address already"), hint));
     }
     Ok(document(&shared))
+}
+
+fn too_many_names() -> Refusal {
+    let hint = "remove one first: quiltd operator endpoint remove NAME";
+    Refusal::conflict(format!("the limit of {NAMES_MAX} shared names is reached"), hint)
 }
 
 async fn remove(
@@ -74,8 +115,9 @@ async fn remove(
     let remove = |shared: &mut SharedNames| {
         shared.names.remove(&name);
         shared.endpoint.take_if(|(endpoint, _)| *endpoint == name);
+        shared.floating.take_if(|address| address.ip().to_string() == name);
     };
-    Ok(document(&operator.change_shared_names(remove).await?))
+    Ok(document(&operator.change_shared_names(Feature::SharedNames, remove).await?))
 }
 
 impl Operator {
@@ -86,11 +128,15 @@ impl Operator {
 
     fn first_names(&self) -> Result<SharedNames, Refusal> {
         let names = names::shared_in(&ReplicaFiles::new(&self.data_dir));
-        Ok(SharedNames { names: names.map_err(|error| Refusal::unavailable(&error))?, endpoint: None })
+        Ok(SharedNames { names: names.map_err(|error| Refusal::unavailable(&error))?, ..SharedNames::default() })
     }
 
-    async fn change_shared_names(&self, change: impl Fn(&mut SharedNames)) -> Result<SharedNames, Refusal> {
-        if tokio::time::timeout(ACTIVATION_TIMEOUT, self.api.replica.activation(Feature::SharedNames)).await.is_err() {
+    async fn change_shared_names(
+        &self,
+        feature: Feature,
+        change: impl Fn(&mut SharedNames),
+    ) -> Result<SharedNames, Refusal> {
+        if tokio::time::timeout(ACTIVATION_TIMEOUT, self.api.replica.activation(feature)).await.is_err() {
             let hint = "upgrade and start all replicas; quiltd status shows which one holds the feature level back";
             return Err(Refusal::conflict("a replica of an earlier release would not use shared names", hint));
         }
@@ -104,5 +150,6 @@ fn parse(name: &str) -> Result<String, Refusal> {
 
 fn document(shared: &SharedNames) -> Json<Endpoint> {
     let endpoint = shared.endpoint.as_ref().map(|(name, _)| name.clone());
-    Json(Endpoint { url: shared.url(), endpoint, names: shared.names.clone() })
+    let vip = shared.floating.map(|address| Vip { ip: address.ip().to_string(), ..Vip::default() });
+    Json(Endpoint { url: shared.url(), endpoint, names: shared.names.clone(), vip })
 }

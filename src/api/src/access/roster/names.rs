@@ -1,6 +1,7 @@
 //! [`SharedNames`]: the names that are in the serving certificate of every replica.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddrV4;
 
 use quilt_proto::KeyPrefix;
 use quilt_raft::View;
@@ -16,6 +17,9 @@ pub struct SharedNames {
     pub names: BTreeSet<String>,
     /// The name that kubeconfigs use, with its port.
     pub endpoint: Option<(String, u16)>,
+    /// The one of `names` that a replica holds, with the port of the API there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating: Option<SocketAddrV4>,
 }
 
 impl SharedNames {
@@ -53,7 +57,7 @@ impl Roster {
         change: impl Fn(&mut SharedNames),
     ) -> Result<SharedNames, RosterError> {
         self.change_setting(RESOURCE, |stored| {
-            let mut shared = stored.unwrap_or_else(|| SharedNames { names: first.clone(), endpoint: None });
+            let mut shared = stored.unwrap_or_else(|| SharedNames { names: first.clone(), ..SharedNames::default() });
             change(&mut shared);
             shared
         })

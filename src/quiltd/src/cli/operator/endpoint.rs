@@ -1,24 +1,29 @@
-//! `quiltd operator endpoint`: names that all replicas share.
+//! `quiltd operator endpoint`: names that all replicas share, and the floating address.
 
+use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
+use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use quilt_types::Verbatim;
-use quilt_types::operators::{self, NewName};
+use quilt_types::operators::{self, NewName, NewVip, Vip};
 use reqwest::Method;
 use serde::Serialize;
 
 use crate::cli::client::Connection;
 use crate::cli::confirm::Confirm;
 use crate::cli::format::Output;
+use crate::cli::listing::cell;
 use crate::exit::{Failure, Hinted};
 use crate::identity::names;
 use crate::operator::certificates;
-use crate::output;
+use crate::{floating, output};
 
 const PATH: &str = "/api/admin/endpoint";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Give all replicas a shared name, such as that of a load balancer or a DNS name with a record for each.
+/// Give all replicas a shared name: that of a load balancer, a DNS name with a record for each, or a floating address.
 ///
 /// The names are in the replicated state. Every replica puts them into its certificate within seconds and without a
 /// restart, also one that joins or is restored later.
@@ -35,12 +40,16 @@ pub(crate) struct Endpoint {
 enum EndpointVerb {
     /// Put a name into the certificates of all replicas, and into new kubeconfigs. Earlier names stay valid.
     #[command(
-        after_help = "Examples:\n  quiltd operator endpoint set api.example.org\n  quiltd operator endpoint set 10.0.0.100:443"
+        after_help = "Examples:\n  quiltd operator endpoint set api.example.org\n  quiltd operator endpoint set 10.0.0.100:443\n  quiltd operator endpoint set --vip 10.0.0.100"
     )]
     Set {
         /// DNS name or IP address, with :PORT if that is not the port of the replicas.
-        #[arg(value_parser = endpoint)]
-        name: (String, Option<NonZeroU16>),
+        #[arg(value_parser = endpoint, required_unless_present = "vip")]
+        name: Option<(String, Option<NonZeroU16>)>,
+        /// Let one ready replica at a time hold this unused IPv4 address of their network. Kubeconfigs use it, unless
+        /// a name is given too.
+        #[arg(long, value_parser = floating::parse, value_name = "IP")]
+        vip: Option<Ipv4Addr>,
         #[command(flatten)]
         output: Output,
     },
@@ -53,7 +62,7 @@ enum EndpointVerb {
         #[command(flatten)]
         output: Output,
     },
-    /// List the shared names.
+    /// List the shared names, and which replica holds the floating address.
     #[command(
         visible_alias = "show",
         after_help = "Examples:\n  quiltd operator endpoint list\n  quiltd operator endpoint list -o jsonpath={.url}"
@@ -62,7 +71,8 @@ enum EndpointVerb {
         #[command(flatten)]
         output: Output,
     },
-    /// Take a name out of the certificates. Clients that use it can no longer connect. Asks for confirmation.
+    /// Take a name out of the certificates, or give up the floating address. Clients that use it can no longer connect.
+    /// Asks for confirmation.
     #[command(after_help = "Examples:\n  quiltd operator endpoint remove api.example.org --yes")]
     Remove {
         /// DNS name or IP address, as listed.
@@ -90,8 +100,10 @@ fn endpoint(text: &str) -> Result<(String, Option<NonZeroU16>), String> {
 impl Endpoint {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match &self.verb {
-            EndpointVerb::Set { name: (name, port), output } => {
-                self.add(&NewName { name: name.clone(), is_endpoint: true, port: *port }, output)
+            EndpointVerb::Set { name, vip, output } => {
+                let vip = vip.map(|ip| self.set_vip(ip)).transpose()?;
+                let (name, port) = name.clone().or_else(|| Some((vip?.ip, None))).unwrap_or_default();
+                self.add(&NewName { name, is_endpoint: true, port }, output)
             }
             EndpointVerb::Add { name, output } => {
                 self.add(&NewName { name: name.clone(), ..NewName::default() }, output)
@@ -100,20 +112,48 @@ impl Endpoint {
                 output.show(&self.request(&Method::GET, PATH, &())?, |shared| table(shared))
             }
             EndpointVerb::Remove { name: (name, _), dry_run, confirm } => {
-                if !self.request(&Method::GET, PATH, &())?.names.contains(name) {
+                let shared = self.request(&Method::GET, PATH, &())?;
+                if !shared.names.contains(name) {
                     return Err(Failure::NotFound(format!("{name} is not a shared name")))
                         .hint("quiltd operator endpoint list shows them");
                 }
+                let is_floating = shared.vip.as_ref().is_some_and(|vip| vip.ip == *name);
+                let place =
+                    if is_floating { "out of the certificates and off the network" } else { "out of the certificates" };
                 if *dry_run {
-                    output::line(&format!("would take {name} out of the certificates"));
+                    output::line(&format!("would take {name} {place}"));
                     return Ok(());
                 }
-                confirm.ask(&format!("take {name} out of the certificates, so that clients can no longer use it?"))?;
+                confirm.ask(&format!("take {name} {place}, so that clients can no longer use it?"))?;
                 self.request(&Method::DELETE, &format!("{PATH}/names/{name}"), &())?;
-                output::line(&format!("{name} is taken out of the certificates within seconds"));
+                output::line(&format!("{name} is taken {place} within seconds"));
                 Ok(())
             }
         }
+    }
+
+    /// Stores the floating address, and waits until a replica holds it.
+    fn set_vip(&self, ip: Ipv4Addr) -> anyhow::Result<Vip> {
+        self.request(&Method::PUT, &format!("{PATH}/vip"), &NewVip { ip: ip.to_string() })?;
+        output::note(&format!("waiting for a replica to take {ip}"));
+        let (started, replicas) = (Instant::now(), self.connection.status()?.members.len());
+        let vip = loop {
+            let vip = self.request(&Method::GET, PATH, &())?.vip.clone().unwrap_or_default();
+            if vip.holder.is_some() || vip.problems.len() >= replicas || started.elapsed() > HOLDER_TIMEOUT {
+                break vip;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        };
+        warn_of_problems(&vip);
+        let error = match vip.holder {
+            Some(holder) => {
+                output::note(&format!("replica {holder} holds {ip}"));
+                return Ok(vip);
+            }
+            None if vip.problems.len() >= replicas => anyhow::anyhow!("no replica can hold {ip}"),
+            None => Failure::TimedOut(format!("no replica has taken {ip} within {HOLDER_TIMEOUT:?}")).into(),
+        };
+        Err(error).hint(format!("fix the cause and repeat this, or undo it: quiltd operator endpoint remove {ip}"))
     }
 
     fn add(&self, body: &NewName, output: &Output) -> anyhow::Result<()> {
@@ -153,8 +193,20 @@ fn kubeconfig_url<'a>(shared: &'a operators::Endpoint, name: &str) -> Option<&'a
 }
 
 fn table(shared: &operators::Endpoint) {
-    let row = |name: &String| vec![name.clone(), kubeconfig_url(shared, name).unwrap_or("-").to_owned()];
-    output::table(&["NAME", "IN KUBECONFIGS"], &shared.names.iter().map(row).collect::<Vec<_>>());
+    let columns = if shared.vip.is_some() { 3 } else { 2 };
+    let row = |name: &String| {
+        let vip = shared.vip.as_ref().filter(|vip| vip.ip == *name);
+        let holder = vip.map(|vip| vip.holder.map_or_else(|| "none known".to_owned(), |id| format!("replica {id}")));
+        [name.clone(), cell(kubeconfig_url(shared, name)), cell(holder)][..columns].to_vec()
+    };
+    output::table(&["NAME", "IN KUBECONFIGS", "HOLDER"][..columns], &shared.names.iter().map(row).collect::<Vec<_>>());
+    shared.vip.iter().for_each(warn_of_problems);
+}
+
+fn warn_of_problems(Vip { ip, problems, .. }: &Vip) {
+    for (id, problem) in problems {
+        output::note(&format!("warning: replica {id} cannot hold {ip}: {problem}"));
+    }
 }
 
 #[cfg(test)]
