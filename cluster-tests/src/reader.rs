@@ -34,10 +34,16 @@ const STOP_LIMIT: Duration = Duration::from_secs(30);
 /// The cluster of `one-machine.md`, for pages that use it without starting one.
 const DEV_CLUSTER: &str = "./scripts/dev --dir /tmp/quilt --restart\n";
 
-/// The page that sets up the control plane for pages that mention hosts without creating keys.
+/// The page that sets up the control plane for pages that mention hosts without starting one.
 const HOSTS_PAGE: &str = "docs/start/three-hosts.md";
 
 const HOSTS: u8 = 9;
+
+/// Gives each host what `cargo xtask dist` makes, with a link to the program `$1` in its place. `$2` is `install.sh`.
+const DIST: &str = r#"mkdir -p dist/quiltd/bin; cd dist; ln -s "$1" quiltd/bin/quiltd; cp "$2" .
+    for cpu in amd64 arm64; do tar czf quiltd-0-linux-$cpu.tar.gz quiltd; done; rm -r quiltd
+    sha256sum *.tar.gz > SHA256SUMS; for home in ../hosts/*/root; do cp -r . "$home/dist"; done"#;
+const INSTALL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/install.sh");
 
 /// The stand-ins for the programs that access and manage hosts.
 const HOST_PROGRAMS: &[(&str, &str)] = &[
@@ -156,6 +162,9 @@ impl Reader {
         for host in 1..=HOSTS {
             symlink(&quiltd, root.join(format!("hosts/{host}/usr/local/bin/quiltd")))?;
         }
+        let mut dist = std::process::Command::new("sh");
+        dist.current_dir(&root).args(["-ec", DIST, "sh"]).arg(&quiltd).arg(INSTALL);
+        ensure!(dist.status()?.success(), "cannot make the packages of the hosts");
         let kubectl = which(&binary::kubectl()?)?;
         symlink(&kubectl, root.join("bin/kubectl"))?;
         // `/tmp/quilt/env` sets its own. A page without it is about an installed quiltd.
@@ -199,7 +208,8 @@ impl Reader {
         if mentions(page, "/tmp/quilt") && !page.blocks.iter().any(starts_one) {
             self.block(&Block { line: 1, text: DEV_CLUSTER.into(), output: None }).await?;
         }
-        let makes_hosts = |block: &Block| block.text.contains("quiltd init ");
+        let makes_hosts =
+            |block: &Block| ["quiltd init ", "install.sh server)"].iter().any(|it| block.text.contains(it));
         if mentions(page, "root@") && !page.blocks.iter().any(makes_hosts) {
             let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(HOSTS_PAGE))?;
             self.each(&pages::read(HOSTS_PAGE, &text).0).await?;
@@ -305,10 +315,16 @@ impl Reader {
         (1..=HOSTS).map(log).filter(|path| path.exists()).collect()
     }
 
+    /// The services of the hosts, and the proxies that kubectl has started.
     fn services(&self) -> Vec<u32> {
-        let state = |host| self.places.root.join(format!("hosts/{host}/run/quiltd.pid"));
-        let process = |path: PathBuf| read(&path).trim().parse::<u32>().ok();
-        (1..=HOSTS).map(state).filter_map(process).filter(|process| is_alive(*process)).collect()
+        let root = &self.places.root;
+        let states = |host| ["quiltd", "quiltd-agent"].map(|unit| root.join(format!("hosts/{host}/run/{unit}.pid")));
+        let units = (1..=HOSTS).flat_map(states).filter_map(|path| read(&path).trim().parse().ok());
+        let flag = format!("--state-dir\0{}/", root.display());
+        let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        let proxies = processes.filter(|process| read(&process.path().join("cmdline")).contains(&flag));
+        let proxies = proxies.filter_map(|process| process.file_name().to_str()?.parse().ok());
+        units.chain(proxies).filter(|process| is_alive(*process)).collect()
     }
 
     /// Stops everything on the hosts and in the terminals, the last first. It is no error if one has ended early, since

@@ -51,7 +51,7 @@ pub async fn run(plan: Plan) -> Result<Vec<Row>> {
 /// The values of each row.
 async fn measure(plan: Plan, side: Side) -> Result<[Vec<f64>; 5]> {
     let hosts = Hosts::start(6).await?;
-    hosts.follow_page("docs/start/three-hosts.md").await?;
+    hosts.follow_page("docs/start/provisioning.md").await?;
     let (api, programs) = if side == Side::Agent {
         hosts.start_agents(&[4, 5], "").await?;
         ("https://10.0.0.1:6443 cp/admin.key", "^/usr/local/bin/quiltd agent")

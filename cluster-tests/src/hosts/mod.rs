@@ -123,7 +123,7 @@ impl Hosts {
         self.follow(pages.iter().find(|page| page.name == name).with_context(|| format!("no page {name}"))?).await
     }
 
-    /// Makes hosts nodes with real containers, in the built-in cluster of `three-hosts.md`. `registries` is added to their
+    /// Makes hosts nodes with real containers, in the built-in cluster of `provisioning.md`. `registries` is added to their
     /// `registries.yaml`.
     pub async fn start_agents(&self, hosts: &[u8], registries: &str) -> Result<()> {
         let hosts = hosts.iter().map(|n| format!("{n} ")).collect::<String>();

@@ -80,6 +80,7 @@ page_tests! {
     operate_audit: "docs/operate/audit.md",
     operate_budgets: "docs/operate/budgets.md",
     operate_chaos: "docs/operate/chaos.md",
+    operate_configuration: "docs/operate/configuration.md",
     operate_failover: "docs/operate/failover.md",
     operate_logins: "docs/operate/logins.md",
     operate_one_address: "docs/operate/one-address.md",
@@ -97,10 +98,11 @@ page_tests! {
     reference_quilt_api: "docs/reference/quilt-api.md",
     reference_service_accounts: "docs/reference/service-accounts.md",
     reference_simulation: "docs/reference/simulation.md",
-    start_agent_service: "docs/start/agent-service.md",
     start_agents: "docs/start/agents.md",
     start_daily_work: "docs/start/daily-work.md",
     start_envtest: "docs/start/envtest.md",
+    start_provisioning: "docs/start/provisioning.md",
+    start_setup: "docs/start/setup.md",
     start_three_hosts: "docs/start/three-hosts.md",
 }
 

@@ -11,7 +11,7 @@ use cluster_tests::hosts::Hosts;
 use cluster_tests::wait::until;
 use serde_json::{Value, json};
 
-const PAGES: [&str; 2] = ["docs/start/three-hosts.md", "docs/start/kubelets.md"];
+const PAGES: [&str; 2] = ["docs/start/provisioning.md", "docs/start/kubelets.md"];
 
 const REPLICAS: [u8; 3] = [1, 2, 3];
 const KUBELETS: [u8; 2] = [4, 5];

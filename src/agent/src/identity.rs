@@ -49,7 +49,7 @@ pub(crate) struct Registration {
 #[derive(Debug)]
 pub(crate) struct DataDirectory {
     path: PathBuf,
-    _lock: File,
+    _lock: Option<File>,
 }
 
 impl DataDirectory {
@@ -68,7 +68,12 @@ impl DataDirectory {
             .map_err(|_held| AgentError::DirectoryInUse { path: path.to_owned() })?;
         // Containers get paths below this one, and do not have the agent's working directory.
         let path = std::fs::canonicalize(path).map_err(AgentError::file(path))?;
-        Ok(Self { path, _lock: lock })
+        Ok(Self { path, _lock: Some(lock) })
+    }
+
+    /// For reading the directory of an agent that may be running.
+    pub(crate) fn without_lock(path: &Path) -> Self {
+        Self { path: path.to_owned(), _lock: None }
     }
 
     pub(crate) fn join(&self, name: &str) -> PathBuf {

@@ -55,6 +55,7 @@ mod requirements;
 mod reset;
 mod runtime;
 mod session;
+mod stored_node;
 mod streaming;
 mod sync;
 mod tokens;
@@ -68,6 +69,7 @@ pub use requirements::check_host;
 pub use reset::{Reset, remove_containers};
 pub use runtime::cri::images;
 pub use runtime::keeper;
+pub use stored_node::StoredNode;
 
 use std::future::Future;
 use std::net::SocketAddr;

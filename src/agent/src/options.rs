@@ -169,7 +169,9 @@ impl AgentOptions {
         }
     }
 
-    pub(crate) fn check(&self) -> Result<(), AgentError> {
+    /// # Errors
+    /// An option is invalid.
+    pub fn check(&self) -> Result<(), AgentError> {
         let refuse = |option, reason: &str| Err(AgentError::Option { option, reason: reason.to_owned() });
         if self.servers.is_empty() {
             return refuse("--server", "at least one server is required");

@@ -84,6 +84,12 @@ pub(crate) fn certificates(pem: &str) -> anyhow::Result<Vec<CertificateDer<'stat
     Ok(all)
 }
 
+/// Whether two files of CAs are of one control plane. A CA stays in the file for years after it was replaced.
+pub(crate) fn share_certificate(one_pem: &str, other_pem: &str) -> bool {
+    let [one, other] = [one_pem, other_pem].map(|pem| certificates(pem).unwrap_or_default());
+    one.iter().any(|certificate| other.contains(certificate))
+}
+
 pub(crate) fn private_key(pem: &str) -> anyhow::Result<rustls_pki_types::PrivateKeyDer<'static>> {
     use rustls_pki_types::pem::PemObject;
     rustls_pki_types::PrivateKeyDer::from_pem_slice(pem.as_bytes()).context("no private key in PEM format found")

@@ -17,6 +17,7 @@ mod header_limit;
 mod host;
 mod http;
 mod identity;
+mod input;
 mod join;
 mod kubeconfig;
 mod kv;
@@ -32,7 +33,6 @@ mod secret;
 mod signals;
 mod tls;
 
-use clap::Parser;
 use std::process::ExitCode;
 
 /// The release and the commit that it was built from.
@@ -50,7 +50,7 @@ fn main() -> ExitCode {
     }
     // One TLS backend for the whole process. It fails only if one is installed already.
     let _ = quilt_raft::crypto_provider().install_default();
-    let result = cli::StandIn::called().map_or_else(|| cli::run(cli::Cli::parse()), cli::StandIn::run);
+    let result = cli::StandIn::called().map_or_else(cli::run, cli::StandIn::run);
     let result = result.and_then(|()| match output::write_error() {
         None => Ok(()),
         Some(error) => Err(anyhow::anyhow!("cannot write to standard output: {error}")),

@@ -1,6 +1,8 @@
 //! Signals of the long-running commands: `quiltd server`, `agent` and `dev`.
 
 use std::io::IsTerminal;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::OnceLock;
 
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,6 +25,16 @@ pub(crate) fn handle_sighup() -> std::io::Result<()> {
     runtime.block_on(async { signal(SignalKind::hangup()).map(drop) })
 }
 
+/// Tells systemd that this service has started (sd_notify(3)).
+pub(crate) fn notify_ready() {
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
+    let name = socket.as_encoded_bytes().strip_prefix(b"@");
+    let address = name.map_or_else(|| SocketAddr::from_pathname(&socket), SocketAddr::from_abstract_name);
+    if let Err(error) = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address)) {
+        tracing::warn!(%error, "cannot notify systemd");
+    }
+}
+
 /// Completes when the process shall stop: on SIGTERM, on Ctrl-C, when the terminal it was started from closes, or, for
 /// a child of `quiltd dev`, when its standard input closes.
 pub(crate) async fn termination() {
@@ -40,7 +52,7 @@ pub(crate) async fn termination() {
     }
 }
 
-/// SIGHUP has two meanings. Sent by hand, it asks a service to reload its configuration, which quiltd does not do. Sent
+/// SIGHUP has two meanings. Sent by hand, it asks a service to reload its configuration. Sent
 /// because the terminal closed, it has to stop the process: nobody can press Ctrl-C any more.
 async fn terminal_closed() {
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return std::future::pending().await };
@@ -53,7 +65,7 @@ async fn terminal_closed() {
             return std::future::pending().await;
         }
         if FROM_TERMINAL.get() != Some(&true) || has_terminal() {
-            tracing::info!("ignoring SIGHUP: configuration is read at start only; restart to apply a change");
+            crate::config::reload();
         }
     }
 }

@@ -27,6 +27,9 @@ pub struct Status {
     pub scanned: Option<Verbatim<Scanned>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answered_by: Option<AnsweredBy>,
+    /// The replicas that have joined by token, and that the leader has yet to make voters.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub joining: Vec<u64>,
     /// Only on request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inactive: Option<Inactive>,

@@ -18,7 +18,7 @@ const AGENTS: [u8; 2] = [1, 2];
 
 async fn boot() -> Result<Hosts> {
     let hosts = Hosts::start(3).await?;
-    hosts.follow_page("docs/start/three-hosts.md").await?;
+    hosts.follow_page("docs/start/provisioning.md").await?;
     Ok(hosts)
 }
 

@@ -84,7 +84,7 @@ async fn dev_passes_a_firewall_and_cleans_up_after_its_death() -> Result<()> {
 async fn hosts_become_nodes_with_containers() -> Result<()> {
     let hosts = Hosts::start(5).await?;
     let before = [(4, hosts.run_on(4, STATE).await?), (5, hosts.run_on(5, STATE).await?)];
-    hosts.follow_page("docs/start/three-hosts.md").await?;
+    hosts.follow_page("docs/start/provisioning.md").await?;
     if let Err(error) = hosts.follow_page(NODES).await {
         return Err(error.context(hosts.logs(25).await));
     }

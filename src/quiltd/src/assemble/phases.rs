@@ -75,6 +75,7 @@ pub(super) async fn serve(
     }
     start_listeners(&mut tasks, listeners, &renewal, services, limits, floating);
     tasks.spawn_until_stop(renewal.keep_current());
+    crate::signals::notify_ready();
     tracing::info!(replica = options.id.0, listen = %options.listen, version = crate::VERSION, "replica is starting");
 
     let result = wait_for_end(options, &identity, &replica).await;

@@ -3,12 +3,15 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use anyhow::Context;
 use quilt_agent::{AgentError, AgentOptions, ContainerOptions, OnShutdown, Reset, RuntimeKind};
 
 use crate::cli::client::tls_address;
 use crate::cli::confirm::Confirm;
+use crate::config::Role;
 use crate::exit::{Failure, agent_error, hinted};
-use crate::{log, output, signals};
+use crate::tls::files;
+use crate::{http, output, signals};
 
 /// Hidden subcommand by which the agent starts the keeper of a container.
 pub(crate) const CONTAINER_KEEPER: &str = "container-keeper";
@@ -21,6 +24,7 @@ const DATA_DIR: &str = "/var/lib/quilt-agent";
 /// directory: after a restart it is the same node, and needs no join token.
 #[derive(Debug, clap::Args)]
 #[command(
+    mut_args(|flag| Role::Agent.add_variable(flag)),
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
     after_help = "Examples:\n  quiltd agent --server https://cp-1:6443,https://cp-2:6443 --cluster default --join-token-file join.token --ca ca.crt\n  quiltd agent --server https://cp-1:6443 --cluster default --join-token-file join.token --ca ca.crt --runtime cri\n  quiltd agent --server https://cp-1:6443 --cluster default --ca ca.crt --runtime simulated --data-dir /var/lib/quilt-agent"
@@ -28,6 +32,10 @@ const DATA_DIR: &str = "/var/lib/quilt-agent";
 pub(crate) struct Agent {
     #[command(subcommand)]
     command: Option<Command>,
+    /// Configuration file, whose keys are these flags; /etc/quiltd/agent.yaml by default. The files in agent.d beside it
+    /// override it.
+    #[arg(id = crate::config::FILE_FLAG, long = "config", value_name = "FILE")]
+    _config: Option<PathBuf>,
     /// URL of a replica's API; several are separated by commas, or the flag is repeated.
     #[arg(long, required = true, value_delimiter = ',', value_name = "URL", value_parser = tls_address)]
     server: Vec<String>,
@@ -173,8 +181,25 @@ impl Agent {
         if let Some(Command::Reset { data_dir, confirm }) = self.command {
             return reset(&data_dir, confirm);
         }
-        signals::handle_sighup()?;
-        log::start(directives)?;
+        super::start_service(directives)?;
+        let options = self.options()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        let result = runtime.block_on(quilt_agent::run(options, signals::termination()));
+        runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+        result.map_err(agent_error)
+    }
+
+    /// Finds what would keep the agent from starting, as far as that is possible while it runs.
+    pub(super) fn check(self) -> anyhow::Result<()> {
+        let options = self.options()?;
+        http::certificates(&files::read(&options.ca_file)?).context("--ca")?;
+        if options.runtime == RuntimeKind::Cri {
+            quilt_agent::check_host(&options.containers).map_err(agent_error)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn options(self) -> anyhow::Result<AgentOptions> {
         // Without a subcommand, clap requires both.
         let (cluster, ca) = (self.cluster.unwrap_or_default(), self.ca.unwrap_or_default());
         let mut options = AgentOptions::new(self.server, cluster, ca, self.data_dir);
@@ -194,10 +219,8 @@ impl Agent {
             Shutdown::Leave => OnShutdown::LeavePods,
             Shutdown::Stop => OnShutdown::StopPods,
         };
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let result = runtime.block_on(quilt_agent::run(options, signals::termination()));
-        runtime.shutdown_timeout(std::time::Duration::from_secs(1));
-        result.map_err(agent_error)
+        options.check().map_err(agent_error)?;
+        Ok(options)
     }
 }
 

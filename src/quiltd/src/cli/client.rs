@@ -17,9 +17,11 @@ use crate::tls::files;
 /// Default port of the API.
 pub(crate) const API_PORT: u16 = 6443;
 
+pub(crate) const DEFAULT_ADDRESS: &str = "https://127.0.0.1:6443";
+
 pub(crate) const LEADER_STATUS: &str = "/api/admin/status?from=leader";
 
-const ADMIN_KEY_PREFIX: &str = "qa_";
+pub(crate) const ADMIN_KEY_PREFIX: &str = "qa_";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Connection options")]
@@ -32,17 +34,18 @@ pub(crate) struct Connection {
         env = "QUILTD_ADDRESS",
         value_delimiter = ',',
         value_parser = address,
-        default_value = "https://127.0.0.1:6443",
+        default_value = DEFAULT_ADDRESS,
         value_name = "URL"
     )]
     pub(crate) address: Vec<String>,
-    /// CA certificate of the control plane, PEM.
+    /// CA certificate of the control plane, PEM. Without it, what quiltd login has stored is used.
     #[arg(long, global = true, env = "QUILTD_CA", value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
     /// File with the API key: the admin key, or for a tenant's clusters a key or token of the tenant.
     #[arg(long, global = true, env = "QUILTD_TOKEN_FILE", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// File with a tenant's API key, for what needs one while --token-file has the admin key.
+    /// File with a tenant's API key, for what needs one while --token-file has the admin key; without it, that is done
+    /// as the tenant default.
     #[arg(long, global = true, env = "QUILTD_TENANT_KEY_FILE", value_name = "FILE")]
     pub(crate) tenant_key_file: Option<PathBuf>,
     /// How long to wait for a response, such as 500ms, 5s or 2m.
@@ -53,6 +56,11 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    pub(crate) fn new(address: Vec<String>, ca: Option<PathBuf>, token_file: Option<PathBuf>) -> Self {
+        let (timeout, discovery) = (Duration::from_secs(15), DiscoveryOptions::default());
+        Self { address, ca, token_file, tenant_key_file: None, timeout, discovery }
+    }
+
     /// The same connection for requests that take up to `duration` on the server.
     pub(crate) fn with_extra_time(&self, duration: Duration) -> Self {
         Self { timeout: self.timeout.saturating_add(duration), ..self.clone() }
@@ -199,12 +207,8 @@ mod tests {
             Some(directory.join(name))
         };
         let connection = |token_file, tenant_key_file| Connection {
-            address: Vec::new(),
-            ca: None,
-            token_file,
             tenant_key_file,
-            timeout: Duration::from_secs(1),
-            discovery: DiscoveryOptions::default(),
+            ..Connection::new(Vec::new(), None, token_file)
         };
         let key = |connection: &Connection, path| connection.key(path).expect("readable");
         let both = connection(file("admin.key", "qa_a\n"), file("api.key", "qk_t\n"));

@@ -87,7 +87,27 @@ pub(crate) struct Kubeconfig {
 }
 
 impl Kubeconfig {
+    /// As with only `--failover`.
+    pub(super) fn with_failover(connection: Connection) -> Self {
+        Self {
+            cluster: None,
+            user: None,
+            groups: Vec::new(),
+            ttl: Duration::ZERO,
+            failover: true,
+            listen: None,
+            idle_timeout: Duration::from_secs(600),
+            command: Vec::new(),
+            connection,
+        }
+    }
+
     pub(crate) fn run(&self) -> anyhow::Result<()> {
+        output::line(self.render()?.trim_end());
+        Ok(())
+    }
+
+    pub(super) fn render(&self) -> anyhow::Result<String> {
         let Connection { ca, token_file, .. } = &self.connection;
         let ca = files::read(required(ca.as_deref(), "--ca FILE or QUILTD_CA")?)?;
         let token =
@@ -112,12 +132,11 @@ impl Kubeconfig {
         } else {
             (shared.or_else(|| addresses.into_iter().next()).context("--address URL is required")?, credential)
         };
-        output::line(render(&[("quilt".to_owned(), format!("{server}{path}"))], &ca, &credential).trim_end());
-        Ok(())
+        Ok(render(&[("quilt".to_owned(), format!("{server}{path}"))], &ca, &credential))
     }
 
     /// The URL of the control plane's shared name, and the URLs of its replicas, beginning with the given ones.
-    fn discover(&self) -> anyhow::Result<(Option<String>, Vec<String>)> {
+    pub(super) fn discover(&self) -> anyhow::Result<(Option<String>, Vec<String>)> {
         if self.connection.discovery.no_discovery {
             return Ok((None, self.connection.address.clone()));
         }

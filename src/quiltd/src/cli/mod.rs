@@ -2,11 +2,13 @@
 //! completions.
 
 mod agent;
+mod arguments;
 mod audit;
 mod backup_status;
 mod client;
 mod cluster;
 mod completions;
+mod config;
 mod confirm;
 mod dev;
 mod discovery;
@@ -17,9 +19,9 @@ mod follow;
 mod format;
 mod image;
 mod init;
-mod input;
 mod kubeconfig;
 mod listing;
+mod login;
 mod logins;
 mod man_pages;
 mod manifest;
@@ -32,6 +34,7 @@ mod reference;
 mod scope;
 mod server;
 mod session;
+mod setup;
 mod status;
 mod tenant;
 mod token;
@@ -42,7 +45,11 @@ mod workload;
 pub(crate) use agent::CONTAINER_KEEPER;
 pub(crate) use envtest::StandIn;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use std::path::PathBuf;
+
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+
+use crate::{input, log, output, signals};
 
 /// Highly available control plane for container hosts, with the Kubernetes API and the Quilt API.
 #[derive(Debug, Parser)]
@@ -62,7 +69,7 @@ pub(crate) struct Cli {
     command: Command,
 }
 
-const AFTER_HELP: &str = "Examples:\n  quiltd dev\n  quiltd status\n  quiltd workload create web --replicas 3 -- sleep 3600\n  \
+const AFTER_HELP: &str = "Examples:\n  quiltd dev\n  quiltd setup server\n  quiltd status\n  quiltd workload create web --replicas 3 -- sleep 3600\n  \
                           quiltd help operator snapshot restore\n\n\
                           Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 unavailable or no leader, \
                           5 refused as unsafe, 6 timeout.";
@@ -71,6 +78,9 @@ const AFTER_HELP: &str = "Examples:\n  quiltd dev\n  quiltd status\n  quiltd wor
 enum Command {
     Dev(dev::Dev),
     Envtest(envtest::Envtest),
+    Setup(setup::Setup),
+    Login(login::Login),
+    Config(config::Config),
     Init(init::Init),
     Server(server::Server),
     Agent(agent::Agent),
@@ -94,10 +104,56 @@ enum Command {
     Version(version::Version),
 }
 
-pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
+impl Cli {
+    /// Checks the configuration of a replica or an agent, and the files that it names, without starting it.
+    fn check(self) -> anyhow::Result<()> {
+        log::check(&self.log)?;
+        match self.command {
+            Command::Server(command) => command.check(),
+            Command::Agent(command) => command.check(),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Runs the command of this process.
+pub(crate) fn run() -> anyhow::Result<()> {
+    let matches = arguments::parse()?;
+    let (cli, inner) =
+        (Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()), arguments::innermost(&matches));
+    if matches!(cli.command, Command::Server(_) | Command::Agent(_))
+        && std::env::var_os(crate::config::CHECK_ONLY).is_some()
+    {
+        return cli.check();
+    }
+    let opens_data = matches!(cli.command, Command::Server(_) | Command::Operator(_));
+    let result = dispatch(cli, inner);
+    if opens_data
+        && let Ok(Some(data_dir)) = inner.try_get_one::<PathBuf>("data_dir")
+        && let Err(error) = setup::service::restore_owner(data_dir)
+    {
+        output::note(&format!("warning: {error:#}"));
+    }
+    result
+}
+
+/// The first steps of a replica and of an agent.
+fn start_service(directives: &str) -> anyhow::Result<()> {
+    signals::handle_sighup()?;
+    log::start(directives)?;
+    for warning in arguments::check_variables() {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
+}
+
+fn dispatch(cli: Cli, matches: &ArgMatches) -> anyhow::Result<()> {
     match cli.command {
         Command::Dev(command) => command.run(&cli.log),
         Command::Envtest(command) => command.run(),
+        Command::Setup(command) => command.run(matches),
+        Command::Login(command) => command.run(),
+        Command::Config(command) => command.run(),
         Command::Init(command) => command.run(),
         Command::Server(command) => command.run(&cli.log),
         Command::Agent(command) => command.run(&cli.log),

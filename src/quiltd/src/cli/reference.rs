@@ -39,8 +39,10 @@ fn page() -> Result<String, std::fmt::Error> {
             let names = command.get_positionals().map(|it| format!(" {}", it.get_id().as_str().to_uppercase()));
             commands.push_str(&format!("| `{words}{}` | {about} |\n", names.collect::<String>()));
         }
+        let is_own_option =
+            |it: &&Arg| !it.is_positional() && it.get_help_heading() != Some(super::setup::STORED_FLAGS);
         let (global, options): (Vec<&Arg>, Vec<&Arg>) =
-            command.get_arguments().filter(|it| !it.is_positional()).partition(|it| it.is_global_set());
+            command.get_arguments().filter(is_own_option).partition(|it| it.is_global_set());
         for row in global.into_iter().map(row) {
             if !shared.contains(&row) {
                 shared.push(row);

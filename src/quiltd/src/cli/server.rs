@@ -9,30 +9,35 @@ use quilt_proto::ReplicaId;
 
 use crate::assemble;
 use crate::assemble::peer_address::PeerAddress;
+use crate::audit::AuditLog;
 use crate::cli::audit::AuditFlags;
 use crate::cli::client::{API_PORT, tls_address};
 use crate::cli::logins::LoginFlags;
+use crate::config::Role;
 use crate::exit::Failure;
 use crate::host;
 use crate::identity::names;
 use crate::identity::owner::Owner;
 use crate::join::Joining;
-use crate::log;
-use crate::signals;
 
 pub(super) const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), API_PORT);
 pub(super) const PEER_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7443);
 
 /// Run a replica of the control plane.
 ///
-/// A single replica creates its certificates and keys at first start, and prints the admin key once. To start with
+/// A single replica creates its certificates and keys at first start, with the admin key in admin.key. To start with
 /// several replicas, give each the same --initial-cluster; it is ignored once a replica has data. To add a replica to a
 /// running control plane, use --join with a replica token.
 #[derive(Debug, clap::Args)]
 #[command(
+    mut_args(|flag| Role::Server.add_variable(flag)),
     after_help = "Examples:\n  quiltd server --data-dir /var/lib/quiltd\n  quiltd server --id 1 --data-dir /var/lib/quiltd --listen 10.0.0.1:6443 --peer-listen 10.0.0.1:7443 \\\n    --initial-cluster 1=10.0.0.1:7443,2=10.0.0.2:7443,3=10.0.0.3:7443\n  quiltd server --join https://10.0.0.1:6443 --token-file replica.token"
 )]
 pub(crate) struct Server {
+    /// Configuration file, whose keys are these flags; /etc/quiltd/config.yaml by default. The files in config.d beside it
+    /// override it.
+    #[arg(id = crate::config::FILE_FLAG, long = "config", value_name = "FILE")]
+    _config: Option<PathBuf>,
     /// ID of this replica; by default the one in its data directory, or 1. A replica that has lost its data needs a new
     /// ID.
     #[arg(long, env = "QUILTD_ID", value_parser = clap::value_parser!(u64).range(1..), value_name = "N")]
@@ -96,11 +101,21 @@ pub(crate) struct Server {
     audit: AuditFlags,
 }
 
-/// Parses a size such as `64KiB`.
+/// Parses a size such as `64KiB`, `64 Ki` or `1GB`.
 fn bytes(text: &str) -> Result<u64, String> {
-    const UNITS: [(&str, u64); 4] = [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("B", 1)];
+    const UNITS: [(&str, u64); 7] = [
+        ("ki", 1 << 10),
+        ("mi", 1 << 20),
+        ("gi", 1 << 30),
+        ("k", 1_000),
+        ("m", 1_000_000),
+        ("g", 1_000_000_000),
+        ("", 1),
+    ];
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let factor = UNITS.iter().find(|(name, _)| *name == unit).map(|(_, factor)| *factor);
+    let unit = unit.trim().to_lowercase();
+    let prefix = unit.strip_suffix('b').unwrap_or(&unit);
+    let factor = UNITS.iter().find(|(name, _)| !unit.is_empty() && *name == prefix).map(|(_, factor)| *factor);
     let size = factor.and_then(|factor| number.parse::<u64>().ok()?.checked_mul(factor));
     let expected = || "expected a size greater than zero, such as 64KiB, 256MiB or 1GiB".to_owned();
     size.filter(|size| *size > 0).ok_or_else(expected)
@@ -170,7 +185,7 @@ impl Server {
     }
 
     /// Who owns the data directory. A new replica joins first. Flags that contradict the owner are refused.
-    fn owner(&self) -> anyhow::Result<Option<Owner>> {
+    pub(super) fn owner(&self) -> anyhow::Result<Option<Owner>> {
         let joining = self.join.as_ref().zip(self.token_file.as_ref());
         match (Owner::of(&self.data_dir, joining.is_some())?, joining) {
             (None, None) => Ok(None),
@@ -189,9 +204,17 @@ impl Server {
         }
     }
 
+    /// Finds what would keep the replica from starting, as far as that is possible while it runs.
+    pub(super) fn check(self) -> anyhow::Result<()> {
+        if let Ok(Some(owner)) = Owner::of(&self.data_dir, self.join.is_some()) {
+            owner.check_id(self.id)?;
+        }
+        self.logins.open()?;
+        self.audit.options(&self.data_dir).map_or(Ok(()), |audit| AuditLog::new(&audit).map(drop))
+    }
+
     pub(crate) fn run(self, directives: &str) -> anyhow::Result<()> {
-        signals::handle_sighup()?;
-        log::start(directives)?;
+        super::start_service(directives)?;
         let owner = self.owner()?;
         let id = ReplicaId(self.id.unwrap_or_else(|| owner.as_ref().map_or(1, |owner| owner.replica.0)));
         let joined = owner.as_ref().and_then(|owner| owner.joined.as_ref());
@@ -245,6 +268,10 @@ mod tests {
             assert!(member(wrong).is_err(), "{wrong}");
         }
         assert_eq!((bytes("64KiB"), bytes("1GiB")), (Ok(64 << 10), Ok(1 << 30)));
+        assert_eq!(
+            ["2 GiB", "2Gi", "2gib", "2GB", "2B"].map(bytes),
+            [2 << 30, 2 << 30, 2 << 30, 2_000_000_000, 2].map(Ok)
+        );
         assert!(["0B", "64", "KiB", "1.5GiB", "99999999999GiB"].iter().all(|wrong| bytes(wrong).is_err()));
         assert!(loopback("10.0.0.1:8080").is_err());
         assert!(reachable("0.0.0.0:6443").is_err() && reachable("10.0.0.1:6443").is_ok());

@@ -4,17 +4,18 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Once};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use quilt_agent::replicas::{FRESH, Replica, Replicas, Unreachable};
 use quilt_types::request_body;
+use quilt_types::tenants::{NewToken, Token};
 use reqwest::{Method, StatusCode, header};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::cli::client::{Connection, is_quilt_route};
+use crate::cli::client::{ADMIN_KEY_PREFIX, Connection, is_quilt_route, whole_seconds};
 use crate::exit::{self, Failure};
 pub(crate) use crate::http::Limit;
 use crate::{http, output};
@@ -24,8 +25,12 @@ const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The longest that a request waits until the limits of its user allow it again.
 const LIMITED_MAX: Duration = Duration::from_secs(120);
+/// How long a token of the tenant `default` is valid. What is created with it expires with it, so a write gets the most.
+const READ_TOKEN_TTL: Duration = Duration::from_secs(600);
+const WRITE_TOKEN_TTL: Duration = Duration::from_secs(86_400);
 /// Its response is the view of the replica that is asked, which need not be ready.
 const STATUS: &str = "/api/admin/status";
+const TENANT_TOKENS: &str = "/api/admin/tenants/default/tokens";
 
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'a> {
@@ -52,6 +57,8 @@ pub(crate) struct Session {
     persists: Cell<bool>,
     pause: Cell<Duration>,
     warned: RefCell<BTreeSet<String>>,
+    /// A token of the tenant `default`, and when it expires.
+    tenant_token: RefCell<Option<(String, Instant)>>,
 }
 
 /// What a response says about the limit of its user.
@@ -106,6 +113,7 @@ impl Session {
             persists,
             pause,
             warned: RefCell::default(),
+            tenant_token: RefCell::default(),
         })
     }
 
@@ -193,12 +201,28 @@ impl Session {
         self.pause.get()
     }
 
+    /// The routes of tenants take no admin key. With only that, they are called with a token of the tenant `default`.
+    async fn choose_key(&self, method: &Method, path: &str) -> anyhow::Result<Option<String>> {
+        let key = self.connection.key(path)?;
+        if !is_quilt_route(path) || !key.as_deref().is_some_and(|key| key.starts_with(ADMIN_KEY_PREFIX)) {
+            return Ok(key);
+        }
+        let (now, ttl) = (Instant::now(), if method == Method::GET { READ_TOKEN_TTL } else { WRITE_TOKEN_TTL });
+        if let Some((token, _)) = self.tenant_token.borrow().as_ref().filter(|(_, expiry)| *expiry > now + ttl / 2) {
+            return Ok(Some(token.clone()));
+        }
+        let body = NewToken { ttl_secs: Some(whole_seconds(ttl)) };
+        let Token { token, .. } = Box::pin(self.request(&Method::POST, TENANT_TOKENS, &body)).await?;
+        self.tenant_token.replace(Some((token.clone(), now + ttl)));
+        Ok(Some(token))
+    }
+
     async fn send_once(&self, request: &Request<'_>) -> anyhow::Result<reqwest::Response> {
         let Request { method, path, body, accept } = *request;
-        let key = self.connection.key(path)?;
+        let key = self.choose_key(method, path).await?;
         // By this key a replica recognizes a request that another one has executed, so it can be sent again.
         let id = (*method == Method::POST && is_quilt_route(path)).then(|| uuid::Uuid::new_v4().to_string());
-        let is_repeatable = *method == Method::GET || id.is_some();
+        let is_repeatable = *method == Method::GET || id.is_some() || path == TENANT_TOKENS;
         let mut tried = Vec::new();
         // The outcome if no other replica does better. A response says more than the lack of one.
         let (mut refusal, mut failure) = (None, None);

@@ -16,6 +16,8 @@ use crate::tls::validity::{self, Validity};
 
 /// Pause between two requests of `--wait` and `--watch`.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// `--wait` does not wait for a joining replica that has been silent for this long.
+const JOINING_SILENT_MS: u64 = 5_000;
 
 /// Show the health of the control plane, its leader, and the progress of each replica.
 ///
@@ -122,6 +124,10 @@ fn obstacle(status: &status::Status, committed: &mut Option<u64>) -> Option<Stri
     let committed = *committed.get_or_insert(status.committed_index);
     if let Some(behind) = status.members.iter().find(|member| member.voter && member.matched_index < Some(committed)) {
         return Some(format!("replica {} has not caught up", behind.id));
+    }
+    let answers = |member: &Member| member.last_contact_ms.is_some_and(|ms| ms < JOINING_SILENT_MS);
+    if let Some(new) = status.members.iter().find(|it| !it.voter && status.joining.contains(&it.id) && answers(it)) {
+        return Some(format!("replica {} does not vote yet", new.id));
     }
     status.answered_by.as_ref().filter(|asked| !asked.ready).map(|asked| format!("replica {} is not ready", asked.id))
 }

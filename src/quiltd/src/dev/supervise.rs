@@ -12,6 +12,7 @@ use anyhow::Context;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
+use crate::config::{FILE_FLAG, Role};
 use crate::dev::Options;
 use crate::dev::layout::{AgentLayout, Layout, ReplicaLayout};
 use crate::dev::manifest::Manifest;
@@ -108,6 +109,8 @@ impl Child {
             .args(&self.arguments)
             .envs(&self.environment)
             .env(STOP_WITH_STDIN, "1")
+            // The files in /etc/quiltd are for the services of this host.
+            .envs([Role::Server, Role::Agent].map(|role| (role.variable(FILE_FLAG), "/dev/null")))
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log)

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use bytes::Bytes;
+use quilt_api::roster::{Roster, Standing};
 use quilt_raft::{Contact, Handler, Replica, Role, Status};
 use quilt_types::status::{self, About, AnsweredBy};
 use serde::Deserialize;
@@ -60,6 +61,9 @@ pub(super) async fn status(
     let mut document = document.unwrap_or_else(|| self::document(&replica.status()));
     add_feature_levels(&mut document, &replica.status());
     document.answered_by = Some(AnsweredBy { id: replica.id().0, ready: operator.api.is_ready().await });
+    let roster = Roster::entries(&replica.own_view()).unwrap_or_default();
+    document.joining =
+        roster.iter().filter(|entry| entry.standing == Standing::Joining).map(|entry| entry.id).collect();
     if parameters.inactive {
         let (replica, view) = (replica.clone(), replica.own_view());
         let counting = tokio::task::spawn_blocking(move || inactive::count(&replica, &view));
