@@ -70,6 +70,8 @@ pub(crate) struct ApiResponse<T> {
     pub(crate) etag: Option<String>,
     /// SHA-256 of the current CA file of the control plane, in responses to heartbeats.
     pub(crate) ca_sha256: Option<String>,
+    /// A request to restart, in responses to heartbeats.
+    pub(crate) restart: Option<String>,
     /// Empty unless the status is 2xx.
     pub(crate) body: T,
     /// Empty unless the status is 4xx.
@@ -220,6 +222,7 @@ impl ControlPlane {
         let failure = |reason: String| Failure { may_have_applied: true, reason };
         let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let (etag, ca_sha256) = (header(header::ETAG.as_str()), header(CA_HEADER));
+        let restart = header(quilt_types::restart::HEADER);
         let mut bytes = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| failure(root_cause(&error)))? {
             if bytes.len() + chunk.len() > RESPONSE_BYTES_MAX {
@@ -234,7 +237,7 @@ impl ControlPlane {
             let invalid = |error| failure(format!("HTTP status {status} with invalid JSON: {error}"));
             body = serde_json::from_slice(&bytes).map_err(invalid)?;
         }
-        Ok(ApiResponse { status: status.as_u16(), etag, ca_sha256, body, refusal })
+        Ok(ApiResponse { status: status.as_u16(), etag, ca_sha256, restart, body, refusal })
     }
 }
 

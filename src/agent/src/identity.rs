@@ -8,6 +8,7 @@
 //! kubelet.{crt,key}  the certificate of the kubelet endpoint
 //! gateway.port       the port at which containers reach the API
 //! replicas.json      the replicas that the agent has learned
+//! restart            the last request to restart
 //! finished/          the last reports of pods that have finished and were deleted
 //! pods/<uid>/        a pod: its state, its volumes and its logs
 //! ```

@@ -230,8 +230,13 @@ async fn serve(
     tasks.spawn(pods.clone().clean_up());
     let health = monitor.start(pods.clone());
 
+    let mut on_shutdown = options.on_shutdown;
     let result = tokio::select! {
-        () = heartbeat::run(session.clone(), &node, &pods, health, &mut trust, options.heartbeat) => Ok(()),
+        () = heartbeat::run(session.clone(), &node, &pods, health, &mut trust, options) => {
+            // The agent restarts, unless its node was removed.
+            on_shutdown = OnShutdown::LeavePods;
+            Ok(())
+        }
         result = sync.run() => result,
         () = &mut shutdown => Ok(()),
     };
@@ -240,7 +245,7 @@ async fn serve(
         Ok(()) if session.is_removed() => Err(AgentError::NodeRemoved { name: session.node_name().to_owned() }),
         other => other,
     };
-    match (&result, options.on_shutdown) {
+    match (&result, on_shutdown) {
         (Err(AgentError::NodeRemoved { .. }), _) => {
             warn!(node = %session.node_name(), "the node was removed from its cluster: stopping its pods");
             sync.stop_all().await;

@@ -50,6 +50,8 @@ impl Default for RestartBackoff {
     }
 }
 
+pub(crate) type PrepareRestart = fn() -> futures::future::BoxFuture<'static, Result<(), String>>;
+
 #[derive(Debug, Clone)]
 pub struct AgentOptions {
     /// URLs of the control plane's replicas (`https://host:6443`), at least one.
@@ -73,6 +75,8 @@ pub struct AgentOptions {
     /// Labels of the node.
     pub labels: BTreeMap<String, String>,
     pub on_shutdown: OnShutdown,
+    /// Called when the control plane asks for a restart. If it succeeds, the agent ends and leaves its pods running.
+    pub prepare_restart: Option<PrepareRestart>,
     /// `PATH` of containers that do not set one.
     pub search_path: String,
     /// Reported as the version of the node.
@@ -159,6 +163,7 @@ impl AgentOptions {
             metrics_listen: None,
             labels: BTreeMap::new(),
             on_shutdown: OnShutdown::default(),
+            prepare_restart: None,
             search_path: SEARCH_PATH.to_owned(),
             version: format!("quilt-agent/{}", env!("CARGO_PKG_VERSION")),
             heartbeat: Duration::from_secs(10),

@@ -77,10 +77,18 @@ impl Session {
         Ok(self.send(ApiRequest::get(self.path("/allocation"))).await?.body)
     }
 
-    /// `ca_sha256` is that of the agent's CA file. Returns that of the current one, if the replica reports it.
-    pub(crate) async fn heartbeat(&self, body: &Heartbeat, ca_sha256: &str) -> Result<Option<String>, SessionError> {
-        let request = ApiRequest::post(self.path("/heartbeat"), body).header(CA_HEADER, ca_sha256);
-        Ok(self.send::<Success>(request).await?.ca_sha256)
+    /// `ca_sha256` is that of the agent's CA file. `restart` is what became of the last request to restart.
+    pub(crate) async fn heartbeat(
+        &self,
+        body: &Heartbeat,
+        ca_sha256: &str,
+        restart: Option<&str>,
+    ) -> Result<ApiResponse<Success>, SessionError> {
+        let mut request = ApiRequest::post(self.path("/heartbeat"), body).header(CA_HEADER, ca_sha256);
+        if let Some(restart) = restart {
+            request = request.header(quilt_types::restart::HEADER, restart);
+        }
+        self.send(request).await
     }
 
     /// Long-polls the placements of this node. The response arrives once they differ from `etag`, or after half a

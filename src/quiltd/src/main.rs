@@ -29,6 +29,7 @@ mod output;
 #[cfg(test)]
 mod reference;
 mod response_body;
+mod restart;
 mod secret;
 mod signals;
 mod tls;
@@ -51,6 +52,7 @@ fn main() -> ExitCode {
     // One TLS backend for the whole process. It fails only if one is installed already.
     let _ = quilt_raft::crypto_provider().install_default();
     let result = cli::StandIn::called().map_or_else(cli::run, cli::StandIn::run);
+    let result = result.and_then(|()| restart::program::execute_if_requested());
     let result = result.and_then(|()| match output::write_error() {
         None => Ok(()),
         Some(error) => Err(anyhow::anyhow!("cannot write to standard output: {error}")),

@@ -17,6 +17,7 @@ pub mod manifests;
 pub mod network;
 pub mod nodes;
 pub mod operators;
+pub mod restart;
 pub mod service;
 pub mod status;
 pub mod support;

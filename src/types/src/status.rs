@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::backups::BackupStatus;
+use crate::restart::RestartReport;
 use crate::{Object, Verbatim};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -18,6 +19,7 @@ pub struct Status {
     pub leader: Option<u64>,
     pub committed_index: u64,
     pub revision: u64,
+    pub cluster_time_ms: u64,
     pub failures_tolerated: u64,
     pub removed: bool,
     pub members: Vec<Member>,
@@ -73,8 +75,7 @@ pub struct About {
     pub root_key_alarm: Option<String>,
     /// About the floating address.
     pub address_alarm: Option<String>,
-    /// Whether it keeps the feature level from rising.
-    pub holds_level: bool,
+    pub restart: Option<RestartReport>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

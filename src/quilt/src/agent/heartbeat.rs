@@ -15,6 +15,7 @@ use quilt_objects::{place, well_known};
 use quilt_proto::leader_service::NodeName;
 use quilt_raft::{Feature, View};
 use quilt_types::agents::Heartbeat;
+use quilt_types::restart;
 use serde_json::{Map, Value};
 
 use crate::Quilt;
@@ -48,6 +49,12 @@ fn ca_of(headers: &HeaderMap) -> Option<&str> {
     Digest::from_hex(text).map(|_| text)
 }
 
+/// What became of the last request to restart, if the agent takes such requests.
+fn restart_of(headers: &HeaderMap) -> Option<Value> {
+    let text = headers.get(restart::HEADER)?.to_str().ok()?;
+    Some(text.get(..restart::HEADER_BYTES_MAX).unwrap_or(text).into())
+}
+
 pub(crate) async fn heartbeat(
     quilt: &Quilt,
     call: &Call<'_>,
@@ -77,6 +84,7 @@ pub(crate) async fn heartbeat(
         if let Some(ca) = ca {
             place::set(node, &["metadata", "annotations", well_known::CA_SHA256], ca);
         }
+        place::set_or_remove(node, &["metadata", "annotations", restart::ANNOTATION], restart_of(call.headers));
         apply_state(state, node, &now);
         if *node != before {
             // A new leader, which has received no heartbeats yet, sees by this that the agent is alive.

@@ -121,6 +121,7 @@ impl UnchangedHeartbeats {
     fn hash(&self, headers: &HeaderMap, body: &Map<String, Value>) -> Option<u64> {
         let mut hasher = self.hasher.build_hasher();
         headers.get(CA_HEADER).map(HeaderValue::as_bytes).hash(&mut hasher);
+        headers.get(quilt_types::restart::HEADER).map(HeaderValue::as_bytes).hash(&mut hasher);
         for (field, value) in body.iter().filter(|(field, _)| *field != METRICS) {
             if field == field!(NodeReport.usage) {
                 let valid = value.as_object().is_some_and(|usage| usage.values().all(Value::is_string));

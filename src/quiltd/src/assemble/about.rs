@@ -17,6 +17,7 @@ const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(api: Arc<Api>, memory: Arc<ClusterMemory>, workers: Workers, data_dir: std::path::PathBuf) {
     let mut read = (Instant::now(), certificates::of(&data_dir));
+    let mut restart = workers.restarts.watch_report();
     loop {
         if read.0.elapsed() >= CERTIFICATES_INTERVAL {
             read = (Instant::now(), certificates::of(&data_dir));
@@ -32,10 +33,10 @@ pub(super) async fn run(api: Arc<Api>, memory: Arc<ClusterMemory>, workers: Work
             backups: Some(workers.backups.status()),
             root_key_alarm: workers.root_rotation.alarm(),
             address_alarm: workers.floating.alarm(),
-            holds_level: workers.level_hold.is_set(),
+            restart: Some(restart.borrow_and_update().clone()),
         };
         api.replica.describe(json!(about).to_string());
-        tokio::time::sleep(UPDATE_INTERVAL).await;
+        let _due = tokio::time::timeout(UPDATE_INTERVAL, restart.changed()).await;
     }
 }
 

@@ -94,6 +94,7 @@ const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
 /// Runs a replica until it is stopped by a signal or fails. If its state or log is found corrupt, it is started again
 /// within this process: starting repairs both.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+    crate::restart::program::locate();
     let connections = ConnectionLimits::with_files(host::raise_open_files());
     // Large requests are parsed on threads of their own. So are the objects that controllers read, which can be as large.
     let (parsers, controllers) = (threads("parse")?, threads("controllers")?);

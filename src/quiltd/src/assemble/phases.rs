@@ -51,8 +51,10 @@ pub(super) async fn serve(
     let audit_log = options.audit.as_ref().map(AuditLog::new).transpose()?;
     // Ports come first: a replica that cannot be reached is not started.
     let (mut listeners, peer_listener) = bind_ports(options).await?;
-    let home = open_data_dir(options, &identity)?;
     let hold = LevelHold::default();
+    // With existing data, the level rises only when `Restarts` allows it.
+    hold.set(!matches!(Home::identity_of(&options.data_dir), Ok(None)));
+    let home = open_data_dir(options, &identity)?;
     let Some(replica) = open_replica(options, &identity, &home, &hold, peer_listener).await? else { return Ok(()) };
     let renewal = Renewal::start(&replica, &identity, &options.data_dir, options.own_names())?;
     if options.start == Start::Bootstrap && !replica.admin().is_initialized().await? {
@@ -68,17 +70,16 @@ pub(super) async fn serve(
     let workers = start_workers(&mut tasks, options, &api, &home, hold);
     tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, workers.clone(), options.data_dir.clone()));
     start_housekeeping(&mut tasks, options, &identity, &api);
-    let floating = Arc::clone(&workers.floating);
-    let services = start_services(&mut tasks, options, &identity, &api, &home, workers);
+    let services = start_services(&mut tasks, options, &identity, &api, &home, workers.clone());
     if let Some(listener) = listeners.metrics.take() {
         tasks.spawn_until_stop(operator::metrics::serve(listener, Arc::clone(&api)));
     }
-    start_listeners(&mut tasks, listeners, &renewal, services, limits, floating);
+    start_listeners(&mut tasks, listeners, &renewal, services, limits, Arc::clone(&workers.floating));
     tasks.spawn_until_stop(renewal.keep_current());
     crate::signals::notify_ready();
     tracing::info!(replica = options.id.0, listen = %options.listen, version = crate::VERSION, "replica is starting");
 
-    let result = wait_for_end(options, &identity, &replica).await;
+    let result = wait_for_end(options, &identity, &replica, &workers).await;
     shut_down(&api, tasks, home, result).await
 }
 
@@ -221,6 +222,7 @@ fn start_workers(tasks: &mut Tasks, options: &Options, api: &Arc<Api>, home: &Ho
     let workers = Workers::new(api, home, options.listen, level_hold);
     tasks.spawn_until_stop(Arc::clone(&workers.backups).run());
     tasks.spawn_until_stop(Arc::clone(&workers.root_rotation).run());
+    tasks.spawn_until_stop(Arc::clone(&workers.restarts).run());
     workers
 }
 
@@ -285,6 +287,8 @@ fn start_services(
     workers: Workers,
 ) -> Services {
     let mut quilt = quilt_native_api::mount(Arc::clone(api));
+    let ask_agent = axum::middleware::from_fn_with_state(Arc::clone(&workers.restarts), operator::restart::ask_agent);
+    quilt.router = quilt.router.layer(ask_agent);
     quilt.router = quilt.router.merge(operator::router(api, home, &identity.first_objects.admin_key_sha256, workers));
     let kv = matches!(options.kv_api, KvApi::On).then(|| {
         let credentials = Credentials::new(api.replica.clone());
@@ -314,14 +318,20 @@ fn start_listeners(
     tasks.spawn_watching(|stopping| listener::serve(listeners.tls, Some(acceptor), services, connections, stopping));
 }
 
-/// Waits for a signal to stop. An error means that data is at risk or an invariant is broken.
-async fn wait_for_end(options: &Options, identity: &ReplicaIdentity, replica: &Replica) -> anyhow::Result<()> {
+/// Waits for a signal or a restart. An error means that data is at risk or an invariant is broken.
+async fn wait_for_end(
+    options: &Options,
+    identity: &ReplicaIdentity,
+    replica: &Replica,
+    workers: &Workers,
+) -> anyhow::Result<()> {
     let check_address = async {
         options.peer.check(replica, options.peer_address()).await;
         std::future::pending().await
     };
     tokio::select! {
         () = termination() => Ok(()),
+        () = workers.restarts.wait_for_turn() => Ok(()),
         reason = replica.stopped() => Err(anyhow::anyhow!("replica {} has failed: {reason}", options.id)),
         error = root_key::guard(&identity.root_key, replica, &options.data_dir) => Err(error),
         never = check_address => never,

@@ -209,6 +209,7 @@ impl Agent {
         options.kubelet_port = self.kubelet_port;
         options.metrics_listen = self.metrics_listen;
         options.keeper = Some(vec![std::env::current_exe()?.into(), CONTAINER_KEEPER.into()]);
+        crate::restart::program::offer_to_agent(&mut options);
         options.runtime = match self.runtime {
             Runtime::Process => RuntimeKind::Process,
             Runtime::Simulated => RuntimeKind::Simulated,

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quilt_types::Verbatim;
+use quilt_types::restart::{Roll, Stop};
 use quilt_types::status::{self, FeatureLevels, Member, Scanned};
 
 use crate::cli::client::{Connection, LEADER_STATUS, duration};
@@ -12,6 +13,7 @@ use crate::exit::{self, Failure, hinted};
 use crate::operator::certificates::reported;
 use crate::operator::inactive;
 use crate::output;
+use crate::restart::plan;
 use crate::tls::validity::{self, Validity};
 
 /// Pause between two requests of `--wait` and `--watch`.
@@ -161,18 +163,57 @@ fn table(status: &status::Status) {
         output::line(&format!("alarm: {alarm}"));
     }
     peers(status);
-    let lines = [feature_level(status), super::backup_status::line(status), certificates(status), history(status)]
-        .into_iter()
-        .flatten();
+    let lines = [
+        restart(status),
+        feature_level(status),
+        super::backup_status::line(status),
+        certificates(status),
+        history(status),
+    ]
+    .into_iter()
+    .flatten();
     let lines = lines.chain(status.inactive.iter().flat_map(inactive::lines));
     lines.chain(status.scanned.as_deref().map(scanned)).for_each(|line| output::line(&line));
 }
 
-/// The feature level in force, and the replicas that hold back the next one.
-fn feature_level(status: &status::Status) -> Option<String> {
+/// Such as `2 of 3 replicas` or `3 replicas and 5 agents`.
+pub(crate) fn count_restarted(roll: &Roll) -> String {
+    let replicas = output::counted(roll.replicas.len() as u64, "replica", "replicas");
+    let done = roll.replicas.iter().filter(|step| step.is_done).count();
+    match &roll.agents {
+        _ if done < roll.replicas.len() => format!("{done} of {replicas}"),
+        Some(agents) => format!("{replicas} and {}", output::counted(agents.restarted, "agent", "agents")),
+        None => replicas,
+    }
+}
+
+/// A rolling restart that is running or has failed.
+fn restart(status: &status::Status) -> Option<String> {
+    let roll = plan::collect_state(status).roll.filter(|roll| !plan::is_complete(roll))?;
+    let next = match (&roll.stopped, plan::next_replica(&roll)) {
+        (Some(Stop::Cancelled), _) => return None,
+        (Some(Stop::Failed(reason)), _) => format!("stopped: {}", output::printable(reason)),
+        (None, Some(step)) if step.instance.is_none() => {
+            format!("replica {} is next, and needs quiltd operator restart --resume", step.id)
+        }
+        (None, Some(step)) => format!("replica {} is next", step.id),
+        (None, None) => "agents are next".to_owned(),
+    };
+    Some(format!("restart: {} done; {next}", count_restarted(&roll)))
+}
+
+/// The feature level in force, and what holds back the next one.
+pub(crate) fn feature_level(status: &status::Status) -> Option<String> {
     let FeatureLevels { in_force, highest_supported: highest, held_back_by } = status.feature_level.as_deref()?;
+    if plan::collect_state(status).hold.is_held {
+        return Some(format!("feature level: {in_force}, held until quiltd operator finalize"));
+    }
     if in_force >= highest {
         return Some(format!("feature level: {in_force}"));
+    }
+    let leader = status.leader.and_then(|id| plan::report_of(plan::find_member(status, id)?));
+    if let Some(error) = leader.and_then(|leader| leader.backup_error.as_ref()).filter(|_| held_back_by.is_empty()) {
+        return Some(format!("feature level: {in_force}; level {highest} waits for a backup: {error}"));
     }
     let held_back_by: Vec<String> = held_back_by.iter().map(u64::to_string).collect();
     Some(match held_back_by.as_slice() {
@@ -223,24 +264,32 @@ pub(crate) fn peers(status: &status::Status) {
     );
 }
 
-fn row(status: &status::Status, replica: &Member) -> Vec<String> {
-    let role = match (Some(replica.id) == status.leader, replica.voter) {
+pub(crate) fn role(status: &status::Status, replica: &Member) -> &'static str {
+    match (Some(replica.id) == status.leader, replica.voter) {
         (true, _) => "leader",
         (false, true) => "voter",
         (false, false) => "learner",
-    };
+    }
+}
+
+pub(crate) fn version(replica: &Member) -> String {
     let about = replica.about.as_deref();
     let commit = about.and_then(|about| about.commit.as_ref()).map(|commit| format!("+{commit}")).unwrap_or_default();
+    cell(about.map(|about| format!("{}{commit}", about.version)))
+}
+
+fn row(status: &status::Status, replica: &Member) -> Vec<String> {
+    let about = replica.about.as_deref();
     vec![
         replica.id.to_string(),
         cell(Some(&replica.address)),
-        role.to_owned(),
+        role(status, replica).to_owned(),
         cell(replica.term),
         cell(replica.applied_index),
         cell(replica.lag_entries.map(|lag| output::counted(lag, "entry", "entries"))),
         cell(replica.last_contact_ms.map(|ms| format!("{ms} ms"))),
         log_sync(replica),
-        cell(about.map(|about| format!("{}{commit}", about.version))),
+        version(replica),
         cell(replica.feature_level),
         cell(about.and_then(|about| about.disk_free_percent).map(|percent| format!("{percent} %"))),
     ]

@@ -15,8 +15,12 @@ impl Version {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let quiltd = env!("CARGO_PKG_VERSION");
         let kubernetes = concat!("v1.36.0+quilt.", env!("CARGO_PKG_VERSION"));
-        let versions =
-            serde_json::json!({ "quiltd": quiltd, "commit": env!("QUILTD_COMMIT"), "kubernetes": kubernetes });
+        let versions = serde_json::json!({
+            "quiltd": quiltd,
+            "commit": env!("QUILTD_COMMIT"),
+            "kubernetes": kubernetes,
+            "feature_level": quilt_raft::FEATURE_LEVEL_SUPPORTED,
+        });
         self.output.show(&versions, |_| {
             output::line(&format!("quiltd {}", crate::VERSION));
             output::line(&format!("kubernetes {kubernetes}"));

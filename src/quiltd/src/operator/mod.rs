@@ -13,6 +13,7 @@ mod members;
 pub(crate) mod metrics;
 pub(crate) mod queue;
 mod refusal;
+pub(crate) mod restart;
 pub(crate) mod status;
 mod support;
 
@@ -41,17 +42,18 @@ pub(crate) struct Workers {
     pub(crate) backups: Arc<Backups>,
     pub(crate) root_rotation: Arc<RootRotation>,
     pub(crate) floating: Arc<FloatingAddress>,
-    pub(crate) level_hold: LevelHold,
+    pub(crate) restarts: Arc<restart::Restarts>,
 }
 
 impl Workers {
     /// `listen` is the address of the API.
     pub(crate) fn new(api: &Arc<Api>, home: &Home, listen: SocketAddr, level_hold: LevelHold) -> Self {
+        let backups = Backups::new(api, home);
         Self {
-            backups: Backups::new(api, home),
+            restarts: restart::Restarts::new(api, home, Arc::clone(&backups), level_hold),
+            backups,
             root_rotation: RootRotation::new(api, home.dir()),
             floating: FloatingAddress::new(api, listen),
-            level_hold,
         }
     }
 }
@@ -100,6 +102,7 @@ pub(crate) fn router(api: &Arc<Api>, home: &Home, admin_key_sha256: &str, worker
         .merge(backup::routes())
         .merge(endpoint::routes())
         .merge(keys::routes())
+        .merge(restart::routes())
         .merge(support::routes())
         .with_state(state)
 }

@@ -6,8 +6,10 @@ use std::ops::ControlFlow;
 use quilt_objects::well_known;
 use quilt_proto::KeyPrefix;
 use quilt_raft::{ReadError, View};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::Roster;
 use crate::store::TENANT_RANGE_GROUP;
 use crate::store::{corrupt, visit};
 
@@ -44,36 +46,48 @@ struct Metadata {
 /// # Errors
 /// When `view` cannot be read.
 pub fn agents_without(view: &View, ca: &str) -> Result<AgentsWithout, ReadError> {
-    let mut clusters = Vec::new();
-    if let Ok(prefix) = KeyPrefix::resource("", TENANT_RANGE_GROUP, "clusters") {
-        visit(view, &prefix, |key, _| {
-            clusters.push(key.parts().name.to_owned());
-            Ok(ControlFlow::Continue(()))
-        })?;
-    }
     let mut found = AgentsWithout::default();
-    for cluster in clusters {
-        let Ok(prefix) = KeyPrefix::resource(&cluster, "", "nodes") else { continue };
-        let read = visit(view, &prefix, |key, record| {
-            let node: Node = serde_json::from_slice(&record.value).map_err(|error| corrupt(key, &error))?;
-            let Metadata { name, labels, annotations } = node.metadata;
-            if labels.get(well_known::AGENT).is_none_or(|agent| agent != "true") {
-                return Ok(ControlFlow::Continue(()));
-            }
-            found.agents += 1;
-            if annotations.get(well_known::CA_SHA256).is_none_or(|own| own != ca) {
-                found.without += 1;
-                if found.named.len() < NAMED_MAX {
-                    found.named.push(format!("{cluster}/{name}"));
-                }
-            }
-            Ok(ControlFlow::Continue(()))
-        });
-        match read {
-            // The cluster is being deleted.
-            Err(ReadError::Dropped) => {}
-            read => read?,
+    Roster::visit_nodes(view, |cluster, node: Node| {
+        let Metadata { name, labels, annotations } = node.metadata;
+        if labels.get(well_known::AGENT).is_none_or(|agent| agent != "true") {
+            return;
         }
-    }
+        found.agents += 1;
+        if annotations.get(well_known::CA_SHA256).is_none_or(|own| own != ca) {
+            found.without += 1;
+            if found.named.len() < NAMED_MAX {
+                found.named.push(format!("{cluster}/{name}"));
+            }
+        }
+    })?;
     Ok(found)
+}
+
+impl Roster {
+    /// Calls `each` with the ID of the cluster and the Node, for the nodes of all clusters.
+    ///
+    /// # Errors
+    /// When `view` cannot be read.
+    pub fn visit_nodes<T: DeserializeOwned>(view: &View, mut each: impl FnMut(&str, T)) -> Result<(), ReadError> {
+        let mut clusters = Vec::new();
+        if let Ok(prefix) = KeyPrefix::resource("", TENANT_RANGE_GROUP, "clusters") {
+            visit(view, &prefix, |key, _| {
+                clusters.push(key.parts().name.to_owned());
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
+        for cluster in clusters {
+            let Ok(prefix) = KeyPrefix::resource(&cluster, "", "nodes") else { continue };
+            let read = visit(view, &prefix, |key, record| {
+                each(&cluster, serde_json::from_slice(&record.value).map_err(|error| corrupt(key, &error))?);
+                Ok(ControlFlow::Continue(()))
+            });
+            match read {
+                // The cluster is being deleted.
+                Err(ReadError::Dropped) => {}
+                read => read?,
+            }
+        }
+        Ok(())
+    }
 }

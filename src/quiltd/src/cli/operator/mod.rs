@@ -13,6 +13,7 @@ mod log_level;
 mod new_directory;
 mod raft;
 mod recover;
+mod restart;
 mod restore;
 mod snapshot;
 mod token_keys;
@@ -33,6 +34,8 @@ pub(crate) struct Operator {
 #[derive(Debug, Subcommand)]
 enum Area {
     Raft(raft::Raft),
+    Restart(restart::Restart),
+    Finalize(restart::finalize::Finalize),
     Snapshot(snapshot::Snapshot),
     Recover(recover::Recover),
     Data(data::Data),
@@ -50,6 +53,8 @@ impl Operator {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self.area {
             Area::Raft(command) => command.run(),
+            Area::Restart(command) => command.run(),
+            Area::Finalize(command) => command.run(),
             Area::Snapshot(command) => command.run(),
             Area::Recover(command) => command.run(),
             Area::Data(command) => command.run(),

@@ -1,0 +1,45 @@
+//! [`Restart`]: the requests to restart that come with the answers to heartbeats, and what became of the last one.
+
+use std::path::PathBuf;
+
+use quilt_types::restart::{HEADER_BYTES_MAX, NO_REQUEST};
+use tracing::warn;
+
+use crate::durable;
+use crate::options::{AgentOptions, PrepareRestart};
+
+pub(super) struct Restart {
+    prepare: PrepareRestart,
+    /// Tells the next process which request it was started for.
+    file: PathBuf,
+    pub(super) header: String,
+}
+
+impl Restart {
+    /// `None` if the program cannot restart.
+    pub(super) fn load(options: &AgentOptions) -> Option<Self> {
+        let file = options.data_dir.join("restart");
+        let stored = std::fs::read_to_string(&file).unwrap_or_else(|_| NO_REQUEST.to_owned());
+        Some(Self { prepare: options.prepare_restart?, file, header: header_text(&stored) })
+    }
+
+    /// Whether the agent has to stop now. Each request is tried once.
+    pub(super) async fn accept_request(&mut self, request: &str) -> bool {
+        if self.header.split(' ').next() == Some(request) {
+            return false;
+        }
+        let prepared = match durable::replace(&self.file, request.as_bytes()) {
+            Ok(()) => (self.prepare)().await,
+            Err(error) => Err(format!("cannot write '{}': {error}", self.file.display())),
+        };
+        let Err(reason) = prepared else { return true };
+        warn!(%reason, "cannot restart");
+        self.header = header_text(&format!("{request} {reason}"));
+        false
+    }
+}
+
+fn header_text(text: &str) -> String {
+    let letters = text.chars().map(|letter| if letter.is_ascii_graphic() { letter } else { ' ' });
+    letters.take(HEADER_BYTES_MAX).collect::<String>().trim().to_owned()
+}
