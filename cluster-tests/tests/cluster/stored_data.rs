@@ -24,7 +24,7 @@ fn fixture(release: &str, file: &str) -> PathBuf {
 }
 
 /// Unpacks the data of a release, for replicas on free ports and with new certificates.
-fn unpack(release: &str, dir: &Path) -> Result<()> {
+pub(crate) fn unpack(release: &str, dir: &Path) -> Result<()> {
     let parent = dir.parent().context("it is in a directory")?;
     let unpacked = Command::new("tar").arg("xzf").arg(fixture(release, "data.tgz")).arg("-C").arg(parent).status()?;
     ensure!(unpacked.success(), "tar failed: {unpacked}");

@@ -1,15 +1,21 @@
 //! Replicas and agents of an earlier release beside those of this one.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::client::{CONFIG_MAPS, Client, PODS};
+use cluster_tests::cli::Cli;
+use cluster_tests::client::{CONFIG_MAPS, Client, PODS, Reply};
 use cluster_tests::cluster::{Build, Cluster, Plan, ProxyPlan, Shape, condition, items};
 use cluster_tests::wait::{LIMIT, until};
+use cluster_tests::{binary, pages};
 use serde_json::{Value, json};
+use tokio::process::Command;
 
 use crate::budgets;
+use crate::restart::{Installed, find_backups};
 use crate::stored_data::wait_for_level;
 
 /// How long an orderly stop may take.
@@ -178,5 +184,131 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     let remedy = if level == 0 { "newer quiltd" } else { concat!("start quiltd ", env!("CARGO_PKG_VERSION")) };
     ensure!(!refused.status.success() && output.contains(remedy), "{}: {output}", refused.status);
     mixed.cluster.passed();
+    Ok(())
+}
+
+/// Sends a request to one replica after the other, until one takes it. Only a replica that gives no response is passed
+/// over: every response counts, and a write that was applied without one gets 409 from the next.
+async fn send_to_any(clients: &[Client], first: usize, path: &str, body: Option<&Value>) -> Result<Reply> {
+    let mut result = Err(anyhow::anyhow!("there is no replica"));
+    for client in clients.iter().cycle().skip(first % clients.len()).take(2) {
+        result = match body {
+            Some(body) => client.post(path, body).await,
+            None => client.get(path).await,
+        };
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
+}
+
+/// Creates objects through all replicas in turn, and reads each through the next one. Returns their number.
+async fn write_until_done(clients: &[Client], writer: usize, is_done: &Cell<bool>) -> Result<usize> {
+    let mut count = 0;
+    while !is_done.get() {
+        let name = format!("load-{writer}-{count}");
+        let object = json!({"metadata": {"name": name, "labels": {"load": ""}}});
+        send_to_any(clients, count, CONFIG_MAPS, Some(&object)).await?.expect(201).context(name.clone())?;
+        count += 1;
+        send_to_any(clients, count, &format!("{CONFIG_MAPS}/{name}"), None).await?.expect(200).context(name)?;
+    }
+    Ok(count)
+}
+
+/// Types the block of the manual that contains `words`, and returns its output. The test plays ssh and systemd.
+async fn type_block(cluster: &mut Cluster, words: &str) -> Result<String> {
+    let (page, _) = pages::read("upgrading.md", include_str!("../../../docs/operate/upgrading.md"));
+    let block = page.blocks.iter().find(|block| block.text.contains(words)).context("the page has no such block")?;
+    let (cli, directory) = (Cli::of(cluster, 1)?.with_all_replicas(cluster), cluster.directory().to_owned());
+    let ssh = r##"printf '#!/bin/sh\necho "$*" > asking; mv asking asked\n' > ssh; chmod +x ssh"##;
+    let script = format!("set -e; cd '{}'; {ssh}; PATH=$PWD:$PATH\n{}", directory.display(), block.text);
+    let mut typed = std::pin::pin!(cli.shell(&script));
+    loop {
+        if let Ok(output) = tokio::time::timeout(Duration::from_millis(50), &mut typed).await {
+            let output = output?;
+            ensure!(output.status.success(), "{}: {output:?}", block.text);
+            return Ok(String::from_utf8(output.stdout)?);
+        }
+        let Ok(asked) = std::fs::read_to_string(directory.join("asked")) else { continue };
+        std::fs::remove_file(directory.join("asked"))?;
+        let host = asked.strip_prefix("root@").and_then(|rest| rest.strip_suffix(" systemctl restart quiltd\n"));
+        let is_there = |id: &u16| host.is_some_and(|host| cluster.members(&[*id]).contains(&format!("={host}:")));
+        let id = cluster.ids().into_iter().find(is_there).with_context(|| format!("ssh {asked}"))?;
+        cluster.stop(id, LIMIT).await?;
+        cluster.restart(id)?;
+    }
+}
+
+async fn check_release(cluster: &Cluster, program: &Path, level: u64) -> Result<()> {
+    for id in cluster.ids() {
+        let running = std::fs::read_link(format!("/proc/{}/exe", cluster.process(id)?.pid()?))?;
+        ensure!(running == program.canonicalize()?, "replica {id} runs {}", running.display());
+        ensure!(
+            cluster.status(id).await?["feature_level"]["in_force"] == level,
+            "replica {id} is not at level {level}"
+        );
+    }
+    Ok(())
+}
+
+async fn follow_manual(cluster: &mut Cluster, installed: &Installed, previous: &Path) -> Result<()> {
+    let (current, cli) = (binary::quiltd()?, Cli::of(cluster, 1)?.with_all_replicas(cluster));
+    installed.replace(&current)?;
+    type_block(cluster, "--dry-run").await?;
+    let printed = type_block(cluster, "--restart-command").await?;
+    ensure!(printed.contains("systemctl restart quiltd-agent on: default/node-1"), "{printed}");
+    let backup = printed.lines().find_map(|line| line.strip_prefix("backup: ")).context("no backup was taken")?;
+    check_release(cluster, &current, 1).await?;
+
+    installed.replace(previous)?;
+    type_block(cluster, "restart --yes").await.context("the way back")?;
+    check_release(cluster, previous, 1).await?;
+
+    installed.replace(&current)?;
+    type_block(cluster, "--restart-command").await.context("the second upgrade")?;
+    check_release(cluster, &current, 1).await?;
+    type_block(cluster, "finalize").await?;
+    wait_for_level(cluster).await?;
+    let last = find_backups(cluster, "before-level-2").pop().context("the level rose without a backup")?;
+    for file in [Path::new(backup), &last] {
+        let verified = Command::new(previous).args(["operator", "snapshot", "verify"]).arg(file).output().await?;
+        ensure!(verified.status.success(), "the earlier release cannot read {}: {verified:?}", file.display());
+    }
+
+    installed.replace(previous)?;
+    let (_, error) = cli.exits("operator restart --yes", 1).await?;
+    ensure!(error.contains("supports feature level 1, and the data is at level 2"), "{error}");
+    check_release(cluster, &current, 2).await
+}
+
+/// An upgrade with a hold, the way back, a second upgrade and its end, under four writers without a pause.
+#[tokio::test]
+#[ignore = "needs a build of an earlier release: cargo xtask upgrade makes one and runs this"]
+async fn an_upgrade_by_the_manual_fails_no_request() -> Result<()> {
+    let previous = std::env::var_os("QUILTD_PREVIOUS").context("QUILTD_PREVIOUS names the earlier release's quiltd")?;
+    let installed = Installed::new(previous.as_ref())?;
+    let proxies = Some(ProxyPlan { previous: Some(installed.path()), ..ProxyPlan::default() });
+    let plan = Plan { shape: Shape { replicas: 3, agents: 1 }, proxies, ..Plan::default() };
+    let mut cluster = Cluster::launch(plan).await?;
+    cluster.wait_for_features().await?;
+    let clients = cluster.ids().into_iter().map(|id| cluster.admin(id)).collect::<Result<Vec<_>>>()?;
+    let pod = run_pod(&clients[0], "before").await?;
+
+    let is_done = Cell::new(false);
+    let load = futures::future::try_join_all((0..4).map(|writer| write_until_done(&clients, writer, &is_done)));
+    let (counts, followed) = tokio::join!(load, async {
+        let followed = Box::pin(follow_manual(&mut cluster, &installed, previous.as_ref())).await;
+        is_done.set(true);
+        followed
+    });
+    followed?;
+    let written: usize = counts.context("a request has failed")?.iter().sum();
+    let stored = items(&clients[0].get(&format!("{CONFIG_MAPS}?labelSelector=load")).await?.expect(200)?).count();
+    ensure!(stored == written && written > 100, "{written} objects were written, and {stored} are stored");
+    let now = clients[0].get(&format!("{PODS}/before")).await?.expect(200)?;
+    ensure!(now["status"]["containerStatuses"] == pod["status"]["containerStatuses"], "{pod} became {now}");
+    until("all replicas hold the same state", || cluster.check_same_state()).await?;
+    cluster.passed();
     Ok(())
 }
