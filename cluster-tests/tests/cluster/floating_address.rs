@@ -190,7 +190,7 @@ async fn an_address_that_cannot_be_held_is_refused_or_an_alarm() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_page_works() -> Result<()> {
     let hosts = Hosts::start(4).await?;
-    hosts.follow_page("docs/start/three-hosts.md").await?;
+    hosts.follow_page("docs/start/provisioning.md").await?;
     hosts.follow_page("docs/operate/floating-address.md").await
 }
 

@@ -87,7 +87,7 @@ async fn add_logs(hosts: &Hosts, result: Result<()>) -> Result<()> {
 #[tokio::test]
 async fn the_page_about_backups_works() -> Result<()> {
     let hosts = Hosts::start(3).await?;
-    hosts.follow_page("docs/start/three-hosts.md").await?;
+    hosts.follow_page("docs/start/provisioning.md").await?;
     add_logs(&hosts, hosts.follow_page("docs/operate/backup.md").await).await
 }
 
@@ -107,7 +107,7 @@ async fn replace_all_hosts(hosts: &Hosts) -> Result<()> {
     let tls = rcgen::generate_simple_self_signed(["s3.example.org".to_owned()])?;
     let (certificate, key) = (tls.cert.pem(), tls.signing_key.serialize_pem());
     hosts.run(&format!("echo '{certificate}' > s3.crt; echo '{key}' > s3.key\n{START_STORE}")).await?;
-    hosts.follow_page("docs/start/three-hosts.md").await?;
+    hosts.follow_page("docs/start/provisioning.md").await?;
     hosts.run(START_WORK).await?;
     hosts.run(CREATE_BUCKET).await?;
     hosts.follow(&before).await?;

@@ -182,7 +182,8 @@ impl Agent {
             return reset(&data_dir, confirm);
         }
         super::start_service(directives)?;
-        let options = self.options()?;
+        let mut options = self.options()?;
+        crate::restart::program::offer_to_agent(&mut options);
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         let result = runtime.block_on(quilt_agent::run(options, signals::termination()));
         runtime.shutdown_timeout(std::time::Duration::from_secs(1));
@@ -209,7 +210,6 @@ impl Agent {
         options.kubelet_port = self.kubelet_port;
         options.metrics_listen = self.metrics_listen;
         options.keeper = Some(vec![std::env::current_exe()?.into(), CONTAINER_KEEPER.into()]);
-        crate::restart::program::offer_to_agent(&mut options);
         options.runtime = match self.runtime {
             Runtime::Process => RuntimeKind::Process,
             Runtime::Simulated => RuntimeKind::Simulated,

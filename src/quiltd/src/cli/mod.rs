@@ -49,7 +49,7 @@ use std::path::PathBuf;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::{input, log, output, signals};
+use crate::{log, output, signals};
 
 /// Highly available control plane for container hosts, with the Kubernetes API and the Quilt API.
 #[derive(Debug, Parser)]

@@ -6,7 +6,7 @@ use anyhow::Context;
 use quilt_objects::decode;
 use quilt_objects::manifest::{self, Document, ManifestError};
 
-use crate::cli::input;
+use crate::input;
 use crate::exit::{Failure, hinted};
 
 /// Files that a directory stands for.

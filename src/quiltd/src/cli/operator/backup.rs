@@ -16,7 +16,7 @@ use super::snapshot::Store;
 use crate::backup::bucket::Bucket;
 use crate::backup::encryption::Encrypted;
 use crate::backup::{catalog, directory};
-use crate::cli::input;
+use crate::input;
 use crate::exit::{Failure, Hinted};
 use crate::identity::root_key::KeyFile;
 

@@ -9,7 +9,7 @@ use quilt_types::field;
 use quilt_types::workloads::{NewWorkload, Workload};
 use serde_json::{Map, Number, Value, json};
 
-use crate::cli::input;
+use crate::input;
 use crate::exit::{Failure, hinted};
 
 #[derive(Debug, Default, clap::Args)]

@@ -7,7 +7,7 @@ use quilt_types::backups::{Credentials, Target};
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::bucket::{self, Bucket};
-use crate::cli::input;
+use crate::input;
 use crate::exit::{Failure, Hinted};
 
 const KEYS: [&str; 3] = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"];
