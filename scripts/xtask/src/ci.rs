@@ -71,12 +71,17 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
 
 /// Runs the ignored tests of one module of the tests with real processes, on the same build as all others.
 pub(crate) fn ignored_tests(workspace: &Workspace, module: &str, variable: (&str, PathBuf)) -> Result<()> {
+    ignored_tests_with(workspace, module, &[variable])
+}
+
+/// The same with several environment variables.
+pub(crate) fn ignored_tests_with(workspace: &Workspace, module: &str, variables: &[(&str, PathBuf)]) -> Result<()> {
     let build = Build { workspace, library: rocksdb::ensure(workspace)? };
     build.build_tests()?;
     let mut cargo = build.test_runner();
     cargo.args(["test", "--workspace", "--locked", "--profile", PROFILE, "--test", "cluster"]).args(FEATURES);
     cargo.args(["--", &format!("{module}::"), "--ignored", "--nocapture", "--test-threads=1"]);
-    check(cargo.envs([variable]))
+    check(cargo.envs(variables.iter().cloned()))
 }
 
 /// Formats the code, and applies the suggestions of clippy.

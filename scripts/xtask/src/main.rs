@@ -14,6 +14,7 @@ mod clients;
 mod compare;
 mod debian;
 mod dev;
+mod dist;
 mod edges;
 mod fuzz;
 #[cfg(feature = "kinds")]
@@ -57,6 +58,8 @@ enum Command {
     Licences,
     /// Build quiltd and run `quiltd dev` with the given arguments.
     Dev(dev::Args),
+    /// Build a static quiltd, and make a tarball, a Debian package and a container image of it.
+    Dist(dist::Args),
     /// Build quiltd with the release profile and run a benchmark.
     #[command(subcommand)]
     Bench(bench::Bench),
@@ -111,6 +114,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Edges => edges::check(&Workspace::load()?),
         Command::Licences => licences::check(&Workspace::load()?),
         Command::Dev(args) => dev::run(&Workspace::load()?, &args),
+        Command::Dist(args) => dist::run(&Workspace::load()?, &args),
         Command::Bench(bench) => bench::run(&Workspace::load()?, &bench),
         Command::Chaos(args) => chaos::run(&Workspace::load()?, &args),
         Command::Compare(args) => compare::run(&Workspace::load()?, &args),

@@ -7,7 +7,7 @@
 const char *malloc_conf = "percpu_arena:percpu,narenas:1024,thp:always";
 
 // Each container has a keeper, which needs a few kilobytes. A huge page has two megabytes.
-static void choose_options(int argc, char **argv, char **environment) {
+void choose_allocator_options(int argc, char **argv, char **environment) {
     (void)environment;
     if (argc > 1 && strcmp(argv[1], "container-keeper") == 0) {
         malloc_conf = "narenas:1,thp:never";
@@ -15,4 +15,5 @@ static void choose_options(int argc, char **argv, char **environment) {
 }
 
 // This runs before the constructors of libraries, which allocate.
-__attribute__((section(".preinit_array"), used)) static void (*const before_libraries)(int, char **, char **) = choose_options;
+__attribute__((section(".preinit_array"), used)) static void (*const before_libraries)(int, char **, char **) =
+    choose_allocator_options;

@@ -1,0 +1,66 @@
+//! The licences of all that is linked into quiltd, each text once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use super::files::{capture_output, list_directory, read_text};
+use crate::workspace::{Workspace, shown};
+
+/// How the names of files with licences begin.
+const NAMES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE"];
+
+/// Deep enough for the C libraries inside of crates.
+const DEPTH: usize = 2;
+
+const GLIBC_LICENCES: [&str; 2] = ["/usr/share/doc/libc6/copyright", "/usr/share/common-licenses/LGPL-2.1"];
+
+pub(super) fn collect_notices(workspace: &Workspace) -> Result<String> {
+    let glibc = capture_output(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", "libc-dev-bin"]))?;
+    let mut notices = format!(
+        "quiltd contains the following software. To link it with another GNU C Library, build it from its sources.\n\n\
+         GNU C Library, from the source package glibc {glibc}: LGPL-2.1-or-later\n\
+         libstdc++ and libgcc: GPL-3.0-or-later WITH GCC-exception-3.1\n\
+         Rust's standard library: MIT OR Apache-2.0\n\
+         RocksDB, of its two licences: Apache-2.0\n"
+    );
+    let mut texts = BTreeMap::<String, Vec<String>>::new();
+    for path in GLIBC_LICENCES {
+        texts.insert(read_text(Path::new(path))?, vec!["GNU C Library".to_owned()]);
+    }
+    let arguments = ["tree", "--locked", "--package=quiltd", "--edges=normal,no-proc-macro", "--prefix=none"];
+    let tree = capture_output(workspace.cargo().args(arguments))?;
+    // The lines of our own crates end with a path, so that none is found.
+    let linked: BTreeSet<&str> = tree.lines().collect();
+    for package in &workspace.packages {
+        let name = format!("{} v{}", package.name, package.version);
+        if !linked.contains(name.as_str()) {
+            continue;
+        }
+        writeln!(notices, "{name}: {}", package.license.as_ref().with_context(|| format!("{name} has no licence"))?)?;
+        let directory = package.manifest_path.parent().context("a manifest has a directory")?;
+        for path in find_licences(directory, DEPTH)? {
+            texts.entry(read_text(&path)?).or_default().push(format!("{name}, {}", shown(directory, &path)));
+        }
+    }
+    for (text, users) in texts {
+        writeln!(notices, "\n{}\n{}\n\n{}", "=".repeat(80), users.join("\n"), text.trim_end())?;
+    }
+    Ok(notices)
+}
+
+fn find_licences(directory: &Path, depth: usize) -> Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for path in list_directory(directory)? {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().to_uppercase();
+        if path.is_dir() && depth > 0 {
+            found.extend(find_licences(&path, depth - 1)?);
+        } else if path.is_file() && NAMES.iter().any(|start| name.starts_with(start)) {
+            found.push(path);
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,44 @@
+//! Links quiltd statically. Only the last crate gets other flags, so all others are those of a plain release build.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use super::files::{Tree, capture_output};
+use crate::rocksdb;
+use crate::workspace::Workspace;
+
+/// Dependencies ask for these as shared libraries. The linker takes an archive if it finds that in an earlier directory.
+const ARCHIVES: [&str; 7] = ["libstdc++.a", "libc.a", "libm.a", "libdl.a", "librt.a", "libpthread.a", "libutil.a"];
+
+pub(super) fn build_static(workspace: &Workspace) -> Result<PathBuf> {
+    let archives = Tree::create(workspace.target_directory.join("static-libraries"))?;
+    for name in ARCHIVES {
+        let found = capture_output(Command::new("g++").arg(format!("-print-file-name={name}")))?;
+        ensure!(found.starts_with('/'), "{name} is missing: install g++ and libc6-dev");
+        std::os::unix::fs::symlink(found.trim(), archives.path(name)).with_context(|| format!("cannot link {name}"))?;
+    }
+    let mut cargo = workspace.cargo();
+    rocksdb::link(&mut cargo, &rocksdb::ensure(workspace)?);
+    cargo.args(["rustc", "--locked", "--release", "--package", "quiltd", "--bin", "quiltd", "--"]);
+    cargo.args(["-Ctarget-feature=+crt-static", "-Clink-arg=scripts/xtask/src/dist/static_glibc.c"]);
+    cargo.arg("-Clink-arg=-Wl,--wrap=__libc_init_first").arg(format!("-Lnative={}", archives.0.display()));
+    let status = cargo.status().context("cannot run cargo")?;
+    ensure!(status.success(), "the build failed; the compiler's message is above");
+    let program = workspace.target_directory.join("release/quiltd");
+    ensure!(is_static(&program), "{} needs a shared library, which readelf -d names", program.display());
+    Ok(program)
+}
+
+pub(super) fn check_given(program: &Path) -> Result<PathBuf> {
+    let program = program.canonicalize().with_context(|| format!("--binary: cannot find {}", program.display()))?;
+    if !is_static(&program) {
+        eprintln!("WARNING: {} is not static: it will not run in the image, nor on every host", program.display());
+    }
+    Ok(program)
+}
+
+fn is_static(program: &Path) -> bool {
+    capture_output(Command::new("readelf").arg("-d").arg(program)).is_ok_and(|section| !section.contains("(NEEDED)"))
+}

@@ -1,0 +1,51 @@
+//! Installs a Debian with systemd into the cache, for the hosts on which the packages are tested.
+
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use super::files::Tree;
+use crate::debian::{RELEASE, run};
+use crate::{cache, nodes};
+
+/// lintian needs `perl-openssl-defaults` by a virtual name, which debootstrap does not resolve.
+const PACKAGES: &str = "systemd,dbus,containerd,runc,containernetworking-plugins,iproute2,nftables,curl,procps,nginx,\
+    busybox-static,openssl,libnss-myhostname,lintian,perl-openssl-defaults,skopeo";
+
+/// Units that would act on the machine, reach out of it, or only take time.
+const MASKED: &str = "apt-daily.timer apt-daily-upgrade.timer fstrim.timer getty.target man-db.timer modprobe@.service \
+    nginx.service proc-sys-fs-binfmt_misc.automount sys-fs-fuse-connections.mount sys-kernel-config.mount \
+    sys-kernel-debug.mount sys-kernel-tracing.mount systemd-binfmt.service systemd-modules-load.service";
+
+/// Returns the root of the file system.
+pub(super) fn ensure() -> Result<PathBuf> {
+    let dir = std::path::absolute(cache::dir()?)?.join("debian");
+    let (root, wanted) = (dir.join("root"), format!("{RELEASE} {PACKAGES} {MASKED}"));
+    let _lock = cache::lock("debian")?;
+    if std::fs::read_to_string(dir.join("installed")).is_ok_and(|installed| installed == wanted) {
+        return Ok(root);
+    }
+    run(Command::new("unshare").args(["--mount", "debootstrap", "--version"]))
+        .context("--test needs root and debootstrap: apt-get install debootstrap")?;
+    eprintln!("Installing Debian {RELEASE} into {}: a few minutes, only once", root.display());
+    let dir = Tree::create(dir)?;
+    // Its mounts end with it, also if it is interrupted.
+    let mut debootstrap = Command::new("unshare");
+    debootstrap.args(["--mount", "debootstrap", "--variant=minbase", &format!("--include={PACKAGES}"), RELEASE]);
+    run(debootstrap.arg(&root))
+        .with_context(|| format!("cannot install Debian: see {}/debootstrap/debootstrap.log", root.display()))?;
+    for unit in MASKED.split_whitespace() {
+        symlink("/dev/null", root.join("etc/systemd/system").join(unit))
+            .with_context(|| format!("cannot mask {unit}"))?;
+    }
+    // debootstrap copies those of the machine.
+    run(Command::new("rm").current_dir(&root).args(["-f", "etc/hostname", "etc/resolv.conf"]))?;
+    let programs = nodes::ensure()?;
+    for name in ["usr/local/bin/kubectl", "usr/local/bin/coredns"] {
+        dir.copy_program(&format!("root/{name}"), &programs.join(name))?;
+    }
+    dir.write("installed", &wanted)?;
+    Ok(root)
+}
