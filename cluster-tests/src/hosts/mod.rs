@@ -46,7 +46,19 @@ pub struct Hosts {
 impl Hosts {
     /// Boots the administrator's host and `count` others, and serves images of nginx and CoreDNS.
     pub async fn start(count: u8) -> Result<Self> {
-        let root = check_machine()?;
+        Self::boot(count, check_machine("QUILTD_NODE_PROGRAMS", "set it to what `cargo xtask nodes` prints")?).await
+    }
+
+    /// The same with an installed Debian, whose real systemd runs on the `count` hosts. None has a `quiltd`.
+    pub async fn start_with_systemd(count: u8) -> Result<Self> {
+        let hosts = Self::boot(count, check_machine("QUILTD_DEBIAN", "run `cargo xtask dist --test`")?).await?;
+        for n in 1..=count {
+            hosts.run_on(n, "until systemctl --quiet is-active multi-user.target; do sleep 0.2; done").await?;
+        }
+        Ok(hosts)
+    }
+
+    async fn boot(count: u8, root: PathBuf) -> Result<Self> {
         let errors = tempfile::tempfile()?;
         let supervisor = Command::new("bash")
             .arg(Path::new(SCRIPTS).join("boot-host"))
@@ -144,16 +156,13 @@ impl Drop for Hosts {
 }
 
 /// Returns the file system of the hosts, or says what this machine lacks.
-fn check_machine() -> Result<PathBuf> {
+fn check_machine(variable: &str, remedy: &str) -> Result<PathBuf> {
     ensure!(
         rustix::process::geteuid().is_root(),
         "this test runs containers in namespaces of its own, which needs root: run it as root, or in a virtual machine"
     );
-    let root =
-        var_os("QUILTD_NODE_PROGRAMS").map(PathBuf::from).filter(|root| root.join("usr/bin/containerd").exists());
-    let root = root.context(
-        "this test needs containerd and a kubelet: set QUILTD_NODE_PROGRAMS to what `cargo xtask nodes` prints",
-    )?;
+    let root = var_os(variable).map(PathBuf::from).filter(|root| root.join("usr/bin/containerd").exists());
+    let root = root.with_context(|| format!("this test needs the file system of its hosts in {variable}: {remedy}"))?;
     // With cgroup v2, the root has to hand these down. systemd enables only those that a unit uses; runc adds the others too.
     let control = Path::new("/sys/fs/cgroup/cgroup.subtree_control");
     if control.exists() {

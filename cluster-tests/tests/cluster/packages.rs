@@ -1,1 +1,103 @@
-//! To be written.
+//! What `cargo xtask dist` makes. These tests pack a script that calls the `quiltd` under test, which takes seconds.
+//! Those in `on_hosts` use the real packages.
+
+mod install_script;
+mod on_hosts;
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::binary;
+use cluster_tests::pages::{self, Page};
+
+const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+/// Runs a script in a directory, below which `install.sh` installs, and compares all that it prints.
+fn expect_output(directory: &Path, script: &str, expected: &str) -> Result<()> {
+    let output = Command::new("bash")
+        .args(["-c", &format!("set -euo pipefail; exec 2>&1\n{script}")])
+        .current_dir(directory)
+        .envs([("SOURCES", SOURCES), ("no_proxy", "127.0.0.1"), ("LC_ALL", "C")])
+        .env("QUILTD_ROOT", directory.join("root"))
+        .env("QUILTD_BIN", binary::quiltd()?.canonicalize()?)
+        .stdin(Stdio::null())
+        .output()?;
+    let (status, printed) = (output.status, String::from_utf8_lossy(&output.stdout));
+    let is_expected = status.success() && pages::matches_output(expected, &printed);
+    ensure!(is_expected, "{script}\n── {status}, and printed:\n{printed}── instead of:\n{expected}");
+    Ok(())
+}
+
+/// The page from where the packages exist.
+fn read_install_page() -> Result<Page> {
+    let name = "docs/start/install.md";
+    let (mut page, _) = pages::read(name, &std::fs::read_to_string(Path::new(SOURCES).join(name))?);
+    ensure!(page.blocks.remove(0).text == "cargo xtask dist\n");
+    Ok(page)
+}
+
+#[test]
+fn the_packages_are_complete_and_reproducible() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let expect = |script: &str, expected: &str| expect_output(directory.path(), script, expected);
+    expect(
+        r#"printf '#!/bin/sh\nexec env -u QUILTD_BIN "%s" "$@"\n' "$QUILTD_BIN" > program; chmod +x program
+        pack() { env -C "$SOURCES" "${QUILTD_BIN%/*}/xtask" dist --binary "$PWD/program" --out "$PWD/$1"; }
+        (umask 077; pack again)
+        pack target/dist
+        cd target/dist; diff SHA256SUMS ../../again; sha256sum --check SHA256SUMS; ls -A | wc -l"#,
+        "…
+        WARNING: …/program is not static…
+        …
+        install.sh: OK
+        quiltd-….tar.gz: OK
+        quiltd_….deb: OK
+        quiltd-….oci.tar: OK
+        5",
+    )?;
+    let page = read_install_page()?;
+    let install = page.blocks.first().context("the page installs nothing")?;
+    expect(&install.text, install.output.as_deref().unwrap_or_default())?;
+    expect("dpkg-deb --extract target/dist/*.deb deb", "")?;
+    for (root, prefix, units) in [("root", "/usr/local", "share/quiltd"), ("deb", "/usr", "lib/systemd/system")] {
+        expect(
+            &format!(
+                "cmp program {root}{prefix}/bin/quiltd; cd {root}{prefix}
+                grep -h ^ExecStart= {units}/quiltd{{,-agent}}.service
+                cd share
+                for file in alerts.yaml dashboard.json; do cmp quiltd/$file \"$SOURCES/src/quiltd/monitoring/$file\"; done
+                grep -l kubeconfig bash-completion/completions/quiltd fish/*/quiltd.fish zsh/*/_quiltd | wc -l
+                grep -E '^(tokio|proptest) v.*:|, jemalloc/COPYING' doc/quiltd/THIRD-PARTY
+                zcat man/man1/quiltd-operator-snapshot-save.1.gz | grep -x -e QUILTD_ADDRESS -e '.SH EXAMPLES'"
+            ),
+            &format!(
+                "ExecStart={prefix}/bin/quiltd server
+                ExecStart={prefix}/bin/quiltd agent
+                3
+                tokio v…: MIT
+                tikv-jemalloc-sys v…, jemalloc/COPYING
+                QUILTD_ADDRESS
+                .SH EXAMPLES"
+            ),
+        )?;
+    }
+    expect(
+        r#"tar -xf target/dist/*.oci.tar; cd blobs/sha256
+        for blob in *; do echo "$blob  $blob"; done | sha256sum --check --quiet
+        tar -tvf "$(ls -S | sed -n 1p)" usr/bin/quiltd tmp var/lib/quiltd"#,
+        "-rwxr-xr-x 0/0 … usr/bin/quiltd
+        drwxrwxrwt 0/0 … tmp/
+        drwxr-xr-x 65532/65532 … var/lib/quiltd/",
+    )
+}
+
+/// `cargo install --git` does not read that file, and would build another program.
+#[test]
+fn the_configuration_of_cargo_has_no_build_settings() -> Result<()> {
+    expect_output(
+        Path::new(SOURCES),
+        "grep -v '^#' .cargo/config.toml",
+        "[alias]\nxtask = …\n[env]\nPROPTEST_RNG_SEED = …",
+    )
+}
