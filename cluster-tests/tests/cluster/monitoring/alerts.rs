@@ -1,0 +1,215 @@
+//! A real Prometheus fires no alert for a healthy control plane, and each one for its fault.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::binary;
+use cluster_tests::cli::Cli;
+use cluster_tests::client::{CONFIG_MAPS, Client};
+use cluster_tests::cluster::{Cluster, Shape, elements, free_address, text};
+use cluster_tests::fault::shim::Clock;
+use cluster_tests::wait::{LIMIT, until, within};
+use regex::Regex;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use super::prometheus::Prometheus;
+use super::{DASHBOARD, RULES};
+
+const SLOW_SYNC: Duration = Duration::from_millis(1_100);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_alert_fires_for_its_fault() -> Result<()> {
+    let rules = Regex::new(r"for: \w+")?.replace_all(RULES, "for: 0s").replace("[5m]", "[10s]");
+    Box::pin(rehearse(&rules, "1s", 3, LIMIT)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a quarter of an hour"]
+async fn the_unchanged_rules_fire_too() -> Result<()> {
+    Box::pin(rehearse(RULES, "15s", 10, Duration::from_secs(600))).await
+}
+
+struct Alerts {
+    prometheus: Prometheus,
+    limit: Duration,
+    fired: BTreeSet<String>,
+}
+
+impl Alerts {
+    /// Waits until the alerts are in this state together.
+    async fn wait_for(&self, names: &[&str], state: &str) -> Result<()> {
+        within(self.limit, &format!("{names:?} are {state}"), || async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            let rules = self.prometheus.rules().await?;
+            for name in names {
+                let rule = rules.iter().find(|rule| rule["name"] == *name).context("there is no such rule")?;
+                ensure!(rule["state"] == state && !rule["alerts"].to_string().contains("error expanding"), "{rule}");
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// The alerts are inactive before the fault, and fire after it.
+    async fn fire<T>(&mut self, names: &[&str], fault: impl Future<Output = Result<T>>) -> Result<T> {
+        self.wait_for(names, "inactive").await?;
+        let result = fault.await?;
+        self.wait_for(names, "firing").await?;
+        self.fired.extend(names.iter().map(ToString::to_string));
+        Ok(result)
+    }
+}
+
+/// The control plane is healthy for `healthy_scrapes`.
+async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Duration) -> Result<()> {
+    let (mut cluster, targets) = start().await?;
+    let (cli, admin) = (Cli::of(&cluster, 1)?, cluster.admin(1)?);
+    let mut writer = JoinSet::new();
+    writer.spawn(keep_writing(admin.clone()));
+    let _watch = admin.request(Method::GET, "/api/v1/nodes?watch=true").send().await?;
+    cli.run("tenant budget set default --objects 1000000").await?;
+    cli.run("operator snapshot take").await?;
+    let prometheus = Prometheus::start(&cluster, &targets, rules, interval)?;
+    within(limit, "all replicas are scraped", || async {
+        ensure!(prometheus.query(&format!("sum_over_time(up[1h]) >= {healthy_scrapes}")).await?.len() == 3);
+        Ok(())
+    })
+    .await?;
+    check_dashboard(&prometheus).await?;
+    let all: BTreeSet<String> =
+        until("it has rules", || prometheus.rules()).await?.iter().map(|rule| text(&rule["name"])).collect();
+    let mut alerts = Alerts { prometheus, limit, fired: BTreeSet::new() };
+    alerts.wait_for(&all.iter().map(String::as_str).collect::<Vec<_>>(), "inactive").await?;
+    // The shortened rules also fire when a busy host stands still for a moment.
+    let fired = alerts.prometheus.query(r#"last_over_time(ALERTS{alertstate="firing"}[1h])"#).await?;
+    ensure!(fired.is_empty() || rules != RULES, "without a fault: {fired:?}");
+
+    // These have nothing to do with each other, so they need not wait for each other.
+    let faults = async {
+        for _ in 0..7 {
+            until("another replica leads", || cli.run("operator raft transfer-leadership")).await?;
+        }
+        cli.run("tenant budget set default --clusters 1").await?;
+        let backups = cluster.replica(2)?.data_dir.join("backups");
+        let _may_be_missing = std::fs::remove_dir_all(&backups);
+        std::fs::write(backups, "no directory")?;
+        cli.run("operator snapshot schedule --every 2s").await?;
+        cluster.loaded_shim(3)?.set_clock(Some(Clock::Jump(-60)))
+    };
+    alerts
+        .fire(&["QuiltdLeaderFlapping", "QuiltdTenantNearBudget", "QuiltdBackupsFailing", "QuiltdClockWrong"], faults)
+        .await?;
+    cli.run("operator snapshot schedule --every 1h").await?;
+    cluster.shim(3)?.heal()?;
+
+    let slow_down = async |ids: &[u16], by| ids.iter().try_for_each(|id| cluster.loaded_shim(*id)?.slow_syncs(by));
+    alerts.fire(&["QuiltdDiskSlow"], slow_down(&[2], Duration::from_millis(400))).await?;
+    alerts.fire(&["QuiltdRequestsSlow"], slow_down(&[1, 2, 3], SLOW_SYNC)).await?;
+    check_slow_request(&cluster).await?;
+    slow_down(&[1, 2, 3], Duration::ZERO).await?;
+
+    alerts.fire(&["QuiltdReplicaDown", "QuiltdDegraded"], cluster.kill(3)).await?;
+    alerts.fire(&["QuiltdNoLeader", "QuiltdRequestErrors"], cluster.kill(2)).await?;
+    admin.get("/metrics").await?.expect(200)?;
+    cluster.recover(&[2]).await?;
+
+    install_expiring_certificate(&cluster, 3)?;
+    let disk = alerts
+        .fire(&["QuiltdCertificateExpiring", "QuiltdDiskLow"], async { start_on_small_disk(&mut cluster, 3) })
+        .await?;
+    alerts.wait_for(&["QuiltdReplicaDown", "QuiltdDegraded", "QuiltdNoLeader", "QuiltdClockWrong"], "inactive").await?;
+    let fill = async {
+        let (file, room) = (std::fs::File::create(disk.join("filler"))?, rustix::fs::statvfs(&disk)?);
+        let bytes = room.f_bavail.saturating_sub(room.f_blocks * 6 / 10) * room.f_frsize;
+        Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes)?)
+    };
+    alerts.fire(&["QuiltdDiskFull"], fill).await?;
+    std::fs::remove_file(disk.join("filler"))?;
+    alerts.wait_for(&["QuiltdDiskFull"], "inactive").await?;
+    alerts.fire(&["QuiltdAlarm"], until("it is removed", || cli.run("operator raft remove 3 --yes"))).await?;
+
+    ensure!(alerts.fired == all, "no fault is made for {:?}", all.difference(&alerts.fired));
+    drop(alerts);
+    cluster.passed();
+    Ok(())
+}
+
+/// Three replicas whose disks and clocks can be broken. Also returns their `--metrics-listen`.
+async fn start() -> Result<(Cluster, Vec<String>)> {
+    let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
+    cluster.wait_for_features().await?;
+    cluster.admin(1)?.create_config_map("counter").await?;
+    let (ids, mut targets) = (cluster.ids(), Vec::new());
+    cluster.kill_all(&ids).await?;
+    for id in &ids {
+        let address = free_address(1)?;
+        cluster.process_mut(*id)?.arguments.push(format!("--metrics-listen={address}"));
+        cluster.attach_shim(*id, &binary::shim()?)?;
+        targets.push(address);
+    }
+    cluster.recover(&ids).await?;
+    Ok((cluster, targets))
+}
+
+async fn keep_writing(client: Client) {
+    for count in 0..u64::MAX {
+        let change = json!({"data": {"count": count.to_string()}});
+        let _may_fail = client.patch(&format!("{CONFIG_MAPS}/counter?timeout=5s"), &change).await;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Every panel has something to show.
+async fn check_dashboard(prometheus: &Prometheus) -> Result<()> {
+    let dashboard: Value = serde_json::from_str(DASHBOARD)?;
+    let targets: Vec<_> = elements(&dashboard["panels"]).flat_map(|panel| elements(&panel["targets"])).collect();
+    ensure!(!targets.is_empty());
+    for target in targets {
+        let expression = text(&target["expr"]).replace("$job", "quiltd").replace("$__rate_interval", "1m");
+        until(&expression, || async { prometheus.query(&expression).await?.pop().context("no data") }).await?;
+    }
+    Ok(())
+}
+
+/// While all disks are slow, the log says that a write has waited for them.
+async fn check_slow_request(cluster: &Cluster) -> Result<()> {
+    let admin = cluster.admin(1)?;
+    // A write that meets an election is in another stage.
+    until("a slow write is logged", || async {
+        let request = admin.request(Method::POST, CONFIG_MAPS).json(&json!({"metadata": {"generateName": "slow-"}}));
+        let (response, log) = (request.send().await?, cluster.log(1)?);
+        let id = response.headers()["audit-id"].to_str()?;
+        let line: Value =
+            serde_json::from_str(log.lines().find(|line| line.contains(id)).context("no line has its id")?)?;
+        ensure!(line["message"] == "slow request" && line["path"] == CONFIG_MAPS && line["code"] == 201, "{line}");
+        ensure!(line["sync_ms"].as_u64().map(Duration::from_millis) >= Some(SLOW_SYNC), "{line}");
+        ensure!(line["total_ms"].as_u64() >= line["sync_ms"].as_u64(), "{line}");
+        Ok(())
+    })
+    .await
+}
+
+/// One of another CA, which the replica does not renew.
+fn install_expiring_certificate(cluster: &Cluster, id: u16) -> Result<()> {
+    let tls = cluster.replica(id)?.data_dir.join("tls");
+    let key = rcgen::KeyPair::from_pem(&std::fs::read_to_string(tls.join("serving.key"))?)?;
+    let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()])?;
+    params.not_after = (SystemTime::now() + Duration::from_secs(10 * 86_400)).into();
+    Ok(std::fs::write(tls.join("serving.crt"), params.self_signed(&key)?.pem())?)
+}
+
+/// Starts a replica with its data on a file system that only its process has. Returns a path that leads there.
+fn start_on_small_disk(cluster: &mut Cluster, id: u16) -> Result<PathBuf> {
+    const SCRIPT: &str = r#"cd "$0" && mount -t tmpfs -o size=768m,mode=700 tmpfs "$0" && cp -a . "$0" && exec "$@""#;
+    ensure!(rustix::process::geteuid().is_root(), "this test needs root, to mount a small file system");
+    let data_dir = cluster.replica(id)?.data_dir.display().to_string();
+    let process = cluster.process_mut(id)?;
+    let quiltd = std::mem::replace(&mut process.program, "unshare".into()).display().to_string();
+    process.arguments.splice(..0, ["--mount", "sh", "-c", SCRIPT, &data_dir, &quiltd].map(str::to_owned));
+    process.environment.remove("LD_PRELOAD");
+    Ok(format!("/proc/{}/root{data_dir}", process.start()?).into())
+}
