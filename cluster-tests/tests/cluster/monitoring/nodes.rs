@@ -105,10 +105,17 @@ async fn check_access(cluster: &Cluster) -> Result<()> {
     // A copy of the Node in another cluster reaches the agent, but none of its metrics.
     let wanted = json!({"name": "other", "pod_cidr": "10.70.0.0/16", "node_cidr_prefix": 24});
     let other = cluster.tenant(1)?.post("/api/clusters", &wanted).await?.expect(201)?;
-    let nodes = format!("/clusters/{}/api/v1/nodes", text(&other["id"]));
-    let metadata =
-        json!({"name": "a", "labels": node["metadata"]["labels"], "annotations": node["metadata"]["annotations"]});
-    admin.post(&nodes, &json!({"metadata": metadata, "status": node["status"]})).await?.expect(201)?;
+    let other = text(&other["id"]);
+    let token =
+        cluster.tenant(1)?.post(&format!("/api/clusters/{other}/join-tokens"), &json!({})).await?.expect(201)?;
+    let copy = json!({
+        "name": "a", "bridge_name": "quilt0", "dns_port": 53, "egress_limit_mbit": 0, "private_ip": "127.0.0.1",
+        "kubelet_port": node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"],
+        "kubelet_cert_sha256": node["metadata"]["annotations"]["quilt.sh/kubelet-cert-sha256"],
+    });
+    let joining = admin.with(Credential::Join(text(&token["join_token"])));
+    joining.post(&format!("/api/agent/clusters/{other}/nodes/register"), &copy).await?.expect(201)?;
+    let nodes = format!("/clusters/{other}/api/v1/nodes");
     admin.get(&format!("{nodes}/a/proxy/healthz")).await?.expect(200)?;
     let refusal = admin.get(&format!("{nodes}/a/proxy/metrics/resource")).await?.expect(404)?;
     ensure!(refusal == "404 page not found", "it is not the agent that refuses: {refusal}");
