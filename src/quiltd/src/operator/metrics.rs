@@ -36,6 +36,9 @@ pub(crate) fn register(registry: &mut Registry, status: &Status, now_ms: u64) {
     register_process(registry);
     status.register_metrics(registry, now_ms);
     let document = super::status::document(status);
+    let own = document.members.iter().find(|member| member.id == status.id.0);
+    let backups = own.and_then(|member| member.about.as_ref()?.backups.clone());
+    crate::backup::register_metrics(registry, &backups.unwrap_or_default(), now_ms);
     let alarms = document.alarms.len();
     registry.register("quiltd_alarms", "Number of active alarms, see quiltd status", ConstGauge::new(alarms));
     let by_kind = Family::<_, Gauge>::default();

@@ -6,8 +6,8 @@ use anyhow::Context;
 use quilt_objects::decode;
 use quilt_objects::manifest::{self, Document, ManifestError};
 
-use crate::input;
 use crate::exit::{Failure, hinted};
+use crate::input;
 
 /// Files that a directory stands for.
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];

@@ -16,9 +16,9 @@ use super::snapshot::Store;
 use crate::backup::bucket::Bucket;
 use crate::backup::encryption::Encrypted;
 use crate::backup::{catalog, directory};
-use crate::input;
 use crate::exit::{Failure, Hinted};
 use crate::identity::root_key::KeyFile;
+use crate::input;
 
 pub(super) struct Backup {
     /// A file, or a URL in `bucket`.

@@ -16,10 +16,10 @@ use reqwest::Method;
 use crate::cli::client::{Connection, block_on, duration};
 use crate::cli::confirm::Confirm;
 use crate::cli::format::Output;
-use crate::input;
 use crate::cli::listing::{cell, timestamp};
 use crate::cli::session::{Limit, Session};
 use crate::exit::{Failure, hinted};
+use crate::input;
 use crate::output;
 use crate::tls::files;
 

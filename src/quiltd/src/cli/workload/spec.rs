@@ -9,8 +9,8 @@ use quilt_types::field;
 use quilt_types::workloads::{NewWorkload, Workload};
 use serde_json::{Map, Number, Value, json};
 
-use crate::input;
 use crate::exit::{Failure, hinted};
+use crate::input;
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct SpecFlags {

@@ -7,8 +7,8 @@ use quilt_types::backups::{Credentials, Target};
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::bucket::{self, Bucket};
-use crate::input;
 use crate::exit::{Failure, Hinted};
+use crate::input;
 
 const KEYS: [&str; 3] = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"];
 
