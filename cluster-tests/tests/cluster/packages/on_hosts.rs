@@ -133,6 +133,26 @@ async fn the_manual_works_under_the_real_units() -> Result<()> {
     .await
 }
 
+#[tokio::test]
+#[ignore = "needs the packages: cargo xtask dist --test"]
+async fn the_unit_allows_other_settings_and_data_that_root_wrote() -> Result<()> {
+    let settings = "sh dist/install.sh server --data-dir /srv/state --listen 0.0.0.0:443 --audit-log-path /var/log/quiltd/audit.log
+        quiltd tenant create acme; quiltd operator restart --yes
+        stat -c %U /srv/state/backups /var/log/quiltd/audit.log";
+    let adoption = "sh dist/install.sh; quiltd init --initial-cluster 1=10.0.0.2:7443 --out cp
+        cp -a cp/replica-1 /var/lib/quiltd; cp cp/quiltd.service /etc/systemd/system; systemctl enable --now quiltd
+        as_admin() { quiltd \"$@\" --address 10.0.0.2 --ca cp/ca.crt --token-file cp/admin.key; }
+        as_admin status --wait; as_admin tenant create acme
+        quiltd setup server; systemctl restart quiltd
+        as_admin status --wait; as_admin tenant list -o name | grep acme; ps -C quiltd -o user=";
+    run_on_hosts(2, async |hosts| {
+        hosts.run("for n in 1 2; do scp -r target/dist root@10.0.0.$n:; done").await?;
+        expect_on(hosts, 1, settings, "…\nquiltd\nquiltd").await?;
+        expect_on(hosts, 2, adoption, "…\nacme\nquiltd").await
+    })
+    .await
+}
+
 /// The replica that the page has started from the image serves without root, and stops when asked.
 async fn check_container(hosts: &Hosts) -> Result<()> {
     until("the container is ready", || hosts.run("curl --fail --insecure https://10.0.0.5:6443/readyz")).await?;
@@ -156,8 +176,8 @@ async fn check_confinement(hosts: &Hosts) -> Result<()> {
 async fn check_reload(hosts: &Hosts) -> Result<()> {
     for (n, unit, file) in [(3, "quiltd", "config"), (4, "quiltd-agent", "agent")] {
         let reload = |text: &str| format!("echo '{text}' > /etc/quiltd/{file}.yaml; systemctl reload {unit}");
-        hosts.run_on(n, &reload("log: debug")).await?;
-        let search = format!("journalctl --unit {unit} --grep DEBUG --lines 1");
+        hosts.run_on(n, &reload("log: warn,quiltd=debug")).await?;
+        let search = format!("journalctl --unit {unit} --grep 'log level is now warn,quiltd=debug' --lines 1");
         until("the log level is applied", || hosts.run_on(n, &search)).await?;
         hosts.run_on(n, &reload("")).await?;
     }
