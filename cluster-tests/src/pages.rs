@@ -160,7 +160,9 @@ struct Fence {
 /// Whether a line starts ssh so that it reads the input of the shell.
 fn takes_input(line: &str) -> bool {
     let mut words = line.split(|c: char| c.is_whitespace() || "(;`".contains(c)).skip_while(|word| *word != "ssh");
-    words.next().is_some() && words.next() != Some("-n") && !line.contains("<<")
+    let is_redirected = line.split_whitespace().nth_back(1) == Some("<") && !line.ends_with(['\'', '"']);
+    let has_own_input = line.contains("<<") || line.contains(" | ssh ") || is_redirected;
+    words.next().is_some() && words.next() != Some("-n") && !has_own_input
 }
 
 fn is_command(line: &str) -> bool {
@@ -192,14 +194,20 @@ mod tests {
     #[test]
     fn ssh_leaves_the_input_alone() {
         let wrong = |line: &str| read("a.md", &format!("```sh\n{line}\n```\n")).1.len();
-        for line in
-            ["ssh root@10.0.0.1 true", "for n in 1 2; do ssh root@10.0.0.$n true; done", "x=$(ssh root@10.0.0.1 id)"]
-        {
+        for line in [
+            "ssh root@10.0.0.1 true",
+            "for n in 1 2; do ssh root@10.0.0.$n true; done",
+            "x=$(ssh root@10.0.0.1 id)",
+            "a || ssh h b",
+            "ssh h 'a < b'",
+        ] {
             assert_eq!(wrong(line), 1, "{line}");
         }
         for line in [
             "ssh -n root@10.0.0.1 true",
             "ssh root@10.0.0.1 'cat > file' <<'END'\nx\nEND",
+            "a | ssh h b",
+            "ssh h a < b",
             "scp ssh.txt root@10.0.0.1:",
         ] {
             assert_eq!(wrong(line), 0, "{line}");
