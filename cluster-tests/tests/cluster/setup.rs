@@ -25,7 +25,7 @@ async fn setup_can_be_repeated_and_refuses_what_would_do_harm() -> Result<()> {
         refused 0 'quiltd operator restart' ssh -n root@10.0.0.1 $server --log-keep 64MiB --kv-api
         refused 5 'its data is not in' ssh -n root@10.0.0.1 $server --data-dir elsewhere
         [ "$(< ../hosts/1/run/quiltd.pid)" = "$pid" ]
-        [ "$(grep -cFf ../hosts/1/var/lib/quiltd/admin.key ../hosts/1/var/log/quiltd.log)" = 0 ]
+        [ "$(ssh -n root@10.0.0.1 grep -cFf /var/lib/quiltd/admin.key ../var/log/quiltd.log)" = 0 ]
 
         refused 5 'cannot listen on' ssh -n root@10.0.0.2 $server --listen 10.0.0.1:6443
         refused 5 'is not empty' ssh -n root@10.0.0.2 $server --data-dir dist
@@ -66,7 +66,7 @@ async fn a_login_loses_no_credential() -> Result<()> {
         grep kept own; [ -L ~/.kube/config ]
         [ -z "$(find own ~/.config/quiltd/contexts/prod/key -perm /077)" ]
         kubectl get namespace default
-        quiltd workload create web --replicas 0 -- sleep 1
+        quiltd workload create web -- sleep 1
         refused 3 "context 'other' not found" env QUILTD_CONTEXT=other quiltd status
         refused 1 'a valid admin key is required' quiltd status --address 10.0.0.1 --ca ~/.config/quiltd/contexts/prod/ca.crt"#;
     run(&[FIRST_REPLICA, script]).await
@@ -91,6 +91,7 @@ async fn later_sources_override_earlier_ones() -> Result<()> {
         done
         refused 0 'did you mean QUILTD_LISTEN?' env QUILTD_LISTN=x quiltd config show --config c.yaml
         export QUILTD_CHECK_CONFIG=1
+        refused 2 'has no data' quiltd server --config c.yaml
         echo 'audit-policy-file: missing' >> c.yaml
         refused 2 missing quiltd server --config c.yaml
         refused 2 from-flag quiltd server --config c.yaml --audit-policy-file from-flag
@@ -119,6 +120,6 @@ async fn commands_of_root_leave_the_data_to_its_owner() -> Result<()> {
     anyhow::ensure!(rustix::process::geteuid().is_root(), "this test changes the owner of files, which needs root");
     let script = r#"ssh -n root@10.0.0.1 'systemctl stop quiltd
             chown -R 999:999 /var/lib/quiltd; unset QUILTD_DATA_DIR; quiltd operator recover collect'
-        [ -z "$(find ../hosts/1/var/lib/quiltd ! -user 999)" ]"#;
+        [ "$(ssh -n root@10.0.0.1 'find /var/lib/quiltd -printf "%U\n"' | sort -u)" = 999 ]"#;
     run(&[FIRST_REPLICA, script]).await
 }

@@ -45,10 +45,12 @@ mod workload;
 pub(crate) use agent::CONTAINER_KEEPER;
 pub(crate) use envtest::StandIn;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use crate::exit::Failure;
+use crate::tls::files::ReplicaFiles;
 use crate::{log, output, signals};
 
 /// Highly available control plane for container hosts, with the Kubernetes API and the Quilt API.
@@ -121,20 +123,30 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let matches = arguments::parse()?;
     let (cli, inner) =
         (Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()), arguments::innermost(&matches));
-    if matches!(cli.command, Command::Server(_) | Command::Agent(_))
+    let data_dir = inner.try_get_one::<PathBuf>("data_dir").ok().flatten();
+    if let (Command::Server(_) | Command::Agent(_), Some(data_dir)) = (&cli.command, data_dir)
         && std::env::var_os(crate::config::CHECK_ONLY).is_some()
     {
-        return cli.check();
+        return cli.check().and_then(|()| require_data(data_dir));
     }
     let opens_data = matches!(cli.command, Command::Server(_) | Command::Operator(_));
     let result = dispatch(cli, inner);
     if opens_data
-        && let Ok(Some(data_dir)) = inner.try_get_one::<PathBuf>("data_dir")
+        && let Some(data_dir) = data_dir
         && let Err(error) = setup::service::restore_owner(data_dir)
     {
         output::note(&format!("warning: {error:#}"));
     }
     result
+}
+
+/// A replica that restarted in an empty directory would begin a new control plane.
+fn require_data(data_dir: &Path) -> anyhow::Result<()> {
+    if ReplicaFiles::new(data_dir).bootstrap().exists() || quilt_agent::StoredNode::read(data_dir)?.is_some() {
+        return Ok(());
+    }
+    Err(Failure::Usage(format!("data-dir '{}' has no data: move it while the service is stopped", data_dir.display()))
+        .into())
 }
 
 /// The first steps of a replica and of an agent.

@@ -15,7 +15,7 @@ use clap::{Arg, ArgMatches, Command};
 
 pub(crate) use running::{describe_running, has_files, reload, remember};
 
-/// With this variable, `quiltd server` and `quiltd agent` only check their configuration.
+/// With this variable, `quiltd server` and `quiltd agent` only check whether they could restart.
 pub(crate) const CHECK_ONLY: &str = "QUILTD_CHECK_CONFIG";
 /// A directory that stands for `/`.
 const ROOT: &str = "QUILTD_ROOT";
@@ -199,7 +199,8 @@ impl Settings {
     /// The keys whose values differ in `other`.
     pub(crate) fn changed_keys<'a>(&'a self, other: &Self) -> Vec<&'a str> {
         let changed = self.all.iter().zip(&other.all).filter(|(one, two)| one.arguments() != two.arguments());
-        changed.map(|(setting, _)| setting.key()).collect()
+        // It is for the first start, after which `quiltd setup` removes it.
+        changed.map(|(setting, _)| setting.key()).filter(|key| *key != "join-token-file").collect()
     }
 }
 

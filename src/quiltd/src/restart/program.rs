@@ -79,7 +79,7 @@ async fn check_file(path: &Path, role: Role) -> anyhow::Result<()> {
     let mut check = Command::new(path);
     check.args(arguments());
     if feature_level.is_some() {
-        check.env("QUILTD_CHECK_CONFIG", "1");
+        check.env(crate::config::CHECK_ONLY, "1");
     } else {
         ensure!(matches!(role, Role::Replica(_)), "'{file}' is quiltd {quiltd}: restart this agent by hand");
         ensure!(!crate::config::has_files(), "'{file}' is quiltd {quiltd}, which reads no configuration files");

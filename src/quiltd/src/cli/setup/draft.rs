@@ -127,7 +127,7 @@ impl Draft {
         if !main.exists() {
             let text = format!(
                 "# The keys are the flags of quiltd {role}. Files in {} override this one.\n\
-                 # To check it: quiltd config show {role}\n\n# log: debug\n",
+                 # To check it: quiltd config show {role}\n\n# log: debug,openraft=error\n",
                 main.with_extension("d").display()
             );
             write_shared(&main, &text)?;
