@@ -13,6 +13,7 @@ use cluster_tests::{files, pages, reader};
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::backups::start_with_store;
 use crate::restore::quiltd;
 
 const KEYS: &str = "/api/admin/keys";
@@ -291,7 +292,7 @@ async fn remove_old_keys(cluster: &mut Cluster) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rotation_survives_stopped_killed_and_joining_replicas() -> Result<()> {
-    let mut cluster = start(3).await?;
+    let (mut cluster, _store, store_flags) = start_with_store(3).await?;
     let dir = cluster.directory().to_owned();
     let (leader, stopped) = cluster.leader_and_follower().await?;
     let third = 6 - leader - stopped;
@@ -309,6 +310,8 @@ async fn a_rotation_survives_stopped_killed_and_joining_replicas() -> Result<()>
     let token = Standalone::create_token(&cluster, 1).await?;
     cli.run(&format!("operator snapshot save {}/before.quilt", dir.display())).await?;
     wait_for_export_alarm(&admin, false).await?;
+    cli.run(&format!("operator keys export {}/old.key", dir.display())).await?;
+    cli.run(&format!("operator snapshot schedule --off --to s3://b/p {store_flags}")).await?;
 
     let waits_for = async |id: u16| {
         let progress = format!("waiting for replica {id} to store the new key");
@@ -343,12 +346,14 @@ async fn a_rotation_survives_stopped_killed_and_joining_replicas() -> Result<()>
     let current = remove_old_keys(&mut cluster).await?;
     check_secrets(&cluster.admin(1)?, 41).await?;
     use_private_keys(&cluster).await?;
+    ensure!(Cli::of(&cluster, 1)?.run("operator snapshot take").await?.contains("s3://b/p/"));
     drop(joined);
     cluster.kill_all(&[1, 2, 3]).await?;
     check_not_written(&dir, &current)?;
+    fs::write(dir.join("new.key"), current)?;
 
-    quiltd(&dir, "operator snapshot verify after.quilt --root-key pki/root.key", 5).await?;
-    for (backup, key, secrets) in [("before", "ring.key", 40), ("after", "replica-1/root.key", 41)] {
+    quiltd(&dir, "operator snapshot verify after.quilt --root-key old.key", 5).await?;
+    for (backup, key, secrets) in [("before", "ring.key", 40), ("after", "new.key", 41)] {
         let restored = restore(&dir, backup, key).await?;
         check_secrets(&restored.admin(&cluster)?, secrets).await?;
     }

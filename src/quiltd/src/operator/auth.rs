@@ -72,10 +72,9 @@ impl Operator {
             Err(error) => Err(error.into()),
         }
     }
-}
 
-/// Whether the request has an admin key with all rights that does not expire.
-pub(super) fn is_admin(headers: &HeaderMap, view: &View) -> Result<bool, ReadError> {
-    let found = PresentedKeys::for_admin(headers, u64::MAX).authenticate_admin(view)?;
-    Ok(found.is_some_and(|(key, _)| key.role == AdminRole::Admin))
+    /// Whether the request has an admin key with all rights that is valid in `view`.
+    pub(super) fn is_admin(&self, headers: &HeaderMap, view: &View) -> Result<bool, ReadError> {
+        Ok(self.presented_keys(headers).authenticate_admin(view)?.is_some_and(|(key, _)| key.role == AdminRole::Admin))
+    }
 }
