@@ -52,6 +52,7 @@ async fn plant_secrets(cluster: &Cluster, cli: &Cli) -> Result<Vec<String>> {
         "qa_mistyped-key-5d2a".to_owned(),
         cli.run("tenant create acme -o jsonpath={.api_key}").await?,
         cli.run("tenant token acme").await?,
+        cli.run("operator keys create ada --ttl 1h").await?,
         cli.run("token create").await?,
         kubectl.run(&["create", "token", "default"]).await?.trim().to_owned(),
     ];
@@ -98,13 +99,17 @@ async fn the_archive_has_no_secrets() -> Result<()> {
     let library = r#""target":"h2::codec"#;
     ensure!(log.contains(library) && !saved.contains(library) && !log.contains(r#""target":"h2::hpack"#));
     ensure!(saved.lines().all(|line| serde_json::from_str::<Value>(line).is_ok()));
+    ensure!(archive["replica-1/config.txt"].contains("h2::codec=debug"));
 
-    for client in [cluster.tenant(1)?, cluster.admin(1)?.with(Credential::None)] {
-        for path in ["/api/admin/debug/log", "/api/admin/debug/config", LOG_LEVEL] {
-            client.get(path).await?.expect(401)?;
+    let viewer = Credential::Bearer(cli.run("operator keys create viewer --role view").await?);
+    let admin = cluster.admin(1)?;
+    for (client, code) in [(cluster.tenant(1)?, 401), (admin.with(Credential::None), 401), (admin.with(viewer), 403)] {
+        client.get(LOG_LEVEL).await?.expect(if code == 403 { 200 } else { code })?;
+        for path in ["/api/admin/debug/log", "/api/admin/debug/config"] {
+            client.get(path).await?.expect(code)?;
         }
-        client.put(LOG_LEVEL, &json!({"level": "off", "ttl_secs": 1})).await?.expect(401)?;
-        client.delete(LOG_LEVEL).await?.expect(401)?;
+        client.put(LOG_LEVEL, &json!({"level": "off", "ttl_secs": 1})).await?.expect(code)?;
+        client.delete(LOG_LEVEL).await?.expect(code)?;
     }
     cluster.passed();
     Ok(())

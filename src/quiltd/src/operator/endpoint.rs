@@ -36,13 +36,12 @@ pub(super) fn routes() -> Router<Operator> {
 /// Needs no credentials: tenants write kubeconfigs too, and every client sees the names in the certificate.
 async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Endpoint>, Refusal> {
     // An administrator sees a change at once, on any replica.
-    let is_admin = operator.api.replica.is_led() && super::is_admin(&headers, &operator.api.replica.own_view())?;
-    let view = if is_admin { operator.admin(&headers).await? } else { operator.api.replica.own_view() };
+    let replica = &operator.api.replica;
+    let is_admin = operator.presented_keys(&headers).authenticate_admin(&replica.own_view())?.is_some();
+    let view = if is_admin && replica.is_led() { operator.viewer(&headers).await?.0 } else { replica.own_view() };
     let shared = operator.shared_names(&view)?;
     let mut document = document(&shared);
-    if let Some(address) = shared.floating
-        && operator.check_observer(&headers).await.is_ok()
-    {
+    if let Some(address) = shared.floating.filter(|_| is_admin) {
         document.vip = Some(operator.workers.floating.describe(address).await);
     }
     Ok(document)

@@ -9,10 +9,10 @@ use axum::http::request::Parts;
 use axum::routing::get;
 use axum::{Json, Router};
 use quilt_raft::Consistency;
+use quilt_types::admin_keys::AdminRole;
 use quilt_types::support::{LogLevel, NewLogLevel};
 
 use super::Operator;
-use super::auth::is_admin;
 use super::refusal::Refusal;
 use crate::{config, log};
 
@@ -37,11 +37,11 @@ impl FromRequestParts<Operator> for LocalAdmin {
         operator.check_observer(&parts.headers).await?;
         let replica = &operator.api.replica;
         let view = replica.read(Consistency::Linearizable, LEADER_TIMEOUT).await.unwrap_or_else(|_| replica.own_view());
-        if !is_admin(&parts.headers, &view)? {
-            // It says why the key is refused.
-            operator.admin(&parts.headers).await?;
+        match operator.presented_keys(&parts.headers).authenticate_admin(&view)? {
+            Some((key, _)) if key.role == AdminRole::Admin => Ok(Self),
+            Some(_) => Err(Refusal::read_only()),
+            None => Err(Refusal::unauthorized()),
         }
-        Ok(Self)
     }
 }
 
