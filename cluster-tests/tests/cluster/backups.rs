@@ -41,7 +41,7 @@ fn has_text(bytes: &[u8], text: &str) -> bool {
 }
 
 /// Returns a control plane, a store, and the flags for that store.
-async fn start_with_store(replicas: u16) -> Result<(Cluster, Mock, String)> {
+pub(crate) async fn start_with_store(replicas: u16) -> Result<(Cluster, Mock, String)> {
     let (cluster, mock) = (Cluster::start(Shape { replicas, agents: 0 }).await?, Mock::start().await?);
     cluster.wait_for_features().await?;
     let keys = cluster.directory().join("s3.keys");

@@ -16,7 +16,7 @@ pub(super) struct State {
 }
 
 #[derive(Clone)]
-pub(super) struct Mock {
+pub(crate) struct Mock {
     pub(super) endpoint: String,
     state: Arc<Mutex<State>>,
 }

@@ -72,9 +72,4 @@ impl Operator {
             Err(error) => Err(error.into()),
         }
     }
-
-    /// Whether the request has an admin key with all rights that is valid in `view`.
-    pub(super) fn is_admin(&self, headers: &HeaderMap, view: &View) -> Result<bool, ReadError> {
-        Ok(self.presented_keys(headers).authenticate_admin(view)?.is_some_and(|(key, _)| key.role == AdminRole::Admin))
-    }
 }

@@ -32,7 +32,6 @@ use quilt_storage::{Home, Snapshots};
 use crate::backup::Backups;
 use crate::floating::FloatingAddress;
 use crate::identity::root_rotation::RootRotation;
-use auth::is_admin;
 
 const LINEARIZABLE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
