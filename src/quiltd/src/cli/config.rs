@@ -82,3 +82,6 @@ pub(super) fn parse(settings: &Settings) -> anyhow::Result<Cli> {
     let words = ["quiltd", settings.role.name()].map(str::to_owned).into_iter().chain(flags);
     <Cli as clap::Parser>::try_parse_from(words).map_err(|error| arguments::explain(&error, settings))
 }
+
+#[cfg(test)]
+mod tests;

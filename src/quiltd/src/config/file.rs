@@ -61,7 +61,7 @@ pub(super) fn read(settings: &mut Settings, path: &Path, source: &Source) -> any
     Ok(result.map_err(|error| Failure::Usage(exit::text(&error)))?)
 }
 
-pub(super) fn parse(settings: &mut Settings, path: &Path, text: &str, source: &Source) -> anyhow::Result<()> {
+pub(crate) fn parse(settings: &mut Settings, path: &Path, text: &str, source: &Source) -> anyhow::Result<()> {
     let (name, mut seen) = (path.display().to_string(), BTreeSet::new());
     for document in input::documents(&name, text)? {
         let Value::Object(entries) = &document.parsed.value else {

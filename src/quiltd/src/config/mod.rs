@@ -1,10 +1,8 @@
 //! The configuration of `quiltd server` and `quiltd agent`: defaults, files, variables and flags, of which each overrides
 //! the one before. Keys and their types come from the definition of the flags, so there is no second schema.
 
-mod file;
+pub(crate) mod file;
 mod running;
-#[cfg(test)]
-mod tests;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

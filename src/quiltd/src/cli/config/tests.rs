@@ -1,9 +1,11 @@
 //! Files against the real flags.
 
-use clap::CommandFactory;
+use std::path::Path;
+
+use clap::ArgMatches;
 
 use super::*;
-use crate::cli::Cli;
+use crate::config::{check_variables, file};
 use crate::exit;
 
 fn read(role: Role, text: &str) -> Result<String, String> {
@@ -60,7 +62,8 @@ fn errors_name_line_and_key() {
 fn every_flag_has_a_variable_and_others_are_reported() {
     let program = Cli::command();
     for role in [Role::Server, Role::Agent] {
-        assert!(Settings::new(role, &program, &ArgMatches::default()).all.iter().all(|it| it.flag.get_env().is_some()));
+        let mut flags = program.find_subcommand(role.name()).expect("a command").get_arguments();
+        assert!(flags.all(|flag| flag.get_env().is_some()));
     }
     let variables = ["HOME", "QUILTD_CA", "QUILTD_AGENT_RUNTIME", "QUILTD_STOP_WITH_STDIN", "QUILTD_LISTN"];
     let warnings = check_variables(&program, variables.into_iter().map(str::to_owned));
