@@ -95,7 +95,7 @@ fn respond(result: anyhow::Result<BackupList>) -> Result<Json<BackupList>, Refus
 }
 
 async fn show_schedule(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Schedule>, Refusal> {
-    Ok(Json(Settings::read(&operator.admin(&headers).await?)?.schedule))
+    Ok(Json(Settings::read(&operator.viewer(&headers).await?.0)?.schedule))
 }
 
 async fn change_schedule(

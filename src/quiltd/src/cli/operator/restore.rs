@@ -269,7 +269,7 @@ impl Restore {
     fn print_next_steps(&self, plan: &Plan<'_>) {
         if plan.voters.len() == 1 {
             output::note(
-                "next: start this replica, and let the others join with empty directories: quiltd token create",
+                "next: start this replica with quiltd setup server, and let the others join: quiltd setup token server",
             );
         }
         // Only at the first restore: the others are given the epoch.
