@@ -68,10 +68,12 @@ async fn replicas_count_what_happens_under_the_names_of_the_manual() -> Result<(
     let stranger = admin.with(Credential::Bearer("made-up".into()));
     stranger.get(PODS).await?.expect(401)?;
     stranger.get("/metrics/slis").await?.expect(401)?;
+    let create_tenant = async |number| {
+        let tenant = json!({"name": format!("made-up-{number}")});
+        until("it is created", || async { admin.post("/api/admin/tenants", &tenant).await?.expect(201) }).await
+    };
+    futures::future::try_join_all((0..101).map(create_tenant)).await?;
     let watch = admin.request(Method::GET, "/api/v1/pods?watch=true").send().await?;
-    for number in 0..101 {
-        admin.post("/api/admin/tenants", &json!({"name": format!("made-up-{number}")})).await?.expect(201)?;
-    }
     // The first two are as kube-apiserver writes them.
     let lines = [
         r#"apiserver_request_total{code="201",component="apiserver",dry_run="All",group="",resource="configmaps",scope="resource",subresource="",verb="POST",version="v1"} 1"#,
