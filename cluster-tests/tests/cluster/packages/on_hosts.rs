@@ -136,7 +136,9 @@ async fn the_manual_works_under_the_real_units() -> Result<()> {
 #[tokio::test]
 #[ignore = "needs the packages: cargo xtask dist --test"]
 async fn the_unit_allows_other_settings_and_data_that_root_wrote() -> Result<()> {
-    let settings = "sh dist/install.sh server --data-dir /srv/state --listen 0.0.0.0:443 --audit-log-path /var/log/quiltd/audit.log
+    let settings = "echo '{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata}]}' > /etc/audit.yaml
+        sh dist/install.sh server --data-dir /srv/state --listen 0.0.0.0:443 \
+            --audit-policy-file /etc/audit.yaml --audit-log-path /var/log/quiltd/audit.log
         quiltd tenant create acme; quiltd operator restart --yes
         stat -c %U /srv/state/backups /var/log/quiltd/audit.log";
     let adoption = "sh dist/install.sh; quiltd init --initial-cluster 1=10.0.0.2:7443 --out cp
