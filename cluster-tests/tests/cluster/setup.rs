@@ -90,6 +90,8 @@ async fn later_sources_override_earlier_ones() -> Result<()> {
             grep -x "$row" shown
         done
         refused 0 'did you mean QUILTD_LISTEN?' env QUILTD_LISTN=x quiltd config show --config c.yaml
+        printf 'id:\xc2\xa01\nlog: info\n' > pasted.yaml
+        refused 2 'no-break space in line 1' quiltd config show --config pasted.yaml
         export QUILTD_CHECK_CONFIG=1
         refused 2 'has no data' quiltd server --config c.yaml
         echo 'audit-policy-file: missing' >> c.yaml

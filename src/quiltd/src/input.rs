@@ -8,7 +8,7 @@ use anyhow::Context;
 use quilt_objects::decode::{self, DecodeError, YamlDocument};
 use quilt_objects::manifest::BYTES_MAX;
 
-use crate::exit::Failure;
+use crate::exit::{Failure, hinted};
 
 /// Whether it stands for standard input.
 pub(crate) fn is_stdin(path: &Path) -> bool {
@@ -45,7 +45,13 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
 
 /// The documents of a text.
 pub(crate) fn documents(name: &str, text: &str) -> anyhow::Result<Vec<YamlDocument>> {
-    decode::yaml_documents(text.as_bytes()).map_err(|error| located(name, &error))
+    decode::yaml_documents(text.as_bytes()).map_err(|error| {
+        // Text that was copied from a web page has them.
+        match text.lines().zip(1..).find(|(line, _)| line.contains(":\u{a0}")) {
+            Some((_, line)) => hinted(located(name, &error), format!("replace the no-break space in line {line}")),
+            None => located(name, &error),
+        }
+    })
 }
 
 fn located(name: &str, error: &DecodeError) -> anyhow::Error {
