@@ -164,6 +164,7 @@ async fn check_container(hosts: &Hosts) -> Result<()> {
 }
 
 /// systemd leaves out what a host does not support, so this asks the kernel too.
+#[expect(clippy::print_stdout, reason = "the ratings are a result of this test")]
 async fn check_confinement(hosts: &Hosts) -> Result<()> {
     for (n, arguments) in [(1, "quiltd --threshold 20"), (4, "quiltd-agent")] {
         let report = hosts.run_on(n, &format!("systemd-analyze security {arguments}")).await?;

@@ -107,7 +107,9 @@ mod tests {
         let mut rng = Rng::new(1);
         for _ in 0..300 {
             let mut all: Vec<_> = (0..rng.between(1, 40))
-                .map(|n| backup(n * 20_000 + rng.below(20_000), rng.one(&[SCHEDULED, "manual"]), rng.below(100)))
+                .map(|n| {
+                    backup(n * 20_000 + rng.below(20_000), rng.one::<&str>(&[SCHEDULED, "manual"]), rng.below(100))
+                })
                 .collect();
             let (newest, bytes_max) = (rng.one(&all).clone(), rng.below(600));
             let schedule = Schedule { keep: rng.between(1, 4) as u16, ..Schedule::default() };
