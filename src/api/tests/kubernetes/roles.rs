@@ -89,7 +89,8 @@ async fn unknown_resources_look_like_others() {
     assert_eq!(refused["message"], "forbidden: User \"jane\" cannot get path \"/metrics/slis\"");
     cluster_role(&plane, "metrics", &json!([{"verbs": ["get"], "nonResourceURLs": ["/metrics/*"]}])).await;
     bind(&plane, "", "metrics", "jane").await;
-    for path in ["/metrics/slis", "/clusters/default/metrics/slis"] {
+    assert_eq!(get(&plane, "jane", "/metrics/slis").await.status, 200);
+    for path in ["/metrics/unknown", "/clusters/default/metrics/unknown"] {
         get(&plane, "jane", path).await.refusal(404, "NotFound");
     }
     get(&plane, "jane", "/metrics").await.refusal(403, "Forbidden");
