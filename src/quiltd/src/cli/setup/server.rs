@@ -75,6 +75,15 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
     let check = if owner.is_some() && token.is_none() { "livez" } else { "readyz" };
     service.wait("the replica to serve", options.wait_timeout, || probe(&paths, &format!("{url}/{check}")))?;
     let id = Owner::of(data_dir, false)?.map(|owner| owner.replica.0).unwrap_or_default();
+    // Otherwise a login that follows at once would not learn of this replica.
+    if token.is_some() && !url.starts_with("https://127.0.0.1:") {
+        service.wait("clients to find it", options.wait_timeout, || {
+            let replicas = probe(&paths, &format!("{url}/readyz"))?;
+            let own = replicas.split(',').find_map(|entry| entry.strip_prefix(&format!("{id}=")));
+            anyhow::ensure!(own.is_some_and(|address| !address.is_empty()), "it has not advertised its address");
+            Ok(())
+        })?;
+    }
     output::note(&format!("replica {id} serves at {url}"));
     let login = StoredLogin { addresses: vec![url], ca: paths.serving_ca(), token_file: paths.new_admin_key() };
     if login.token_file.exists() {
@@ -148,7 +157,9 @@ fn own_url(settings: &Settings) -> anyhow::Result<String> {
     Ok(format!("https://{address}").trim_end_matches(":443").to_owned())
 }
 
-fn probe(paths: &ReplicaFiles, url: &str) -> anyhow::Result<()> {
+/// Returns the replicas that the response names, as `ID=ADDRESS` with commas between them.
+fn probe(paths: &ReplicaFiles, url: &str) -> anyhow::Result<String> {
     let client = http::client(Some(&files::read(&paths.serving_ca())?), PROBE_TIMEOUT)?;
-    block_on(async { Ok(client.get(url).send().await?.error_for_status().map(drop)?) })
+    let response = block_on(async { Ok(client.get(url).send().await?.error_for_status()?) })?;
+    Ok(response.headers().get("x-quilt-replicas").and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned())
 }
