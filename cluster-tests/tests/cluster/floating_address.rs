@@ -110,7 +110,7 @@ async fn the_address_leaves_a_holder_that_fails() -> Result<()> {
     .await
 }
 
-/// Every replica leads once, and none takes or releases the address. A holder that gets no processor for a second loses
+/// Every replica leads once, and none takes or releases the address. A holder that gets no CPU time for a second loses
 /// it rightly, so a slow machine has three attempts.
 async fn check_elections(hosts: &Hosts) -> Result<()> {
     let changes = "for n in 1 2 3; do ssh -n 10.0.0.$n 'sed -n \"/floating address/p\" /var/log/quiltd.log'; done";
