@@ -119,7 +119,7 @@ impl Setup {
 fn remove(service: &Service, draft: &Draft, options: &Options) -> anyhow::Result<()> {
     let (name, data_dir) = (service.name(), draft.settings.data_dir().display());
     let rest = match draft.settings.role {
-        Role::Server => "the replica counts as a member until quiltd operator raft remove",
+        Role::Server => "only quiltd operator raft remove ends a membership",
         Role::Agent => "Pods keep running until quiltd agent reset",
     };
     if options.dry_run {
