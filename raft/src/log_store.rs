@@ -191,8 +191,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             // The receiver is dropped only when the replica has stopped.
             let _ = done.send(result);
         });
-        // Until the next vote is durable, nothing may rely on either one.
-        self.disk.note_vote(None);
+        self.disk.begin_vote();
         self.engine.save_vote(codec::encode_vote(vote), done);
         match durable.await {
             Ok(Ok(())) => {

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 pub(crate) use pace::Pace;
 pub(crate) use watch::DiskWatch;
 
+use crate::election::LEASE_MAX;
 use crate::latency::Latency;
 use crate::space::{Room, Space};
 use crate::transport::Peers;
@@ -30,6 +31,9 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 const ONE_HANDOVER_IN: Duration = Duration::from_secs(60);
 /// Requests to take over that are sent within this time belong to the handover that was decided on.
 const HANDING_OVER: Duration = Duration::from_secs(2);
+/// Once the candidate's vote is durable, an election needs up to three more syncs, one after the other: the voter's vote,
+/// and the result on both sides.
+const ELECTION_SYNCS: u32 = 3;
 
 /// What this replica knows about its disk and reports to its peers.
 #[derive(Default)]
@@ -54,6 +58,10 @@ struct Seen {
     handing_over: Option<Instant>,
     /// When the last heartbeat of a leader arrived that this replica follows.
     followed: Option<Instant>,
+    /// When the write of a vote began that is not durable yet.
+    voting_since: Option<Instant>,
+    /// When the election of the last vote should be over, if the other disks are as fast as this one.
+    voting_until: Option<Instant>,
 }
 
 impl Disk {
@@ -75,9 +83,26 @@ impl Disk {
         self.is_slow() || own > Room::Enough && others.any(has_more_room)
     }
 
-    /// Records the durable vote, which replaces the previous one.
+    /// A vote is handed to the log. Until it is durable, nothing may rely on it or on the previous one.
+    pub(crate) fn begin_vote(&self) {
+        *self.vote.lock() = None;
+        self.seen.lock().voting_since = Some(TypeConfig::now());
+    }
+
+    /// Records the durable vote.
     pub(crate) fn note_vote(&self, vote: Option<Vote>) {
         *self.vote.lock() = vote;
+        let (now, mut seen) = (TypeConfig::now(), self.seen.lock());
+        if let Some(since) = seen.voting_since.take() {
+            seen.voting_until = Some(now + ((now - since) * ELECTION_SYNCS).min(LEASE_MAX));
+        }
+    }
+
+    /// Whether the election in which this replica has voted may still wait for disks. It then neither starts another one
+    /// nor grants a pre-vote: where a sync outlasts the election timeout, each election would end the one before.
+    pub(crate) fn is_voting(&self) -> bool {
+        let seen = self.seen.lock();
+        seen.voting_since.is_some() || seen.voting_until.is_some_and(|until| TypeConfig::now() < until)
     }
 
     pub(crate) fn holds_vote(&self, vote: &Vote) -> bool {

@@ -9,6 +9,7 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{Instant as _, ServerState};
 
 use super::{Delays, LEASE_MAX, Lease};
+use crate::disk::Disk;
 use crate::state_machine::Raft;
 use crate::types::{Metrics, TypeConfig};
 
@@ -20,6 +21,7 @@ pub(crate) struct Elections {
     pub(crate) raft: Raft,
     pub(crate) delays: Arc<Delays>,
     pub(crate) lease: Arc<Lease>,
+    pub(crate) disk: Arc<Disk>,
 }
 
 /// This replica's role in elections.
@@ -72,13 +74,16 @@ impl Elections {
             if let Some(at) = at
                 && TypeConfig::now() >= at
             {
+                self.lease.postpone_election();
+                if now == ElectionRole::Voter && self.disk.is_voting() {
+                    continue;
+                }
                 // Without a majority, attempts follow each other for as long as that lasts.
                 if last_attempt.replace(at).is_none_or(|last| at > last + LEASE_MAX) {
                     tracing::info!("there is no leader: starting an election");
                 } else {
                     tracing::debug!("there is no leader: starting another election");
                 }
-                self.lease.postpone_election();
                 if !campaign(&self.raft).await {
                     return;
                 }

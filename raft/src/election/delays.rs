@@ -110,7 +110,7 @@ impl Delays {
         lease.min(LEASE_MAX.max(shortest))
     }
 
-    /// How long a candidate waits for votes at this time.
+    /// How long a candidate waits for pre-votes at this time.
     pub(crate) fn vote_timeout(&self, now: Instant) -> Duration {
         let mut seen = self.seen.lock();
         seen.forget(now);

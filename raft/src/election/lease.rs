@@ -70,7 +70,7 @@ impl Lease {
         self.delays.shortest_lease()
     }
 
-    /// How long a candidate waits for votes.
+    /// How long a candidate waits for pre-votes.
     pub(crate) fn vote_timeout(&self) -> Duration {
         self.delays.vote_timeout(TypeConfig::now())
     }

@@ -120,7 +120,7 @@ async fn campaign_in_turn(raft: &Raft, peers: &Peers, leader: u64, reset_at: Ins
         let turn = lease_end + STAGGER * rank + disk_delay;
         let turn = if round == 0 { turn } else { turn.max(TypeConfig::now() + STAGGER * (rank + 2)) };
         TypeConfig::sleep_until(turn).await;
-        if led_by(raft, leader).is_none() {
+        if led_by(raft, leader).is_none() || disk.is_voting() {
             return;
         }
         if peers.silent_for(leader).is_some_and(|silent_for| TypeConfig::now() - silent_for > alive_from) {

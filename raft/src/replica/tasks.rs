@@ -73,7 +73,8 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
         transferred_term: transferred_term.clone(),
     };
     TypeConfig::spawn(heartbeats.run());
-    TypeConfig::spawn(Elections { raft: raft.clone(), delays, lease: Arc::clone(&inner.lease) }.run());
+    let (lease, disk) = (Arc::clone(&inner.lease), Arc::clone(&inner.disk));
+    TypeConfig::spawn(Elections { raft: raft.clone(), delays, lease, disk }.run());
     let (applied, peers, lease) = (Arc::clone(applied), Arc::clone(peers), options.timing.lease());
     TypeConfig::spawn(leadership::publish(raft.clone(), applied, peers, lease, transferred_term, leadership));
     let (clock, requests) = (Arc::clone(&inner.clock), Arc::clone(&inner.requests));

@@ -273,9 +273,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
         })
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
         let question = Body::Vote(self.vote_request(&rpc));
-        match self.control(question, RPCTypes::Vote, self.lease.vote_timeout()).await? {
+        // The voter has to sync first. Waiting for it does not delay the next election.
+        match self.control(question, RPCTypes::Vote, option.hard_ttl()).await? {
             Body::VoteReply(reply) => Ok(self.voted(&rpc, reply)),
             _ => Err(unexpected()),
         }

@@ -95,6 +95,32 @@ async fn leadership_stays_when_all_disks_are_slow() {
     cluster.stop().await;
 }
 
+/// Kills the leader after `slow` of its followers got a disk on which one sync outlasts several election timeouts.
+async fn replace_leader_beside_slow_disks(slow: usize) {
+    let mut cluster = Cluster::start_with(3, Timing::default()).await;
+    let leader = cluster.leader().await;
+    cluster.get(leader).propose(create("before"), DEADLINE).await.expect("written");
+    cluster.same_state().await;
+    // The lower id stands first, so with one slow disk a fast candidate needs a slow voter.
+    let others: Vec<u64> = cluster.ids().into_iter().rev().filter(|id| *id != leader).collect();
+    others[..slow].iter().for_each(|id| cluster.throttle(*id).set(Duration::from_millis(1_100)));
+    cluster.kill(leader);
+    let next = cluster.leader().await;
+    cluster.get(next).propose(create("after"), DEADLINE).await.expect("written");
+    others.iter().for_each(|id| cluster.throttle(*id).release());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_election_waits_for_a_slow_voter() {
+    replace_leader_beside_slow_disks(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_election_ends_when_all_disks_are_slow() {
+    replace_leader_beside_slow_disks(2).await;
+}
+
 /// While the disks of both followers are stalled, no write finishes, but everything else works: the leader is still
 /// followed, reads are confirmed, and no replica starts an election. Heartbeats do not wait for disks.
 #[tokio::test(flavor = "multi_thread")]

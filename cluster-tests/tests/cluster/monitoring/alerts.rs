@@ -58,13 +58,9 @@ impl Alerts {
     async fn fire<T>(&mut self, names: &[&str], fault: impl Future<Output = Result<T>>) -> Result<T> {
         self.wait_for(names, "inactive").await?;
         let result = fault.await?;
-        self.wait_until_firing(names).await.map(|()| result)
-    }
-
-    async fn wait_until_firing(&mut self, names: &[&str]) -> Result<()> {
         self.wait_for(names, "firing").await?;
         self.fired.extend(names.iter().map(ToString::to_string));
-        Ok(())
+        Ok(result)
     }
 }
 
@@ -112,15 +108,8 @@ async fn rehearse(rules: &str, interval: &str, healthy_scrapes: u32, limit: Dura
 
     let slow_down = async |ids: &[u16], by| ids.iter().try_for_each(|id| cluster.loaded_shim(*id)?.slow_syncs(by));
     alerts.fire(&["QuiltdDiskSlow"], slow_down(&[2], Duration::from_millis(400))).await?;
-    alerts.wait_for(&["QuiltdRequestsSlow"], "inactive").await?;
-    let is_noticed = async {
-        alerts.wait_until_firing(&["QuiltdRequestsSlow"]).await?;
-        check_slow_request(&cluster).await
-    };
-    tokio::select! {
-        result = is_noticed => result?,
-        result = keep_followers_slow(&cluster) => result?,
-    }
+    alerts.fire(&["QuiltdRequestsSlow"], slow_down(&[1, 2, 3], SLOW_SYNC)).await?;
+    check_slow_request(&cluster).await?;
     slow_down(&[1, 2, 3], Duration::ZERO).await?;
 
     alerts.fire(&["QuiltdReplicaDown", "QuiltdDegraded"], cluster.kill(3)).await?;
@@ -184,18 +173,6 @@ async fn check_dashboard(prometheus: &Prometheus) -> Result<()> {
         until(&expression, || async { prometheus.query(&expression).await?.pop().context("no data") }).await?;
     }
     Ok(())
-}
-
-/// Every write waits for one of them. Disks this slow can keep an election from ending, so they are fast during one.
-async fn keep_followers_slow(cluster: &Cluster) -> Result<()> {
-    loop {
-        cluster.ids().into_iter().try_for_each(|id| cluster.shim(id)?.heal())?;
-        let leader = cluster.leader().await?;
-        cluster.others(leader).into_iter().try_for_each(|id| cluster.shim(id)?.slow_syncs(SLOW_SYNC))?;
-        while cluster.status(leader).await?["leader"] == leader {
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
-    }
 }
 
 /// While disks are slow, the log says that a write has waited for them.

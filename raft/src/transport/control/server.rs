@@ -240,7 +240,8 @@ async fn would_vote(service: &Service, request: &VoteRequest<TypeConfig>) -> Res
     let (vote, last) = known.map_err(|error| error.to_string())?;
     let goes_first =
         request.last_log_id == last && service.id() < request.vote.leader_id.voted_for && service.lease.stands();
-    let granted = !service.lease.holds() && !goes_first && request.last_log_id >= last && request.vote >= vote;
+    let is_free = !service.lease.holds() && !service.disk.is_voting();
+    let granted = is_free && !goes_first && request.last_log_id >= last && request.vote >= vote;
     Ok(voted(service, &VoteResponse::new(vote, last, granted)))
 }
 
