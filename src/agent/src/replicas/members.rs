@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use reqwest::header::HeaderMap;
 use serde::{Deserialize, Serialize};
 
 use crate::durable;
@@ -22,6 +23,12 @@ struct Stored {
     /// The addresses that they were learned from. Others may be those of another control plane.
     given: Vec<String>,
     members: Members,
+}
+
+/// The addresses that a response to `/readyz` names, by replica ID.
+#[must_use]
+pub fn read_advertised(headers: &HeaderMap) -> BTreeMap<u64, SocketAddr> {
+    headers.get(HEADER).and_then(|header| Members::default().updated(header.to_str().ok()?)).unwrap_or_default().0
 }
 
 impl Members {

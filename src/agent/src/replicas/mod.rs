@@ -20,6 +20,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use self::members::Members;
+pub use self::members::read_advertised;
 pub(crate) use self::race::race;
 use self::replica::Health;
 pub use self::replica::Replica;

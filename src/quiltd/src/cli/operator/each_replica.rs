@@ -1,10 +1,12 @@
 //! [`EachReplica`]: requests to every single replica, ready or not. Finding them needs no leader.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use anyhow::Context;
 use bytes::Bytes;
 use futures::future::join_all;
+use quilt_agent::replicas::read_advertised;
 use quilt_types::status::Status;
 use reqwest::Method;
 
@@ -82,16 +84,14 @@ impl EachReplica {
     /// its peer address.
     async fn locate_members(&self, asked: &reqwest::Url, status: &Status) -> BTreeMap<u64, String> {
         let probe = self.http.get(format!("{}/readyz", asked.origin().ascii_serialization())).send().await.ok();
-        let header = probe.as_ref().and_then(|probe| probe.headers().get("x-quilt-replicas")?.to_str().ok());
-        let entries = header.unwrap_or_default().split(',').filter_map(|entry| entry.split_once('='));
-        let advertised: BTreeMap<u64, (&str, &str)> =
-            entries.filter_map(|(id, address)| Some((id.parse().ok()?, address.rsplit_once(':')?))).collect();
-        let asked_port = asked.port_or_known_default().unwrap_or(API_PORT).to_string();
-        let usual_port = advertised.values().next().map_or(asked_port.as_str(), |(_, port)| port);
+        let advertised = probe.map(|probe| read_advertised(probe.headers())).unwrap_or_default();
+        let asked_port = asked.port_or_known_default().unwrap_or(API_PORT);
+        let usual_port = advertised.values().next().map_or(asked_port, SocketAddr::port);
         let urls = status.members.iter().map(|member| {
             let peer_host = member.address.rsplit_once(':').map_or("", |(host, _)| host);
-            let (host, port) = advertised.get(&member.id).copied().unwrap_or((peer_host, usual_port));
-            (member.id, format!("https://{host}:{port}"))
+            let address =
+                advertised.get(&member.id).map_or_else(|| format!("{peer_host}:{usual_port}"), ToString::to_string);
+            (member.id, format!("https://{address}"))
         });
         urls.collect()
     }

@@ -1,5 +1,6 @@
 //! `quiltd setup server`.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -79,8 +80,7 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
     if token.is_some() && !url.starts_with("https://127.0.0.1:") {
         service.wait("clients to find it", options.wait_timeout, || {
             let replicas = probe(&paths, &format!("{url}/readyz"))?;
-            let own = replicas.split(',').find_map(|entry| entry.strip_prefix(&format!("{id}=")));
-            anyhow::ensure!(own.is_some_and(|address| !address.is_empty()), "it has not advertised its address");
+            anyhow::ensure!(replicas.contains_key(&id), "it has not advertised its address");
             Ok(())
         })?;
     }
@@ -157,9 +157,9 @@ fn own_url(settings: &Settings) -> anyhow::Result<String> {
     Ok(format!("https://{address}").trim_end_matches(":443").to_owned())
 }
 
-/// Returns the replicas that the response names, as `ID=ADDRESS` with commas between them.
-fn probe(paths: &ReplicaFiles, url: &str) -> anyhow::Result<String> {
+/// Returns the replicas that the response names.
+fn probe(paths: &ReplicaFiles, url: &str) -> anyhow::Result<BTreeMap<u64, SocketAddr>> {
     let client = http::client(Some(&files::read(&paths.serving_ca())?), PROBE_TIMEOUT)?;
     let response = block_on(async { Ok(client.get(url).send().await?.error_for_status()?) })?;
-    Ok(response.headers().get("x-quilt-replicas").and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned())
+    Ok(quilt_agent::replicas::read_advertised(response.headers()))
 }
