@@ -183,6 +183,18 @@ pub fn visit(
     }
 }
 
+/// The records under `prefix`, in the order of their creation. Their timestamps cannot tell it within a second, or after a
+/// clock was set back.
+pub fn read_oldest_first(view: &View, prefix: &KeyPrefix) -> Result<Vec<(Key, Record)>, ReadError> {
+    let mut records = Vec::new();
+    visit(view, prefix, |key, record| {
+        records.push((key.clone(), record.clone()));
+        Ok(ControlFlow::Continue(()))
+    })?;
+    records.sort_by_key(|(_, record)| record.create_revision);
+    Ok(records)
+}
+
 /// The error for a record that is not an object. Such a record is never skipped.
 pub(crate) fn corrupt(key: &Key, error: &serde_json::Error) -> ReadError {
     ReadError::Storage(format!("{key:?} is not a stored object: {error}"))

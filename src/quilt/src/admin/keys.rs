@@ -111,7 +111,6 @@ pub(crate) async fn list(call: &Call<'_>, keys: Keys<'_>) -> Result<Reply, Probl
                 keys.push(render(record));
             }
         }
-        keys.sort_by_key(|key| (key.created_at, key.key_id.clone()));
         Ok(Reply::ok(&keys::Keys { keys }))
     })
     .await

@@ -1,7 +1,5 @@
 //! `/api/admin/tenants` and `/api/admin/tenants/{t}`: creates, lists, disables and deletes tenants.
 
-use std::ops::ControlFlow;
-
 use quilt_api::access::authn::credential::TenantRecord;
 use quilt_api::access::authn::secret::{Secret, SecretKind, fresh_id};
 use quilt_api::http::problem::{Code, Problem};
@@ -9,7 +7,7 @@ use quilt_api::store::commit::WritePlan;
 use quilt_api::store::directory::Cluster;
 use quilt_api::store::tenant_policy::{BUILT_IN_TENANT, TenantPolicy, are_budgets_enforced};
 use quilt_api::store::tenant_range;
-use quilt_api::store::{parse_record, put_record, typed_record, visit};
+use quilt_api::store::{parse_record, put_record, read_oldest_first, typed_record};
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Revision};
 use quilt_raft::View;
 use quilt_types::tenants::{CreatedTenant, NewTenant, Tenant, TenantChange, Tenants};
@@ -40,15 +38,14 @@ pub(crate) fn find(view: &View, tenant: &str) -> Result<(TenantRecord, Key, Revi
     Ok((record, key, revision))
 }
 
-/// All records of `resource` in the tenant range.
+/// All records of `resource` in the tenant range, the oldest first.
 pub(crate) fn all<T: DeserializeOwned>(view: &View, resource: &str) -> Result<Vec<(Key, T, Revision)>, Problem> {
     let mut found = Vec::new();
     let prefix = KeyPrefix::resource("", "quilt.sh", resource).map_err(refuse::internal)?;
-    visit(view, &prefix, |key, record| {
-        let (value, revision) = parse_record(key, record)?;
-        found.push((key.clone(), value, revision));
-        Ok(ControlFlow::Continue(()))
-    })?;
+    for (key, record) in read_oldest_first(view, &prefix)? {
+        let (value, revision) = parse_record(&key, &record)?;
+        found.push((key, value, revision));
+    }
     Ok(found)
 }
 
@@ -57,8 +54,7 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Problem> {
     call.read(|view| {
         call.operator(view)?;
         let tenants = all(view, "tenants")?.into_iter().map(|(_, tenant, _)| render(call, view, tenant));
-        let mut tenants = tenants.collect::<Result<Vec<_>, _>>()?;
-        tenants.sort_by_key(|tenant| (tenant.created_at, tenant.tenant_id.clone()));
+        let tenants = tenants.collect::<Result<Vec<_>, _>>()?;
         Ok(Reply::ok(&Tenants { tenants, budgets_enforced: Some(are_budgets_enforced(view)?) }))
     })
     .await

@@ -26,6 +26,25 @@ async fn kubernetes(plane: &Plane, key: &str, method: &str, path: &str, body: &V
     answer.expect("an answer").status().as_u16()
 }
 
+/// Scripts retire the first key of a list, so its order has to hold within a second too.
+#[tokio::test]
+async fn keys_and_tenants_are_listed_in_the_order_of_their_creation() {
+    let plane = Plane::start().await;
+    for (path, list, id) in [
+        ("/api/admin/clusters/default/token-keys", "keys", "key_id"),
+        ("/api/admin/tenants/default/keys", "keys", "key_id"),
+        ("/api/admin/tenants", "tenants", "tenant_id"),
+    ] {
+        let mut created = Vec::new();
+        for n in 0..10 {
+            created.push(plane.operator("POST", path, json!({"name": format!("n{n}")})).await.expect(201)[id].clone());
+        }
+        let answer = plane.operator("GET", path, Value::Null).await.expect(200);
+        let listed: Vec<Value> = answer[list].as_array().expect("a list").iter().map(|item| item[id].clone()).collect();
+        assert!(listed.ends_with(&created), "{path}: created {created:?}, listed {listed:?}");
+    }
+}
+
 /// A role opens the same on both APIs: the ClusterRole of its name, and no Secrets for readers.
 #[tokio::test]
 async fn roles_count_on_both_apis() {

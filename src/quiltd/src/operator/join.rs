@@ -56,15 +56,13 @@ pub(super) async fn create_token(
     Ok((StatusCode::CREATED, Json(CreatedReplicaToken { info: created.info, token: token.text() })))
 }
 
-/// Lists replica tokens, without their secrets.
+/// Lists replica tokens, the oldest first, without their secrets.
 pub(super) async fn list_tokens(
     State(operator): State<Operator>,
     headers: HeaderMap,
 ) -> Result<Json<ReplicaTokens>, Refusal> {
     let (view, _) = operator.viewer(&headers).await?;
-    let mut tokens = Roster::tokens(&view)?;
-    tokens.sort_by(|a, b| (a.created_at, &a.token_id).cmp(&(b.created_at, &b.token_id)));
-    Ok(Json(ReplicaTokens { tokens }))
+    Ok(Json(ReplicaTokens { tokens: Roster::tokens(&view)? }))
 }
 
 pub(super) async fn revoke_token(

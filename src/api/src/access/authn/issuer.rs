@@ -6,8 +6,6 @@
 //!
 //! The records of a cluster's own issuer are in the range of that cluster, so they are deleted with it.
 
-use std::ops::ControlFlow;
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quilt_objects::well_known::INTERNAL_GROUP;
@@ -22,7 +20,7 @@ use crate::http::problem::Problem;
 use crate::store::TENANT_RANGE_GROUP;
 use crate::store::seal::RootKey;
 use crate::store::seal::{self, SealError};
-use crate::store::{parse_record, put_record, typed_record, visit};
+use crate::store::{parse_record, put_record, read_oldest_first, typed_record};
 
 /// Resource of the records that name the key in use.
 pub(super) const ISSUERS: &str = "issuers";
@@ -213,20 +211,18 @@ impl<'a> Issuer<'a> {
         let Some((_, in_use)) = self.key_in_use(view)? else { return Ok(Vec::new()) };
         let Ok(prefix) = KeyPrefix::resource(self.cluster, self.group, SIGNING_KEYS) else { return Ok(Vec::new()) };
         let mut keys = Vec::new();
-        visit(view, &prefix, |key, record| {
-            let (SigningKeyRecord { issuer, public_key, created_at, .. }, revision) = parse_record(key, record)?;
+        for (key, record) in read_oldest_first(view, &prefix)? {
+            let (SigningKeyRecord { issuer, public_key, created_at, .. }, revision) = parse_record(&key, &record)?;
             let id = key.parts().name.to_owned();
             keys.push(PublicKey {
                 issuer,
                 public_key: public_key.0,
                 created_at,
                 signs: in_use == id,
-                stored: (key.clone(), revision),
+                stored: (key, revision),
                 id,
             });
-            Ok(ControlFlow::Continue(()))
-        })?;
-        keys.sort_by(|one, two| (one.created_at, &one.id).cmp(&(two.created_at, &two.id)));
+        }
         Ok(keys)
     }
 

@@ -1,8 +1,6 @@
 //! Creates, lists and revokes admin keys, and the login tokens that are exchanged for one. Only digests are stored. The
 //! caller makes sure that `Feature::AdminKeys` is active.
 
-use std::ops::ControlFlow;
-
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Revision};
 use quilt_raft::View;
 use quilt_types::admin_keys::{AdminKey, AdminKeys, AdminRole, CreatedAdminKey, LoginToken, NewAdminKey};
@@ -16,7 +14,9 @@ use crate::access::authn::role::{KeyKind, KeyRecord};
 use crate::access::authn::secret::{Digest, Secret, SecretKind, fresh_id};
 use crate::access::authn::token::LOGIN_TOKENS;
 use crate::store::commit::WritePlan;
-use crate::store::{TENANT_RANGE_GROUP, put_expiring_record, put_record, tenant_range, typed_record, visit};
+use crate::store::{
+    TENANT_RANGE_GROUP, put_expiring_record, put_record, read_oldest_first, tenant_range, typed_record,
+};
 
 const CREDENTIALS: &str = "credentials";
 /// What the key is called with which the control plane was created.
@@ -197,19 +197,17 @@ fn record_key(resource: &str, digest: &Digest) -> Result<Key, RosterError> {
 fn list_valid(view: &View, resource: &str, now_ms: u64) -> Result<Vec<Stored>, RosterError> {
     let Ok(prefix) = KeyPrefix::resource("", TENANT_RANGE_GROUP, resource) else { return Ok(Vec::new()) };
     let mut all = Vec::new();
-    visit(view, &prefix, |key, stored| {
+    for (key, stored) in read_oldest_first(view, &prefix)? {
         let record: KeyRecord = serde_json::from_slice(&stored.value).unwrap_or_default();
         if record.admin_role().is_some()
             && !record.has_expired(now_ms)
             && key_guards(record.bound.as_ref(), view)?.is_some()
         {
-            let unchanged = Compare::at(key, Revision::new(stored.mod_revision));
-            all.push((stored.create_revision, Stored { key: key.clone(), record, unchanged }));
+            let unchanged = Compare::at(&key, Revision::new(stored.mod_revision));
+            all.push(Stored { key, record, unchanged });
         }
-        Ok(ControlFlow::Continue(()))
-    })?;
-    all.sort_by_key(|(created, _)| *created);
-    Ok(all.into_iter().map(|(_, stored)| stored).collect())
+    }
+    Ok(all)
 }
 
 fn describe(record: KeyRecord) -> AdminKey {

@@ -87,6 +87,15 @@ async fn tokens_are_revoked() {
     assert!(matches!(refused, Err(RosterError::Token)));
 }
 
+#[tokio::test]
+async fn tokens_are_listed_in_the_order_of_their_creation() {
+    let (roster, mut created) = (roster().await, Vec::new());
+    for _ in 0..10 {
+        created.push(roster.create_token(600, 1, None).await.expect("created").info);
+    }
+    assert_eq!(Roster::tokens(&roster.replica.own_view()).expect("readable"), created);
+}
+
 /// The CAs are stored once and never replaced, and only the right root key decrypts them.
 #[tokio::test]
 async fn authorities_are_stored_encrypted() {

@@ -9,13 +9,13 @@ use quilt_types::operators::TokenInfo;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{ALL, Entry, JoinedBy, Roster, RosterError, Standing, key, next_id, put, stored};
+use super::{Entry, JoinedBy, Roster, RosterError, Standing, key, next_id, put, stored};
 use crate::access::authn::bound::{Bound, key_guards};
 use crate::access::authn::secret::{Digest, Secret, SecretKind, fresh_id};
 use crate::access::authn::token::REPLICA_TOKENS;
 use crate::store::commit::WritePlan;
 use crate::store::put_expiring_record;
-use crate::store::{TENANT_RANGE_GROUP, tenant_range};
+use crate::store::{TENANT_RANGE_GROUP, read_oldest_first, tenant_range};
 
 #[derive(Debug)]
 pub struct NewToken {
@@ -165,7 +165,7 @@ fn stored_tokens(view: &View) -> Result<Vec<(quilt_proto::Key, Revision, TokenIn
     let prefix = KeyPrefix::resource("", TENANT_RANGE_GROUP, REPLICA_TOKENS)
         .map_err(|error| RosterError::Stored(error.to_string()))?;
     let mut valid = Vec::new();
-    for (key, record) in view.scan(&prefix, None, ALL)?.records {
+    for (key, record) in read_oldest_first(view, &prefix)? {
         let TokenRecord { info, bound } = parse_token(&record.value)?;
         if key_guards(bound.as_ref(), view)?.is_some() {
             valid.push((key, Revision::new(record.mod_revision), info));
