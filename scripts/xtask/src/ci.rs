@@ -26,6 +26,9 @@ const FEATURES: [&str; 2] = ["--features", "xtask/kinds"];
 const STEPS: usize = 13;
 const TEST_STEPS: usize = 6;
 
+/// How much of each error is repeated before the summary, for logs of which only the end is kept.
+const ERROR_LINES: usize = 12;
+
 /// Stops at the first step that fails.
 pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     let is_whole = args.tests.is_empty();
@@ -206,11 +209,13 @@ impl Build<'_> {
         cargo.env("QUILTD_BIN", built.join("quiltd"));
         cargo.env("QUILTD_FAULT_SHIM", built.join("libquilt_fault_shim.so"));
         cargo.env("QUILTD_EXAMPLES", built.join("examples"));
+        // The backtrace of an error shows only the async runtime. Panics keep theirs.
+        cargo.env("RUST_LIB_BACKTRACE", "0");
         cargo
     }
 
-    /// Runs the tests and writes their times to `record`. Returns the summary of the runner instead of printing it, so
-    /// that it can be the last output.
+    /// Runs the tests and writes their times to `record`. Returns the errors of failed tests and the summary of the
+    /// runner, so that they can be the last output.
     fn tests(&self, mut cargo: Command, filter: &[String], record: &Path) -> Result<(ExitStatus, String)> {
         if !has_nextest(self.workspace) {
             eprintln!(
@@ -227,16 +232,23 @@ impl Build<'_> {
         cargo.args(if std::io::stderr().is_terminal() { ["--color", "always"] } else { ["--status-level", "slow"] });
         let mut nextest =
             cargo.args(FEATURES).args(filter).stderr(Stdio::piped()).spawn().context("cannot run nextest")?;
-        let mut summary = String::new();
+        let (mut summary, mut errors, mut lines_left) = (String::new(), String::new(), 0);
         for line in BufReader::new(nextest.stderr.take().context("standard error is piped")?).split(b'\n') {
             let line = String::from_utf8_lossy(&line?).into_owned() + "\n";
             if summary.is_empty() && !(line.contains("Summary") && line.contains(" run: ")) {
                 eprint!("{line}");
+                if line.trim_start().starts_with("Error: ") || line.contains(" panicked at ") {
+                    lines_left = ERROR_LINES;
+                }
+                if lines_left > 0 {
+                    lines_left -= 1;
+                    errors += &line;
+                }
             } else {
                 summary += &line;
             }
         }
-        Ok((nextest.wait()?, summary))
+        Ok((nextest.wait()?, errors + &summary))
     }
 }
 
