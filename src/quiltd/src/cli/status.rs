@@ -33,8 +33,8 @@ pub(crate) struct Status {
     /// Also count objects of kinds that are stored but have no effect, such as FlowSchemas
     #[arg(long)]
     inactive: bool,
-    /// Wait until there is a leader, all voters answer it and have caught up, and the replica that is asked is ready; at
-    /// most 60s, or this long. The exit code is 6 if the time is up
+    /// Wait until there is a leader, all voters answer it and have caught up, the feature level is not about to rise, and
+    /// the replica that is asked is ready; at most 60s, or this long. The exit code is 6 if the time is up
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "60s", value_parser = duration, value_name = "TIME")]
     wait: Option<Duration>,
     /// Keep running, and print the status again whenever its first line or the alarms change
@@ -131,6 +131,9 @@ fn obstacle(status: &status::Status, committed: &mut Option<u64>) -> Option<Stri
     if let Some(new) = status.members.iter().find(|it| !it.voter && status.joining.contains(&it.id) && answers(it)) {
         return Some(format!("replica {} does not vote yet", new.id));
     }
+    if plan::may_raise_level(&plan::collect_state(status), status) && backup_error(status).is_none() {
+        return feature_level(status);
+    }
     status.answered_by.as_ref().filter(|asked| !asked.ready).map(|asked| format!("replica {} is not ready", asked.id))
 }
 
@@ -202,6 +205,11 @@ fn restart(status: &status::Status) -> Option<String> {
     Some(format!("restart: {} done; {next}", count_restarted(&roll)))
 }
 
+/// Why the leader cannot take the backup that has to precede a higher feature level.
+fn backup_error(status: &status::Status) -> Option<&str> {
+    plan::report_of(plan::find_member(status, status.leader?)?)?.backup_error.as_deref()
+}
+
 /// The feature level in force, and what holds back the next one.
 pub(crate) fn feature_level(status: &status::Status) -> Option<String> {
     let FeatureLevels { in_force, highest_supported: highest, held_back_by } = status.feature_level.as_deref()?;
@@ -211,8 +219,7 @@ pub(crate) fn feature_level(status: &status::Status) -> Option<String> {
     if in_force >= highest {
         return Some(format!("feature level: {in_force}"));
     }
-    let leader = status.leader.and_then(|id| plan::report_of(plan::find_member(status, id)?));
-    if let Some(error) = leader.and_then(|leader| leader.backup_error.as_ref()).filter(|_| held_back_by.is_empty()) {
+    if let Some(error) = backup_error(status).filter(|_| held_back_by.is_empty()) {
         return Some(format!("feature level: {in_force}; level {highest} waits for a backup: {error}"));
     }
     let held_back_by: Vec<String> = held_back_by.iter().map(u64::to_string).collect();
@@ -325,6 +332,23 @@ mod tests {
             (status("healthy: …", 40, Some(10), true), None),
         ] {
             assert_eq!(obstacle(&typed(status.clone()), &mut committed).as_deref(), expected, "{status}");
+        }
+    }
+
+    #[test]
+    fn waiting_ends_when_the_feature_level_rises_no_further() {
+        for (in_force, held_back_by, report, expected) in [
+            (0, json!([]), json!({}), Some("feature level: 0, about to rise to 2")),
+            (2, json!([]), json!({}), None),
+            (1, json!([3]), json!({}), None),
+            (1, json!([]), json!({"state": {"hold": {"id": 1, "is_held": true}}}), None),
+            (1, json!([]), json!({"backup_error": "no space"}), None),
+        ] {
+            let level = json!({"in_force": in_force, "highest_supported": 2, "held_back_by": held_back_by});
+            let members = json!([{"id": 1, "about": {"restart": report}}]);
+            let status =
+                json!({"id": 1, "leader": 1, "summary": "healthy", "members": members, "feature_level": level});
+            assert_eq!(obstacle(&typed(status.clone()), &mut None).as_deref(), expected, "{status}");
         }
     }
 
