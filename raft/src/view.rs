@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quilt_proto::state::Change;
 use quilt_proto::{Event, Key, KeyPrefix, Op, Record, Revision};
 pub use quilt_state::Page;
-pub use quilt_state::view::Limit;
+pub use quilt_state::view::{HistoryRows, Limit};
 use quilt_state::{ExpiredKeys, Store, ViewError};
 
 use crate::applied::Applied;
@@ -244,6 +245,22 @@ impl View {
         self.read(cluster, after, |view| view.changes(cluster, after, limit))
     }
 
+    /// As [`View::changes`], but with user and time instead of the records.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn history(&self, cluster: &str, after: Revision, limit: usize) -> Result<HistoryRows, ReadError> {
+        Ok(self.read(cluster, after, |view| view.history(cluster, after, limit))?.0)
+    }
+
+    /// The last committed change of `key` up to this view, if the history still has it. It may be a deletion.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn last_change(&self, key: &Key) -> Result<Option<(Revision, Change)>, ReadError> {
+        self.read(key.cluster(), self.revision, |view| view.last_change(key))
+    }
+
     /// Keys under `prefix` that changed after revision `after` up to this view, each once. Covers about `limit`
     /// changes; also returns the revision up to which they are complete.
     ///
@@ -301,6 +318,14 @@ impl View {
     #[must_use]
     pub fn floor(&self, cluster: &str) -> Revision {
         self.applied.horizon().floor(cluster)
+    }
+
+    /// The wall time since which `cluster` was as it is at its floor, if that is known.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub fn floor_time_ms(&self, cluster: &str) -> Result<Option<u64>, ReadError> {
+        self.read(cluster, self.revision, |view| view.floor_time_ms(cluster))
     }
 
     /// Reads, then checks that compaction has not passed `oldest` meanwhile: it may have removed rows during the read.

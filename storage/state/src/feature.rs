@@ -123,10 +123,20 @@ pub enum Feature {
     RootKeyRotation,
     /// One replica holds a shared IP address. Earlier releases would neither take nor release it.
     FloatingAddress,
+    /// The history has the user and the time of each change. Earlier releases would store neither.
+    Authors,
+    /// Objects are restored while their cluster runs. Earlier releases would not finish a large restore.
+    Restores,
+    /// Deleted clusters and tenants are kept for a day. Earlier releases would go on running their controllers.
+    Undelete,
+    /// Clusters are deleted when their time to live ends. Earlier releases would keep them.
+    ClusterTtl,
+    /// The console gets tokens. Earlier releases would refuse them.
+    ConsoleTokens,
 }
 
 impl Feature {
-    pub const ALL: [Self; 45] = [
+    pub const ALL: [Self; 50] = [
         Self::LevelInData,
         Self::CustomResources,
         Self::PressureTaints,
@@ -172,6 +182,11 @@ impl Feature {
         Self::AdminKeys,
         Self::RootKeyRotation,
         Self::FloatingAddress,
+        Self::Authors,
+        Self::Restores,
+        Self::Undelete,
+        Self::ClusterTtl,
+        Self::ConsoleTokens,
     ];
 
     /// The first level at which the feature is active. Once a release supports a level, no feature may be added to it.
@@ -222,7 +237,12 @@ impl Feature {
             | Self::BackupSettings
             | Self::AdminKeys
             | Self::RootKeyRotation
-            | Self::FloatingAddress => 2,
+            | Self::FloatingAddress
+            | Self::Authors
+            | Self::Restores
+            | Self::Undelete
+            | Self::ClusterTtl
+            | Self::ConsoleTokens => 2,
         }
     }
 

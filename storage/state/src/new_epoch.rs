@@ -96,6 +96,7 @@ pub fn new_epoch<S: Store + ?Sized>(store: &S, options: &EpochOptions<'_>) -> Re
         Ok::<_, ApplyError>(())
     })?;
     for cluster in &clusters {
+        pending.batch.delete(Family::Meta, row::floor_time(cluster));
         pending.batch.put(Family::Meta, row::floor(cluster), Bytes::copy_from_slice(&revision.get().to_be_bytes()));
     }
     let (hash_high, hash_low) = pending.hash.halves();

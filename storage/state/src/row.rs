@@ -7,6 +7,7 @@ use quilt_proto::Revision;
 pub const MACHINE: &[u8] = b"machine";
 
 const FLOOR: &[u8] = b"floor/";
+const FLOOR_TIME: &[u8] = b"floor-time/";
 const DROPPED: &[u8] = b"dropped/";
 
 fn join(parts: &[&[u8]]) -> Bytes {
@@ -97,6 +98,12 @@ pub fn floor(cluster: &str) -> Bytes {
 #[must_use]
 pub fn split_floor(row: &[u8]) -> Option<&str> {
     std::str::from_utf8(row.strip_prefix(FLOOR)?).ok()
+}
+
+/// Key of the row with the wall time of the last change that was removed from the history of a cluster.
+#[must_use]
+pub fn floor_time(cluster: &str) -> Bytes {
+    join(&[FLOOR_TIME, cluster.as_bytes()])
 }
 
 /// Key of the row that marks a cluster as dropped.

@@ -41,6 +41,9 @@ pub struct Page {
     pub more: bool,
 }
 
+/// Changes with their revisions.
+pub type HistoryRows = Vec<(Revision, Change)>;
+
 /// Size of one page. It always has at least one record, if there is one.
 #[derive(Clone, Copy, Debug)]
 pub struct Limit {
@@ -254,11 +257,47 @@ impl<'a, S: Store + ?Sized> View<'a, S> {
     /// # Errors
     /// [`ViewError::Compacted`] when `after` is below the history floor; else see [`ViewError`].
     pub fn changes(&self, cluster: &str, after: Revision, limit: usize) -> Result<(Vec<Event>, Revision), ViewError> {
-        let mut rows: Vec<(Revision, Change)> = Vec::new();
-        let complete = self.each_change(cluster, after, limit, |revision, change| rows.push((revision, change)))?;
+        let (rows, complete) = self.history(cluster, after, limit)?;
         let events =
             rows.into_iter().map(|(revision, change)| self.event(revision, &change)).collect::<Result<_, _>>()?;
         Ok((events, complete))
+    }
+
+    /// As [`View::changes`], but the rows of the history without their records.
+    ///
+    /// # Errors
+    /// As for [`View::changes`].
+    pub fn history(&self, cluster: &str, after: Revision, limit: usize) -> Result<(HistoryRows, Revision), ViewError> {
+        let mut rows = Vec::new();
+        let complete = self.each_change(cluster, after, limit, |revision, change| rows.push((revision, change)))?;
+        Ok((rows, complete))
+    }
+
+    /// The wall time since which `cluster` was as it is at its floor, if that is known.
+    ///
+    /// # Errors
+    /// See [`ViewError`].
+    pub fn floor_time_ms(&self, cluster: &str) -> Result<Option<u64>, ViewError> {
+        let row = self.store.get(Family::Meta, &row::floor_time(cluster))?;
+        Ok(row.and_then(|time| time.first_chunk().copied()).map(u64::from_be_bytes))
+    }
+
+    /// The last change of `key` up to this view, if the history still has it. It may be a deletion.
+    ///
+    /// # Errors
+    /// See [`ViewError`].
+    pub fn last_change(&self, key: &Key) -> Result<Option<(Revision, Change)>, ViewError> {
+        self.check(key.cluster())?;
+        let mut found = None;
+        let (from, to) = (row::version(key.bytes(), self.revision), row::versions_end(key.bytes()));
+        self.store.scan(Family::Versions, &from, &to, &mut |row_key, _| {
+            found = row::split_version(row_key).map(|(_, revision)| revision);
+            Step::Stop
+        })?;
+        let Some(revision) = found else { return Ok(None) };
+        let row = self.store.get(Family::Changes, &row::change(key.cluster(), revision))?;
+        let change = row.map(Change::decode).transpose().map_err(|error| corrupt(key.bytes(), &error))?;
+        Ok(change.map(|change| (revision, change)))
     }
 
     /// Keys under `prefix` that changed after revision `after`, among about `limit` changes of the cluster. Cheaper

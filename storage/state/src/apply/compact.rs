@@ -30,10 +30,11 @@ pub(super) fn apply<S: Store + ?Sized>(
     let from = row::change(cluster, Revision::new(floor + 1));
     let to = row::change(cluster, Revision::new(target + 1));
     let (rows, more) = pending.rows(Family::Changes, &from, &to, limit)?;
-    let mut reached = target;
+    let (mut reached, mut wall_ms) = (target, 0);
     for (key, value) in rows {
         let (_, revision) = row::split_change(&key).ok_or(ApplyError::Broken("a change row has a malformed key"))?;
         let change = Change::decode(value)?;
+        wall_ms = change.wall_ms;
         if change.previous_revision != 0 {
             let previous = row::version(&change.key, Revision::new(change.previous_revision));
             pending.batch.delete(Family::Versions, previous);
@@ -45,6 +46,10 @@ pub(super) fn apply<S: Store + ?Sized>(
         if more {
             reached = revision.get();
         }
+    }
+    // Changes have no time below feature level 2.
+    if wall_ms != 0 {
+        pending.batch.put(Family::Meta, row::floor_time(cluster), Bytes::copy_from_slice(&wall_ms.to_be_bytes()));
     }
     let mut floors = (*facts.floors).clone();
     floors.insert(cluster.to_owned(), reached);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quilt_proto::Key;
 
-use crate::apply::change;
+use crate::apply::{Origin, change};
 use crate::limits::EXPIRE_KEYS_MAX;
 use crate::machine::{ApplyError, Facts};
 use crate::pending::Pending;
@@ -28,7 +28,8 @@ pub(super) fn apply<S: Store + ?Sized>(
             facts.sweep_cursors.forget(key.cluster());
         }
         facts.revision = facts.revision.next();
-        change(pending, &key, facts.revision, facts.revision, Some(head), None)?;
+        let origin = Origin { first: facts.revision, last: facts.revision, user: "" };
+        change(facts, pending, &key, origin, Some(head), None)?;
     }
     Ok(())
 }

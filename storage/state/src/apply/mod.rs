@@ -17,7 +17,7 @@ use bytes::Bytes;
 use prost::Message;
 use quilt_proto::state::{Change, ChangeKind};
 
-use crate::feature::{self, SUPPORTED};
+use crate::feature::{self, Feature, SUPPORTED};
 use crate::machine::{Applied, ApplyError, Facts, RequestOutcome};
 use crate::pending::{Head, Pending};
 use crate::row;
@@ -67,15 +67,24 @@ pub(crate) fn keys(entry: &Entry) -> impl Iterator<Item = &Bytes> {
     txns.flat_map(|txn| txn.compares.iter().map(|compare| &compare.key).chain(txn.ops.iter().filter_map(txn::op_key)))
 }
 
-/// Changes one object at `revision`: writes the version and the history row, and adds the event.
+/// The transaction that a change is part of.
+#[derive(Clone, Copy)]
+pub(crate) struct Origin<'a> {
+    pub(crate) first: Revision,
+    pub(crate) last: Revision,
+    pub(crate) user: &'a str,
+}
+
+/// Changes one object at the current revision: writes the version and the history row, and adds the event.
 pub(crate) fn change<S: Store + ?Sized>(
+    facts: &Facts,
     pending: &mut Pending<'_, S>,
     key: &Key,
-    revision: Revision,
-    txn_end: Revision,
+    origin: Origin<'_>,
     previous: Option<Head>,
     record: Option<&Record>,
 ) -> Result<(), ApplyError> {
+    let (revision, txn_end) = (facts.revision, origin.last);
     let (kind, stored) = match (&previous, &record) {
         (None, _) => (EventKind::Create, ChangeKind::Create),
         (Some(_), Some(_)) => (EventKind::Update, ChangeKind::Update),
@@ -83,12 +92,18 @@ pub(crate) fn change<S: Store + ?Sized>(
     };
     let record = pending.set_head(key.bytes(), revision, previous.as_ref(), record)?;
     let previous = previous.map(|head| head.record);
-    let row = Change {
+    let mut row = Change {
         key: key.bytes().clone(),
         kind: stored.into(),
         previous_revision: previous.as_ref().map_or(0, |record| record.mod_revision),
         txn_end: txn_end.get(),
+        ..Change::default()
     };
+    if Feature::Authors.is_active_at(facts.feature_level.level) {
+        row.txn_offset = revision.get() - origin.first.get();
+        row.wall_ms = facts.wall_ms;
+        origin.user.clone_into(&mut row.user);
+    }
     pending.batch.put(Family::Changes, row::change(key.cluster(), revision), Bytes::from(row.encode_to_vec()));
     pending.events.push(Arc::new(Event { revision, txn_end, key: key.clone(), kind, record, previous }));
     Ok(())

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use quilt_proto::state::{Applied, Expired, Put, Rejected, compare, op, outcome};
 use quilt_proto::{Compare, Key, Op, Outcome, Record, Revision, Txn};
 
-use crate::apply::change;
 use crate::apply::range::{self, Deletions};
+use crate::apply::{Origin, change};
 use crate::limits::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX, TXN_RANGES_MAX, VALUE_BYTES_MAX};
 use crate::machine::{ApplyError, Facts};
 use crate::pending::{Head, Pending};
@@ -63,6 +63,7 @@ fn run<S: Store + ?Sized>(facts: &mut Facts, pending: &mut Pending<'_, S>, txn: 
     let changes = keys.len() + deletions.iter().map(|range| range.heads.len()).sum::<usize>();
     let first = facts.revision.next();
     let last = Revision::new(facts.revision.get() + u64::try_from(changes).unwrap_or(u64::MAX));
+    let origin = Origin { first, last, user: &txn.user };
     let ranges = deletions.iter().map(Deletions::outcome).collect();
     let (mut keys, mut deletions) = (keys.iter(), deletions.into_iter());
     for op in &txn.ops {
@@ -70,19 +71,19 @@ fn run<S: Store + ?Sized>(facts: &mut Facts, pending: &mut Pending<'_, S>, txn: 
             Some(op::Kind::Put(put)) => {
                 let key = keys.next().ok_or(UNCHECKED)?;
                 facts.revision = facts.revision.next();
-                self::put(facts, pending, key, put, last)?;
+                self::put(facts, pending, key, put, origin)?;
             }
             Some(op::Kind::Delete(_)) => {
                 let key = keys.next().ok_or(UNCHECKED)?;
                 facts.revision = facts.revision.next();
                 if let Some(previous) = pending.head(key.bytes())? {
-                    change(pending, key, facts.revision, last, Some(previous), None)?;
+                    change(facts, pending, key, origin, Some(previous), None)?;
                 }
             }
             Some(op::Kind::DeleteRange(_)) => {
                 for (key, previous) in deletions.next().ok_or(UNCHECKED)?.heads {
                     facts.revision = facts.revision.next();
-                    change(pending, &key, facts.revision, last, Some(previous), None)?;
+                    change(facts, pending, &key, origin, Some(previous), None)?;
                 }
             }
             None => return Err(UNCHECKED),
@@ -105,12 +106,12 @@ fn put<S: Store + ?Sized>(
     pending: &mut Pending<'_, S>,
     key: &Key,
     put: &Put,
-    txn_end: Revision,
+    origin: Origin<'_>,
 ) -> Result<(), ApplyError> {
     let previous = pending.head(key.bytes())?;
     let revision = facts.revision;
     let record = record(put, revision, live(facts, previous.as_ref()), facts.cluster_time_ms);
-    change(pending, key, revision, txn_end, previous, Some(&record))
+    change(facts, pending, key, origin, previous, Some(&record))
 }
 
 /// The record that `put` writes at `revision`. `previous` is the live record of its key.
