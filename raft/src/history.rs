@@ -11,9 +11,9 @@ use quilt_proto::{Event, Revision};
 use crate::clock::millis;
 
 /// How often the newest revision is recorded, and so the precision of the window.
-const SAMPLE_EVERY_MS: u64 = 5_000;
+pub(crate) const SAMPLE_EVERY_MS: u64 = 5_000;
 /// The shortest window: no watch loses history younger than this, whatever is configured and however large it is.
-pub(crate) const WINDOW_MIN: Duration = Duration::from_secs(75);
+pub const WINDOW_MIN: Duration = Duration::from_secs(75);
 /// Estimated size of a version and its change besides key and value.
 const ROW_OVERHEAD_BYTES: u64 = 64;
 
@@ -52,11 +52,11 @@ struct Sample {
     written: Bytes,
 }
 
-/// The history window of one leader. A new leader starts without samples, so after a failover history is kept longer,
-/// never shorter.
+/// The history window as one replica sees it. Followers take samples too, so that a new leader knows how old and how
+/// large the history is. A replica starts without samples, so after a restart history is kept longer, never shorter.
 pub(crate) struct Window {
     samples: VecDeque<Sample>,
-    length_ms: u64,
+    length: Duration,
     budget_bytes: u64,
 }
 
@@ -71,31 +71,38 @@ pub(crate) struct Floors {
 
 impl Window {
     pub(crate) fn new(length: Duration, budget_bytes: u64) -> Self {
-        Self { samples: VecDeque::new(), length_ms: millis(length.max(WINDOW_MIN)), budget_bytes }
+        Self { samples: VecDeque::new(), length: length.max(WINDOW_MIN), budget_bytes }
     }
 
     /// Takes a sample and returns what may be removed.
     pub(crate) fn look(&mut self, now_ms: u64, newest: Revision, written: &Written) -> Floors {
-        if self.samples.back().is_none_or(|last| now_ms >= last.at_ms + SAMPLE_EVERY_MS) {
-            self.samples.push_back(Sample { at_ms: now_ms, revision: newest, written: written.take() });
-        }
         let mut floors = Floors::default();
-        while let Some(oldest) = self.samples.front()
-            && now_ms >= oldest.at_ms + self.length_ms
-        {
-            floors.all = Some(oldest.revision);
-            self.samples.pop_front();
+        if self.samples.back().is_some_and(|last| now_ms < last.at_ms + SAMPLE_EVERY_MS) {
+            return floors;
         }
+        self.samples.push_back(Sample { at_ms: now_ms, revision: newest, written: written.take() });
+        self.expire(now_ms, self.length, &mut floors);
         floors.of = self.over_budget(now_ms);
         floors
     }
 
-    /// Raises the floors of `clusters`, so that only the shortest window is left of their history.
+    /// Raises the floor of all clusters, so that nothing older than `length` is left.
+    pub(crate) fn expire(&mut self, now_ms: u64, length: Duration, floors: &mut Floors) {
+        while let Some(oldest) = self.samples.pop_front_if(|oldest| now_ms >= oldest.at_ms + millis(length)) {
+            floors.all = Some(oldest.revision);
+        }
+    }
+
+    /// Raises the floors of `clusters` past the older half of their history outside the shortest window. The rest goes
+    /// in later calls, unless that has made enough room.
     pub(crate) fn shorten(&mut self, now_ms: u64, clusters: Vec<String>, floors: &mut Floors) {
+        let old = self.samples.partition_point(|sample| now_ms >= sample.at_ms + millis(WINDOW_MIN));
         for cluster in clusters {
-            for sample in self.samples.iter_mut().take_while(|sample| now_ms >= sample.at_ms + millis(WINDOW_MIN)) {
+            let first = self.samples.range(..old).position(|sample| sample.written.contains_key(&cluster));
+            for sample in self.samples.range_mut(..first.map_or(old, |first| (first + old).div_ceil(2))) {
                 sample.written.remove(&cluster);
-                floors.of.insert(cluster.clone(), sample.revision);
+                let floor = floors.of.entry(cluster.clone()).or_insert(sample.revision);
+                *floor = sample.revision.max(*floor);
             }
         }
     }
@@ -103,14 +110,15 @@ impl Window {
     /// Removes the oldest history of clusters that hold more than their share, until they are down to it or the rest is
     /// too young.
     fn over_budget(&mut self, now_ms: u64) -> BTreeMap<String, Revision> {
-        let mut held = Bytes::new();
-        for (cluster, bytes) in self.samples.iter().flat_map(|sample| &sample.written) {
-            *held.entry(cluster.clone()).or_default() += bytes;
-        }
         let mut floors = BTreeMap::new();
-        if held.values().sum::<u64>() <= self.budget_bytes {
+        if self.samples.iter().flat_map(|sample| sample.written.values()).sum::<u64>() <= self.budget_bytes {
             return floors;
         }
+        let mut held = BTreeMap::<&str, u64>::new();
+        for (cluster, bytes) in self.samples.iter().flat_map(|sample| &sample.written) {
+            *held.entry(cluster).or_default() += bytes;
+        }
+        let held: Bytes = held.into_iter().map(|(cluster, bytes)| (cluster.to_owned(), bytes)).collect();
         let share = self.budget_bytes / (held.len() as u64).max(1);
         for (cluster, mut bytes) in held {
             for sample in &mut self.samples {
@@ -166,6 +174,20 @@ mod tests {
             let floor = n.checked_sub(15).map(|floor| ("full".to_owned(), Revision::new(floor)));
             assert_eq!(floors, Floors { all: None, of: floor.into_iter().collect() }, "at {n}");
         }
+    }
+
+    #[test]
+    fn a_cluster_that_becomes_short_of_room_loses_its_history_by_halves() {
+        let mut window = window(3_600, u64::MAX);
+        for n in 0..31 {
+            window.look(n * STEP, Revision::new(n), &wrote("full", 1));
+        }
+        let floors = [(); 6].map(|()| {
+            let mut floors = Floors::default();
+            window.shorten(30 * STEP, vec!["full".to_owned()], &mut floors);
+            floors.of["full"].get()
+        });
+        assert_eq!(floors, [7, 11, 13, 14, 15, 15]);
     }
 
     /// Over the budget, the cluster that holds more than its share loses its oldest history and no other does. History

@@ -13,14 +13,17 @@ use quilt_state::{Family, Horizon, Step, Store, StoreError, SweepCursors, row};
 
 use crate::applied::Applied;
 use crate::clock::{Clock, millis};
-use crate::history::{Floors, Window, Written};
+use crate::history::{Floors, SAMPLE_EVERY_MS, Window, Written};
 use crate::host::watch;
 use crate::leadership::{LeaderId, Leadership};
 use crate::proposer::Proposer;
+use crate::space::Space;
 use crate::types::TypeConfig;
 
 /// How often to check for work.
 const TICK: Duration = Duration::from_secs(1);
+/// How long history is kept while a disk is full, so that deletions make room.
+const WINDOW_ON_FULL_DISK: Duration = Duration::from_secs(600);
 /// Time limit for one command to be applied; the next round retries.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// About what one command reads of objects, however large they are. The writes of all tenants wait for it.
@@ -31,6 +34,7 @@ pub(crate) struct Housekeeping {
     pub(crate) clock: Arc<Clock>,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) leadership: watch::Receiver<Leadership>,
+    pub(crate) space: Space,
     /// How long history is kept.
     pub(crate) window: Duration,
     /// How many bytes of history are kept.
@@ -41,12 +45,18 @@ pub(crate) struct Housekeeping {
 impl Housekeeping {
     /// Works whenever this replica leads, until the replica stops.
     pub(crate) async fn run(mut self) {
+        let mut window = Window::new(self.window, self.budget_bytes);
+        // Measured by this process's own clock: cluster time may jump when a new leader first stamps it, which would
+        // shorten the window for a watch that lags.
+        let began = TypeConfig::now();
+        let uptime_ms = || millis(TypeConfig::now().saturating_duration_since(began));
         loop {
-            let held = self.leadership.wait_for(|now| now.held().is_some()).await.map(|now| now.held());
-            match held {
-                Ok(Some(leader)) => self.lead(leader).await,
-                Ok(None) => {}
-                Err(_) => return,
+            let elected = async { self.leadership.wait_for(|now| now.held().is_some()).await.map(|now| now.held()) };
+            match TypeConfig::timeout(Duration::from_millis(SAMPLE_EVERY_MS), elected).await {
+                Ok(Ok(Some(leader))) => self.lead(leader, &mut window, uptime_ms).await,
+                Ok(Err(_)) => return,
+                // The leader removes what falls out of the window.
+                Ok(Ok(None)) | Err(_) => drop(window.look(uptime_ms(), self.applied.mark().revision, &self.written)),
             }
         }
     }
@@ -55,16 +65,15 @@ impl Housekeeping {
         self.leadership.borrow().held() == Some(leader)
     }
 
-    async fn lead(&self, leader: LeaderId) {
-        let mut window = Window::new(self.window, self.budget_bytes);
+    async fn lead(&self, leader: LeaderId, window: &mut Window, uptime_ms: impl Fn() -> u64) {
         let (mut expired, mut swept) = (ExpiredKeys::default(), SweepCursors::default());
-        // Measured by this process's own clock: cluster time may jump when this leader first stamps it, which would
-        // shorten the window for a watch that lags.
-        let began = TypeConfig::now();
         while self.leads(leader) {
-            let led_ms = millis(TypeConfig::now().saturating_duration_since(began));
-            let mut floors = window.look(led_ms, self.applied.mark().revision, &self.written);
-            window.shorten(led_ms, self.applied.metering().clusters_short_of_room(), &mut floors);
+            let now_ms = uptime_ms();
+            let mut floors = window.look(now_ms, self.applied.mark().revision, &self.written);
+            if self.space.is_short() {
+                window.expire(now_ms, WINDOW_ON_FULL_DISK, &mut floors);
+            }
+            window.shorten(now_ms, self.applied.metering().clusters_short_of_room(), &mut floors);
             if let Err(error) = self.round(leader, floors, &mut expired, &mut swept).await {
                 // Apply hits the same error and stops the replica; here it is only logged.
                 tracing::error!(%error, "cannot read the state for housekeeping");

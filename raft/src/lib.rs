@@ -92,6 +92,7 @@ pub use error::{
     AdminError, AskError, OpenError, OverBudget, ProposeError, ReadError, SilentVoter, UnsafeChange, WatchError,
 };
 pub use feature_level::{LevelHold, refusal as feature_level_refusal};
+pub use history::WINDOW_MIN as HISTORY_WINDOW_MIN;
 pub use hub::{Batch, EventStream};
 pub use in_memory_snapshot::{InMemorySnapshot, Rows};
 pub use leadership::{LeaderId, Leadership};
@@ -111,7 +112,7 @@ pub use stopwatch::{Stage, StageGuard, Stopwatch};
 pub use transport::{Listener, PeerIdentity, TransportOptions};
 #[cfg(not(simulated))]
 pub use transport::{Probe, crypto_provider, peer_name, reachable, replica_of, tls_client};
-pub use view::{Consistency, Limit, Page, View};
+pub use view::{Consistency, HistoryRows, Limit, Page, View};
 
 /// For the simulation only: the modelled host and network, and access to what this crate stores.
 #[cfg(simulated)]

@@ -121,6 +121,12 @@ impl Space {
         self.own().room
     }
 
+    /// Whether the disk of any voter has less than its reserve.
+    pub(crate) fn is_short(&self) -> bool {
+        let disks = self.disks.lock();
+        disks.own.worst(disks.others).room > Room::Enough
+    }
+
     #[cfg(all(test, not(simulated)))]
     pub(crate) fn set(&self, room: Room) {
         self.disks.lock().own.room = room;
@@ -142,7 +148,7 @@ impl Space {
         let puts =
             || txn.ops.iter().filter_map(|op| if let Some(op::Kind::Put(put)) = &op.kind { Some(put) } else { None });
         let bytes: u64 = puts().map(|put| (put.key.len() + put.value.len() + put.sealed.len()) as u64).sum();
-        if bytes == 0 {
+        if bytes == 0 || shrinks_tenant_range(txn) {
             return Ok(());
         }
         let mut disks = self.disks.lock();
@@ -204,6 +210,14 @@ const fn for_deletions(reserve: u64) -> u64 {
     reserve / 4 * 3
 }
 
+/// Whether a transaction deletes more records of the tenant range than it writes there. The deletion of a cluster does: it
+/// has to write down that the data is still to be removed.
+fn shrinks_tenant_range(txn: &Txn) -> bool {
+    let deletes =
+        txn.ops.iter().filter(|op| matches!(op.kind, Some(op::Kind::Delete(_))) && op.key().starts_with(&[0]));
+    deletes.count() * 2 > txn.ops.len()
+}
+
 /// Whether a put to this key can only update an existing record.
 fn only_updates(txn: &Txn, key: &[u8]) -> bool {
     txn.compares.iter().any(|compare| {
@@ -234,6 +248,19 @@ mod tests {
     use quilt_proto::{Compare, Key, Op, Revision};
 
     use super::*;
+
+    #[test]
+    fn a_cluster_can_be_deleted_on_a_full_disk() {
+        let space = Space::default();
+        space.set(Room::Out);
+        let admits = |cluster: &str, deleted: &[&str]| {
+            let key = |name: &str| Key::new(cluster, "quilt.sh", "records", "", name).expect("valid");
+            let ops = deleted.iter().map(|name| Op::delete(&key(name))).chain([Op::put(&key("mark"), "{}")]);
+            space.admits(&Txn::new(vec![], ops.collect())).is_ok()
+        };
+        assert!(admits("", &["entry", "name"]));
+        assert!(!admits("", &["entry"]) && !admits("c", &["entry", "name"]));
+    }
 
     /// The room survives a round trip between replicas; a missing or newer value is not taken for a full disk.
     #[test]

@@ -31,6 +31,8 @@ pub struct Cost {
     pub reads_ms: Vec<u64>,
     /// Real time and cluster time that passed.
     pub passed_ms: (u64, u64),
+    /// The revision up to which history was removed.
+    pub floor: u64,
     pub violation: Option<Violation>,
 }
 
@@ -65,6 +67,14 @@ impl Drill {
         }
         self.cost.writes_ms.push(now_ms() - since_ms);
         Some(())
+    }
+
+    /// The other writes of drills change nothing.
+    async fn make_history(&self) -> Option<()> {
+        let (host, replica) = self.leader().await.replica()?;
+        let txn =
+            Txn::new(vec![], vec![Op::put(&Key::new("drill", "", "things", "", "first").expect("a valid key"), "v")]);
+        run_on(&host, async move { replica.propose(txn, WRITTEN_WITHIN).await }).await?.ok().map(drop)
     }
 
     /// Starts a linearizable read on a replica. The result is when it succeeded.
@@ -121,6 +131,8 @@ fn drill(seed: u64, what: impl AsyncFnOnce(&mut Drill) -> Option<()>) -> Cost {
         let elections = checker.tally().elections;
         what(&mut drill).await?;
         drill.cost.elections = checker.tally().elections - elections;
+        let (host, replica) = drill.leader().await.replica()?;
+        drill.cost.floor = status(&host, &replica).await.ok()?.history.floor;
         drill.cost.passed_ms = (now_ms() - began, drill.cluster_ms().await? - cluster);
         Some(())
     });
@@ -133,6 +145,7 @@ fn drill(seed: u64, what: impl AsyncFnOnce(&mut Drill) -> Option<()>) -> Cost {
 #[must_use]
 pub fn leaders_die(seed: u64, times: u32, idle: Duration) -> Cost {
     drill(seed, async |drill| {
+        drill.make_history().await?;
         for _ in 0..times {
             sleep(idle).await;
             let leader = drill.leader().await;

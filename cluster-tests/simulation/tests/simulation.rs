@@ -131,6 +131,13 @@ fn cluster_time_continues_when_leaders_die() {
     assert!(cost.writes_ms.iter().all(|ms| *ms < 100), "followers with equal logs have split the vote: {cost:?}");
 }
 
+/// No leader lasts as long as the window of 75 s.
+#[test]
+fn history_is_removed_when_leaders_die() {
+    let cost = drill::leaders_die(1, 2, Duration::from_secs(50));
+    assert!(cost.violation.is_none() && cost.floor > 0, "{cost:?}");
+}
+
 /// Whichever follower has the shorter log, one election replaces a killed leader, and no write or read waits for a lease
 /// or a timeout.
 #[test]

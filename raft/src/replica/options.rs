@@ -57,7 +57,7 @@ impl Options {
             epoch: 0,
             timing: Timing::default(),
             event_ring_bytes: 32 << 20,
-            history_window: Duration::from_secs(600),
+            history_window: Duration::from_secs(3_600),
             history_budget_bytes: 1 << 30,
             log_keep_bytes: 256 << 20,
             disk_reserve_bytes: DISK_RESERVE_BYTES,

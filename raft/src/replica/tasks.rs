@@ -128,6 +128,7 @@ fn keep_house(inner: &Inner, written: Arc<Written>) {
         clock: Arc::clone(&inner.clock),
         proposer: Arc::clone(&inner.proposer),
         leadership: inner.leadership.clone(),
+        space: inner.disk.space.clone(),
         window: inner.options.history_window,
         budget_bytes: inner.options.history_budget_bytes,
         written,

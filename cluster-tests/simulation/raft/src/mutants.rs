@@ -110,7 +110,7 @@ pub const MUTANTS: &[Mutant] = &[
         "table.next",
     ),
     // Watches.
-    mutant("history removed within its window", "history.rs", "now_ms >= oldest.at_ms + self.length_ms", "true"),
+    mutant("history removed within its window", "history.rs", "now_ms >= oldest.at_ms + millis(length)", "true"),
     mutant(
         "bookmark ahead of an undelivered event",
         "hub.rs",
