@@ -46,6 +46,7 @@ const TESTED_ELSEWHERE: &[&str] = &[
     "docs/operate/monitoring.md",
     "docs/operate/support.md",
     "docs/start/install.md",
+    "docs/start/undo.md",
 ];
 
 fn page(name: &str) -> Result<Page> {
@@ -81,7 +82,9 @@ page_tests! {
     operate_budgets: "docs/operate/budgets.md",
     operate_chaos: "docs/operate/chaos.md",
     operate_configuration: "docs/operate/configuration.md",
+    operate_copies: "docs/operate/copies.md",
     operate_failover: "docs/operate/failover.md",
+    operate_history: "docs/operate/history.md",
     operate_logins: "docs/operate/logins.md",
     operate_one_address: "docs/operate/one-address.md",
     operate_pod_security: "docs/operate/pod-security.md",

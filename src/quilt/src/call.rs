@@ -23,8 +23,10 @@ use quilt_api::write::Attempts;
 use quilt_proto::Compare;
 use quilt_raft::{Consistency, Feature, Replica, View};
 use quilt_types::admin_keys::AdminRole;
+use quilt_types::console::TENANT_HEADER;
 use tokio::time::Instant;
 
+use super::admin::tenants;
 use super::idempotency::{Completeness, IdempotentRequest};
 use super::refuse;
 use super::reply::Reply;
@@ -171,17 +173,30 @@ impl Call<'_> {
         self.attempts.commit(self.deadline, DryRun::Off, plan, refuse::contended).await
     }
 
-    /// The tenant of this request in `view`.
+    /// The tenant of this request in `view`: that of its credential, or the one that an operator names.
     ///
     /// # Errors
     /// 401, and 403 if the key may not use this route.
     pub(crate) fn tenant(&self, view: &View) -> Result<Tenant, Problem> {
-        let accepts = |principal: &Principal| matches!(principal, Principal::Tenant { .. } | Principal::Limited(_));
+        let named = self.headers.get(TENANT_HEADER).map(|id| id.to_str().unwrap_or_default());
+        let accepts = |principal: &Principal| match principal {
+            Principal::Tenant { .. } | Principal::Limited(_) => true,
+            Principal::Admin(_) => named.is_some(),
+            Principal::User(_) => false,
+        };
         let authenticated = self.tenant_keys.authenticate(view, accepts)?;
-        let tenant =
-            authenticated.and_then(|found| Tenant::of(found, self.replica())).ok_or_else(|| unknown_key(view))?;
+        let mut tenant = authenticated
+            .and_then(|found| Tenant::of(found, named, self.replica()))
+            .ok_or_else(|| unknown_key(view))?;
         if self.trail.is_on() {
             self.trail.sent_by(&tenant.identity());
+        }
+        self.attempts.set_author(|| tenant.identity().author());
+        if matches!(tenant.principal, Principal::Admin(_)) {
+            let (_, key, revision) = tenants::find(view, &tenant.id)?;
+            tenant.compares.push(Compare::at(&key, revision));
+        } else if named.is_some_and(|id| id != tenant.id) {
+            return Err(refuse::not_found("tenant"));
         }
         tenant.must_have(self.role).inspect_err(|_| self.trail.forbidden())?;
         self.trail.allowed(String::new);
@@ -206,11 +221,7 @@ impl Call<'_> {
     pub(crate) fn admin_key(&self, view: &View) -> Result<(AdminKey, Vec<Compare>), Problem> {
         let presented = PresentedKeys::for_admin(self.headers, self.replica().cluster_time_ms());
         let (key, compares) = presented.authenticate_admin(view)?.ok_or_else(|| unknown_key(view))?;
-        if key.role == AdminRole::View && self.role > Role::View {
-            self.trail.forbidden();
-            let (error, hint) = AdminKey::READ_ONLY;
-            return Err(refuse::with(Code::Forbidden, error).hint(hint));
-        }
+        check_admin_role(&key, self.role).inspect_err(|_| self.trail.forbidden())?;
         Ok((key, compares))
     }
 
@@ -235,6 +246,7 @@ impl Call<'_> {
             .filter(|stored| stored.uid() == node)
             .ok_or_else(refuse::unauthorized)?;
         self.trail.sent_by_node(node);
+        self.attempts.set_author(|| format!("quilt:node:{}", token.node_name));
         Ok(Agent { entry, token, node: stored })
     }
 
@@ -252,6 +264,14 @@ impl Call<'_> {
         }
         Ok(())
     }
+}
+
+fn check_admin_role(key: &AdminKey, needed: Role) -> Result<(), Problem> {
+    if key.role == AdminRole::View && needed > Role::View {
+        let (error, hint) = AdminKey::READ_ONLY;
+        return Err(refuse::with(Code::Forbidden, error).hint(hint));
+    }
+    Ok(())
 }
 
 fn unknown_key(view: &View) -> Problem {
@@ -276,11 +296,16 @@ pub(crate) struct Tenant {
 }
 
 impl Tenant {
-    fn of(Authenticated { principal, compares }: Authenticated, replica: &Replica) -> Option<Self> {
+    fn of(
+        Authenticated { principal, compares }: Authenticated,
+        named: Option<&str>,
+        replica: &Replica,
+    ) -> Option<Self> {
         let (id, bound) = match &principal {
             Principal::Tenant { id, bound, .. } => (id.clone(), bound.clone()),
             Principal::Limited(key) => (key.tenant.clone(), key.bound.clone()),
-            Principal::Admin(_) | Principal::User(_) => return None,
+            Principal::Admin(key) => (named?.to_owned(), key.bound.clone()),
+            Principal::User(_) => return None,
         };
         let bound = bound.filter(|_| replica.is_active(Feature::BoundCredentials));
         Some(Self { id, principal, bound, compares })
@@ -291,6 +316,7 @@ impl Tenant {
     pub(crate) fn sender(&self) -> String {
         match &self.principal {
             Principal::Limited(key) => format!("key:{}", key.id),
+            Principal::Admin(key) => format!("operator:{}:{}", key.id, self.id),
             Principal::Tenant { key_id, .. } if self.bound.is_some() => format!("short-lived:{}:{key_id}", self.id),
             _ => format!("tenant:{}", self.id),
         }
@@ -309,6 +335,7 @@ impl Tenant {
     pub(crate) fn must_have(&self, role: Role) -> Result<(), Problem> {
         match &self.principal {
             Principal::Limited(key) if key.role < role => Err(refuse::role(key.role, role)),
+            Principal::Admin(key) => check_admin_role(key, role),
             _ => Ok(()),
         }
     }

@@ -10,6 +10,7 @@ mod backup;
 mod cli;
 mod config;
 mod connections;
+mod console;
 mod dev;
 mod exit;
 mod floating;

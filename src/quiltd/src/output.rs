@@ -74,7 +74,7 @@ impl Table {
         }
     }
 
-    fn render(&mut self, rows: &[Vec<String>]) -> Vec<String> {
+    pub(crate) fn render(&mut self, rows: &[Vec<String>]) -> Vec<String> {
         let rows: Vec<Vec<Cow<'_, str>>> =
             rows.iter().map(|row| row.iter().map(|cell| printable(cell)).collect()).collect();
         for row in &rows {

@@ -10,6 +10,9 @@ use rustls_pki_types::CertificateDer;
 use crate::access::authn::{Bound, ClientCertificate};
 use crate::store::directory::Cluster;
 
+/// The key in [`Identity::extra`] for the name of an API key.
+pub(crate) const KEY_NAME: &str = "quilt.sh/key-name";
+
 /// Members may do everything in every cluster.
 pub const MASTERS: &str = "system:masters";
 /// The group of a tenant's own credentials: cluster-admin in the clusters of that tenant.
@@ -58,7 +61,8 @@ pub struct Identity {
 }
 
 /// The clusters in which an [`Identity`] exists. All others look absent to it, whatever its groups are.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Scope {
     /// All clusters.
     ControlPlane,
@@ -108,6 +112,15 @@ pub enum IdentityKind {
 }
 
 impl Identity {
+    /// How the history names this user: with the name of their key, and cut, since each change stores it.
+    #[must_use]
+    pub fn author(&self) -> String {
+        match self.extra.get(KEY_NAME).and_then(|names| names.first()) {
+            Some(key) => format!("{:.200} ({key:.64})", self.user),
+            None => format!("{:.200}", self.user),
+        }
+    }
+
     /// For writes that no client asked for.
     #[must_use]
     pub fn control_plane() -> Self {

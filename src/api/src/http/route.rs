@@ -50,6 +50,14 @@ pub enum Target {
     OpenIdConfiguration,
     /// `/openid/v1/jwks`.
     OpenIdKeys,
+    /// `/quilt/history`.
+    History,
+    /// `/quilt/restore`.
+    Restore,
+    /// `/quilt/export`.
+    Export,
+    /// `/quilt/scheduling`.
+    Scheduling,
     /// A resource, an object, or one of its subresources.
     Resource(ResourcePath),
 }
@@ -135,6 +143,10 @@ fn target(segments: &[String]) -> Result<Target, RouteError> {
         ["openapi", "v3", rest @ ..] => Ok(Target::OpenApiDocument(rest.join("/"))),
         [".well-known", "openid-configuration"] => Ok(Target::OpenIdConfiguration),
         ["openid", "v1", "jwks"] => Ok(Target::OpenIdKeys),
+        ["quilt", "history"] => Ok(Target::History),
+        ["quilt", "restore"] => Ok(Target::Restore),
+        ["quilt", "export"] => Ok(Target::Export),
+        ["quilt", "scheduling"] => Ok(Target::Scheduling),
         ["apis", group] => Ok(Target::Group((*group).into())),
         ["api", version, rest @ ..] => versioned("", version, rest),
         ["apis", group, version, rest @ ..] => versioned(group, version, rest),

@@ -51,9 +51,22 @@ pub(crate) async fn admit(request: &mut KubeRequest, body: &mut Body) -> Result<
     if may_be_free && small_lease(request, body).is_some_and(|bytes| !writes || limits.is_free(&identity, bytes)) {
         return free;
     }
-    let is_by_administrator = Settings::is_ordinary(&identity) && is_administrator(request, &identity)?;
+    count(request, &identity, class, is_watch).await
+}
+
+async fn count(request: &KubeRequest, identity: &Identity, class: Class, is_watch: bool) -> Result<Permit, Refused> {
+    let is_by_administrator = Settings::is_ordinary(identity) && is_administrator(request, identity)?;
     let (cluster, namespace) = (request.cluster.id.as_str(), request.namespace.as_str());
-    limits.admit(&identity, Demand { cluster, namespace, class, is_watch, is_by_administrator }).await
+    request.api.limits.admit(identity, Demand { cluster, namespace, class, is_watch, is_by_administrator }).await
+}
+
+/// Counts a request that is about many kinds, such as that for the history.
+pub(crate) async fn admit_as(request: &mut KubeRequest, class: Class) -> Result<Permit, Refused> {
+    let is_limited = request.api.limits.apply_to(Some(request.cluster.id.as_str()));
+    match request.sender(false).await?.filter(|_| is_limited).map(Cow::into_owned) {
+        Some(identity) => count(request, &identity, class, false).await,
+        None => Ok(Permit::default()),
+    }
 }
 
 /// The length of a body that is known to be small, if its request is authorized.

@@ -9,6 +9,7 @@ mod documents;
 mod field_manager;
 mod forward;
 mod health;
+mod history;
 mod kind_lookup;
 mod kubelet;
 mod limited;
@@ -22,6 +23,8 @@ mod protobuf;
 mod proxy;
 mod render;
 mod request;
+mod restore;
+mod scheduling;
 mod selection;
 mod streaming;
 mod subresources;
@@ -186,6 +189,10 @@ async fn route_request(
         Ok(target @ (Target::Metrics | Target::HealthMetrics)) if parts.method == Method::GET => {
             return metrics::serve(&request, &target).await;
         }
+        Ok(Target::History) if parts.method == Method::GET => return Box::pin(history::serve(request)).await,
+        Ok(Target::Export) if parts.method == Method::GET => return Box::pin(restore::export(request)).await,
+        Ok(Target::Scheduling) if parts.method == Method::GET => return Box::pin(scheduling::serve(request)).await,
+        Ok(Target::Restore) => return Box::pin(restore::serve(request, &parts.method, body)).await,
         Ok(target) => {
             if !matches!(parts.method, Method::GET | Method::HEAD) {
                 return request.refuse(Problem::method_not_allowed(None, parts.method.as_str())).await;
@@ -244,7 +251,13 @@ async fn document(request: &KubeRequest, target: Target) -> Result<Response<Body
         Target::OpenApiDocument(name) => documents::open_api(request, &name).await,
         Target::OpenIdConfiguration => documents::open_id::configuration(request).await,
         Target::OpenIdKeys => documents::open_id::key_set(request).await,
-        Target::Metrics | Target::HealthMetrics | Target::Resource(_) => Err(Problem::no_such_path()),
+        Target::Metrics
+        | Target::HealthMetrics
+        | Target::History
+        | Target::Restore
+        | Target::Export
+        | Target::Scheduling
+        | Target::Resource(_) => Err(Problem::no_such_path()),
     }
 }
 

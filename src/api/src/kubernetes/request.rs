@@ -246,6 +246,8 @@ impl KubeRequest {
                 None => Arc::new(self.authorize(view)?),
             };
             let Authorized { identity, cluster } = &*authorized;
+            let author = self.author(view, identity)?;
+            attempts.set_author(|| author);
             self.check_definition(view)?;
             let write = ObjectWrite {
                 writer: &self.api.writer,
@@ -282,6 +284,15 @@ impl KubeRequest {
             request.warnings.lock().extend(attempts.take_warnings());
         }
         outcome
+    }
+
+    /// How the history names the sender, who acts as `identity`.
+    pub(crate) fn author(&self, view: &View, identity: &Identity) -> Result<String, Problem> {
+        if !self.credentials.is_impersonating() {
+            return Ok(identity.author());
+        }
+        let sender = self.credentials.identify(view)?.ok_or_else(Problem::unauthorized)?;
+        Ok(format!("{} as {}", sender.author(), identity.author()))
     }
 
     fn sent(&self) -> Sent {

@@ -2,6 +2,7 @@
 //! when another write came first. A refusal is only returned after it was repeated on a linearizable view.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -126,6 +127,18 @@ pub async fn plan_and_commit<T, E: Refusal>(
     replica: &Replica,
     until: Instant,
     dry_run: DryRun,
+    plan: impl FnMut(&View) -> Result<WritePlan<T>, E>,
+    contended: impl FnOnce() -> E,
+) -> Result<WriteOutcome<T>, E> {
+    plan_and_commit_as(&OnceLock::new(), replica, until, dry_run, plan, contended).await
+}
+
+/// As [`plan_and_commit`]. The history names `author`, which `plan` may set.
+pub(crate) async fn plan_and_commit_as<T, E: Refusal>(
+    author: &OnceLock<String>,
+    replica: &Replica,
+    until: Instant,
+    dry_run: DryRun,
     mut plan: impl FnMut(&View) -> Result<WritePlan<T>, E>,
     contended: impl FnOnce() -> E,
 ) -> Result<WriteOutcome<T>, E> {
@@ -141,7 +154,8 @@ pub async fn plan_and_commit<T, E: Refusal>(
                 }
             }
             Ok(WritePlan::Commit(change)) => {
-                match replica.propose(Txn::new(change.compares, change.ops), left()).await {
+                let txn = Txn::new(change.compares, change.ops).by(author.get().cloned().unwrap_or_default());
+                match replica.propose(txn, left()).await {
                     Ok(Decision::Applied { first, last, .. }) => {
                         return Ok(WriteOutcome { answer: change.answer, first: Some(first), last: Some(last) });
                     }

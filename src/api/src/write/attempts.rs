@@ -26,7 +26,7 @@ use crate::access::audit::Trail;
 use crate::access::limits::Working;
 use crate::http::problem::{Problem, Refusal};
 use crate::http::query::DryRun;
-use crate::store::commit::{WriteOutcome, WritePlan, plan_and_commit};
+use crate::store::commit::{WriteOutcome, WritePlan, plan_and_commit_as};
 
 /// Costs nothing until a plan uses it.
 pub struct Attempts {
@@ -39,6 +39,7 @@ pub struct Attempts {
     /// How long the answers have taken.
     waited: Mutex<Duration>,
     trail: Trail,
+    author: OnceLock<String>,
     /// What admission has said about the object that was planned last.
     warnings: Mutex<Vec<String>>,
 }
@@ -54,6 +55,7 @@ impl Attempts {
             conversions: OnceLock::new(),
             waited: Mutex::default(),
             trail: Trail::default(),
+            author: OnceLock::new(),
             warnings: Mutex::default(),
         }
     }
@@ -62,6 +64,11 @@ impl Attempts {
     #[must_use]
     pub fn of_request(writer: &Arc<Writer>, trail: Trail, sent: Sent) -> Self {
         Self { trail, reviews: RequestReviews::new(sent), ..Self::new(writer) }
+    }
+
+    /// Names the user for the history, unless that is done already.
+    pub fn set_author(&self, author: impl FnOnce() -> String) {
+        self.author.get_or_init(author);
     }
 
     /// Keeps the seat of a request until it is answered or waits for a webhook.
@@ -182,7 +189,7 @@ impl Attempts {
         Ok(())
     }
 
-    /// As [`plan_and_commit`], for plans that may need answers.
+    /// As [`crate::store::commit::plan_and_commit`], for plans that may need answers.
     ///
     /// # Errors
     /// See there and [`Self::run`].
@@ -195,7 +202,8 @@ impl Attempts {
     ) -> Result<WriteOutcome<T>, E> {
         let plan = Mutex::new(plan);
         let plan = |view: &View| plan.lock()(view);
-        self.run(|| plan_and_commit(self.replica(), self.extend(until), dry_run, plan, &contended)).await
+        self.run(|| plan_and_commit_as(&self.author, self.replica(), self.extend(until), dry_run, plan, &contended))
+            .await
     }
 
     /// Commits a plan of the control plane itself. `None` if its object or cluster was deleted meanwhile.

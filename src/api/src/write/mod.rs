@@ -13,6 +13,7 @@ pub mod create;
 pub mod delete;
 pub(crate) mod delete_options;
 pub mod endpoints;
+pub mod field_changes;
 pub mod field_manager;
 pub mod joining;
 pub mod lifecycle;

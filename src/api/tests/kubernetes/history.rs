@@ -7,7 +7,7 @@ use crate::support::{CONFIG_MAPS, Plane, config_map};
 
 const MERGE: &str = "application/merge-patch+json";
 
-fn version(object: &Value) -> &str {
+pub(crate) fn version(object: &Value) -> &str {
     object["metadata"]["resourceVersion"].as_str().expect("a version")
 }
 
@@ -18,7 +18,7 @@ fn names(list: &Value) -> Vec<&str> {
 
 impl Plane {
     /// Compacts all history before the current revision.
-    async fn compact(&self) {
+    pub(crate) async fn compact(&self) {
         let list = self.get(CONFIG_MAPS).await.expect(200);
         let floor = Revision::new(version(&list).parse().expect("a number"));
         self.replica.admin().compact(&ClusterId::built_in(), floor).await.expect("compacted");

@@ -4,6 +4,7 @@
 mod admission;
 mod aggregation;
 mod authorized;
+mod authors;
 mod bad_input;
 mod bodies;
 mod built_in_objects;
@@ -27,6 +28,7 @@ mod metrics;
 mod patches;
 mod quotas;
 mod request_scope;
+mod restore;
 mod revocation;
 mod roles;
 mod secrets;

@@ -10,7 +10,7 @@ const MERGE: &str = "application/merge-patch+json";
 const APPLY: &str = "application/apply-patch+yaml";
 
 /// Sends a request as `user`, who is in group `dev`.
-async fn by(plane: &Plane, user: &str, method: Method, path: &str, body: &Value) -> TestResponse {
+pub(crate) async fn by(plane: &Plane, user: &str, method: Method, path: &str, body: &Value) -> TestResponse {
     send(plane, user, method, path, "application/json", body).await
 }
 
@@ -23,15 +23,15 @@ async fn send(plane: &Plane, user: &str, method: Method, path: &str, kind: &str,
     plane.call(request.body(body.into()).expect("a request")).await
 }
 
-async fn get(plane: &Plane, user: &str, path: &str) -> TestResponse {
+pub(crate) async fn get(plane: &Plane, user: &str, path: &str) -> TestResponse {
     by(plane, user, Method::GET, path, &Value::Null).await
 }
 
-fn rule(verbs: &[&str], group: &str, resources: &[&str]) -> Value {
+pub(crate) fn rule(verbs: &[&str], group: &str, resources: &[&str]) -> Value {
     json!({"verbs": verbs, "apiGroups": [group], "resources": resources})
 }
 
-async fn cluster_role(plane: &Plane, name: &str, rules: &Value) {
+pub(crate) async fn cluster_role(plane: &Plane, name: &str, rules: &Value) {
     let role = json!({"metadata": {"name": name}, "rules": rules});
     plane.post(&format!("{RBAC}/clusterroles"), &role).await.expect(201);
 }
@@ -42,7 +42,7 @@ fn binding(name: &str, role: &str, user: &str) -> Value {
 }
 
 /// Binds a ClusterRole to `user`, everywhere or in one namespace.
-async fn bind(plane: &Plane, namespace: &str, role: &str, user: &str) {
+pub(crate) async fn bind(plane: &Plane, namespace: &str, role: &str, user: &str) {
     let place = if namespace.is_empty() {
         format!("{RBAC}/clusterrolebindings")
     } else {

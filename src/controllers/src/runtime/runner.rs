@@ -446,7 +446,7 @@ impl Runner {
     }
 
     fn propose(&mut self, work: Work, plan: Plan, admitted: Option<usize>) {
-        let txn = plan.txn();
+        let txn = plan.txn().by(format!("system:controller:{}", work.0.name()));
         self.written_until = self.written_until.max(Instant::now()) + write_time(plan.writes.len(), plan.bytes);
         let proposed = Proposed { work, events: plan.events, more: plan.more, admitted };
         let (replica, leader) = (self.shared.replica.clone(), self.shared.leader);

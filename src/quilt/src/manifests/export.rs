@@ -1,6 +1,7 @@
 //! Objects as they can be applied again, also in another cluster: without what the control plane has added.
 
 use quilt_api::store::records;
+use quilt_api::write::field_changes::MASK;
 use quilt_api::write::field_manager::QUILT;
 use quilt_objects::apply::{self, BEFORE_FIRST_APPLY, Manager};
 use quilt_objects::custom::establish::FINALIZER;
@@ -15,7 +16,6 @@ use quilt_objects::well_known::{APPLICATION, LAST_APPLIED, PREFIX, SERVICE_ACCOU
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
-use super::changes::MASK;
 use super::stored;
 
 /// Metadata that users write.

@@ -19,6 +19,7 @@ use quilt_api::write::admission::Part;
 use quilt_api::write::apply;
 use quilt_api::write::conversion::Hook;
 use quilt_api::write::delete::{self, DeleteOptions};
+use quilt_api::write::field_changes::{changes, only_renames_string_data};
 use quilt_api::write::field_manager::FieldManager;
 use quilt_api::write::metadata;
 use quilt_api::write::webhook;
@@ -35,7 +36,6 @@ use quilt_types::manifests::Action;
 use quilt_types::service::ErrorDetails;
 use serde_json::Value;
 
-use super::changes::{changes, only_renames_string_data};
 use super::definitions;
 use super::document::{built_in, decode, effects, missing_name, missing_type, rank, subject, unknown_kind};
 use super::held::{self, Worth};

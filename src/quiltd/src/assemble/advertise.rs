@@ -42,6 +42,7 @@ mod tests {
             advertise: advertise.map(|address| address.parse().expect("an address")),
             http_listen: None,
             metrics_listen: None,
+            ui: None,
             peer: PeerAddress {
                 listen: "0.0.0.0:7443".parse().expect("an address"),
                 advertise: None,
@@ -52,6 +53,7 @@ mod tests {
             names: Vec::new(),
             kv_api: KvApi::Off,
             log_keep_bytes: 1 << 20,
+            history_window: quilt_raft::HISTORY_WINDOW_MIN,
             memory_limit_bytes: None,
             webhook_allow: Vec::new(),
             node_allow: Vec::new(),

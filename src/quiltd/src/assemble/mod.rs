@@ -27,6 +27,7 @@ use tokio::runtime::Runtime;
 
 use self::peer_address::PeerAddress;
 use crate::connections::ConnectionLimits;
+use crate::console::listen::UiPort;
 use crate::identity::names;
 use crate::kv::KvApi;
 use crate::{audit, host};
@@ -39,6 +40,7 @@ pub(crate) struct Options {
     pub(crate) advertise: Option<SocketAddr>,
     pub(crate) http_listen: Option<SocketAddr>,
     pub(crate) metrics_listen: Option<SocketAddr>,
+    pub(crate) ui: Option<UiPort>,
     pub(crate) peer: PeerAddress,
     pub(crate) members: Vec<(ReplicaId, String)>,
     pub(crate) start: Start,
@@ -47,6 +49,7 @@ pub(crate) struct Options {
     pub(crate) kv_api: KvApi,
     /// Bytes of the Raft log to retain for replicas that were offline.
     pub(crate) log_keep_bytes: u64,
+    pub(crate) history_window: Duration,
     /// The memory that this process may use; `None` takes that of its cgroup or host.
     pub(crate) memory_limit_bytes: Option<u64>,
     /// Where webhooks may be.

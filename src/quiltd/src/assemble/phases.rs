@@ -21,6 +21,8 @@ use super::watchdog::ShutdownWatchdog;
 use super::{Options, Start, about, advertise, memory};
 use crate::audit::AuditLog;
 use crate::connections::{ConnectionLimits, Connections};
+use crate::console::listen::UiPort;
+use crate::console::{Console, Port};
 use crate::exit::{Failure, Hinted};
 use crate::floating::{FloatingAddress, Serving};
 use crate::identity::renewal::Renewal;
@@ -68,7 +70,8 @@ pub(super) async fn serve(
     let memory = ClusterMemory::new(memory_limit.unwrap_or(u64::MAX), memory::used_bytes);
     start_controllers(&mut tasks, &api, &memory, reconcilers);
     let workers = start_workers(&mut tasks, options, &api, &home, hold);
-    tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, workers.clone(), options.data_dir.clone()));
+    let ui_origins = options.ui.as_ref().map(|ui| ui.origins.clone()).unwrap_or_default();
+    tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, workers.clone(), options.data_dir.clone(), ui_origins));
     start_housekeeping(&mut tasks, options, &identity, &api);
     let services = start_services(&mut tasks, options, &identity, &api, &home, workers.clone());
     if let Some(listener) = listeners.metrics.take() {
@@ -107,6 +110,7 @@ struct ApiListeners {
     tls: TcpListener,
     plain: Option<TcpListener>,
     metrics: Option<TcpListener>,
+    ui: Option<(TcpListener, UiPort)>,
 }
 
 /// The listeners for clients, and the one for other replicas.
@@ -121,7 +125,11 @@ async fn bind_ports(options: &Options) -> anyhow::Result<(ApiListeners, TcpListe
         Some(address) => Some(bind(address, "--metrics-listen").await?),
         None => None,
     };
-    Ok((ApiListeners { tls, plain, metrics }, peer))
+    let ui = match &options.ui {
+        Some(ui) => Some((bind(ui.listen, "--ui-listen").await?, ui.clone())),
+        None => None,
+    };
+    Ok((ApiListeners { tls, plain, metrics, ui }, peer))
 }
 
 async fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
@@ -152,6 +160,7 @@ async fn open_replica(
         checks_contact: true,
         level_hold: hold.clone(),
         log_keep_bytes: options.log_keep_bytes,
+        history_window: options.history_window,
         peers: options.members.iter().cloned().collect(),
         ..quilt_raft::Options::new(options.id, identity.control_plane.clone())
     };
@@ -277,7 +286,7 @@ async fn log_leadership(replica: Replica) {
     }
 }
 
-/// The Kubernetes API, the Quilt API with the routes for operators, and the key-value API if it is on.
+/// The Kubernetes API, the Quilt API with the routes for operators, the console, and the key-value API if it is on.
 fn start_services(
     tasks: &mut Tasks,
     options: &Options,
@@ -295,7 +304,11 @@ fn start_services(
         tasks.spawn_until_stop(credentials.clone().invalidate_on_change());
         Kv::new(api.replica.clone(), credentials)
     });
-    Services { server: Server::new(Arc::clone(api), vec![quilt]), kv, replica: api.replica.clone() }
+    let console = Console { origins: Arc::default(), port: Port::Api };
+    tasks.spawn_until_stop(Arc::clone(&console.origins).follow(api.replica.clone()));
+    tasks.spawn_until_stop(Arc::clone(api).end_outdated_console_tokens());
+    let server = Server::new(Arc::clone(api), vec![Arc::clone(api).console_mount(), quilt]);
+    Services { server, kv, console: Some(console), replica: api.replica.clone() }
 }
 
 fn start_listeners(
@@ -308,9 +321,13 @@ fn start_listeners(
 ) {
     let connections = Connections::new(limits);
     if let Some(plain) = listeners.plain {
-        // The key-value API is for TLS only: it needs the admin key, which must not be sent in plain text.
-        let services = Services { kv: None, ..services.clone() };
+        let services = services.on(Port::Plain);
         tasks.spawn_watching(|stopping| listener::serve(plain, None, services, Arc::clone(&connections), stopping));
+    }
+    if let Some((socket, ui)) = listeners.ui {
+        let (tls, services) = (Some(ui.acceptor.clone()), services.on(Port::Ui));
+        tasks.spawn_watching(|stopping| listener::serve(socket, tls, services, Arc::clone(&connections), stopping));
+        tasks.spawn_until_stop(ui.follow_certificate());
     }
     let acceptor = identity::acceptor(Arc::clone(&renewal.serving));
     let serving = Serving { tls: acceptor.clone(), services: services.clone(), connections: Arc::clone(&connections) };

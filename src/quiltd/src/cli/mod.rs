@@ -17,6 +17,7 @@ mod exec_credential;
 mod find;
 mod follow;
 mod format;
+mod history;
 mod image;
 mod init;
 mod kubeconfig;
@@ -31,6 +32,7 @@ mod placement;
 mod proxy;
 #[cfg(test)]
 mod reference;
+mod restore;
 mod scope;
 mod server;
 mod session;
@@ -38,6 +40,7 @@ mod setup;
 mod status;
 mod tenant;
 mod token;
+mod ui;
 mod version;
 mod wait;
 mod workload;
@@ -97,6 +100,9 @@ enum Command {
     Apply(manifest::Apply),
     Diff(manifest::Diff),
     Export(manifest::Export),
+    History(history::History),
+    Restore(restore::Restore),
+    Ui(ui::Ui),
     Token(token::Token),
     Kubeconfig(kubeconfig::Kubeconfig),
     ExecCredential(exec_credential::ExecCredential),
@@ -180,6 +186,9 @@ fn dispatch(cli: Cli, matches: &ArgMatches) -> anyhow::Result<()> {
         Command::Apply(command) => command.run(),
         Command::Diff(command) => command.run(),
         Command::Export(command) => command.run(),
+        Command::History(command) => command.run(),
+        Command::Restore(command) => command.run(),
+        Command::Ui(command) => command.run(),
         Command::Token(command) => command.run(),
         Command::Kubeconfig(command) => command.run(),
         Command::ExecCredential(command) => command.run(),

@@ -14,6 +14,7 @@ use crate::cli::audit::AuditFlags;
 use crate::cli::client::{API_PORT, tls_address};
 use crate::cli::logins::LoginFlags;
 use crate::config::Role;
+use crate::console::listen::UiFlags;
 use crate::exit::Failure;
 use crate::host;
 use crate::identity::names;
@@ -83,6 +84,9 @@ pub(crate) struct Server {
     /// How much of the Raft log to retain for replicas that were offline; one that has missed more receives a snapshot.
     #[arg(long, env = "QUILTD_LOG_KEEP", default_value = "256MiB", value_parser = bytes, value_name = "SIZE")]
     log_keep: u64,
+    /// How long earlier versions of objects are kept, from 75s to 24h, while they fit into 1 GiB. The leader's value applies.
+    #[arg(long, env = "QUILTD_HISTORY_WINDOW", default_value = "1h", value_parser = super::history::parse_window, value_name = "DURATION")]
+    history_window: std::time::Duration,
     /// Memory that this replica may use; a cluster that does not fit is set aside. By default the limit of its cgroup, or
     /// the host's memory.
     #[arg(long, env = "QUILTD_MEMORY_LIMIT", value_parser = bytes, value_name = "SIZE")]
@@ -95,6 +99,8 @@ pub(crate) struct Server {
     /// repeatable. Without it, a new control plane on several hosts reaches only the nodes of the built-in cluster.
     #[arg(long, env = "QUILTD_NODE_ALLOW", value_delimiter = ',', value_parser = network, value_name = "CIDR")]
     node_allow: Vec<IpNet>,
+    #[command(flatten)]
+    ui: UiFlags,
     #[command(flatten)]
     logins: LoginFlags,
     #[command(flatten)]
@@ -121,7 +127,7 @@ fn bytes(text: &str) -> Result<u64, String> {
     size.filter(|size| *size > 0).ok_or_else(expected)
 }
 
-fn loopback(text: &str) -> Result<SocketAddr, String> {
+pub(super) fn loopback(text: &str) -> Result<SocketAddr, String> {
     let address: SocketAddr = text.parse().map_err(|_| "expected IP:PORT".to_owned())?;
     if address.ip().is_loopback() {
         Ok(address)
@@ -210,6 +216,7 @@ impl Server {
             owner.check_id(self.id)?;
         }
         self.logins.open()?;
+        self.ui.open()?;
         self.audit.options(&self.data_dir).map_or(Ok(()), |audit| AuditLog::new(&audit).map(drop))
     }
 
@@ -229,6 +236,7 @@ impl Server {
         }
         assemble::run(&assemble::Options {
             external: self.logins.open()?,
+            ui: self.ui.open()?,
             audit: self.audit.options(&self.data_dir),
             id,
             data_dir: self.data_dir,
@@ -246,6 +254,7 @@ impl Server {
             names: self.name,
             kv_api: self.kv_api.into(),
             log_keep_bytes: self.log_keep,
+            history_window: self.history_window,
             memory_limit_bytes: self.memory_limit,
             webhook_allow: self.webhook_allow,
             node_allow: self.node_allow,

@@ -15,6 +15,9 @@ use crate::preempt::{Eviction, Preemption};
 use crate::runtime::hold::Reservations;
 use crate::runtime::runner::{BUDGET_EXCEEDED, READ_DEADLINE, Runner};
 
+/// How the history names the scheduler.
+const USER: &str = "system:controller:scheduler";
+
 /// Limits of one batch: Pods, and bytes of its transaction.
 const BATCH_PODS: usize = 200;
 const BATCH_BYTES: usize = 512 << 10;
@@ -88,7 +91,7 @@ impl Runner {
                 let keys = if has_next { self.queue.pop(BATCH_PODS, Instant::now()) } else { Vec::new() };
                 let deciding = async { self.decide(keys.clone(), view, assumed, now) };
                 // The proposal is polled first, and so is on its way before the next batch is decided.
-                let (outcome, next) = futures::join!(replica.propose_local(leader, txn), deciding);
+                let (outcome, next) = futures::join!(replica.propose_local(leader, txn.by(USER)), deciding);
                 if let Some(first) = bindings.first() {
                     self.report_refusal(&first.pod, &outcome);
                 }
@@ -237,7 +240,7 @@ impl Runner {
 
     /// Returns the index of the compare that failed, if one did.
     async fn propose(&mut self, txn: Txn) -> Result<Option<usize>, RunnerError> {
-        let outcome = self.shared.replica.propose_local(self.shared.leader, txn).await;
+        let outcome = self.shared.replica.propose_local(self.shared.leader, txn.by(USER)).await;
         self.failed_compare(outcome)
     }
 
@@ -353,7 +356,7 @@ impl Runner {
         self.shared.metrics.unschedulable.inc_by(ops.len() as u64);
         while !ops.is_empty() {
             let txn = Txn::new(compares.clone(), ops.clone());
-            let outcome = self.shared.replica.propose_local(self.shared.leader, txn).await;
+            let outcome = self.shared.replica.propose_local(self.shared.leader, txn.by(USER)).await;
             let has_too_large = matches!(outcome, Err(ProposeError::Invalid(_)));
             let Some(failed) = self.failed_compare(outcome)? else {
                 for (key, reason) in reasons {

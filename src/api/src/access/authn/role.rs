@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::admin_key::AdminKey;
 use super::bound::Bound;
 use super::credential::{ActiveTenant, Principal, active_tenant};
-use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, Scope};
+use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, KEY_NAME, Scope};
 
 /// The group of such keys, before the name of the role. Each cluster binds these groups to the ClusterRole of that name.
 pub(super) const GROUP: &str = "quilt:keys:";
@@ -49,7 +49,7 @@ impl LimitedKey {
 }
 
 pub(super) fn name_as_extra(name: String) -> BTreeMap<String, Vec<String>> {
-    (!name.is_empty()).then(|| ("quilt.sh/key-name".to_owned(), vec![name])).into_iter().collect()
+    (!name.is_empty()).then(|| (KEY_NAME.to_owned(), vec![name])).into_iter().collect()
 }
 
 /// An API key or an admin key as it is stored, under the digest of its secret.

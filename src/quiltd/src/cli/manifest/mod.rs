@@ -8,16 +8,14 @@ pub(crate) use export::Export;
 use std::path::PathBuf;
 
 use quilt_types::Verbatim;
-use quilt_types::manifests::{
-    self, Action, AppliedManifest, ApplyStatus, DIFF_SHORTENED, Difference, FieldChange, Issue,
-};
+use quilt_types::manifests::{self, Action, AppliedManifest, ApplyStatus, DIFF_SHORTENED, Difference, Issue};
 use reqwest::Method;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use self::files::{Manifest, Subdirectories};
 use crate::cli::client::block_on;
 use crate::cli::format::{Output, resource};
+use crate::cli::history::field_lines;
 use crate::cli::scope::{Scope, TenantCluster};
 use crate::exit::{self, Differences, hinted};
 use crate::output;
@@ -174,15 +172,7 @@ fn object(Difference { object, .. }: &Difference) -> String {
 /// The change of one object, and below it each changed field.
 fn lines(change: &Difference) -> Vec<String> {
     let namespace = change.object.namespace.as_ref().map(|namespace| format!(" in {namespace}")).unwrap_or_default();
-    let fields = change.changes.iter().map(|FieldChange { path, from, to }| {
-        // As JSON, which shows where a text begins and ends.
-        let text = match (from, to) {
-            (Value::Null, to) => format!("  {path}: {to} added"),
-            (from, Value::Null) => format!("  {path}: {from} removed"),
-            (from, to) => format!("  {path}: {from} -> {to}"),
-        };
-        output::printable(&text).into_owned()
-    });
+    let fields = field_lines(&change.changes);
     std::iter::once(format!("{} {}{namespace}", change.action, object(change))).chain(fields).collect()
 }
 
@@ -211,7 +201,7 @@ fn problem(manifest: &Manifest, Issue { message, field_path, .. }: &Issue) -> St
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::cli::listing::typed;

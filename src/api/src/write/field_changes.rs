@@ -2,15 +2,16 @@
 //!
 //! Defaults and allocated values that the manifest does not name are not changes, although they are stored.
 
-use quilt_api::store::records;
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
 use quilt_objects::well_known::{LAST_APPLIED, UPDATED_AT};
 use quilt_types::manifests::FieldChange;
 use serde_json::{Map, Value};
 
+use crate::store::records;
+
 /// Shown instead of a secret value.
-pub(super) const MASK: &str = "***";
+pub const MASK: &str = "***";
 
 /// Longer texts are cut.
 const CHARACTERS_MAX: usize = 1_000;
@@ -26,11 +27,28 @@ const IDENTITIES: [&[&str]; 6] =
     [&["name"], &["mountPath"], &["port", "protocol"], &["containerPort", "protocol"], &["key"], &["type"]];
 
 /// The changes between two versions of an object. `sent` is what the manifest says.
-pub(super) fn changes(kind: &Kind, old: &Value, new: &Value, sent: &Value) -> Vec<FieldChange> {
-    let sensitive = records::sensitive(kind);
+pub fn changes(kind: &Kind, old: &Value, new: &Value, sent: &Value) -> Vec<FieldChange> {
+    compare(&records::sensitive(kind), kind.subresource("status").is_none(), old, new, sent)
+}
+
+/// All changes between two stored versions of an object.
+pub fn between(kind: &Kind, old: &Value, new: &Value, with_status: bool) -> Vec<FieldChange> {
+    between_masking(&records::sensitive(kind), old, new, with_status)
+}
+
+/// As [`between`], where only the sensitive fields of the kind are known.
+pub(crate) fn between_masking(sensitive: &[&str], old: &Value, new: &Value, with_status: bool) -> Vec<FieldChange> {
+    let mut changes = compare(sensitive, with_status, old, new, new);
+    // It repeats the other changes.
+    let last_applied = format!("metadata.annotations{}", step(LAST_APPLIED));
+    changes.retain(|change| change.path != last_applied);
+    changes
+}
+
+fn compare(sensitive: &[&str], with_status: bool, old: &Value, new: &Value, sent: &Value) -> Vec<FieldChange> {
     let mut walk = Walk { path: String::new(), is_masked: false, changes: Vec::new() };
     for field in keys(Some(old), Some(new)) {
-        if matches!(field, "apiVersion" | "kind") || (field == "status" && kind.subresource("status").is_some()) {
+        if matches!(field, "apiVersion" | "kind") || (field == "status" && !with_status) {
             continue;
         }
         walk.is_masked = sensitive.contains(&field);
@@ -117,6 +135,12 @@ impl Walk {
             return;
         };
         let in_list = |list: &'_ [Value], item: &Value| list.iter().position(|other| is_same(identity, other, item));
+        // The order matters in many lists, such as those of init containers and of variables.
+        if !new.iter().filter_map(|item| in_list(old, item)).is_sorted() {
+            let order = |list: &[Value]| cut(&list.iter().map(|item| label(identity, item)).collect());
+            let (old, new) = (order(old), order(new));
+            self.note(Versions { old: Some(&old), new: Some(&new), sent: None });
+        }
         let removed = old.iter().filter(|item| in_list(new, item).is_none());
         for item in new.iter().chain(removed) {
             let find = |list: &'_ [Value]| in_list(list, item);
@@ -194,7 +218,7 @@ fn cut(value: &Value) -> Value {
 
 /// Release 0.2.0 recorded a manifest as the owner of a Secret's `stringData`. Whether `new` differs from `old` only by
 /// recording the same keys for `data`, which is not worth a write.
-pub(super) fn only_renames_string_data(kind: &Kind, old: &Value, new: &Value) -> bool {
+pub fn only_renames_string_data(kind: &Kind, old: &Value, new: &Value) -> bool {
     let renamed = |secret: &Value| {
         let mut secret = secret.clone();
         place::remove(&mut secret, &["metadata", "resourceVersion"]);
@@ -296,5 +320,13 @@ mod tests {
         let long = json!({"data": {"a": "ä".repeat(5_000)}});
         let changes = shown("", "ConfigMap", &json!({"data": {"a": "x"}}), &long, &long);
         assert_eq!(changes[0].2, format!("{}… (10000 bytes)", "ä".repeat(1_000)));
+    }
+
+    #[test]
+    fn another_order_is_a_change() {
+        let pod = |names: [&str; 2]| json!({"spec": {"initContainers": names.map(|name| json!({"name": name}))}});
+        let (old, new) = (pod(["a", "b"]), pod(["b", "a"]));
+        let expected = ("spec.initContainers".to_owned(), json!(["a", "b"]), json!(["b", "a"]));
+        assert_eq!(shown("", "Pod", &old, &new, &new), [expected]);
     }
 }

@@ -1,0 +1,86 @@
+//! Finds the revision that a cluster had at a point in time.
+
+use quilt_objects::duration::parse_timeout;
+use quilt_objects::timestamp::Timestamp;
+use quilt_proto::Revision;
+use quilt_raft::{ReadError, View};
+
+use crate::http::problem::Problem;
+
+/// The revision at `point`: a revision, a time in RFC 3339, or a duration before `now_ms`.
+///
+/// # Errors
+/// 410 if the history does not go back that far.
+pub(crate) fn revision_at(view: &View, cluster: &str, point: &str, now_ms: u64) -> Result<Revision, Problem> {
+    if let Some(revision) = find_revision(view, cluster, point, now_ms)? {
+        return Ok(revision);
+    }
+    let time = oldest_time_ms(view, cluster)?.map(|time| format!(" ({})", format_time(time))).unwrap_or_default();
+    Err(Problem::expired(format!(
+        "{point} is before the history, which begins at revision {}{time}: choose a later point, or a backup",
+        view.floor(cluster)
+    )))
+}
+
+/// As [`revision_at`], but `None` if the history does not go back that far.
+pub(super) fn find_revision(view: &View, cluster: &str, point: &str, now_ms: u64) -> Result<Option<Revision>, Problem> {
+    if let Ok(revision) = point.parse().map(Revision::new) {
+        if revision > view.revision() {
+            let newest = view.revision();
+            return Err(Problem::bad_request(format!("there is no revision {revision} yet: the newest is {newest}")));
+        }
+        return Ok((revision >= view.floor(cluster)).then_some(revision));
+    }
+    let ago = || Some(now_ms.saturating_sub(parse_timeout(point)?.as_millis().try_into().ok()?));
+    let time_ms = Timestamp::parse(point).map(|time| time.0).or_else(ago).ok_or_else(|| {
+        Problem::bad_request(format!(
+            "\"{point:.64}\" is no point in the history: expected a revision, a duration such as 30m, \
+             or a time such as 2026-01-31T12:00:00Z"
+        ))
+    })?;
+    Ok(above_floor(view, cluster, |floor| search(view, cluster, floor, time_ms))?)
+}
+
+/// The first revision after which nothing was changed until `time_ms`.
+fn search(view: &View, cluster: &str, floor: Revision, time_ms: u64) -> Result<Option<Revision>, ReadError> {
+    let (mut low, mut high) = (floor.get(), view.revision().get());
+    // When the cluster became what it is at `low`.
+    let mut since_ms = if floor == Revision::ZERO { Some(0) } else { view.floor_time_ms(cluster)? };
+    while low < high {
+        let middle = low.midpoint(high);
+        match view.history(cluster, Revision::new(middle), 1)?.first() {
+            Some((_, change)) if change.wall_ms <= time_ms => {
+                (low, since_ms) = (change.txn_end, Some(change.wall_ms).filter(|time| *time != 0));
+            }
+            _ => high = middle,
+        }
+    }
+    Ok(since_ms.is_some_and(|since_ms| since_ms <= time_ms).then_some(Revision::new(low)))
+}
+
+/// The earliest time for which the history has the state of `cluster`.
+pub(super) fn oldest_time_ms(view: &View, cluster: &str) -> Result<Option<u64>, ReadError> {
+    let first = above_floor(view, cluster, |floor| view.history(cluster, floor, 1))?;
+    Ok(view.floor_time_ms(cluster)?.or_else(|| Some(first.first()?.1.wall_ms)).filter(|time| *time != 0))
+}
+
+/// Repeats `read` if the floor rises meanwhile.
+pub(super) fn above_floor<T>(
+    view: &View,
+    cluster: &str,
+    read: impl Fn(Revision) -> Result<T, ReadError>,
+) -> Result<T, ReadError> {
+    loop {
+        let used = view.floor(cluster);
+        match read(used) {
+            Err(ReadError::Compacted { floor }) if floor > used => {}
+            other => return other,
+        }
+    }
+}
+
+/// With milliseconds, so that the time of a change selects the state after it.
+pub(super) fn format_time(wall_ms: u64) -> String {
+    let time = i64::try_from(wall_ms).ok().and_then(|time| jiff::Timestamp::from_millisecond(time).ok());
+    format!("{:.3}", time.unwrap_or(jiff::Timestamp::MAX))
+}

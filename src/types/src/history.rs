@@ -1,0 +1,71 @@
+//! `GET /clusters/{id}/quilt/history`: who changed which object, and when.
+
+use serde::{Deserialize, Serialize};
+
+pub use crate::manifests::FieldChange;
+
+/// The query parameters. Without any: what users changed in the cluster, as far back as the history goes.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct HistoryQuery {
+    /// As kubectl takes it: `deploy`, `Deployment` or `deployments.apps`.
+    pub resource: Option<String>,
+    /// Selects the objects in a namespace, and the Namespace itself.
+    pub namespace: Option<String>,
+    pub name: Option<String>,
+    /// Only changes after a revision, a time in RFC 3339, or a duration ago such as `30m`.
+    pub since: Option<String>,
+    /// Only changes before this revision: the `next` of the previous page.
+    pub before: Option<u64>,
+    /// Most changes of a page: 100 unless given, 1,000 at most.
+    pub limit: Option<usize>,
+    /// Includes changes of `status`.
+    pub status: bool,
+    /// Includes what controllers, the scheduler and nodes changed. The history of a named object always does.
+    pub system: bool,
+}
+
+/// One page of changes, the newest first. It has only kinds that the caller may list.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct History {
+    pub changes: Vec<ObjectChange>,
+    /// The revision at which the history was read. As `since`, it selects what has changed meanwhile.
+    pub revision: u64,
+    /// The oldest revision that can be read or restored.
+    pub oldest_revision: u64,
+    /// The time of the oldest change, in RFC 3339, if the history does not go back as far as was asked for.
+    pub begins_at: Option<String>,
+    /// `before` of the next page, if there may be more changes. A page can be short or empty all the same.
+    pub next: Option<u64>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct ObjectChange {
+    /// The `resourceVersion` that the change gave the object.
+    pub revision: u64,
+    /// A restore to this revision undoes the change: the last one before its transaction.
+    pub undo_revision: u64,
+    /// In RFC 3339. Changes from before feature level 2 have neither time nor user.
+    pub time: Option<String>,
+    pub user: Option<String>,
+    pub action: Action,
+    pub api_version: String,
+    pub kind: String,
+    /// The plural with its group, such as `deployments.apps`.
+    pub resource: String,
+    /// Empty if the kind has no namespaces.
+    pub namespace: String,
+    pub name: String,
+    /// What an update changed.
+    pub fields: Vec<FieldChange>,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, Serialize, PartialEq, Eq)]
+#[serde(rename_all = "snake_case")]
+pub enum Action {
+    Create,
+    Update,
+    /// The object was deleted, or marked for deletion.
+    Delete,
+    /// An object that was marked for deletion is gone.
+    Finalize,
+}
