@@ -1,0 +1,42 @@
+// The console's quantities and requests.
+
+import assert from 'node:assert/strict';
+import test from 'node:test';
+import { parseQuantity, sumRequests } from '../../../src/quiltd/console/lib/quantity.js';
+
+test('every number goes with every suffix', () => {
+  const decimal = {
+    n: 1e-9,
+    u: 1e-6,
+    m: 1e-3,
+    '': 1,
+    k: 1e3,
+    M: 1e6,
+    G: 1e9,
+    T: 1e12,
+    P: 1e15,
+    E: 1e18,
+    E3: 1e3,
+    'e-2': 0.01,
+  };
+  const binary = { Ki: 2 ** 10, Mi: 2 ** 20, Gi: 2 ** 30, Ti: 2 ** 40, Pi: 2 ** 50, Ei: 2 ** 60 };
+  for (const [suffix, factor] of Object.entries({ ...decimal, ...binary })) {
+    for (const digits of ['0', '250', '1.5', '.5', '2.', '+3', '-4']) {
+      assert.equal(parseQuantity(digits + suffix).toPrecision(12), (Number(digits) * factor).toPrecision(12));
+    }
+  }
+  for (const text of [undefined, '', 'Mi', '1K', '1 Gi', '1.2.3']) assert.equal(parseQuantity(text), 0, text);
+});
+
+test('a Pod requests the most that runs at one time', () => {
+  /** @param {string} cpu @param {string} [restartPolicy] */
+  const container = (cpu, restartPolicy) => ({ name: '', restartPolicy, resources: { requests: { cpu } } });
+  const metadata = { name: '', uid: '', resourceVersion: '', creationTimestamp: '' };
+  const containers = [container('1'), container('2'), { name: 'without' }];
+  const cpuOf = (spec = {}) => sumRequests({ metadata, spec: { containers, ...spec } }, 'cpu');
+  assert.equal(cpuOf(), 3);
+  assert.equal(cpuOf({ initContainers: [container('1', 'Always')] }), 4);
+  assert.equal(cpuOf({ initContainers: [container('5'), container('1', 'Always')] }), 5);
+  assert.equal(cpuOf({ initContainers: [container('1', 'Always'), container('5')] }), 6);
+  assert.equal(cpuOf({ resources: { requests: { cpu: '8' } }, overhead: { cpu: '500m' } }), 8.5);
+});

@@ -1,0 +1,71 @@
+// The kinds that pages know by name, and all kinds of a cluster from its discovery.
+
+import { request } from './client.js';
+import { clusterPath, useLoad } from './data.js';
+import { route } from './router.js';
+
+/**
+ * @typedef {import('./data.js').Resource & {kind: string, hasStatus?: boolean}} Kind `hasStatus`: as a subresource.
+ * @typedef {{resource: string, responseKind?: {kind: string}, scope: string, verbs?: string[],
+ *   subresources?: {subresource: string}[]}} Discovered
+ * @typedef {{metadata: {name?: string}, versions?: {version: string, resources?: Discovered[]}[]}} Group
+ */
+
+const DISCOVERY = 'application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList';
+const DISCOVERY_EVERY_MS = 15_000;
+
+/** @param {string} group @param {string} kind @returns {Kind} */
+const builtIn = (group, kind) => ({ group, version: 'v1', kind, resource: `${kind.toLowerCase()}s`, namespaced: true });
+
+export const PODS = builtIn('', 'Pod');
+export const EVENTS = builtIn('', 'Event');
+export const NODES = { ...builtIn('', 'Node'), namespaced: false };
+export const WORKLOAD_KINDS = [
+  ...['Deployment', 'StatefulSet', 'DaemonSet', 'ReplicaSet'].map((kind) => builtIn('apps', kind)),
+  ...['CronJob', 'Job'].map((kind) => builtIn('batch', kind)),
+  builtIn('quilt.sh', 'Workload'),
+  builtIn('', 'ReplicationController'),
+  PODS,
+];
+
+/** As in URLs and commands: `deployments.apps`. @param {Kind} kind */
+export const qualify = ({ group, resource }) => (group ? `${resource}.${group}` : resource);
+
+/** @param {Kind} kind */
+export const typeLines = ({ group, version, kind }) => `apiVersion: ${group && `${group}/`}${version}\nkind: ${kind}\n`;
+
+/** @param {Kind[] | undefined} kinds @param {string | undefined} resource */
+export const findKind = (kinds, resource) => kinds?.find((kind) => qualify(kind) === resource);
+
+/** Those that can be listed, each in its preferred version. @param {Group} group */
+function readKinds({ metadata: { name: group = '' }, versions = [] }) {
+  /** @type {Map<string, Kind>} */
+  const kinds = new Map();
+  for (const { version, resources = [] } of versions) {
+    for (const { resource, responseKind, scope, verbs, subresources } of resources) {
+      if (kinds.has(resource) || !responseKind || !verbs?.includes('list')) continue;
+      const hasStatus = subresources?.some(({ subresource }) => subresource === 'status');
+      const namespaced = scope === 'Namespaced';
+      kinds.set(resource, { group, version, resource, kind: responseKind.kind, namespaced, verbs, hasStatus });
+    }
+  }
+  return [...kinds.values()];
+}
+
+export function useKinds() {
+  const load = async (/** @type {AbortSignal} */ signal) => {
+    /** @type {Promise<{items: Group[]}>[]} */
+    const lists = ['/api', '/apis'].map((path) => request(clusterPath(path), { accept: DISCOVERY, signal }));
+    const kinds = (await Promise.all(lists)).flatMap(({ items }) => items.flatMap(readKinds));
+    return kinds.sort((a, b) => a.kind.localeCompare(b.kind));
+  };
+  return useLoad(`kinds ${route.cluster}`, load, DISCOVERY_EVERY_MS);
+}
+
+/** For a picker. A group is named where it tells two kinds apart. @param {Kind[]} kinds */
+export function listChoices(kinds) {
+  return kinds.map((kind) => {
+    const needsGroup = kind.group && kinds.some((other) => other !== kind && other.kind === kind.kind);
+    return [qualify(kind), needsGroup ? `${kind.kind} (${kind.group})` : kind.kind];
+  });
+}

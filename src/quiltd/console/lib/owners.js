@@ -1,0 +1,47 @@
+// The owner tree: which workload has made which, down to the Pods.
+
+/** @import { Pod, Workload } from './kubernetes.js' */
+/**
+ * @typedef {object} Branch
+ * @property {string} kind
+ * @property {Workload | Pod} object
+ * @property {Branch} [owner] Absent for a root, whose owner may be gone, of another kind, or not to be listed.
+ * @property {Branch[]} children
+ * @property {Pod[]} pods All at and below this branch.
+ */
+
+/** One branch for each object. @param {[kind: string, objects: (Workload | Pod)[]][]} lists */
+export function linkOwners(lists) {
+  /** @type {Branch[]} */
+  const branches = lists.flatMap(([kind, list]) => list.map((object) => ({ kind, object, children: [], pods: [] })));
+  const byUid = new Map(branches.map((branch) => [branch.object.metadata.uid, branch]));
+  for (const branch of branches) {
+    const { ownerReferences = [], namespace } = branch.object.metadata;
+    const owner = byUid.get((ownerReferences.find(({ controller }) => controller) ?? ownerReferences[0])?.uid);
+    // Users write these references, so they can form a cycle.
+    if (!owner || owner.object.metadata.namespace !== namespace || listLineage(owner).includes(branch)) continue;
+    branch.owner = owner;
+    owner.children.push(branch);
+  }
+  for (const branch of branches) {
+    const pod = asPod(branch);
+    if (pod) for (const { pods } of listLineage(branch)) pods.push(pod);
+  }
+  return branches;
+}
+
+/** From the root down to `branch`. @param {Branch} branch */
+export function listLineage(branch) {
+  const lineage = [branch];
+  for (let above = branch.owner; above; above = above.owner) lineage.push(above);
+  return lineage.reverse();
+}
+
+/** `branch` and all below it. @param {Branch} branch @returns {Branch[]} */
+export const listFamily = (branch) => [branch, ...branch.children.flatMap(listFamily)];
+
+/** @param {Branch} branch */
+export const asPod = ({ kind, object }) => (kind === 'Pod' ? /** @type {Pod} */ (object) : undefined);
+
+/** @param {Branch} branch */
+export const asWorkload = ({ kind, object }) => (kind === 'Pod' ? undefined : /** @type {Workload} */ (object));

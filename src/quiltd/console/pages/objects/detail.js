@@ -1,0 +1,73 @@
+// One object as YAML, and the page for a new one.
+
+import { readYaml, useMask, yamlView } from '../../lib/changes.js';
+import { resourcePath, useList, useLoad } from '../../lib/data.js';
+import { bytes } from '../../lib/format.js';
+import { findKind, qualify, typeLines, WORKLOAD_KINDS } from '../../lib/kinds.js';
+import { breadcrumbs, deleteButton, kubectl, may, missingState, pageButton, selectName } from '../../lib/kubernetes.js';
+import { button, card, command, facts, loaded, notice, pageHeader, time } from '../../lib/parts.js';
+import { href } from '../../lib/router.js';
+import { html, memo, nothing } from '../../lib/view.js';
+import { Draft, findDraft } from './editor.js';
+
+/**
+ * @import { KubeObject, Loaded } from '../../lib/data.js'
+ * @import { Kind } from '../../lib/kinds.js'
+ */
+
+/** @param {Kind} kind @param {string} name */
+const drawWay = (kind, name) => breadcrumbs('Objects', href('objects', { resource: qualify(kind) }), kind.kind, name);
+
+/** @param {Kind} kind @param {string | undefined} namespace */
+export function drawNewObject(kind, namespace) {
+  const named = { name: '', namespace };
+  const skeleton = `${typeLines(kind)}metadata:\n  name: example\n${namespace ? `  namespace: "${namespace}"\n` : ''}`;
+  const draft = findDraft(kind, named) ?? new Draft(kind, named, skeleton);
+  return [drawWay(kind, 'New'), pageHeader(`New ${kind.kind}`), draft.draw()];
+}
+
+/** @param {Kind} kind @param {import('../../lib/kubernetes.js').Named} named */
+export function drawObject(kind, named) {
+  const { name, namespace } = named;
+  /** @type {Loaded<(KubeObject & {data?: Record<string, string>})[]>} */
+  const list = useList(kind, { namespace, fieldSelector: selectName(name) });
+  const object = list.value?.[0];
+  const key = `yaml ${resourcePath(kind, namespace, name)}`;
+  const yaml = list.value && useLoad(key, (signal) => readYaml(kind, named, signal));
+  memo(key, [list.value], () => yaml?.reload());
+  const subtitle = html`${kind.kind}${namespace && ` in ${namespace}`}${object && [', created ', time(object.metadata.creationTimestamp)]}`;
+  /** @param {import('../../lib/view.js').View} body @param {import('../../lib/view.js').View} [actions] */
+  const drawPage = (body, actions) => [drawWay(kind, name), pageHeader(name, subtitle, actions), body];
+  const draft = findDraft(kind, named);
+  if (draft) return drawPage(draft.draw(yaml?.value));
+  if (!object || !yaml) return drawPage(loaded(list, () => missingState(kind, named)));
+
+  const mask = useMask(kind, named);
+  const edit = () => new Draft(kind, named, yaml.value ?? '').focus();
+  const actions = [
+    mask.button,
+    may('update', kind, named) ? button('Edit', edit, { icon: 'edit', disabled: !yaml.value }) : nothing,
+    findKind(WORKLOAD_KINDS, qualify(kind)) && pageButton('workloads', kind, named),
+    pageButton('history', kind, named),
+    deleteButton(kind, object),
+  ];
+  const { deletionTimestamp, finalizers } = object.metadata;
+  const waits = finalizers ? ` It waits for the finalizers ${finalizers.join(', ')}.` : '';
+  const body = [
+    deletionTimestamp && notice('warn', `This ${kind.kind} is being deleted.${waits}`),
+    mask.isLifted ? card('Values', facts(Object.entries(object.data ?? {}).map(drawValue))) : nothing,
+    loaded(yaml, (text) => memo('yaml view', [text, mask.apply], () => yamlView(mask.apply(text)))),
+    command(kubectl('get', kind, named, '--output', 'yaml')),
+  ];
+  return drawPage(body, actions);
+}
+
+/** @param {string[]} entry Of a Secret's data. @returns {[string, import('../../lib/view.js').View]} */
+function drawValue([key, base64]) {
+  const value = Uint8Array.from(atob(base64), (letter) => letter.charCodeAt(0));
+  try {
+    return [key, command(new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(value), `Copy ${key}`)];
+  } catch {
+    return [key, `${bytes(value.length)} of binary data`];
+  }
+}

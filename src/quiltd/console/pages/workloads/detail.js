@@ -1,0 +1,124 @@
+// One workload or Pod: its owner tree and rollout, its events, logs and terminal.
+
+import { capitalize, count, plural } from '../../lib/format.js';
+import { countReplicas, findCondition, hasRollouts, judgeBranch, listStatuses } from '../../lib/health.js';
+import { breadcrumbs, deleteButton, labelList, missingState, pageButton } from '../../lib/kubernetes.js';
+import { asPod, asWorkload, listFamily, listLineage } from '../../lib/owners.js';
+import { card, facts, loaded, meter, notice, pageHeader, stat, tabs, time } from '../../lib/parts.js';
+import { href, hrefWith, route } from '../../lib/router.js';
+import { html, nothing, repeat } from '../../lib/view.js';
+import { restartButton, scaleButton } from './actions.js';
+import { eventTable } from './events.js';
+import { drawLog } from './logs.js';
+import { branchLink, describeReady, healthBadge, nodeLink } from './parts.js';
+import { drawContainers, drawRejections, withContainer } from './pod.js';
+import { drawTerminal } from './terminal.js';
+
+/**
+ * @import { Branch } from '../../lib/owners.js'
+ * @import { View } from '../../lib/view.js'
+ */
+
+const CHILDREN_MAX = 30;
+/** @type {[name: string, draw: (branch: Branch) => View][]} */
+const TABS = [
+  ['summary', drawSummary],
+  ['events', drawEvents],
+  ['logs', (branch) => withContainer(branch, drawLog)],
+  ['terminal', (branch) => withContainer(branch, drawTerminal)],
+];
+
+/**
+ * @param {import('../../lib/kinds.js').Kind} kind @param {import('../../lib/kubernetes.js').Named} named
+ * @param {import('../../lib/data.js').Loaded<Branch[]>} branches
+ */
+export function drawWorkload(kind, named, branches) {
+  const { name, namespace } = named;
+  const branch = branches.value?.find((branch) => branch.kind === kind.kind && branch.object.metadata.name === name);
+  const owners = branch?.owner ? listLineage(branch.owner).map(branchLink) : [];
+  const way = breadcrumbs('Workloads', href('workloads'), ...owners, name);
+  if (!branch) return [way, pageHeader(name), loaded(branches, () => missingState(kind, named))];
+  const workload = asWorkload(branch);
+  const actions = html`${workload && [scaleButton(kind, workload), restartButton(kind, workload)]}
+    ${pageButton('objects', kind, named)}${pageButton('history', kind, named)}${deleteButton(kind, branch.object)}`;
+  const subtitle = html`<p class="row">${healthBadge(judgeBranch(branch))} ${kind.kind} in ${namespace}</p>`;
+  const [current, draw] = TABS.find(([tab]) => tab === route.params.tab) ?? TABS[0];
+  /** @type {Parameters<typeof tabs>[1]} */
+  const links = TABS.map(([tab]) => [capitalize(tab), hrefWith({ tab }), tab === current]);
+  return [way, pageHeader(name, subtitle, actions), tabs('Views', links), draw(branch)];
+}
+
+/** @param {Branch} branch */
+function drawEvents(branch) {
+  const uids = new Set(listFamily(branch).map(({ object }) => object.metadata.uid));
+  return eventTable({ namespace: branch.object.metadata.namespace }, uids);
+}
+
+/** @param {Branch} branch */
+function drawSummary(branch) {
+  const { tone, message } = judgeBranch(branch);
+  const [pod, spec] = [asPod(branch), asWorkload(branch)?.spec];
+  const pending = branch.pods.find((pod) => findCondition(pod, 'PodScheduled', 'False')?.reason === 'Unschedulable');
+  const lineage = listLineage(branch);
+  /** @type {[string, View][]} */
+  const details = [
+    ['Node', pod?.spec.nodeName && nodeLink(pod.spec.nodeName)],
+    ['Address', pod?.status?.podIP],
+    ['Images', spec?.template?.spec?.containers.map(({ image }) => image).join(', ')],
+    ['Schedule', spec?.schedule],
+    ['Created', time(branch.object.metadata.creationTimestamp)],
+    ['Labels', labelList(branch.object)],
+  ];
+  return html`${message && notice(tone, message)}${pending && drawRejections(pending)}
+    ${hasRollouts(branch.kind) ? drawRollout(branch) : nothing}${pod && drawContainers(pod)}
+    ${card('Owner tree', html`<ul class="tree" aria-label="Owner tree">${drawBranch(lineage[0], lineage)}</ul>`)}
+    ${card('Details', facts(details.filter(([, value]) => value)))}`;
+}
+
+/** @param {Branch} branch */
+function countRestarts({ pods }) {
+  return pods.flatMap(listStatuses).reduce((total, { restartCount }) => total + restartCount, 0);
+}
+
+/** @param {Branch} branch */
+function drawRollout(branch) {
+  const { desired, ready, updated, outdated } = countReplicas(branch);
+  /** @param {string} label @param {number} part */
+  const share = (label, part) => stat(label, `${count(part)} of ${count(desired)}`, meter(part / desired, label));
+  return html`<div class="stats progress">
+    ${share('Ready', ready)}${share('Up to date', updated)}
+    ${stat('To be replaced', count(outdated), 'Pods of earlier revisions')}
+    ${stat('Restarts', count(countRestarts(branch)), 'in the current Pods')}
+  </div>`;
+}
+
+/** @param {Branch} branch */
+const revisionOf = ({ object }) => Number(object.metadata.annotations?.['deployment.kubernetes.io/revision'] ?? 0);
+
+/** @param {Branch} branch @param {Branch[]} lineage Leads to the object of the page. @returns {View} */
+function drawBranch(branch, lineage) {
+  const [pod, revision, restarts] = [asPod(branch), revisionOf(branch), countRestarts(branch)];
+  const notes = pod
+    ? [pod.spec.nodeName, restarts > 0 && plural(restarts, 'restart')]
+    : [revision > 0 && `revision ${revision}`, branch.pods.length > 0 && `${describeReady(branch)} ready`];
+  const children = branch.children.toSorted((a, b) => revisionOf(b) - revisionOf(a));
+  if (children.length > CHILDREN_MAX) {
+    const matters = (/** @type {Branch} */ child) => ['bad', 'warn', 'info'].includes(judgeBranch(child).tone);
+    const ranks = new Map(children.map((child) => [child, lineage.includes(child) ? 2 : Number(matters(child))]));
+    children.sort((a, b) => Number(ranks.get(b)) - Number(ranks.get(a)));
+  }
+  const rest = children.splice(CHILDREN_MAX).length;
+  const all = href('workloads', { show: 'pods', q: branch.object.metadata.name });
+  const drawChild = (/** @type {Branch} */ child) => drawBranch(child, lineage);
+  const below = html`<ul>
+    ${repeat(children, ({ object }) => object.metadata.uid, drawChild)}
+    ${rest > 0 ? html`<li><div><a href=${all}>${count(rest)} more</a></div></li>` : nothing}
+  </ul>`;
+  return html`<li>
+    <div aria-current=${branch === lineage.at(-1)}>
+      <p><span class="muted small">${branch.kind}</span> ${branchLink(branch)}</p>
+      <span class="muted small">${notes.filter(Boolean).join(' · ')}</span>${healthBadge(judgeBranch(branch))}
+    </div>
+    ${children.length > 0 ? below : nothing}
+  </li>`;
+}
