@@ -7,6 +7,7 @@ import { plural } from './format.js';
 import { qualify, typeLines } from './kinds.js';
 import { selectName } from './kubernetes.js';
 import { button } from './parts.js';
+import { route } from './router.js';
 import { html, nothing, redraw, use } from './view.js';
 import { maskSecret, removeFields, unwrapItem } from './yaml.js';
 
@@ -38,7 +39,7 @@ export async function readYaml(kind, { name, namespace }, signal, revision = '')
 
 /** Hides a Secret's values until they are asked for. No URL shows them. @param {Kind} kind @param {Named} object */
 export function useMask(kind, { name, namespace }) {
-  const state = use(`mask ${location.hash.split('?')[0]} ${resourcePath(kind, namespace, name)}`, () => ({ on: true }));
+  const state = use(`mask ${route.page} ${resourcePath(kind, namespace, name)}`, () => ({ on: true }));
   const isSecret = qualify(kind) === 'secrets';
   const toggle = () => {
     state.on = !state.on;

@@ -155,7 +155,9 @@ function drawSource({ items, notes }) {
   const kinds = [...Map.groupBy(items, ({ kind }) => kind)];
   return html`<p>The new cluster gets ${plural(items.length, 'object')}, and the settings of the original. Nodes, keys
       and the contents of volumes are not copied.</p>
-    <ul class="labels" aria-label="Plan">${kinds.map(([kind, { length }]) => html`<li>${count(length)} ${kind}</li>`)}</ul>
+    <ul class="labels" aria-label="Plan">
+      ${kinds.map(([kind, { length }]) => html`<li>${count(length)} ${kind}</li>`)}
+    </ul>
     ${notes.map((note) => notice('warn', capitalize(note)))}`;
 }
 

@@ -65,7 +65,8 @@ export function render() {
   return html`${parts.pageHeader('History', `Who changed what in ${place}`, action)}
     <div class="row">
       ${parts.picker('Kind', resource ?? '', choices, (resource) => go(hrefWith({ resource })))}
-      ${filterBox('Filter changes')}${checkbox('Controllers and nodes', 'system')}${checkbox('Changes of status', 'status')}
+      ${filterBox('Filter changes')}
+      ${checkbox('Controllers and nodes', 'system')}${checkbox('Changes of status', 'status')}
     </div>
     ${body}`;
 }
@@ -108,12 +109,15 @@ function drawHistory(query, kind) {
   return parts.loaded(history, (value) => {
     const changes = filtered(value.changes, (change) => `${change.user} ${describe(change)} ${change.namespace}`);
     const draw = (/** @type {Change} */ change) => drawChange(change, value.oldest_revision);
-    const list = html`<ol class="timeline" aria-label="Changes">${repeat(changes, ({ revision }) => revision, draw)}</ol>`;
+    const list = html`<ol class="timeline" aria-label="Changes">
+      ${repeat(changes, ({ revision }) => revision, draw)}
+    </ol>`;
+    const end = html`<p class="muted small">The history has nothing older.</p>`;
     const hint = route.params.q ? 'None of the loaded changes matches the filter.' : 'New ones appear here.';
     return html`${kind && name && changes.length > 0 ? drawComparison(kind, { name, namespace }, value) : nothing}
       ${parts.card('', changes.length > 0 ? list : parts.emptyState('No recent changes', hint, 'history'))}
       <div class="spread">
-        ${value.next ? parts.button('Show older', showOlder) : html`<p class="muted small">The history has nothing older.</p>`}
+        ${value.next ? parts.button('Show older', showOlder) : end}
         ${parts.command(shell('quiltd', 'history', name ? `${resource}/${name}` : resource, ...options))}
       </div>`;
   });

@@ -122,7 +122,9 @@ function drawAll(all, pods) {
   const namespaces = listNamespaces(shown);
   const rest = rows.length - shown.length;
   return html`${drawTotals(all, pods)}${shown.map(drawDrain)}${drawLegend(namespaces)}
-    <div class="grid">${shown.map((row) => card(nodeLink(row.name), drawCapacity(row, namespaces), drawState(row)))}</div>
+    <div class="grid">
+      ${shown.map((row) => card(nodeLink(row.name), drawCapacity(row, namespaces), drawState(row)))}
+    </div>
     ${rest > 0 ? html`<p class="muted">The table has ${plural(rest, 'more node')}. Filter to draw them.</p>` : nothing}
     ${list}`;
 }
@@ -177,10 +179,13 @@ function drawCapacity({ pods, loads }, namespaces) {
     const others = html`<i title="Other Pods" ${style({ width: width(rest), background: colour(COLOURS) })}></i>`;
     return html`<div>
       <p class="spread small"><span class="muted">${title}</span>${describeLoad(loads[index], index)}</p>
-      <div class="capacity" aria-hidden="true">${drawn.map(drawSegment)}${drawn.length < SEGMENTS_MAX ? nothing : others}</div>
+      <div class="capacity" aria-hidden="true">
+        ${drawn.map(drawSegment)}${drawn.length < SEGMENTS_MAX ? nothing : others}
+      </div>
     </div>`;
   });
-  return html`${bars}<p class="spread small"><span class="muted">${plural(pods.length, 'Pod')}</span>${podMarks(pods)}</p>`;
+  return html`${bars}
+    <p class="spread small"><span class="muted">${plural(pods.length, 'Pod')}</span>${podMarks(pods)}</p>`;
 }
 
 /** The progress of a drain, whoever has started it. @param {Row} row */
@@ -194,7 +199,9 @@ function drawDrain({ name, node, pods }) {
       ${waiting > 0 ? `${count(waiting)} must wait for a disruption budget or a replacement.` : nothing}</p>
     ${meter(1 - left.length / seen.most, `Drain of ${name}`)}`;
   const done = `${name} is empty${pods.length > 0 ? ', but for Pods that stay' : ''}. Uncordon it to use it again.`;
-  return html`<div class="progress" aria-live="polite">${left.length > 0 ? notice('info', progress) : notice('ok', done)}</div>`;
+  return html`<div class="progress" aria-live="polite">
+    ${left.length > 0 ? notice('info', progress) : notice('ok', done)}
+  </div>`;
 }
 
 /** @param {Row} row */
@@ -225,7 +232,8 @@ function drawNode(row) {
   const [namespaces, empty] = [listNamespaces([row]), emptyState('No Pods on this node')];
   const pods = table({ label: 'Pods', rows: row.pods, key: (pod) => pod.metadata.uid, columns, empty, sortBy: 'Name' });
   const capacity = card('Capacity', [drawCapacity(row, namespaces), drawLegend(namespaces)]);
-  const withPods = html`${drawDrain(row)}<div class="split">${capacity}${card('Details', details)}</div>${card('Pods', pods)}`;
+  const withPods = html`${drawDrain(row)}
+    <div class="split">${capacity}${card('Details', details)}</div>${card('Pods', pods)}`;
   return html`${problems?.map(({ type, status, message }) => notice('warn', `${type} is ${status}. ${message ?? ''}`))}
     ${seesPods() ? withPods : card('Details', details)}
     ${card('Events', eventTable({ fieldSelector: `involvedObject.kind=Node,involvedObject.name=${metadata.name}` }))}`;
@@ -258,11 +266,13 @@ function askToCordon(name, verb) {
 function askToDrain({ name, pods }) {
   const leaving = pods.filter(mustLeave);
   const unowned = leaving.filter(({ metadata }) => !metadata.ownerReferences?.length).map((pod) => pod.metadata.name);
+  const warning = notice('warn', `Nothing replaces Pods without an owner: ${unowned.join(', ')}.`);
+  const evicted = leaving.length > 0 ? plural(leaving.length, 'Pod') : 'any Pods';
   openDialog({
     title: `Drain ${name}`,
-    intro: html`<p>This cordons the node and evicts ${leaving.length > 0 ? plural(leaving.length, 'Pod') : 'any Pods'}, as
-        fast as disruption budgets allow. Pods of DaemonSets stay. The drain goes on if you close this page.</p>
-      ${unowned.length > 0 ? notice('warn', `Nothing replaces Pods without an owner: ${unowned.join(', ')}.`) : nothing}`,
+    intro: html`<p>This cordons the node and evicts ${evicted}, as fast as disruption budgets allow.
+        Pods of DaemonSets stay. The drain goes on if you close this page.</p>
+      ${unowned.length > 0 ? warning : nothing}`,
     command: () => shell('quiltd', 'node', 'drain', name, '--cluster', route.cluster, '--wait'),
     confirm: 'Drain',
     danger: true,

@@ -76,11 +76,12 @@ function drawList(kind) {
     }),
     createdColumn((row) => row),
   ];
+  const key = (/** @type {Row} */ row) => `${namespaceOf(row)}/${row.metadata.name}`;
   const where = namespace ? `The namespace ${namespace}` : 'This cluster';
   const empty = card('', emptyState(`No ${kind.kind} yet`, `${where} has none. New ones appear here at once.`));
   return loaded(list, (all) => {
     const rows = filtered(all, (row) => `${row.metadata.name} ${namespaceOf(row)} ${row.cells?.join(' ')}`);
-    return html`${table({ label: 'Objects', rows, key: (row) => `${namespaceOf(row)}/${row.metadata.name}`, columns, empty, sortBy: 'Name' })}
+    return html`${table({ label: 'Objects', rows, key, columns, empty, sortBy: 'Name' })}
       <div class="spread">
         <p class="muted small">${plural(rows.length, 'object')}</p>
         ${command(shell('kubectl', 'get', qualify(kind), ...flags({ namespace, 'all-namespaces': isAcross })))}

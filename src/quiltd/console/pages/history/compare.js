@@ -13,9 +13,9 @@ import { removeBookkeeping } from '../../lib/yaml.js';
  * @param {import('../history.js').History} history Of the object, with at least one change.
  */
 export function drawComparison(kind, object, { changes, oldest_revision }) {
-  const versions = changes.map(({ revision, time, user }) => [
-    String(revision),
-    [revision, time && clock(time), user].filter(Boolean).join(' · '),
+  const versions = changes.map(({ revision, time }) => [
+    `${revision}`,
+    `${revision}${time ? ` at ${clock(time)}` : ''}`,
   ]);
   const first = changes[changes.length - 1];
   versions.push([String(first.revision - 1), `before ${first.action === 'create' ? 'its creation' : first.revision}`]);

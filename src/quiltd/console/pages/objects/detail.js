@@ -35,7 +35,8 @@ export function drawObject(kind, named) {
   const key = `yaml ${resourcePath(kind, namespace, name)}`;
   const yaml = list.value && useLoad(key, (signal) => readYaml(kind, named, signal));
   memo(key, [list.value], () => yaml?.reload());
-  const subtitle = html`${kind.kind}${namespace && ` in ${namespace}`}${object && [', created ', time(object.metadata.creationTimestamp)]}`;
+  const created = object && html`, created ${time(object.metadata.creationTimestamp)}`;
+  const subtitle = html`${kind.kind}${namespace && ` in ${namespace}`}${created}`;
   /** @param {import('../../lib/view.js').View} body @param {import('../../lib/view.js').View} [actions] */
   const drawPage = (body, actions) => [drawWay(kind, name), pageHeader(name, subtitle, actions), body];
   const draft = findDraft(kind, named);

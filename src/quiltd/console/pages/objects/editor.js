@@ -2,10 +2,10 @@
 // refusals, changes by others and visits to other pages.
 
 import { diffView, readYaml, tidyYaml, YAML } from '../../lib/changes.js';
-import { request, withQuery } from '../../lib/client.js';
+import { request, toError, withQuery } from '../../lib/client.js';
 import { resourcePath } from '../../lib/data.js';
 import { openDialog } from '../../lib/dialog.js';
-import { findMarker, merge } from '../../lib/diff.js';
+import { findMarker, merge, splitLines } from '../../lib/diff.js';
 import { kubectl, objectHref } from '../../lib/kubernetes.js';
 import { button, notice } from '../../lib/parts.js';
 import { go, setParams } from '../../lib/router.js';
@@ -85,9 +85,24 @@ export class Draft {
     const query = { dryRun: isDryRun && 'All', fieldValidation: 'Strict', fieldManager: 'quilt-console' };
     const path = withQuery(resourcePath(kind, namespace, object.name), query);
     const [method, once] = object.name ? ['PUT', false] : ['POST', !isDryRun];
-    return this.toEditable(
-      tidyYaml(kind, await request(path, { method, body, contentType: YAML, accept: YAML, once })),
-    );
+    /** @type {string[]} */
+    const warnings = [];
+    const onWarning = warnings.push.bind(warnings);
+    try {
+      const answer = String(await request(path, { method, body, contentType: YAML, accept: YAML, once, onWarning }));
+      return { stored: this.toEditable(tidyYaml(kind, answer)), warnings };
+    } catch (error) {
+      throw this.renumber(toError(error), body);
+    }
+  }
+
+  /** Has a syntax error name the editor's line: `body` can have one more. @param {Error} error @param {string} body */
+  renumber(error, body) {
+    const [sent, shown] = [body, this.text].map(splitLines);
+    const same = sent.findIndex((line, index) => line !== shown[index]);
+    const correct = (line = '') => String(Number(line) - (Number(line) > same ? sent.length - shown.length : 0));
+    error.message = error.message.replace(/(?<=YAML: line )\d+/, correct);
+    return error;
   }
 
   review() {
@@ -97,13 +112,13 @@ export class Draft {
       title: object.name ? `Save ${kind.kind} ${object.name}` : `Create ${kind.kind}`,
       wide: true,
       plan: (_, signal) => this.write(true, signal),
-      show: (after) => html`<p>The server has accepted this in a dry run.</p>
-        ${memo('review', [after], () => diffView(before, after))}`,
-      ready: (after) => after !== before,
+      show: ({ stored, warnings }) => html`<p>The server has accepted this in a dry run.</p>
+        ${warnings.map((text) => notice('warn', text))}${memo('review', [stored], () => diffView(before, stored))}`,
+      ready: ({ stored }) => stored !== before,
       command: () => (object.name ? kubectl('edit', kind, object) : 'kubectl create -f FILE'),
       confirm: 'Save',
       run: async (_values, _plan, _progress, signal) => {
-        const stored = await this.write(false, signal);
+        const { stored } = await this.write(false, signal);
         const [name, namespace] = ['name', 'namespace'].map((field) => readMetadata(stored, field));
         drafts.delete(this.key);
         if (!object.name && !signal.aborted) go(objectHref('objects', kind, { name, namespace }));
@@ -116,8 +131,8 @@ export class Draft {
   drawConflict(latest) {
     if (latest === this.base) return nothing;
     const { kind, object } = this;
-    const deleted = html`This ${kind.kind} was deleted while you edited. Your text is kept, and can be saved after an undo
-      in <a href=${objectHref('history', kind, object)}>its history</a>.`;
+    const deleted = html`This ${kind.kind} was deleted while you edited. Your text is kept, and can be saved
+      after an undo in <a href=${objectHref('history', kind, object)}>its history</a>.`;
     const changed = html`<div class="spread">
       <p>This ${kind.kind} was changed while you edited. Merge these changes into your text to go on.</p>
       ${button('Merge', () => this.mergeWith(latest))}
@@ -142,8 +157,9 @@ export class Draft {
       this.review();
     };
     const numbers = this.text.split('\n').map((_, index) => index + 1);
-    const both = `Both have changed the same lines. At line ${marker}, keep what you want and remove the three markers.`;
-    return html`${yaml === undefined ? nothing : memo('conflict', [this, yaml, this.base], () => this.drawConflict(this.toEditable(yaml)))}
+    const both = `Both have changed the same lines. At line ${marker}, keep what you want and remove the markers.`;
+    const drawConflict = () => (yaml === undefined ? nothing : this.drawConflict(this.toEditable(yaml)));
+    return html`${memo('conflict', [this, yaml, this.base], drawConflict)}
       ${marker > 0 ? html`<div role="alert">${notice('warn', both)}</div>` : nothing}
       <div class="editor">
         <pre aria-hidden="true">${numbers.join('\n')}</pre>

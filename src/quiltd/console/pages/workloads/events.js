@@ -16,7 +16,7 @@ const SHOWN_MAX = 100;
 
 /** @type {import('../../lib/table.js').Column<KubeEvent>[]} */
 const COLUMNS = [
-  { title: 'Reason', cell: ({ type, reason }) => badge(type === 'Warning' ? 'warn' : 'idle', reason), wide: true },
+  { title: 'Reason', cell: ({ type, reason }) => (type === 'Warning' ? badge('warn', reason) : reason), wide: true },
   {
     title: 'Object',
     cell: ({ involvedObject: { kind, name } }) => html`<span class="muted">${kind}</span> ${name}`,

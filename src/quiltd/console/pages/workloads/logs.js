@@ -90,12 +90,14 @@ export function drawLog({ pod: { metadata }, container, status }) {
     return log;
   });
   const { find = '' } = route.params;
-  const controls = html`${checkbox('Timestamps', 'timestamps')}${hasRunBefore ? checkbox('Previous run', 'previous') : ''}
+  const controls = html`${checkbox('Timestamps', 'timestamps')}
+    ${hasRunBefore ? checkbox('Previous run', 'previous') : ''}
     <input type="search" aria-label="Filter lines" placeholder="Filter lines" .value=${live(find)}
       @input=${(/** @type {{target: HTMLInputElement}} */ event) => setParams({ find: event.target.value })}>`;
   const body = html`${log.value && log.error && errorNotice(log.error)}
     ${loaded(log, (lines) => memo('log', [lines, find], () => drawLines(lines, find.toLowerCase())))}
-    <p class="muted small">${follow ? 'Following' : 'This run has ended'}. At most the last ${count(LINES_MAX)} lines are shown.</p>
+    <p class="muted small">${follow ? 'Following' : 'This run has ended'}.
+      At most the last ${count(LINES_MAX)} lines are shown.</p>
     ${command(kubectl('logs', PODS, metadata, ...flags({ ...options, follow })))}`;
   return { controls, body };
 }

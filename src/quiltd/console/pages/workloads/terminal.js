@@ -11,40 +11,34 @@ import { Terminal } from '../../vendor/xterm/xterm.mjs';
 
 /** The first byte of a message. */
 const CHANNEL = { input: 0, status: 3, size: 4 };
-const SHELL = ['sh', '-c', 'export TERM=xterm-256color; command -v bash >/dev/null && exec bash; exec sh'];
+const ENVIRONMENT = 'export TERM=xterm-256color; [ -n "$LANG" ] || export LANG=C.UTF-8';
+const SHELL = ['sh', '-c', `${ENVIRONMENT}; command -v bash >/dev/null && exec bash; exec sh`];
 
-/**
- * The document as xterm gets it. The content policy forbids its style elements and attributes, so these go through the
- * CSS object model instead.
- * @param {AbortSignal} signal Removes the style sheets.
- */
-function adaptDocument(signal) {
-  const createStyle = () => {
+// The content policy forbids xterm's style attributes and elements, so both go through the CSS object model instead.
+// Its option `documentOverride` does not reach all of them.
+HTMLSpanElement.prototype.setAttribute = function (name, value) {
+  if (name === 'style') this.style.cssText = value;
+  else Element.prototype.setAttribute.call(this, name, value);
+};
+
+/** Runs `open`, whose style elements become sheets until `signal` aborts.
+ * @param {AbortSignal} signal @param {() => void} open */
+function adoptStyles(signal, open) {
+  const create = document.createElement.bind(document);
+  document.createElement = (/** @type {string} */ tag) => {
+    if (tag !== 'style') return create(tag);
     const sheet = new CSSStyleSheet();
     document.adoptedStyleSheets.push(sheet);
     signal.addEventListener('abort', () => {
       document.adoptedStyleSheets = document.adoptedStyleSheets.filter((other) => other !== sheet);
     });
-    return Object.defineProperty(document.createElement('template'), 'textContent', {
-      set: sheet.replaceSync.bind(sheet),
-    });
+    return Object.defineProperty(create('template'), 'textContent', { set: sheet.replaceSync.bind(sheet) });
   };
-  const createElement = (/** @type {string} */ tag) => {
-    if (tag === 'style') return createStyle();
-    const element = document.createElement(tag);
-    element.setAttribute = (name, value) => {
-      if (name === 'style') element.style.cssText = value;
-      else Element.prototype.setAttribute.call(element, name, value);
-    };
-    return element;
-  };
-  return new Proxy(document, {
-    get(target, key) {
-      /** @type {unknown} */
-      const value = key === 'createElement' ? createElement : Reflect.get(target, key);
-      return typeof value === 'function' ? value.bind(target) : value;
-    },
-  });
+  try {
+    open();
+  } finally {
+    Reflect.deleteProperty(document, 'createElement');
+  }
 }
 
 class Shell {
@@ -79,7 +73,7 @@ class Shell {
       if (channel !== CHANNEL.status || bytes.length === 0) return terminal.write(bytes);
       /** @type {{message?: string}} */
       const { message } = JSON.parse(new TextDecoder().decode(bytes));
-      farewell = message ? `The shell has ended: ${message}` : 'The shell has ended.';
+      farewell = message ? `The shell has ended: ${/exit code \d+$/.exec(message) ?? message}` : 'The shell has ended.';
     });
     socket.addEventListener('close', () => {
       Object.assign(this, { socket: undefined, farewell });
@@ -90,10 +84,9 @@ class Shell {
   openTerminal() {
     const { fontFamily, color, backgroundColor } = getComputedStyle(this.element);
     const theme = { foreground: color, background: backgroundColor };
-    const documentOverride = adaptDocument(this.signal);
-    const terminal = new Terminal({ documentOverride, fontFamily, fontSize: 13, theme, minimumContrastRatio: 4.5 });
+    const terminal = new Terminal({ fontFamily, fontSize: 13, theme, minimumContrastRatio: 4.5 });
     this.terminal = terminal;
-    terminal.open(this.element);
+    adoptStyles(this.signal, () => terminal.open(this.element));
     terminal.onData((text) => this.send(CHANNEL.input, text));
     terminal.attachCustomKeyEventHandler(({ key, shiftKey }) => key !== 'Tab' || (!shiftKey && Boolean(this.socket)));
     const observer = new ResizeObserver(() => this.fit());
