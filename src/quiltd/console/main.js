@@ -2,7 +2,6 @@
 
 import { closeDialog, dialogRegion } from './lib/dialog.js';
 import { enter, loginPage } from './lib/login.js';
-import { toastRegion } from './lib/parts.js';
 import { session } from './lib/session.js';
 import { frame } from './lib/shell.js';
 import { html, mount } from './lib/view.js';
@@ -30,7 +29,7 @@ const PAGES = [
 void enter();
 mount(() => {
   if (!session.user) queueMicrotask(closeDialog);
-  return html`${session.user ? frame(PAGES) : loginPage()}${dialogRegion()}${toastRegion()}`;
+  return html`${session.user ? frame(PAGES) : loginPage()}${dialogRegion()}`;
 });
 // An action belongs to the cluster and the page on which it was opened.
 addEventListener('hashchange', closeDialog);

@@ -1,6 +1,6 @@
 // A small chart of one figure over time, with its table.
 
-import { clock, count, duration } from './format.js';
+import { clock, count } from './format.js';
 import { card } from './parts.js';
 import { table } from './table.js';
 import { html, nothing, redraw, style, use } from './view.js';
@@ -21,9 +21,10 @@ function roundUp(value) {
  * @param {{figure: 'requests' | 'latency' | 'lag', title: string, unit: string, color: string}} options
  */
 export function chart(samples, { figure, title, unit, color }) {
-  const points = samples.flatMap(({ at, [figure]: value }) => (value === undefined ? [] : [{ at, value }]));
+  // The first sample has no rates.
+  const points = samples.slice(1).flatMap(({ at, [figure]: value }) => (value === undefined ? [] : [{ at, value }]));
   const end = samples.at(-1)?.at ?? 0;
-  const span = Math.max(1, end - (points[0]?.at ?? end));
+  const span = Math.max(1, end - (samples[1]?.at ?? end));
   const top = roundUp(Math.max(1, ...points.map(({ value }) => value)));
   let [line, area] = ['', ''];
   points.forEach(({ at, value }, index) => {
@@ -44,7 +45,7 @@ export function chart(samples, { figure, title, unit, color }) {
     <svg class="plot" viewBox="0 0 100 100" preserveAspectRatio="none" role="img" aria-label="${title} over time">
       <path d="M0 0h100M0 50h100M0 100h100" /><path class="area" d="M0 100${area}V100" /><path class="line" d=${line} />
     </svg>
-    <p class="caption spread"><span>${latest ? `${duration(span)} ago` : 'No recent data'}</span><span>now</span></p>
+    <p class="caption spread"><span>${clock(end - span)}</span><span>${clock(end)}</span></p>
     <details @toggle=${onToggle}>
       <summary>Table<span class="sr-only"> of ${title}</span></summary>
       ${details.isOpen ? pointTable(title, unit, points) : nothing}

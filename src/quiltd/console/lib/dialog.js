@@ -3,7 +3,7 @@
 import { hasStatus, sleep, toError } from './client.js';
 import { reloadAll } from './data.js';
 import { DURATION_PATTERN } from './format.js';
-import { command, errorNotice, loadingState, toast } from './parts.js';
+import { clearToasts, command, errorNotice, loadingState, toast, toastList } from './parts.js';
 import { drawNow, html, keyed, nothing } from './view.js';
 
 export { toast };
@@ -36,13 +36,15 @@ const TYPING_PAUSE_MS = 300;
 /** @type {{draw(): View, close(): void} | undefined} */
 let current;
 
-export const dialogRegion = () => keyed(current, current?.draw());
+/** A modal dialog covers all else, so it has the toasts while it is open. */
+export const dialogRegion = () => html`${keyed(current, current?.draw())}${toastList(!current)}`;
 
 export const closeDialog = () => current?.close();
 
 /** @template P @param {Action<P>} action */
 export function openDialog(action) {
   closeDialog();
+  clearToasts();
   const dialog = new Dialog(action);
   current = dialog;
   drawNow();
@@ -161,6 +163,7 @@ class Dialog {
             ?disabled=${!isReady} aria-busy=${phase === 'running'}>${action.confirm}</button>
         </footer>
       </form>
+      ${toastList()}
     </dialog>`;
   }
 }

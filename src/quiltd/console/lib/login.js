@@ -6,7 +6,7 @@ import { finishSignOn, startSignOn } from './oidc.js';
 import { button, command, errorNotice, loadingState, notice } from './parts.js';
 import { replaceUrl } from './router.js';
 import { logIn, resumeSession, session } from './session.js';
-import { html, nothing, redraw } from './view.js';
+import { html, nothing, redraw, ref } from './view.js';
 
 /** @type {Error | undefined} */
 let failure;
@@ -50,6 +50,9 @@ function submitKey(event) {
   });
 }
 
+/** `autofocus` works only once in the life of a page. @param {Element} [element] */
+const focusSoon = (element) => queueMicrotask(() => element instanceof HTMLElement && element.focus());
+
 export function loginPage() {
   document.title = 'Log in · Quilt';
   const providers = connection.info?.oidc ?? [];
@@ -68,7 +71,7 @@ export function loginPage() {
       ${outage ? notice('warn', outage) : nothing}
       <div class="field">
         <label for="key">Key</label>
-        <input id="key" type="password" required autofocus autocomplete="off" aria-describedby="key-hint">
+        <input id="key" type="password" required ${ref(focusSoon)} autocomplete="off" aria-describedby="key-hint">
         <p id="key-hint" class="muted small">An admin key, an API key or a token. It is not stored.</p>
       </div>
       ${failure && errorNotice(failure)}

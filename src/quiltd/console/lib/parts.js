@@ -1,6 +1,7 @@
 // The small parts that all pages are made of.
 
 import { ApiError } from './client.js';
+import { connection } from './connection.js';
 import { age, dateAndClock, duration, toDate } from './format.js';
 import { icon } from './icons.js';
 import { html, live, nothing, redraw, repeat, style } from './view.js';
@@ -12,8 +13,8 @@ import { html, live, nothing, redraw, repeat, style } from './view.js';
 const TOAST_MS = 6000;
 /** A time that is ahead by less is taken for a difference between clocks. */
 const CLOCK_SKEW_SECONDS = 5;
-/** @type {{text: string, tone: Tone}[]} */
-const toasts = [];
+/** @type {Set<{text: string, tone: Tone}>} */
+const toasts = new Set();
 
 /** @param {View} title @param {View} [subtitle] @param {View} [actions] */
 export function pageHeader(title, subtitle, actions) {
@@ -64,12 +65,14 @@ export function errorState(error) {
  * @template T @param {{value: T | undefined, error: Error | undefined}} state @param {(value: T) => View} draw
  */
 export function loaded({ value, error }, draw) {
-  if (value !== undefined) return draw(value);
-  return error ? errorState(error) : loadingState();
+  if (value === undefined) return error ? errorState(error) : loadingState();
+  // The frame reports a lost connection.
+  const isOutdated = error && connection.state === 'live';
+  return html`${isOutdated ? notice('warn', `This may be out of date: ${error.message}`) : nothing}${draw(value)}`;
 }
 
 /**
- * @param {string} text @param {(event: MouseEvent) => unknown} onClick
+ * @param {View} text @param {(event: MouseEvent) => unknown} onClick
  * @param {{kind?: 'primary' | 'danger' | 'quiet', icon?: IconName, label?: string, disabled?: boolean}} options
  */
 export function button(text, onClick, options = {}) {
@@ -152,16 +155,19 @@ export function time(at) {
 
 /** @param {string} text @param {Tone} tone */
 export function toast(text, tone = 'ok') {
-  toasts.push({ text, tone });
-  setTimeout(() => toasts.shift(), TOAST_MS);
+  const entry = { text, tone };
+  toasts.add(entry);
+  setTimeout(() => toasts.delete(entry), TOAST_MS);
   redraw();
 }
 
-export function toastRegion() {
+export const clearToasts = () => toasts.clear();
+
+export function toastList(isShown = true) {
   const shown = repeat(
-    toasts,
+    [...toasts].slice(-2),
     (toast) => toast,
     ({ tone, text }) => notice(tone, text),
   );
-  return html`<div id="toasts" aria-live="polite">${shown}</div>`;
+  return html`<div class="toasts" aria-live="polite">${isShown ? shown : nothing}</div>`;
 }

@@ -59,7 +59,7 @@ export class LiveList {
       } catch (error) {
         if (error instanceof ApiError) this.#version = '';
         if (hasStatus(error, 403, 404)) this.#objects = this.#array = undefined;
-        if (!this.#objects) this.error = toError(error);
+        if (!this.#objects || error instanceof ApiError) this.error = toError(error);
         redraw();
       }
       if (!signal.aborted) await checkConnection();

@@ -52,7 +52,7 @@ export function render() {
 
 /** @param {Schedule} schedule */
 function drawSchedule({ every_seconds, keep, keep_daily, keep_weekly, target }) {
-  const noBucket = html`None. Add one with <code>quiltd operator snapshot schedule --to s3://BUCKET</code>`;
+  const noBucket = html`None. To add one, see<br><code>quiltd operator snapshot schedule --help</code>`;
   return facts([
     ['Taken', every_seconds ? `Every ${exactDuration(every_seconds)}` : badge('warn', 'Off')],
     ['Kept', `The newest ${keep}, ${keep_daily} daily and ${keep_weekly} weekly`],
@@ -176,8 +176,8 @@ function openChoice({ name: from }, title) {
     command: () => shell('quiltd', 'restore', ...flags({ cluster: chosen, from, 'dry-run': true })),
     confirm: 'Continue',
     run: async (_, { clusters }) => {
-      const { id, name, tenant_id: tenant } = pick(clusters);
-      openRestore({ title: `Restore ${name} from the ${title}`, cluster: id, clusterName: name, tenant, from });
+      const { id, name } = pick(clusters);
+      openRestore({ title: `Restore ${name} from the ${title}`, cluster: id, from });
       return undefined;
     },
   });

@@ -28,7 +28,11 @@ const NAME = {
   sort: ({ name }) => name,
 };
 /** @type {Column} */
-const ID = { title: 'ID', cell: ({ id }) => html`<code class="muted">${id}</code>`, wide: true };
+const ID = {
+  title: 'ID',
+  cell: ({ id }) => html`<code class="muted truncate id" title=${id}>${id}</code>`,
+  wide: true,
+};
 
 /** @param {string} tenant @returns {import('./deleted.js').Kind} */
 const kindOf = (tenant) => ({ noun: 'cluster', base: '/api', tenant });
@@ -70,13 +74,25 @@ function clustersTab(tenant, choice) {
     { title: 'Pod network', cell: ({ pod_cidr }) => pod_cidr, wide: true },
     { title: 'Created', cell: (row) => time(row.created_at), sort: (row) => row.created_at ?? 0, wide: true },
     { title: 'Expires', cell: ({ expires_at }) => time(expires_at) },
-    { title: '', cell: actions, width: '10rem' },
+    { title: '', cell: actions, width: 'min(24rem, 44vw)' },
   ];
   const create = button('New cluster', () => openCreation(tenant), { kind: 'primary', icon: 'plus' });
   return html`<div class="spread">
       <div class="row">${choice}${filterBox('Filter clusters')}</div>${hasRole('owner') ? create : nothing}
     </div>
-    ${loaded(list, ({ clusters }) => [clusterTable(clusters, columns), deletedCard(kindOf(tenant), clusters)])}`;
+    ${loaded(list, ({ clusters }) => [clusterTable(clusters, columns), deletedCard(kindOf(tenant), clusters)])}
+    ${otherClusters(tenant)}`;
+}
+
+/** Only operators see any. @param {string} tenant */
+function otherClusters(tenant) {
+  const others = useClusters().value?.filter(({ tenant_id }) => tenant_id !== tenant) ?? [];
+  const rows = filtered(others, ({ id, name, tenant_name }) => `${name} ${id} ${tenant_name}`);
+  if (rows.length === 0) return nothing;
+  /** @param {typeof rows[number]} row */
+  const cell = (row) => html`<a href=${href('clusters', { tenant: row.tenant_id })}>${row.tenant_name}</a>`;
+  const label = 'Of other tenants';
+  return card(label, table({ label, rows, key: ({ id }) => id, columns: [NAME, { title: 'Tenant', cell }, ID] }));
 }
 
 /** @param {Cluster[]} clusters @param {Column[]} columns */
@@ -86,10 +102,15 @@ function clusterTable(clusters, columns) {
   return table({ label: 'Clusters', rows, key: ({ id }) => id, columns, empty, sortBy: 'Name' });
 }
 
+/** @param {'plus' | 'download' | 'copy'} icon @param {string} text @param {string} label @param {() => void} open */
+function action(icon, text, label, open) {
+  return button(html`<span class="wide">${text}</span>`, open, { kind: 'quiet', icon, label });
+}
+
 /** @param {Cluster} cluster */
 function actions(cluster) {
   const { id, name, tenant_id: tenant } = cluster;
-  const join = iconButton('nodes', `Join token for ${name}`, () => openJoinToken(cluster));
+  const join = action('plus', 'Join token', `Join token for ${name}`, () => openJoinToken(cluster));
   if (!hasRole('owner')) return hasRole('admin') ? join : nothing;
   const remove = () => {
     // The page stays with this tenant when its current cluster is gone.
@@ -97,9 +118,9 @@ function actions(cluster) {
     openDeletion(kindOf(tenant), cluster, (signal) => countContents(id, signal));
   };
   return [
-    iconButton('download', `Kubeconfig of ${name}`, () => openKubeconfig(cluster)),
+    action('download', 'Kubeconfig', `Kubeconfig of ${name}`, () => openKubeconfig(cluster)),
     join,
-    iconButton('copy', `Clone ${name}`, () => openRestore({ title: `Clone ${name}`, cluster: id, clone: true })),
+    action('copy', 'Clone', `Clone ${name}`, () => openRestore({ title: `Clone ${name}`, cluster: id, clone: true })),
     iconButton('trash', `Delete ${name}`, remove, id === BUILT_IN),
   ];
 }

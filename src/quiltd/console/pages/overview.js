@@ -1,9 +1,10 @@
 // Overview: is all well, and if not, what to do. Its part about the control plane needs no leader.
 
 import { chart } from '../lib/chart.js';
+import { request, withQuery } from '../lib/client.js';
 import { clusterLabel, findCluster, POLL_MS, useClusters } from '../lib/clusters.js';
 import { connection } from '../lib/connection.js';
-import { clusterPath, useGet, useList } from '../lib/data.js';
+import { clusterPath, useList, useLoad } from '../lib/data.js';
 import { capitalize, count, plural } from '../lib/format.js';
 import { icon } from '../lib/icons.js';
 import { badge, card, command, emptyState, loaded, notice, pageHeader, stat, time } from '../lib/parts.js';
@@ -86,7 +87,7 @@ function forOperator(status) {
       ${stat('Failures tolerated', isLed(status) ? status.failures_tolerated : 0, 'without an outage')}
       ${stat('Replicas', answering, isLed(status) ? 'answer the leader' : `answer replica ${status.id}`)}
       ${stat('Clusters', clusters?.length ?? '–', tenants)}
-      ${stat('Last backup', backup ? time(backup) : 'None', upload ? html`uploaded: ${time(upload)}` : 'no upload')}
+      ${stat('Last backup', backup ? time(backup) : 'None', upload ? html`uploaded: ${time(upload)}` : 'not uploaded')}
     </div>
     <div class="charts">
       ${chart(samples, { figure: 'requests', title: 'Requests', unit: 'per second', color: '--series-1' })}
@@ -94,7 +95,7 @@ function forOperator(status) {
       ${chart(samples, { figure: 'lag', title: 'Largest lag', unit: 'entries', color: '--series-3' })}
     </div>
     <div class="split">
-      ${card('Replicas', replicas, html`<a href=${href('replicas')}>Details</a>`)}${recentChanges(members.length)}
+      ${card('Replicas', replicas, html`<a href=${href('replicas')}>Details</a>`)}${recentChanges(3)}
     </div>`;
 }
 
@@ -119,21 +120,38 @@ function tally({ condition, page, ...resource }) {
   return stat(label, `${count(well.length)} of ${count(all.length)}`, link);
 }
 
+/** Each poll reads only what is new. @param {number} limit */
+function useChanges(limit) {
+  const path = clusterPath('/quilt/history');
+  /** @type {{changes: Change[], revision?: number}} */
+  let known = { changes: [] };
+  /** @param {AbortSignal} signal */
+  const poll = async (signal) => {
+    /** @type {typeof known} */
+    const { changes, revision } = await request(withQuery(path, { limit, since: known.revision }), { signal });
+    known = { changes: [...changes, ...known.changes].slice(0, limit), revision };
+    return known;
+  };
+  return useLoad(`recent ${path}`, poll, POLL_MS);
+}
+
+/** The name of the key, if the user has one in parentheses. */
+const shortUser = (user = '') => html`<span title=${user}>${/^quilt:\S+ \((.+)\)$/.exec(user)?.[1] ?? user}</span>`;
+
 /** @param {number} limit */
 function recentChanges(limit) {
   const cluster = findCluster();
   if (!cluster) return nothing;
-  /** @type {Loaded<{changes: Change[]}>} */
-  const history = useGet(clusterPath(`/quilt/history?limit=${Math.max(3, limit)}`), { everyMs: POLL_MS });
+  const history = useChanges(limit);
   /** @type {import('../lib/table.js').Column<Change>[]} */
   const columns = [
     { title: 'Change', cell: ({ action }) => badge(...(ACTIONS[action] ?? ['bad', 'Deleted'])), width: '6.5rem' },
     { title: 'Object', cell: ({ kind, name }) => html`<span class="muted">${kind}</span> ${name}` },
-    { title: 'By', cell: ({ user }) => user, wide: true },
+    { title: 'By', cell: ({ user }) => shortUser(user), wide: true },
     { title: 'When', cell: (change) => time(change.time), numeric: true },
   ];
   const key = (/** @type {Change} */ { revision, kind, name }) => `${revision} ${kind} ${name}`;
-  const empty = html`<p class="muted">Nobody has changed anything lately.</p>`;
+  const empty = html`<p class="muted">No recent changes by users.</p>`;
   const body = loaded(history, ({ changes }) => table({ label: 'Recent changes', rows: changes, key, columns, empty }));
   const link = html`<a href=${href('history', { namespace: '' })}>All changes</a>`;
   return card(`Changes in ${clusterLabel(cluster)}`, body, link);

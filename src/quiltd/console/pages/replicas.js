@@ -30,7 +30,8 @@ export function render() {
 /** Those that the Overview has too. @param {Status} status @returns {Columns} */
 export function replicaColumns(status) {
   /** @param {string} role */
-  const drawRole = (role) => (role === 'leader' ? html`<strong>Leader ${icon('leader')}</strong>` : capitalize(role));
+  const drawRole = (role) =>
+    role === 'leader' ? html`<strong class="truncate">Leader ${icon('leader')}</strong>` : capitalize(role);
   return [
     { title: 'Replica', cell: ({ id }) => html`<strong>${id}</strong>` },
     { title: 'Role', cell: (member) => drawRole(roleOf(status, member)) },
@@ -60,7 +61,7 @@ function members(status) {
     },
     { title: 'Disk free', cell: ({ about }) => ifKnown(about?.disk_free_percent, freeSpace), numeric: true },
     { title: 'Address', cell: ({ address }) => html`<code>${address}</code>` },
-    { title: 'Version', cell: ({ about }) => about?.version ?? '–' },
+    { title: 'Version', cell: ({ about }) => html`<span class="truncate">${about?.version ?? '–'}</span>` },
     ...(isAdmin() ? [{ title: '', cell: actions }] : []),
   ];
   return table({ label: 'Replicas', rows: status.members, key: ({ id }) => `${id}`, columns });
