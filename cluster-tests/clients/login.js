@@ -1,9 +1,9 @@
 // Logs a user in with the code flow, as a browser and kubectl's login plugins do, and prints the ID token. Its arguments are
-// the URL of the provider, the client and the user.
+// the URL of the provider, the client and the user. With a nonce after them, it prints what the console sends instead.
 
 import { createHash, randomBytes } from 'node:crypto';
 
-const [issuer, client, user] = process.argv.slice(2);
+const [issuer, client, user, nonce] = process.argv.slice(2);
 const cookies = new Map();
 
 async function send(url, form) {
@@ -27,6 +27,7 @@ const parameters = new URLSearchParams({
   redirect_uri: redirect,
   code_challenge: createHash('sha256').update(verifier).digest('base64url'),
   code_challenge_method: 'S256',
+  ...(nonce && { nonce }),
 });
 let url = `${document.authorization_endpoint}?${parameters}`;
 while (!url.startsWith(redirect)) {
@@ -38,8 +39,12 @@ while (!url.startsWith(redirect)) {
   }
   url = new URL(response.headers.get('location'), issuer).href;
 }
-const code = new URL(url).searchParams.get('code');
-const exchange = { grant_type: 'authorization_code', client_id: client, redirect_uri: redirect, code, code_verifier: verifier };
-const answer = await (await send(document.token_endpoint, exchange)).json();
-if (!answer.id_token) throw new Error(`no ID token: ${JSON.stringify(answer)} ${url}`);
-process.stdout.write(answer.id_token);
+const grant = { code: new URL(url).searchParams.get('code'), code_verifier: verifier, redirect_uri: redirect };
+if (nonce) {
+  process.stdout.write(JSON.stringify({ issuer, nonce, ...grant }));
+} else {
+  const exchange = { grant_type: 'authorization_code', client_id: client, ...grant };
+  const answer = await (await send(document.token_endpoint, exchange)).json();
+  if (!answer.id_token) throw new Error(`no ID token: ${JSON.stringify(answer)} ${url}`);
+  process.stdout.write(answer.id_token);
+}

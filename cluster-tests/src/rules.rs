@@ -28,7 +28,7 @@ const API_PORT: u16 = 6443;
 const HTTP_PORT: u16 = 8080;
 
 /// Commands that run until they are stopped.
-const STAY: &[&str] = &["./scripts/dev", "quiltd dev", "quiltd server", "quiltd agent", "quiltd proxy"];
+const STAY: &[&str] = &["./scripts/dev", "quiltd dev", "quiltd server", "quiltd agent", "quiltd proxy", "quiltd ui"];
 
 /// It runs all tests, including this one.
 const GATE: &str = "./scripts/test";

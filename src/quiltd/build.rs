@@ -7,6 +7,8 @@ use std::process::Command;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     keep_function_names();
+    // rustc only notices changes of the files that were embedded before.
+    println!("cargo:rerun-if-changed=console");
     // rustc links with the C compiler, which compiles this file on the way.
     println!("cargo:rerun-if-changed=src/allocator.c");
     println!("cargo:rustc-link-arg-bins={}", env::current_dir()?.join("src/allocator.c").display());

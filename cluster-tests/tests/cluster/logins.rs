@@ -1,24 +1,29 @@
-//! Single sign-on: kubectl with the ID tokens of a real OpenID Connect provider.
+//! Single sign-on: kubectl and the console with the ID tokens of a real OpenID Connect provider.
 
 use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Result, ensure};
-use cluster_tests::cluster::{Cluster, Plan};
+use cluster_tests::client::{CONFIG_MAPS, Client, Credential};
+use cluster_tests::cluster::{Cluster, Plan, text};
 use cluster_tests::kubectl::Kubectl;
 use cluster_tests::programs::Programs;
 use cluster_tests::wait::until;
-use serde_json::json;
+use serde_json::{Value, json};
+
+const SESSION: &str = "/api/console/session";
 
 /// What the operator writes: who the issuer is, and how its users and groups are called here.
-fn configuration(issuer: Option<(&str, &str)>) -> String {
-    let entry = |(url, certificate): (&str, &str)| {
+fn configuration(issuer: Option<(&str, &str, &str)>) -> String {
+    let entry = |(url, certificate, tenant): (&str, &str, &str)| {
         json!({
             "issuer": {"url": url, "certificateAuthority": certificate, "audiences": ["kubernetes", "kubernetes-ec"],
                 "audienceMatchPolicy": "MatchAny"},
             "claimMappings": {"username": {"claim": "sub", "prefix": "company:"},
                 "groups": {"expression": "claims.groups.map(group, 'company:' + group)"}},
             "userValidationRules": [{"expression": "user.username != 'company:eve'", "message": "eve has left"}],
+            "quilt": {"clusters": ["default"], "tenants": [tenant],
+                "console": {"clientID": "kubernetes", "scopes": ["groups"]}},
         })
     };
     let entries: Vec<_> = issuer.map(entry).into_iter().collect();
@@ -26,9 +31,9 @@ fn configuration(issuer: Option<(&str, &str)>) -> String {
         .to_string()
 }
 
-/// Logs in with the code flow and returns the ID token.
-async fn login(programs: &Programs, certificate: &Path, issuer: &str, client: &str, user: &str) -> Result<String> {
-    let mut command = programs.command("node", &["login.js", issuer, client, user]);
+/// Logs in with the code flow and returns the ID token, or with a nonce the code.
+async fn login(programs: &Programs, certificate: &Path, arguments: &[&str]) -> Result<String> {
+    let mut command = programs.command("node", &[&["login.js"], arguments].concat());
     let output = command.env("NODE_EXTRA_CA_CERTS", certificate).output().await?;
     ensure!(output.status.success(), "login.js: {}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
@@ -53,13 +58,15 @@ async fn users_log_in_with_oidc() -> Result<()> {
     let mut provider = programs.command("node", &["identity_provider.js", &first, &second, &third]);
     let mut provider = provider.stdin(Stdio::piped()).spawn()?;
     let issuer = until("the URL of the provider", || async { Ok(std::fs::read_to_string(&place)?) }).await?;
-    std::fs::write(&configured, configuration(Some((&issuer, &made.cert.pem()))))?;
+    let admin = cluster.admin(1)?;
+    let acme = admin.post("/api/admin/tenants", &json!({"name": "acme"})).await?.expect(201)?;
+    std::fs::write(&configured, configuration(Some((&issuer, &made.cert.pem(), &text(&acme["tenant_id"])))))?;
 
     let kubectl = Kubectl::new(&cluster)?;
     kubectl
         .run(&["create", "clusterrolebinding", "developers", "--clusterrole=view", "--group=company:developers"])
         .await?;
-    let ada = login(&programs, &certificate, &issuer, "kubernetes", "ada").await?;
+    let ada = login(&programs, &certificate, &[&issuer, "kubernetes", "ada"]).await?;
     let token = format!("--token={ada}");
     for replica in &cluster.manifest().replicas {
         let own = kubectl.through(replica);
@@ -75,16 +82,58 @@ async fn users_log_in_with_oidc() -> Result<()> {
         ("kubernetes", "eve", "You must be logged in to the server"),
         ("other", "ada", "You must be logged in to the server"),
     ] {
-        let token = format!("--token={}", login(&programs, &certificate, &issuer, client, user).await?);
+        let token = format!("--token={}", login(&programs, &certificate, &[&issuer, client, user]).await?);
         let refused = kubectl.prints(&["get", "namespaces", &token], "").await?;
         ensure!(refused.contains(why), "{client}, {user}: {refused}");
     }
+
+    let fetch_code = async |user: &str| {
+        Ok(serde_json::from_str(&login(&programs, &certificate, &[&issuer, "kubernetes", user, "n-1"]).await?)?)
+    };
+    let console = log_in_to_console(&cluster, fetch_code).await?;
+    check_disabled_tenant(&admin, &acme, &console).await?;
+    let pasted = admin.with(Credential::Bearer(ada)).post(SESSION, &json!({})).await?.expect(200)?;
+    ensure!(pasted["token"].is_null(), "an ID token is prolonged: {pasted}");
 
     drop(provider.stdin.take());
     provider.wait().await?;
     for replica in &cluster.manifest().replicas {
         kubectl.through(replica).run(&["get", "namespaces", &token]).await?;
     }
+    console.get(CONFIG_MAPS).await?.expect(200)?;
+    std::fs::write(&configured, configuration(None))?;
+    console.wait_for(CONFIG_MAPS, 401).await?;
     cluster.passed();
     Ok(())
+}
+
+/// Returns a client of another replica with the token of ada.
+async fn log_in_to_console(cluster: &Cluster, fetch_code: impl AsyncFn(&str) -> Result<Value>) -> Result<Client> {
+    cluster.wait_for_features().await?;
+    let page = cluster.admin(1)?.with(Credential::None);
+    page.wait_until("the issuer", "/api/console/info", |info| info["oidc"][0]["scope"] == "openid groups").await?;
+    page.post(SESSION, &json!({"oidc": fetch_code("eve").await?})).await?.expect(401)?;
+    for field in ["nonce", "code_verifier"] {
+        let mut code = fetch_code("ada").await?;
+        code[field] = "x".repeat(43).into();
+        page.post(SESSION, &json!({"oidc": code})).await?.expect(401)?;
+    }
+    let (login, before) = (json!({"oidc": fetch_code("ada").await?}), std::time::UNIX_EPOCH.elapsed()?.as_secs());
+    let session = page.post(SESSION, &login).await?.expect(200)?;
+    // The ID token lasts an hour.
+    ensure!(session["user"] == "company:ada" && session["expires_at"].as_u64() > Some(before + 7 * 3600), "{session}");
+    page.post(SESSION, &login).await?.expect(401)?;
+    let console = cluster.admin(2)?.with(Credential::Bearer(text(&session["token"])));
+    console.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await?.expect(403)?;
+    Ok(console)
+}
+
+async fn check_disabled_tenant(admin: &Client, tenant: &Value, user: &Client) -> Result<()> {
+    let owner = admin.with(Credential::ApiKey(text(&tenant["api_key"])));
+    let shop = owner.post("/api/clusters", &json!({"name": "shop", "pod_cidr": "10.50.0.0/16"})).await?.expect(201)?;
+    let path = format!("/clusters/{}/version", text(&shop["id"]));
+    user.get(&path).await?.expect(200)?;
+    let disable = admin.request(reqwest::Method::PATCH, &format!("/api/admin/tenants/{}", text(&tenant["tenant_id"])));
+    admin.send(disable.json(&json!({"disabled": true}))).await?.expect(200)?;
+    user.wait_for(&path, 401).await.map(drop)
 }

@@ -82,7 +82,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("src/api/src/", "server kubernetes write access store http"),
     (
         "src/quiltd/src/",
-        "cli dev assemble operator backup floating restart join identity listener response_body header_limit audit tls http signals config log input exit kv \
+        "cli dev assemble operator backup floating restart join listener console identity response_body header_limit audit tls http signals config log input exit kv \
          connections multiplexed kubeconfig host secret output reference",
     ),
 ];

@@ -41,10 +41,7 @@ pub(crate) fn replicas_client(
     limit: Limit,
     timeout: Duration,
 ) -> anyhow::Result<reqwest::Client> {
-    let mut config = match ca_pem {
-        Some(pem) => quilt_agent::replicas::tls_config(&certificates(pem)?, given).context("invalid CA certificate")?,
-        None => tls_config(None)?,
-    };
+    let mut config = replicas_tls(ca_pem, given)?;
     if limit == Limit::Begin {
         // Watches share one HTTP/2 connection, and pings notice when the replica stops responding.
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
@@ -56,6 +53,23 @@ pub(crate) fn replicas_client(
         Limit::Begin => client.http2_keep_alive_interval(PING_INTERVAL).http2_keep_alive_timeout(PING_TIMEOUT),
     };
     Ok(client.build()?)
+}
+
+/// As [`replicas_client`], for requests that are passed on as they are: over HTTP/1.1, and with a limit only for connecting.
+pub(crate) fn relay_client(
+    ca_pem: Option<&str>,
+    given: &[String],
+    timeout: Duration,
+) -> anyhow::Result<reqwest::Client> {
+    let client = reqwest::Client::builder().use_preconfigured_tls(replicas_tls(ca_pem, given)?);
+    Ok(client.connect_timeout(timeout).redirect(reqwest::redirect::Policy::none()).build()?)
+}
+
+fn replicas_tls(ca_pem: Option<&str>, given: &[String]) -> anyhow::Result<rustls::ClientConfig> {
+    match ca_pem {
+        Some(pem) => quilt_agent::replicas::tls_config(&certificates(pem)?, given).context("invalid CA certificate"),
+        None => tls_config(None),
+    }
 }
 
 /// A client that does not verify certificates. What it receives must be verified by other means.

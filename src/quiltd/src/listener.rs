@@ -28,6 +28,7 @@ use tokio_util::task::TaskTracker;
 
 use self::cork::Cork;
 use crate::connections::{CloseReason, Connection, ConnectionLimits, Connections};
+use crate::console::{Console, Port};
 use crate::header_limit::HeaderLimit;
 use crate::kv::Kv;
 use crate::multiplexed::Multiplexed;
@@ -54,11 +55,17 @@ pub(crate) struct Services {
     pub(crate) server: Server,
     /// `None` unless `--kv-api` is given.
     pub(crate) kv: Option<Kv>,
+    pub(crate) console: Option<Console>,
     /// Tells a shutdown whether requests can still complete.
     pub(crate) replica: Replica,
 }
 
 impl Services {
+    /// For another port than that of the API. It lacks the key-value API, whose admin key must not be sent in plain text.
+    pub(crate) fn on(&self, port: Port) -> Self {
+        Self { kv: None, console: self.console.clone().map(|console| Console { port, ..console }), ..self.clone() }
+    }
+
     /// The future is boxed to be small: it is moved several times on its way into a task.
     fn handle(
         &self,
@@ -71,8 +78,11 @@ impl Services {
         }
         request.extensions_mut().insert(ConnectInfo(peer));
         request.extensions_mut().insert(certificate.clone());
-        let server = self.server.clone();
-        Either::Right(async move { server.handle(request.map(Body::new)).await }.boxed())
+        let (server, request) = (self.server.clone(), request.map(Body::new));
+        Either::Right(match self.console.clone() {
+            Some(console) => async move { console.handle(&server, request).await }.boxed(),
+            None => async move { server.handle(request).await }.boxed(),
+        })
     }
 }
 

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::backups::BackupStatus;
+use crate::console::{Origins, Traffic};
 use crate::restart::RestartReport;
 use crate::{Object, Verbatim};
 
@@ -76,6 +77,8 @@ pub struct About {
     /// About the floating address.
     pub address_alarm: Option<String>,
     pub restart: Option<RestartReport>,
+    pub traffic: Option<Traffic>,
+    pub origins: Origins,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

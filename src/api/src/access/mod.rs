@@ -212,15 +212,15 @@ pub(crate) fn authorize(
 ) -> Result<Authorized, Problem> {
     let mut identity = credentials.identify(view)?.ok_or_else(|| unless_starting(view, Problem::unauthorized()))?;
     let found = directory::find(view, path.id.as_str())?;
-    let Some(Entry { cluster, .. }) = found else { return Err(Problem::no_such_path()) };
+    let Some(Entry { cluster, key, .. }) = found else { return Err(Problem::no_such_path()) };
     // Anybody can write a token that names a cluster as its issuer, and send it next to a valid key.
     let is_named = path.named || path.id != ClusterId::built_in();
     if is_named && !identity.scope.covers(&cluster) {
         credentials.trail.forbidden();
         return Err(Problem::no_such_path());
     }
-    // Other services, whose users have no guards, do not know that a tenant is disabled.
-    if identity.guards.is_empty() {
+    // Other services, whose users have no guards but that of a console token, do not know that a tenant is disabled.
+    if identity.guards.iter().all(authn::console_token::is_guard) {
         let tenant = active_tenant(view, &cluster.tenant_id)?.ok_or_else(Problem::unauthorized)?;
         identity.guards.push(tenant.unchanged);
     }
@@ -236,5 +236,9 @@ pub(crate) fn authorize(
     let grant = authz::check(authorizer, view, &cluster, &identity, attributes).inspect_err(forbid)?;
     credentials.trail.allowed(|| grant.reason(&identity));
     identity.guards.extend(grant.compares);
+    // The objects of a deleted cluster stay for a while, so only this stops its writes and ends its watches.
+    if path.id != ClusterId::built_in() {
+        identity.guards.push(Compare::exists(&key));
+    }
     Ok(Authorized { identity, cluster })
 }

@@ -14,6 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use quilt_raft::{Stage, StageGuard, Stopwatch};
+use quilt_types::console::Traffic;
 
 use super::observed_body::{ObservedBody, Observer, Polled};
 use super::request_labels::RequestLabels;
@@ -43,6 +44,8 @@ pub(crate) struct RequestMetrics {
     read_only: Gauge,
     long_running: Family<Pairs, Gauge>,
     slow: Counter,
+    /// For the charts of the console.
+    pub(crate) traffic: Mutex<Traffic>,
     /// The start of the current second, and the slow requests since.
     logged: Mutex<Option<(Instant, u32)>>,
 }
@@ -67,6 +70,15 @@ impl RequestMetrics {
         );
         registry.register("apiserver_longrunning_requests", "Open watches and streams", self.long_running.clone());
         registry.register("quiltd_slow_requests", "Requests that took more than a second", self.slow.clone());
+    }
+
+    fn add_traffic(&self, code: u16, took: Duration) {
+        let (micros, mut traffic) = (u64::try_from(took.as_micros()).unwrap_or(u64::MAX), self.traffic.lock());
+        traffic.requests += 1;
+        traffic.errors += u64::from(code == 429 || code >= 500);
+        traffic.total_us = traffic.total_us.saturating_add(micros);
+        let last = traffic.latency.len() - 1;
+        traffic.latency[(0..last).find(|bucket| micros < 128_u64 << bucket).unwrap_or(last)] += 1;
     }
 
     fn may_log(&self, now: Instant) -> bool {
@@ -226,6 +238,11 @@ impl Drop for MeasuredRequest {
         let labels = if StatusCode::UNAUTHORIZED == self.code { self.labels.without_resource() } else { self.labels };
         let api = if labels.routes.is_some() { &metrics.quilt } else { &metrics.kubernetes };
         api.count(&labels, self.code, took);
+        let is_observer =
+            ["/api/admin/", "/api/console/", "/readyz"].iter().any(|path| self.uri.path().starts_with(path));
+        if !is_observer && !labels.is_long_running() {
+            metrics.add_traffic(self.code, took);
+        }
         if took > SLOW && !labels.is_long_running() {
             metrics.slow.inc();
             if metrics.may_log(Instant::now()) {

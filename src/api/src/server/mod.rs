@@ -1,6 +1,7 @@
 //! [`Server`]: serves the requests of all listeners. It passes them to a mounted router or the Kubernetes API, adds the audit
 //! id, and closes the connection where a response could be wrong.
 
+mod console;
 mod refused_headers;
 
 use std::convert::Infallible;

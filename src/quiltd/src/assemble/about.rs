@@ -6,21 +6,31 @@ use std::time::{Duration, Instant};
 
 use quilt_api::Api;
 use quilt_raft::ClusterMemory;
+use quilt_types::console::{Origins, Traffic};
 use quilt_types::status::About;
 use serde_json::json;
 
+use crate::console::origins;
 use crate::operator::{Workers, certificates};
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// They are read from their files.
 const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(api: Arc<Api>, memory: Arc<ClusterMemory>, workers: Workers, data_dir: std::path::PathBuf) {
-    let mut read = (Instant::now(), certificates::of(&data_dir));
+pub(super) async fn run(
+    api: Arc<Api>,
+    memory: Arc<ClusterMemory>,
+    workers: Workers,
+    data_dir: std::path::PathBuf,
+    ui_origins: Vec<String>,
+) {
+    let read_files =
+        || (Instant::now(), certificates::of(&data_dir), origins::of_api(api.options.advertise, &data_dir));
+    let (started, mut read) = (Instant::now(), read_files());
     let mut restart = workers.restarts.watch_report();
     loop {
         if read.0.elapsed() >= CERTIFICATES_INTERVAL {
-            read = (Instant::now(), certificates::of(&data_dir));
+            read = read_files();
         }
         let about = About {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -34,6 +44,11 @@ pub(super) async fn run(api: Arc<Api>, memory: Arc<ClusterMemory>, workers: Work
             root_key_alarm: workers.root_rotation.alarm(),
             address_alarm: workers.floating.alarm(),
             restart: Some(restart.borrow_and_update().clone()),
+            traffic: Some(Traffic {
+                uptime_ms: started.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
+                ..api.traffic()
+            }),
+            origins: Origins { api: read.2.clone(), ui: ui_origins.clone() },
         };
         api.replica.describe(json!(about).to_string());
         let _due = tokio::time::timeout(UPDATE_INTERVAL, restart.changed()).await;

@@ -70,7 +70,12 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     tasks.spawn(|stop| controllers.run(stop));
     tasks.spawn(|stop| quilt_api::endpoints::run(Arc::clone(&api.writer), stop));
     tasks.spawn(|stop| Arc::clone(&options.external).follow(stop));
-    let services = Services { server: Server::new(Arc::clone(&api), Vec::new()), kv: None, replica: replica.clone() };
+    let services = Services {
+        server: Server::new(Arc::clone(&api), Vec::new()),
+        kv: None,
+        console: None,
+        replica: replica.clone(),
+    };
     let connections = Connections::new(ConnectionLimits::with_files(host::raise_open_files()));
     tasks.spawn_watching(|stopping| listener::serve(port, Some(acceptor), services, connections, stopping));
     tracing::info!(%listen, version = crate::VERSION, "serving the Kubernetes API from memory, without controllers");

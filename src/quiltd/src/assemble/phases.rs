@@ -34,14 +34,11 @@ use crate::signals::termination;
 use crate::tls::files::{self, ReplicaFiles};
 use crate::{host, operator};
 
-/// Deadline of one attempt to create the first objects, or to finish a deletion.
+/// Deadline of one attempt to create the first objects.
 const BOOTSTRAP_DEADLINE: Duration = Duration::from_secs(10);
 
 /// How long a stopping leader waits for another replica to take over.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Interval of checks for cluster deletions that were not finished.
-const FINISH_DROPS_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) async fn serve(
     options: &Options,
@@ -251,6 +248,7 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
     ));
     tasks.spawn(|stop| quilt_api::endpoints::run(Arc::clone(&api.writer), stop));
     tasks.spawn(|stop| quilt_api::joining::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_api::kubernetes::restore::run(Arc::clone(&api.writer), stop));
     tasks.spawn(|stop| quilt_api::write::aggregation::run(Arc::clone(&api.writer), stop));
     if let Some(external) = &options.external {
         tasks.spawn(|stop| Arc::clone(external).follow(stop));
@@ -258,19 +256,9 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
     tasks.spawn(|stop| quilt_api::limits::run(Arc::clone(&api.limits), stop));
     tasks.spawn(|stop| Arc::clone(api).scrape_kubelets(Api::SCRAPE_INTERVAL, stop));
     tasks.spawn(|stop| quilt_api::store::candidates::delete_unused_indexes(Arc::clone(&api.store), stop));
-    tasks.spawn(|stop| finish_drops(replica.clone(), stop));
+    tasks.spawn(|stop| quilt_native_api::sweep_clusters(Arc::clone(api), stop));
     tasks.spawn(|stop| operator::queue::run(replica.clone(), stop));
     tasks.spawn_until_stop(log_leadership(replica.clone()));
-}
-
-/// Finishes deletions of clusters that were interrupted by a crash or a leader change.
-async fn finish_drops(replica: Replica, stop: impl Future<Output = ()>) {
-    tokio::pin!(stop);
-    while tokio::time::timeout(FINISH_DROPS_INTERVAL, &mut stop).await.is_err() {
-        if matches!(*replica.leadership().borrow(), Leadership::Leader(_)) {
-            quilt_native_api::finish_drops(&replica, BOOTSTRAP_DEADLINE).await;
-        }
-    }
 }
 
 async fn log_leadership(replica: Replica) {

@@ -114,7 +114,7 @@ pub(crate) fn greeting(layout: &Layout, elapsed: Duration) -> String {
             run = path("run"),
         );
     }
-    text.push_str("Ctrl-C stops everything.");
+    text.push_str("`quiltd ui` opens the web console. Ctrl-C stops everything.");
     text
 }
 

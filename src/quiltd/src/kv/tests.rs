@@ -9,9 +9,11 @@ use quilt_api::authn::{PresentedKeys, Secret, SecretKind};
 use quilt_api::bootstrap::{ControlPlane, control_plane};
 use quilt_api::limits::Settings;
 use quilt_api::roster::Roster;
+use quilt_api::{Api, ApiOptions, RootKey, Server};
 use quilt_proto::{Key, KeyPrefix, Op, ReplicaId, Txn};
 use quilt_raft::{Consistency, Limit, Replica};
 use quilt_types::admin_keys::{AdminRole, NewAdminKey};
+use quilt_types::console::{SESSION_PATH, Session};
 use tonic::{Code, Request, Status};
 
 use super::service::Service;
@@ -181,6 +183,30 @@ async fn an_admin_key_needs_all_rights() {
         let created = roster.create_admin_key(&sender, &new).await.expect("created");
         assert_eq!(kv.put_as(Some(&created.key)).await, code);
     }
+}
+
+/// It is not cached, as its key is.
+#[tokio::test]
+async fn a_console_token_expires_and_ends_at_the_logout() {
+    let kv = Fixture::new().await;
+    kv.replica.activation(quilt_raft::Feature::ConsoleTokens).await;
+    let api = Api::new(ApiOptions::new("test", RootKey::new([7; 32])), kv.replica.clone());
+    let server = Server::new(std::sync::Arc::clone(&api), vec![api.console_mount()]);
+    let call = async |method: &str, secret: &str| {
+        let request = axum::http::Request::builder().method(method).uri(SESSION_PATH);
+        let request = request.header("authorization", format!("Bearer {secret}")).body(Body::empty());
+        let response = server.handle(request.expect("a request")).await.expect("answered");
+        axum::body::to_bytes(response.into_body(), usize::MAX).await.expect("a body")
+    };
+    let session: Session = serde_json::from_slice(&call("POST", kv.admin.plain()).await).expect("a session");
+    let token = session.token.expect("a token");
+    for (minutes, is_valid) in [(470, true), (481, false)] {
+        let later = PresentedKeys::of_text(&token, kv.replica.cluster_time_ms() + minutes * 60_000);
+        assert_eq!(later.authenticate_admin(&kv.replica.own_view()).expect("read").is_some(), is_valid);
+    }
+    assert_eq!(kv.put_as(Some(&token)).await, Code::Ok);
+    call("DELETE", &token).await;
+    assert_eq!(kv.put_as(Some(&token)).await, Code::Unauthenticated);
 }
 
 /// Calls without a key or with a tenant's key are refused. A revoked admin key stops working although it was cached.

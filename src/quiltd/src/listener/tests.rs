@@ -46,7 +46,7 @@ impl Fixture {
                 router: Router::new().route("/api/hold", hold),
             }],
         );
-        let services = Services { server, kv: None, replica };
+        let services = Services { server, kv: None, console: None, replica };
         Self { services, connections: Connections::new(limits), finish, stop: watch::Sender::new(false) }
     }
 

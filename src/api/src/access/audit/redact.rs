@@ -190,7 +190,7 @@ fn texts(value: &mut Value, manifests: &[&str]) {
 /// Whether a text contains a Secret, a private key, a kubeconfig, a token, or a key of this product.
 pub(super) fn looks_secret(text: &str) -> bool {
     const MARKS: [&str; 3] = ["PRIVATE KEY-----", "client-key-data", "current-context"];
-    const KEYS: [&str; 6] = ["qk_", "qa_", "qj_", "qn_", "qr_", "ql_"];
+    const KEYS: [&str; 7] = ["qc_", "qk_", "qa_", "qj_", "qn_", "qr_", "ql_"];
     /// Shorter than any secret of this product or signed token.
     const LENGTH_MIN: usize = 40;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 use quilt_objects::timestamp::Timestamp;
-use quilt_proto::{Compare, Revision};
+use quilt_proto::{Compare, Key, Revision};
 use quilt_raft::{ReadError, View};
 use quilt_types::Object;
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,7 @@ use super::admin_key::AdminKey;
 use super::bootstrap_token::BootstrapToken;
 use super::bound::{self, Bound};
 use super::certificate::PresentedCertificate;
+use super::console_token;
 use super::logins::Method;
 use super::role::{KeyKind, KeyRecord, LimitedKey};
 use super::secret::Digest;
@@ -80,6 +81,8 @@ enum Candidate {
 struct PresentedKey {
     digest: Digest,
     method: Method,
+    /// Where the record is, if it is a token of the console.
+    console: Option<Key>,
     /// Cluster time of the request.
     now_ms: u64,
 }
@@ -220,7 +223,12 @@ fn bearer_candidate(headers: &HeaderMap, now_ms: u64) -> Option<Candidate> {
 
 impl Candidate {
     fn key(text: &str, now_ms: u64) -> Self {
-        Self::Key(PresentedKey { digest: Digest::of(text), method: Method::of_key(text), now_ms })
+        Self::Key(PresentedKey {
+            digest: Digest::of(text),
+            method: Method::of_key(text),
+            console: console_token::record_key(text),
+            now_ms,
+        })
     }
 
     fn of_bearer(text: &str, now_ms: u64) -> Self {
@@ -247,22 +255,30 @@ pub fn bearer(headers: &HeaderMap) -> Option<&str> {
 
 impl PresentedKey {
     fn authenticate(&self, view: &View) -> Result<Option<Authenticated>, ReadError> {
-        let Some(key) = tenant_range("credentials", "", self.digest.as_str()) else { return Ok(None) };
-        let Some(record) = view.get_cached(&key)? else { return Ok(None) };
-        let stored: KeyRecord = serde_json::from_slice(&record.value).unwrap_or_default();
-        let Some(principal) = stored.principal(self.digest.as_str(), self.now_ms) else { return Ok(None) };
-        let mut compares = vec![Compare::at(&key, Revision::new(record.mod_revision))];
-        let guards = match stored.tenant_id.as_ref().filter(|_| !matches!(principal, Principal::Admin(_))) {
-            Some(id) => {
-                let Some(tenant) = active_tenant(view, id)? else { return Ok(None) };
-                bound::guards(stored.bound.as_ref(), view, tenant)?
-            }
-            None => bound::key_guards(stored.bound.as_ref(), view)?,
-        };
-        let Some(guards) = guards else { return Ok(None) };
-        compares.extend(guards);
-        Ok(Some(Authenticated { principal, compares }))
+        match &self.console {
+            Some(key) => console_token::authenticate(view, key, self.now_ms),
+            None => authenticate_key(view, self.digest.as_str(), self.now_ms),
+        }
     }
+}
+
+/// The API key or admin key with this digest. `now_ms` is cluster time.
+pub(super) fn authenticate_key(view: &View, digest: &str, now_ms: u64) -> Result<Option<Authenticated>, ReadError> {
+    let Some(key) = tenant_range("credentials", "", digest) else { return Ok(None) };
+    let Some(record) = view.get_cached(&key)? else { return Ok(None) };
+    let stored: KeyRecord = serde_json::from_slice(&record.value).unwrap_or_default();
+    let Some(principal) = stored.principal(digest, now_ms) else { return Ok(None) };
+    let mut compares = vec![Compare::at(&key, Revision::new(record.mod_revision))];
+    let guards = match stored.tenant_id.as_ref().filter(|_| !matches!(principal, Principal::Admin(_))) {
+        Some(id) => {
+            let Some(tenant) = active_tenant(view, id)? else { return Ok(None) };
+            bound::guards(stored.bound.as_ref(), view, tenant)?
+        }
+        None => bound::key_guards(stored.bound.as_ref(), view)?,
+    };
+    let Some(guards) = guards else { return Ok(None) };
+    compares.extend(guards);
+    Ok(Some(Authenticated { principal, compares }))
 }
 
 /// A tenant as it is stored.

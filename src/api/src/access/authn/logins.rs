@@ -15,6 +15,7 @@ pub enum Method {
     AdminKey,
     ApiKey,
     TenantToken,
+    ConsoleToken,
     ServiceAccount,
     Certificate,
     BootstrapToken,
@@ -26,10 +27,11 @@ pub enum Method {
 }
 
 impl Method {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::AdminKey,
         Self::ApiKey,
         Self::TenantToken,
+        Self::ConsoleToken,
         Self::ServiceAccount,
         Self::Certificate,
         Self::BootstrapToken,
@@ -43,6 +45,7 @@ impl Method {
             Self::AdminKey => "admin key",
             Self::ApiKey => "API key",
             Self::TenantToken => "tenant token",
+            Self::ConsoleToken => "console token",
             Self::ServiceAccount => "service account",
             Self::Certificate => "certificate",
             Self::BootstrapToken => "bootstrap token",
@@ -56,6 +59,7 @@ impl Method {
         match SecretKind::of(text) {
             Some(SecretKind::AdminKey | SecretKind::LoginToken) => Self::AdminKey,
             Some(SecretKind::ApiKey) => Self::ApiKey,
+            Some(SecretKind::ConsoleToken) => Self::ConsoleToken,
             Some(SecretKind::JoinToken | SecretKind::NodeToken | SecretKind::ReplicaToken) => Self::NodeToken,
             None => Self::External,
         }

@@ -8,6 +8,7 @@ pub(crate) mod bootstrap_token;
 pub mod bound;
 pub(crate) mod certificate;
 pub(crate) mod certificate_authority;
+pub mod console_token;
 pub mod credential;
 pub mod der;
 pub mod external;

@@ -24,11 +24,20 @@ pub enum SecretKind {
     ReplicaToken,
     /// Is exchanged for an admin key, `ql_`.
     LoginToken,
+    /// Stands for another credential in the web console, `qc_`.
+    ConsoleToken,
 }
 
 impl SecretKind {
-    const ALL: [Self; 6] =
-        [Self::ApiKey, Self::AdminKey, Self::JoinToken, Self::NodeToken, Self::ReplicaToken, Self::LoginToken];
+    const ALL: [Self; 7] = [
+        Self::ApiKey,
+        Self::AdminKey,
+        Self::JoinToken,
+        Self::NodeToken,
+        Self::ReplicaToken,
+        Self::LoginToken,
+        Self::ConsoleToken,
+    ];
 
     /// The kind of a text that has the prefix of one.
     pub(super) fn of(text: &str) -> Option<Self> {
@@ -43,6 +52,7 @@ impl SecretKind {
             Self::NodeToken => "qn_",
             Self::ReplicaToken => "qr_",
             Self::LoginToken => "ql_",
+            Self::ConsoleToken => "qc_",
         }
     }
 }

@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::bound::{self, Bound};
+use super::console_token::CONSOLE_TOKENS;
 use super::credential::active_tenant_of;
 use super::issuer::{ISSUERS, SIGNING_KEYS};
 use super::secret::Digest;
@@ -65,7 +66,8 @@ pub fn spent_by_restore(key: &Key) -> bool {
     let parts = key.parts();
     matches!(
         (parts.group, parts.resource),
-        (INTERNAL_GROUP, JOIN_TOKENS) | (TENANT_RANGE_GROUP, REPLICA_TOKENS | LOGIN_TOKENS | ISSUERS | SIGNING_KEYS)
+        (INTERNAL_GROUP, JOIN_TOKENS)
+            | (TENANT_RANGE_GROUP, REPLICA_TOKENS | LOGIN_TOKENS | CONSOLE_TOKENS | ISSUERS | SIGNING_KEYS)
     )
 }
 

@@ -17,6 +17,7 @@ use super::seats::Full;
 use super::settings::Settings;
 use super::standing::{Holder, Refused, Standing};
 use super::watches::OpenWatch;
+use crate::access::authn::console_token;
 use crate::access::identity::{Identity, IdentityKind, NODES, Scope};
 use crate::http::problem::Problem;
 use crate::store::directory;
@@ -113,8 +114,14 @@ impl Limits {
         tenant: Option<&Arc<str>>,
         demand: &Demand<'_>,
     ) -> Result<Standing, Refused> {
+        // A page lists many kinds at once. Its reads count apart from those of kubectl, up to the number for administrators.
+        let is_console =
+            matches!(demand.class, Class::Get | Class::List) && identity.guards.iter().any(console_token::is_guard);
+        let demand = &Demand { is_by_administrator: demand.is_by_administrator || is_console, ..*demand };
+        let apart = if is_console { "/console" } else { "" };
         let own = settings.and_then(|settings| settings.budget(identity, demand));
-        let own = own.map(|budget| ([user, " ", budget.name].concat(), budget.holder(&identity.user), budget.limit));
+        let own =
+            own.map(|budget| ([user, " ", budget.name, apart].concat(), budget.holder(&identity.user), budget.limit));
         // A tenant can always delete what makes its requests.
         let shared = tenant.filter(|_| !matches!(demand.class, Class::Delete | Class::Watch)).and_then(|tenant| {
             let limit = self.limit_of(tenant)?;

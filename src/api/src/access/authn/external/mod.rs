@@ -17,9 +17,11 @@ use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use quilt_proto::ClusterId;
 use quilt_raft::{Consistency, Feature};
+use quilt_types::console::{AuthorizationCode, Provider};
 use tokio::time::Instant;
 
 use super::bootstrap_token;
+use super::console_token::Parent;
 use super::credential::{PresentedKeys, bearer};
 use super::oidc::{Issuer, Token};
 use super::secret::SecretKind;
@@ -36,8 +38,8 @@ pub use http::tls as service_tls;
 pub use token_file::TokenFile;
 
 /// Whom a token belongs to, in the words of another service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct User {
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct User {
     pub(super) username: String,
     pub(super) uid: String,
     pub(super) groups: Vec<String>,
@@ -123,6 +125,26 @@ impl ExternalLogins {
             self.refusals.log(&why);
             None
         })
+    }
+
+    /// The issuers with which users can log in to the console.
+    pub(crate) fn providers(&self) -> Vec<Provider> {
+        self.issuers.read().iter().filter_map(|issuer| issuer.provider()).collect()
+    }
+
+    /// The digests of their entries.
+    pub(crate) fn console_configurations(&self) -> Vec<String> {
+        self.issuers.read().iter().filter_map(|issuer| issuer.console_configuration()).collect()
+    }
+
+    /// The user to whom an issuer has given this code.
+    pub(crate) async fn redeem(&self, store: &Store, code: &AuthorizationCode) -> Option<Parent> {
+        let issuer = self.issuers.read().iter().find(|issuer| issuer.url() == code.issuer).cloned();
+        let user = match issuer {
+            Some(issuer) => issuer.redeem(code, Duration::from_millis(store.replica.wall_ms()).as_secs_f64()).await,
+            None => Err("no such issuer is configured".to_owned()),
+        };
+        user.inspect_err(|why| self.refusals.log(&format!("a code of {} is refused: {why}", code.issuer))).ok()
     }
 
     async fn review(&self, store: &Store, text: &str) -> Result<Option<Identity>, String> {

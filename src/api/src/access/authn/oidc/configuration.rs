@@ -1,6 +1,7 @@
 //! Reads an `AuthenticationConfiguration`, with the checks of kube-apiserver.
 //!
-//! One field is our own: `clusters` and `tenants` below `quilt` say where the users of an issuer exist.
+//! One field is our own: `clusters` and `tenants` below `quilt` say where the users of an issuer exist, and `console`
+//! how they log in to the web console.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::sync::Arc;
 use quilt_objects::cel::{Declared, Expression, Returns, Variable};
 use quilt_proto::ClusterId;
 
+use super::console::ConsoleClient;
 use super::keys::{Keys, Source};
 use super::{ClaimRule, Condition, Issuer, Mapping, RESERVED};
 use crate::access::authn::external::http;
@@ -87,6 +89,7 @@ fn issuer(entry: &Setting<'_>, before: &[Arc<Issuer>]) -> Result<Issuer, Setting
         extra,
         user_rules: user_rules.collect::<Result<_, _>>()?,
         scope: scope(entry)?,
+        console: ConsoleClient::parse(entry, &audiences(&issuer)?)?,
     })
 }
 
@@ -275,7 +278,7 @@ fn check_email(
 
 fn scope(entry: &Setting<'_>) -> Result<Scope, SettingsError> {
     let Some(own) = entry.field("quilt") else { return Ok(Scope::Cluster(ClusterId::built_in().to_string())) };
-    own.has_only(&["clusters", "tenants"])?;
+    own.has_only(&["clusters", "tenants", "console"])?;
     let ids = |name, scope: fn(String) -> Scope| {
         let items = own.items(name)?;
         items.iter().map(|id| Ok(scope(id.as_text()?.to_owned()))).collect::<Result<Vec<_>, SettingsError>>()
@@ -283,6 +286,9 @@ fn scope(entry: &Setting<'_>) -> Result<Scope, SettingsError> {
     let mut all = ids("clusters", Scope::Cluster)?;
     all.extend(ids("tenants", Scope::Tenant)?);
     match all.pop() {
+        None if own.field("console").is_some() && own.has_only(&["console"]).is_ok() => {
+            Ok(Scope::Cluster(ClusterId::built_in().to_string()))
+        }
         None => Err(own.refuse("name the ids of clusters or tenants")),
         Some(only) if all.is_empty() => Ok(only),
         Some(last) => {

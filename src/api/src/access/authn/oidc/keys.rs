@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::console::Endpoints;
 use super::jwk::{Algorithm, PublicKey};
 use super::token::Token;
 use crate::access::authn::external::{Calls, http};
@@ -37,7 +38,8 @@ pub(super) struct Keys {
     pub(super) source: Source,
     /// Attempts to read them.
     pub(super) calls: Calls,
-    client: Client,
+    pub(super) client: Client,
+    pub(super) endpoints: RwLock<Option<Endpoints>>,
     cached: RwLock<Option<Arc<Cached>>>,
     /// When the latest attempts to read them ended. Locked during an attempt.
     attempts: Mutex<VecDeque<Instant>>,
@@ -64,7 +66,14 @@ impl Cached {
 impl Keys {
     pub(super) fn new(source: Source) -> Result<Self, String> {
         let client = http::reader(http::tls(source.authorities.as_deref())?)?;
-        Ok(Self { source, calls: Calls::default(), client, cached: RwLock::default(), attempts: Mutex::default() })
+        Ok(Self {
+            source,
+            calls: Calls::default(),
+            client,
+            endpoints: RwLock::default(),
+            cached: RwLock::default(),
+            attempts: Mutex::default(),
+        })
     }
 
     /// Checks that the issuer has signed a token.
@@ -95,7 +104,7 @@ impl Keys {
 
     /// Reads the keys before the first token arrives.
     pub(super) fn prepare(self: &Arc<Self>) {
-        if self.cached.read().is_none() {
+        if self.cached.read().is_none() && self.attempts.try_lock().is_ok() {
             self.spawn_renewal(None);
         }
     }
@@ -153,6 +162,7 @@ impl Keys {
         if issuer != self.source.issuer {
             return Err(format!("{} is the document of the issuer {issuer:?}", self.source.discovery_url));
         }
+        *self.endpoints.write() = serde_json::from_value(document.clone()).ok();
         let set = self.document(place::text_or_empty(&document, &["jwks_uri"])).await?;
         let keys: Vec<_> = place::items(&set, &["keys"]).iter().filter_map(PublicKey::parse).collect();
         if keys.is_empty() {

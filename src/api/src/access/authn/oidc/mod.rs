@@ -1,6 +1,7 @@
 //! [`Issuer`]: OpenID Connect as kube-apiserver has it. An operator names the issuers, and how claims become a user.
 
 mod configuration;
+mod console;
 mod jwk;
 mod keys;
 mod token;
@@ -42,6 +43,7 @@ pub(super) struct Issuer {
     user_rules: Vec<Condition>,
     /// Where its users exist.
     scope: Scope,
+    console: Option<console::ConsoleClient>,
 }
 
 /// Where a text, or a list of texts, comes from.
@@ -95,9 +97,13 @@ impl Issuer {
 
     /// The user of a token of this issuer. `now` is in Unix seconds.
     pub(super) async fn authenticate(&self, token: Token<'_>, now: f64) -> Result<Identity, String> {
+        Ok(self.verify(token, now).await?.identity(self.scope.clone()))
+    }
+
+    async fn verify(&self, token: Token<'_>, now: f64) -> Result<User, String> {
         self.check_claims(&token.claims, now)?;
         self.keys.verify(&token).await?;
-        Ok(self.user(token.claims)?.identity(self.scope.clone()))
+        self.user(token.claims)
     }
 
     /// Checks for whom and when the token is valid, before that costs anything.

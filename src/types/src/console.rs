@@ -1,0 +1,169 @@
+//! What the web console needs besides the two APIs. Errors have the body of the Quilt API. Times are in Unix seconds.
+//!
+//! | request | credential | response |
+//! | --- | --- | --- |
+//! | `GET /ui/`, `GET /ui/FILE` | none | `index.html`, or that file. A path that is in no directory of files gets `index.html` too |
+//! | `GET /api/console/info` | none | [`Info`]; needs no leader |
+//! | `POST /api/console/session` with a [`Login`] | see there | 200 and a [`Session`] |
+//! | `GET /api/console/session` | token or key | [`Session`] without `token`; needs no leader |
+//! | `DELETE /api/console/session` | token | 200: the token has ended, and its watches end. A key stays valid |
+//! | `GET /api/console/clusters` | token or key | [`Clusters`] |
+//!
+//! - **The token** (`qc_…`) stands for the credential of the login on every route of both APIs, on every replica. It is sent
+//!   as `Authorization: Bearer`. A WebSocket offers `base64url.bearer.authorization.k8s.io.TOKEN`, with the token in base64url
+//!   without padding, beside its real subprotocol. A 401 from `GET /api/console/session` means that it has ended.
+//! - **Operators** use the Kubernetes API of any cluster at `/clusters/{id}`. On the Quilt routes of tenants, such as
+//!   `/api/clusters`, they name the tenant in [`TENANT_HEADER`]. They stay themselves, with their own role.
+//! - **Which replica has answered** is in [`REPLICA_HEADER`] of every response to a browser, and in [`Info::replica`].
+//! - **CORS.** Replicas allow each other's origins, with all methods and headers, and expose all headers, also of errors.
+//! - **Charts** are differences between two polls of `GET /api/admin/status?from=leader`: see [`Traffic`]. The lag is
+//!   `members[].lag_entries`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::words::words;
+
+/// The ID of the replica that has answered.
+pub const REPLICA_HEADER: &str = "x-quilt-replica";
+/// The ID of the tenant for which an operator sends a request. Other senders may only name their own.
+pub const TENANT_HEADER: &str = "x-quilt-tenant";
+pub const SESSION_PATH: &str = "/api/console/session";
+pub const INFO_PATH: &str = "/api/console/info";
+
+/// What a page learns before the login.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Info {
+    pub version: String,
+    /// A digest of the console's files. If it or `version` changes, the page offers a reload.
+    pub build: String,
+    /// The one that answers.
+    pub replica: u64,
+    /// Whether it has contact with a leader, and so serves more than the status.
+    pub ready: bool,
+    /// Where the page can go on, including this replica. The page's own origin may be another name of one of them. Empty
+    /// behind `quiltd ui`, which changes replicas by itself: the page then reconnects to its own origin.
+    pub replicas: Vec<ReplicaOrigin>,
+    /// The issuers with which users can log in.
+    pub oidc: Vec<Provider>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReplicaOrigin {
+    pub id: u64,
+    /// Such as `https://10.0.0.2:6443`.
+    pub origin: String,
+}
+
+/// An issuer of OpenID Connect. The page goes to `authorization_endpoint` with `response_type=code`, `client_id`, `scope`,
+/// `redirect_uri` (its origin and `/ui/`), `state`, `nonce`, `code_challenge` and `code_challenge_method=S256`. When it is
+/// back, it checks `state`, and `iss` if there is one, and sends an [`AuthorizationCode`]. The replica asks for the ID token.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Provider {
+    pub issuer: String,
+    pub authorization_endpoint: String,
+    pub client_id: String,
+    /// Separated by spaces.
+    pub scope: String,
+}
+
+/// Has one of its fields. Or it is `{}`, and the request has a key or token as `Authorization: Bearer`. What is not valid
+/// gets 401.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Login {
+    /// From the URL that `quiltd ui` opens, `/ui/#code=CODE`. Only that process knows it, and accepts it once.
+    pub code: Option<String>,
+    pub oidc: Option<AuthorizationCode>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AuthorizationCode {
+    pub issuer: String,
+    pub code: String,
+    pub code_verifier: String,
+    pub redirect_uri: String,
+    pub nonce: String,
+}
+
+words! {
+    /// Which routes a user can use. In a cluster RBAC decides, which a `SelfSubjectAccessReview` asks.
+    UserKind {
+        /// Only the Kubernetes API.
+        User = "user",
+        /// Also the Quilt routes of its tenant.
+        Tenant = "tenant",
+        /// Also `/api/admin`, and all tenants.
+        Operator = "operator",
+    }
+}
+
+/// Who has logged in.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Session {
+    /// Only in the response to a login. Null there if none can be issued: without a leader, below feature level 2, or for a
+    /// token of a service account or a webhook. The page then sends the credential itself, and keeps it in memory only. It
+    /// can log in with it again when [`Info::ready`] becomes true.
+    pub token: Option<String>,
+    /// That credential, after a login with a `code` that got no token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// When the token ends at the latest.
+    pub expires_at: Option<u64>,
+    /// As in the audit log and the history.
+    pub user: String,
+    pub groups: Vec<String>,
+    /// The name of the key, if it has one.
+    pub key_name: Option<String>,
+    pub kind: UserKind,
+    /// Of an operator `admin` or `view`; of a tenant `owner`, `admin`, `edit` or `view`.
+    pub role: Option<String>,
+    /// For the kind `tenant`.
+    pub tenant_id: Option<String>,
+}
+
+/// The clusters in which the user exists, by the names of tenant and cluster.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Clusters {
+    pub clusters: Vec<Cluster>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Cluster {
+    pub id: String,
+    pub name: String,
+    pub tenant_id: String,
+    pub tenant_name: String,
+}
+
+/// `members[].about.traffic` of the status: the requests that a replica has answered since its start, without watches,
+/// streams and those of operators' routes and of `/api/console`. It is renewed every second. A smaller count means a restart.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Traffic {
+    /// When this was counted, in milliseconds since the start of the replica.
+    pub uptime_ms: u64,
+    pub requests: u64,
+    /// Those with the status 429 or 5xx.
+    pub errors: u64,
+    /// The sum of their durations.
+    pub total_us: u64,
+    /// Entry `i` counts those that took less than `128 << i` µs and are in no earlier entry. The last has all the rest.
+    pub latency: [u64; 16],
+}
+
+/// `members[].about.origins` of the status: where browsers reach a replica.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Origins {
+    /// Of the API, under each name in its certificate. Pages are sent to the first.
+    pub api: Vec<String>,
+    /// The same for `--ui-listen`.
+    pub ui: Vec<String>,
+}
