@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::clusters::Cluster;
+
 /// What a replica tells the others about its backups.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -116,4 +118,24 @@ pub struct Prune {
     pub dry_run: bool,
     /// Names from a dry run. No others are deleted.
     pub only: Option<Vec<String>>,
+}
+
+/// The query of `GET /api/admin/backups/clusters`, and of `GET /api/admin/backups/export`, which responds as the export
+/// of a cluster does. A replica that cannot reach the backup responds with 404.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct BackupQuery {
+    /// The `name` of a [`StoredBackup`], or its last part.
+    pub name: String,
+    /// For an export: the ID of a cluster.
+    pub cluster: Option<String>,
+    /// For an export: only this Namespace and its objects.
+    pub namespace: Option<String>,
+}
+
+/// The clusters of all tenants in a backup.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupClusters {
+    pub clusters: Vec<Cluster>,
 }

@@ -40,14 +40,14 @@ pub(super) fn measure_limit(dir: &Path) -> u64 {
 }
 
 /// Free and total bytes.
-fn measure_disk(dir: &Path) -> io::Result<(u64, u64)> {
+pub(super) fn measure_disk(dir: &Path) -> io::Result<(u64, u64)> {
     let disk = rustix::fs::statvfs(dir)?;
     Ok((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
 }
 
 /// Refuses what would bring a disk near its reserve, at which the control plane refuses writes.
-fn require_room((free, total): (u64, u64), bytes: u64) -> anyhow::Result<()> {
-    let needed = bytes + DISK_RESERVE_BYTES.min(total / 3 * 2) / 4 * 5;
+pub(super) fn require_room((free, total): (u64, u64), bytes: u64) -> anyhow::Result<()> {
+    let needed = bytes.saturating_add(DISK_RESERVE_BYTES.min(total / 3 * 2) / 4 * 5);
     let (free_mib, needed_mib) = (free >> 20, needed.div_ceil(1 << 20));
     ensure!(free >= needed, "the disk has {free_mib} MiB free, but a backup and the reserve need {needed_mib} MiB");
     Ok(())

@@ -41,7 +41,7 @@ pub(super) struct Job<'a> {
 }
 
 impl Job<'_> {
-    fn open_bucket(&self) -> anyhow::Result<Bucket> {
+    pub(super) fn open_bucket(&self) -> anyhow::Result<Bucket> {
         self.settings.open_bucket(&self.of.api.options.root_key, self.pace)
     }
 

@@ -11,6 +11,7 @@ mod pace;
 mod progress;
 pub(crate) mod settings;
 mod transport;
+pub(crate) mod unpacked;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -44,7 +45,7 @@ pub(crate) struct Backups {
     epoch: u64,
     started: Instant,
     progress: Arc<Mutex<Progress>>,
-    /// Held while backups are written or deleted.
+    /// Held while backups are written, unpacked or deleted.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -56,6 +57,7 @@ pub(crate) fn confirm_root_key(view: &View, key: &RootKey) -> Result<Option<Stri
 impl Backups {
     pub(crate) fn new(api: &Arc<Api>, home: &Home) -> Arc<Self> {
         let dir = home.dir().join("backups");
+        unpacked::remove_scratch(&dir);
         Arc::new(Self {
             api: Arc::clone(api),
             snapshots: home.snapshots.clone(),
@@ -94,6 +96,15 @@ impl Backups {
 
     pub(crate) async fn prune(&self, request: Prune) -> anyhow::Result<BackupList> {
         self.run_in_turn(move |job| job.visit(&EVERYWHERE, |place| job.prune(place, &request))).await
+    }
+
+    /// Calls `read` with the state in a backup on this replica's disk or in the target.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        name: String,
+        read: impl FnOnce(&View) -> anyhow::Result<T> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        self.run_in_turn(move |job| job.read_state(&name, read)).await?
     }
 
     /// Follows the schedule. Is cancelled when the replica stops.
@@ -145,10 +156,10 @@ impl Backups {
     }
 
     /// Runs a job after the others that change something, on a state that has every acknowledged write.
-    async fn run_in_turn(
+    async fn run_in_turn<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Job<'_>) -> BackupList + Send + 'static,
-    ) -> anyhow::Result<BackupList> {
+        work: impl FnOnce(&Job<'_>) -> T + Send + 'static,
+    ) -> anyhow::Result<T> {
         let turn = Arc::clone(&self.turn).lock_owned().await;
         self.api.replica.read(Consistency::Linearizable, READ_TIMEOUT).await?;
         self.run_job(move |job| {

@@ -1,4 +1,4 @@
-//! `/api/admin/snapshot` streams a backup from disk; `/api/admin/backups` has the scheduled ones.
+//! `/api/admin/snapshot` streams a backup from disk; `/api/admin/backups` has the scheduled ones, and their clusters.
 
 use std::io::Read;
 use std::time::Duration;
@@ -9,8 +9,10 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use quilt_raft::Feature;
-use quilt_types::backups::{BackupList, Prune, Schedule, ScheduleChange};
+use quilt_api::http::problem::Problem;
+use quilt_api::kubernetes::restore::export_cluster;
+use quilt_raft::{Feature, ReadError};
+use quilt_types::backups::{BackupClusters, BackupList, BackupQuery, Prune, Schedule, ScheduleChange};
 
 use super::Operator;
 use super::body::AdminBody;
@@ -18,7 +20,8 @@ use super::refusal::Refusal;
 use crate::backup::confirm_root_key;
 use crate::backup::content::{Content, split_chunks};
 use crate::backup::settings::{self, Settings};
-use crate::exit;
+use crate::backup::unpacked;
+use crate::exit::{self, Failure};
 
 /// Chunks read ahead of a slow client.
 const CHUNKS_BUFFERED: usize = 16;
@@ -30,6 +33,8 @@ pub(super) fn routes() -> Router<Operator> {
     Router::new()
         .route("/api/admin/snapshot", get(snapshot))
         .route("/api/admin/backups", get(list).post(take))
+        .route("/api/admin/backups/clusters", get(list_clusters))
+        .route("/api/admin/backups/export", get(export))
         .route("/api/admin/backups/prune", post(prune))
         .route("/api/admin/backups/schedule", get(show_schedule).patch(change_schedule))
 }
@@ -92,6 +97,51 @@ async fn prune(
 
 fn respond(result: anyhow::Result<BackupList>) -> Result<Json<BackupList>, Refusal> {
     result.map(Json).map_err(|error| Refusal::unavailable(&exit::first_line(&error)))
+}
+
+async fn list_clusters(
+    State(operator): State<Operator>,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+) -> Result<Json<BackupClusters>, Refusal> {
+    operator.admin(&headers).await?;
+    let Some(BackupQuery { name, cluster: None, namespace: None }) = parse_query(query.as_deref()) else {
+        return Err(Refusal::invalid("invalid query", "use name=BACKUP"));
+    };
+    let listed = operator.workers.backups.read(name, unpacked::list_clusters).await;
+    listed.map(Json).map_err(|error| explain_read_error(&error))
+}
+
+async fn export(
+    State(operator): State<Operator>,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+) -> Result<Response, Refusal> {
+    operator.admin(&headers).await?;
+    let Some(BackupQuery { name, cluster: Some(cluster), namespace }) = parse_query(query.as_deref()) else {
+        return Err(Refusal::invalid("invalid query", "use name=BACKUP&cluster=ID, and optionally namespace=NAME"));
+    };
+    let key = operator.api.options.root_key.clone();
+    let exported = operator.workers.backups.read(name, move |view| {
+        let export = export_cluster(view, &key, &cluster, namespace.as_deref())?;
+        tracing::info!(cluster, revision = export.revision, "exported a cluster from a backup");
+        Ok(([(header::CACHE_CONTROL, "no-store")], Json(export)).into_response())
+    });
+    exported.await.map_err(|error| explain_read_error(&error))
+}
+
+fn parse_query(query: Option<&str>) -> Option<BackupQuery> {
+    serde_urlencoded::from_str(query?).ok().filter(|query: &BackupQuery| !query.name.is_empty())
+}
+
+fn explain_read_error(error: &anyhow::Error) -> Refusal {
+    let text = exit::first_line(error);
+    match (error.downcast_ref::<Problem>().map(Problem::code), error.downcast_ref::<Failure>()) {
+        (Some(404), _) => Refusal::not_found(text, "GET /api/admin/backups/clusters lists its clusters"),
+        (_, Some(Failure::NotFound(_))) => Refusal::not_found(text, "quiltd operator snapshot list shows them"),
+        _ if error.is::<ReadError>() || exit::is_temporary(error) => Refusal::unavailable(&text),
+        _ => Refusal::invalid(text, "correct what the error names, or choose another backup"),
+    }
 }
 
 async fn show_schedule(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Schedule>, Refusal> {

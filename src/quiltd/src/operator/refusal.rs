@@ -59,6 +59,10 @@ impl Refusal {
         Self::new(StatusCode::BAD_REQUEST, "INVALID_REQUEST", error, hint)
     }
 
+    pub(super) fn not_found(error: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, "NOT_FOUND", error, hint)
+    }
+
     /// The state of the control plane does not allow the request.
     pub(super) fn conflict(error: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(StatusCode::CONFLICT, "CONFLICT", error, hint)
