@@ -22,10 +22,15 @@ pub(crate) fn name(path: &Path) -> String {
 
 /// The text of a file in any encoding that editors write, without a byte-order mark.
 pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
+    read_up_to(path, BYTES_MAX)
+}
+
+/// As [`read`], with another limit.
+pub(crate) fn read_up_to(path: &Path, bytes_max: usize) -> anyhow::Result<String> {
     let name = name(path);
     let cannot_read = || format!("cannot read {name}");
     let mut bytes = Vec::new();
-    let mut take = |from: &mut dyn Read| from.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
+    let mut take = |from: &mut dyn Read| from.take(bytes_max as u64 + 1).read_to_end(&mut bytes);
     if is_stdin(path) {
         take(&mut std::io::stdin().lock()).with_context(cannot_read)?;
     } else {
@@ -35,7 +40,7 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
         })?;
         take(&mut file).with_context(cannot_read)?;
     }
-    anyhow::ensure!(bytes.len() <= BYTES_MAX, "{name} has more than {BYTES_MAX} bytes");
+    anyhow::ensure!(bytes.len() <= bytes_max, "{name} has more than {bytes_max} bytes");
     let text = decode::utf8(&bytes).map_err(|error| located(&name, &error))?.into_owned();
     String::from_utf8(text).map_err(|error| match decode::yaml_documents(error.as_bytes()) {
         Err(error) => located(&name, &error),

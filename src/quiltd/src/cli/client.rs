@@ -66,6 +66,15 @@ impl Connection {
         Self { timeout: self.timeout.saturating_add(duration), ..self.clone() }
     }
 
+    /// The same connection with one key for all routes.
+    pub(crate) fn with_only_key(&self, token_file: Option<PathBuf>) -> Self {
+        Self { token_file, tenant_key_file: None, ..self.clone() }
+    }
+
+    pub(crate) fn has_admin_key(&self) -> anyhow::Result<bool> {
+        Ok(self.key(LEADER_STATUS)?.is_some_and(|key| key.starts_with(ADMIN_KEY_PREFIX)))
+    }
+
     /// Sends one request to the first reachable replica. See [`Session::request`].
     pub(crate) fn request<T: DeserializeOwned>(
         &self,
@@ -122,7 +131,7 @@ fn is_tenant_route(path: &str) -> bool {
 
 /// Routes of the Quilt API for tenants.
 pub(crate) fn is_quilt_route(path: &str) -> bool {
-    path.starts_with("/api/clusters") || path.starts_with("/api/keys") || path.starts_with("/api/k8s/")
+    ["/api/clusters", "/api/deleted-clusters", "/api/keys", "/api/k8s/"].iter().any(|start| path.starts_with(start))
 }
 
 /// Runs the requests of a command.

@@ -102,7 +102,7 @@ impl Output {
 }
 
 /// JSON allows some control characters as they are. This escapes them.
-fn json_text(text: String) -> String {
+pub(crate) fn json_text(text: String) -> String {
     let controls = |letter: char| letter.is_control() && letter != '\n';
     if !text.contains(controls) {
         return text;

@@ -25,12 +25,13 @@ const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The longest that a request waits until the limits of its user allow it again.
 const LIMITED_MAX: Duration = Duration::from_secs(120);
-/// How long a token of the tenant `default` is valid. What is created with it expires with it, so a write gets the most.
+/// How long a token of a tenant is valid. What is created with it expires with it, so a write gets the most.
 const READ_TOKEN_TTL: Duration = Duration::from_secs(600);
 const WRITE_TOKEN_TTL: Duration = Duration::from_secs(86_400);
 /// Its response is the view of the replica that is asked, which need not be ready.
 const STATUS: &str = "/api/admin/status";
-const TENANT_TOKENS: &str = "/api/admin/tenants/default/tokens";
+/// Below the Kubernetes API of a cluster. A restore that is sent again changes nothing more.
+pub(crate) const RESTORE: &str = "quilt/restore";
 
 #[derive(Clone, Copy)]
 pub(crate) struct Request<'a> {
@@ -57,7 +58,9 @@ pub(crate) struct Session {
     persists: Cell<bool>,
     pause: Cell<Duration>,
     warned: RefCell<BTreeSet<String>>,
-    /// A token of the tenant `default`, and when it expires.
+    /// The ID of the tenant for which an admin key acts.
+    pub(crate) tenant: String,
+    /// A token of that tenant, and when it expires.
     tenant_token: RefCell<Option<(String, Instant)>>,
 }
 
@@ -113,6 +116,7 @@ impl Session {
             persists,
             pause,
             warned: RefCell::default(),
+            tenant: "default".into(),
             tenant_token: RefCell::default(),
         })
     }
@@ -201,7 +205,11 @@ impl Session {
         self.pause.get()
     }
 
-    /// The routes of tenants take no admin key. With only that, they are called with a token of the tenant `default`.
+    fn tokens_path(&self) -> String {
+        format!("/api/admin/tenants/{}/tokens", self.tenant)
+    }
+
+    /// The routes of tenants take no admin key. With only that, they are called with a token of [`Session::tenant`].
     async fn choose_key(&self, method: &Method, path: &str) -> anyhow::Result<Option<String>> {
         let key = self.connection.key(path)?;
         if !is_quilt_route(path) || !key.as_deref().is_some_and(|key| key.starts_with(ADMIN_KEY_PREFIX)) {
@@ -212,7 +220,7 @@ impl Session {
             return Ok(Some(token.clone()));
         }
         let body = NewToken { ttl_secs: Some(whole_seconds(ttl)) };
-        let Token { token, .. } = Box::pin(self.request(&Method::POST, TENANT_TOKENS, &body)).await?;
+        let Token { token, .. } = Box::pin(self.request(&Method::POST, &self.tokens_path(), &body)).await?;
         self.tenant_token.replace(Some((token.clone(), now + ttl)));
         Ok(Some(token))
     }
@@ -222,7 +230,8 @@ impl Session {
         let key = self.choose_key(method, path).await?;
         // By this key a replica recognizes a request that another one has executed, so it can be sent again.
         let id = (*method == Method::POST && is_quilt_route(path)).then(|| uuid::Uuid::new_v4().to_string());
-        let is_repeatable = *method == Method::GET || id.is_some() || path == TENANT_TOKENS;
+        let is_repeatable =
+            *method == Method::GET || id.is_some() || path == self.tokens_path() || path.ends_with(RESTORE);
         let mut tried = Vec::new();
         // The outcome if no other replica does better. A response says more than the lack of one.
         let (mut refusal, mut failure) = (None, None);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -31,6 +32,8 @@ pub(super) struct EachReplica {
     http: reqwest::Client,
     ca_pem: Option<String>,
     key: String,
+    /// Of each request.
+    pub(super) timeout: Duration,
     /// The URLs of those that answer, by ID.
     pub(super) found: BTreeMap<u64, String>,
     /// Why the others do not.
@@ -38,6 +41,10 @@ pub(super) struct EachReplica {
 }
 
 impl Selection {
+    pub(super) fn all(connection: &Connection) -> Self {
+        Self { replica: Vec::new(), connection: connection.clone() }
+    }
+
     /// Finds the replicas, and warns of those that do not answer. It is an error if one of these was asked for.
     pub(super) async fn find(&self) -> anyhow::Result<EachReplica> {
         let connection = &self.connection;
@@ -77,7 +84,7 @@ impl EachReplica {
         let ca_pem = connection.ca.as_deref().map(files::read).transpose()?;
         let http = http::replicas_client(ca_pem.as_deref(), &connection.address, Limit::Total, connection.timeout)?;
         let key = connection.key(STATUS)?.unwrap_or_default();
-        Ok(Self { http, ca_pem, key, found: BTreeMap::new(), missing: BTreeMap::new() })
+        Ok(Self { http, ca_pem, key, timeout: connection.timeout, found: BTreeMap::new(), missing: BTreeMap::new() })
     }
 
     /// Where each member should be. One that has lost contact advertises no address, and is looked for on the host of
@@ -111,9 +118,17 @@ impl EachReplica {
 
     /// Sends a request that can be repeated, and returns the body of the response.
     pub(super) async fn send(&self, url: &str, request: Request<'_>) -> anyhow::Result<Bytes> {
+        let body = self.send_optional(url, request).await?;
+        body.ok_or_else(|| Failure::Refused("its release does not support this".into()))
+            .hint("upgrade it; quiltd status shows the releases")
+    }
+
+    /// As [`EachReplica::send`]. `None` if the replica lacks the route, or what it names.
+    pub(super) async fn send_optional(&self, url: &str, request: Request<'_>) -> anyhow::Result<Option<Bytes>> {
         let attempt = || {
             let sent = self.http.request(Method::clone(request.method), format!("{url}{}", request.path));
-            request.body.into_iter().fold(sent.bearer_auth(&self.key), reqwest::RequestBuilder::json).send()
+            let sent = sent.bearer_auth(&self.key).timeout(self.timeout);
+            request.body.into_iter().fold(sent, reqwest::RequestBuilder::json).send()
         };
         let response = match attempt().await {
             // A replica without contact closes its connections after a moment.
@@ -123,9 +138,8 @@ impl EachReplica {
         let unreachable = |error| http::unreachable(url, self.ca_pem.as_deref(), &error);
         let response = response.map_err(unreachable)?;
         match response.status() {
-            status if status.is_success() => response.bytes().await.map_err(unreachable),
-            reqwest::StatusCode::NOT_FOUND => Err(Failure::Refused("its release does not support this".into()))
-                .hint("upgrade it; quiltd status shows the releases"),
+            status if status.is_success() => response.bytes().await.map(Some).map_err(unreachable),
+            reqwest::StatusCode::NOT_FOUND => Ok(None),
             _ => Err(http::response_error(response).await),
         }
     }

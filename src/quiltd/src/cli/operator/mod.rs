@@ -2,6 +2,7 @@
 
 mod audit;
 mod backup;
+mod backup_cluster;
 mod certs;
 mod data;
 mod debug;
@@ -19,6 +20,8 @@ mod snapshot;
 mod token_keys;
 
 use clap::Subcommand;
+
+pub(super) use self::backup_cluster::BackupCluster;
 
 /// Manage replicas, their certificates and the limits of users, back up and restore, check data, and recover from the loss
 /// of a majority.
