@@ -18,6 +18,8 @@ pub enum What {
     Roles,
     /// From a definition to the first object of its kind.
     FirstObject,
+    /// A new cluster with the objects of another.
+    Clone,
     /// LIST of many objects.
     List,
     /// A client beside another one that writes and uses hostile schemas.
@@ -45,7 +47,7 @@ const fn case(what: What, clients: usize, value_bytes: usize) -> Case {
 const KIB: usize = 1_024;
 
 /// In the order in which they run. The last ones leave the most data in the servers.
-pub const ALL: [Case; 11] = [
+pub const ALL: [Case; 12] = [
     case(What::Create, 256, 256),
     case(What::Create, 256, KIB),
     case(What::Get, 64, 5 * KIB),
@@ -56,11 +58,13 @@ pub const ALL: [Case; 11] = [
     case(What::Floods, 1, KIB),
     case(What::Hostile, 1, KIB),
     case(What::LargeKinds, 1, KIB * KIB),
+    case(What::Clone, 1, KIB),
     case(What::Backup, 1, KIB),
 ];
 
 // Rows that do not come from slices.
 pub(super) const FIRST_OBJECT: &str = "definition-to-first-object";
+pub(super) const CLONE: &str = "clone-1000-objects";
 pub(super) const LIST_MEMORY: &str = "list-memory";
 pub(super) const LIST_FIRST_BYTE: &str = "list-first-byte";
 pub(super) const LIST_WHOLE: &str = "list-whole";
@@ -96,7 +100,13 @@ impl Case {
             What::Roles => quantities![
                 "cpu-us-per-create-by-roles" "us" cpu_us, "create-by-roles" "1/s" per_second,
             ],
-            What::FirstObject | What::List | What::Hostile | What::Floods | What::LargeKinds | What::Backup => &[],
+            What::FirstObject
+            | What::Clone
+            | What::List
+            | What::Hostile
+            | What::Floods
+            | What::LargeKinds
+            | What::Backup => &[],
         }
     }
 
@@ -108,6 +118,7 @@ impl Case {
                 self.quantities().iter().map(|quantity| quantity.name).collect()
             }
             What::FirstObject => vec![FIRST_OBJECT],
+            What::Clone => vec![CLONE],
             What::List => vec![LIST_MEMORY, LIST_READ_BEFORE, LIST_FIRST_BYTE, LIST_WHOLE],
             What::Hostile => vec![HOSTILE_CREATE, HOSTILE_GET],
             What::Backup => vec![BACKUP_CREATE, BACKUP_TIME, BACKUP_SIZE],

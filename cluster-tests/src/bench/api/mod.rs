@@ -5,6 +5,7 @@
 
 pub mod backup;
 pub mod case;
+mod clone;
 mod definitions;
 mod floods;
 mod hostile;
@@ -63,7 +64,7 @@ impl Plan {
         let cases = self.cases().into_iter().map(|case| match case.what {
             What::Create | What::Get | What::Rules => self.slices.time(self.slices.pairs),
             What::Roles => self.slices.time(self.slices.pairs) + Duration::from_secs(10),
-            What::FirstObject => Duration::from_secs(5),
+            What::FirstObject | What::Clone => Duration::from_secs(5),
             What::List => Duration::from_millis(10_000 + self.objects),
             What::Hostile => self.slices.time(2 * self.slices.pairs) + Duration::from_secs(self.hostile as u64),
             What::Floods => self.slices.time(floods::COUNT * self.slices.pairs) + Duration::from_secs(20),
@@ -121,6 +122,7 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
                 let measure = async |servers: &Servers| definitions::first_objects(servers, FIRST_OBJECTS).await;
                 on_each(&sides, &case, measure).await?
             }
+            What::Clone => clone::measure(plan, &sides.ours, &case).await?,
             What::List => {
                 let measure = async |servers: &Servers| list::list(&plan.slices, servers, plan.objects, &case).await;
                 on_each(&sides, &case, measure).await?
