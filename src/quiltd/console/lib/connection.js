@@ -4,7 +4,7 @@ import { redraw } from './view.js';
 
 /**
  * @typedef {{issuer: string, authorization_endpoint: string, client_id: string, scope: string}} Provider
- * @typedef {{version: string, build: string, replica: number, ready: boolean,
+ * @typedef {{version: string, build: string, replica: number, ready: boolean, removed: boolean,
  *   replicas: {id: number, origin: string}[], oidc: Provider[]}} Info
  */
 
@@ -54,6 +54,12 @@ export function connect() {
 export function checkConnection() {
   checking ??= findReplica().finally(() => (checking = undefined));
   return checking;
+}
+
+/** The current page on other replicas than its own. They refuse a page whose own replica was removed. */
+export function listOtherPages() {
+  const others = connection.info?.replicas.filter(({ id }) => id !== connection.firstInfo?.replica) ?? [];
+  return others.map(({ id, origin }) => ({ id, url: `${origin}/ui/${location.hash}` }));
 }
 
 /** @param {string} origin */

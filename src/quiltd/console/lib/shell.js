@@ -2,7 +2,7 @@
 
 import { toError } from './client.js';
 import { BUILT_IN, clusterLabel, findCluster, useClusters } from './clusters.js';
-import { connection } from './connection.js';
+import { connection, listOtherPages } from './connection.js';
 import { useList } from './data.js';
 import { capitalize, clock } from './format.js';
 import { icon } from './icons.js';
@@ -105,6 +105,7 @@ function leave() {
 function content(page) {
   if (!page) return pageHeader('Not found', html`There is no such page. <a href=${href('overview')}>Overview</a>`);
   const titled = (/** @type {View} */ body) => html`${pageHeader(capitalize(page.name))}${body}`;
+  if (connection.info?.removed) return titled(emptyState('This replica was removed', otherReplicas(), 'replicas'));
   if (page.forOperators && !session.isOperator) return titled(forbiddenState('This page needs an admin key.'));
   if (page.scope && !findCluster()) {
     const link = html`<a href=${href('clusters', { cluster: '', namespace: '' })}>See your clusters</a>`;
@@ -136,14 +137,22 @@ const isStale = () => connection.state !== 'live' && Date.now() - connection.liv
 function connectionBadge() {
   const { state, info, liveAt } = connection;
   if (state === 'live') return badge('ok', `live, replica ${info?.replica}`);
+  if (info?.removed) return badge('idle', `removed, replica ${info.replica}`);
   if (state === 'leaderless') return badge('bad', `no leader, replica ${info?.replica}`);
   return isStale() ? badge('bad', `stale since ${clock(liveAt / 1000).slice(0, 5)}`) : badge('warn', 'reconnecting');
 }
 
+function otherReplicas() {
+  const links = listOtherPages().map(({ id, url }) => html`<a href=${url}>Open on replica ${id}</a>`);
+  return html`<p class="row">${links}</p>`;
+}
+
 function banner() {
   const { state, info, firstInfo, liveAt, origin } = connection;
+  if (info?.removed) return nothing;
   if (state === 'searching' && isStale()) {
-    return notice('warn', `No replica answers. This page is as of ${clock(liveAt / 1000)}, and keeps trying.`);
+    const text = `No replica answers. This page is as of ${clock(liveAt / 1000)}, and keeps trying.`;
+    return notice('warn', [text, otherReplicas()]);
   }
   if (state === 'leaderless' && route.page !== 'overview') {
     return notice(

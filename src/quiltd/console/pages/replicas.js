@@ -1,6 +1,7 @@
 // Replicas: the members of the control plane, their certificates, and changes of leader and membership.
 
 import { request } from '../lib/client.js';
+import { connection, listOtherPages } from '../lib/connection.js';
 import { openDialog } from '../lib/dialog.js';
 import { capitalize, count, duration, plural } from '../lib/format.js';
 import { icon } from '../lib/icons.js';
@@ -105,15 +106,18 @@ function openTransfer(id) {
 
 /** @param {number} id */
 function openRemoval(id) {
+  const homes = id === connection.firstInfo?.replica ? listOtherPages() : [];
+  const move = homes.length > 0 ? ' This page comes from it, so you log in again on another replica.' : '';
   openDialog({
     title: `Remove replica ${id}`,
-    intro: 'This cannot be undone, and its ID cannot be used again.',
+    intro: `This cannot be undone, and its ID cannot be used again.${move}`,
     plan: async (_, signal) => {
       const status = await readStatus(signal);
       const voters = status.members.filter(({ voter }) => voter);
       const left = voters.filter((member) => member.id !== id);
       const spare = left.filter((member) => answers(status, member.id)).length - Math.floor(left.length / 2) - 1;
-      return { voters: `${voters.length} → ${left.length}`, tolerated: status.failures_tolerated, spare };
+      const home = homes.find((page) => answers(status, page.id));
+      return { home, voters: `${voters.length} → ${left.length}`, tolerated: status.failures_tolerated, spare };
     },
     show: ({ voters, tolerated, spare }) => {
       if (spare < 0) return notice('bad', 'Without it, the voters that answer would be no majority.');
@@ -127,6 +131,10 @@ function openRemoval(id) {
     command: () => `quiltd operator raft remove ${id}`,
     confirm: 'Remove',
     danger: true,
-    run: () => request(`/api/admin/replicas/${id}`, { method: 'DELETE' }).then(() => `Removed replica ${id}`),
+    run: async (_, { home }) => {
+      await request(`/api/admin/replicas/${id}`, { method: 'DELETE' });
+      if (home) location.assign(home.url);
+      return `Removed replica ${id}`;
+    },
   });
 }
