@@ -3,6 +3,8 @@
 //! Replicas of two releases exchange them during a rolling upgrade. They travel as JSON, so a field may be added with a
 //! default, and none may be renamed or removed.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -119,6 +121,29 @@ impl LeaderRequest for SpreadRequest {
 pub struct SpreadReply {
     /// Without the move that is under way.
     pub moves: u32,
+}
+
+/// Asks the scheduler why nodes do not take a pending Pod.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RejectionsRequest {
+    /// Id of the cluster.
+    pub cluster: String,
+    /// Uid of the Pod.
+    pub pod: String,
+    /// The scheduler answers from a state of at least this revision.
+    pub revision: u64,
+}
+
+impl LeaderRequest for RejectionsRequest {
+    const SERVICE: &'static str = "rejections";
+    type Reply = RejectionsReply;
+}
+
+/// The reply to [`RejectionsRequest`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RejectionsReply {
+    /// The reason of each node that does not take the Pod, by its name. Empty unless the Pod waits for a node.
+    pub nodes: BTreeMap<String, String>,
 }
 
 /// Deletes all that is stored of a cluster.

@@ -180,6 +180,35 @@ $ until kubectl get jobs -o name
 job.batch/failing
 ";
 
+const REJECTIONS: &str = r#"
+$ kubectl cordon node-1
+node/node-1 cordoned
+$ kubectl run late --image=late:1 --command -- sleep 1000
+pod/late created
+$ until kubectl get --raw /quilt/scheduling?pod=late
+{"nodes":{"node-1":"node(s) were unschedulable"}}
+$ kubectl get --raw /quilt/scheduling?pod=late&namespace=other
+...pods "late" not found...
+$ kubectl get --raw /quilt/scheduling
+...query parameter pod is missing...
+$ kubectl get --raw /quilt/scheduling?pod=late --as=ada
+...cannot list resource "nodes"...
+$ kubectl create clusterrole nodes --verb=list --resource=nodes
+...created
+$ kubectl create clusterrolebinding nodes --clusterrole=nodes --user=ada
+...created
+$ kubectl get --raw /quilt/scheduling?pod=late --as=ada
+...cannot get resource "pods"...
+$ kubectl uncordon node-1
+node/node-1 uncordoned
+$ kubectl wait --for=condition=PodScheduled pod/late --timeout=120s
+pod/late condition met
+$ kubectl cordon node-1
+node/node-1 cordoned
+$ kubectl get --raw /quilt/scheduling?pod=late
+{"nodes":{}}
+"#;
+
 async fn replay(transcript: &str) -> Result<()> {
     let cluster = Cluster::start(Shape { replicas: 3, agents: 1 }).await?;
     let inputs = [("web", WEB), ("autoscaler", AUTOSCALER), ("sets", SETS), ("failing", FAILING)];
@@ -201,4 +230,9 @@ async fn kubectl_autoscales() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn kubectl_runs_jobs() -> Result<()> {
     replay(JOBS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_scheduler_tells_the_reason_of_each_node() -> Result<()> {
+    replay(REJECTIONS).await
 }

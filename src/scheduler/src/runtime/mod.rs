@@ -13,12 +13,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quilt_proto::Revision;
-use quilt_proto::leader_service::{SpreadReply, SpreadRequest};
+use quilt_proto::leader_service::{RejectionsReply, RejectionsRequest, SpreadReply, SpreadRequest};
 use quilt_raft::{ClusterMemory, ClusterRunners, LeaderId, NotRunning, Replica};
 use tokio::sync::oneshot;
 
 pub use metrics::Metrics;
 use runner::{Runner, Shared};
+
+use crate::search::Search;
+use crate::snapshot::Snapshot;
+use crate::spread;
 
 /// How long a caller waits for the run it requested. The run is finished in any case.
 const RUN_DEADLINE: Duration = Duration::from_secs(2);
@@ -30,27 +34,29 @@ const QUESTIONS_MAX: usize = 16;
 pub struct Scheduler {
     replica: Replica,
     metrics: Arc<Metrics>,
-    runners: Arc<ClusterRunners<SpreadQuestion>>,
+    runners: Arc<ClusterRunners<Question>>,
 }
 
-/// Asks how many Pods of a Workload have to move until they are spread evenly.
-struct SpreadQuestion {
-    /// Uid of the Workload.
-    workload: String,
+/// A request that is answered from the snapshot, between two turns.
+struct Question {
     /// What the requester has seen.
     revision: Revision,
-    answer: oneshot::Sender<u32>,
+    answer: Box<dyn FnOnce(&Snapshot) + Send + Sync>,
 }
 
 impl Scheduler {
-    /// The scheduler of `replica`; registers the service for [`SpreadRequest`].
+    /// The scheduler of `replica`; registers the services for [`SpreadRequest`] and [`RejectionsRequest`].
     #[must_use]
     pub fn new(replica: Replica, memory: Arc<ClusterMemory>) -> Self {
         let runners = Arc::new(ClusterRunners::new("scheduler", QUESTIONS_MAX, memory));
         let asked = Arc::clone(&runners);
-        replica.serve_requests(move |request: SpreadRequest| {
-            let runners = Arc::clone(&asked);
-            async move { count_moves(&runners, request).await }
+        replica.serve_requests(move |SpreadRequest { cluster, workload, revision }: SpreadRequest| {
+            let count = move |snapshot: &Snapshot| SpreadReply { moves: spread::moves(snapshot, &workload) };
+            read_snapshot(Arc::clone(&asked), cluster, revision, count)
+        });
+        let asked = Arc::clone(&runners);
+        replica.serve_requests(move |RejectionsRequest { cluster, pod, revision }: RejectionsRequest| {
+            read_snapshot(Arc::clone(&asked), cluster, revision, move |snapshot| list_rejections(snapshot, &pod))
         });
         Self { replica, metrics: Arc::default(), runners }
     }
@@ -81,14 +87,27 @@ impl Scheduler {
     }
 }
 
-async fn count_moves(runners: &ClusterRunners<SpreadQuestion>, request: SpreadRequest) -> Result<SpreadReply, String> {
-    let runner = runners.messages(&request.cluster).map_err(|error| error.to_string())?;
+/// What `read` finds in the snapshot of a cluster, once that has reached `revision`.
+async fn read_snapshot<T: Send + 'static>(
+    runners: Arc<ClusterRunners<Question>>,
+    cluster: String,
+    revision: u64,
+    read: impl FnOnce(&Snapshot) -> T + Send + Sync + 'static,
+) -> Result<T, String> {
+    let runner = runners.messages(&cluster).map_err(|error| error.to_string())?;
     let stopped = || "the scheduler has stopped".to_owned();
-    let (answer, answered) = oneshot::channel();
-    let question = SpreadQuestion { workload: request.workload, revision: Revision::new(request.revision), answer };
-    runner.send(question).await.map_err(|_| stopped())?;
+    let (sender, answered) = oneshot::channel();
+    // Who asked may have stopped waiting.
+    let answer = Box::new(move |snapshot: &Snapshot| drop(sender.send(read(snapshot))));
+    runner.send(Question { revision: Revision::new(revision), answer }).await.map_err(|_| stopped())?;
     match tokio::time::timeout(RUN_DEADLINE, answered).await {
-        Ok(moves) => Ok(SpreadReply { moves: moves.map_err(|_| stopped())? }),
+        Ok(found) => found.map_err(|_| stopped()),
         Err(_) => Err("the scheduler is busy".into()),
     }
+}
+
+fn list_rejections(snapshot: &Snapshot, uid: &str) -> RejectionsReply {
+    let pod = snapshot.pod_by_uid(uid).filter(|pod| pod.is_waiting());
+    let refusal = pod.map(|pod| Search::new(snapshot, pod).refusal()).unwrap_or_default();
+    RejectionsReply { nodes: refusal.nodes.into_iter().map(|rejection| (rejection.node, rejection.reason)).collect() }
 }

@@ -23,9 +23,8 @@ use crate::refusals::{Refusals, same_demands};
 use crate::runtime::explanations::Explanations;
 use crate::runtime::metrics::PendingPods;
 use crate::runtime::queue::Queue;
-use crate::runtime::{Metrics, QUESTIONS_MAX, SpreadQuestion};
+use crate::runtime::{Metrics, QUESTIONS_MAX, Question};
 use crate::snapshot::Snapshot;
-use crate::spread;
 
 pub(super) const READ_DEADLINE: Duration = Duration::from_secs(5);
 pub(super) const BUDGET_EXCEEDED: &str = "BudgetExceeded";
@@ -54,8 +53,8 @@ pub(super) struct Shared {
 
 pub(super) struct Runner {
     pub(super) shared: Shared,
-    pub(super) inbox: RunnerInbox<SpreadQuestion>,
-    questions: Vec<SpreadQuestion>,
+    pub(super) inbox: RunnerInbox<Question>,
+    questions: Vec<Question>,
     pub(super) cluster: String,
     pub(super) snapshot: Snapshot,
     pub(super) refusals: Refusals,
@@ -137,7 +136,7 @@ impl ClusterRunner for Runner {
 }
 
 impl Runner {
-    pub(super) fn new(shared: Shared, cluster: &str, inbox: RunnerInbox<SpreadQuestion>) -> Self {
+    pub(super) fn new(shared: Shared, cluster: &str, inbox: RunnerInbox<Question>) -> Self {
         Self {
             shared,
             inbox,
@@ -167,8 +166,7 @@ impl Runner {
     fn answer_questions(&mut self) {
         let Self { questions, snapshot, reached, .. } = self;
         for question in questions.extract_if(.., |question| question.revision <= *reached) {
-            // Who asked may have stopped waiting.
-            let _ = question.answer.send(spread::moves(snapshot, &question.workload));
+            (question.answer)(snapshot);
         }
     }
 

@@ -1,0 +1,55 @@
+//! `GET /quilt/scheduling?namespace=N&pod=NAME`: why each node does not take a pending Pod. The Pod's condition only counts
+//! the reasons. The answer names nodes, so it needs the rights to get the Pod and to list Nodes.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use http::{Response, StatusCode};
+use quilt_proto::leader_service::{RejectionsReply, RejectionsRequest};
+use quilt_raft::AskError;
+
+use super::limited;
+use super::render::respond_value;
+use super::request::KubeRequest;
+use crate::access::authz::{self, Attributes};
+use crate::access::limits::Class;
+use crate::http::negotiate::Encoding;
+use crate::http::problem::Problem;
+use crate::http::query::ReadAt;
+use crate::store::leader::{leader_failed, request_leader};
+use crate::store::{NODES, PODS, parse};
+
+pub(super) async fn serve(mut request: KubeRequest) -> Result<Response<Body>, Problem> {
+    request.attributes = Arc::new(Attributes::object("list", NODES.kind(), "", ""));
+    let permit = match limited::admit_as(&mut request, Class::List).await {
+        Ok(permit) => permit,
+        Err(refused) => return Ok(refused.response(request.api.replica.wall_ms())),
+    };
+    let response = async {
+        let _seat = permit.begin().await?;
+        respond_value(StatusCode::OK, Encoding::Json, &ask_scheduler(&request).await?)
+    };
+    let response = response.await.unwrap_or_else(|problem| problem.response());
+    Ok(permit.finish(response, request.api.replica.wall_ms()))
+}
+
+async fn ask_scheduler(request: &KubeRequest) -> Result<RejectionsReply, Problem> {
+    let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
+    let (kind, namespace) = (PODS.kind(), request.query.get("namespace").unwrap_or("default"));
+    let missing = || Problem::bad_request("query parameter pod is missing, expected the name of a Pod");
+    let name = request.query.get("pod").ok_or_else(missing)?;
+    let reading = Attributes::object("get", kind, namespace, name);
+    authz::check(&request.api.writer.authorizer, &view, &authorized.cluster, &authorized.identity, &reading)
+        .inspect_err(|_| request.credentials.trail().forbidden())?;
+    let key = request.key_of(kind, namespace, name)?;
+    let record = view.get(&key)?.ok_or_else(|| Problem::not_found(kind, name))?;
+    let question = RejectionsRequest {
+        cluster: request.cluster.id.as_str().to_owned(),
+        pod: parse(&key, &record)?.uid().to_owned(),
+        revision: record.mod_revision,
+    };
+    request_leader(&request.api.replica, &question, request.deadline).await.map_err(|error| match error {
+        AskError::Unknown(_) => Problem::unavailable("the leader runs no scheduler, or one of an earlier release"),
+        error => leader_failed(error),
+    })
+}
