@@ -135,7 +135,7 @@ function drawChange(change, oldestRevision) {
   const mayUndo = isRestored && change.undo_revision >= oldestRevision && can(undoneBy, toSubject(resource), namespace);
   const label = `Undo: ${describe(change)}`;
   return html`<li>
-    <span class="timeline-mark tone-${tone}">${icon(picture)}</span>
+    <span class="timeline-mark wide tone-${tone}">${icon(picture)}</span>
     <div>
       <p><strong>${user ?? 'Somebody'}</strong> ${word} ${kind} ${objectLink('history', resource, change)}
         <span class="muted">${namespace && `in ${namespace}`}</span></p>

@@ -66,7 +66,7 @@ function drawList(kind) {
       title: 'Name',
       cell: (row) => objectLink('objects', kind, row.metadata),
       sort: (row) => row.metadata.name,
-      width: '32%',
+      width: 'min(20rem, 44vw)',
     },
     ...(isAcross ? [{ title: 'Namespace', cell: namespaceOf, sort: namespaceOf }] : []),
     ...served.map((column, place) => {

@@ -2,7 +2,7 @@
 // refusals, changes by others and visits to other pages.
 
 import { diffView, readYaml, tidyYaml, YAML } from '../../lib/changes.js';
-import { request, toError, withQuery } from '../../lib/client.js';
+import { hasStatus, request, toError, withQuery } from '../../lib/client.js';
 import { resourcePath } from '../../lib/data.js';
 import { openDialog } from '../../lib/dialog.js';
 import { findMarker, merge, splitLines } from '../../lib/diff.js';
@@ -69,8 +69,8 @@ export class Draft {
     this.focus();
   }
 
-  /** Returns what the server stores. @param {boolean} isDryRun @param {AbortSignal} signal */
-  async write(isDryRun, signal) {
+  /** @param {boolean} isDryRun @param {AbortSignal} signal @returns {Promise<{stored: string, warnings: string[]}>} */
+  async write(isDryRun, signal, retries = 3) {
     const { kind, object } = this;
     let [body, namespace] = [this.text, object.namespace];
     if (object.name) {
@@ -92,6 +92,8 @@ export class Draft {
       const answer = String(await request(path, { method, body, contentType: YAML, accept: YAML, once, onWarning }));
       return { stored: this.toEditable(tidyYaml(kind, answer)), warnings };
     } catch (error) {
+      // Perhaps only the status has changed since the read.
+      if (object.name && hasStatus(error, 409) && retries > 0) return this.write(isDryRun, signal, retries - 1);
       throw this.renumber(toError(error), body);
     }
   }
