@@ -85,6 +85,11 @@ impl DataDirectory {
         self.read("identity.json")
     }
 
+    /// The last one that was retired.
+    pub(crate) fn retired_identity(&self) -> Option<Identity> {
+        self.read("identity.removed.json").ok().flatten()
+    }
+
     /// Stores the identity, and deletes the registration that it results from.
     pub(crate) fn store_identity(&self, identity: &Identity) -> Result<(), AgentError> {
         self.write("identity.json", identity)?;

@@ -110,6 +110,14 @@ pub(crate) async fn join(
         }
         warn!(node = %name, "the node was removed from its cluster: joining as a new node");
         data.retire_identity()?;
+    } else if let Some(identity) = data.retired_identity().filter(|retired| retired.cluster == options.cluster) {
+        // Its token is valid again after the cluster was undeleted.
+        let session = Session::new(control.clone(), &identity);
+        if matches!(tokio::time::timeout(RESUME_TIMEOUT, session.allocation()).await, Ok(Ok(_))) {
+            info!(node = %identity.name, "the node is in its cluster again: resuming as that node");
+            data.store_identity(&identity)?;
+            return Ok(session);
+        }
     }
     let Some(token_file) = &options.join_token_file else {
         return Err(AgentError::JoinTokenMissing);
