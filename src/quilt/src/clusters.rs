@@ -1,30 +1,33 @@
 //! `/api/clusters` and `/api/clusters/{c}`: the tenant's clusters.
 
 use quilt_api::access::authn::secret::fresh_id;
-use quilt_api::http::problem::{Code, Problem};
+use quilt_api::http::problem::Problem;
 use quilt_api::store::cidr::Ipv4Block;
 use quilt_api::store::commit::WritePlan;
 use quilt_api::store::directory::{
-    self, Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS,
-    SERVICE_CIDR,
+    self, Cluster, Expiry, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS,
+    POD_TOLERATION_SECS, SERVICE_CIDR,
 };
 use quilt_api::store::tenant_range;
 use quilt_api::store::{put_record, record};
 use quilt_api::write::bootstrap;
-use quilt_proto::{ClusterId, Compare, Op};
+use quilt_proto::Compare;
 use quilt_raft::{Feature, View};
-use quilt_types::clusters::{self, ClusterTimeouts, Clusters, NewCluster};
+use quilt_types::clusters::{self, CLUSTER_TTL_SECS_MAX, ClusterTimeouts, Clusters, NewCluster};
 use quilt_types::tenants::PodSecurityLevel;
 use serde_json::{Map, Value, json};
 
 use super::Quilt;
 use super::admin::policies;
 use super::call::Call;
+use super::deletion::{self, sweep};
 use super::fields::{self, clip, in_range, of_length};
 use super::refuse;
 use super::reply::Reply;
 
-fn render(cluster: &Cluster) -> clusters::Cluster {
+const OTHER_NAME: &str = "choose another name or delete the old cluster";
+
+pub(crate) fn render(cluster: &Cluster) -> clusters::Cluster {
     clusters::Cluster {
         id: cluster.id.clone(),
         tenant_id: cluster.tenant_id.clone(),
@@ -35,6 +38,7 @@ fn render(cluster: &Cluster) -> clusters::Cluster {
         placement_grace_secs: cluster.placement_grace_secs,
         pod_toleration_secs: Some(cluster.toleration_secs()),
         created_at: cluster.created_at,
+        expires_at: cluster.expiry.map(|expiry| expiry.unix_secs),
     }
 }
 
@@ -59,15 +63,26 @@ pub(crate) async fn get(call: &Call<'_>, id: &str) -> Result<Reply, Problem> {
 
 /// Whether clusters can have a toleration. Refuses one that is asked for if not.
 async fn check_level(timeouts: &ClusterTimeouts, call: &Call<'_>) -> Result<bool, Problem> {
-    // A new control plane rises from no level to its own in one step. During an upgrade waiting would not help.
-    let is_active =
-        call.has_feature(Feature::PodAdmission).await && call.replica().is_active(Feature::ClusterTolerations);
+    let is_active = deletion::is_active(call, Feature::ClusterTolerations).await;
     if !is_active && timeouts.pod_toleration_secs.is_some() {
         return Err(Problem::unavailable(
             "pod_toleration_secs cannot be set while a replica of an earlier release is a member",
         ));
     }
     Ok(is_active)
+}
+
+async fn compute_expiry(call: &Call<'_>, ttl_secs: Option<i64>) -> Result<Option<Expiry>, Problem> {
+    let Some(secs) = ttl_secs else { return Ok(None) };
+    let secs = in_range("ttl_secs", secs, 1, CLUSTER_TTL_SECS_MAX)?.unsigned_abs();
+    if !deletion::is_active(call, Feature::ClusterTtl).await {
+        return Err(Problem::unavailable(
+            "a replica of an earlier release would keep a cluster beyond its time to live",
+        )
+        .hint("finish the upgrade of all replicas; quiltd status shows their releases"));
+    }
+    let replica = call.replica();
+    Ok(Some(Expiry { cluster_ms: replica.cluster_time_ms() + secs * 1000, unix_secs: replica.wall_ms() / 1000 + secs }))
 }
 
 /// Validates the values and sets them in `cluster`.
@@ -108,6 +123,7 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
         node_timeout_secs,
         placement_grace_secs,
         pod_toleration_secs,
+        ttl_secs,
     } = fields::read(body)?;
     let timeouts = ClusterTimeouts { node_timeout_secs, placement_grace_secs, pod_toleration_secs };
     of_length("name", &name, 128)?;
@@ -132,12 +148,13 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
         service_cidr: SERVICE_CIDR.into(),
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
         created_at: call.replica().wall_ms() / 1000,
+        expiry: compute_expiry(call, ttl_secs).await?,
     };
     apply_timeouts(&timeouts, &mut cluster)?;
     // Refuse a name that is in use before anything is created.
     call.check(|view| {
         let tenant = call.tenant(view)?;
-        name_is_free(view, &tenant.id, &cluster.name)
+        name_is_free(view, &tenant.id, &cluster.name, OTHER_NAME)
     })
     .await?;
     // Create the objects first: the cluster is not accessible until it is in the directory.
@@ -145,7 +162,7 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
     let entered = call
         .write(|view| {
             let tenant = call.tenant(view)?;
-            let name_key = name_is_free(view, &tenant.id, &cluster.name)?;
+            let name_key = name_is_free(view, &tenant.id, &cluster.name, OTHER_NAME)?;
             let mut cluster = cluster.clone();
             let (policy, same_policy) = policies::read(view, &tenant.id)?;
             cluster.pod_security_floor = policy.pod_security_floor;
@@ -163,46 +180,20 @@ pub(crate) async fn create(quilt: &Quilt, call: &Call<'_>, body: &Map<String, Va
         Err(refusal) => {
             // The name was taken meanwhile, or the budget has no room. Delete the new objects, which are not accessible.
             if refusal.is_answerable() {
-                quilt.drop_range(&cluster.id, call.remaining()).await;
+                sweep::drop_data(call.replica(), &cluster.id, call.remaining()).await;
             }
             Err(refusal)
         }
     }
 }
 
-fn name_is_free(view: &View, tenant: &str, name: &str) -> Result<quilt_proto::Key, Problem> {
+pub(crate) fn name_is_free(view: &View, tenant: &str, name: &str, hint: &str) -> Result<quilt_proto::Key, Problem> {
     let key = tenant_range("clusternames", tenant, name)
         .ok_or_else(|| refuse::invalid("name", "name is too long", &["1 to 128 characters"], clip(name)))?;
     match record(view, &key)? {
         None => Ok(key),
-        Some(_) => Err(refuse::name_taken("cluster", name, "choose another name or delete the old cluster")),
+        Some(_) => Err(refuse::name_taken("cluster", name, hint)),
     }
-}
-
-/// Compares and operations that remove `cluster` from the directory.
-pub(crate) fn leave_directory(cluster: &Cluster, entry: Compare) -> Result<(Vec<Compare>, Vec<Op>), Problem> {
-    let keys =
-        [tenant_range("clusters", "", &cluster.id), tenant_range("clusternames", &cluster.tenant_id, &cluster.name)];
-    let deleted = tenant_range("doomedclusters", "", &cluster.id).ok_or_else(|| refuse::internal("cluster key"))?;
-    let ops = keys.iter().flatten().map(Op::delete).chain([put_record(&deleted, &json!({"id": cluster.id}))]).collect();
-    Ok((vec![entry], ops))
-}
-
-pub(crate) async fn delete(quilt: &Quilt, call: &Call<'_>, id: &str) -> Result<Reply, Problem> {
-    call.write(|view| {
-        let (tenant, entry) = call.tenant_cluster(view, id)?;
-        if entry.cluster.id == ClusterId::built_in().as_str() {
-            return Err(refuse::with(Code::BuiltIn, "the built-in cluster cannot be deleted"));
-        }
-        let unchanged = Compare::at(&entry.key, entry.revision);
-        let (mut compares, ops) = leave_directory(&entry.cluster, unchanged)?;
-        compares.extend(tenant.compares);
-        Ok(WritePlan::commit(compares, ops, ()))
-    })
-    .await?;
-    // The cluster is no longer accessible. What follows deletes its data and ends its watches.
-    quilt.drop_range(id, call.remaining()).await;
-    Ok(Reply::success())
 }
 
 /// `PATCH /api/admin/clusters/{c}`.

@@ -14,6 +14,7 @@ use quilt_api::access::authn::Digest;
 use quilt_api::access::authn::token::internal;
 use quilt_api::http::problem::{Code, Envelope, Problem};
 use quilt_api::store::commit::{Change, WritePlan};
+use quilt_api::store::directory;
 use quilt_api::store::seal;
 use quilt_api::store::tenant_range;
 use quilt_api::store::{put_expiring_record, record};
@@ -132,6 +133,8 @@ impl IdempotentRequest {
     fn find(&self, view: &View) -> Result<Option<Value>, Problem> {
         for key in [self.record_key()?, self.foreign_record_key()?] {
             match record(view, &key) {
+                // The records of a deleted cluster stay for a while.
+                Ok(Some(_)) if !key.cluster().is_empty() && directory::find(view, key.cluster())?.is_none() => {}
                 Ok(Some((found, _))) => return Ok(Some(found)),
                 Ok(None) | Err(ReadError::Dropped) => {}
                 Err(error) => return Err(error.into()),

@@ -9,7 +9,7 @@ mod agent;
 mod call;
 mod capabilities;
 mod clusters;
-mod drops;
+mod deletion;
 mod fields;
 mod heartbeats;
 mod idempotency;
@@ -72,7 +72,7 @@ use self::agent::peers::Peers;
 use self::agent::together::Registrations;
 use self::agent::unchanged::UnchangedHeartbeats;
 use self::call::Call;
-use self::drops::serve_drops;
+use self::deletion::sweep::serve_drops;
 use self::fields::{clip, type_name};
 use self::heartbeats::HeartbeatBatcher;
 use self::manifests::Request as ManifestRequest;
@@ -82,7 +82,7 @@ use self::sender::{
     authorize_cluster, check_credential, check_sender, cluster_of, has_credential, identify, with_credential_hint,
 };
 
-pub use self::drops::finish_drops;
+pub use self::deletion::sweep::sweep_clusters;
 
 /// Largest request body.
 const BODY_BYTES_MAX: usize = 4 << 20;
@@ -239,7 +239,7 @@ impl Quilt {
         }
         if *method == Method::DELETE {
             attempts.hold_seat(permit.begin().await?);
-            return Box::pin(self.delete(&call, route, query)).await;
+            return Box::pin(Self::delete(&call, route, query)).await;
         }
         Box::pin(self.write(call, route, parts, body, &permit, standing)).await
     }
@@ -306,6 +306,8 @@ impl Quilt {
             Route::Workload { cluster, workload } => workloads::get(call, cluster, workload).await,
             Route::Placements { cluster } => placements::list(call, cluster).await,
             Route::Tenants => admin::tenants::list(call).await,
+            Route::DeletedClusters => deletion::clusters::list(call).await,
+            Route::DeletedTenants => deletion::tenants::list(call).await,
             Route::TenantKeys { tenant } => admin::keys::list(call, Keys::Of(tenant)).await,
             Route::OwnKeys => admin::keys::list(call, Keys::Own).await,
             Route::TokenKeys { cluster } => admin::token_keys::list(call, cluster).await,
@@ -337,12 +339,12 @@ impl Quilt {
         }
     }
 
-    async fn delete(&self, call: &Call<'_>, route: Route<'_>, query: &str) -> Result<Reply, Problem> {
+    async fn delete(call: &Call<'_>, route: Route<'_>, query: &str) -> Result<Reply, Problem> {
         match route {
-            Route::Cluster { cluster } => clusters::delete(self, call, cluster).await,
+            Route::Cluster { cluster } => deletion::clusters::delete(call, cluster, query).await,
             Route::Node { cluster, node } => nodes::delete(call, cluster, node).await,
             Route::Workload { cluster, workload } => workloads::delete(call, cluster, workload).await,
-            Route::Tenant { tenant } => admin::tenants::delete(self, call, tenant).await,
+            Route::Tenant { tenant } => deletion::tenants::delete(call, tenant, query).await,
             Route::TenantKey { tenant, key } => admin::keys::revoke(call, Keys::Of(tenant), key).await,
             Route::OwnKey { key } => admin::keys::revoke(call, Keys::Own, key).await,
             Route::TenantTokens { tenant } => admin::tokens::revoke_all(call, tenant).await,
@@ -414,6 +416,8 @@ impl Quilt {
                 agent::deregister::deregister(call, cluster, node).await
             }
             Route::Tenants => admin::tenants::create(call, body).await,
+            Route::UndeleteCluster { id } => deletion::clusters::undelete(call, id, body).await,
+            Route::UndeleteTenant { tenant } => deletion::tenants::undelete(call, tenant, body).await,
             Route::Tenant { tenant } => admin::tenants::set(call, tenant, body).await,
             Route::TenantKeys { tenant } => admin::keys::create(call, Keys::Of(tenant), body).await,
             Route::OwnKeys => admin::keys::create(call, Keys::Own, body).await,

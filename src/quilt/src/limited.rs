@@ -118,6 +118,7 @@ fn class_of(route: &Route<'_>, method: &Method) -> Option<Class> {
         _ if *method == Method::DELETE => Class::Delete,
         _ if *method != Method::GET => Class::Write,
         Route::Clusters
+        | Route::DeletedClusters
         | Route::Nodes { .. }
         | Route::Workloads { .. }
         | Route::Placements { .. }

@@ -7,6 +7,8 @@ pub(crate) enum Route<'a> {
     OpenApiDocument,
     Clusters,
     Cluster { cluster: &'a str },
+    DeletedClusters,
+    UndeleteCluster { id: &'a str },
     Reconcile { cluster: &'a str },
     Capabilities { cluster: &'a str },
     JoinTokens { cluster: &'a str },
@@ -22,6 +24,8 @@ pub(crate) enum Route<'a> {
     Agent { cluster: &'a str, node: &'a str, verb: AgentVerb<'a> },
     Tenants,
     Tenant { tenant: &'a str },
+    DeletedTenants,
+    UndeleteTenant { tenant: &'a str },
     TenantKeys { tenant: &'a str },
     TenantKey { tenant: &'a str, key: &'a str },
     TenantTokens { tenant: &'a str },
@@ -92,6 +96,8 @@ impl<'a> Route<'a> {
             Self::Health | Self::OpenApiDocument => Credential::None,
             Self::Clusters
             | Self::Cluster { .. }
+            | Self::DeletedClusters
+            | Self::UndeleteCluster { .. }
             | Self::Reconcile { .. }
             | Self::Capabilities { .. }
             | Self::JoinTokens { .. }
@@ -116,6 +122,8 @@ impl<'a> Route<'a> {
             Self::Register { .. } => Credential::JoinToken,
             Self::Agent { .. } => Credential::NodeToken,
             Self::Tenants
+            | Self::DeletedTenants
+            | Self::UndeleteTenant { .. }
             | Self::Tenant { .. }
             | Self::TenantKeys { .. }
             | Self::TenantKey { .. }
@@ -129,13 +137,17 @@ impl<'a> Route<'a> {
         }
     }
 
-    /// The cluster in the path.
+    /// The cluster in the path, unless it is a deleted one.
     pub(crate) const fn cluster(&self) -> Option<&'a str> {
         match self {
             Self::Health
             | Self::OpenApiDocument
             | Self::Clusters
+            | Self::DeletedClusters
+            | Self::UndeleteCluster { .. }
             | Self::Tenants
+            | Self::DeletedTenants
+            | Self::UndeleteTenant { .. }
             | Self::Tenant { .. }
             | Self::TenantKeys { .. }
             | Self::TenantKey { .. }

@@ -11,6 +11,9 @@ pub const NODE_TIMEOUT_SECS: u32 = 40;
 pub const PLACEMENT_GRACE_SECS: u32 = 30;
 pub const POD_TOLERATION_SECS: u32 = 300;
 
+/// The longest time to live of a cluster: a year.
+pub const CLUSTER_TTL_SECS_MAX: i64 = 365 * 86_400;
+
 // Defaults of a new join token.
 pub const JOIN_TOKEN_TTL_SECS: i64 = 600;
 pub const JOIN_TOKEN_USES: i64 = 1;
@@ -48,6 +51,41 @@ pub struct Cluster {
     pub pod_toleration_secs: Option<u32>,
     /// Unix seconds.
     pub created_at: u64,
+    /// When it is deleted, in Unix seconds. Absent unless it was created with `ttl_secs`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DeletedClusters {
+    pub clusters: Vec<DeletedCluster>,
+    /// For how long a cluster that is deleted now is kept. 0 until the upgrade from an earlier release is finished.
+    pub kept_secs: u64,
+}
+
+/// A deleted cluster that can be undeleted.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DeletedCluster {
+    pub id: String,
+    /// Other clusters may have the same.
+    pub name: String,
+    /// Of its objects and their history.
+    pub bytes: i64,
+    /// Unix seconds.
+    pub deleted_at: u64,
+    /// When it is deleted for good, in Unix seconds.
+    pub kept_until: u64,
+}
+
+/// How to undelete a cluster or a tenant.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("examples" = [{"name": "prod-old"}]))]
+pub struct Undelete {
+    /// Another name than it had, for example because that one is in use.
+    #[schemars(length(min = 1, max = 128))]
+    pub name: Option<String>,
 }
 
 /// A cluster to create.
@@ -71,6 +109,9 @@ pub struct NewCluster {
     /// The same for new Kubernetes Pods, unless they have tolerations of their own.
     #[schemars(range(min = 0, max = 3600), extend("default" = POD_TOLERATION_SECS))]
     pub pod_toleration_secs: Option<i64>,
+    /// Seconds until it is deleted. Without them it stays.
+    #[schemars(range(min = 1, max = CLUSTER_TTL_SECS_MAX))]
+    pub ttl_secs: Option<i64>,
 }
 
 /// When the placements of a silent node move. An absent field keeps its value.

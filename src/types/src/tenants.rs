@@ -41,6 +41,31 @@ pub struct Tenant {
     pub pod_security_floor: String,
 }
 
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DeletedTenants {
+    pub tenants: Vec<DeletedTenant>,
+    /// For how long a tenant that is deleted now is kept. 0 until the upgrade from an earlier release is finished.
+    pub kept_secs: u64,
+}
+
+/// A deleted tenant that can be undeleted.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DeletedTenant {
+    pub tenant_id: String,
+    /// Other tenants may have the same.
+    pub name: String,
+    /// How many come back with it.
+    pub clusters: u64,
+    /// Of the objects in all its kept clusters, and their history.
+    pub bytes: i64,
+    /// Unix seconds.
+    pub deleted_at: u64,
+    /// When it is deleted for good, in Unix seconds.
+    pub kept_until: u64,
+}
+
 /// A tenant to create.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("examples" = [{"name": "acme"}]))]

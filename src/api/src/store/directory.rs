@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 use crate::store::visit;
 use crate::store::{TENANT_RANGE_GROUP, tenant_range};
 
+/// Resource of the records of deleted clusters that can be undeleted. Their namespace is the tenant.
+pub const DELETED_CLUSTERS: &str = "deletedclusters";
+
 /// A cluster, as stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
@@ -39,6 +42,16 @@ pub struct Cluster {
     pub load_balancer_cidr: String,
     /// Unix seconds.
     pub created_at: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expiry: Option<Expiry>,
+}
+
+/// When a cluster with a time to live is deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiry {
+    pub cluster_ms: u64,
+    /// For people to read.
+    pub unix_secs: u64,
 }
 
 impl Cluster {
@@ -77,7 +90,7 @@ pub fn find(view: &View, id: &str) -> Result<Option<Entry>, ReadError> {
 }
 
 /// The prefix of the records of all clusters.
-pub(crate) fn prefix() -> Option<KeyPrefix> {
+pub fn prefix() -> Option<KeyPrefix> {
     KeyPrefix::resource("", TENANT_RANGE_GROUP, "clusters").ok()
 }
 
@@ -89,6 +102,15 @@ pub fn all(view: &View) -> Result<Vec<Cluster>, ReadError> {
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)
+}
+
+/// The ids of all clusters whose objects may be read again: those in the directory, and those that can be undeleted.
+pub(crate) fn stored_ids(view: &View) -> Result<Vec<String>, ReadError> {
+    let mut ids = Vec::new();
+    for prefix in prefix().into_iter().chain(KeyPrefix::resource("", TENANT_RANGE_GROUP, DELETED_CLUSTERS)) {
+        ids.extend(view.revisions(&prefix)?.iter().map(|(key, _)| key.parts().name.to_owned()));
+    }
+    Ok(ids)
 }
 
 fn parse(key: &Key, stored: &[u8]) -> Result<Cluster, ReadError> {

@@ -2,13 +2,12 @@
 //!
 //! It can run again at any time and on any replica: what exists already is left as it is.
 
-use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quilt_objects::place;
 use quilt_objects::system_objects::{self, addresses};
 use quilt_objects::timestamp::Timestamp;
-use quilt_proto::{ClusterId, Compare, Key, KeyPrefix, Op};
+use quilt_proto::{ClusterId, Compare, Key, Op};
 use quilt_raft::{Consistency, Feature, ProposeError, ReadError, Replica, View};
 use quilt_types::tenants::PodSecurityLevel;
 use serde_json::{Value, json};
@@ -23,14 +22,13 @@ use crate::http::problem::Refusal;
 use crate::http::query::DryRun;
 use crate::store::cidr::Ipv4Block;
 use crate::store::commit::{WritePlan, plan_and_commit};
-use crate::store::directory::restriction_key;
 use crate::store::directory::{
     Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS,
     SERVICE_CIDR,
 };
+use crate::store::directory::{restriction_key, stored_ids};
 use crate::store::tenant_policy::{BUILT_IN_TENANT, enforcement_key};
-use crate::store::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS, SERVICES, put, put_record, visit};
-use crate::store::{TENANT_RANGE_GROUP, tenant_range};
+use crate::store::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS, SERVICES, put, put_record, tenant_range};
 use crate::write::joining::config_maps;
 
 /// Namespaces every cluster has.
@@ -118,6 +116,7 @@ pub(super) async fn control_plane_with(
         pod_security_floor: PodSecurityLevel::Privileged,
         service_cidr: service_cidr.into(),
         load_balancer_cidr: LOAD_BALANCER_CIDR.into(),
+        expiry: None,
         created_at,
     };
     let until = Instant::now() + deadline;
@@ -234,14 +233,7 @@ pub async fn cluster_objects(
 /// See [`BootstrapError`]. Another call continues where this one stopped.
 pub async fn publish_ca(replica: &Replica, serving_ca_pem: &str, deadline: Duration) -> Result<(), BootstrapError> {
     let view = replica.read(Consistency::Linearizable, deadline).await?;
-    let clusters = KeyPrefix::resource("", TENANT_RANGE_GROUP, "clusters");
-    let mut ids = Vec::new();
-    if let Ok(clusters) = clusters {
-        visit(&view, &clusters, |key, _| {
-            ids.push(key.parts().name.to_owned());
-            Ok(ControlFlow::Continue(()))
-        })?;
-    }
+    let ids = stored_ids(&view)?;
     let mut result = Ok(());
     for id in ids {
         let view = replica.read(Consistency::Stale, deadline).await?;

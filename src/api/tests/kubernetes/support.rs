@@ -69,6 +69,7 @@ fn cluster(id: &str, tenant: &str) -> Cluster {
         pod_security_floor: quilt_types::tenants::PodSecurityLevel::Privileged,
         service_cidr: "10.96.0.0/12".into(),
         load_balancer_cidr: "203.0.113.0/24".into(),
+        expiry: None,
         created_at: 0,
     }
 }

@@ -84,7 +84,7 @@ pub(super) fn first_key(call: &Call<'_>, view: &View, tenant: &str, key_id: &str
 }
 
 /// The records of a tenant's keys.
-pub(super) fn keys_of(view: &View, tenant: &str) -> Result<Vec<(Key, KeyRecord, Revision)>, Problem> {
+pub(crate) fn keys_of(view: &View, tenant: &str) -> Result<Vec<(Key, KeyRecord, Revision)>, Problem> {
     let mut keys = all::<KeyRecord>(view, "credentials")?;
     keys.retain(|(_, credential, _)| credential.tenant_id.as_deref() == Some(tenant));
     Ok(keys)

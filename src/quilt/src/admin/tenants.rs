@@ -1,33 +1,40 @@
-//! `/api/admin/tenants` and `/api/admin/tenants/{t}`: creates, lists, disables and deletes tenants.
+//! `/api/admin/tenants` and `/api/admin/tenants/{t}`: creates, lists and disables tenants.
 
 use quilt_api::access::authn::credential::TenantRecord;
 use quilt_api::access::authn::secret::{Secret, SecretKind, fresh_id};
-use quilt_api::http::problem::{Code, Problem};
+use quilt_api::http::problem::Problem;
 use quilt_api::store::commit::WritePlan;
-use quilt_api::store::directory::Cluster;
-use quilt_api::store::tenant_policy::{BUILT_IN_TENANT, TenantPolicy, are_budgets_enforced};
+use quilt_api::store::tenant_policy::{TenantPolicy, are_budgets_enforced};
 use quilt_api::store::tenant_range;
 use quilt_api::store::{parse_record, put_record, read_oldest_first, typed_record};
-use quilt_proto::{Compare, Key, KeyPrefix, Op, Revision};
+use quilt_proto::{Compare, Key, KeyPrefix, Revision};
 use quilt_raft::View;
-use quilt_types::tenants::{CreatedTenant, NewTenant, Tenant, TenantChange, Tenants};
+use quilt_types::tenants::{CreatedTenant, NewTenant, Tenant, TenantChange, Tenants, Usage};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::keys::{first_key, keys_of};
-use crate::Quilt;
+use super::keys::first_key;
 use crate::call::Call;
-use crate::clusters::leave_directory;
 use crate::fields::{self, clip, of_length};
 use crate::refuse;
 use crate::reply::Reply;
 
 pub(super) fn render(call: &Call<'_>, view: &View, record: TenantRecord) -> Result<Tenant, Problem> {
+    let (policy, usage) = (TenantPolicy::read(view, &record.id)?, call.api.budgets.usage(&record.id));
+    Ok(render_with(record, &policy, usage))
+}
+
+pub(crate) fn render_with(record: TenantRecord, policy: &TenantPolicy, usage: Option<Usage>) -> Tenant {
     let TenantRecord { id, name, disabled, created_at, .. } = record;
-    let policy = TenantPolicy::read(view, &id)?;
-    let (budget, usage) = (policy.budget_of(&id), call.api.budgets.usage(&id));
-    let pod_security_floor = policy.pod_security_floor.to_string();
-    Ok(Tenant { tenant_id: id, name, disabled, created_at, budget, usage, pod_security_floor })
+    let (budget, pod_security_floor) = (policy.budget_of(&id), policy.pod_security_floor.to_string());
+    Tenant { tenant_id: id, name, disabled, created_at, budget, usage, pod_security_floor }
+}
+
+/// The key of the record that reserves a name.
+pub(crate) fn name_is_free(view: &View, name: &str, hint: &str) -> Result<Key, Problem> {
+    let key = tenant_range("tenantnames", "", name)
+        .ok_or_else(|| refuse::invalid("name", "name is too long", &["1 to 128 characters"], clip(name)))?;
+    if view.get(&key)?.is_some() { Err(refuse::name_taken("tenant", name, hint)) } else { Ok(key) }
 }
 
 /// The record of a tenant, its key, and its revision.
@@ -69,14 +76,9 @@ pub(crate) async fn create(call: &Call<'_>, body: &Map<String, Value>) -> Result
     let written = call
         .write(|view| {
             let mut compares = call.operator(view)?;
-            let key = |resource: &str, name: &str| {
-                tenant_range(resource, "", name)
-                    .ok_or_else(|| refuse::invalid("name", "name is too long", &["1 to 128 characters"], clip(name)))
-            };
-            let name_key = key("tenantnames", &name)?;
-            if view.get(&name_key)?.is_some() {
-                return Err(refuse::name_taken("tenant", &name, "choose another name"));
-            }
+            let key =
+                |resource: &str, name: &str| tenant_range(resource, "", name).ok_or_else(|| refuse::internal("a key"));
+            let name_key = name_is_free(view, &name, "choose another name")?;
             let (tenant_key, credential_key) = (key("tenants", &id)?, key("credentials", secret.digest().as_str())?);
             compares.extend([&name_key, &tenant_key, &credential_key].map(Compare::absent));
             let tenant = TenantRecord { id: id.clone(), name: name.clone(), created_at, ..TenantRecord::default() };
@@ -109,38 +111,4 @@ pub(crate) async fn set(call: &Call<'_>, tenant: &str, body: &Map<String, Value>
         })
         .await?;
     Ok(Reply::ok(&written.answer))
-}
-
-pub(crate) async fn delete(quilt: &Quilt, call: &Call<'_>, tenant: &str) -> Result<Reply, Problem> {
-    let written = call
-        .write(|view| {
-            let mut compares = call.operator(view)?;
-            let (record, key, revision) = find(view, tenant)?;
-            if tenant == BUILT_IN_TENANT {
-                return Err(refuse::with(Code::BuiltIn, "the built-in tenant cannot be deleted"));
-            }
-            compares.push(Compare::at(&key, revision));
-            let mut ops = vec![Op::delete(&key)];
-            ops.extend(tenant_range("tenantnames", "", &record.name).iter().map(Op::delete));
-            ops.extend(TenantPolicy::key(tenant).iter().map(Op::delete));
-            for (key, _, revision) in keys_of(view, tenant)? {
-                compares.push(Compare::at(&key, revision));
-                ops.push(Op::delete(&key));
-            }
-            let mut clusters = Vec::new();
-            for (key, cluster, revision) in all::<Cluster>(view, "clusters")? {
-                if cluster.tenant_id == tenant {
-                    let (unchanged, leave) = leave_directory(&cluster, Compare::at(&key, revision))?;
-                    compares.extend(unchanged);
-                    ops.extend(leave);
-                    clusters.push(cluster.id);
-                }
-            }
-            Ok(WritePlan::commit(compares, ops, clusters))
-        })
-        .await?;
-    for cluster in written.answer {
-        quilt.drop_range(&cluster, call.remaining()).await;
-    }
-    Ok(Reply::success())
 }

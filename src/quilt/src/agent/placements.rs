@@ -9,10 +9,10 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{BoxStream, select_all, unfold};
 use quilt_api::http::problem::Problem;
-use quilt_api::store::{Head, NODES, PODS, StoredObject};
+use quilt_api::store::{Head, NODES, PODS, StoredObject, tenant_range};
 use quilt_api::write::delete::DeleteOptions;
 use quilt_objects::stored::node_tag;
-use quilt_proto::{Event, KeyPrefix, Record};
+use quilt_proto::{Event, KeyPrefix, Record, Revision};
 use quilt_raft::{Consistency, EventStream, Replica, View};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -82,7 +82,8 @@ async fn wait_for_change(replica: &Replica, cluster: &str, list: &Assignments) -
     let pods = replica.watch_tag(pods, node_tag(list.node.parts().name), list.revision);
     let others = list.dependencies.iter().chain([&list.node]);
     let others = others.map(|key| replica.watch(KeyPrefix::exact(key), list.revision));
-    let mut changes = select_all([pods].into_iter().chain(others).map(batches));
+    let entry = watch_entry(replica, cluster, list.revision);
+    let mut changes = select_all([pods].into_iter().chain(others).map(batches).chain(entry));
     let mut report_due: Option<Instant> = None;
     loop {
         let next = match report_due {
@@ -99,9 +100,17 @@ async fn wait_for_change(replica: &Replica, cluster: &str, list: &Assignments) -
     }
 }
 
+type Batches = BoxStream<'static, Option<Vec<std::sync::Arc<Event>>>>;
+
 /// The events of a watch, and `None` when it ends.
-pub(super) fn batches(watch: EventStream) -> BoxStream<'static, Option<Vec<std::sync::Arc<Event>>>> {
+pub(super) fn batches(watch: EventStream) -> Batches {
     unfold(watch, |mut watch| async move { Some((watch.next().await.ok().map(|batch| batch.events), watch)) }).boxed()
+}
+
+/// As [`batches`], for the cluster's entry in the directory. It has no events, and ends when the cluster is deleted.
+pub(super) fn watch_entry(replica: &Replica, cluster: &str, from: Revision) -> Option<Batches> {
+    let changes = batches(replica.watch(KeyPrefix::exact(&tenant_range("clusters", "", cluster)?), from));
+    Some(changes.map(|events| events?.iter().all(|event| event.record.is_some()).then(Vec::new)).boxed())
 }
 
 /// How a change affects the agent of a node.

@@ -23,6 +23,7 @@ mod races;
 mod refusals;
 mod shapes;
 mod tokens;
+mod undelete;
 mod work;
 mod workloads;
 

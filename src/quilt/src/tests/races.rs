@@ -42,10 +42,15 @@ fn call<'a>(api: &'a Arc<Api>, headers: &'a HeaderMap, tenant_keys: &'a Presente
 /// If a cluster is deleted after a write in it was planned, the error is the same as for a request after the deletion.
 #[tokio::test]
 async fn a_write_in_a_deleted_cluster_fails() {
+    write_in_deleted_cluster(true).await;
+    write_in_deleted_cluster(false).await;
+}
+
+/// A cluster that is deleted for good refuses even a write without compares.
+async fn write_in_deleted_cluster(now: bool) {
     let plane = Plane::start().await;
     let id = plane.cluster("c", "10.42.0.0/16", 24).await;
     let node = plane.register(&id, "n", json!({})).await;
-    plane.tenant("DELETE", &format!("/api/clusters/{id}"), Value::Null).await.expect(200);
     let mut headers = HeaderMap::new();
     for (name, value) in [("x-api-key", &plane.key), ("x-quilt-node-token", &node.token)] {
         headers.insert(name, HeaderValue::from_str(value).expect("a header"));
@@ -53,9 +58,12 @@ async fn a_write_in_a_deleted_cluster_fails() {
     let api = super::api(&plane.replica);
     let tenant_keys = PresentedKeys::for_tenant(&headers, 0);
     let call = call(&api, &headers, &tenant_keys);
+    let guards = call.agent(&plane.view().await, &id, &node.id).expect("a node").authorized().identity.guards;
+    let guards = if now { Vec::new() } else { guards };
+    plane.tenant("DELETE", &format!("/api/clusters/{id}?now={now}"), Value::Null).await.expect(200);
     let late = || {
         let key = NODES.key(&id, "", "late").expect("key");
-        Ok(WritePlan::commit(vec![], vec![put(&key, &json!({"metadata": {"name": "late"}}))], ()))
+        Ok(WritePlan::commit(guards.clone(), vec![put(&key, &json!({"metadata": {"name": "late"}}))], ()))
     };
     let refusal = async |judge: &dyn Fn(&quilt_raft::View) -> Result<WritePlan<()>, Problem>| {
         let planned = Cell::new(false);

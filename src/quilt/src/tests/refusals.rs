@@ -62,6 +62,7 @@ const CLUSTER: &[Field] = &[
     ("node_timeout_secs", "integer", false),
     ("placement_grace_secs", "integer", false),
     ("pod_toleration_secs", "integer", false),
+    ("ttl_secs", "integer", false),
 ];
 const TOKEN: &[Field] = &[("ttl_secs", "integer", false), ("max_uses", "integer", false)];
 const REPORT: &[Field] = &[
@@ -129,6 +130,8 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         case("GET", "/api/clusters".into(), Who::Tenant, &[], Value::Null),
         case("GET", own.clone(), Who::Tenant, &[], Value::Null),
         case("DELETE", own.clone(), Who::Tenant, &[], Value::Null),
+        case("GET", "/api/deleted-clusters".into(), Who::Tenant, &[], Value::Null),
+        case("POST", format!("{own}/undelete"), Who::Tenant, &KEY[..1], json!({})),
         case("POST", format!("{own}/reconcile"), Who::Tenant, &[], json!({})),
         case("GET", format!("{own}/capabilities"), Who::Tenant, &[], Value::Null),
         case("POST", format!("{own}/join-tokens"), Who::Tenant, TOKEN, json!({})),
@@ -183,6 +186,8 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         case("GET", "/api/admin/tenants".into(), Who::Operator, &[], Value::Null),
         case("PATCH", admin.clone(), Who::Operator, &[("disabled", "boolean", true)], json!({"disabled": true})),
         case("DELETE", admin.clone(), Who::Operator, &[], Value::Null),
+        case("GET", "/api/admin/deleted-tenants".into(), Who::Operator, &[], Value::Null),
+        case("POST", format!("{admin}/undelete"), Who::Operator, &KEY[..1], json!({})),
         case("GET", format!("{admin}/keys"), Who::Operator, &[], Value::Null),
         case("POST", format!("{admin}/keys"), Who::Operator, KEY, json!({})),
         case("DELETE", format!("{admin}/keys/unknown"), Who::Operator, &[], Value::Null),
@@ -192,7 +197,7 @@ fn routes(cluster: &str, node: &str, placement: &str, workload: &str, tenant: &s
         case("DELETE", format!("{admin}/budget"), Who::Operator, &[], Value::Null),
         case("PATCH", format!("{admin}/pod-security"), Who::Operator, FLOOR, json!({"floor": "baseline"})),
         case("PATCH", "/api/admin/budgets".into(), Who::Operator, ENFORCEMENT, json!({"enforced": true})),
-        case("PATCH", format!("/api/admin/clusters/{cluster}"), Who::Operator, &CLUSTER[3..], json!({})),
+        case("PATCH", format!("/api/admin/clusters/{cluster}"), Who::Operator, &CLUSTER[3..6], json!({})),
         case("GET", "/api/keys".into(), Who::Tenant, &[], Value::Null),
         case("POST", "/api/keys".into(), Who::Tenant, KEY, json!({})),
         case("DELETE", "/api/keys/unknown".into(), Who::Tenant, &[], Value::Null),

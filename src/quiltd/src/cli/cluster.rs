@@ -1,19 +1,21 @@
 //! `quiltd cluster`: a tenant's Quilt clusters, and the join tokens for their nodes.
 
+pub(super) mod deletion;
+
 use std::time::Duration;
 
 use clap::Subcommand;
 use quilt_proto::ClusterId;
 use quilt_types::Verbatim;
-use quilt_types::clusters::{self, ClusterTimeouts, Clusters, JoinToken, NewCluster, NewJoinToken};
+use quilt_types::clusters::{self, ClusterTimeouts, Clusters, DeletedClusters, JoinToken, NewCluster, NewJoinToken};
 use reqwest::Method;
 
+use self::deletion::Deletion;
 use crate::cli::client::{Connection, duration, whole_seconds};
-use crate::cli::confirm::Confirm;
 use crate::cli::find;
 use crate::cli::format::Output;
-use crate::cli::listing::cell;
-use crate::exit::Failure;
+use crate::cli::listing::{cell, timestamp};
+use crate::exit::{Failure, hinted};
 use crate::output;
 
 /// Create, list and delete Quilt clusters, and create join tokens for nodes.
@@ -37,7 +39,7 @@ pub(crate) struct Cluster {
 enum ClusterVerb {
     /// Create a cluster, with a virtual Kubernetes API of its own.
     #[command(
-        after_help = "Examples:\n  quiltd cluster create prod --pod-cidr 10.42.0.0/16 --node-cidr-prefix 24 --token-file acme.key"
+        after_help = "Examples:\n  quiltd cluster create prod --pod-cidr 10.42.0.0/16 --node-cidr-prefix 24 --token-file acme.key\n  quiltd cluster create test-17 --pod-cidr 10.42.0.0/16 --node-cidr-prefix 24 --ttl 2h"
     )]
     Create {
         /// Name of the cluster, unique within the tenant.
@@ -48,10 +50,17 @@ enum ClusterVerb {
         /// Prefix length of the part of --pod-cidr that each node gets.
         #[arg(long, value_name = "BITS")]
         node_cidr_prefix: u8,
+        /// Delete the cluster after this time, such as 2h; by default it stays.
+        #[arg(long, value_parser = duration, value_name = "DURATION")]
+        ttl: Option<Duration>,
     },
     /// List the tenant's clusters.
     #[command(after_help = "Examples:\n  quiltd cluster list --token-file acme.key\n  quiltd cluster list -o json")]
-    List,
+    List {
+        /// List the deleted ones that can be undeleted instead.
+        #[arg(long)]
+        deleted: bool,
+    },
     /// Create a join token, with which hosts join a cluster as nodes. It is shown once.
     #[command(
         after_help = "Examples:\n  quiltd cluster join-token default\n  quiltd cluster join-token prod --uses 20 --ttl 2h -o jsonpath={.join_token} > join.token"
@@ -81,16 +90,25 @@ enum ClusterVerb {
         #[arg(long, value_parser = duration, value_name = "DURATION")]
         pod_toleration: Option<Duration>,
     },
+    Export(super::restore::Export),
     /// Delete a cluster with its nodes and everything in it. Asks for confirmation.
-    #[command(after_help = "Examples:\n  quiltd cluster delete prod --token-file acme.key")]
+    #[command(
+        after_help = "Examples:\n  quiltd cluster delete prod --token-file acme.key\n  quiltd cluster delete test-17 --now --yes"
+    )]
     Delete {
         /// Name or ID of the cluster.
         cluster: String,
-        /// Print what would be deleted, and delete nothing.
-        #[arg(long)]
-        dry_run: bool,
         #[command(flatten)]
-        confirm: Confirm,
+        deletion: Deletion,
+    },
+    /// Bring back a cluster that was deleted within the last day, with everything in it and without a time to live.
+    #[command(after_help = "Examples:\n  quiltd cluster undelete prod\n  quiltd cluster undelete prod --name prod-old")]
+    Undelete {
+        /// Name or ID of the deleted cluster. Of several with one name, the last deleted is taken.
+        cluster: String,
+        /// Another name for it, if its own is in use.
+        #[arg(long, value_name = "NAME")]
+        name: Option<String>,
     },
 }
 
@@ -99,14 +117,21 @@ const CLUSTERS: &str = "/api/clusters";
 impl Cluster {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         match &self.verb {
-            ClusterVerb::Create { name, pod_cidr, node_cidr_prefix } => {
+            ClusterVerb::Create { name, pod_cidr, node_cidr_prefix, ttl } => {
                 let (name, pod_cidr) = (name.clone(), pod_cidr.clone());
                 let node_cidr_prefix = Some(i64::from(*node_cidr_prefix));
-                let body = NewCluster { name, pod_cidr, node_cidr_prefix, ..NewCluster::default() };
+                let ttl_secs = ttl.map(whole_seconds);
+                let body = NewCluster { name, pod_cidr, node_cidr_prefix, ttl_secs, ..NewCluster::default() };
                 let created: Verbatim<clusters::Cluster> = self.connection.request(&Method::POST, CLUSTERS, &body)?;
+                if ttl.is_some() && created.expires_at.is_none() {
+                    self.connection.execute(&Method::DELETE, &format!("{CLUSTERS}/{}", created.id), &())?;
+                    let failure = Failure::Refused("the replica is of an earlier release, which ignores --ttl".into());
+                    return Err(hinted(failure, "the cluster was deleted again; upgrade all replicas first"));
+                }
                 self.output.show(&created, |created| table(std::slice::from_ref(created)))
             }
-            ClusterVerb::List => {
+            ClusterVerb::List { deleted: true } => deletion::list::<DeletedClusters>(&self.connection, &self.output),
+            ClusterVerb::List { deleted: false } => {
                 self.output.show(&self.connection.get::<Verbatim<Clusters>>(CLUSTERS)?, |list| table(&list.clusters))
             }
             ClusterVerb::JoinToken { cluster, uses, ttl } => {
@@ -146,24 +171,21 @@ impl Cluster {
                     );
                 })
             }
-            ClusterVerb::Delete { cluster, dry_run, confirm } => {
-                let id = self.id(cluster)?;
-                anyhow::ensure!(
-                    !dry_run || id != ClusterId::built_in().as_str(),
-                    "the built-in cluster cannot be deleted"
-                );
-                let contents = self.count_contents(&id).map(|counts| format!(" ({counts})"));
-                // A cluster that is not readable can still be deleted.
-                let contents = if *dry_run { contents? } else { contents.unwrap_or_default() };
-                let plan = format!("delete cluster '{cluster}' and everything in it{contents}");
-                if *dry_run {
-                    output::line(&format!("would {plan}"));
-                    return Ok(());
-                }
-                confirm.ask(&format!("{plan}?"))?;
-                self.connection.execute(&Method::DELETE, &format!("{CLUSTERS}/{id}"), &())?;
-                output::note(&format!("cluster '{cluster}' deleted"));
-                Ok(())
+            ClusterVerb::Export(export) => export.run(&self.connection, &self.output),
+            ClusterVerb::Delete { cluster, deletion } => {
+                deletion.run::<DeletedClusters>(&self.connection, cluster, self.id(cluster), |id| {
+                    let is_built_in = id == ClusterId::built_in().as_str();
+                    anyhow::ensure!(!deletion.dry_run || !is_built_in, "the built-in cluster cannot be deleted");
+                    let contents = self.count_contents(id).map(|counts| format!(" ({counts})"));
+                    // A cluster that is not readable can still be deleted.
+                    let contents = if deletion.dry_run { contents? } else { contents.unwrap_or_default() };
+                    Ok(format!("delete cluster '{cluster}' and everything in it{contents}"))
+                })
+            }
+            ClusterVerb::Undelete { cluster, name } => {
+                let undeleted: Verbatim<clusters::Cluster> =
+                    deletion::undelete::<DeletedClusters, _>(&self.connection, cluster, name.clone())?;
+                self.output.show(&undeleted, |undeleted| table(std::slice::from_ref(undeleted)))
             }
         }
     }
@@ -190,8 +212,13 @@ impl Cluster {
 }
 
 fn table(clusters: &[clusters::Cluster]) {
-    let row = |clusters::Cluster { id, name, pod_cidr, node_cidr_prefix, .. }: &clusters::Cluster| {
-        vec![id.clone(), name.clone(), pod_cidr.clone(), node_cidr_prefix.to_string()]
+    let has_expiry = clusters.iter().any(|cluster| cluster.expires_at.is_some());
+    let row = |clusters::Cluster { id, name, pod_cidr, node_cidr_prefix, expires_at, .. }: &clusters::Cluster| {
+        let mut row = vec![id.clone(), name.clone(), pod_cidr.clone(), node_cidr_prefix.to_string()];
+        row.extend(has_expiry.then(|| cell(expires_at.and_then(timestamp))));
+        row
     };
-    output::table(&["CLUSTER", "NAME", "POD CIDR", "NODE PREFIX"], &clusters.iter().map(row).collect::<Vec<_>>());
+    let mut header = vec!["CLUSTER", "NAME", "POD CIDR", "NODE PREFIX"];
+    header.extend(has_expiry.then_some("EXPIRES"));
+    output::table(&header, &clusters.iter().map(row).collect::<Vec<_>>());
 }

@@ -9,13 +9,14 @@ use quilt_api::store::tenant_policy::BUILT_IN_TENANT;
 use quilt_types::Verbatim;
 use quilt_types::keys::{self, CreatedKey, Key, Keys, Role};
 use quilt_types::tenants::{
-    CreatedTenant, NewTenant, NewToken, PodSecurityFloor, PodSecurityLevel, TenantChange, Tenants, Token,
+    self, CreatedTenant, DeletedTenants, NewTenant, NewToken, PodSecurityFloor, PodSecurityLevel, TenantChange,
+    Tenants, Token,
 };
 use reqwest::Method;
 
 use self::budget::BudgetVerb;
 use crate::cli::client::{Connection, duration, whole_seconds};
-use crate::cli::confirm::Confirm;
+use crate::cli::cluster::deletion::{self, Deletion};
 use crate::cli::format::Output;
 use crate::cli::listing::{cell, timestamp};
 use crate::exit::{Failure, hinted};
@@ -50,7 +51,11 @@ enum TenantVerb {
     },
     /// List tenants, with what each uses of its budget.
     #[command(after_help = "Examples:\n  quiltd tenant list\n  quiltd tenant list -o json")]
-    List,
+    List {
+        /// List the deleted ones that can be undeleted instead.
+        #[arg(long)]
+        deleted: bool,
+    },
     /// Create another API key for a tenant, which may do less than the first one.
     ///
     /// The key is shown once. Without TENANT it is for the tenant whose own key is used.
@@ -129,15 +134,21 @@ enum TenantVerb {
         tenant: String,
     },
     /// Delete a tenant with its keys, its clusters and everything in them. Asks for confirmation.
-    #[command(after_help = "Examples:\n  quiltd tenant delete acme\n  quiltd tenant delete acme --yes")]
+    #[command(after_help = "Examples:\n  quiltd tenant delete acme\n  quiltd tenant delete acme --now --yes")]
     Delete {
         /// Name or ID of the tenant.
         tenant: String,
-        /// Print what would be deleted, and delete nothing.
-        #[arg(long)]
-        dry_run: bool,
         #[command(flatten)]
-        confirm: Confirm,
+        deletion: Deletion,
+    },
+    /// Bring back a tenant that was deleted within the last day, with its keys, its budget and its clusters.
+    #[command(after_help = "Examples:\n  quiltd tenant undelete acme\n  quiltd tenant undelete acme --name acme-old")]
+    Undelete {
+        /// Name or ID of the deleted tenant. Of several with one name, the last deleted is taken.
+        tenant: String,
+        /// Another name for it, if its own is in use.
+        #[arg(long, value_name = "NAME")]
+        name: Option<String>,
     },
 }
 
@@ -183,16 +194,13 @@ impl Tenant {
                     output::table(&["TENANT", "NAME", "API KEY (shown once)"], &[row]);
                 })
             }
-            TenantVerb::List => self.output.show(&connection.get::<Verbatim<Tenants>>(TENANTS)?, |list| {
-                let rows = list.tenants.iter().map(|tenant| {
-                    let state = if tenant.disabled { "disabled" } else { "active" };
-                    let row = [tenant.tenant_id.clone(), tenant.name.clone(), state.to_owned()];
-                    row.into_iter().chain(budget::usage_cells(tenant)).collect()
-                });
-                let header = [&["TENANT", "NAME", "STATE"][..], &budget::USAGE_COLUMNS].concat();
-                output::table(&header, &rows.collect::<Vec<_>>());
-                budget::warn(&list.tenants, list.budgets_enforced);
-            }),
+            TenantVerb::List { deleted: true } => deletion::list::<DeletedTenants>(connection, &self.output),
+            TenantVerb::List { deleted: false } => {
+                self.output.show(&connection.get::<Verbatim<Tenants>>(TENANTS)?, |list| {
+                    table(&list.tenants);
+                    budget::warn(&list.tenants, list.budgets_enforced);
+                })
+            }
             TenantVerb::Key { tenant, new } => {
                 let created: Verbatim<CreatedKey> =
                     connection.request(&Method::POST, &self.keys(tenant.as_deref())?, &new.body())?;
@@ -238,18 +246,19 @@ impl Tenant {
             TenantVerb::Enable { tenant } => {
                 self.change(tenant, &TenantChange { disabled: false }, "enabled: its keys and tokens are accepted")
             }
-            TenantVerb::Delete { tenant, dry_run, confirm } => {
-                let id = self.id(tenant)?;
-                anyhow::ensure!(!dry_run || id != BUILT_IN_TENANT, "the built-in tenant cannot be deleted");
-                let plan = format!("delete tenant '{tenant}', its keys and all that it owns{}", self.count_owned(&id)?);
-                if *dry_run {
-                    output::line(&format!("would {plan}"));
-                    return Ok(());
-                }
-                confirm.ask(&format!("{plan}?"))?;
-                connection.execute(&Method::DELETE, &format!("{TENANTS}/{id}"), &())?;
-                output::note(&format!("tenant '{tenant}' deleted"));
-                Ok(())
+            TenantVerb::Delete { tenant, deletion } => {
+                deletion.run::<DeletedTenants>(connection, tenant, self.id(tenant), |id| {
+                    anyhow::ensure!(
+                        !deletion.dry_run || id != BUILT_IN_TENANT,
+                        "the built-in tenant cannot be deleted"
+                    );
+                    Ok(format!("delete tenant '{tenant}', its keys and all that it owns{}", self.count_owned(id)?))
+                })
+            }
+            TenantVerb::Undelete { tenant, name } => {
+                let undeleted: Verbatim<tenants::Tenant> =
+                    deletion::undelete::<DeletedTenants, _>(connection, tenant, name.clone())?;
+                self.output.show(&undeleted, |undeleted| table(std::slice::from_ref(undeleted)))
             }
         }
     }
@@ -281,13 +290,23 @@ impl Tenant {
     }
 }
 
-const TENANTS: &str = "/api/admin/tenants";
+pub(super) const TENANTS: &str = "/api/admin/tenants";
 
 /// IDs come before names, so that no tenant can pose as another by taking its ID as a name.
-fn find<'a>(Tenants { tenants, .. }: &'a Tenants, word: &str) -> anyhow::Result<&'a quilt_types::tenants::Tenant> {
+pub(super) fn find<'a>(Tenants { tenants, .. }: &'a Tenants, word: &str) -> anyhow::Result<&'a tenants::Tenant> {
     let by_id = tenants.iter().find(|tenant| tenant.tenant_id == word);
     let found = by_id.or_else(|| tenants.iter().find(|tenant| tenant.name == word));
     found.ok_or_else(|| hinted(Failure::NotFound(format!("tenant '{word}' not found")), "see quiltd tenant list"))
+}
+
+fn table(tenants: &[tenants::Tenant]) {
+    let rows = tenants.iter().map(|tenant| {
+        let state = if tenant.disabled { "disabled" } else { "active" };
+        let row = [tenant.tenant_id.clone(), tenant.name.clone(), state.to_owned()];
+        row.into_iter().chain(budget::usage_cells(tenant)).collect()
+    });
+    let header = [&["TENANT", "NAME", "STATE"][..], &budget::USAGE_COLUMNS].concat();
+    output::table(&header, &rows.collect::<Vec<_>>());
 }
 
 fn key_row(key: &Key) -> Vec<String> {

@@ -39,6 +39,7 @@ const IN_TENANT_RANGE: &[(&str, &str, Sealed)] = &[
 const IN_CLUSTER: &[(&str, &str, Sealed)] = &[
     (INTERNAL_GROUP, SIGNING_KEYS, NAMED_KEY),
     (INTERNAL_GROUP, AUTHORITIES, CLIENT_AUTHORITY),
+    (INTERNAL_GROUP, "restores", NAMED_KEY),
     ("", "secrets", Sealed::Secret),
 ];
 
@@ -48,9 +49,9 @@ impl Roster {
     /// # Errors
     /// The first one. The other clusters are still done, and another call does the rest.
     pub async fn reseal_all(&self, root: &RootKey) -> Result<usize, RosterError> {
-        let clusters = directory::all(&self.replica.read(Consistency::Linearizable, self.deadline).await?)?;
+        let clusters = directory::stored_ids(&self.replica.read(Consistency::Linearizable, self.deadline).await?)?;
         let mut ranges = vec![(String::new(), IN_TENANT_RANGE)];
-        ranges.extend(clusters.into_iter().map(|cluster| (cluster.id, IN_CLUSTER)));
+        ranges.extend(clusters.into_iter().map(|cluster| (cluster, IN_CLUSTER)));
         let mut total = Ok(0);
         for (cluster, resources) in ranges {
             for &(group, resource, sealed) in resources {

@@ -259,9 +259,11 @@ impl Watcher {
                 return Err(Status::too_old(self.source.position().get(), floor.get()).into());
             }
             Wakeup::Changes(Err(WatchError::Storage(why))) => return Err(Problem::internal(&why)),
-            Wakeup::Refused(refusal) => return Err(refusal),
+            Wakeup::Refused(refusal) if refusal.code() != 404 => return Err(refusal),
             // The cluster was deleted, or the replica stops. The client learns which by its next request.
-            Wakeup::Changes(Err(WatchError::Dropped | WatchError::Stopped)) => self.state = StreamState::Ended,
+            Wakeup::Refused(_) | Wakeup::Changes(Err(WatchError::Dropped | WatchError::Stopped)) => {
+                self.state = StreamState::Ended;
+            }
             Wakeup::Redefined(revision) => Box::pin(self.renew_kind(revision)).await,
             Wakeup::Timer => {
                 let now = Instant::now();

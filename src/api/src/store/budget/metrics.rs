@@ -12,7 +12,7 @@ use quilt_objects::registry::registry;
 use quilt_proto::Key;
 
 use super::Budgets;
-use super::ledger::{Amounts, Ledger};
+use super::ledger::{Amounts, ClusterAccount, Ledger};
 use super::rules::Limit;
 use crate::http::request_labels::OTHER_RESOURCE;
 
@@ -57,7 +57,10 @@ impl Budgets {
 
     fn register_objects(&self, registry: &mut Registry) {
         let objects = Family::<_, Gauge>::default();
-        for (resource, count) in self.ledger.lock().clusters.values().flat_map(|cluster| &cluster.objects) {
+        let is_listed = |cluster: &&ClusterAccount| cluster.tenant.is_some();
+        for (resource, count) in
+            self.ledger.lock().clusters.values().filter(is_listed).flat_map(|cluster| &cluster.objects)
+        {
             objects.get_or_create(&[("resource", *resource)]).inc_by(*count);
         }
         registry.register("apiserver_storage_objects", "Stored objects of all clusters", objects);

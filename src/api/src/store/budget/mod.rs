@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use self::demand::{Demand, Puts};
 use self::ledger::{Amounts, Ledger};
 use self::rules::Limit;
+use crate::store::tenant_range;
 
 /// The least time between two lines in the log about one tenant.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
@@ -69,6 +70,11 @@ impl Budgets {
         self.is_counted.borrow().then_some(usage)
     }
 
+    /// The size of a cluster with its history, also after it has left the directory. Too low while the state is being counted.
+    pub fn cluster_bytes(&self, cluster: &str) -> i64 {
+        self.ledger.lock().clusters.get(cluster).map_or(0, |account| account.used.bytes())
+    }
+
     fn admit_at(
         &self,
         txn: &Txn,
@@ -78,6 +84,10 @@ impl Budgets {
         let puts = Puts::of(txn);
         let mut ledger = self.ledger.lock();
         let Some(tenant) = puts.tenant(&ledger).filter(|_| ledger.is_enforced) else { return Ok(None) };
+        // The operator creates or undeletes this tenant. Its budget comes in the same transaction.
+        if ledger.tenant(&tenant).name.is_none() && writes_tenant(txn, &tenant) {
+            return Ok(None);
+        }
         let adopted = puts.adopted(&ledger);
         let mut amounts = puts.estimate();
         amounts += adopted;
@@ -102,6 +112,10 @@ impl Budgets {
         ledger.tenant(&tenant).in_flight += amounts;
         Ok(Some(Box::new(InFlight { ledger: Arc::clone(&self.ledger), tenant, amounts })))
     }
+}
+
+fn writes_tenant(txn: &Txn, tenant: &str) -> bool {
+    tenant_range("tenants", "", tenant).is_some_and(|key| txn.ops.iter().any(|op| op.key() == &**key.bytes()))
 }
 
 impl Meter for Budgets {

@@ -156,6 +156,7 @@ mod tests {
             pod_security_floor: quilt_types::tenants::PodSecurityLevel::Privileged,
             service_cidr: "10.96.0.0/12".into(),
             load_balancer_cidr: "203.0.113.0/24".into(),
+            expiry: None,
             created_at: 0,
         };
         let allowed = [allow("10.42.0.0/16"), allow("10.0.0.5")];

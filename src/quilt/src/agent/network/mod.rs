@@ -18,13 +18,14 @@ use futures::StreamExt;
 use futures::stream::select_all;
 use quilt_api::http::problem::Problem;
 use quilt_api::store::NETWORK_POLICIES;
+use quilt_api::store::directory;
 use quilt_api::store::index::Index;
 use quilt_raft::{Consistency, Limit, Replica, View};
 use tokio::time::Instant;
 
 pub(crate) use self::index::Network;
 use self::index::{Answer, Changes};
-use super::placements::batches;
+use super::placements::{batches, watch_entry};
 use crate::Quilt;
 use crate::call::{Agent, Call};
 use crate::reply::Reply;
@@ -109,8 +110,9 @@ async fn wait_for_change(quilt: &Quilt, replica: &Replica, cluster: &str, change
 /// Updates the index with every change of its records. Returns when that fails.
 async fn follow(quilt: &Quilt, replica: &Replica, cluster: &str) -> Option<()> {
     let mut view = replica.read(Consistency::Stale, VIEW_TIMEOUT).await.ok()?;
+    directory::find(&view, cluster).ok()??;
     let watches = Network::prefixes(cluster).into_iter().map(|prefix| batches(replica.watch(prefix, view.revision())));
-    let mut changes = select_all(watches);
+    let mut changes = select_all(watches.chain(watch_entry(replica, cluster, view.revision())));
     loop {
         with_index(quilt, view, cluster.to_owned(), |_| ()).await.ok()?;
         changes.next().await??;

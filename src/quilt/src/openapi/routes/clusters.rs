@@ -2,11 +2,21 @@
 
 use quilt_api::access::authn::Role;
 use quilt_api::http::problem::Code;
-use quilt_types::clusters::{Capabilities, Cluster, Clusters, JoinToken, NewCluster, NewJoinToken};
+use quilt_types::clusters::{
+    Capabilities, Cluster, Clusters, DeletedClusters, JoinToken, NewCluster, NewJoinToken, Undelete,
+};
+use serde_json::json;
 
 use super::Group;
-use crate::openapi::operation::{Path, action, delete, get, post};
+use crate::openapi::operation::{Parameter, Path, action, delete, get, post};
 use crate::path::Route;
+
+pub(super) const NOW: Parameter = Parameter {
+    name: "now",
+    about: "Delete it for good, also if it is deleted already. Otherwise it can be undeleted for a day.",
+    is_required: false,
+    schema: || json!({"type": "boolean", "default": false}),
+};
 
 pub(super) static GROUP: Group = Group {
     name: "clusters",
@@ -29,9 +39,26 @@ pub(super) static GROUP: Group = Group {
             operations: &[
                 get::<Cluster>("getCluster", "Get a cluster"),
                 delete("deleteCluster", "Delete a cluster with everything in it")
+                    .query(&[NOW])
                     .needs(Role::Owner)
                     .refuses(&[Code::BuiltIn]),
             ],
+        },
+        Path {
+            template: "/api/deleted-clusters",
+            route: |_| Route::DeletedClusters,
+            operations: &[get::<DeletedClusters>(
+                "listDeletedClusters",
+                "List the clusters that can be undeleted, the last deleted first",
+            )],
+        },
+        Path {
+            template: "/api/clusters/{cluster}/undelete",
+            route: |[id, ..]| Route::UndeleteCluster { id },
+            operations: &[post::<Undelete>("undeleteCluster", "Bring a deleted cluster back, without a time to live")
+                .answers::<Cluster>(200)
+                .needs(Role::Owner)
+                .refuses(&[Code::NameTaken])],
         },
         Path {
             template: "/api/clusters/{cluster}/capabilities",

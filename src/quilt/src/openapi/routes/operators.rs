@@ -1,13 +1,15 @@
 //! Routes for operators: tenants, their credentials and budgets, and settings of clusters.
 
 use quilt_api::http::problem::Code;
-use quilt_types::clusters::{Cluster, ClusterTimeouts};
+use quilt_types::clusters::{Cluster, ClusterTimeouts, Undelete};
 use quilt_types::keys::{CreatedKey, Keys, NewKey, TokenKey, TokenKeys};
 use quilt_types::tenants::{
-    Budget, CreatedTenant, Enforcement, NewTenant, NewToken, PodSecurityFloor, Tenant, TenantChange, Tenants, Token,
+    Budget, CreatedTenant, DeletedTenants, Enforcement, NewTenant, NewToken, PodSecurityFloor, Tenant, TenantChange,
+    Tenants, Token,
 };
 
 use super::Group;
+use super::clusters::NOW;
 use crate::openapi::operation::{Path, action, delete, get, patch, post};
 use crate::path::Route;
 
@@ -31,8 +33,25 @@ pub(super) static GROUP: Group = Group {
             operations: &[
                 patch::<TenantChange>("setTenant", "Disable or enable all credentials of a tenant")
                     .answers::<Tenant>(200),
-                delete("deleteTenant", "Delete a tenant with its keys and clusters").refuses(&[Code::BuiltIn]),
+                delete("deleteTenant", "Delete a tenant with its keys and clusters")
+                    .query(&[NOW])
+                    .refuses(&[Code::BuiltIn]),
             ],
+        },
+        Path {
+            template: "/api/admin/deleted-tenants",
+            route: |_| Route::DeletedTenants,
+            operations: &[get::<DeletedTenants>(
+                "listDeletedTenants",
+                "List the tenants that can be undeleted, the last deleted first",
+            )],
+        },
+        Path {
+            template: "/api/admin/tenants/{tenant}/undelete",
+            route: |[tenant, ..]| Route::UndeleteTenant { tenant },
+            operations: &[post::<Undelete>("undeleteTenant", "Bring a deleted tenant back with its keys and clusters")
+                .answers::<Tenant>(200)
+                .refuses(&[Code::NameTaken])],
         },
         Path {
             template: "/api/admin/tenants/{tenant}/keys",

@@ -73,6 +73,7 @@ fn roles_are_as_documented() {
             "DELETE /api/keys/{key}",
             "GET /api/keys",
             "POST /api/clusters",
+            "POST /api/clusters/{cluster}/undelete",
             "POST /api/keys",
         ]
     );
