@@ -46,7 +46,11 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             return Ok(plan);
         }
     }
-    plan.more |= !plan.writes.is_empty();
+    if !plan.writes.is_empty() {
+        // A restore can stop the deletion.
+        plan.rely_on(key, object.revision);
+        plan.more = true;
+    }
     let reported = condition::get(&definition.outline, "Terminating");
     if reported.is_none_or(|reported| place::text_or_empty(reported, &["reason"]) != IN_PROGRESS.1)
         && let Some(mut loaded) = view.load_if_current(object)?

@@ -9,7 +9,7 @@ use quilt_objects::kind::api_version;
 use quilt_objects::place;
 use quilt_objects::registry::registry;
 use quilt_objects::stored::StoredObject;
-use quilt_proto::Key;
+use quilt_proto::{Key, Revision};
 use serde_json::Value;
 
 use crate::definition::Definition;
@@ -22,6 +22,8 @@ const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 /// Most namespaces that are searched for an owner that is not in its dependent's namespace.
 const NAMESPACES_MAX: usize = 100;
+/// Most owners of one object whose versions a plan requires: a transaction has a limited number of compares.
+const GUARDED_OWNERS_MAX: usize = 8;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -127,6 +129,8 @@ struct Owners<'a> {
     waiting: Vec<&'a Owner>,
     /// Those that do not exist.
     missing: Vec<&'a Owner>,
+    /// The revisions of the waiting and the absent ones. A restore can bring them back with their uids.
+    versions: Vec<(Key, Revision)>,
 }
 
 /// Deletes an object without remaining owners. Removes references to missing owners from one that still has an owner.
@@ -141,6 +145,7 @@ pub(super) fn follow_owners(
         return Ok(());
     }
     let Some(mut loaded) = view.load_if_current(object)? else { return Ok(()) };
+    plan.relies_on.extend(owners.versions.iter().take(GUARDED_OWNERS_MAX).cloned());
     if owners.exists {
         let useless: Vec<&str> = owners.missing.iter().chain(&owners.waiting).map(|owner| owner.uid.as_str()).collect();
         remove_owners(&mut loaded.value, |reference| useless.contains(&place::text_or_empty(reference, &["uid"])));
@@ -179,8 +184,11 @@ fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Resu
             continue;
         }
         // From the whole state: most kinds are not cached.
-        let found =
-            view.load(&key)?.filter(|found| place::text_or_empty(&found.value, &["metadata", "uid"]) == owner.uid);
+        let found = view.load(&key)?;
+        if found.is_none() {
+            owners.versions.push((key.clone(), Revision::ZERO));
+        }
+        let found = found.filter(|found| place::text_or_empty(&found.value, &["metadata", "uid"]) == owner.uid);
         let Some(found) = found else {
             if was_served(view, object, &key) {
                 owners.missing.push(owner);
@@ -193,6 +201,7 @@ fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Resu
         let finalizers = place::items(&found.value, &["metadata", "finalizers"]);
         if terminating && finalizers.iter().any(|held| held.as_str() == Some(FOREGROUND)) {
             owners.waiting.push(owner);
+            owners.versions.push((key, found.revision));
         } else {
             owners.exists = true;
         }

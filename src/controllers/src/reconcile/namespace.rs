@@ -45,6 +45,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
     }
     if !plan.writes.is_empty() {
+        // A restore can stop the deletion.
+        plan.rely_on(key, namespace.revision);
         // What remains is counted once all of it is being deleted.
         plan.more = true;
         return Ok(plan);

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::definition::{define, definition_key, names};
 use super::{condition, deployment};
 use crate::definition::FINALIZER;
+use crate::reconcile::Controller;
 use crate::world::World;
 
 fn widget(name: &str) -> Key {
@@ -219,4 +220,34 @@ fn only_established_definitions_delete_objects() {
     world.settle();
     assert_eq!(condition(&world, &loser, "Terminating"), ("False".into(), "NeverEstablished".into()));
     assert_eq!(world.get(&loser).expect("held")["metadata"]["finalizers"], json!(["example.com/hold"]));
+}
+
+/// A restore brings an owner, a namespace or a definition back with its uid. Deletions that were planned before then fail.
+#[test]
+fn a_restore_stops_planned_deletions() {
+    let (namespace, definition) =
+        (World::key("", "namespaces", "", "default"), definition_key("widgets", "example.com"));
+    let cases = [
+        (Controller::Garbage, widget("a"), config_map("owned"), None),
+        (Controller::Garbage, widget("a"), config_map("owned"), Some("foregroundDeletion")),
+        (Controller::Namespace, namespace.clone(), namespace.clone(), Some("example.com/hold")),
+        (Controller::CustomObjects, definition.clone(), definition, Some("example.com/hold")),
+    ];
+    for (controller, deleted, reconciled, finalizer) in cases {
+        let mut world = with_widgets();
+        world.put(&namespace, json!({"status": {"phase": "Terminating"}}));
+        world.put(&widget("a"), json!({}));
+        world.put(&config_map("owned"), owned_by_widget("a"));
+        let before = world.get(&deleted).expect("present");
+        match finalizer {
+            Some(finalizer) => delete(&mut world, &deleted, &[finalizer]),
+            None => world.delete(&deleted),
+        }
+        let mut plan = world.plan(controller, &reconciled);
+        // Only the first plan of a deletion reports its progress.
+        plan.writes.retain(|write| *write.key() != deleted);
+        assert!(!plan.writes.is_empty(), "{controller:?}");
+        world.put(&deleted, before);
+        assert!(!world.commit(&plan), "{controller:?}: {plan}");
+    }
 }
