@@ -108,6 +108,8 @@ pub struct Api {
     pub(super) metric_sources: RwLock<Vec<MetricSource>>,
     /// Open connections to Pods, by tenant.
     pub(crate) streams: Arc<Watches>,
+    /// Large restores and exports in progress: by tenant, and all of them under the empty name.
+    pub(crate) large_restores: Arc<Watches>,
     draining: watch::Sender<bool>,
 }
 
@@ -146,6 +148,7 @@ impl Api {
             health: HealthMetrics::default(),
             metric_sources: RwLock::default(),
             streams: Arc::default(),
+            large_restores: Arc::default(),
             draining: watch::Sender::new(false),
         })
     }

@@ -10,6 +10,7 @@ pub mod bootstrap;
 pub(crate) mod certificates;
 pub mod conversion;
 pub mod create;
+pub mod definitions;
 pub mod delete;
 pub(crate) mod delete_options;
 pub mod endpoints;

@@ -3,7 +3,6 @@
 //! Parsing and planning a manifest may take long, so it happens where it delays no other request.
 
 mod apply;
-mod definitions;
 mod document;
 mod export;
 mod held;

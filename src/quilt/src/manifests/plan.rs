@@ -23,7 +23,7 @@ use quilt_api::write::field_changes::{changes, only_renames_string_data};
 use quilt_api::write::field_manager::FieldManager;
 use quilt_api::write::metadata;
 use quilt_api::write::webhook;
-use quilt_api::write::{Attempts, ObjectWrite, object_key};
+use quilt_api::write::{Attempts, ObjectWrite, definitions, object_key};
 use quilt_objects::apply::Force;
 use quilt_objects::kind::{Kind, split_api_version};
 use quilt_objects::manifest::Document;
@@ -36,7 +36,6 @@ use quilt_types::manifests::Action;
 use quilt_types::service::ErrorDetails;
 use serde_json::Value;
 
-use super::definitions;
 use super::document::{built_in, decode, effects, missing_name, missing_type, rank, subject, unknown_kind};
 use super::held::{self, Worth};
 use super::issue::{Issue, Subject};
@@ -320,7 +319,7 @@ impl Planner<'_> {
         };
         if kind.group == cluster_kinds::GROUP
             && kind.plural == cluster_kinds::RESOURCE
-            && definitions::establish(self.api, &self.view, &self.authorized.cluster.id, &mut change.answer)?
+            && definitions::establish(&self.api.store, &self.view, &self.authorized.cluster.id, &mut change.answer)?
         {
             let put = records::put(&self.api.store, &kind, key, &change.answer)?;
             match change.ops.first_mut() {

@@ -18,7 +18,7 @@ const LEASE_BYTES_MAX: i64 = 2 << 10;
 /// The reason of the Events with which controllers report a refusal.
 const REPORT_REASON: &[u8] = br#""reason":"BudgetExceeded""#;
 /// Internal records that keep the answer to the request whose transaction writes them.
-const RECEIPTS: [&str; 2] = ["idempotency", "applies"];
+const RECEIPTS: [&str; 3] = ["idempotency", "applies", "restores"];
 /// Internal records without which a cluster cannot issue credentials. A tenant cannot multiply them.
 const SIGNING_KEYS: [&str; 4] = ["issuers", "signingkeys", "clientissuers", "clientauthorities"];
 

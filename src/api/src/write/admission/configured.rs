@@ -46,7 +46,7 @@ fn marker(cluster: &str) -> Option<Key> {
 
 /// For the transaction that creates or updates a configuration. A deletion needs none, since refusals are confirmed on
 /// the latest state.
-pub(super) fn mark_change(cluster: &str) -> Option<Op> {
+pub(crate) fn mark_change(cluster: &str) -> Option<Op> {
     marker(cluster).map(|key| Op::put(&key, "{}"))
 }
 

@@ -1,14 +1,10 @@
-//! Definitions of custom resources in a manifest.
+//! Definitions of custom resources in a manifest or a restore.
 //!
 //! A controller establishes new definitions, but only after they are committed. For objects of the new kind to be in the
-//! same transaction, the manifest establishes its definitions itself, as far as their names are free.
+//! same transaction, its plan establishes its definitions itself, as far as their names are free.
 
 use std::collections::BTreeSet;
 
-use quilt_api::Api;
-use quilt_api::http::problem::Problem;
-use quilt_api::store::cluster_kinds::{GROUP, RESOURCE};
-use quilt_api::write::metadata;
 use quilt_objects::custom::{ca_bundle, establish};
 use quilt_objects::registry::registry;
 use quilt_objects::well_known::INTERNAL_GROUP;
@@ -18,14 +14,19 @@ use quilt_raft::{Feature, View};
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::http::problem::Problem;
+use crate::store::Store;
+use crate::store::cluster_kinds::{GROUP, RESOURCE};
+use crate::write::metadata;
+
 /// Establishes a definition that is about to be stored. Returns false if nothing changes, or if a controller has to
 /// decide about its names.
-pub(super) fn establish(api: &Api, view: &View, cluster: &str, definition: &mut Value) -> Result<bool, Problem> {
+pub fn establish(store: &Store, view: &View, cluster: &str, definition: &mut Value) -> Result<bool, Problem> {
     let group = place::text_or_empty(definition, &["spec", "group"]);
     let is_decided = condition::get(definition, "Established").is_some() || metadata::is_deleting(definition);
     let is_own_group = group == INTERNAL_GROUP || registry().kinds().iter().any(|kind| kind.group == group);
     let has_valid_webhook = ca_bundle::is_valid(definition);
-    if is_decided || is_own_group || !has_valid_webhook || !api.replica.is_active(Feature::CustomResources) {
+    if is_decided || is_own_group || !has_valid_webhook || !store.replica.is_active(Feature::CustomResources) {
         return Ok(false);
     }
     let own = place::text_or_empty(definition, &["metadata", "name"]);
@@ -43,7 +44,7 @@ pub(super) fn establish(api: &Api, view: &View, cluster: &str, definition: &mut 
             return Ok(false);
         }
     }
-    establish::establish(definition, &api.store.now());
+    establish::establish(definition, &store.now());
     Ok(true)
 }
 

@@ -1,0 +1,235 @@
+//! What of an object does not come back as it was, because it belongs to the cluster as it is now.
+
+use std::net::Ipv4Addr;
+
+use quilt_objects::kind::Kind;
+use quilt_objects::volumes::{BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE};
+use quilt_objects::well_known::{APPLICATION, PREFIX, UPDATED_AT};
+use quilt_objects::{condition, phase, place};
+use quilt_proto::Key;
+use quilt_raft::View;
+use serde_json::Value;
+
+use super::rules::{self, CLAIMS, JOBS, NAMESPACES, PODS, SERVICES, UID, VOLUMES, resource_of};
+use crate::access::authn::token::internal;
+use crate::access::authz::GROUP as RBAC;
+use crate::http::problem::Problem;
+use crate::store::cidr::Ipv4Block;
+use crate::store::directory::Cluster;
+use crate::store::record;
+use crate::write::metadata;
+
+/// Annotations of a claim or a volume that record its binding.
+const BINDING: [&str; 5] = [
+    BIND_COMPLETED,
+    BOUND_BY_CONTROLLER,
+    SELECTED_NODE,
+    "volume.kubernetes.io/storage-provisioner",
+    "volume.beta.kubernetes.io/storage-provisioner",
+];
+/// Annotations with which the control plane counts and dates changes.
+const COUNTERS: [&str; 3] =
+    ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation", UPDATED_AT];
+const OWN_METADATA: [&str; 6] =
+    ["creationTimestamp", "finalizers", "generation", "managedFields", "resourceVersion", "uid"];
+
+pub(super) fn has_status(kind: &Kind) -> bool {
+    kind.subresource("status").is_some()
+}
+
+/// What users have written of an object.
+pub(super) fn content(kind: &Kind, object: &Value) -> Value {
+    let mut content = object.clone();
+    if has_status(kind) {
+        place::remove(&mut content, &["status"]);
+    }
+    for field in OWN_METADATA {
+        place::remove(&mut content, &["metadata", field]);
+    }
+    keep_annotations(&mut content, &Value::Null, &COUNTERS);
+    content
+}
+
+fn keep_annotations(object: &mut Value, current: &Value, names: &[&str]) {
+    for name in names {
+        place::keep(object, current, &["metadata", "annotations", name]);
+    }
+    if place::map(object, &["metadata", "annotations"]).is_some_and(serde_json::Map::is_empty) {
+        place::remove(object, &["metadata", "annotations"]);
+    }
+}
+
+/// Takes from the current version what controllers have decided since.
+pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
+    let has_address =
+        |service: &Value| place::text_or_empty(service, &["spec", "clusterIP"]).parse::<Ipv4Addr>().is_ok();
+    let kept: &[&[&str]] = match resource_of(key) {
+        NAMESPACES => &[&["spec"]],
+        SERVICES if has_address(object) && has_address(current) => &[&["spec", "clusterIP"], &["spec", "clusterIPs"]],
+        CLAIMS => &[&["spec", "volumeName"], &["spec", "storageClassName"]],
+        // With an earlier policy it might be deleted at once.
+        VOLUMES if place::text(current, &["status", "phase"]) == Some("Released") => {
+            &[&["spec", "claimRef"], &["spec", "persistentVolumeReclaimPolicy"]]
+        }
+        VOLUMES => &[&["spec", "claimRef"]],
+        PODS => {
+            keep_placement(object, current);
+            &[&["spec", "nodeName"], &["spec", "schedulingGates"]]
+        }
+        (RBAC, _) if place::get(object, &["aggregationRule"]).is_some() => &[&["rules"]],
+        _ => &[],
+    };
+    for path in kept {
+        place::keep(object, current, path);
+    }
+    for field in ["finalizers", "resourceVersion", "uid"] {
+        place::keep(object, current, &["metadata", field]);
+    }
+    keep_annotations(object, current, &BINDING);
+    keep_annotations(object, current, &COUNTERS);
+}
+
+fn keep_placement(pod: &mut Value, current: &Value) {
+    for part in ["labels", "annotations"] {
+        let names = [&*pod, current].into_iter().filter_map(|pod| place::map(pod, &["metadata", part])).flatten();
+        let names = names.map(|(name, _)| name.clone()).filter(|name| name.starts_with(PREFIX) && name != APPLICATION);
+        for name in Vec::from_iter(names) {
+            place::keep(pod, current, &["metadata", part, &name]);
+        }
+    }
+    for field in ["ephemeralContainers", "priority", "preemptionPolicy"] {
+        place::keep(pod, current, &["spec", field]);
+    }
+}
+
+/// Why an object that is gone is not created again.
+pub(super) fn reason_to_skip(key: &Key, object: &Value, is_absent: bool) -> Option<&'static str> {
+    match resource_of(key) {
+        PODS if phase::terminal(place::text_or_empty(object, &["status", "phase"])).is_some() => {
+            Some("it had ended, and would run again")
+        }
+        VOLUMES if is_absent && goes_with_claim(object) => Some("its storage is deleted with its claim"),
+        _ => None,
+    }
+}
+
+fn goes_with_claim(volume: &Value) -> bool {
+    rules::is_provisioned(volume) && place::text(volume, &["spec", "persistentVolumeReclaimPolicy"]) == Some("Delete")
+}
+
+/// Prepares an object for its creation, in place of `current` if there is one. Only a status that it keeps is left in it, and only
+/// a uid that it may have again. Returns a note for the plan.
+pub(super) fn to_new(
+    view: &View,
+    cluster: &Cluster,
+    (key, kind): (&Key, &Kind),
+    object: &mut Value,
+    current: Option<&Value>,
+) -> Result<Option<&'static str>, Problem> {
+    let same = current.filter(|current| place::get(current, &UID) == place::get(object, &UID));
+    let is_finished = |job: &Value| condition::is_true(job, "Complete") || condition::is_true(job, "Failed");
+    if let Some(same) = same {
+        let is_storage = matches!(resource_of(key), CLAIMS | VOLUMES);
+        if is_storage {
+            to_existing(key, object, same);
+            place::retain(object, &["metadata", "finalizers"], |name| name != "orphan" && name != "foregroundDeletion");
+        }
+        if is_storage || resource_of(key) == JOBS && is_finished(same) {
+            place::keep(object, same, &["status"]);
+        }
+    }
+    let (keeps_status, note) = match resource_of(key) {
+        JOBS if is_finished(object) => (true, None),
+        JOBS => (false, Some("it had not finished, and starts from the beginning")),
+        SERVICES if place::items(object, &["status", "loadBalancer", "ingress"]).is_empty() => (false, None),
+        SERVICES if has_free_balancer(view, cluster, object)? => (true, None),
+        SERVICES => (false, Some("the address of its load balancer is assigned anew")),
+        PODS => {
+            keep_placement(object, &Value::Null);
+            let is_pinned = |fields: &Value| {
+                fields.get("subresource").is_none()
+                    && place::get(fields, &["fieldsV1", "f:spec", "f:nodeName"]).is_some()
+            };
+            if !place::items(object, &["metadata", "managedFields"]).iter().any(is_pinned) {
+                place::remove(object, &["spec", "nodeName"]);
+            }
+            // A node never starts a Pod again that it has stopped.
+            place::remove(object, &UID);
+            (false, Some("it starts anew, with another uid"))
+        }
+        CLAIMS | VOLUMES if same.is_some() => (true, None),
+        CLAIMS => bind_claim(view, key, object)?,
+        _ => (false, None),
+    };
+    if has_status(kind) && !keeps_status {
+        place::remove(object, &["status"]);
+    }
+    Ok(note)
+}
+
+/// Returns whether the claim is still bound, and a note.
+fn bind_claim(view: &View, key: &Key, claim: &mut Value) -> Result<(bool, Option<&'static str>), Problem> {
+    let named = rules::volume_of(key, claim);
+    let volume = named.as_ref().map(|volume| record(view, volume)).transpose()?.flatten();
+    if let Some((volume, _)) = volume.filter(|(volume, _)| !metadata::is_deleting(volume) && !goes_with_claim(volume)) {
+        match place::text(&volume, &["spec", "claimRef", "uid"]) {
+            None => return Ok((false, None)),
+            holder if holder == place::text(claim, &UID) => return Ok((true, None)),
+            Some(_) => {}
+        }
+    }
+    // Provisioners name storage after the uid. The old storage may be in deletion, or belong to the original of a clone.
+    place::remove(claim, &UID);
+    let was_bound = place::text(claim, &["status", "phase"]) == Some("Bound");
+    if was_bound {
+        place::remove(claim, &["spec", "volumeName"]);
+    }
+    keep_annotations(claim, &Value::Null, &BINDING);
+    Ok((false, was_bound.then_some("its volume is gone: it gets another one, without the data")))
+}
+
+/// Whether the load balancer of a Service has an address of the cluster's pool that no Service holds.
+pub(super) fn has_free_balancer(view: &View, cluster: &Cluster, service: &Value) -> Result<bool, Problem> {
+    let [ingress] = place::items(service, &["status", "loadBalancer", "ingress"]) else { return Ok(false) };
+    let address = place::text_or_empty(ingress, &["ip"]);
+    let pool = Ipv4Block::parse(&cluster.load_balancer_cidr).ok().zip(address.parse::<Ipv4Addr>().ok());
+    match internal(&cluster.id, "loadbalancerips", address) {
+        Some(key) if pool.is_some_and(|(pool, address)| pool.contains(address)) => {
+            Ok(view.revision_of(&key)?.is_none())
+        }
+        _ => Ok(false),
+    }
+}
+
+/// Repeats `write` without each address or node port that a Service cannot have, and notes which.
+pub(super) fn with_free_addresses<T>(
+    key: &Key,
+    object: &mut Value,
+    notes: &mut Vec<String>,
+    mut write: impl FnMut(&Value) -> Result<T, Problem>,
+) -> Result<T, Problem> {
+    loop {
+        match write(object) {
+            Err(problem) if resource_of(key) == SERVICES => notes.push(drop_address(object, &problem).ok_or(problem)?),
+            other => return other,
+        }
+    }
+}
+
+fn drop_address(service: &mut Value, problem: &Problem) -> Option<String> {
+    let cause = problem.status().details.as_ref()?.causes.first()?;
+    if cause.message.contains("failed to allocate IP") {
+        let listed = place::remove(service, &["spec", "clusterIPs"]);
+        let address = place::remove(service, &["spec", "clusterIP"]).or_else(|| listed?.get(0).cloned())?;
+        return Some(format!("address {} is not free: it gets another one", address.as_str()?));
+    }
+    let port = match cause.field.strip_prefix("spec.ports[").and_then(|rest| rest.strip_suffix("].nodePort")) {
+        _ if !cause.message.contains("provided port") => None,
+        Some(at) => place::remove(
+            place::items_mut(service, &["spec", "ports"]).get_mut(at.parse::<usize>().ok()?)?,
+            &["nodePort"],
+        ),
+        None => place::remove(service, &["spec", "healthCheckNodePort"]),
+    };
+    Some(format!("node port {} is not free: it gets another one", port?))
+}

@@ -1,0 +1,178 @@
+//! Which objects a restore is about, and what each of them needs.
+
+use quilt_objects::place;
+use quilt_objects::registry::registry;
+use quilt_objects::system_objects::addresses::{DEFAULT_RANGE, IP_ADDRESSES, SERVICE_CIDRS};
+use quilt_objects::system_objects::served::{API_SERVICES, AUTOMANAGED};
+use quilt_objects::system_objects::{
+    API_SERVICE, CLUSTER_INFO, EXTENSION_AUTHENTICATION, KUBEADM_CONFIG, KUBELET_CONFIG, ROOT_CA, SERVICE_ACCOUNT,
+    cluster_objects,
+};
+use quilt_objects::well_known::{INTERNAL_GROUP, MIRROR, SERVICE_ACCOUNT_TOKEN, SERVICE_NAME};
+use quilt_proto::Key;
+use serde_json::Value;
+
+use crate::access::authn::bootstrap_token;
+use crate::access::authz::GROUP as RBAC;
+use crate::store::cluster_kinds;
+use crate::write::bootstrap::NAMESPACE_NAMES;
+
+/// Group and plural.
+pub(super) type Resource<'a> = (&'a str, &'a str);
+
+pub(super) const DEFINITIONS: Resource<'_> = (cluster_kinds::GROUP, cluster_kinds::RESOURCE);
+pub(super) const NAMESPACES: Resource<'_> = ("", "namespaces");
+pub(super) const ACCOUNTS: Resource<'_> = ("", "serviceaccounts");
+pub(super) const CLAIMS: Resource<'_> = ("", "persistentvolumeclaims");
+pub(super) const VOLUMES: Resource<'_> = ("", "persistentvolumes");
+pub(super) const PODS: Resource<'_> = ("", "pods");
+pub(super) const SERVICES: Resource<'_> = ("", "services");
+pub(super) const JOBS: Resource<'_> = ("batch", "jobs");
+
+pub(super) const OWNERS: [&str; 2] = ["metadata", "ownerReferences"];
+pub(super) const UID: [&str; 2] = ["metadata", "uid"];
+
+/// They describe a moment, a machine or a credential.
+const LEFT_OUT: [Resource<'_>; 10] = [
+    ("", "componentstatuses"),
+    ("", "events"),
+    ("", "nodes"),
+    ("certificates.k8s.io", "certificatesigningrequests"),
+    ("coordination.k8s.io", "leases"),
+    ("resource.k8s.io", "resourceslices"),
+    ("storage.k8s.io", "csinodes"),
+    ("storage.k8s.io", "csistoragecapacities"),
+    ("storage.k8s.io", "volumeattachments"),
+    IP_ADDRESSES,
+];
+
+pub(super) fn resource_of(key: &Key) -> Resource<'_> {
+    let parts = key.parts();
+    (parts.group, parts.resource)
+}
+
+/// Such as `deployments.apps`.
+pub(super) fn qualify((group, plural): Resource<'_>) -> String {
+    if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") }
+}
+
+/// Such as `deployments.apps shop/web`.
+pub(super) fn describe(key: &Key) -> String {
+    let parts = key.parts();
+    let slash = if parts.namespace.is_empty() { "" } else { "/" };
+    format!("{} {}{slash}{}", qualify(resource_of(key)), parts.namespace, parts.name)
+}
+
+pub(super) fn is_restored(resource: Resource<'_>) -> bool {
+    resource.0 != INTERNAL_GROUP && !LEFT_OUT.contains(&resource)
+}
+
+pub(super) fn is_custom((group, plural): Resource<'_>) -> bool {
+    registry().stored(group, plural).is_none()
+}
+
+pub(super) fn controller(object: &Value) -> Option<&Value> {
+    place::items(object, &OWNERS).iter().find(|owner| place::flag(owner, &["controller"]))
+}
+
+/// Whether it is a credential, or the cluster makes it by itself.
+pub(super) fn is_left_out(key: &Key, object: &Value) -> bool {
+    let (namespace, name) = (key.parts().namespace, key.parts().name);
+    let label = |name| place::text_or_empty(object, &["metadata", "labels", name]);
+    match resource_of(key) {
+        PODS => controller(object).is_some() || place::get(object, &["metadata", "annotations", MIRROR]).is_some(),
+        ("", "secrets") => {
+            matches!(place::text(object, &["type"]), Some(SERVICE_ACCOUNT_TOKEN | bootstrap_token::TYPE))
+        }
+        ("", "configmaps") => {
+            name == ROOT_CA || [CLUSTER_INFO, KUBEADM_CONFIG, EXTENSION_AUTHENTICATION].contains(&(namespace, name))
+        }
+        SERVICES | ("", "endpoints") => (namespace, name) == API_SERVICE,
+        ("discovery.k8s.io", "endpointslices") => {
+            controller(object).is_some() || (namespace, label(SERVICE_NAME)) == API_SERVICE
+        }
+        SERVICE_CIDRS => name == DEFAULT_RANGE,
+        API_SERVICES => !label(AUTOMANAGED).is_empty() && place::get(object, &["spec", "service"]).is_none(),
+        _ => false,
+    }
+}
+
+/// Whether it is one of its controller's revisions or runs. They come back with the controller, and are otherwise left to it:
+/// a Deployment then rolls back as its strategy says.
+pub(super) fn is_derived(key: &Key, object: &Value) -> bool {
+    matches!(resource_of(key), JOBS | ("apps", "replicasets" | "controllerrevisions")) && controller(object).is_some()
+}
+
+pub(super) fn is_provisioned(volume: &Value) -> bool {
+    place::get(volume, &["metadata", "annotations", "pv.kubernetes.io/provisioned-by"]).is_some()
+}
+
+pub(super) fn is_default_account(key: &Key) -> bool {
+    resource_of(key) == ACCOUNTS && key.parts().name == SERVICE_ACCOUNT
+}
+
+/// False for what every cluster has, and for what a controller deletes when it is due.
+pub(super) fn is_pruned(key: &Key, object: &Value) -> bool {
+    let place = (key.parts().namespace, key.parts().name);
+    let stays = match resource_of(key) {
+        NAMESPACES => NAMESPACE_NAMES.contains(&place.1),
+        ACCOUNTS => is_default_account(key),
+        VOLUMES => is_provisioned(object),
+        ("", "configmaps") => place == KUBELET_CONFIG,
+        other => {
+            cluster_objects().iter().any(|own| (own.group, own.resource) == other && (own.namespace, own.name) == place)
+        }
+    };
+    !stays && controller(object).is_none()
+}
+
+/// Whether data or other objects are deleted with it.
+pub(super) fn has_contents(key: &Key) -> bool {
+    matches!(resource_of(key), DEFINITIONS | NAMESPACES | CLAIMS | VOLUMES)
+}
+
+fn sibling(key: &Key, (group, plural): Resource<'_>, namespace: &str, name: &str) -> Option<Key> {
+    Key::new(key.cluster(), group, plural, namespace, name).ok().filter(|_| !name.is_empty())
+}
+
+/// The Namespace and the definition of an object.
+pub(super) fn parents(key: &Key) -> impl Iterator<Item = Key> + use<> {
+    let resource = resource_of(key);
+    let definition = is_custom(resource).then(|| sibling(key, DEFINITIONS, "", &qualify(resource))).flatten();
+    sibling(key, NAMESPACES, "", key.parts().namespace).into_iter().chain(definition)
+}
+
+pub(super) fn volume_of(key: &Key, object: &Value) -> Option<Key> {
+    let name = place::text(object, &["spec", "volumeName"]).filter(|_| resource_of(key) == CLAIMS)?;
+    sibling(key, VOLUMES, "", name)
+}
+
+/// The object that is looked up when this one is admitted.
+pub(super) fn prerequisite(key: &Key, object: &Value) -> Option<Key> {
+    let (namespace, text) = (key.parts().namespace, |path: &[&str]| place::text_or_empty(object, path));
+    match resource_of(key) {
+        PODS => sibling(key, ACCOUNTS, namespace, text(&["spec", "serviceAccountName"])),
+        (RBAC, _) if text(&["roleRef", "kind"]) == "Role" => {
+            sibling(key, (RBAC, "roles"), namespace, text(&["roleRef", "name"]))
+        }
+        (RBAC, _) => sibling(key, (RBAC, "clusterroles"), "", text(&["roleRef", "name"])),
+        _ => volume_of(key, object),
+    }
+}
+
+/// Lower ranks are written first.
+pub(super) fn rank(key: &Key) -> u8 {
+    match resource_of(key) {
+        DEFINITIONS => 0,
+        NAMESPACES | SERVICE_CIDRS => 1,
+        CLAIMS => 3,
+        PODS => 4,
+        // After the Pods and claims that may be older than they are, and before controllers make new ones.
+        ("", "limitranges" | "resourcequotas") => 5,
+        ("apps" | "batch" | "quilt.sh", _) | ("", "replicationcontrollers") => 6,
+        // Their servers do not run before the rest is there.
+        ("admissionregistration.k8s.io", _) | API_SERVICES => 8,
+        other if is_custom(other) => 7,
+        _ => 2,
+    }
+}

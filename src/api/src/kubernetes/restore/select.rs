@@ -1,0 +1,272 @@
+//! Finds the objects that a request selects and its caller may read.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use quilt_objects::place;
+use quilt_proto::Key;
+use quilt_raft::View;
+use serde_json::Value;
+
+use super::BYTES_MAX;
+use super::rules::{self, NAMESPACES, OWNERS, PODS, Resource, resource_of};
+use super::slot::Slot;
+use super::source::Source;
+use crate::access::Authorized;
+use crate::access::authz::{self, Attributes, Authorizer};
+use crate::http::problem::Problem;
+use crate::store::Head;
+use crate::write::metadata;
+
+#[derive(Default)]
+pub(super) struct Scope {
+    /// Group and plural.
+    pub(super) resource: Option<(String, String)>,
+    pub(super) namespace: Option<String>,
+    pub(super) name: Option<String>,
+}
+
+/// A Namespace is in itself.
+fn namespace_of(key: &Key) -> &str {
+    if resource_of(key) == NAMESPACES { key.parts().name } else { key.parts().namespace }
+}
+
+impl Scope {
+    /// The keys in the scope. Those of other kinds and namespaces are not read.
+    fn keys(&self, source: &Source) -> Result<Vec<Key>, Problem> {
+        let is_selected = |resource: Resource<'_>| {
+            self.resource.as_ref().is_none_or(|(group, plural)| resource == (group.as_str(), plural.as_str()))
+        };
+        let mut keys = source.keys(self.namespace.as_deref(), is_selected)?;
+        keys.retain(|key| self.contains(key));
+        Ok(keys)
+    }
+
+    fn contains(&self, key: &Key) -> bool {
+        self.resource.as_ref().is_none_or(|(group, plural)| resource_of(key) == (group.as_str(), plural.as_str()))
+            && self.namespace.as_ref().is_none_or(|namespace| namespace == namespace_of(key))
+            && self.name.as_ref().is_none_or(|name| name == key.parts().name)
+    }
+
+    /// Whether the request asks for this very object.
+    pub(super) fn names(&self, key: &Key) -> bool {
+        self.name.is_some() && self.contains(key)
+    }
+
+    /// What a caller needs to learn anything about it.
+    pub(super) fn permission(&self) -> Attributes {
+        let (group, resource) = self.resource.clone().unwrap_or_else(|| (String::new(), NAMESPACES.1.to_owned()));
+        let (mut namespace, mut name) = (self.namespace.clone(), self.name.clone());
+        if (group.as_str(), resource.as_str()) == NAMESPACES {
+            name = name.or(namespace);
+            namespace = name.clone();
+        }
+        let verb = if name.is_some() { "get" } else { "list" }.to_owned();
+        let (namespace, name) = (namespace.unwrap_or_default(), name.unwrap_or_default());
+        Attributes { verb, group, resource, namespace, name, ..Attributes::default() }
+    }
+}
+
+/// The past is read with the permissions of the present.
+#[derive(Clone, Copy)]
+pub(super) struct Reader<'a> {
+    pub(super) authorizer: &'a Authorizer,
+    pub(super) view: &'a View,
+    pub(super) authorized: &'a Authorized,
+    pub(super) slot: &'a Slot,
+}
+
+impl Reader<'_> {
+    pub(super) fn may(&self, attributes: &Attributes) -> Result<bool, Problem> {
+        let Authorized { identity, cluster } = self.authorized;
+        Ok(authz::allows(self.authorizer, self.view, cluster, identity, attributes)?.is_some())
+    }
+
+    /// `get` is enough for an object whose name the caller knows.
+    fn may_read(&self, key: &Key, is_known: bool) -> Result<bool, Problem> {
+        let parts = key.parts();
+        let attributes = |verb: &str, namespace: &str, name: &str| Attributes {
+            verb: verb.into(),
+            group: parts.group.into(),
+            resource: parts.resource.into(),
+            namespace: namespace.into(),
+            name: name.into(),
+            ..Attributes::default()
+        };
+        Ok(self.may(&attributes("list", parts.namespace, ""))?
+            || is_known && self.may(&attributes("get", namespace_of(key), parts.name))?)
+    }
+}
+
+/// Whether an object is absent or being deleted.
+pub(super) fn is_gone(view: &View, key: &Key) -> Result<bool, Problem> {
+    let head = view.get(key)?.map(|record| Head::read(key, &record)).transpose()?;
+    Ok(head.is_none_or(|head| head.deletion_timestamp.is_some()))
+}
+
+pub(super) struct Selection<'a> {
+    source: &'a Source,
+    scope: &'a Scope,
+    /// `None` reads everything.
+    reader: Option<Reader<'a>>,
+    pub(super) objects: BTreeMap<Key, Value>,
+    /// Whether a Namespace or a definition is being deleted in the source.
+    ending: HashMap<Key, bool>,
+    unreadable: BTreeSet<String>,
+    bytes: usize,
+}
+
+impl<'a> Selection<'a> {
+    /// The objects in `scope`, and what they need unless `target` has it.
+    pub(super) fn read(
+        source: &'a Source,
+        scope: &'a Scope,
+        reader: Option<Reader<'a>>,
+        target: Option<&View>,
+    ) -> Result<Self, Problem> {
+        let (objects, ending, unreadable) = (BTreeMap::new(), HashMap::new(), BTreeSet::new());
+        let mut selection = Self { source, scope, reader, objects, ending, unreadable, bytes: 0 };
+        for key in scope.keys(source)? {
+            selection.add(&key)?;
+        }
+        if let Some(target) = target.filter(|_| scope.resource.is_some()) {
+            selection.add_dependents(target)?;
+        }
+        for key in selection.needed() {
+            if target.map(|target| target.revision_of(&key)).transpose()?.flatten().is_none() {
+                selection.add(&key)?;
+            }
+        }
+        Ok(selection)
+    }
+
+    /// The Namespaces, definitions and volumes of the selected objects.
+    fn needed(&self) -> BTreeSet<Key> {
+        self.objects.iter().flat_map(|(key, object)| rules::parents(key).chain(rules::volume_of(key, object))).collect()
+    }
+
+    /// Returns whether the object is new in the selection.
+    fn add(&mut self, key: &Key) -> Result<bool, Problem> {
+        if self.objects.contains_key(key) || !self.scope.names(key) && self.has_ending_parent(key)? {
+            return Ok(false);
+        }
+        let Some(object) = self.load(self.source, key)? else { return Ok(false) };
+        self.objects.insert(key.clone(), object);
+        Ok(true)
+    }
+
+    fn load(&mut self, from: &Source, key: &Key) -> Result<Option<Value>, Problem> {
+        let Some((object, bytes)) = from.restorable(key)? else { return Ok(None) };
+        if let Some(reader) = self.reader
+            && !reader.may_read(key, self.scope.names(key) || resource_of(key) == NAMESPACES)?
+        {
+            self.unreadable.insert(rules::qualify(resource_of(key)));
+            return Ok(None);
+        }
+        self.bytes += bytes;
+        if self.bytes > BYTES_MAX {
+            return Err(Problem::too_large("the selection (take one namespace at a time)", BYTES_MAX));
+        }
+        if let Some(reader) = self.reader {
+            reader.slot.cover(self.bytes)?;
+        }
+        Ok(Some(object))
+    }
+
+    fn has_ending_parent(&mut self, key: &Key) -> Result<bool, Problem> {
+        for parent in rules::parents(key) {
+            let is_ending = match self.ending.get(&parent) {
+                Some(known) => *known,
+                None => self.source.get(&parent)?.is_some_and(|(parent, _)| metadata::is_deleting(&parent)),
+            };
+            self.ending.insert(parent, is_ending);
+            if is_ending {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Adds what was deleted together with the selected objects.
+    fn add_dependents(&mut self, target: &View) -> Result<(), Problem> {
+        let mut open = Vec::new();
+        for key in self.objects.keys() {
+            open.extend(is_gone(target, key)?.then(|| key.clone()));
+        }
+        let namespaces: BTreeSet<&str> = open.iter().map(namespace_of).collect();
+        if namespaces.is_empty() {
+            return Ok(());
+        }
+        let only = namespaces.first().copied().filter(|name| namespaces.len() == 1 && !name.is_empty());
+        // An owner makes its Pods itself.
+        let has_pods = open.iter().any(|key| resource_of(key) == NAMESPACES);
+        let keys = self.source.keys(only, |resource| has_pods || resource != PODS)?;
+        let mut dependents: HashMap<Key, Vec<&Key>> = HashMap::new();
+        for key in keys.iter().filter(|key| namespaces.contains("") || namespaces.contains(key.parts().namespace)) {
+            let Some((object, _)) = self.source.restorable(key)? else { continue };
+            let owners = place::items(&object, &OWNERS).iter().filter_map(|owner| self.source.owner_key(key, owner));
+            owners.chain(rules::parents(key)).for_each(|owner| dependents.entry(owner).or_default().push(key));
+        }
+        while let Some(owner) = open.pop() {
+            for key in dependents.remove(&owner).unwrap_or_default() {
+                open.extend(self.add(key)?.then(|| key.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// The objects of `target` in the scope that the source does not have, in the order of their deletion.
+    pub(super) fn surplus(&mut self, target: &Source) -> Result<Vec<(Key, Value)>, Problem> {
+        let (needed, mut surplus) = (self.needed(), Vec::new());
+        for key in self.scope.keys(target)? {
+            if !self.objects.contains_key(&key)
+                && !needed.contains(&key)
+                && let Some(object) = self.load(target, &key)?
+                && (self.scope.names(&key) || rules::is_pruned(&key, &object))
+            {
+                surplus.push((key, object));
+            }
+        }
+        surplus.sort_by_cached_key(|(key, _)| std::cmp::Reverse(rules::rank(key)));
+        Ok(surplus)
+    }
+
+    pub(super) fn notes(&self) -> Vec<String> {
+        let kinds: Vec<&str> = self.unreadable.iter().map(String::as_str).collect();
+        let note = format!("Left out, because you may not list them: {}.", kinds.join(", "));
+        if kinds.is_empty() { Vec::new() } else { vec![note] }
+    }
+
+    /// Each object after its definition, its Namespace and its owners, so that garbage collection never finds an owner missing.
+    pub(super) fn into_ordered(self) -> Vec<(Key, Value)> {
+        let mut objects: Vec<(Key, Value)> = self.objects.into_iter().collect();
+        objects.sort_by_cached_key(|(key, _)| rules::rank(key));
+        let positions: HashMap<&Key, usize> = objects.iter().map(|(key, _)| key).zip(0..).collect();
+        let (mut waits, mut followers) = (vec![0_usize; objects.len()], vec![Vec::new(); objects.len()]);
+        for (at, (key, object)) in objects.iter().enumerate() {
+            let owners = place::items(object, &OWNERS).iter().filter_map(|owner| self.source.owner_key(key, owner));
+            let earlier = owners.chain(rules::parents(key)).chain(rules::prerequisite(key, object));
+            for before in earlier.filter_map(|key| positions.get(&key).copied()) {
+                waits[at] += 1;
+                followers[before].push(at);
+            }
+        }
+        let urgency: Vec<_> = objects.iter().map(|(key, object)| !follows_at_once(key, object)).zip(0..).collect();
+        let mut ready: BTreeSet<(bool, usize)> = urgency.iter().copied().filter(|(_, at)| waits[*at] == 0).collect();
+        let mut left: BTreeMap<usize, (Key, Value)> = objects.into_iter().enumerate().collect();
+        let mut ordered = Vec::new();
+        // None is ready if objects own each other.
+        while let Some(at) = ready.pop_first().map(|(_, at)| at).or_else(|| left.keys().next().copied()) {
+            ordered.extend(left.remove(&at));
+            for follower in std::mem::take(&mut followers[at]) {
+                waits[follower] -= 1;
+                ready.extend((waits[follower] == 0).then_some(urgency[follower]));
+            }
+        }
+        ordered
+    }
+}
+
+/// Whether a controller would make another such object, unless this one is in the transaction of its owner or Namespace.
+pub(super) fn follows_at_once(key: &Key, object: &Value) -> bool {
+    rules::is_default_account(key) || !place::items(object, &OWNERS).is_empty()
+}

@@ -1,0 +1,231 @@
+//! [`Source`]: the objects of a cluster at one revision, or those that a client has sent.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::ControlFlow;
+
+use quilt_objects::kind::{Verb, split_api_version};
+use quilt_objects::registry::registry;
+use quilt_objects::{canonical, place};
+use quilt_proto::{Key, KeyPrefix, Record};
+use quilt_raft::View;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::rules::{self, DEFINITIONS, NAMESPACES, PODS, Resource, resource_of};
+use crate::http::problem::Problem;
+use crate::store::seal::RootKey;
+use crate::store::{self, records};
+use crate::write::metadata;
+
+/// A definition without its schemas.
+#[derive(Deserialize)]
+struct Outline {
+    spec: Definition,
+}
+
+#[derive(Clone, Deserialize)]
+struct Definition {
+    group: String,
+    scope: String,
+    names: Names,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Names {
+    kind: String,
+    plural: String,
+    singular: String,
+    short_names: Vec<String>,
+}
+
+/// The custom resources of a cluster, by group.
+#[derive(Default)]
+struct Definitions(HashMap<String, Vec<Definition>>);
+
+impl Definitions {
+    fn read(view: &View, cluster: &str) -> Result<Self, Problem> {
+        let mut found = Self::default();
+        let prefix = KeyPrefix::resource(cluster, DEFINITIONS.0, DEFINITIONS.1).map_err(|_| Problem::no_such_path())?;
+        store::visit(view, &prefix, |key, record| {
+            found.add(store::parse_record(key, record)?.0);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
+    }
+
+    fn add(&mut self, Outline { spec }: Outline) {
+        self.0.entry(spec.group.clone()).or_default().push(spec);
+    }
+
+    fn find(&self, group: &str, matches: impl Fn(&Names) -> bool) -> Option<&Definition> {
+        self.0.get(group)?.iter().rfind(|definition| matches(&definition.names))
+    }
+}
+
+enum Objects {
+    Stored(View, RootKey),
+    Sent(BTreeMap<Key, Value>),
+}
+
+pub(super) struct Source {
+    cluster: String,
+    definitions: Definitions,
+    objects: Objects,
+}
+
+impl Source {
+    pub(super) fn stored(view: &View, root: &RootKey, cluster: &str) -> Result<Self, Problem> {
+        let objects = Objects::Stored(view.clone(), root.clone());
+        Ok(Self { cluster: cluster.to_owned(), definitions: Definitions::read(view, cluster)?, objects })
+    }
+
+    /// The definition of a custom resource is among the `objects`, or in `view`.
+    pub(super) fn sent(view: &View, cluster: &str, objects: Vec<Value>) -> Result<Self, Problem> {
+        let mut definitions = Definitions::read(view, cluster)?;
+        let sent = objects.iter().filter(|object| object["kind"] == "CustomResourceDefinition");
+        sent.filter_map(|object| Outline::deserialize(object).ok()).for_each(|outline| definitions.add(outline));
+        let source = Self { cluster: cluster.to_owned(), definitions, objects: Objects::Sent(BTreeMap::new()) };
+        let mut by_key = BTreeMap::new();
+        for (index, mut object) in objects.into_iter().enumerate() {
+            let refuse = |why: &str| Problem::bad_request(format!("objects[{index}]: {why}"));
+            let name = place::text_or_empty(&object, &["metadata", "name"]);
+            let namespace = place::text(&object, &["metadata", "namespace"]).filter(|name| !name.is_empty());
+            if name.is_empty() {
+                return Err(refuse("expected an object with apiVersion, kind and metadata.name"));
+            }
+            let Some(key) = source.key_of(&object, namespace.unwrap_or("default"), name) else {
+                let [version, kind] = ["apiVersion", "kind"].map(|field| place::text_or_empty(&object, &[field]));
+                return Err(refuse(&format!(
+                    "cannot store \"{name:.253}\" as kind \"{kind:.64}\" of \"{version:.253}\"; a custom resource needs its \
+                     definition, in the cluster or among the objects"
+                )));
+            };
+            let namespace = Some(key.parts().namespace).filter(|name| !name.is_empty());
+            place::set_or_remove(&mut object, &["metadata", "namespace"], namespace.map(Value::from));
+            if by_key.insert(key.clone(), object).is_some() {
+                return Err(refuse(&format!("{} is there twice", rules::describe(&key))));
+            }
+        }
+        Ok(Self { objects: Objects::Sent(by_key), ..source })
+    }
+
+    pub(super) const fn is_sent(&self) -> bool {
+        matches!(self.objects, Objects::Sent(_))
+    }
+
+    /// How many of the objects that were sent are never restored.
+    pub(super) fn count_left_out(&self) -> usize {
+        let Objects::Sent(objects) = &self.objects else { return 0 };
+        let is_restored =
+            |key: &Key| rules::is_restored(resource_of(key)) && matches!(self.restorable(key), Ok(Some(_)));
+        objects.keys().filter(|key| !is_restored(key)).count()
+    }
+
+    /// The key of an object with the `apiVersion` and `kind` of `typed`.
+    fn key_of(&self, typed: &Value, namespace: &str, name: &str) -> Option<Key> {
+        let (group, version) = split_api_version(place::text(typed, &["apiVersion"])?);
+        let kind = place::text(typed, &["kind"])?;
+        let (group, plural, is_namespaced) = match registry().kind(group, version, kind) {
+            Some(kind) => {
+                kind.allows(Verb::Watch).then(|| (&*kind.storage_group, &*kind.plural, kind.is_namespaced()))?
+            }
+            None => {
+                let definition = self.definitions.find(group, |names| names.kind == kind)?;
+                (group, &*definition.names.plural, definition.scope == "Namespaced")
+            }
+        };
+        Key::new(&self.cluster, group, plural, if is_namespaced { namespace } else { "" }, name).ok()
+    }
+
+    pub(super) fn owner_key(&self, dependent: &Key, reference: &Value) -> Option<Key> {
+        self.key_of(reference, dependent.parts().namespace, place::text(reference, &["name"])?)
+    }
+
+    /// Group and plural of the custom resource that `typed` names, and whether it has namespaces.
+    pub(super) fn find_custom(&self, typed: &str) -> Option<(String, String, bool)> {
+        let (name, group) = typed.split_once('.').unwrap_or((typed, ""));
+        let is_named = |names: &Names| {
+            let mut known = [&names.plural, &names.singular, &names.kind].into_iter().chain(&names.short_names);
+            known.any(|known| known.eq_ignore_ascii_case(name))
+        };
+        let groups = self.definitions.0.keys().filter(|known| group.is_empty() || *known == group);
+        let found = groups.filter_map(|group| self.definitions.find(group, is_named));
+        found.map(|found| (found.group.clone(), found.names.plural.clone(), found.scope == "Namespaced")).min()
+    }
+
+    /// The keys of the selected kinds, as far as they are restored. With a `namespace`, those outside of it may be missing, except
+    /// for Namespaces.
+    pub(super) fn keys(
+        &self,
+        namespace: Option<&str>,
+        is_selected: impl Fn(Resource<'_>) -> bool,
+    ) -> Result<Vec<Key>, Problem> {
+        let is_wanted = |resource: Resource<'_>| rules::is_restored(resource) && is_selected(resource);
+        let view = match &self.objects {
+            Objects::Sent(objects) => {
+                return Ok(objects.keys().filter(|key| is_wanted(resource_of(key))).cloned().collect());
+            }
+            Objects::Stored(view, _) => view,
+        };
+        let built_in = registry().kinds().iter().map(|kind| (&*kind.storage_group, &*kind.plural));
+        let mut resources: BTreeSet<Resource<'_>> =
+            self.definitions.0.values().flatten().map(|found| (&*found.group, &*found.names.plural)).collect();
+        resources.extend(built_in);
+        let mut keys = Vec::new();
+        for (group, plural) in resources.into_iter().filter(|resource| is_wanted(*resource)) {
+            let prefix = match namespace.filter(|_| (group, plural) != NAMESPACES) {
+                Some(namespace) => KeyPrefix::namespace(&self.cluster, group, plural, namespace),
+                None => KeyPrefix::resource(&self.cluster, group, plural),
+            };
+            if let Ok(prefix) = prefix {
+                keys.extend(view.revisions(&prefix)?.into_iter().map(|(key, _)| key));
+            }
+        }
+        Ok(keys)
+    }
+
+    /// The object at `key`, and how many bytes were read for it.
+    pub(super) fn get(&self, key: &Key) -> Result<Option<(Value, usize)>, Problem> {
+        let (view, root) = match &self.objects {
+            Objects::Sent(objects) => return Ok(objects.get(key).map(|object| (object.clone(), 0))),
+            Objects::Stored(view, root) => (view, root),
+        };
+        let Some(record) = view.get(key)? else { return Ok(None) };
+        let (group, plural) = resource_of(key);
+        let custom = || self.definitions.find(group, |names| names.plural == plural).map(|found| &*found.names.kind);
+        let Some(kind) = registry().stored(group, plural).map(|kind| &*kind.kind).or_else(custom) else {
+            return Ok(None);
+        };
+        Ok(Some((parse(root, key, kind, &record)?, record.value.len() + record.sealed.len())))
+    }
+
+    /// As [`Self::get`], unless the object is left out or being deleted.
+    pub(super) fn restorable(&self, key: &Key) -> Result<Option<(Value, usize)>, Problem> {
+        // Most objects of a large cluster are such Pods, so they are not parsed.
+        if let (PODS, Objects::Stored(view, _)) = (resource_of(key), &self.objects)
+            && view.get(key)?.is_some_and(|record| store::contains(&record.value, br#""controller":true"#))
+        {
+            return Ok(None);
+        }
+        let Some((object, bytes)) = self.get(key)? else { return Ok(None) };
+        if resource_of(key) == ("", "endpoints")
+            && let Some(service) = store::SERVICES.key(&self.cluster, key.parts().namespace, key.parts().name)
+            && let Some((service, _)) = self.get(&service)?
+            && place::map(&service, &["spec", "selector"]).is_some_and(|selector| !selector.is_empty())
+        {
+            return Ok(None);
+        }
+        Ok((!metadata::is_deleting(&object) && !rules::is_left_out(key, &object)).then_some((object, bytes)))
+    }
+}
+
+/// An object in the version in which it is stored, so that no webhook is needed.
+pub(super) fn parse(root: &RootKey, key: &Key, kind: &str, record: &Record) -> Result<Value, Problem> {
+    let (group, plural) = resource_of(key);
+    match registry().stored(group, plural) {
+        Some(kind) => records::parse(root, kind, record),
+        None => canonical::parse_as(group, kind, &record.value)
+            .map_err(|error| Problem::internal(&format!("{} is corrupt: {error}", rules::describe(key)))),
+    }
+}

@@ -1,0 +1,155 @@
+//! A restore reads and writes only what its caller could.
+
+use axum::body::Body;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::{Method, Request, Response};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+
+use super::*;
+use crate::https_server::HttpsServer;
+use crate::support::{OTHER, TENANT};
+
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/shop";
+
+async fn as_ann(plane: &Plane, method: Method, path: &str, body: &Value) -> TestResponse {
+    plane
+        .call(
+            Plane::request(method, path)
+                .header("impersonate-user", "ann")
+                .body(body.to_string().into())
+                .expect("a request"),
+        )
+        .await
+}
+
+async fn grant(plane: &Plane, verbs: &[&str], resources: &[&str]) {
+    let name = format!("r{}", plane.revision());
+    let role =
+        json!({"metadata": {"name": name}, "rules": [{"apiGroups": ["*"], "verbs": verbs, "resources": resources}]});
+    plane.post(&format!("{RBAC}/roles"), &role).await.expect(201);
+    let binding = json!({"metadata": {"name": name}, "roleRef": {"kind": "Role", "name": name}, "subjects": [{"kind": "User", "name": "ann"}]});
+    plane.post(&format!("{RBAC}/rolebindings"), &binding).await.expect(201);
+}
+
+#[tokio::test]
+async fn roles_decide_what_is_read_and_written() {
+    let plane = Plane::restoring().await;
+    plane.fill_shop().await;
+    let (at, maps) = (plane.revision(), format!("{SHOP}/configmaps"));
+    plane.patch(&format!("{maps}/web"), MERGE, &json!({"data": {"a": "new"}})).await.expect(200);
+    plane.post(&maps, &config_map("newer")).await.expect(201);
+    for resource in ["secrets", "services"] {
+        plane.remove(&format!("{SHOP}/{resource}/web")).await;
+    }
+    let request = json!({"at": at, "namespace": "shop", "prune": true});
+    let post = async |body: &Value| as_ann(&plane, Method::POST, RESTORE, body).await;
+    assert_refused(post(&request).await, 403, "cannot get resource \"namespaces\"");
+    grant(&plane, &["get", "list"], &["namespaces", "configmaps", "services"]).await;
+    for verb in ["delete", "update", "create"] {
+        let before = plane.revision();
+        assert_refused(post(&request).await, 403, &format!("cannot {verb} "));
+        assert_eq!(plane.revision(), before);
+        grant(&plane, &[verb], &["configmaps", "services", "secrets"]).await;
+    }
+    let done = report(post(&request).await.expect(200));
+    assert_eq!(lines(&done), ["Delete ConfigMap newer", "Update ConfigMap web", "Create Service web"]);
+    assert!(done.notes[0].contains("may not list") && done.notes[0].contains("secrets"), "{:?}", done.notes);
+    let history = plane.get("/quilt/history?resource=services").await.expect(200);
+    assert!(place::text_or_empty(&history["changes"][0], &["user"]).ends_with(" as ann"), "{history}");
+
+    let secret = json!({"at": at, "resource": "secret", "namespace": "shop", "name": "web", "dry_run": true});
+    assert_refused(post(&secret).await, 403, "cannot get resource \"secrets\"");
+    assert_refused(post(&json!({"at": at})).await, 403, "cannot list");
+    assert_refused(post(&json!({"objects": [], "namespace": "shop"})).await, 403, "/quilt/restore");
+    let export =
+        as_ann(&plane, Method::GET, &format!("/quilt/export?namespace=shop&at={at}"), &Value::Null).await.expect(200);
+    let kinds: Vec<&Value> = place::items(&export, &["items"]).iter().map(|item| &item["kind"]).collect();
+    assert_eq!(kinds, ["Namespace", "ConfigMap", "Service"]);
+}
+
+#[tokio::test]
+async fn nobody_restores_a_permission_that_they_lost() {
+    let plane = Plane::restoring().await;
+    plane.fill_shop().await;
+    let name = format!("r{}", plane.revision());
+    grant(&plane, &["get"], &["secrets"]).await;
+    let request = json!({"at": plane.revision(), "resource": "rolebinding", "namespace": "shop", "name": name});
+    plane.remove(&format!("{RBAC}/rolebindings/{name}")).await;
+    grant(&plane, &["get", "create"], &["rolebindings"]).await;
+    assert_refused(as_ann(&plane, Method::POST, RESTORE, &request).await, 403, "not currently held");
+}
+
+#[tokio::test]
+async fn only_its_tenant_reaches_a_cluster() {
+    let plane = Plane::restoring().await;
+    for (key, status) in [(TENANT, 200), (OTHER, 404), ("qk_unknown", 401)] {
+        for request in [Request::get("/clusters/c1/quilt/export"), Request::post("/clusters/c1/quilt/restore")] {
+            let body = json!({"at": plane.revision()}).to_string();
+            plane
+                .call(request.header("authorization", format!("Bearer {key}")).body(body.into()).expect("a request"))
+                .await
+                .expect(status);
+        }
+    }
+}
+
+#[tokio::test]
+async fn quotas_and_pod_security_apply() {
+    let plane = Plane::restoring().await;
+    let fixed = |value: &str| json!({"metadata": {"name": "a"}, "immutable": true, "data": {"k": value}});
+    for (collection, object) in [(PODS, pod("a")), (CONFIG_MAPS, fixed("old")), (CONFIG_MAPS, config_map("b"))] {
+        plane.post(collection, &object).await.expect(201);
+    }
+    let at = plane.revision();
+    plane.remove(PODS).await;
+    plane.remove(CONFIG_MAPS).await;
+    plane.post(CONFIG_MAPS, &fixed("new")).await.expect(201);
+    let (quotas, one) = ("/api/v1/namespaces/default/resourcequotas", json!({"configmaps": "1"}));
+    plane.post(quotas, &json!({"metadata": {"name": "q"}, "spec": {"hard": one}})).await.expect(201);
+    plane.patch(&format!("{quotas}/q/status"), MERGE, &json!({"status": {"hard": one, "used": one}})).await.expect(200);
+    let labels = json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}});
+    plane.patch("/api/v1/namespaces/default", MERGE, &labels).await.expect(200);
+
+    assert_refused(plane.post(RESTORE, &json!({"at": at, "resource": "po"})).await, 403, "violates PodSecurity");
+    assert_refused(plane.post(RESTORE, &json!({"at": at, "resource": "cm"})).await, 403, "exceeded quota");
+    let done = plane.restore(json!({"at": at, "resource": "cm", "name": "a"})).await;
+    assert_eq!(lines(&done), ["Replace ConfigMap a: data cannot be changed back"]);
+    assert_eq!(plane.get(&format!("{quotas}/q")).await.expect(200)["status"]["used"], one);
+}
+
+/// Annotates new objects, and refuses updates as invalid.
+async fn review(request: Request<Incoming>) -> Response<Body> {
+    let mut review: Value =
+        serde_json::from_slice(&request.into_body().collect().await.expect("a body").to_bytes()).expect("JSON");
+    let asked = review["request"].take();
+    let patch = json!([{"op": "add", "path": "/metadata/annotations", "value": {"dry": asked["dryRun"].to_string()}}]);
+    review["response"] = if asked["operation"] == "CREATE" {
+        json!({"uid": asked["uid"], "allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(patch.to_string())})
+    } else {
+        json!({"uid": asked["uid"], "allowed": false, "status": {"code": 422, "message": "frozen"}})
+    };
+    Response::new(review.to_string().into())
+}
+
+#[tokio::test]
+async fn webhooks_review_every_object() {
+    let server = HttpsServer::start(review).await;
+    let (source, plane) = (Plane::restoring().await, server.plane().await);
+    plane.replica.activation(Feature::Restores).await;
+    source.fill_shop().await;
+    let export = source.get("/quilt/export?namespace=shop").await.expect(200);
+    let configuration = json!({"metadata": {"name": "all"}, "webhooks": [{"name": "all.example.com", "sideEffects": "None",
+        "clientConfig": server.client_config("/"), "admissionReviewVersions": ["v1"],
+        "rules": [{"operations": ["CREATE", "UPDATE"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*"]}]}]});
+    plane.post("/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations", &configuration).await.expect(201);
+    let request = json!({"objects": export["items"], "namespace": "shop"});
+    plane.restore(request.clone()).await;
+    assert_eq!(
+        plane.objects("").await.values().filter(|object| object["metadata"]["annotations"]["dry"] == "false").count(),
+        6
+    );
+    assert_refused(plane.post(RESTORE, &json!({"objects": export["items"], "resource": "cm"})).await, 422, "frozen");
+    assert!(plane.plan(&request).await.errors[0].contains("frozen"));
+}
