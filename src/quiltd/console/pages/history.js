@@ -131,7 +131,9 @@ function drawChange(change, oldestRevision) {
   const { revision, time, user, kind, resource, namespace, fields } = change;
   const { word, tone, picture, undoneBy } = ACTIONS[change.action];
   const isOfStatus = fields.length > 0 && fields.every(({ path }) => /^status\b/.test(path));
-  const isRestored = undoneBy && !isOfStatus && !NOT_RESTORED.includes(resource);
+  // A controller would write the same again.
+  const isDerived = change.action !== 'delete' && user?.startsWith('system:controller:');
+  const isRestored = undoneBy && !isOfStatus && !isDerived && !NOT_RESTORED.includes(resource);
   const mayUndo = isRestored && change.undo_revision >= oldestRevision && can(undoneBy, toSubject(resource), namespace);
   const label = `Undo: ${describe(change)}`;
   return html`<li>
