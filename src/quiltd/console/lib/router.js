@@ -4,6 +4,8 @@ import { drawNow, redraw } from './view.js';
 
 /** @typedef {Record<string, string | number | boolean | null | undefined>} Params */
 
+let routedHash = '';
+
 export const route = {
   page: '',
   cluster: '',
@@ -44,10 +46,12 @@ export function replaceUrl(url) {
 
 /** @param {Params} params */
 export function setParams(params) {
-  replaceUrl(hrefWith(params));
+  // Until the event `hashchange`, `route` is still the page that the user has left.
+  if (location.hash === routedHash) replaceUrl(hrefWith(params));
 }
 
 function readUrl() {
+  routedHash = location.hash;
   const [, page, query] = /^#\/([^?]*)\??(.*)/.exec(location.hash) ?? [];
   const params = Object.fromEntries(new URLSearchParams(query));
   const { cluster = '', namespace = '' } = params;
