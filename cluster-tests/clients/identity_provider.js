@@ -1,6 +1,5 @@
 // An OpenID Connect provider with the users of a company. Its arguments are the files with its certificate and private
-// key, and a file to which it writes its URL. It ends with its standard input: `node` of the installed clients is a
-// program that starts another one, and a signal would only end the first.
+// key, and a file to which it writes its URL. It ends with its standard input.
 
 import { generateKeyPairSync } from 'node:crypto';
 import { readFileSync, renameSync, writeFileSync } from 'node:fs';

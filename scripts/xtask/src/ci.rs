@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::timing::{self, Timing};
 use crate::workspace::Workspace;
-use crate::{clients, edges, kubectl, licences, nodes, rocksdb, tidy};
+use crate::{browser, clients, edges, javascript, kubectl, licences, nodes, rocksdb, tidy};
 
 /// The same for lints, documentation and tests, so that nothing is built twice.
 const PROFILE: &str = "ci";
@@ -23,8 +23,8 @@ pub(crate) struct Args {
 const FEATURES: [&str; 2] = ["--features", "xtask/kinds"];
 
 /// The steps of the gate, and those of them that a run of single tests has.
-const STEPS: usize = 13;
-const TEST_STEPS: usize = 6;
+const STEPS: usize = 15;
+const TEST_STEPS: usize = 7;
 
 /// How much of each error is repeated before the summary, for logs of which only the end is kept.
 const ERROR_LINES: usize = 12;
@@ -41,6 +41,7 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
         })?;
         steps.run("conventions", "fix the lines above", || tidy::check(workspace))?;
         steps.run("licences", "see deny.toml: an exception needs a reason", || licences::check(workspace))?;
+        steps.run("JavaScript", "run cargo xtask fix, then fix the rest yourself", || javascript::check(workspace))?;
     }
     let library = steps.run("RocksDB", "the compiler's message is above", || rocksdb::ensure(workspace))?;
     let build = Build { workspace, library };
@@ -52,6 +53,7 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
         (kubectl::VARIABLE, steps.install("kubectl", kubectl::ensure)?),
         (clients::VARIABLE, steps.install("clients in Python and JavaScript", || clients::ensure(workspace))?),
         (nodes::VARIABLE, steps.install("programs of test hosts", nodes::ensure)?),
+        (browser::VARIABLE, steps.install("Chromium", || browser::ensure(workspace))?),
     ];
     steps.run("test build", "the compiler's message is above", || build.build_tests())?;
     if is_whole {
@@ -87,7 +89,7 @@ pub(crate) fn ignored_tests_with(workspace: &Workspace, module: &str, variables:
     check(cargo.envs(variables.iter().cloned()))
 }
 
-/// Formats the code, and applies the suggestions of clippy.
+/// Formats the code, and applies the suggestions of clippy and Biome.
 pub(crate) fn fix(workspace: &Workspace) -> Result<()> {
     let build = Build { workspace, library: rocksdb::ensure(workspace)? };
     check(build.cargo().args([
@@ -100,7 +102,8 @@ pub(crate) fn fix(workspace: &Workspace) -> Result<()> {
         "--profile",
         PROFILE,
     ]))?;
-    check(build.cargo().args(["fmt", "--all"]))
+    check(build.cargo().args(["fmt", "--all"]))?;
+    javascript::fix(workspace)
 }
 
 struct Steps {

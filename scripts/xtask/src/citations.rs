@@ -57,7 +57,7 @@ pub(crate) fn dangling_reference(comment: &str) -> Option<&'static str> {
 /// The comment in a line of source code, if there is one.
 pub(crate) fn comment<'a>(name: &str, line: &'a str) -> Option<&'a str> {
     let line = line.trim_start();
-    if name.ends_with(".rs") || name.ends_with(".proto") {
+    if [".rs", ".js", ".proto"].iter().any(|ending| name.ends_with(ending)) {
         return line.strip_prefix("//").or_else(|| line.split_once(" // ").map(|(_, comment)| comment));
     }
     line.strip_prefix('#')

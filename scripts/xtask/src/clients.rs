@@ -5,8 +5,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::cache;
 use crate::workspace::Workspace;
+use crate::{cache, nodes};
 
 /// The environment variable with the directory of the clients.
 pub(crate) const VARIABLE: &str = "QUILTD_CLIENTS";
@@ -14,16 +14,19 @@ pub(crate) const VARIABLE: &str = "QUILTD_CLIENTS";
 /// The lists of packages to install, relative to `cluster-tests/clients/`.
 const LISTS: [&str; 3] = ["requirements.txt", "package.json", "package-lock.json"];
 
+/// From conda-forge, since that of Debian and Ubuntu is too old.
+const NODE: &str = "nodejs==24.16.0";
+
 /// Returns a directory with `python/bin/python`, `python/bin/node` and `javascript/node_modules`.
 pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
     let source = workspace.workspace_root.join("cluster-tests/clients");
-    let mut lists = Vec::new();
+    let mut lists = NODE.as_bytes().to_vec();
     for name in LISTS {
         let path = source.join(name);
         lists.extend(std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?);
     }
     // The copy of the lists that were installed last shows whether they are those of this clone.
-    let dir = cache::dir()?.join("clients");
+    let dir = std::path::absolute(cache::dir()?)?.join("clients");
     let installed = dir.join("installed");
     let _lock = cache::lock("clients")?;
     if std::fs::read(&installed).is_ok_and(|installed| installed == lists) {
@@ -54,13 +57,31 @@ fn install(source: &Path, dir: &Path) -> Result<()> {
         "--requirement",
     ]);
     run(pip.arg(source.join("requirements.txt")))?;
+    nodes::install_conda_packages(&dir.join("node"), &[NODE]).context("cannot get Node.js from conda-forge")?;
+    let _ = std::fs::remove_dir_all(dir.join("node/mamba"));
+    for name in ["node", "npm"] {
+        std::os::unix::fs::symlink(dir.join("node/prefix/bin").join(name), programs.join(name))
+            .with_context(|| format!("cannot link {name}"))?;
+    }
     for name in ["package.json", "package-lock.json"] {
         std::fs::copy(source.join(name), javascript.join(name)).with_context(|| format!("cannot copy {name}"))?;
     }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let path = std::env::join_paths([programs.clone()].into_iter().chain(std::env::split_paths(&path)))?;
+    install_npm_packages(dir, &javascript)
+}
+
+/// Installs what the lock file in `project` names. `clients` is the result of [`ensure`].
+pub(crate) fn install_npm_packages(clients: &Path, project: &Path) -> Result<()> {
+    run(npm(clients, project)?.args(["ci", "--loglevel=error", "--include=dev", "--ignore-scripts", "--no-audit"]))
+}
+
+/// The npm of the clients, with their Node.js first on the path.
+pub(crate) fn npm(clients: &Path, project: &Path) -> Result<Command> {
+    let programs = clients.join("python/bin");
     let mut npm = Command::new(programs.join("npm"));
-    run(npm.args(["ci", "--silent", "--ignore-scripts", "--no-audit"]).current_dir(&javascript).env("PATH", path))
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let path = std::env::join_paths([programs].into_iter().chain(std::env::split_paths(&path)))?;
+    npm.current_dir(project).env("PATH", path);
+    Ok(npm)
 }
 
 fn run(command: &mut Command) -> Result<()> {

@@ -6,6 +6,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is a command-line program")]
 
 mod bench;
+mod browser;
 mod cache;
 mod chaos;
 mod ci;
@@ -17,6 +18,7 @@ mod dev;
 mod dist;
 mod edges;
 mod fuzz;
+mod javascript;
 #[cfg(feature = "kinds")]
 mod kindgen;
 mod kinds;
@@ -56,6 +58,8 @@ enum Command {
     Edges,
     /// Check licences and duplicate versions of external crates against deny.toml.
     Licences,
+    /// Check the web console and its tests: third-party files, formatting, lints and types.
+    Javascript,
     /// Build quiltd and run `quiltd dev` with the given arguments.
     Dev(dev::Args),
     /// Build a static quiltd, and make a tarball, a Debian package and a container image of it.
@@ -79,6 +83,8 @@ enum Command {
     Clients,
     /// Install containerd, kubelet and the other programs of test hosts in the cache, and print their directory.
     Nodes,
+    /// Install Chromium and the npm packages for the tests of the web console, and print the directory of Chromium.
+    Browser,
     /// Run a test program and record its time.
     #[command(hide = true)]
     TimeTest(timing::Args),
@@ -113,6 +119,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Tidy => tidy::check(&Workspace::load()?),
         Command::Edges => edges::check(&Workspace::load()?),
         Command::Licences => licences::check(&Workspace::load()?),
+        Command::Javascript => javascript::check(&Workspace::load()?),
         Command::Dev(args) => dev::run(&Workspace::load()?, &args),
         Command::Dist(args) => dist::run(&Workspace::load()?, &args),
         Command::Bench(bench) => bench::run(&Workspace::load()?, &bench),
@@ -136,6 +143,10 @@ fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Nodes => {
             println!("{}", nodes::ensure()?.display());
+            Ok(())
+        }
+        Command::Browser => {
+            println!("{}", browser::ensure(&Workspace::load()?)?.display());
             Ok(())
         }
         Command::Gen(Gen::Kinds(args)) => kinds::run(&Workspace::load()?, &args),

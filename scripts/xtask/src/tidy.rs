@@ -46,7 +46,7 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
             errors.extend(document(&citations, name, &text));
             continue;
         }
-        if name.ends_with(".rs") {
+        if name.ends_with(".rs") || name.ends_with(".js") {
             errors.extend(source(name, &text));
         }
         errors.extend(comments(&citations, name, &text));
@@ -62,7 +62,8 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
 fn is_checked(name: &str) -> bool {
     let extension = Path::new(name).extension().and_then(|extension| extension.to_str());
     let is_script = extension.is_none() && ["scripts/", ".ci/"].iter().any(|dir| name.starts_with(dir));
-    is_script || extension.is_some_and(|extension| ["rs", "md", "proto", "toml"].contains(&extension))
+    let is_text = extension.is_some_and(|extension| ["rs", "js", "md", "proto", "toml"].contains(&extension));
+    (is_script || is_text) && !name.contains("/vendor/")
 }
 
 fn read(path: &Path) -> Result<String> {
@@ -76,8 +77,9 @@ fn is_generated(text: &str) -> bool {
 fn source(name: &str, text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     let first = text.lines().find(|line| !line.trim().is_empty());
-    if !first.is_some_and(|line| line.starts_with("//!")) {
-        errors.push(format!("{name}: does not begin with //!: describe what the module is for"));
+    let mark = if name.ends_with(".js") { "//" } else { "//!" };
+    if !first.is_some_and(|line| line.starts_with(mark)) {
+        errors.push(format!("{name}: does not begin with {mark}: describe what the module is for"));
     }
     if is_generated(text) {
         return errors;
@@ -199,6 +201,8 @@ mod tests {
     fn source_conventions_are_checked() {
         assert!(source("a/b.rs", "//! What it is.\nfn f() {}\n").is_empty());
         assert_eq!(source("a/b.rs", "fn f() {}\n").len(), 1);
+        assert!(source("a/b.js", "// What it is.\nf();\n").is_empty());
+        assert_eq!(source("a/b.js", "f();\n").len(), 1);
         assert_eq!(source("a/utils.rs", "//! x\n").len(), 1);
         let long = format!("//! x\n{}", "// y\n".repeat(LINES_MAX));
         assert_eq!(source("a/b.rs", &long).len(), 1);

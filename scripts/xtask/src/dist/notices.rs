@@ -31,6 +31,11 @@ pub(super) fn collect_notices(workspace: &Workspace) -> Result<String> {
     for path in GLIBC_LICENCES {
         texts.insert(read_text(Path::new(path))?, vec!["GNU C Library".to_owned()]);
     }
+    let vendor = workspace.workspace_root.join("src/quiltd/console/vendor");
+    notices += &read_text(&vendor.join("VERSIONS"))?;
+    for path in find_licences(&vendor, DEPTH)? {
+        texts.entry(read_text(&path)?).or_default().push(format!("web console, {}", shown(&vendor, &path)));
+    }
     let arguments = ["tree", "--locked", "--package=quiltd", "--edges=normal,no-proc-macro", "--prefix=none"];
     let tree = capture_output(workspace.cargo().args(arguments))?;
     // The lines of our own crates end with a path, so that none is found.

@@ -1,0 +1,91 @@
+//! Unpacks Debian's Chromium with its libraries and fonts into the cache, for the tests of the web console. It needs no
+//! root and is the same on Ubuntu, whose own Chromium is a snap that cannot read the files of a test.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::debian::{self, run};
+use crate::workspace::Workspace;
+use crate::{cache, javascript};
+
+/// The environment variable with the directory of `chromium`, `certutil` and `isolated`.
+pub(crate) const VARIABLE: &str = "QUILTD_BROWSER";
+
+const PACKAGES: [&str; 7] = [
+    "busybox-static",
+    "chromium-headless-shell",
+    "fonts-dejavu-core",
+    "fonts-inter",
+    "libc-bin",
+    "libnss3-tools",
+    "patchelf",
+];
+
+const PROGRAMS: [(&str, &str); 2] =
+    [("chromium", "usr/lib/chromium/chromium-headless-shell"), ("certutil", "usr/bin/certutil")];
+
+const FONTS: &str = r#"<fontconfig>
+  <dir prefix="relative">root/usr/share/fonts</dir>
+  <cachedir prefix="xdg">fontconfig</cachedir>
+  <alias><family>sans-serif</family><prefer><family>Inter</family></prefer></alias>
+  <alias><family>monospace</family><prefer><family>DejaVu Sans Mono</family></prefer></alias>
+</fontconfig>
+"#;
+
+/// Runs a command in a network of its own, if the user may make one. Chromium aborts its requests whenever a link or an
+/// address of its host changes, and as root other tests do that.
+const ISOLATED: &str = r#"#!/bin/sh
+busybox=${0%/*}/root/usr/bin/busybox
+"$busybox" unshare -n true 2> /dev/null || exec "$@"
+exec "$busybox" unshare -n /bin/sh -c '"$0" ip link set lo up && exec "$@"' "$busybox" "$@"
+"#;
+
+/// Also installs the npm packages that drive it. Returns the directory of the programs.
+pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
+    javascript::ensure(workspace)?;
+    let dir = std::path::absolute(cache::dir()?)?.join("browser");
+    let installed = dir.join("installed");
+    let wanted = format!("{} {PACKAGES:?} {} {FONTS} {ISOLATED}", debian::RELEASE, dir.display());
+    let _lock = cache::lock("browser")?;
+    if std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {
+        return Ok(dir);
+    }
+    eprintln!("   Installing Chromium into {}: about a minute, only once", dir.display());
+    debian::fetch_system(&PACKAGES, &dir)?;
+    write_launchers(&dir).with_context(|| format!("cannot set up Chromium in {}", dir.display()))?;
+    run(Command::new(dir.join("chromium")).arg("--version"))?;
+    std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
+    Ok(dir)
+}
+
+/// Makes the programs use the unpacked libraries and fonts instead of those of the system.
+fn write_launchers(dir: &Path) -> Result<()> {
+    let root = dir.join("root");
+    let loader = root.join("usr/bin/ld.so");
+    let libraries = format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH);
+    std::fs::write(dir.join("fonts.conf"), FONTS)?;
+    for (name, program) in PROGRAMS {
+        // Chromium starts itself again, so it is not enough to start it through the loader.
+        let mut patchelf = Command::new(&loader);
+        patchelf.arg("--library-path").arg(root.join(&libraries)).arg(root.join("usr/bin/patchelf"));
+        run(patchelf.arg("--set-interpreter").arg(&loader).arg(root.join(program)))?;
+        let script = format!(
+            r#"#!/bin/sh
+dir=${{0%/*}}
+export LD_LIBRARY_PATH="$dir/root/{libraries}:$dir/root/{libraries}/pulseaudio:$dir/root/usr/lib/chromium"
+export FONTCONFIG_FILE="$dir/fonts.conf"
+exec "$dir/root/{program}" "$@"
+"#
+        );
+        write_script(&dir.join(name), &script)?;
+    }
+    write_script(&dir.join("isolated"), ISOLATED)
+}
+
+fn write_script(path: &Path, text: &str) -> Result<()> {
+    std::fs::write(path, text)?;
+    Ok(std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))?)
+}
