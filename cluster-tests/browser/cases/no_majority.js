@@ -1,0 +1,38 @@
+// What the console shows while the control plane is down, and that it comes back by itself.
+
+import assert from 'node:assert/strict';
+import { configMap } from '../lib/objects.js';
+import { openConsole, openTab, plane, setUp, test } from '../lib/suite.js';
+import { OUTAGE, UNKNOWN_ORIGIN } from '../lib/tab.js';
+import { until } from '../lib/wait.js';
+
+setUp(['--agents=0'], () => plane.apply(configMap('default/before')));
+
+test('two replicas are lost, then the third, and all come back', async () => {
+  const open = await openConsole('objects?resource=configmaps');
+  open.expectFailures(...OUTAGE);
+  await plane.kill(2);
+  await plane.kill(3);
+  await open.see('no leader, replica 1', open.connection);
+
+  // No token can be issued. The key opens the Overview, and is not stored.
+  const late = await openTab('about:blank');
+  late.expectFailures(...OUTAGE);
+  await late.page.goto(`${plane.replicas[0].api}/ui/`);
+  await late.submitKey(plane.adminKey);
+  await late.see('No leader', late.page.locator('#health'));
+  await late.see('Start stopped replicas');
+  assert.equal(await late.readStorage(), '');
+  assert.deepEqual(await late.audit(), []);
+
+  await plane.kill(1);
+  await open.see(/stale since \d\d:\d\d/, open.connection);
+  await open.row('Objects', 'before').waitFor();
+
+  for (const tab of [open, late]) tab.expectFailures(UNKNOWN_ORIGIN);
+  await plane.recover();
+  await plane.apply(configMap('default/afterwards'));
+  await open.row('Objects', 'afterwards').waitFor();
+  await late.see('Healthy', late.page.locator('#health'));
+  assert.match(await until('a token', () => late.readStorage()), /^qc_\S+$/);
+});

@@ -1,0 +1,26 @@
+// Every view of the console, for a cluster that has the shop.
+
+export const WEB_PAGE = 'workloads?resource=deployments.apps&ns=shop&name=web';
+export const SETTINGS_PAGE = 'objects?resource=configmaps&ns=shop&name=settings';
+export const SECRET_PAGE = 'objects?resource=secrets&ns=shop&name=database';
+
+/** `text` shows that it has loaded. `needs` is what a tenant's viewer lacks. */
+export const VIEWS = [
+  { route: 'overview', text: /Healthy|is available/ },
+  { route: 'replicas', text: 'Follower', needs: 'operator' },
+  { route: 'clusters', text: 'Pod network' },
+  { route: 'backups', text: 'The newest', needs: 'operator' },
+  { route: 'nodes', text: 'node-1', needs: 'nodes' },
+  { route: 'nodes?name=node-1', text: 'checkout-', needs: 'nodes' },
+  { route: 'workloads', text: 'checkout' },
+  { route: WEB_PAGE, text: 'ReplicaSet' },
+  { route: `${WEB_PAGE}&tab=events`, text: 'Scaled up' },
+  { route: `${WEB_PAGE}&tab=logs`, text: 'GET /cart' },
+  { route: `${WEB_PAGE}&tab=terminal`, text: 'Connect', needs: 'edit' },
+  { route: 'workloads?resource=pods&ns=shop&name=reindex', text: 'Insufficient cpu' },
+  { route: 'objects', text: 'checkout-' },
+  { route: SETTINGS_PAGE, text: 'currency: EUR' },
+  { route: SECRET_PAGE, text: 'password:', needs: 'edit' },
+  { route: 'history', text: 'created Deployment checkout' },
+  { route: 'history?resource=secrets&ns=shop&name=database', text: 'password:', needs: 'edit' },
+];

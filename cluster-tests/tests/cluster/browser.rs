@@ -1,0 +1,76 @@
+//! The web console in Chromium. Each test runs the file of its name in `cluster-tests/browser/cases/`, which starts three
+//! replicas of its own.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use cluster_tests::binary;
+
+fn directory() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("browser")
+}
+
+/// Runs tests of `node:test`.
+fn run_node(arguments: &[&str]) -> Result<()> {
+    let clients = std::env::var_os("QUILTD_CLIENTS")
+        .context("these tests need Node.js: set QUILTD_CLIENTS to what `cargo xtask clients` prints")?;
+    let browser = std::env::var_os("QUILTD_BROWSER")
+        .context("these tests need Chromium: set QUILTD_BROWSER to what `cargo xtask browser` prints")?;
+    let mut node = Command::new(Path::new(&browser).join("isolated"));
+    node.arg(Path::new(&clients).join("python/bin/node"));
+    node.arg("--test-reporter=spec").args(arguments).current_dir(directory()).stdin(Stdio::null());
+    let output = node.env("QUILTD_BIN", binary::quiltd()?).output().context("cannot run Node.js")?;
+    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    ensure!(output.status.success(), "{report}");
+    ensure!(report.contains('✔'), "no case has run:\n{report}");
+    Ok(())
+}
+
+macro_rules! cases {
+    ($($name:ident),* $(,)?) => {
+        const FILES: &[&str] = &[$(concat!(stringify!($name), ".js")),*];
+        $(
+            #[test]
+            fn $name() -> Result<()> {
+                run_node(&[concat!("cases/", stringify!($name), ".js")])
+            }
+        )*
+    };
+}
+
+cases!(
+    accessibility,
+    editing,
+    failover,
+    keyboard,
+    many_pods,
+    markup,
+    no_majority,
+    replicas,
+    restores,
+    roles,
+    screenshot,
+    sessions,
+    single_sign_on,
+    tenants,
+    workloads,
+);
+
+#[test]
+fn every_file_of_cases_is_run() -> Result<()> {
+    let mut found = BTreeSet::new();
+    for entry in std::fs::read_dir(directory().join("cases"))? {
+        found.insert(entry?.file_name().to_string_lossy().into_owned());
+    }
+    found.retain(|file| !FILES.contains(&file.as_str()));
+    ensure!(found.is_empty(), "add to the list of cases: {found:?}");
+    Ok(())
+}
+
+/// The modules of the console that need no browser.
+#[test]
+fn unit_tests() -> Result<()> {
+    run_node(&["--test", "unit/*.test.js"])
+}
