@@ -97,15 +97,12 @@ async fn replicas_serve_the_files_and_allow_each_other() -> Result<()> {
     let has_requests = |status: &Value| elements(&counted(status)).filter_map(Value::as_u64).sum::<u64>() >= 3;
     cluster.wait_for_status(3, "the traffic of replica 2", has_requests).await?;
 
-    until("the stored addresses", || async {
-        let ready = send(&anybody, Method::GET, "/readyz", &[]).await?;
-        ensure!(header(&ready, "x-quilt-replicas").contains(first.trim_start_matches("https://")), "{ready:?}");
-        Ok(())
-    })
-    .await?;
+    // The first response after a restart allows the origin of a replica that is down.
     cluster.kill_all(&[1, 2]).await?;
     cluster.restart(2)?;
-    until("the origin of a replica that is down", || preflight(&anybody, &first)).await?;
+    let origin = [("origin", first.as_str())];
+    let response = until("a response", || send(&anybody, Method::GET, INFO, &origin)).await?;
+    ensure!(header(&response, "access-control-allow-origin") == first, "{response:?}");
     cluster.passed();
     Ok(())
 }
@@ -195,7 +192,8 @@ async fn an_operator_who_views_gets_no_secret_of_a_tenant() -> Result<()> {
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db"}, "data": {"word": VALUE}});
     let manifest = json!({"cluster_id": "default", "manifest": secret.to_string()});
     let applied = ask(&admin, Method::POST, "/api/k8s/apply", manifest).await?.body;
-    let listed = cluster.tenant(1)?.get("/api/k8s/resources?cluster_id=default").await?.expect(200)?;
+    let listed =
+        cluster.tenant(1)?.get("/api/k8s/resources?cluster_id=default&include_secrets=true").await?.expect(200)?;
     let document = admin.get("/openapi/quilt.json").await?.expect(200)?;
     let mut shown_to_admin = 0;
     for (template, operations) in document["paths"].as_object().context("no paths")? {

@@ -41,6 +41,8 @@ pub struct Info {
     pub replica: u64,
     /// Whether it has contact with a leader, and so serves more than the status.
     pub ready: bool,
+    /// Whether it is no longer a member. It then knows no leader, although the others may have one.
+    pub removed: bool,
     /// Where the page can go on, including this replica. The page's own origin may be another name of one of them. Empty
     /// behind `quiltd ui`, which changes replicas by itself: the page then reconnects to its own origin.
     pub replicas: Vec<ReplicaOrigin>,

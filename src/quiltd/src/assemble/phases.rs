@@ -22,6 +22,7 @@ use super::{Options, Start, about, advertise, memory};
 use crate::audit::AuditLog;
 use crate::connections::{ConnectionLimits, Connections};
 use crate::console::listen::UiPort;
+use crate::console::origins::KnownOrigins;
 use crate::console::{Console, Port};
 use crate::exit::{Failure, Hinted};
 use crate::floating::{FloatingAddress, Serving};
@@ -292,7 +293,7 @@ fn start_services(
         tasks.spawn_until_stop(credentials.clone().invalidate_on_change());
         Kv::new(api.replica.clone(), credentials)
     });
-    let console = Console { origins: Arc::default(), port: Port::Api };
+    let console = Console { origins: KnownOrigins::load(&options.data_dir), port: Port::Api };
     tasks.spawn_until_stop(Arc::clone(&console.origins).follow(api.replica.clone()));
     tasks.spawn_until_stop(Arc::clone(api).end_outdated_console_tokens());
     let server = Server::new(Arc::clone(api), vec![Arc::clone(api).console_mount(), quilt]);

@@ -120,6 +120,7 @@ async fn describe(api: &Arc<Api>, replicas: Vec<ReplicaOrigin>) -> Response {
         build: files::BUILD.clone(),
         replica: api.replica.id().0,
         ready: api.is_ready().await,
+        removed: api.replica.status().removed,
         replicas,
         oidc: api.console_providers(),
     };

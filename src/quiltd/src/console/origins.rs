@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::HeaderMap;
 use parking_lot::RwLock;
-use quilt_agent::replicas::read_advertised;
 use quilt_raft::Replica;
 use quilt_types::console::{Origins, ReplicaOrigin};
 use quilt_types::status::About;
@@ -18,43 +16,52 @@ use crate::identity::names;
 use crate::tls::files::{self, ReplicaFiles};
 use crate::tls::validity;
 
-/// Those of a replica that is down stay: its pages are the ones that need the others.
-#[derive(Default)]
-pub(crate) struct KnownOrigins(RwLock<BTreeMap<u64, Origins>>);
+/// Those of a replica that is down stay, also through a restart: its pages are the ones that need the others.
+pub(crate) struct KnownOrigins {
+    by_replica: RwLock<BTreeMap<u64, Origins>>,
+    /// Only a cache: what is missing or damaged is learned again.
+    file: PathBuf,
+}
 
 impl KnownOrigins {
+    pub(crate) fn load(data_dir: &Path) -> Arc<Self> {
+        let file = data_dir.join("origins.json");
+        let stored = std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        Arc::new(Self { by_replica: RwLock::new(stored.unwrap_or_default()), file })
+    }
+
     /// Never completes.
     pub(crate) async fn follow(self: Arc<Self>, replica: Replica) {
         loop {
-            self.learn(&replica);
+            let known = self.learn(&replica);
+            // A replica that starts may know no members yet.
+            if !known.is_empty() && known != *self.by_replica.read() {
+                let (file, text) = (self.file.clone(), serde_json::json!(known).to_string());
+                if let Ok(Err(error)) = tokio::task::spawn_blocking(move || std::fs::write(file, text)).await {
+                    tracing::warn!(file = %self.file.display(), %error, "cannot store the origins of the replicas");
+                }
+                *self.by_replica.write() = known;
+            }
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
 
-    fn learn(&self, replica: &Replica) {
-        let (members, mut stored) = (replica.status().members, HeaderMap::new());
-        quilt_api::endpoints::add_replicas_header(replica, &mut stored);
-        let mut known = self.0.write();
-        // The state has the address of one that has been down since this replica started.
-        for (id, address) in read_advertised(&stored) {
-            let api = of_names(&[address.ip().to_string()], address.port());
-            known.entry(id).or_insert_with(|| Origins { api, ui: Vec::new() });
-        }
-        known.retain(|id, _| members.iter().any(|member| member.id.0 == *id));
-        for member in members {
-            if let Some(Ok(About { origins, .. })) = member.about.as_deref().map(serde_json::from_str) {
-                known.insert(member.id.0, origins);
-            }
-        }
+    fn learn(&self, replica: &Replica) -> BTreeMap<u64, Origins> {
+        let members = replica.status().members.into_iter().filter_map(|member| {
+            let about = member.about.as_deref().and_then(|text| serde_json::from_str::<About>(text).ok());
+            let before = || self.by_replica.read().get(&member.id.0).cloned();
+            Some((member.id.0, about.map(|about| about.origins).or_else(before)?))
+        });
+        members.collect()
     }
 
     pub(super) fn contains(&self, origin: &str) -> bool {
-        self.0.read().values().flat_map(|one| one.api.iter().chain(&one.ui)).any(|known| known == origin)
+        self.by_replica.read().values().flat_map(|one| one.api.iter().chain(&one.ui)).any(|known| known == origin)
     }
 
     /// One for each replica that has such a port.
     pub(super) fn list(&self, of_port: fn(&Origins) -> &[String]) -> Vec<ReplicaOrigin> {
-        let known = self.0.read();
+        let known = self.by_replica.read();
         known
             .iter()
             .filter_map(|(id, all)| Some(ReplicaOrigin { id: *id, origin: of_port(all).first()?.clone() }))
