@@ -113,7 +113,7 @@ pub(crate) async fn join(
     } else if let Some(identity) = data.retired_identity().filter(|retired| retired.cluster == options.cluster) {
         // Its token is valid again after the cluster was undeleted.
         let session = Session::new(control.clone(), &identity);
-        if matches!(tokio::time::timeout(RESUME_TIMEOUT, session.allocation()).await, Ok(Ok(_))) {
+        if session.allocation().await.is_ok() {
             info!(node = %identity.name, "the node is in its cluster again: resuming as that node");
             data.store_identity(&identity)?;
             return Ok(session);
