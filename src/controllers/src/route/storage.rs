@@ -84,7 +84,13 @@ fn wake_claims(cluster: &Cluster, volume: &str, into: &mut BTreeSet<Work>) {
 
 /// Queues those who wait until a claim is bound or gone.
 fn affected_by_claim(cluster: &Cluster, change: &Change, into: &mut BTreeSet<Work>) {
-    let Some(before) = &change.before else { return };
+    let Some(before) = &change.before else {
+        // A restored claim is bound from the start, to a volume that may have been released.
+        if let Some(Facts::Claim { volume, is_bound: true }) = change.after.as_ref().map(|after| &after.facts) {
+            into.extend(cluster.key("", "persistentvolumes", "", volume).map(|volume| (Controller::Volume, volume)));
+        }
+        return;
+    };
     let Facts::Claim { volume, is_bound: was_bound } = &before.facts else { return };
     match change.after.as_ref().map(|after| &after.facts) {
         None => {

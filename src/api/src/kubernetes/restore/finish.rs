@@ -13,10 +13,11 @@ use quilt_raft::{Consistency, Feature, TXN_OPS_MAX, View};
 use quilt_types::restore::{Action, State};
 
 use super::draft::Draft;
-use super::rules::{self, DEFINITIONS, SERVICES, UID, resource_of};
+use super::rules::{self, CLAIMS, DEFINITIONS, SERVICES, UID, resource_of};
 use super::select::is_gone;
 use super::staged::{Running, Step, fingerprint, pieces_prefix, staged_at_ms};
 use super::{adapt, conflict, count_of};
+use crate::access::authn::secret::fresh_id;
 use crate::http::problem::Problem;
 use crate::store::directory::{self, Cluster};
 use crate::write::admission::configured;
@@ -187,6 +188,11 @@ fn plan_step(
             require_parents(draft, &key)?;
             if let Some(current) = &current {
                 draft.remove(&write, current)?;
+            } else if resource_of(&key) == CLAIMS && action != Some(Action::Create) {
+                // It has gone since the plan, and its volume may have gone with it.
+                notes.extend(adapt::to_new(&draft.view, cluster, (&key, &kind), &mut object, None)?.map(str::to_owned));
+                place::fill(&mut object["metadata"], "uid", fresh_id());
+                place::fill(&mut object, "status", serde_json::json!({"phase": "Pending"}));
             }
             if resource_of(&key) == SERVICES && !adapt::has_free_balancer(&draft.view, cluster, &object)? {
                 place::remove(&mut object, &["status", "loadBalancer", "ingress"]);

@@ -23,6 +23,7 @@ use quilt_types::restore::{Action, Counts, Export, Restore, RestoreRequest, Stat
 use serde_json::json;
 
 pub use self::finish::{Finisher, run};
+pub(super) use self::rules::{is_restorable, qualify};
 use self::select::{Reader, Scope, Selection};
 use self::slot::Slot;
 use self::source::Source;

@@ -253,7 +253,10 @@ impl Planner<'_> {
         };
         let Some(action) = action else { return self.leave(kind, key, current.unwrap_or_default(), is_endangered) };
         if action == Action::Skip {
-            self.report(action, kind, key, None);
+            // The note of its claim says that a volume is gone.
+            if resource_of(key) != VOLUMES || current.is_some() || self.task.scope.names(key) {
+                self.report(action, kind, key, None);
+            }
             return Ok(());
         }
         let new = self.plan.draft.get(key, kind)?.unwrap_or_default();

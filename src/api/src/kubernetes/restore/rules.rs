@@ -52,7 +52,7 @@ pub(super) fn resource_of(key: &Key) -> Resource<'_> {
 }
 
 /// Such as `deployments.apps`.
-pub(super) fn qualify((group, plural): Resource<'_>) -> String {
+pub(crate) fn qualify((group, plural): Resource<'_>) -> String {
     if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") }
 }
 
@@ -65,6 +65,10 @@ pub(super) fn describe(key: &Key) -> String {
 
 pub(super) fn is_restored(resource: Resource<'_>) -> bool {
     resource.0 != INTERNAL_GROUP && !LEFT_OUT.contains(&resource)
+}
+
+pub(crate) fn is_restorable(key: &Key, object: &Value) -> bool {
+    is_restored(resource_of(key)) && !is_left_out(key, object)
 }
 
 pub(super) fn is_custom((group, plural): Resource<'_>) -> bool {

@@ -57,8 +57,8 @@ impl Scope {
         let (group, resource) = self.resource.clone().unwrap_or_else(|| (String::new(), NAMESPACES.1.to_owned()));
         let (mut namespace, mut name) = (self.namespace.clone(), self.name.clone());
         if (group.as_str(), resource.as_str()) == NAMESPACES {
-            name = name.or(namespace);
-            namespace = name.clone();
+            name = name.or_else(|| namespace.take());
+            namespace.clone_from(&name);
         }
         let verb = if name.is_some() { "get" } else { "list" }.to_owned();
         let (namespace, name) = (namespace.unwrap_or_default(), name.unwrap_or_default());

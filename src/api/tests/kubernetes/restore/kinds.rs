@@ -116,7 +116,8 @@ async fn a_claim_gets_back_only_a_volume_that_has_kept_its_data() {
         assert_eq!(kept, [is_kept; 3], "{policy}: {claim}");
 
         // A clone must not delete the storage of its original.
-        plane.post("/clusters/c1/quilt/restore", &json!({"objects": export["items"]})).await.expect(200);
+        let clone = plane.post("/clusters/c1/quilt/restore", &json!({"objects": export["items"]})).await.expect(200);
+        assert_eq!(report(clone).counts.skip, 0);
         plane.get(&format!("/clusters/c1{volumes}/v")).await.expect(if policy == "Retain" { 200 } else { 404 });
     }
 }

@@ -97,6 +97,11 @@ async fn others_write_during_a_restore() {
     let plane = Plane::restoring().await;
     plane.fill_shop().await;
     let web = "/apis/apps/v1/namespaces/shop/deployments/web";
+    let claim = json!({"metadata": {"name": "c"},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "volumeName": "v"}});
+    plane.post(&format!("{SHOP}/persistentvolumeclaims"), &claim).await.expect(201);
+    let claim = format!("{SHOP}/persistentvolumeclaims/c");
+    plane.patch(&format!("{claim}/status"), MERGE, &json!({"status": {"phase": "Bound"}})).await.expect(200);
     let export = plane.get("/quilt/export?namespace=shop").await.expect(200);
     let all = [place::items(&export, &["items"]), &objects()[..COUNT]].concat();
     plane.patch(web, MERGE, &json!({"spec": {"replicas": 9}})).await.expect(200);
@@ -107,6 +112,8 @@ async fn others_write_during_a_restore() {
     let id =
         report(plane.post(RESTORE, &json!({"objects": all, "namespace": "shop", "prune": true})).await.expect(202)).id;
     plane.remove("/apis/example.com/v1/namespaces/shop/databases/web").await;
+    plane.remove(&claim).await;
+    plane.patch(&claim, MERGE, &json!({"metadata": {"finalizers": null}})).await.expect(200);
     assert!(advance(&plane, 0).await);
     plane.post(MAPS, &config_map("m1998")).await.expect(201);
     plane.post(SERVICES, &service("other", "10.96.0.51")).await.expect(201);
@@ -117,8 +124,10 @@ async fn others_write_during_a_restore() {
     let notes = [
         "configmaps shop/m1998: skipped: it was written during the restore",
         "services shop/web: node port 30080 is not free: it gets another one",
+        "persistentvolumeclaims shop/c: its volume is gone: it gets another one, without the data",
     ];
     assert_eq!(done.notes[1..], notes);
+    assert_eq!(plane.get(&claim).await.expect(200)["status"]["phase"], "Pending");
     let (after, web) = (plane.objects("").await, plane.get(web).await.expect(200));
     assert_eq!(after["configmaps/shop/m1998"]["data"]["a"], "b");
     assert!(after.contains_key("databases/shop/web") && !after.contains_key("configmaps/shop/newer"));

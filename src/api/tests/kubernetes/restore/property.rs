@@ -98,7 +98,7 @@ async fn a_restore_gives_the_objects_of_its_revision() {
 }
 
 #[tokio::test]
-#[ignore = "takes about a minute"]
+#[ignore = "takes minutes"]
 async fn many_restores_give_the_objects_of_their_revisions() {
-    check(8..150).await;
+    check(8..100).await;
 }

@@ -122,6 +122,12 @@ fn a_claim_gets_an_existing_volume() {
     assert_eq!(world.get(&key).expect("present")["spec"]["volumeName"], "fits");
     let phases = |world: &World| volumes.iter().map(|key| phase(world, key)).collect::<Vec<_>>();
     assert_eq!(phases(&world), ["Available", "Available", "Bound", "Available"]);
+    let bound = world.get(&key).expect("present");
+    world.delete(&key);
+    world.settle();
+    world.put(&key, bound);
+    world.settle();
+    assert_eq!(phase(&world, &volumes[2]), "Bound", "a restored claim has its volume again");
     world.delete(&key);
     world.settle();
     assert_eq!(phases(&world), ["Available", "Available", "Released", "Available"]);
