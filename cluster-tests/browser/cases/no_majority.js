@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { configMap } from '../lib/objects.js';
 import { openConsole, openTab, plane, setUp, test } from '../lib/suite.js';
-import { OUTAGE, UNKNOWN_ORIGIN } from '../lib/tab.js';
+import { OUTAGE } from '../lib/tab.js';
 import { until } from '../lib/wait.js';
 
 setUp(['--agents=0'], () => plane.apply(configMap('default/before')));
@@ -29,7 +29,6 @@ test('two replicas are lost, then the third, and all come back', async () => {
   await open.see(/stale since \d\d:\d\d/, open.connection);
   await open.row('Objects', 'before').waitFor();
 
-  for (const tab of [open, late]) tab.expectFailures(UNKNOWN_ORIGIN);
   await plane.recover();
   await plane.apply(configMap('default/afterwards'));
   await open.row('Objects', 'afterwards').waitFor();

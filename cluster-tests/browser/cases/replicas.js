@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { openConsole, plane, setUp, test } from '../lib/suite.js';
-import { OUTAGE, UNKNOWN_ORIGIN } from '../lib/tab.js';
+import { OUTAGE } from '../lib/tab.js';
 import { until } from '../lib/wait.js';
 
 setUp(['--agents=0']);
@@ -21,7 +21,7 @@ test('the leadership is transferred', async () => {
 
 test('all replicas restart under the page, and then one is removed', async () => {
   const tab = await openConsole('replicas');
-  tab.expectFailures(...OUTAGE, UNKNOWN_ORIGIN);
+  tab.expectFailures(...OUTAGE);
   /** @param {unknown[]} former */
   const waitForInstances = (former) =>
     until('ready replicas', async () => {
@@ -38,6 +38,8 @@ test('all replicas restart under the page, and then one is removed', async () =>
 
   await tab.press('Remove replica 1');
   await tab.see('3 → 2', tab.dialog);
+  // The page came from this replica, whose origin the others then refuse.
+  tab.expectFailures(/blocked by CORS policy/, /net::ERR_FAILED/);
   await tab.confirm('Remove');
   await tab.page.waitForURL(({ origin }) => origin !== plane.replicas[0].api);
   await tab.submitKey(plane.adminKey);

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { createKey, createShop, createTenant, deployment, WEB, waitForPods } from '../lib/objects.js';
+import { createKey, createShop, createTenant, deployment, WEB } from '../lib/objects.js';
 import { openConsole, plane, REPOSITORY, setUp, test } from '../lib/suite.js';
 
 const FILE = join(REPOSITORY, 'docs/console.png');
@@ -27,7 +27,6 @@ test('the Overview of a control plane in use', async () => {
   }
   await plane.apply(deployment('shop/web', 3, WEB), { key: deploy.api_key });
   await plane.call('DELETE', '/api/v1/namespaces/shop/configmaps/settings', undefined, onCall.api_key);
-  await waitForPods(plane, 'web', 3);
   await tab.row('Recent changes', 'on-call').waitFor();
   await tab.see('Healthy', tab.page.locator('#health'));
   await tab.page.mouse.move(0, 0);

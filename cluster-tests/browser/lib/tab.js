@@ -18,9 +18,6 @@ export const OUTAGE = [
   /(status of|response code:) 50[234]/,
 ];
 
-/** What it logs when a replica does not know the origin of the page: it has just started, or that replica was removed. */
-export const UNKNOWN_ORIGIN = /blocked by CORS policy|net::ERR_FAILED/;
-
 /** What it logs when a credential is refused. */
 export const UNAUTHORIZED = /status of 401|HTTP Authentication failed/;
 
