@@ -44,6 +44,8 @@ pub struct ObjectChange {
     pub revision: u64,
     /// A restore to this revision undoes the change: the last one before its transaction.
     pub undo_revision: u64,
+    /// False for objects that a restore leaves out, such as the Pods of a Deployment.
+    pub restorable: bool,
     /// In RFC 3339. Changes from before feature level 2 have neither time nor user.
     pub time: Option<String>,
     pub user: Option<String>,

@@ -127,7 +127,7 @@ pub enum Feature {
     Authors,
     /// Objects are restored while their cluster runs. Earlier releases would not finish a large restore.
     Restores,
-    /// Deleted clusters and tenants are kept for a day. Earlier releases would go on running their controllers.
+    /// Deleted clusters and tenants are kept for a day. Earlier releases would drop their data at once.
     Undelete,
     /// Clusters are deleted when their time to live ends. Earlier releases would keep them.
     ClusterTtl,

@@ -23,7 +23,7 @@ mod protobuf;
 mod proxy;
 mod render;
 mod request;
-mod restore;
+pub mod restore;
 mod scheduling;
 mod selection;
 mod streaming;

@@ -101,6 +101,18 @@ async fn controllers_are_shown_on_request_and_internal_records_never() {
 }
 
 #[tokio::test]
+async fn leases_are_shown_by_name_and_cannot_be_restored() {
+    let plane = Plane::start().await;
+    plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
+    plane.post(leases, &json!({"metadata": {"name": "a"}})).await.expect(201);
+    for (query, expected) in [("", json!(["ConfigMap", true])), ("resource=leases", json!(["Lease", false]))] {
+        let newest = &read(&plane, query).await["changes"][0];
+        assert_eq!(json!([newest["kind"], newest["restorable"]]), expected);
+    }
+}
+
+#[tokio::test]
 async fn custom_resources_outlive_their_definition() {
     let plane = Plane::defined().await;
     let database = json!({"apiVersion": "example.com/v1", "kind": "Database", "metadata": {"name": "a"}, "spec": {}});
@@ -111,7 +123,9 @@ async fn custom_resources_outlive_their_definition() {
         Key::new("default", "apiextensions.k8s.io", "customresourcedefinitions", "", "databases.example.com");
     propose(&plane, "", vec![Op::delete(&definition.expect("a key"))]).await;
     for query in ["resource=databases.example.com", "name=a"] {
-        assert_eq!(lines(&read(&plane, query).await), expected);
+        let history = read(&plane, query).await;
+        assert_eq!(lines(&history), expected);
+        assert_eq!(["api_version", "kind"].map(|field| &history["changes"][0][field]), ["example.com/v1", "Database"]);
     }
 }
 

@@ -16,7 +16,7 @@ import { drawComparison } from './history/compare.js';
 
 /**
  * @typedef {{revision: number, undo_revision: number, time?: string, user?: string, action: keyof typeof ACTIONS,
- *   kind: string, resource: string, namespace: string, name: string,
+ *   kind: string, resource: string, namespace: string, name: string, restorable: boolean,
  *   fields: import('../lib/changes.js').FieldChange[]}} Change
  * @typedef {{changes: Change[], revision: number, oldest_revision: number, next?: number}} History
  * @typedef {{resource?: string, namespace?: string, name?: string, status: boolean, system: boolean}} Query
@@ -28,8 +28,6 @@ const ACTIONS = /** @type {const} */ ({
   delete: { word: 'deleted', tone: 'bad', picture: 'trash', undoneBy: 'create' },
   finalize: { word: 'finished deleting', tone: 'idle', picture: 'trash', undoneBy: '' },
 });
-/** A restore leaves these out. */
-const NOT_RESTORED = ['nodes', 'events', 'leases.coordination.k8s.io'];
 const PAGE_LENGTH = 50;
 /** The history spans all kinds, for which there is no watch. */
 const POLL_MS = 1000;
@@ -60,7 +58,7 @@ export function render() {
   const restore = () => openRestore({ title: `Restore ${place}`, cluster: route.cluster, at: '', selection });
   // There is no right to restore as such. This one tells those who edit from those who only look.
   const mayEdit = can('update', toSubject('configmaps'), route.namespace);
-  const action = mayEdit ? parts.button('Go back in time', restore, { icon: 'history' }) : nothing;
+  const action = mayEdit ? parts.button('Restore to a time', restore, { icon: 'history' }) : nothing;
   const choices = [['', 'All'], ...listChoices(kinds.value?.filter(({ verbs }) => verbs?.includes('watch')) ?? [])];
   return html`${parts.pageHeader('History', `Who changed what in ${place}`, action)}
     <div class="row">
@@ -133,7 +131,7 @@ function drawChange(change, oldestRevision) {
   const isOfStatus = fields.length > 0 && fields.every(({ path }) => /^status\b/.test(path));
   // A controller would write the same again.
   const isDerived = change.action !== 'delete' && user?.startsWith('system:controller:');
-  const isRestored = undoneBy && !isOfStatus && !isDerived && !NOT_RESTORED.includes(resource);
+  const isRestored = undoneBy && !isOfStatus && !isDerived && change.restorable;
   const mayUndo = isRestored && change.undo_revision >= oldestRevision && can(undoneBy, toSubject(resource), namespace);
   const label = `Undo: ${describe(change)}`;
   return html`<li>

@@ -1,6 +1,7 @@
 //! Reads one page of the history, backwards. The changes of one object are found by its versions. All others are
 //! filtered by key and user, so only the objects that may be shown are parsed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quilt_objects::kind::Kind;
@@ -19,6 +20,7 @@ use crate::access::Authorized;
 use crate::access::authz::{self, Attributes};
 use crate::http::problem::Problem;
 use crate::kubernetes::request::KubeRequest;
+use crate::kubernetes::restore::{is_restorable, qualify};
 use crate::store::{cluster_kinds, records};
 use crate::write::field_changes::between_masking;
 
@@ -53,7 +55,7 @@ pub(super) async fn read(
         ..History::default()
     };
     let since = since.unwrap_or(Revision::ZERO);
-    let mut upto = query.before.map_or(view.revision(), |before| previous(before.into())).min(view.revision());
+    let mut upto = previous(query.before.unwrap_or(u64::MAX).into()).min(view.revision());
     while upto > since.max(view.floor(cluster)) {
         let (rows, rest) = above_floor(view, cluster, |floor| reader.read_rows(since.max(floor), upto))?;
         for (revision, change) in rows.into_iter().rev() {
@@ -87,6 +89,8 @@ struct Reader<'a> {
     namespace: Option<&'a str>,
     /// Set if the query selects one object.
     key: Option<Key>,
+    /// By the revision of their definition.
+    custom_kinds: BTreeMap<Revision, String>,
     work: usize,
 }
 
@@ -112,7 +116,7 @@ impl<'a> Reader<'a> {
                 key = Some(request.key_of(kind, within, name)?);
             }
         }
-        Ok(Self { request, view, authorized, query, kind, namespace, key, work: 0 })
+        Ok(Self { request, view, authorized, query, kind, namespace, key, custom_kinds: BTreeMap::new(), work: 0 })
     }
 
     /// The last few rows after `since` up to `upto`, and the revision up to which the others are.
@@ -174,11 +178,13 @@ impl<'a> Reader<'a> {
             return Ok(None);
         }
         let parts = key.parts();
-        let resource = format!("{}.{}", parts.resource, parts.group).trim_end_matches('.').to_owned();
+        let resource = qualify((parts.group, parts.resource));
         let built_in = registry().stored(parts.group, parts.resource);
-        if built_in.is_none() && !self.was_defined(&resource, previous(revision))? {
-            return Ok(None);
-        }
+        let kind = match built_in {
+            Some(kind) => Some(kind.kind.to_string()),
+            None => self.find_custom_kind(&resource, previous(revision))?,
+        };
+        let Some(kind) = kind else { return Ok(None) };
         let (old, new) =
             (self.read_object(built_in, &key, previous(revision))?, self.read_object(built_in, &key, revision)?);
         let is_marked = |object: &Value| !object["metadata"]["deletionTimestamp"].is_null();
@@ -196,11 +202,12 @@ impl<'a> Reader<'a> {
         Ok((action != Action::Update || !fields.is_empty()).then(|| ObjectChange {
             revision: revision.get(),
             undo_revision: revision.get().saturating_sub(change.txn_offset + 1),
+            restorable: is_restorable(&key, object),
             time: is_known.then(|| format_time(change.wall_ms)),
             user: is_known.then(|| if change.user.is_empty() { CONTROL_PLANE.to_owned() } else { change.user }),
             action,
             api_version: place::text_or_empty(object, &["apiVersion"]).to_owned(),
-            kind: place::text_or_empty(object, &["kind"]).to_owned(),
+            kind,
             resource,
             namespace: parts.namespace.to_owned(),
             name: parts.name.to_owned(),
@@ -208,12 +215,17 @@ impl<'a> Reader<'a> {
         }))
     }
 
-    /// Whether `resource` was a custom one. Other records are not objects.
-    fn was_defined(&self, resource: &str, at: Revision) -> Result<bool, ReadError> {
-        match Key::new(self.request.cluster.id.as_str(), cluster_kinds::GROUP, cluster_kinds::RESOURCE, "", resource) {
-            Ok(definition) => Ok(self.view.at(at)?.revision_of(&definition)?.is_some()),
-            Err(_) => Ok(false),
+    /// The name of the kind, if `resource` was a custom one. Other records are not objects.
+    fn find_custom_kind(&mut self, resource: &str, at: Revision) -> Result<Option<String>, Problem> {
+        let key =
+            Key::new(self.request.cluster.id.as_str(), cluster_kinds::GROUP, cluster_kinds::RESOURCE, "", resource);
+        let Ok(key) = key else { return Ok(None) };
+        let Some(defined) = self.view.at(at)?.revision_of(&key)? else { return Ok(None) };
+        if !self.custom_kinds.contains_key(&defined) {
+            let definition = self.read_object(None, &key, at)?.unwrap_or_default();
+            self.custom_kinds.insert(defined, place::text_or_empty(&definition, &["spec", "names", "kind"]).to_owned());
         }
+        Ok(self.custom_kinds.get(&defined).cloned())
     }
 
     /// Custom resources are read as they were stored: their definition may have changed since.
