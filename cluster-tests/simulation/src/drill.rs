@@ -11,6 +11,7 @@ use quilt_raft_simulated::{Consistency, Timing};
 use crate::checker::{Checker, Violation};
 use crate::disk::CrashKind;
 use crate::node::{Node, run_on};
+use crate::observation::{Observation, Write};
 use crate::pace::Pace;
 use crate::plan::Plan;
 use crate::world::{CLUSTER, Simulation, status};
@@ -72,8 +73,10 @@ impl Drill {
     /// The other writes of drills change nothing.
     async fn make_history(&self) -> Option<()> {
         let (host, replica) = self.leader().await.replica()?;
-        let txn =
-            Txn::new(vec![], vec![Op::put(&Key::new("drill", "", "things", "", "first").expect("a valid key"), "v")]);
+        let key = Key::new(CLUSTER, "", "things", "first", "word").expect("a valid key");
+        let writes = &[Write { key: key.bytes().clone(), value: Some("v".into()), expected: None }];
+        self.sim.checker.observe(&Observation::Requested { request: 0, writes });
+        let txn = Txn::new(vec![], vec![Op::put(&key, "v")]);
         run_on(&host, async move { replica.propose(txn, WRITTEN_WITHIN).await }).await?.ok().map(drop)
     }
 
