@@ -165,6 +165,7 @@ async fn a_time_selects_the_later_changes() {
         let later: Vec<&Value> = changes.iter().filter(|change| time(change) > since).collect();
         assert_eq!(read(&plane, &format!("since={since}")).await["changes"], json!(later));
     }
+    plane.post("/quilt/restore", &json!({"at": "1h", "prune": true})).await.refusal(410, "Expired");
     plane.compact().await;
     let last = time(&changes[0]);
     let rest = read(&plane, "since=1h").await;
@@ -185,6 +186,7 @@ async fn bad_queries_are_explained() {
     for (query, text) in [
         ("since=yesterday", "expected a revision, a duration such as 30m"),
         ("since=99999999", "there is no revision 99999999 yet"),
+        ("since=2999-01-01T00:00:00Z", "is in the future"),
         ("limit=0", "expected 1 to 1000"),
         ("before=x", "before"),
         ("resource=dployment", "doesn't have a resource type \"dployment\""),

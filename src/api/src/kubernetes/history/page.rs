@@ -48,10 +48,11 @@ pub(super) async fn read(
     let mut reader = Reader::new(request, view, authorized, query)?;
     let now_ms = request.api.replica.wall_ms();
     let since = find_revision(view, cluster, query.since.as_deref().unwrap_or("0"), now_ms)?;
+    let is_cut = since.is_none() && view.floor(cluster) > Revision::ZERO;
     let mut page = History {
         revision: view.revision().get(),
         oldest_revision: view.floor(cluster).get(),
-        begins_at: if since.is_none() { oldest_time_ms(view, cluster)?.map(format_time) } else { None },
+        begins_at: if is_cut { oldest_time_ms(view, cluster)?.map(format_time) } else { None },
         ..History::default()
     };
     let since = since.unwrap_or(Revision::ZERO);

@@ -7,18 +7,24 @@ use quilt_raft::{ReadError, View};
 
 use crate::http::problem::Problem;
 
+/// A later time than now by more than this is a mistake, such as a local time with a `Z`.
+const CLOCK_SKEW_MS: u64 = 60_000;
+
 /// The revision at `point`: a revision, a time in RFC 3339, or a duration before `now_ms`.
 ///
 /// # Errors
 /// 410 if the history does not go back that far.
 pub(crate) fn revision_at(view: &View, cluster: &str, point: &str, now_ms: u64) -> Result<Revision, Problem> {
-    if let Some(revision) = find_revision(view, cluster, point, now_ms)? {
+    // A restore to a point before the cluster existed would prune everything.
+    if let Some(revision) = find_revision(view, cluster, point, now_ms)?.filter(|found| *found != Revision::ZERO) {
         return Ok(revision);
     }
-    let time = oldest_time_ms(view, cluster)?.map(|time| format!(" ({})", format_time(time))).unwrap_or_default();
+    let beginning = match oldest_time_ms(view, cluster)? {
+        Some(time) if point.parse::<u64>().is_err() => format_time(time),
+        _ => format!("revision {}", view.floor(cluster).get().max(1)),
+    };
     Err(Problem::expired(format!(
-        "{point} is before the history, which begins at revision {}{time}: choose a later point, or a backup",
-        view.floor(cluster)
+        "{point} is before the history, which begins at {beginning}: choose a later point, or a backup"
     )))
 }
 
@@ -38,13 +44,16 @@ pub(super) fn find_revision(view: &View, cluster: &str, point: &str, now_ms: u64
              or a time such as 2026-01-31T12:00:00Z"
         ))
     })?;
-    Ok(above_floor(view, cluster, |floor| search(view, cluster, floor, time_ms))?)
+    if time_ms > now_ms + CLOCK_SKEW_MS {
+        return Err(Problem::bad_request(format!("{point} is in the future: it is now {}", format_time(now_ms))));
+    }
+    let (revision, since_ms) = above_floor(view, cluster, |floor| search(view, cluster, floor, time_ms))?;
+    Ok(since_ms.is_some_and(|since_ms| since_ms <= time_ms).then_some(revision))
 }
 
-/// The first revision after which nothing was changed until `time_ms`.
-fn search(view: &View, cluster: &str, floor: Revision, time_ms: u64) -> Result<Option<Revision>, ReadError> {
+/// The first revision after which nothing was changed until `time_ms`, and its own time if that is known.
+fn search(view: &View, cluster: &str, floor: Revision, time_ms: u64) -> Result<(Revision, Option<u64>), ReadError> {
     let (mut low, mut high) = (floor.get(), view.revision().get());
-    // When the cluster became what it is at `low`.
     let mut since_ms = if floor == Revision::ZERO { Some(0) } else { view.floor_time_ms(cluster)? };
     while low < high {
         let middle = low.midpoint(high);
@@ -55,13 +64,14 @@ fn search(view: &View, cluster: &str, floor: Revision, time_ms: u64) -> Result<O
             _ => high = middle,
         }
     }
-    Ok(since_ms.is_some_and(|since_ms| since_ms <= time_ms).then_some(Revision::new(low)))
+    Ok((Revision::new(low), since_ms))
 }
 
 /// The earliest time for which the history has the state of `cluster`.
 pub(super) fn oldest_time_ms(view: &View, cluster: &str) -> Result<Option<u64>, ReadError> {
-    let first = above_floor(view, cluster, |floor| view.history(cluster, floor, 1))?;
-    Ok(view.floor_time_ms(cluster)?.or_else(|| Some(first.first()?.1.wall_ms)).filter(|time| *time != 0))
+    // Changes from before feature level 2 have the time 0.
+    let first = above_floor(view, cluster, |floor| view.history(cluster, search(view, cluster, floor, 0)?.0, 1))?;
+    Ok(view.floor_time_ms(cluster)?.or_else(|| Some(first.first()?.1.wall_ms)))
 }
 
 /// Repeats `read` if the floor rises meanwhile.
