@@ -54,6 +54,26 @@ test('a deleted cluster comes back with its objects', async () => {
   await plane.get(`/clusters/${cluster}/api/v1/namespaces/default/configmaps/results`);
 });
 
+test('a tenant is disabled, deleted, brought back, and deleted for good', async () => {
+  const { id } = await createTenant(plane, 'trainees', 'course');
+  const tab = await openConsole('clusters?tab=tenants');
+  for (const [verb, table, text] of [
+    ['Disable', 'Tenants', 'Disabled'],
+    ['Delete', 'Deleted tenants', 'Undelete'],
+    ['Undelete', 'Tenants', 'Disabled'],
+    ['Delete', 'Deleted tenants', 'Undelete'],
+  ]) {
+    await tab.press(`${verb} trainees`);
+    await tab.confirm(verb);
+    await tab.dialog.waitFor({ state: 'detached' });
+    await tab.see(text, tab.row(table, 'trainees'));
+  }
+  await tab.press('Purge trainees');
+  await tab.confirm('Delete');
+  await tab.dialog.waitFor({ state: 'detached' });
+  assert.equal((await plane.send('POST', `/api/admin/tenants/${id}/undelete`, {})).status, 404);
+});
+
 test('the command of a dialog does the same in a shell', async () => {
   const tab = await openConsole('clusters');
   const name = `team's "$HOME" cluster`;

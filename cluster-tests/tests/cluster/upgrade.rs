@@ -97,7 +97,11 @@ impl Mixed {
             ensure!(identity.starts_with(format), "the earlier release cannot read replica {id}: {identity}");
         }
         if let Some(id) = self.upgraded.first() {
-            self.cluster.admin(*id)?.patch("/api/admin/budgets", &json!({"enforced": true})).await?.expect(503)?;
+            let admin = self.cluster.admin(*id)?;
+            admin.patch("/api/admin/budgets", &json!({"enforced": true})).await?.expect(503)?;
+            admin.post("/quilt/restore", &json!({"at": "1s"})).await?.expect(409)?;
+            let session = admin.post("/api/console/session", &json!({})).await?.expect(200)?;
+            ensure!(session["user"] == "quilt:admin" && session["token"].is_null(), "{session}");
         }
         Ok(())
     }
@@ -121,6 +125,21 @@ async fn new_pods_have_tokens(admin: &Client) -> Result<()> {
     admin.post("/apis/apps/v1/namespaces/default/replicasets", &set).await?.expect(201)?;
     let has_token = |pods: &Value| pods["items"][0]["spec"]["volumes"][0]["projected"].is_object();
     admin.wait_until("a new Pod has a token", &format!("{PODS}?labelSelector=app%3Dlate"), has_token).await.map(drop)
+}
+
+/// The history that the earlier release has written names no user, and can be restored.
+async fn earlier_versions_come_back(admin: &Client) -> Result<()> {
+    let name = "before-through-1";
+    admin.delete(&format!("{CONFIG_MAPS}/{name}")).await?.expect(200)?;
+    let history = admin.get(&format!("/quilt/history?name={name}")).await?.expect(200)?;
+    let (deleted, created) = (&history["changes"][0], &history["changes"][1]);
+    ensure!(
+        deleted["user"] == "quilt:admin" && created["action"] == "create" && created["user"].is_null(),
+        "{history}"
+    );
+    let restore = json!({"resource": "configmaps", "name": name, "at": created["revision"].to_string()});
+    admin.post("/quilt/restore", &restore).await?.expect(200)?;
+    admin.get(&format!("{CONFIG_MAPS}/{name}")).await?.expect(200).map(drop)
 }
 
 /// Creates a Pod, and returns it when it runs.
@@ -168,6 +187,7 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     }
     let admin = mixed.cluster.admin(1)?;
     new_pods_have_tokens(&admin).await?;
+    earlier_versions_come_back(&admin).await?;
     budgets::are_enforced_on_request(&admin).await?;
     // The agent is still of the earlier release.
     let now = admin.get(&format!("{PODS}/before")).await?.expect(200)?;
