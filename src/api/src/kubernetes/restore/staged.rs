@@ -187,6 +187,8 @@ impl Running {
                     .propose(Txn::new(Vec::new(), vec![put_record(&key, &json!(Piece { sealed }))]), deadline)
                     .await?;
                 keys.push(key);
+                // The write may not have waited. A request that was dropped ends here.
+                tokio::task::yield_now().await;
             }
             batches += 1;
         }
