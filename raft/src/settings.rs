@@ -41,7 +41,7 @@ impl Timing {
     }
 }
 
-/// Longest wait for the answer to a heartbeat or a vote request. Waiting is free: a second request on the same
+/// Longest wait for the answer to a heartbeat. Waiting is free: a second request on the same
 /// connection would arrive no sooner, and a lost connection ends the wait.
 const ANSWERED_WITHIN_MS: u64 = 2_000;
 
@@ -57,7 +57,8 @@ pub(crate) fn config(cluster: &str, timing: Timing) -> Result<openraft::Config, 
         // requests, and its lease.
         enable_tick: false,
         heartbeat_interval: ANSWERED_WITHIN_MS,
-        election_timeout_min: ANSWERED_WITHIN_MS + 1,
+        // How long a candidate waits for a vote, which takes two syncs.
+        election_timeout_min: millis(LEASE_MAX),
         election_timeout_max: ANSWERED_WITHIN_MS + millis(LEASE_MAX.max(timing.lease())),
         // A replica that cannot win must not disturb a working leader with a higher term.
         enable_pre_vote: Some(true),

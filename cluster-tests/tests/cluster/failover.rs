@@ -6,8 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use cluster_tests::client::CONFIG_MAPS;
 use cluster_tests::cluster::{Cluster, Plan, Shape};
+use cluster_tests::wait::until;
 use cluster_tests::watch::Watch;
 use cluster_tests::writers::{self, Writers};
+use serde_json::json;
 
 /// The leader is killed under three writers. The writers of the other replicas see no error, and every acknowledged
 /// write took effect once. A watch on a follower delivers each write exactly once and in order. The killed replica
@@ -188,6 +190,23 @@ async fn a_replica_without_a_leader_answers_stale_reads() -> Result<()> {
     ensure!(answer.status() == 200, "{}", answer.status());
     ensure!(answer.headers().get("x-quilt-stale").is_some_and(|stale| stale == "true"), "{:?}", answer.headers());
     ensure!(answer.json::<serde_json::Value>().await?["id"] == id, "another cluster");
+    cluster.passed();
+    Ok(())
+}
+
+/// On a real disk a vote takes two syncs, and in the tests of `quilt-raft` only one.
+#[tokio::test]
+async fn a_leader_is_elected_on_slow_disks() -> Result<()> {
+    let mut cluster = Cluster::start(Shape { replicas: 3, agents: 0 }).await?;
+    let ids = cluster.ids();
+    cluster.kill_all(&ids).await?;
+    ids.iter().try_for_each(|id| cluster.attach_shim(*id, &cluster_tests::binary::shim()?))?;
+    cluster.recover(&ids).await?;
+    let leader = cluster.leader().await?;
+    ids.iter().try_for_each(|id| cluster.loaded_shim(*id)?.slow_syncs(Duration::from_millis(1_100)))?;
+    cluster.kill(leader).await?;
+    let (admin, object) = (cluster.admin(leader % 3 + 1)?, json!({"metadata": {"generateName": "after-"}}));
+    until("a write succeeds", || async { admin.post(CONFIG_MAPS, &object).await?.expect(201) }).await?;
     cluster.passed();
     Ok(())
 }
