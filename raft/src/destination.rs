@@ -8,6 +8,7 @@ use openraft::type_config::TypeConfigExt;
 use crate::host::watch;
 use crate::leadership::Leadership;
 use crate::rebuild::encode_members;
+use crate::role::Role;
 use crate::snapshot::SnapshotHome;
 use crate::state_machine::Raft;
 use crate::transport::Peers;
@@ -43,6 +44,7 @@ pub(crate) async fn unless_changed<T>(
 pub(crate) async fn track(
     id: u64,
     raft: Raft,
+    mut role: Role,
     peers: Arc<Peers>,
     mut leadership: watch::Receiver<Leadership>,
     destination: watch::Sender<Destination>,
@@ -51,14 +53,12 @@ pub(crate) async fn track(
     use openraft::async_runtime::Select2;
     use openraft::async_runtime::watch::WatchReceiver as _;
 
-    // Server metrics change with roles and membership only, not with every heartbeat as the full metrics do.
-    let mut metrics = raft.server_metrics();
     let mut last = (0, None);
     let mut members = None;
     loop {
         let held = leadership.borrow_and_update().held();
         let seen = {
-            let metrics = metrics.borrow_watched();
+            let metrics = role.borrow_and_update();
             if members.as_ref() != Some(&metrics.membership_config) {
                 let nodes = metrics.membership_config.nodes();
                 peers.members(nodes.map(|(id, node)| (*id, node.addr.clone())));
@@ -81,7 +81,7 @@ pub(crate) async fn track(
                 to.leader = seen.1;
             });
         }
-        let (metrics, leadership) = (std::pin::pin!(metrics.changed()), std::pin::pin!(leadership.changed()));
+        let (metrics, leadership) = (std::pin::pin!(role.changed()), std::pin::pin!(leadership.changed()));
         match TypeConfig::select2(metrics, leadership).await {
             Select2::First(Err(_)) | Select2::Second(Err(_)) => {
                 let state = raft.metrics().borrow_watched().running_state.clone();

@@ -19,6 +19,15 @@ pub fn membership(bytes: &[u8]) -> Option<Vec<BTreeSet<u64>>> {
     Some(membership.get_joint_config().clone())
 }
 
+/// The same for a log entry; `None` for any other entry than a membership.
+#[must_use]
+pub fn proposed_membership(record: &quilt_storage::LogRecord) -> Option<Vec<BTreeSet<u64>>> {
+    let openraft::EntryPayload::Membership(membership) = codec::from_record(record.clone()).ok()?.payload else {
+        return None;
+    };
+    Some(membership.get_joint_config().clone())
+}
+
 /// The cluster time in a log entry; `None` for an entry without a stamp.
 #[must_use]
 pub fn stamp_ms(record: &quilt_storage::LogRecord) -> Option<u64> {

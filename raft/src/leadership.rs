@@ -15,6 +15,7 @@ use quilt_proto::ReplicaId;
 use crate::applied::Applied;
 use crate::election::promised_until;
 use crate::host::watch;
+use crate::role::Role;
 use crate::state_machine::Raft;
 use crate::transport::Peers;
 use crate::types::{Metrics, TypeConfig};
@@ -90,16 +91,17 @@ enum Next {
 /// when they matter.
 pub(crate) async fn publish(
     raft: Raft,
+    mut role: Role,
     applied: Arc<Applied>,
     peers: Arc<Peers>,
     lease: Duration,
     mut transferred_term: watch::Receiver<u64>,
     leadership: watch::Sender<Leadership>,
 ) {
+    #[cfg(not(simulated))]
     use openraft::async_runtime::watch::WatchReceiver as _;
     use openraft::async_runtime::{Select2, Select4};
 
-    let mut role = raft.server_metrics();
     let mut metrics = raft.metrics();
     let mut mark = applied.watch();
     let mut led_term = None;

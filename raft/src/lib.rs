@@ -41,6 +41,7 @@ mod housekeeping;
 mod leader_request;
 mod leadership;
 mod membership;
+mod role;
 mod service;
 mod while_leading;
 
@@ -118,7 +119,7 @@ pub use view::{Consistency, HistoryRows, Limit, Page, View};
 #[cfg(simulated)]
 pub mod model {
     pub use crate::host::modelled::{Host, HostInstant, World, now_ns, sleep, watch, yield_now};
-    pub use crate::inspect::{membership, stamp_ms, vote};
+    pub use crate::inspect::{membership, proposed_membership, stamp_ms, vote};
     pub use crate::storage_suite::run_storage_suite;
     pub use crate::transport::{Net, Weather};
 }

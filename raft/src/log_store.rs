@@ -159,15 +159,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             return Ok(Vec::new());
         }
         let bytes_max = if self.read_until == Some(start) { READ_BYTES_MAX } else { PROBE_BYTES_MAX };
-        let records = match self.engine.read_limited(start..end, bytes_max) {
-            // Only replication reads here, and only a stream that has no use any more finds its entries purged: it has
-            // failed, or another leader's snapshot has replaced the log. openraft would take an error for a broken disk.
-            Err(LogError::Missing { first, .. }) if start < first => {
-                tracing::info!(start, first, "the entries to send are purged");
-                return Ok(Vec::new());
-            }
-            read => read.map_err(|error| failed(&error))?,
-        };
+        let records = self.engine.read_limited(start..end, bytes_max).map_err(|error| failed(&error))?;
         self.read_until = Some(start + records.len() as u64);
         records.into_iter().map(|record| codec::from_record(record).map_err(Into::into)).collect()
     }

@@ -1,7 +1,8 @@
 //! Membership changes on the leader, one at a time: adding a learner, promoting it once it has caught up, demoting and
 //! removing voters. Refuses what would cost the quorum.
 //!
-//! openraft makes each change by joint consensus (Raft dissertation, section 4.3). This module adds the order of the
+//! openraft adds or removes one voter with a single entry (Raft dissertation, section 4.1). Leaders of 0.3.0 and before use
+//! joint consensus (section 4.3 of the dissertation), and may leave a change half done. This module adds the order of the
 //! steps and the checks that protect the operator.
 
 use std::cmp::Reverse;

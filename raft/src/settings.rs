@@ -56,6 +56,7 @@ pub(crate) fn config(cluster: &str, timing: Timing) -> Result<openraft::Config, 
         // openraft's own timers must not interfere on a slow host: how long it waits for answers to heartbeats and vote
         // requests, and its lease.
         enable_tick: false,
+        enable_elect: false,
         heartbeat_interval: ANSWERED_WITHIN_MS,
         // How long a candidate waits for a vote, which takes two syncs.
         election_timeout_min: millis(LEASE_MAX),
@@ -69,13 +70,13 @@ pub(crate) fn config(cluster: &str, timing: Timing) -> Result<openraft::Config, 
         // `retention` decides on snapshots and purges by bytes, not by number of entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // `retention` also decides what stays in the log; a follower is fed from the log while it can be.
+        // Only a blocking `add_learner` uses it; `membership` decides when a learner has caught up.
         replication_lag_threshold: u64::MAX,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
         max_payload_entries: 1_024,
         // Retry soon at first: a peer that restarts is back within a second. Keep retrying often: the peer is useful
         // only once it has caught up, and an attempt costs little.
-        backoff: "20ms 40ms 80ms ...200ms".to_owned(),
+        backoff: Some("20ms 40ms 80ms ...200ms".to_owned()),
         ..openraft::Config::default()
     };
     config.validate().map_err(|error| OpenError::Settings(error.to_string()))

@@ -36,7 +36,7 @@ const CHUNK_BYTES: usize = 512;
 
 /// The real state machine, adapted to three assumptions of the suite.
 ///
-/// Its snapshots are `None` for a state to which nothing was ever applied.
+/// Its snapshots are `None` for a state that reads as empty.
 struct SuiteMachine {
     machine: StateMachine,
     home: Arc<dyn SnapshotHome>,
@@ -115,17 +115,18 @@ struct SuiteBuilder {
 impl RaftSnapshotBuilder<TypeConfig> for SuiteBuilder {
     type SnapshotData = Option<SnapshotData>;
 
-    /// Some cases of the suite purge the log over a state to which nothing was applied, and openraft then asks for a
-    /// snapshot of that state. A replica purges only entries that its state holds, so there this would mean that the
-    /// state was lost. An empty snapshot would hide that and be sent to others, so the real builder refuses. The cases
-    /// expect an empty snapshot, which this builder returns.
+    /// One case asks for a snapshot of a state that has applied nothing but a blank entry 0. A replica's entry 0 is its
+    /// membership, so such a state reads as empty. An empty snapshot would hide a lost state and be sent to others, so the real
+    /// builder refuses. The case expects an empty snapshot, which this builder returns.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        if self.applied.is_none() {
-            let refused = self.builder.build_snapshot().await.err().map(|error| error.to_string());
-            assert!(refused.is_some_and(|error| error.contains("nothing has been applied yet")));
-            return Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: None });
-        }
-        let own = self.builder.build_snapshot().await?;
+        let own = match self.builder.build_snapshot().await {
+            Err(refusal) if self.applied == Some(log_id(0, 0)) => {
+                assert!(refusal.to_string().contains("nothing has been applied yet"), "{refusal}");
+                let meta = SnapshotMeta { last_log_id: self.applied, ..SnapshotMeta::default() };
+                return Ok(Snapshot { meta, snapshot: None });
+            }
+            built => built?,
+        };
         Ok(Snapshot { meta: own.meta, snapshot: Some(own.snapshot) })
     }
 }
@@ -188,6 +189,17 @@ impl StoreBuilder<TypeConfig, LogStore, SuiteMachine, (TempDir, Home)> for OnDis
         let home = Home::open(&dir.path().join("data"), identity).expect("a fresh directory opens");
         let (log, state) = stores(Parts::of(&home));
         Ok(((dir, home), log, state))
+    }
+}
+
+/// A replica purges only entries that its state holds. If it were asked for a snapshot of nothing, it would have lost them.
+#[cfg(all(test, not(simulated)))]
+#[tokio::test]
+async fn an_empty_state_gets_no_snapshot() {
+    let (memory, (_kept, _, disk)) = (stores(Parts::memory()).1, OnDisk.build().await.expect("new stores"));
+    for mut stores in [memory, disk] {
+        let refusal = stores.get_snapshot_builder().await.build_snapshot().await.err();
+        assert!(refusal.is_some_and(|error| error.to_string().contains("nothing has been applied yet")));
     }
 }
 

@@ -10,6 +10,7 @@ use openraft::{Instant as _, ServerState};
 
 use super::{Delays, LEASE_MAX, Lease};
 use crate::disk::Disk;
+use crate::role::Role;
 use crate::state_machine::Raft;
 use crate::types::{Metrics, TypeConfig};
 
@@ -19,6 +20,7 @@ const NO_REPLICA: u64 = 0;
 /// Starts elections when they are due.
 pub(crate) struct Elections {
     pub(crate) raft: Raft,
+    pub(crate) role: Role,
     pub(crate) delays: Arc<Delays>,
     pub(crate) lease: Arc<Lease>,
     pub(crate) disk: Arc<Disk>,
@@ -60,7 +62,7 @@ pub(super) async fn campaign(raft: &Raft) -> bool {
 impl Elections {
     /// Runs until the replica stops.
     pub(crate) async fn run(self) {
-        let mut server = self.raft.server_metrics();
+        let mut server = self.role.clone();
         let mut timeout = self.delays.election_timeout(TypeConfig::now());
         let mut last_attempt = None;
         loop {

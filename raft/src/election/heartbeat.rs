@@ -11,6 +11,7 @@ use openraft::{Instant as _, ServerState};
 
 use super::{Delays, Instant, Lease};
 use crate::host::watch;
+use crate::role::Role;
 use crate::state_machine::Raft;
 use crate::transport::Peers;
 use crate::types::{Metrics, TypeConfig, Vote};
@@ -67,6 +68,7 @@ pub(crate) fn promised_until(
 /// Sends heartbeats while this replica leads.
 pub(crate) struct Heartbeats {
     pub(crate) raft: Raft,
+    pub(crate) role: Role,
     pub(crate) peers: Arc<Peers>,
     pub(crate) delays: Arc<Delays>,
     pub(crate) lease: Arc<Lease>,
@@ -88,7 +90,7 @@ enum Next {
 impl Heartbeats {
     /// Runs until the replica stops.
     pub(crate) async fn run(self) {
-        let mut part = self.raft.server_metrics();
+        let mut part = self.role.clone();
         let mut leads = None;
         let mut due = TypeConfig::now();
         // How late the timer was, until a quorum still follows. If another replica leads by then, this process may have

@@ -465,7 +465,13 @@ impl Replica {
     /// feature stays active.
     #[must_use]
     pub fn is_active(&self, feature: Feature) -> bool {
-        feature.is_active_at(self.inner.applied.mark().feature_level)
+        feature.is_active_at(self.feature_level())
+    }
+
+    /// The feature level of the state that this replica has applied.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        self.inner.applied.mark().feature_level
     }
 
     /// Completes once [`Replica::is_active`] is true for the feature. Never completes if the replica stops first.

@@ -11,7 +11,7 @@
 //! - A restarted replica counted as recovered too early. openraft's own wait is not used: a replica is ready once it has
 //!   served a linearizable read, `a_replica_is_not_ready_before_the_read_index_is_applied`.
 
-mod guarded;
+mod replication;
 
 use std::net::TcpListener;
 
@@ -21,7 +21,7 @@ use openraft::entry::RaftEntry as _;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::impls::ProgressResponder;
 use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{ChangeMembers, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use quilt_state::Machine;
@@ -167,7 +167,7 @@ async fn a_snapshot_that_covers_pending_requests_answers_them() {
         leader_commit: Some(next),
     };
     let replica = &scene.deposed.replica;
-    replica.raft().append_entries(append).await.expect("appended");
+    replica.raft().append_entries(append).await.expect("it runs").expect("appended");
     until("the next entry is applied", || replica.status().applied_index == next.index).await;
     assert_eq!(replica.status().error, None);
     let asked = TypeConfig::timeout(DEADLINE, scene.asked).await.expect("the wait ends");
@@ -344,11 +344,11 @@ impl RaftNetworkV2<TypeConfig> for ScriptedPeer {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let end = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id).map_or(0, |id| id.index);
-        let stored = self.stored.wait_for(|stored| *stored >= end).await;
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let end = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+        let stored = self.stored.wait_for(|stored| *stored >= end.map_or(0, |id| id.index)).await;
         stored.map_err(|gone| Unreachable::new(&gone))?;
-        Ok(AppendEntriesResponse::Success)
+        Ok(Ok(end))
     }
 
     async fn vote(

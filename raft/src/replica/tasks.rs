@@ -22,6 +22,7 @@ use crate::host::{Handle, watch};
 use crate::housekeeping::Housekeeping;
 use crate::leadership::{self, Leadership};
 use crate::request_forwarder::RequestForwarder;
+use crate::role::{Role, watch_role};
 use crate::scan::Scan;
 use crate::service::Handler;
 use crate::snapshot::SnapshotHome;
@@ -65,8 +66,10 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
     let space = inner.disk.space.clone();
     TypeConfig::spawn(space.watch(Arc::clone(&inner.snapshots), options.disk_reserve_bytes));
     change_membership(inner, levels);
+    let role = watch_role(raft);
     let heartbeats = Heartbeats {
         raft: raft.clone(),
+        role: role.clone(),
         peers: Arc::clone(peers),
         delays: Arc::clone(&delays),
         lease: Arc::clone(&inner.lease),
@@ -74,16 +77,24 @@ pub(super) fn start(inner: &Inner, wiring: Wiring) {
     };
     TypeConfig::spawn(heartbeats.run());
     let (lease, disk) = (Arc::clone(&inner.lease), Arc::clone(&inner.disk));
-    TypeConfig::spawn(Elections { raft: raft.clone(), delays, lease, disk }.run());
+    TypeConfig::spawn(Elections { raft: raft.clone(), role: role.clone(), delays, lease, disk }.run());
     let (applied, peers, lease) = (Arc::clone(applied), Arc::clone(peers), options.timing.lease());
-    TypeConfig::spawn(leadership::publish(raft.clone(), applied, peers, lease, transferred_term, leadership));
+    TypeConfig::spawn(leadership::publish(
+        raft.clone(),
+        role.clone(),
+        applied,
+        peers,
+        lease,
+        transferred_term,
+        leadership,
+    ));
     let (clock, requests) = (Arc::clone(&inner.clock), Arc::clone(&inner.requests));
     TypeConfig::spawn(Arc::clone(&inner.proposer).run(raft.clone(), clock, requests));
     TypeConfig::spawn(Arc::clone(&inner.reads).run(raft.clone(), Arc::clone(&inner.peers), inner.destination.clone()));
     keep_house(inner, written);
     TypeConfig::spawn(inner.retention.clone().run());
     forward_requests(inner);
-    track_leader(inner, destination);
+    track_leader(inner, role, destination);
     stop_on_damage(inner);
     watch_disk(inner);
     scan(inner, audit);
@@ -150,10 +161,11 @@ fn forward_requests(inner: &Inner) {
 }
 
 /// Keeps the address of the leader current, and stops the replica when openraft stops.
-fn track_leader(inner: &Inner, destination: watch::Sender<Destination>) {
+fn track_leader(inner: &Inner, role: Role, destination: watch::Sender<Destination>) {
     let tracking = destination::track(
         inner.options.id.0,
         inner.raft.clone(),
+        role,
         Arc::clone(&inner.peers),
         inner.leadership.clone(),
         destination,

@@ -1,7 +1,7 @@
 //! Conversions between openraft's messages and the protobuf ones.
 
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
 use crate::codec::{self, CodecError};
@@ -29,15 +29,13 @@ pub(crate) fn vote_request_out(request: &VoteRequest<TypeConfig>, receiver_is_kn
     peer::VoteRequest {
         vote: Some(vote_out(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(id_out),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
         receiver_is_known,
     }
 }
 
 pub(crate) fn vote_request_in(request: peer::VoteRequest) -> VoteRequest<TypeConfig> {
-    let mut vote = VoteRequest::new(vote_in(request.vote), request.last_log_id.map(id_in));
-    vote.leadership_transfer = request.leadership_transfer;
-    vote
+    VoteRequest::new(vote_in(request.vote), request.last_log_id.map(id_in))
 }
 
 pub(crate) fn vote_reply_out(reply: &VoteResponse<TypeConfig>) -> peer::VoteReply {
@@ -79,25 +77,25 @@ pub(crate) fn append_in(request: peer::AppendRequest) -> Result<AppendEntriesReq
     })
 }
 
-pub(crate) fn append_reply_out(result: &StreamAppendResult<TypeConfig>) -> peer::AppendReply {
+pub(crate) fn append_reply_out(result: &AppendResult<TypeConfig>) -> peer::AppendReply {
     use peer::append_reply::Result as Reply;
 
     let reply = match result {
         Ok(matching) => Reply::Matching(peer::Matching { log_id: matching.as_ref().map(id_out) }),
-        Err(StreamAppendError::Conflict(id)) => Reply::Conflict(id_out(id)),
-        Err(StreamAppendError::HigherVote(vote)) => Reply::HigherVote(vote_out(vote)),
+        Err(AppendError::Conflict { log_id: id, .. }) => Reply::Conflict(id_out(id)),
+        Err(AppendError::HigherVote(vote)) => Reply::HigherVote(vote_out(vote)),
     };
     peer::AppendReply { result: Some(reply), lease_ms: 0 }
 }
 
 /// Returns `None` for a reply that this release does not know.
-pub(crate) fn append_reply_in(reply: peer::AppendReply) -> Option<StreamAppendResult<TypeConfig>> {
+pub(crate) fn append_reply_in(reply: peer::AppendReply) -> Option<AppendResult<TypeConfig>> {
     use peer::append_reply::Result as Reply;
 
     Some(match reply.result? {
         Reply::Matching(matching) => Ok(matching.log_id.map(id_in)),
-        Reply::Conflict(id) => Err(StreamAppendError::Conflict(id_in(id))),
-        Reply::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote_in(Some(vote)))),
+        Reply::Conflict(id) => Err(AppendError::Conflict { log_id: id_in(id), hint: None }),
+        Reply::HigherVote(vote) => Err(AppendError::HigherVote(vote_in(Some(vote)))),
     })
 }
 

@@ -1,10 +1,9 @@
 //! Matches a peer's answers to the appends that they answer.
 //!
-//! For reads and for its lease, openraft derives from the answers when a leader was last followed. It credits an answer
-//! with the time at which the *last* request was sent that ends at the matching log id. A request without entries,
-//! which only carries a new commit index, ends where the previous one ended. So a late answer to the previous request
-//! would count as an answer to the later one, and a leader that was replaced long ago would seem to be followed now.
-//! The simulation found this as a linearizable read that missed acknowledged writes.
+//! For reads and for its lease, openraft derives from the answers when a leader was last followed. A request without
+//! entries, which only carries a new commit index, ends where the previous one ended. If a late answer to the previous
+//! request counted as an answer to the later one, a leader that was replaced long ago would seem to be followed now. openraft
+//! avoids that by crediting the earliest of these requests, also when the later one was answered.
 //!
 //! This module holds back an answer while a later request is under way for which it could be mistaken: the answer to
 //! that request says the same and more. After passing on an answer, it sends no request until openraft has processed
@@ -15,7 +14,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use futures::stream::{Stream, StreamExt, poll_fn};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use parking_lot::Mutex;
 
 use crate::types::{LogId, TypeConfig};
@@ -86,9 +85,9 @@ impl Credit {
     pub(super) fn answers<S, E>(
         self: &Arc<Self>,
         mut answers: S,
-    ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, E>> + Send + use<S, E>
+    ) -> impl Stream<Item = Result<AppendResult<TypeConfig>, E>> + Send + use<S, E>
     where
-        S: Stream<Item = Result<StreamAppendResult<TypeConfig>, E>> + Send + Unpin,
+        S: Stream<Item = Result<AppendResult<TypeConfig>, E>> + Send + Unpin,
         E: Send,
     {
         let credit = Arc::clone(self);
@@ -133,7 +132,7 @@ impl Credit {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
-    use openraft::raft::StreamAppendError;
+    use openraft::raft::AppendError;
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
@@ -153,7 +152,7 @@ mod tests {
     #[tokio::test]
     async fn an_answer_counts_for_its_own_request_only() {
         let (ask, asked) = mpsc::unbounded_channel();
-        let (answer, answered) = mpsc::unbounded_channel::<Result<StreamAppendResult<TypeConfig>, ()>>();
+        let (answer, answered) = mpsc::unbounded_channel::<Result<AppendResult<TypeConfig>, ()>>();
         let credit = Arc::new(Credit::default());
         let mut requests = credit.requests(request(1, 3), UnboundedReceiverStream::new(asked));
         let mut answers = credit.answers(UnboundedReceiverStream::new(answered));
@@ -163,7 +162,7 @@ mod tests {
         assert!(requests.next().await.is_some());
         answer.send(Ok(Ok(Some(log_id(1, 3))))).expect("received");
         assert!(answers.next().now_or_never().is_none(), "the later request would be credited");
-        let higher = StreamAppendError::HigherVote(Vote::new_committed(2, 2));
+        let higher = AppendError::HigherVote(Vote::new_committed(2, 2));
         answer.send(Ok(Err(higher.clone()))).expect("received");
         assert_eq!(answers.next().await, Some(Ok(Err(higher))));
 

@@ -13,8 +13,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::TypeConfigExt;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -172,10 +172,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
+    ) -> Rpc<AppendResult<TypeConfig>> {
         let (connection, term) = (self.connection()?, rpc.vote.leader_id.term);
-        let (before, end) = (rpc.prev_log_id.as_ref(), rpc.entries.last().map(|entry| &entry.log_id));
-        let (before, end) = (before.map(|id| id.index), end.or(before).map(|id| id.index));
+        let end = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         if connection.has_lost_log(term) {
             return Err(Unreachable::from_string(format!("replica {} has lost its log", self.target)).into());
         }
@@ -195,15 +194,14 @@ impl RaftNetworkV2<TypeConfig> for Client {
                     connection.note_promise(Promise { term, sent, lease: Duration::from_millis(lease_ms) });
                 }
                 if let Some(end) = end {
-                    connection.note_acknowledged(term, end);
+                    connection.note_acknowledged(term, end.index);
                 }
-                Ok(AppendEntriesResponse::Success)
+                Ok(Ok(end))
             }
-            Some(Err(StreamAppendError::Conflict(_))) => match before {
-                Some(before) if connection.has_acknowledged(term, before) => Err(lost_log(&connection, term, before)),
-                _ => Ok(AppendEntriesResponse::Conflict),
-            },
-            Some(Err(StreamAppendError::HigherVote(vote))) => Ok(AppendEntriesResponse::HigherVote(vote)),
+            Some(Err(AppendError::Conflict { log_id, .. })) if connection.has_acknowledged(term, log_id.index) => {
+                Err(lost_log(&connection, term, log_id.index))
+            }
+            Some(Err(refusal)) => Ok(Err(refusal)),
             None => Err(unexpected()),
         }
     }
@@ -212,7 +210,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Rpc<BoxStream<'s, Rpc<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, Rpc<BoxStream<'s, Rpc<AppendResult<TypeConfig>>>>>
     where
         S: futures::Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -262,7 +260,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 match &result {
                     Ok(Some(matched)) => connection.note_acknowledged(term, matched.index),
                     // openraft considers this impossible. In any case the peer must not be counted on.
-                    Err(StreamAppendError::Conflict(at)) if connection.has_acknowledged(term, at.index) => {
+                    Err(AppendError::Conflict { log_id: at, .. }) if connection.has_acknowledged(term, at.index) => {
                         return Err(lost_log(&connection, term, at.index));
                     }
                     _ => {}

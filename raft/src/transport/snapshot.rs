@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::type_config::TypeConfigExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -286,29 +285,10 @@ async fn receive_and_install(
     .await?;
     let meta = state_machine::meta(sink.position(), &sink.membership());
     let meta = meta.map_err(|error| SnapshotFailed(error.to_string()))?;
-    install(raft, vote, openraft::Snapshot { meta, snapshot: SnapshotData::Received(sink) }).await
-}
-
-/// Installs a snapshot. Returns `vote` once all that the snapshot covers is durable here, or else a higher vote.
-pub(crate) async fn install(
-    raft: &Raft,
-    vote: Vote,
-    snapshot: openraft::alias::SnapshotOf<TypeConfig, SnapshotData>,
-) -> Result<Vote, SendError> {
-    let refused = |error: &dyn std::fmt::Display| SendError::Refused(error.to_string());
-    let covered = snapshot.meta.last_log_id;
-    let own_vote = raft.install_full_snapshot(vote, snapshot).await.map_err(|error| refused(&error))?.vote;
-    if own_vote != vote {
-        return Ok(own_vote);
-    }
-    // openraft skips a snapshot of entries that it knows to be committed, and answers although they may not be durable
-    // here yet. It answers an append only when they are.
-    let nothing_more = AppendEntriesRequest { vote, prev_log_id: covered, entries: Vec::new(), leader_commit: None };
-    match raft.append_entries(nothing_more).await.map_err(|error| refused(&error))? {
-        AppendEntriesResponse::Success => Ok(vote),
-        AppendEntriesResponse::HigherVote(higher) => Ok(higher),
-        other => Err(refused(&format!("the log does not continue the snapshot: {other}"))),
-    }
+    // openraft answers once all that the snapshot covers is durable here, or else with a higher vote.
+    let snapshot = openraft::Snapshot { meta, snapshot: SnapshotData::Received(sink) };
+    let answer = raft.install_full_snapshot(vote, snapshot).await;
+    Ok(answer.map_err(|error| SendError::Refused(error.to_string()))?.vote)
 }
 
 fn wanted_out(wanted: WantedFile) -> SnapshotWantedFile {

@@ -55,12 +55,17 @@ pub const MUTANTS: &[Mutant] = &[
              None => self.request(txn, deadline, None).await,
          }",
     ),
-    // A late answer to an append is taken for one to a later append, as openraft does.
+    // The answer to an earlier append is taken for that to a heartbeat whose own answer is late.
     mutant(
         "late answer credited to a later append",
-        "transport/credit.rs",
-        "next.is_some_and(|next| next <= matching)",
-        "false",
+        "transport/network.rs",
+        "self.control(request, RPCTypes::AppendEntries, timeout).await?",
+        "match self.control(request, RPCTypes::AppendEntries, Duration::from_millis(50)).await {
+             Err(_) if end.is_some_and(|end| connection.has_acknowledged(term, end.index)) => {
+                 Body::AppendReply(convert::append_reply_out(&Ok(None)))
+             }
+             answer => answer?,
+         }",
     ),
     // Consensus.
     // A peer that has acknowledged one append is credited with all that were sent to it, which is what openraft #1802 led to.

@@ -1,11 +1,17 @@
 //! What any replica applies is durable on a majority of the voters.
 
+use std::collections::BTreeMap;
+
+use quilt_raft_simulated::model;
+
 use super::{Facts, Invariant};
 use crate::observation::Observation;
 
 #[derive(Default)]
 pub(super) struct CommittedOnQuorum {
     committed: u64,
+    /// The voters of each membership in any log, by its index and term.
+    proposed: BTreeMap<(u64, u64), Vec<Vec<u64>>>,
 }
 
 impl Invariant for CommittedOnQuorum {
@@ -14,6 +20,13 @@ impl Invariant for CommittedOnQuorum {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, facts: &Facts) -> Result<(), String> {
+        if let Observation::Appended { records, .. } = observation {
+            for (record, sets) in
+                records.iter().filter_map(|record| Some((record, model::proposed_membership(record)?)))
+            {
+                self.proposed.insert((record.index, record.term), sets.into_iter().map(Vec::from_iter).collect());
+            }
+        }
         let Observation::Applied { replica, mark, voters, .. } = observation else { return Ok(()) };
         if mark.index <= self.committed {
             return Ok(());
@@ -27,7 +40,10 @@ impl Invariant for CommittedOnQuorum {
         // During a change of voters the log may be a step ahead of the state that names them, so one majority is
         // enough.
         let majority = |set: &Vec<u64>| set.iter().filter(|voter| holds(voter)).count() > set.len() / 2;
-        if voters.is_empty() || voters.iter().any(majority) {
+        // A membership counts as soon as it is in the log, and commits the entries before it.
+        let mut later = self.proposed.range((mark.index + 1, 0)..).filter(|((_, term), _)| *term >= mark.term);
+        let is_committed_later = later.any(|(_, sets)| sets.iter().all(majority));
+        if voters.is_empty() || voters.iter().any(majority) || is_committed_later {
             return Ok(());
         }
         Err(format!(

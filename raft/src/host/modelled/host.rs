@@ -13,14 +13,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use openraft_rt::AsyncRuntime;
-use openraft_rt_sim::{SimRuntime, SimSleep};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::world::{draw, now_ns, sleep};
-
-type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
+use super::executor::{self, Sleep, Work, now_ns, sleep};
+use super::world::draw;
 
 thread_local! {
     static CURRENT: RefCell<Option<Host>> = const { RefCell::new(None) };
@@ -190,7 +187,7 @@ impl Host {
             // The result may not be awaited.
             let _ = done.send(work.await);
         }));
-        drop(SimRuntime::spawn(Hosted { host: self.clone(), number, slot, waiting: None }));
+        executor::spawn(Box::pin(Hosted { host: self.clone(), number, slot, waiting: None }));
         JoinHandle { output }
     }
 
@@ -203,7 +200,7 @@ impl Host {
             let work = slot.work.lock().take();
             drop(work);
             if let Some(waker) = slot.waker.lock().take() {
-                waker.wake(); // so that the runtime drops it
+                waker.wake(); // so that the executor drops it
             }
         }
     }
@@ -273,12 +270,12 @@ impl Handle {
     }
 }
 
-/// A task on a host, as the runtime sees it.
+/// A task on a host, as the executor sees it.
 struct Hosted {
     host: Host,
     number: u64,
     slot: Arc<Slot>,
-    waiting: Option<Pin<Box<SimSleep>>>,
+    waiting: Option<Sleep>,
 }
 
 impl Future for Hosted {
@@ -288,13 +285,13 @@ impl Future for Hosted {
         if self.host.is_dead() {
             return Poll::Ready(());
         }
-        *self.slot.waker.lock() = Some(cx.waker().clone());
+        self.slot.waker.lock().get_or_insert_with(|| cx.waker().clone());
         if self.host.is_paused() {
             return Poll::Pending;
         }
         loop {
             if let Some(waiting) = &mut self.waiting {
-                if waiting.as_mut().poll(cx).is_pending() {
+                if Pin::new(waiting).poll(cx).is_pending() {
                     return Poll::Pending;
                 }
                 self.waiting = None;
@@ -303,7 +300,7 @@ impl Future for Hosted {
             if waits.is_zero() {
                 break;
             }
-            self.waiting = Some(Box::pin(sleep(waits)));
+            self.waiting = Some(sleep(waits));
         }
         let Some(mut work) = self.slot.work.lock().take() else { return Poll::Ready(()) };
         let _entered = enter(&self.host);

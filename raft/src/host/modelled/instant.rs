@@ -3,8 +3,8 @@
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::time::Duration;
 
+use super::executor::now_ns;
 use super::host::Host;
-use super::world::now_ns;
 
 /// Clocks start a day after zero, so that a lease can be subtracted from the first instant.
 const HEAD_START_NS: u64 = 86_400 * 1_000_000_000;
@@ -65,5 +65,13 @@ impl openraft_rt::Instant for HostInstant {
         let true_ns = now_ns();
         let here = Host::current().map_or(true_ns, |host| host.local_ns(true_ns));
         Self(HEAD_START_NS.saturating_add(here))
+    }
+
+    fn checked_add(&self, more: Duration) -> Option<Self> {
+        self.0.checked_add(more.as_nanos().try_into().ok()?).map(Self)
+    }
+
+    fn checked_sub(&self, less: Duration) -> Option<Self> {
+        self.0.checked_sub(less.as_nanos().try_into().ok()?).map(Self)
     }
 }

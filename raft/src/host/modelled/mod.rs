@@ -1,19 +1,21 @@
-//! The simulation's host: openraft's simulated runtime, on which every replica has a [`Host`] of its own that can be
-//! killed, paused, and given wrong clocks. There is one thread and virtual time, and all randomness comes from one
-//! seed.
+//! The simulation's host: every replica has a [`Host`] of its own that can be killed, paused, and given wrong clocks.
+//! There is one thread and virtual time, and all randomness comes from one seed.
 
+mod executor;
 mod host;
 mod instant;
 mod runtime;
 pub mod watch;
 mod world;
 
+pub(crate) use executor::Sleep;
+pub use executor::{now_ns, sleep};
 pub(crate) use host::Handle;
 pub use host::Host;
 pub(crate) use host::JoinHandle;
 pub use instant::HostInstant;
 pub(crate) use runtime::{Runtime, blocking};
-pub use world::{World, now_ns, sleep, yield_now};
+pub use world::{World, yield_now};
 pub(crate) use world::{panicked, random_u64, waited_for_cpu, wall_ms};
 
 /// Stands in for a replica's threads: here they are the tasks of its host, and end with it.

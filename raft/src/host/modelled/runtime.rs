@@ -1,16 +1,21 @@
-//! [`Runtime`]: openraft's simulated runtime as a host sees it: tasks belong to the host, and time is what its clock
-//! shows.
+//! [`Runtime`]: the executor as openraft sees it: tasks belong to a host, and time is what its clock shows.
 
 use std::future::Future;
 use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use openraft_rt::{AsyncRuntime, Instant as _};
-use openraft_rt_sim::{Elapsed, SimRuntime, SimSleep, SimTimeout, SimWatch};
+use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
 
+use super::executor::{Sleep, sleep};
 use super::host::{Ended, Host, JoinHandle};
 use super::instant::HostInstant;
-use super::world;
+use super::watch::Watch;
+use super::world::{self, World};
 
 /// The longest that a blocking task takes.
 const BLOCKING_US_MAX: u64 = 2_000;
@@ -18,7 +23,7 @@ const BLOCKING_US_MAX: u64 = 2_000;
 /// The runtime of everything in the simulation.
 #[derive(Debug)]
 pub(crate) struct Runtime {
-    runtime: SimRuntime,
+    world: World,
 }
 
 /// Runs work that takes long on another thread.
@@ -40,21 +45,32 @@ fn true_span(local: Duration) -> Duration {
     }
 }
 
-/// Longer than any simulation.
-const FOR_EVER: Duration = Duration::from_secs(100 * 365 * 86_400);
+#[derive(Debug, thiserror::Error)]
+#[error("deadline has elapsed")]
+pub(crate) struct Elapsed;
 
-fn sleep_for(local: Duration) -> SimSleep {
-    SimRuntime::sleep(true_span(local).min(FOR_EVER))
+/// A future with a deadline. If both are ready, the future wins.
+pub(crate) struct Timeout<F>(Pin<Box<F>>, Sleep);
+
+impl<F: Future> Future for Timeout<F> {
+    type Output = Result<F::Output, Elapsed>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        match self.0.as_mut().poll(cx) {
+            Poll::Ready(output) => Poll::Ready(Ok(output)),
+            Poll::Pending => Pin::new(&mut self.1).poll(cx).map(|()| Err(Elapsed)),
+        }
+    }
 }
 
 impl AsyncRuntime for Runtime {
     type JoinError = Ended;
     type JoinHandle<T: Send + 'static> = JoinHandle<T>;
-    type Sleep = SimSleep;
+    type Sleep = Sleep;
     type Instant = HostInstant;
     type TimeoutError = Elapsed;
-    type Timeout<R, T: Future<Output = R> + Send> = SimTimeout<T>;
-    type ThreadLocalRng = <SimRuntime as AsyncRuntime>::ThreadLocalRng;
+    type Timeout<R, T: Future<Output = R> + Send> = Timeout<T>;
+    type ThreadLocalRng = SmallRng;
 
     fn spawn<T>(future: T) -> JoinHandle<T::Output>
     where
@@ -65,22 +81,22 @@ impl AsyncRuntime for Runtime {
         Host::current().unwrap_or_else(world::ground).spawn(future)
     }
 
-    fn sleep(duration: Duration) -> SimSleep {
-        sleep_for(duration)
+    fn sleep(duration: Duration) -> Sleep {
+        sleep(true_span(duration))
     }
 
-    fn sleep_until(deadline: HostInstant) -> SimSleep {
-        sleep_for(deadline - HostInstant::now())
+    fn sleep_until(deadline: HostInstant) -> Sleep {
+        Self::sleep(deadline - HostInstant::now())
     }
 
-    fn timeout<R, F>(duration: Duration, future: F) -> SimTimeout<F>
+    fn timeout<R, F>(duration: Duration, future: F) -> Timeout<F>
     where
         F: Future<Output = R> + Send,
     {
-        SimRuntime::timeout(true_span(duration).min(FOR_EVER), future)
+        Timeout(Box::pin(future), Self::sleep(duration))
     }
 
-    fn timeout_at<R, F>(deadline: HostInstant, future: F) -> SimTimeout<F>
+    fn timeout_at<R, F>(deadline: HostInstant, future: F) -> Timeout<F>
     where
         F: Future<Output = R> + Send,
     {
@@ -92,23 +108,23 @@ impl AsyncRuntime for Runtime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        SimRuntime::thread_rng()
+        SmallRng::seed_from_u64(world::random_u64())
     }
 
-    type Mpsc = <SimRuntime as AsyncRuntime>::Mpsc;
-    type Watch = SimWatch;
-    type Oneshot = <SimRuntime as AsyncRuntime>::Oneshot;
-    type Mutex<T: Send + 'static> = <SimRuntime as AsyncRuntime>::Mutex<T>;
+    type Mpsc = TokioMpsc;
+    type Watch = Watch;
+    type Oneshot = TokioOneshot;
+    type Mutex<T: Send + 'static> = TokioMutex<T>;
 
     fn new(_threads: usize) -> Self {
-        Self { runtime: SimRuntime::with_seed(0) }
+        Self { world: World::new(0) }
     }
 
     fn block_on<F, T>(&mut self, future: F) -> T
     where
         F: Future<Output = T>,
     {
-        self.runtime.block_on(future)
+        self.world.run(future)
     }
 
     /// Other threads take time: the work runs after a random delay, all at once.
@@ -119,7 +135,7 @@ impl AsyncRuntime for Runtime {
     {
         let pause = Duration::from_micros(world::draw(|rng| rng.between(1, BLOCKING_US_MAX)));
         let working = Self::spawn(async move {
-            SimRuntime::sleep(pause).await;
+            sleep(pause).await;
             work()
         });
         async move { working.await.map_err(io::Error::other) }

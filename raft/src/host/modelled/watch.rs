@@ -6,6 +6,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
+use openraft_rt::watch as rt;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 /// All senders have been dropped.
@@ -24,6 +25,7 @@ struct Waiters {
     next: u64,
     queue: VecDeque<(u64, Waker)>,
     senders: usize,
+    receivers: usize,
 }
 
 impl<T> Shared<T> {
@@ -73,8 +75,7 @@ impl<T> Sender<T> {
 
     #[must_use]
     pub fn subscribe(&self) -> Receiver<T> {
-        let seen = self.shared.value.read().1;
-        Receiver { shared: Arc::clone(&self.shared), seen }
+        Receiver::new(&self.shared, self.shared.value.read().1)
     }
 
     #[must_use]
@@ -112,16 +113,33 @@ impl<T> Sender<T> {
     }
 }
 
+impl<T> Clone for Sender<T> {
+    fn clone(&self) -> Self {
+        self.shared.waiters.lock().senders += 1;
+        Self { shared: Arc::clone(&self.shared) }
+    }
+}
+
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        self.shared.waiters.lock().senders -= 1;
-        self.shared.wake_all();
+        let mut waiters = self.shared.waiters.lock();
+        waiters.senders -= 1;
+        if waiters.senders == 0 {
+            drop(waiters);
+            self.shared.wake_all();
+        }
     }
 }
 
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared), seen: self.seen }
+        Self::new(&self.shared, self.seen)
+    }
+}
+
+impl<T> Drop for Receiver<T> {
+    fn drop(&mut self) {
+        self.shared.waiters.lock().receivers -= 1;
     }
 }
 
@@ -140,6 +158,11 @@ impl<T> Drop for Waiting<'_, T> {
 }
 
 impl<T> Receiver<T> {
+    fn new(shared: &Arc<Shared<T>>, seen: u64) -> Self {
+        shared.waiters.lock().receivers += 1;
+        Self { shared: Arc::clone(shared), seen }
+    }
+
     #[must_use]
     pub fn borrow(&self) -> Ref<'_, T> {
         Ref(self.shared.value.read())
@@ -207,5 +230,54 @@ impl<T> Receiver<T> {
             }
             self.changed().await?;
         }
+    }
+}
+
+/// This channel for openraft.
+pub(crate) struct Watch;
+
+impl rt::Watch for Watch {
+    type Sender<T: Send + Sync> = Sender<T>;
+    type Receiver<T: Send + Sync> = Receiver<T>;
+    type Ref<'a, T: Send + 'a> = Ref<'a, T>;
+
+    fn channel<T: Send + Sync>(value: T) -> (Sender<T>, Receiver<T>) {
+        channel(value)
+    }
+}
+
+impl<T: Send + Sync> rt::WatchSender<Watch, T> for Sender<T> {
+    fn send(&self, value: T) -> Result<(), rt::SendError<T>> {
+        if self.shared.waiters.lock().receivers == 0 {
+            return Err(rt::SendError(value));
+        }
+        self.send_replace(value);
+        Ok(())
+    }
+
+    fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, change: F) -> bool {
+        self.send_if_modified(change)
+    }
+
+    fn borrow_watched(&self) -> Ref<'_, T> {
+        self.borrow()
+    }
+
+    fn subscribe(&self) -> Receiver<T> {
+        self.subscribe()
+    }
+}
+
+impl<T: Send + Sync> rt::WatchReceiver<Watch, T> for Receiver<T> {
+    async fn changed(&mut self) -> Result<(), rt::RecvError> {
+        self.changed().await.map_err(|_| rt::RecvError(()))
+    }
+
+    fn borrow_watched(&self) -> Ref<'_, T> {
+        self.borrow()
+    }
+
+    fn borrow_and_update(&mut self) -> Ref<'_, T> {
+        self.borrow_and_update()
     }
 }

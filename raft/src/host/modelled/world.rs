@@ -4,10 +4,9 @@ use std::cell::RefCell;
 use std::future::Future;
 use std::time::Duration;
 
-use openraft_rt::AsyncRuntime;
-use openraft_rt_sim::{SimInstant, SimRuntime, SimSleep};
 use quilt_test_support::Rng;
 
+use super::executor::{Executor, now_ns};
 use super::host::Host;
 
 /// Wall-clock time at the start of a simulation: a day in 2025.
@@ -26,7 +25,7 @@ thread_local! {
 /// A simulated world: everything in it follows from its seed.
 #[derive(Debug)]
 pub struct World {
-    runtime: SimRuntime,
+    executor: Executor,
 }
 
 impl World {
@@ -36,18 +35,18 @@ impl World {
         let rng = Rng::new(seed).child(1);
         let present = Present { rng, ground: Host::new(0), panics: Vec::new() };
         PRESENT.with(|here| *here.borrow_mut() = Some(present));
-        Self { runtime: SimRuntime::with_seed(seed) }
+        Self { executor: Executor::new() }
     }
 
     /// Runs `what` to completion.
     pub fn run<T>(&mut self, what: impl Future<Output = T>) -> T {
-        self.runtime.block_on(what)
+        self.executor.block_on(what)
     }
 }
 
 impl Drop for World {
     fn drop(&mut self) {
-        // The runtime drops the tasks after this; they draw no more random numbers.
+        // The executor drops the tasks after this; they draw no more random numbers.
         PRESENT.with(|here| {
             if let Some(present) = here.borrow().as_ref() {
                 present.ground.kill();
@@ -81,18 +80,6 @@ impl World {
     pub fn panics() -> Vec<String> {
         with(|present| std::mem::take(&mut present.panics)).unwrap_or_default()
     }
-}
-
-/// Virtual nanoseconds since the world began, in true time.
-#[must_use]
-pub fn now_ns() -> u64 {
-    SimInstant::try_now().map_or(0, |now| u64::try_from(now.elapsed_since_start().as_nanos()).unwrap_or(u64::MAX))
-}
-
-/// Sleeps in true time.
-#[must_use]
-pub fn sleep(span: Duration) -> SimSleep {
-    SimRuntime::sleep(span)
 }
 
 /// Milliseconds since the Unix epoch by the current host's clock.

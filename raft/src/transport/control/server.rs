@@ -10,7 +10,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::async_runtime::Select2;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendResult, VoteRequest, VoteResponse};
 use openraft::type_config::TypeConfigExt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
@@ -20,7 +20,7 @@ use crate::clock::{micros, millis};
 use crate::host::wall_ms;
 use crate::peer::control_frame::Body;
 use crate::peer::{
-    AppendReply, ControlFrame, PingReply, ReadIndexReply, RejoinReply, TransferReply, VoteReply, Welcome, append_reply,
+    AppendReply, ControlFrame, PingReply, ReadIndexReply, RejoinReply, TransferReply, VoteReply, Welcome,
     read_index_reply, rejoin_reply,
 };
 use crate::read::{Round, confirm};
@@ -146,23 +146,16 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
         Body::Heartbeat(request) => {
             let (arrived, cluster_time_ms) = (TypeConfig::now(), request.cluster_time_ms);
             let request = convert::append_in(request).map_err(|error| text(&error))?;
-            let (prev, vote) = (request.prev_log_id, request.vote);
+            let vote = request.vote;
+            let result = append_heartbeat(service, request).await.map_err(|error| text(&error))?;
             let mut lease_ms = 0;
-            let result = match append_heartbeat(service, request).await.map_err(|error| text(&error))? {
-                AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) => {
-                    service.disk.note_followed();
-                    service.clock.follow(cluster_time_ms, arrived);
-                    lease_ms = millis(service.lease.renew(vote, arrived));
-                    Some(append_reply::Result::Matching(crate::peer::Matching { log_id: None }))
-                }
-                AppendEntriesResponse::Conflict => {
-                    prev.as_ref().map(convert::id_out).map(append_reply::Result::Conflict)
-                }
-                AppendEntriesResponse::HigherVote(vote) => {
-                    Some(append_reply::Result::HigherVote(convert::vote_out(&vote)))
-                }
-            };
-            Body::AppendReply(AppendReply { result, lease_ms })
+            if result.is_ok() {
+                service.disk.note_followed();
+                service.clock.follow(cluster_time_ms, arrived);
+                lease_ms = millis(service.lease.renew(vote, arrived));
+            }
+            // The answer to a heartbeat does not say what is stored.
+            Body::AppendReply(AppendReply { lease_ms, ..convert::append_reply_out(&result.map(|_| None)) })
         }
         Body::Vote(request) | Body::PreVote(request) if request.receiver_is_known && holds_nothing(service) => {
             tracing::error!(
@@ -173,12 +166,15 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
             Body::VoteReply(VoteReply { vote, ..VoteReply::default() })
         }
         Body::Vote(request) => {
-            let request = convert::vote_request_in(request);
-            if !request.leadership_transfer && service.lease.holds() {
+            let (is_transfer, request) = (request.leadership_transfer, convert::vote_request_in(request));
+            let followed = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| text(&error))?;
+            // Nothing may be awaited from here to the vote: a heartbeat in between would renew the lease.
+            if !is_transfer && service.lease.holds() {
                 return Ok(Body::VoteReply(would_vote(service, &request).await?));
             }
-            // This replica's lease has expired. openraft's own may last longer and would prevent the vote.
-            let request = VoteRequest { leadership_transfer: true, ..request };
+            // This replica's lease has ended. openraft's own may last longer and would prevent the vote, unless the leader
+            // that it follows has handed over.
+            let request = VoteRequest { leadership_transfer_from: Some(followed), ..request };
             let reply = raft.vote(request).await.map_err(|error| text(&error))?;
             if reply.vote_granted {
                 service.lease.postpone_election();
@@ -247,14 +243,14 @@ async fn would_vote(service: &Service, request: &VoteRequest<TypeConfig>) -> Res
 
 /// Passes a heartbeat to openraft, but does not keep its sender waiting for the disk.
 ///
-/// openraft answers when everything appended earlier is durable. On a busy or stalled disk that is long after the
+/// openraft answers when the log is durable up to the entry that the heartbeat names. On a busy or stalled disk that is long after the
 /// leader has stopped waiting, and a leader without a quorum of answers falls silent, which causes a needless election.
 /// A heartbeat asks for less: whether this replica still follows is known as soon as openraft has processed it, and a
 /// crash cannot change that once the leader's vote is durable. Only the answers to appends say what is stored.
 async fn append_heartbeat(
     service: &Service,
     request: AppendEntriesRequest<TypeConfig>,
-) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
+) -> Result<AppendResult<TypeConfig>, RaftError<TypeConfig>> {
     let (raft, vote) = (&service.raft, request.vote);
     let mut answered = std::pin::pin!(raft.append_entries(request));
     let follows = std::pin::pin!(async {
@@ -265,7 +261,7 @@ async fn append_heartbeat(
     });
     match TypeConfig::select2(answered.as_mut(), follows).await {
         Select2::First(answer) => answer,
-        Select2::Second(true) => Ok(AppendEntriesResponse::Success),
+        Select2::Second(true) => Ok(Ok(None)),
         Select2::Second(false) => answered.await,
     }
 }

@@ -9,11 +9,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft_rt_sim::SimSleep;
 use parking_lot::Mutex;
 
 use super::net::Net;
-use crate::host::modelled::{Host, now_ns, sleep};
+use crate::host::modelled::{Host, Sleep, now_ns, sleep};
 
 /// The product's keep-alives close a silent connection after this time.
 const SILENCE_MAX_NS: u64 = 4_000_000_000;
@@ -111,7 +110,7 @@ pub(super) struct Reader {
     conn: Arc<Conn>,
     lane: usize,
     /// When to poll again.
-    timer: Option<(u64, Pin<Box<SimSleep>>)>,
+    timer: Option<(u64, Sleep)>,
 }
 
 impl Reader {
@@ -150,10 +149,10 @@ impl Reader {
         lane.reader = Some(cx.waker().clone());
         let poll_again = [arrives, given_up, state.reset_at].into_iter().flatten().min();
         if self.timer.as_ref().map(|(at, _)| *at) != poll_again {
-            self.timer = poll_again.map(|at| (at, Box::pin(sleep(Duration::from_nanos(at.saturating_sub(now))))));
+            self.timer = poll_again.map(|at| (at, sleep(Duration::from_nanos(at.saturating_sub(now)))));
         }
         if let Some((_, timer)) = &mut self.timer
-            && timer.as_mut().poll(cx).is_ready()
+            && Pin::new(timer).poll(cx).is_ready()
         {
             cx.waker().wake_by_ref();
         }

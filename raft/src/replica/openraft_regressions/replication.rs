@@ -1,5 +1,4 @@
-//! Bugs that openraft fixes only in 0.10.2, and that our own code guards against. Each test also expects the bug itself, so
-//! an upgrade shows which guard can go.
+//! Bugs of replication that openraft fixed in 0.10.2.
 
 #[expect(dead_code, reason = "the integration tests use the rest")]
 #[path = "../../../tests/raft/throttled_log.rs"]
@@ -8,13 +7,11 @@ mod throttled_log;
 use futures::FutureExt;
 use openraft::RaftLogReader;
 use openraft::base::{BoxFuture, BoxStream};
-use openraft::raft::StreamAppendResult;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use self::throttled_log::{Throttle, ThrottledLog};
 use super::*;
-use crate::transport::snapshot;
 
 /// A follower knows that entries are committed before they are on its own disk. It must not acknowledge a snapshot of
 /// them until they are: after a crash it would lack entries that the leader counts as stored there.
@@ -27,8 +24,8 @@ async fn a_snapshot_of_committed_entries_is_acknowledged_once_they_are_durable()
     let log = Arc::new(ThrottledLog::new(parts.log, Arc::clone(&throttle)));
     let follower = Alone::open(1, Parts { log, ..parts }).await;
     let (raft, vote) = (follower.replica.raft(), leader.metrics().vote);
-    let (first, second) = (follower.receive(&leader), follower.receive(&leader));
-    let covered = second.meta.last_log_id.expect("something");
+    let snapshot = follower.receive(&leader);
+    let covered = snapshot.meta.last_log_id.expect("something");
     let append = |prev_log_id, entries| {
         raft.append_entries(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: Some(covered) })
     };
@@ -40,24 +37,26 @@ async fn a_snapshot_of_committed_entries_is_acknowledged_once_they_are_durable()
     assert!(appending.as_mut().now_or_never().is_none());
     until("they are applied", || follower.replica.status().applied_index == covered.index).await;
     assert!(appending.now_or_never().is_none(), "the entries are not durable");
-    let mut installing = std::pin::pin!(snapshot::install(raft, vote, first));
+    let mut installing = std::pin::pin!(raft.install_full_snapshot(vote, snapshot));
     assert!(installing.as_mut().now_or_never().is_none());
-    let unguarded = TypeConfig::timeout(DEADLINE, raft.install_full_snapshot(vote, second)).await;
-    assert!(matches!(unguarded, Ok(Ok(_))), "openraft has answered both snapshots");
+    // openraft takes snapshots from a channel of their own, one in each round of its loop.
+    for _round in 0..3 {
+        raft.with_raft_state(|_| ()).await.expect("runs");
+    }
     assert!(installing.as_mut().now_or_never().is_none(), "it is acknowledged before the entries are durable");
 
     // This append makes the first one durable.
     let next = Entry::new_blank(log_id(vote.leader_id.term, covered.index + 1));
-    append(Some(covered), vec![next]).await.expect("appended");
+    append(Some(covered), vec![next]).await.expect("it runs").expect("appended");
     let acknowledged = TypeConfig::timeout(DEADLINE, installing).await.expect("in time");
-    assert_eq!(acknowledged.expect("installed"), vote);
+    assert_eq!(acknowledged.expect("installed").vote, vote);
 }
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 
 /// The requests of one append stream, and where its answers go.
 type AppendStream =
-    (BoxStream<'static, AppendEntriesRequest<TypeConfig>>, mpsc::UnboundedSender<Rpc<StreamAppendResult<TypeConfig>>>);
+    (BoxStream<'static, AppendEntriesRequest<TypeConfig>>, mpsc::UnboundedSender<Rpc<AppendResult<TypeConfig>>>);
 
 /// A learner whose append streams go to the test. As with HTTP/2, another task than openraft's takes the requests.
 #[derive(Clone)]
@@ -78,7 +77,7 @@ impl RaftNetworkV2<TypeConfig> for Detached {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Rpc<BoxStream<'s, Rpc<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, Rpc<BoxStream<'s, Rpc<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -91,7 +90,7 @@ impl RaftNetworkV2<TypeConfig> for Detached {
         &mut self,
         _rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
+    ) -> Rpc<AppendResult<TypeConfig>> {
         unreachable!("appends go in streams")
     }
 
@@ -124,9 +123,9 @@ async fn catch_up(streams: &mut mpsc::UnboundedReceiver<AppendStream>) -> Append
 }
 
 /// A purge waits for a stream that has not sent the entries yet, but only until that stream fails. Its requests may still
-/// be taken after that, and then it reads purged entries. That must not count as a failed disk, which stops the leader.
+/// be taken after that. It must not read the purged entries: that would count as a failed disk, which stops the leader.
 #[tokio::test]
-async fn a_failed_stream_may_read_purged_entries() {
+async fn a_failed_stream_reads_no_purged_entries() {
     let (machine, log, _) = machine();
     let (network, mut streams) = mpsc::unbounded_channel();
     let config = Arc::new(settings::config("regressions", Timing::relaxed()).expect("valid"));
@@ -149,7 +148,7 @@ async fn a_failed_stream_may_read_purged_entries() {
 
     let late = requests.next().await;
     write().await.expect("the leader goes on");
-    assert!(late.is_some_and(|request| request.entries.is_empty()), "it has read, and found nothing to send");
+    assert!(late.is_none(), "the failed stream has not ended");
     drop(requests);
     raft.shutdown().await.expect("stops");
 }
