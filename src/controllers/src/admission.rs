@@ -105,7 +105,7 @@ impl Plan {
         if self.refusal.is_some() {
             return Ok(false);
         }
-        if view.settings.upstream_rules && key.parts().resource == "pods" {
+        if view.settings.rules >= Rules::LEVEL_2 && key.parts().resource == "pods" {
             pods::set_name_prefix(&mut value);
         }
         let refusal = match view.allowance {
@@ -196,7 +196,7 @@ impl Plan {
                 service_account_tokens: view.settings.service_account_tokens,
                 toleration_secs: Some(view.settings.pod_toleration_secs),
                 pod_security_floor: view.settings.pod_security_floor,
-                rules: Rules::new(view.settings.upstream_rules),
+                rules: view.settings.rules,
             },
             reviews: view.reviews,
         };

@@ -16,6 +16,7 @@ use quilt_objects::registry::registry;
 use quilt_objects::select::LabelSelector;
 use quilt_objects::stored::StoredObject;
 use quilt_objects::timestamp::Timestamp;
+use quilt_objects::validate::Rules;
 use quilt_proto::{Key, KeyPrefix, Record, Revision};
 use serde_json::{Value, json};
 
@@ -417,8 +418,8 @@ pub struct Settings {
     pub volumes: bool,
     /// Whether every replica gives load balancers the addresses of nodes.
     pub node_load_balancers: bool,
-    /// Whether every replica has all of upstream's defaults and validation.
-    pub upstream_rules: bool,
+    /// The defaults and validation that every replica has.
+    pub rules: Rules,
     /// Whether every replica attaches volumes, and leaves claims to their provisioners.
     pub storage_protocol: bool,
     /// Whether every replica updates upstream's built-in objects, and the zones of slices.
@@ -448,7 +449,7 @@ impl Default for Settings {
             quotas: true,
             volumes: true,
             node_load_balancers: true,
-            upstream_rules: true,
+            rules: Rules::LATEST,
             storage_protocol: true,
             upstream_objects: true,
             pod_security_floor: Some(Level::Privileged),

@@ -46,13 +46,13 @@ pub(crate) const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
 /// The errors of a new object, by all rules.
 #[must_use]
 pub fn create(kind: &Kind, object: &Value) -> Vec<FieldError> {
-    check(kind, object, None, Rules::All).errors
+    check(kind, object, None, Rules::LATEST).errors
 }
 
 /// The errors of a changed object, by all rules.
 #[must_use]
 pub fn update(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
-    check(kind, new, Some(old), Rules::All).errors
+    check(kind, new, Some(old), Rules::LATEST).errors
 }
 
 /// Checks a new object, or a changed one that went through [`crate::hooks::prepare_for_update`].

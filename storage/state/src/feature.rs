@@ -308,6 +308,13 @@ mod tests {
         }
     }
 
+    /// Replicas of a release claim to support its level, so a feature that was added to it would act on half of them.
+    #[test]
+    fn released_levels_are_closed() {
+        let count = |level| Feature::ALL.into_iter().filter(|feature| feature.level() == level).count();
+        assert_eq!([1, 2].map(count), [24, 26], "a new feature gets the level after these");
+    }
+
     #[test]
     fn an_unsupported_level_error_names_the_release_to_start() {
         let found = FeatureLevel { level: 3, release: "0.9.0".into() };

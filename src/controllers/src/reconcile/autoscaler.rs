@@ -15,6 +15,7 @@ use quilt_objects::kind::{Kind, split_api_version};
 use quilt_objects::registry::registry;
 use quilt_objects::select::LabelSelector;
 use quilt_objects::stored::StoredObject;
+use quilt_objects::validate::Rules;
 use quilt_objects::{condition, place};
 use quilt_proto::Key;
 use serde_json::{Value, json};
@@ -180,7 +181,7 @@ impl Scaler<'_> {
         let namespace = key.parts().namespace;
         let pods = view.cluster.pods_matching(namespace, selector);
         let all = view.scaling.selecting(namespace, |other| pods.iter().any(|pod| other.matches_labels(&pod.labels)));
-        if all.len() < 2 || !view.settings.upstream_rules {
+        if all.len() < 2 || view.settings.rules < Rules::LEVEL_2 {
             return true;
         }
         let message = format!("pods by selector {selector} are controlled by multiple HPAs: [{}]", all.join(" "));

@@ -13,6 +13,7 @@ use quilt_objects::event::Recorder;
 use quilt_objects::registry::registry;
 use quilt_objects::system_objects;
 use quilt_objects::timestamp::Timestamp;
+use quilt_objects::validate::Rules;
 use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
 use quilt_raft::{
     ClusterRunner, Consistency, DISK_RESERVE, Decision, EventStream, Feature, LeaderId, Limit, ProposeError, Replica,
@@ -579,7 +580,7 @@ fn read_settings(replica: &Replica, record: &[u8]) -> Settings {
         quotas: replica.is_active(Feature::Quotas),
         volumes: replica.is_active(Feature::Volumes),
         node_load_balancers: replica.is_active(Feature::NodeLoadBalancers),
-        upstream_rules: replica.is_active(Feature::UpstreamRules),
+        rules: Rules::at(replica.feature_level()),
         storage_protocol: replica.is_active(Feature::StorageProtocol),
         upstream_objects: replica.is_active(Feature::UpstreamObjects),
         pod_security_floor: replica
@@ -604,13 +605,13 @@ fn awaited(settings: &Settings) -> Option<Feature> {
         (settings.quotas, Feature::Quotas),
         (settings.volumes, Feature::Volumes),
         (settings.node_load_balancers, Feature::NodeLoadBalancers),
-        (settings.upstream_rules, Feature::UpstreamRules),
         (settings.storage_protocol, Feature::StorageProtocol),
         (settings.upstream_objects, Feature::UpstreamObjects),
         (settings.pod_security_floor.is_some(), Feature::PodSecurity),
     ];
     let inactive = features.into_iter().filter(|(is_active, _)| !is_active).map(|(_, feature)| feature);
-    inactive.min_by_key(|feature| feature.level())
+    let later = Feature::ALL.into_iter().filter(|feature| Rules::at(feature.level()) > settings.rules);
+    inactive.chain(later).min_by_key(|feature| feature.level())
 }
 
 /// Completes once the feature is active. Never completes without one.
@@ -664,7 +665,6 @@ mod tests {
             (Settings { quotas: false, ..active }, Feature::Quotas),
             (Settings { volumes: false, ..active }, Feature::Volumes),
             (Settings { node_load_balancers: false, ..active }, Feature::NodeLoadBalancers),
-            (Settings { upstream_rules: false, ..active }, Feature::UpstreamRules),
             (Settings { storage_protocol: false, ..active }, Feature::StorageProtocol),
             (Settings { upstream_objects: false, ..active }, Feature::UpstreamObjects),
             (Settings { pod_security_floor: None, ..active }, Feature::PodSecurity),
@@ -672,6 +672,7 @@ mod tests {
         for (settings, feature) in inactive {
             assert_eq!(awaited(&settings), Some(feature));
         }
+        assert_eq!(awaited(&Settings { rules: Rules::LEVEL_1, ..active }).map(Feature::level), Some(2));
         assert_eq!(awaited(&active), None);
     }
 }

@@ -27,7 +27,7 @@ const CERTIFICATE: [&str; 2] = ["status", "certificate"];
 /// The object is refused, the state could not be read, or a reviewer has [not answered yet](Unanswered).
 pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -> Result<Vec<StoredObject>, H::Error> {
     // Default.
-    if request.settings.rules == Rules::All
+    if request.settings.rules >= Rules::LEVEL_2
         && let Some(warning) = validate::drop_repeated_owners(object)
     {
         host.warn(warning);
@@ -55,7 +55,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     if is_mutated || request.author.is_unchecked(request.part) {
         let is_client = request.author.is_unchecked(request.part);
         // The template of a controller may be older than a rule.
-        let rules = if is_client { request.settings.rules } else { Rules::Released };
+        let rules = if is_client { request.settings.rules } else { Rules::LEVEL_1 };
         let warnings = validate(request.kind, request.part, old, object, rules)?;
         warnings.into_iter().filter(|_| is_client).for_each(|warning| host.warn(warning));
     }
@@ -245,19 +245,19 @@ pub trait Host {
 /// # Errors
 /// The object is invalid.
 pub fn check_alone(kind: &Kind, object: &mut Value) -> Result<(), Status> {
-    complete_new(kind, object, Rules::Released)?;
+    complete_new(kind, object, Rules::LEVEL_1)?;
     (hooks::of(kind).finish)(object, None);
-    validate(kind, Part::Main, None, object, Rules::Released).map(drop)
+    validate(kind, Part::Main, None, object, Rules::LEVEL_1).map(drop)
 }
 
 fn complete(kind: &Kind, object: &mut Value, rules: Rules) {
-    if rules == Rules::Released {
+    if rules < Rules::LEVEL_2 {
         return hooks::complete(kind, object);
     }
     // Defaults go only into structs that exist.
     go_form::fill(kind, object);
     hooks::complete(kind, object);
-    validate::set_defaults(kind, object);
+    validate::set_defaults(kind, object, rules);
     go_form::fill(kind, object);
 }
 
@@ -268,12 +268,11 @@ fn complete_new(kind: &Kind, object: &mut Value, rules: Rules) -> Result<(), Sta
         return Err(Status::forbidden(kind.into(), name, why));
     }
     complete(kind, object, rules);
-    match rules {
-        Rules::Released => hooks::prepare_for_create(kind, object),
-        Rules::All => {
-            hooks::derived::prepare_for_create(kind, object);
-            go_form::fill(kind, object);
-        }
+    if rules < Rules::LEVEL_2 {
+        hooks::prepare_for_create(kind, object);
+    } else {
+        hooks::derived::prepare_for_create(kind, object);
+        go_form::fill(kind, object);
     }
     Ok(())
 }
@@ -285,8 +284,8 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
     let Some(stored) = request.old else {
         if is_own {
             // A template has to stay equal to that of the owner.
-            complete(kind, object, if go_form::template_path(kind).is_some() { Rules::Released } else { rules });
-            if rules == Rules::All {
+            complete(kind, object, if go_form::template_path(kind).is_some() { Rules::LEVEL_1 } else { rules });
+            if rules >= Rules::LEVEL_2 {
                 hooks::derived::complete_pod(kind, object);
             }
         } else {
@@ -300,7 +299,7 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
         // It may have been stored before a default was introduced. Without the default it would seem that the client
         // sets the field now, and many fields are immutable.
         complete(kind, &mut old, rules);
-        if rules == Rules::All {
+        if rules >= Rules::LEVEL_2 {
             go_form::keep_template(kind, object, &mut old, stored);
         }
         let status = (part == Part::Whole).then(|| place::get(object, &["status"]).cloned()).flatten();
@@ -310,7 +309,7 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
             Part::Status | Part::Approval => hooks::UpdatedPart::Status,
             Part::Main | Part::Whole | Part::Subresource => hooks::UpdatedPart::Main,
         };
-        if rules == Rules::All {
+        if rules >= Rules::LEVEL_2 {
             hooks::derived::complete_update(kind, object, &old, prepared);
         }
         hooks::prepare_for_update(kind, object, &old, prepared);

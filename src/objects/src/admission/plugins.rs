@@ -14,7 +14,7 @@ use crate::well_known::{AGENT, TAINT_NOT_READY};
 const STORAGE_CLASSES: Resource<'_> = Resource::new("storage.k8s.io", "storageclasses");
 
 pub(super) fn mutate<H: Host>(host: &H, request: &Request<'_>, object: &mut Value) -> Result<(), H::Error> {
-    if request.settings.rules == Rules::Released {
+    if request.settings.rules < Rules::LEVEL_2 {
         return Ok(());
     }
     let Resource { group, plural } = request.kind.into();
@@ -50,7 +50,8 @@ pub(super) fn mutate<H: Host>(host: &H, request: &Request<'_>, object: &mut Valu
 
 /// Refuses a larger size for a claim whose class cannot expand volumes.
 pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, claim: &Value) -> Result<(), H::Error> {
-    let is_checked = request.settings.rules == Rules::All && Resource::from(request.kind).is("persistentvolumeclaims");
+    let is_checked =
+        request.settings.rules >= Rules::LEVEL_2 && Resource::from(request.kind).is("persistentvolumeclaims");
     let size = |claim: &Value| volumes::bytes(claim, &["spec", "resources", "requests", "storage"]);
     let Some(old) = request.old.filter(|old| is_checked && size(claim) > size(old)) else { return Ok(()) };
     let name = volumes::class_name(claim).filter(|name| !name.is_empty() && Some(*name) == volumes::class_name(old));

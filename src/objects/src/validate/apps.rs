@@ -20,7 +20,7 @@ pub(super) fn check_selector(
     match (LabelSelector::from_object(Some(subject.value)), empty, malformed) {
         (Err(_), _, Some(detail)) => findings.refuse(subject, detail),
         // The table has no rule for its values at this level.
-        (Err(error), _, None) if subject.rules == Rules::Released => findings.refuse(subject, &error.to_string()),
+        (Err(error), _, None) if subject.rules < Rules::LEVEL_2 => findings.refuse(subject, &error.to_string()),
         (Err(_), _, None) => {}
         (Ok(selector), Some(word), _) if selector.is_everything() => {
             findings.refuse(subject, &format!("empty selector is invalid for {word}"));
@@ -106,7 +106,7 @@ pub(super) fn check_daemon_shares(subject: &Subject<'_>, findings: &mut Findings
             let at = subject.path().child("maxUnavailable");
             findings.errors.push(FieldError::required(&at, "cannot be 0 when maxSurge is 0"));
         }
-        (false, false) if subject.rules == Rules::All => {
+        (false, false) if subject.rules >= Rules::LEVEL_2 => {
             refuse_field(subject, findings, "maxSurge", "may not be set when maxUnavailable is non-zero");
         }
         _ => {}

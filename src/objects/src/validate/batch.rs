@@ -22,7 +22,7 @@ fn is_indexed(spec: &Value) -> bool {
 }
 
 pub(super) fn check_selector(subject: &Subject<'_>, findings: &mut Findings) {
-    apps::check_selector(subject, findings, (subject.rules == Rules::Released).then_some("job"), None);
+    apps::check_selector(subject, findings, (subject.rules < Rules::LEVEL_2).then_some("job"), None);
 }
 
 /// Without `manualSelector`, a Job has its own uid and name as labels, and selects by nothing else.
@@ -78,9 +78,11 @@ pub(super) fn check_managed_by(subject: &Subject<'_>, findings: &mut Findings) {
         return findings.refuse(subject, "must be a domain-prefixed path (such as \"acme.io/foo\")");
     };
     invalid(&mut findings.errors, &subject.path(), domain, names::dns1123_subdomain(domain));
-    let is_allowed = |letter: char| match subject.rules {
-        Rules::Released => !letter.is_whitespace(),
-        Rules::All => letter.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(letter),
+    let is_allowed = |letter: char| {
+        if subject.rules < Rules::LEVEL_2 {
+            return !letter.is_whitespace();
+        }
+        letter.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(letter)
     };
     if !path.chars().all(is_allowed) {
         let detail = "Invalid path (regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
@@ -147,7 +149,7 @@ pub(super) fn check_template_update(subject: &Subject<'_>, findings: &mut Findin
     });
     let has_stopped = (place::get(job, &["status", "startTime"]).is_none() || condition::is_true(job, "Suspended"))
         && place::int(job, &["status", "active"]).unwrap_or(0) == 0;
-    if place::flag(job, &["spec", "suspend"]) && (has_stopped || subject.rules == Rules::Released) {
+    if place::flag(job, &["spec", "suspend"]) && (has_stopped || subject.rules < Rules::LEVEL_2) {
         adopt_placement(&mut before, &new);
     }
     if new != before {

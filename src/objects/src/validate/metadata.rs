@@ -22,14 +22,14 @@ const ANY_FINALIZER: [&str; 7] = [
 
 pub(super) fn check(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules, findings: &mut Findings) {
     let (at, name_rule) = (Path::new("metadata"), hooks::of(kind).name_rule);
-    if rules == Rules::All && old.is_none() {
+    if rules >= Rules::LEVEL_2 && old.is_none() {
         check_prefix(new, name_rule, &mut findings.errors);
     }
     object_meta(new, &at, name_rule, kind.is_namespaced(), &mut findings.errors);
     if let Some(old) = old {
         check_update(new, old, &mut findings.errors);
     }
-    if rules == Rules::All {
+    if rules >= Rules::LEVEL_2 {
         check_owner_types(new, &mut findings.errors);
         check_finalizers(kind, new, old, findings);
     }

@@ -33,7 +33,7 @@ pub(super) fn check_quota_resources(subject: &Subject<'_>, findings: &mut Findin
         let at = subject.path().key(name);
         invalid(&mut findings.errors, &at, name, details);
         // Level 1 allows fractions of extended resources.
-        let is_exempt = subject.rules == Rules::Released && name.contains('/') && !name.starts_with("count/");
+        let is_exempt = subject.rules < Rules::LEVEL_2 && name.contains('/') && !name.starts_with("count/");
         let details = resource_amount(if is_exempt { "" } else { name }, amount);
         findings.errors.extend(details.iter().map(|detail| FieldError::invalid(&at, amount, detail)));
     }
@@ -60,10 +60,10 @@ fn fits_scope(scope: &str, resources: &[&str], rules: Rules) -> bool {
     resources.iter().all(|resource| {
         let plain = resource.strip_prefix("requests.").or_else(|| resource.strip_prefix("limits.")).unwrap_or(resource);
         match scope {
-            _ if rules == Rules::Released && plain.starts_with("hugepages-") => true,
+            _ if rules < Rules::LEVEL_2 && plain.starts_with("hugepages-") => true,
             "BestEffort" => *resource == "pods",
             VOLUME_ATTRIBUTES_CLASS => ["persistentvolumeclaims", "requests.storage"].contains(resource),
-            _ if rules == Rules::Released && plain == "ephemeral-storage" => true,
+            _ if rules < Rules::LEVEL_2 && plain == "ephemeral-storage" => true,
             _ => ["pods", "cpu", "memory"].contains(&plain) || !is_scope(scope),
         }
     })
@@ -116,7 +116,7 @@ pub(super) fn check_scopes(subject: &Subject<'_>, findings: &mut Findings) {
 fn check_scope_expression(expression: &Value, rules: Rules, at: &Path, errors: &mut Vec<FieldError>) {
     let [name, operator] = ["scopeName", "operator"].map(|field| place::text_or_empty(expression, &[field]));
     invalid(errors, &at.child("scopeName"), name, unless(is_scope(name), "unsupported scope"));
-    if SCOPES.contains(&name) && operator != "Exists" && (rules == Rules::All || operator != "DoesNotExist") {
+    if SCOPES.contains(&name) && operator != "Exists" && (rules >= Rules::LEVEL_2 || operator != "DoesNotExist") {
         let detail = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, \
                       ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort \
                       or ResourceQuotaScopeCrossNamespacePodAffinity";
@@ -155,7 +155,7 @@ pub(super) fn check_overhead(subject: &Subject<'_>, findings: &mut Findings) {
 pub(super) fn check_limit(subject: &Subject<'_>, findings: &mut Findings) {
     let (limit, at, errors) = (subject.value, subject.path(), &mut findings.errors);
     let kind = place::text_or_empty(limit, &["type"]);
-    let is_strict = subject.rules == Rules::All;
+    let is_strict = subject.rules >= Rules::LEVEL_2;
     let mut details = if is_strict { names::qualified_name(kind) } else { Vec::new() };
     if details.is_empty() && !["Pod", "Container", "PersistentVolumeClaim"].contains(&kind) {
         details = unless(kind.contains('/'), "must be a standard limit type or fully qualified");

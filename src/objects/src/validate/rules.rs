@@ -44,18 +44,21 @@ pub(super) type Check = fn(&Subject<'_>, &mut Findings);
 /// Sets defaults. It must be idempotent.
 pub(super) type Setter = fn(&mut Value);
 
-/// Which rules apply. Replicas of different releases must accept and store the same.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rules {
-    /// Those of feature level 1.
-    Released,
-    All,
-}
+/// Which rules apply: those of a feature level and of all before it. Replicas of different releases must accept and store
+/// the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rules(u32);
 
 impl Rules {
+    /// These apply at every level.
+    pub const LEVEL_1: Self = Self(1);
+    pub const LEVEL_2: Self = Self(2);
+    /// All that this release has.
+    pub const LATEST: Self = Self(u32::MAX);
+
     #[must_use]
-    pub const fn new(is_level_active: bool) -> Self {
-        if is_level_active { Self::All } else { Self::Released }
+    pub fn at(feature_level: u32) -> Self {
+        Self(feature_level.max(1))
     }
 }
 
@@ -135,7 +138,7 @@ enum Item {
     Use(usize),
     Check {
         check: Check,
-        is_released: bool,
+        since: Rules,
     },
     Rule(Rule),
     Warn(&'static str),
@@ -167,7 +170,7 @@ enum Condition {
     Create,
     Update,
     Change,
-    Level(Rules),
+    Since(Rules),
 }
 
 struct Rule {
@@ -178,7 +181,7 @@ struct Rule {
     at: Option<&'static str>,
     /// Replaces its reason.
     reason: Option<FieldErrorReason>,
-    is_released: bool,
+    since: Rules,
 }
 
 enum Test {
@@ -229,7 +232,7 @@ pub(super) fn check(
     TABLES.check(TABLES.of(section, kind), object, old, rules, findings);
 }
 
-/// Sets the defaults of the kind's table, which [`Rules::Released`] lacks. Idempotent.
-pub fn set_defaults(kind: &Kind, object: &mut Value) {
-    apply::set_defaults(&TABLES, TABLES.of(Section::Defaults, kind), object);
+/// Sets the defaults of the kind's table, which level 1 lacks. Idempotent.
+pub fn set_defaults(kind: &Kind, object: &mut Value, rules: Rules) {
+    apply::set_defaults(&TABLES, TABLES.of(Section::Defaults, kind), object, rules);
 }

@@ -44,7 +44,7 @@ pub(super) fn check_change(service: &Subject<'_>, findings: &mut Findings) {
     if is_readable && !old_ip.is_empty() && ip != old_ip && !types.contains(&"ExternalName") {
         errors.push(FieldError::invalid(&Path::new("spec.clusterIPs[0]"), value("clusterIPs"), UNCHANGEABLE));
     }
-    if service.rules == Rules::Released || types != ["LoadBalancer"; 2] {
+    if service.rules < Rules::LEVEL_2 || types != ["LoadBalancer"; 2] {
         return;
     }
     let changes = |field: &str| place::get(new, &[field]) != place::get(old, &[field]);
@@ -119,8 +119,7 @@ pub(super) fn check_distinct_ports(ports: &Subject<'_>, findings: &mut Findings)
             let (protocol, number) =
                 (place::text_or_empty(port, &["protocol"]), place::int(port, &[field]).unwrap_or(0));
             let is_node_port = field == "nodePort";
-            if (is_node_port && (number == 0 || ports.rules == Rules::Released))
-                || seen.insert((field, protocol, number))
+            if (is_node_port && (number == 0 || ports.rules < Rules::LEVEL_2)) || seen.insert((field, protocol, number))
             {
                 continue;
             }
@@ -141,7 +140,7 @@ pub(super) fn check_distinct_ports(ports: &Subject<'_>, findings: &mut Findings)
 pub(super) fn check_cluster_ips(spec: &Subject<'_>, findings: &mut Findings) {
     let mut errors = check_addresses(spec.value, spec.rules);
     for step in [check_families, check_single_stack, check_supported_families] {
-        if errors.is_empty() && spec.rules == Rules::All {
+        if errors.is_empty() && spec.rules >= Rules::LEVEL_2 {
             errors = step(spec.value);
         }
     }
@@ -154,7 +153,7 @@ fn family_of(ip: &Value) -> Option<&'static str> {
 
 fn check_addresses(spec: &Value, rules: Rules) -> Vec<FieldError> {
     let (ip, ips) = (place::text_or_empty(spec, &["clusterIP"]), place::items(spec, &["clusterIPs"]));
-    let (at, is_strict, mut errors) = (Path::new("spec.clusterIPs"), rules == Rules::All, Vec::new());
+    let (at, is_strict, mut errors) = (Path::new("spec.clusterIPs"), rules >= Rules::LEVEL_2, Vec::new());
     let refuse = |detail: &str| FieldError::invalid(&at, &ips.into(), detail);
     match ips.first().and_then(Value::as_str) {
         Some(_) if ip.is_empty() => {

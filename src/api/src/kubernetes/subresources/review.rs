@@ -9,7 +9,7 @@ use quilt_objects::kind::Kind;
 use quilt_objects::place;
 use quilt_objects::status::{Resource, Status};
 use quilt_objects::validate::{self, FieldError, Path, Rules};
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use serde_json::{Map, Value, json};
 
 use crate::access::Authorized;
@@ -130,7 +130,7 @@ impl Question<'_> {
     }
 
     fn check(&self, further: Option<FieldError>) -> Result<(), Problem> {
-        let rules = Rules::new(self.request.api.writer.store.replica.is_active(Feature::UpstreamRules));
+        let rules = Rules::at(self.request.api.replica.feature_level());
         let mut errors = validate::check_review(&self.request.kind, self.review, rules);
         errors.extend(further);
         // Kubernetes names no kind here.

@@ -77,7 +77,7 @@ pub(super) fn plan(
             service_account_tokens: checks_pods && replica.is_active(Feature::ServiceAccountTokens),
             toleration_secs: checks_pods.then(|| write.cluster.toleration_secs().into()),
             pod_security_floor: replica.is_active(Feature::PodSecurity).then(|| pod_security_floor(write.cluster)),
-            rules: Rules::new(replica.is_active(Feature::UpstreamRules) && !is_own),
+            rules: if is_own { Rules::LEVEL_1 } else { Rules::at(replica.feature_level()) },
         },
         reviews: scrutiny.reviews.as_deref().unwrap_or(&unreviewed),
     };

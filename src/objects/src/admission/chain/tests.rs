@@ -99,7 +99,7 @@ fn request<'a>(author: Author<'a>, old: Option<&'a Value>, reviews: &'a Reviews)
             service_account_tokens: true,
             toleration_secs: Some(30),
             pod_security_floor: None,
-            rules: Rules::All,
+            rules: Rules::LATEST,
         },
         reviews,
     }

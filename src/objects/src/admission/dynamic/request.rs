@@ -101,7 +101,8 @@ impl AdmissionRequest {
     pub(super) fn complete(&self, object: &mut Value) {
         if self.has_own_kind() {
             hooks::complete(&self.version, object);
-            validate::set_defaults(&self.version, object);
+            // Reviewers exist since this level. The chain adds later defaults after the last of them.
+            validate::set_defaults(&self.version, object, validate::Rules::LEVEL_2);
         }
     }
 

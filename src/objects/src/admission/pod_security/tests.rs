@@ -136,7 +136,7 @@ impl Namespace {
                 service_account_tokens: true,
                 toleration_secs: None,
                 pod_security_floor: Some(self.floor),
-                rules: crate::validate::Rules::All,
+                rules: crate::validate::Rules::LATEST,
             },
             reviews: &Reviews::default(),
         };

@@ -251,7 +251,7 @@ fn values_for_the_scale_subresource_are_checked() {
     assert_eq!(texts(crate::validate::create(&kinds[0], &new)), [spec, status]);
     assert_eq!(texts(crate::validate::update(&kinds[0], &new, &old)), [spec, status]);
     assert_eq!(
-        texts(crate::validate::check_status(&kinds[0], &new, &old, crate::validate::Rules::All).errors),
+        texts(crate::validate::check_status(&kinds[0], &new, &old, crate::validate::Rules::LATEST).errors),
         [status]
     );
 }

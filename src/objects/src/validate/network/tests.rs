@@ -12,7 +12,7 @@ use crate::validate::{Rules, check, set_defaults};
 fn write(kind: &Kind, spec: &Value, old: Option<&Value>, rules: Rules) -> (Value, Vec<String>) {
     let mut object = json!({"metadata": {"name": "a", "namespace": "d"}, "spec": spec});
     hooks::complete(kind, &mut object);
-    set_defaults(kind, &mut object);
+    set_defaults(kind, &mut object, Rules::LATEST);
     match old {
         Some(old) => hooks::prepare_for_update(kind, &mut object, old, UpdatedPart::Main),
         None => hooks::prepare_for_create(kind, &mut object),
@@ -38,11 +38,11 @@ fn new_rules_of_services_wait_for_their_level() {
         (json!({"type": "LoadBalancer", "loadBalancerSourceRanges": ["x"]}), "spec.LoadBalancerSourceRanges[0]"),
     ] {
         spec["ports"] = json!([{"port": 80}]);
-        let (old, errors) = write(services(), &spec, None, Rules::Released);
+        let (old, errors) = write(services(), &spec, None, Rules::LEVEL_1);
         assert_eq!(errors, [""; 0], "{spec}");
-        assert_eq!(write(services(), &spec, None, Rules::All).1, [field]);
+        assert_eq!(write(services(), &spec, None, Rules::LATEST).1, [field]);
         spec["selector"] = json!({"a": "b"});
-        assert_eq!(write(services(), &spec, Some(&old), Rules::All).1, [""; 0], "it stays changeable: {spec}");
+        assert_eq!(write(services(), &spec, Some(&old), Rules::LATEST).1, [""; 0], "it stays changeable: {spec}");
     }
 }
 
@@ -51,7 +51,7 @@ fn a_new_type_drops_what_it_does_not_need() {
     let spec = json!({"type": "LoadBalancer", "clusterIP": "10.96.0.9", "ports": [{"port": 80, "nodePort": 30080}],
         "externalTrafficPolicy": "Local", "healthCheckNodePort": 30081, "loadBalancerClass": "a",
         "ipFamilyPolicy": "PreferDualStack"});
-    let (old, errors) = write(services(), &spec, None, Rules::All);
+    let (old, errors) = write(services(), &spec, None, Rules::LATEST);
     assert_eq!((errors.len(), &old["status"]), (0, &json!({"loadBalancer": {}})));
     let internal = "clusterIP clusterIPs internalTrafficPolicy ipFamilies ipFamilyPolicy ports sessionAffinity type";
     for (changes, expected) in [
@@ -66,7 +66,7 @@ fn a_new_type_drops_what_it_does_not_need() {
         for (field, value) in place::map(&changes, &[]).expect("a map") {
             spec[field] = value.clone();
         }
-        let (new, errors) = write(services(), &spec, Some(&old), Rules::All);
+        let (new, errors) = write(services(), &spec, Some(&old), Rules::LATEST);
         let mut fields: Vec<&str> = place::map(&new, &["spec"]).expect("a map").keys().map(String::as_str).collect();
         fields.sort_unstable();
         match expected {
@@ -76,7 +76,7 @@ fn a_new_type_drops_what_it_does_not_need() {
     }
     let omitting = json!({"type": "LoadBalancer", "ports": [{"port": 80}], "externalTrafficPolicy": "Local",
         "loadBalancerClass": "a"});
-    assert_eq!(write(services(), &omitting, Some(&old), Rules::All).0["spec"], old["spec"]);
+    assert_eq!(write(services(), &omitting, Some(&old), Rules::LATEST).0["spec"], old["spec"]);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn only_the_api_has_loopback_endpoints() {
     for (name, errors) in [("kubernetes", 0), ("other", 1)] {
         let object = json!({"metadata": {"name": name, "namespace": "default"},
             "subsets": [{"addresses": [{"ip": "127.0.0.1"}]}]});
-        assert_eq!(check(endpoints, &object, None, Rules::All).errors.len(), errors, "{name}");
+        assert_eq!(check(endpoints, &object, None, Rules::LATEST).errors.len(), errors, "{name}");
     }
 }
 
@@ -120,7 +120,7 @@ fn policies() {
         (block("10.0.0.0/8", "11.0.0.0/16"), Some("to[0].ipBlock.except[0]")),
         (block("::/0", "10.0.0.0/16"), Some("to[0].ipBlock.except[0]")),
     ] {
-        let (_, fields) = write(policies, &json!({"egress": [rule]}), None, Rules::All);
+        let (_, fields) = write(policies, &json!({"egress": [rule]}), None, Rules::LATEST);
         assert_eq!(fields, Vec::from_iter(field.map(|field| format!("spec.egress[0].{field}"))), "{rule}");
     }
 }

@@ -152,13 +152,13 @@ pub(super) fn check_env_from(subject: &Subject<'_>, findings: &mut Findings) {
 }
 
 pub(super) fn check_env_field(subject: &Subject<'_>, findings: &mut Findings) {
-    if subject.rules == Rules::All || place::text_or_empty(subject.value, &["fieldPath"]).is_empty() {
+    if subject.rules >= Rules::LEVEL_2 || place::text_or_empty(subject.value, &["fieldPath"]).is_empty() {
         check_field_reference(subject.value, &ENV_FIELDS, &|| subject.path(), &mut findings.errors);
     }
 }
 
 pub(super) fn check_env_resource(subject: &Subject<'_>, findings: &mut Findings) {
-    if subject.rules == Rules::All || place::text_or_empty(subject.value, &["resource"]).is_empty() {
+    if subject.rules >= Rules::LEVEL_2 || place::text_or_empty(subject.value, &["resource"]).is_empty() {
         check_resource_reference(subject.value, &|| subject.path(), &mut findings.errors);
     }
 }

@@ -45,7 +45,7 @@ fn is_standard(name: &str) -> bool {
 
 fn judge_name(name: &str, is_pod_level: bool, rules: Rules) -> Vec<String> {
     let mut problems = names::qualified_name(name);
-    if rules == Rules::Released {
+    if rules < Rules::LEVEL_2 {
         return problems;
     }
     if problems.is_empty() && !name.contains('/') && !is_standard(name) {
@@ -70,7 +70,7 @@ fn judge_amount(name: &str, amount: Quantity, rules: Rules) -> Vec<String> {
     if !is_native(name) && !amount.is_whole() {
         problems.push("must be an integer".into());
     }
-    if let Some(size) = name.strip_prefix(HUGE_PAGES).filter(|_| rules == Rules::All) {
+    if let Some(size) = name.strip_prefix(HUGE_PAGES).filter(|_| rules >= Rules::LEVEL_2) {
         let size = size.parse::<Quantity>().ok().filter(|size| size.is_whole() && size.value() > 0);
         if size.is_none_or(|size| amount.value() % size.value() != 0) {
             problems.push(format!("{amount} is not positive integer multiple of {name}"));
@@ -102,7 +102,7 @@ fn check_amounts(subject: &Subject<'_>, lists: [Amounts<'_>; 2], is_pod_level: b
             if group == "limits" {
                 continue;
             }
-            let is_exact = rules == Rules::All && (!is_native(name) || name.starts_with(HUGE_PAGES));
+            let is_exact = rules >= Rules::LEVEL_2 && (!is_native(name) || name.starts_with(HUGE_PAGES));
             let detail = match limits.and_then(|limits| Quantity::from_value(limits.get(name)?).ok()) {
                 Some(limit) if is_exact && amount != limit => format!("must be equal to {name} limit of {limit}"),
                 Some(limit) if amount > limit => format!("must be less than or equal to {name} limit of {limit}"),
@@ -117,7 +117,7 @@ fn check_amounts(subject: &Subject<'_>, lists: [Amounts<'_>; 2], is_pod_level: b
         }
     }
     let all = || lists.into_iter().flatten().flat_map(Map::keys);
-    if rules == Rules::All
+    if rules >= Rules::LEVEL_2
         && all().any(|name| name.starts_with(HUGE_PAGES))
         && !all().any(|name| name == "cpu" || name == "memory")
     {

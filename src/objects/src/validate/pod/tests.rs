@@ -39,11 +39,11 @@ fn new_rules_judge_only_what_is_new() {
         json!({"containers": [{"name": "c", "image": "i", "resources": {"requests": {"example.com/gpu": "1"}}}]}),
     ] {
         for (kind, old) in objects(&fields) {
-            assert_eq!(check(kind, &old, None, Rules::Released).errors, [], "{old}");
-            assert_ne!(check(kind, &old, None, Rules::All).errors, [], "{old}");
+            assert_eq!(check(kind, &old, None, Rules::LEVEL_1).errors, [], "{old}");
+            assert_ne!(check(kind, &old, None, Rules::LATEST).errors, [], "{old}");
             let mut new = old.clone();
             new["metadata"]["labels"]["new"] = json!("label");
-            assert_eq!(check(kind, &new, Some(&old), Rules::All).errors, [], "{old}");
+            assert_eq!(check(kind, &new, Some(&old), Rules::LATEST).errors, [], "{old}");
         }
     }
 }
@@ -63,7 +63,7 @@ fn level_one_keeps_its_rules() {
         container("resources", json!({"limits": {"cpu": "-1"}})),
     ] {
         for (kind, object) in objects(&fields) {
-            let is_accepted = check(kind, &object, None, Rules::Released).errors.is_empty();
+            let is_accepted = check(kind, &object, None, Rules::LEVEL_1).errors.is_empty();
             assert_eq!(is_accepted, kind.kind == "PodTemplate", "{object}");
         }
     }

@@ -36,7 +36,7 @@ pub(super) fn check_downward_files(subject: &Subject<'_>, findings: &mut Finding
             let detail = "must be a number between 0 and 0777 (octal), both inclusive";
             errors.push(FieldError::invalid(&at("mode"), &mode.into(), detail));
         }
-        if subject.rules == Rules::Released {
+        if subject.rules < Rules::LEVEL_2 {
             continue;
         }
         let path = place::text_or_empty(file, &["path"]);
@@ -146,7 +146,7 @@ pub(super) fn check_mounts(subject: &Subject<'_>, findings: &mut Findings) {
                 errors.push(FieldError::not_found(&at("volumeMounts", index, "name"), &name.into()));
             }
         }
-        if subject.rules == Rules::Released {
+        if subject.rules < Rules::LEVEL_2 {
             continue;
         }
         let (mounts, devices) = (("volumeMounts", "mountPath"), ("volumeDevices", "devicePath"));

@@ -20,7 +20,6 @@ pub(super) fn check(
     findings: &mut Findings,
 ) {
     let is_seen = is_seen(subject.value, presence);
-    let applies = |is_released: bool| is_released || subject.rules == Rules::All;
     for item in items {
         match item {
             Item::Field { path, presence, own, nested } => visit(path, subject, &mut |subject| {
@@ -36,8 +35,8 @@ pub(super) fn check(
                 check(tables, if holds { then } else { otherwise }, subject, presence, findings);
             }
             Item::Use(index) if is_seen => check(tables, tables.set(*index), subject, presence, findings),
-            Item::Check { check, is_released } if is_seen && applies(*is_released) => check(subject, findings),
-            Item::Rule(rule) if applies(rule.is_released) => rule.check(subject, is_seen, findings),
+            Item::Check { check, since } if is_seen && subject.rules >= *since => check(subject, findings),
+            Item::Rule(rule) if subject.rules >= rule.since => rule.check(subject, is_seen, findings),
             Item::Warn(message) if is_seen => findings.warnings.push(match subject.at {
                 Place::Root(_) => (*message).to_owned(),
                 at => format!("{}: {message}", at.path()),
@@ -97,7 +96,7 @@ fn differs(new: &Value, old: &Value) -> bool {
 impl Condition {
     fn holds(&self, value: &Value, old: Option<&Value>, object: &Value, rules: Rules) -> bool {
         match self {
-            Self::Level(own) => *own == rules,
+            Self::Since(since) => rules >= *since,
             Self::Create => old.is_none(),
             Self::Update => old.is_some(),
             Self::Change => old.is_some_and(|old| differs(value, old)),
@@ -206,7 +205,7 @@ fn resolve(mut at: &Place<'_>, relative: &str) -> Path {
     at.path()
 }
 
-pub(super) fn set_defaults(tables: &Tables, items: &[Item], value: &mut Value) {
+pub(super) fn set_defaults(tables: &Tables, items: &[Item], value: &mut Value, rules: Rules) {
     for item in items {
         match item {
             Item::Field { path, presence, own, nested } => visit_mut(path, value, &mut |value| {
@@ -216,15 +215,15 @@ pub(super) fn set_defaults(tables: &Tables, items: &[Item], value: &mut Value) {
                     }
                 }
                 if !value.is_null() {
-                    set_defaults(tables, own, value);
-                    set_defaults(tables, nested, value);
+                    set_defaults(tables, own, value, rules);
+                    set_defaults(tables, nested, value, rules);
                 }
             }),
             Item::If { conditions, then, otherwise } => {
-                let holds = conditions.iter().all(|condition| condition.holds(value, None, value, Rules::All));
-                set_defaults(tables, if holds { then } else { otherwise }, value);
+                let holds = conditions.iter().all(|condition| condition.holds(value, None, value, rules));
+                set_defaults(tables, if holds { then } else { otherwise }, value, rules);
             }
-            Item::Use(index) => set_defaults(tables, tables.set(*index), value),
+            Item::Use(index) => set_defaults(tables, tables.set(*index), value, rules),
             Item::Set(set) => set(value),
             _ => {}
         }

@@ -21,6 +21,8 @@ const FORMATS: [(&str, Format); 9] = [
     ("port-name", names::port_name),
 ];
 
+const SINCE: &str = "since=";
+
 /// A line without its tabs, and their number.
 type Line = (usize, &'static str);
 
@@ -28,6 +30,8 @@ struct Parser<'a> {
     modules: &'a [&'a Module],
     set_names: HashMap<&'static str, usize>,
     lines: Peekable<vec::IntoIter<Line>>,
+    /// The level of the rules in this table that name none.
+    since: Option<Rules>,
 }
 
 /// The error quotes the line.
@@ -37,14 +41,18 @@ pub(super) fn parse(modules: &[&Module]) -> Result<Tables, String> {
         .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
         .collect();
     let mut set_names = HashMap::new();
-    for (index, (_, line)) in lines.iter().filter(|(depth, _)| *depth == 0).enumerate() {
+    for (index, (_, line)) in lines.iter().filter(|(depth, line)| *depth == 0 && !line.starts_with(SINCE)).enumerate() {
         if line.strip_prefix("set ").is_some_and(|name| set_names.insert(name, index).is_some()) {
             return Err(format!("{line}: defined twice"));
         }
     }
-    let mut parser = Parser { modules, set_names, lines: lines.into_iter().peekable() };
+    let mut parser = Parser { modules, set_names, lines: lines.into_iter().peekable(), since: None };
     let mut tables = Tables::default();
     while let Some((depth, line)) = parser.lines.next() {
+        if let (0, Some(level)) = (depth, line.strip_prefix(SINCE)) {
+            parser.since = Some(parse_level(level)?);
+            continue;
+        }
         let (section, api_version, kind) = match (depth, words(line).as_slice()) {
             (0, ["set", _]) => (None, "", ""),
             (0, ["kind", api_version, kind]) => (Some(Section::Kind), *api_version, *kind),
@@ -81,7 +89,7 @@ impl Parser<'_> {
         let Some((first, rest)) = words.split_first() else { return Err("empty".into()) };
         if *first == "if" {
             return Ok(Item::If {
-                conditions: rest.iter().copied().map(parse_condition).collect(),
+                conditions: rest.iter().copied().map(parse_condition).collect::<Result<_, _>>()?,
                 then: nested,
                 otherwise,
             });
@@ -98,7 +106,7 @@ impl Parser<'_> {
         if let ["default", json] = words {
             return serde_json::from_str(json).map(Item::Default).map_err(|error| error.to_string());
         }
-        let (mut message, mut at, mut reason, mut is_released) = (None, None, None, false);
+        let (mut message, mut at, mut reason, mut since) = (None, None, None, None);
         let mut plain = Vec::new();
         for &word in words {
             match word.split_once('=') {
@@ -107,17 +115,22 @@ impl Parser<'_> {
                 Some(("as", "invalid")) => reason = Some(FieldErrorReason::Invalid),
                 Some(("as", "forbidden")) => reason = Some(FieldErrorReason::Forbidden),
                 Some(("as", "required")) => reason = Some(FieldErrorReason::Required),
-                _ if word == "released" => is_released = true,
+                Some(("since", level)) => since = Some(parse_level(level)?),
                 _ => plain.push(word),
             }
         }
+        if let (Some(_), Some(word @ (&"use" | &"set" | &"default" | &"warn" | &"unchecked"))) = (since, plain.first())
+        {
+            return Err(format!("{word} takes no since=: put the line below `if @since=LEVEL`"));
+        }
+        let since = since.or(self.since).ok_or("the table must begin with since=LEVEL")?;
         let modules = || self.modules.iter();
         let test = match *plain.as_slice() {
             ["use", name] => {
                 return self.set_names.get(name).copied().map(Item::Use).ok_or_else(|| "no such set".into());
             }
             ["check", name] => {
-                return Ok(Item::Check { check: find(modules().flat_map(|module| module.checks), name)?, is_released });
+                return Ok(Item::Check { check: find(modules().flat_map(|module| module.checks), name)?, since });
             }
             ["set", name] => return find(modules().flat_map(|module| module.setters), name).map(Item::Set),
             ["warn"] => return message.map(Item::Warn).ok_or_else(|| "a warning needs a message".into()),
@@ -142,7 +155,7 @@ impl Parser<'_> {
             ["immutable-once-set"] => Test::ImmutableOnceSet,
             _ => return Err(format!("unknown rule {plain:?}")),
         };
-        Ok(Item::Rule(Rule { test, message, at, reason, is_released }))
+        Ok(Item::Rule(Rule { test, message, at, reason, since }))
     }
 }
 
@@ -156,6 +169,10 @@ fn find<'a, T: Copy + 'a>(all: impl Iterator<Item = &'a (&'static str, T)>, name
 
 fn parse_number<T: FromStr>(word: &str) -> Result<T, String> {
     word.parse().map_err(|_| format!("{word} is not a number"))
+}
+
+fn parse_level(word: &str) -> Result<Rules, String> {
+    parse_number(word).map(Rules::at)
 }
 
 /// Splits at spaces, and makes `;` a word. A message goes to the first quote that ends the line or stands before `;`, so
@@ -191,13 +208,15 @@ fn parse_path(word: &'static str) -> (Vec<Step>, Presence) {
     (steps, presence)
 }
 
-fn parse_condition(word: &'static str) -> Condition {
-    match word {
-        "@all" => Condition::Level(Rules::All),
-        "!@all" => Condition::Level(Rules::Released),
+fn parse_condition(word: &'static str) -> Result<Condition, String> {
+    if let Some(level) = word.strip_prefix("@since=") {
+        return parse_level(level).map(Condition::Since);
+    }
+    Ok(match word {
         "@create" => Condition::Create,
         "@update" => Condition::Update,
         "@change" => Condition::Change,
+        _ if word.contains('@') => return Err(format!("unknown condition {word}")),
         _ => {
             let (path, values) = word.split_once('=').map_or((word, None), |(path, values)| (path, Some(values)));
             let is_negated = path.starts_with('!') || path.ends_with('!');
@@ -209,5 +228,5 @@ fn parse_condition(word: &'static str) -> Condition {
                 is_negated,
             }
         }
-    }
+    })
 }

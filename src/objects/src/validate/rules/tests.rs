@@ -80,7 +80,7 @@ fn every_line_is_about_a_field_of_some_kind() {
 }
 
 fn parse_table(text: &str) -> Result<Tables, String> {
-    let tables = vec![&*text.to_owned().leak()].leak();
+    let tables = vec![&*format!("since=2\n{text}").leak()].leak();
     parse::parse(&[&Module { tables, formats: &[], checks: &[], setters: &[] }])
 }
 
@@ -115,7 +115,7 @@ fn rules_on_create() {
         ("a immutable", json!({"a": 1}), ""),
     ];
     for (lines, object, expected) in table {
-        assert_eq!(check_lines(lines, &object, None, Rules::All), expected, "{lines}");
+        assert_eq!(check_lines(lines, &object, None, Rules::LATEST), expected, "{lines}");
     }
 }
 
@@ -130,16 +130,48 @@ fn rules_on_update() {
         ("if @create\n\t\ta required", json!({}), json!({}), ""),
     ];
     for (lines, new, old, expected) in table {
-        assert_eq!(check_lines(lines, &new, Some(&old), Rules::All), expected, "{lines}");
+        assert_eq!(check_lines(lines, &new, Some(&old), Rules::LATEST), expected, "{lines}");
     }
 }
 
 #[test]
 fn new_rules_wait_for_their_level() {
-    assert_eq!(
-        check_lines("a required\n\tb required released", &json!({}), None, Rules::Released),
-        "b: Required value"
-    );
+    let lines = "a required since=1\n\tb required\n\tc required since=3\n\tif @since=4\n\t\td required";
+    for (level, fields) in [(0, "a"), (1, "a"), (2, "ab"), (3, "abc"), (4, "abcd")] {
+        let expected: Vec<String> = fields.chars().map(|field| format!("{field}: Required value")).collect();
+        assert_eq!(check_lines(lines, &json!({}), None, Rules::at(level)), expected.join("; "), "at level {level}");
+    }
+}
+
+#[test]
+fn new_defaults_wait_for_their_level() {
+    let tables = parse_table("set a\n\ta default 1\n\tif @since=3\n\t\tb default 1").expect("a table");
+    for (level, expected) in [(2, json!({"a": 1})), (3, json!({"a": 1, "b": 1}))] {
+        let mut object = json!({});
+        apply::set_defaults(&tables, tables.set(0), &mut object, Rules::at(level));
+        assert_eq!(object, expected);
+    }
+}
+
+/// Counts the lines that refuse or change an object at a level, or bring in others that do.
+fn count_rules(items: &[Item], rules: Rules) -> usize {
+    let is_later = |condition: &Condition| matches!(condition, Condition::Since(since) if *since > rules);
+    let count = |item: &Item| match item {
+        Item::Field { own, nested, .. } => count_rules(own, rules) + count_rules(nested, rules),
+        Item::If { conditions, otherwise, .. } if conditions.iter().any(is_later) => count_rules(otherwise, rules),
+        Item::If { then, otherwise, .. } => count_rules(then, rules) + count_rules(otherwise, rules),
+        Item::Check { since, .. } | Item::Rule(Rule { since, .. }) => usize::from(*since <= rules),
+        Item::Use(_) | Item::Default(_) | Item::Set(_) | Item::Unchecked => 1,
+        Item::Warn(_) => 0,
+    };
+    items.iter().map(count).sum()
+}
+
+/// A rule that is added to a released level would act on only half of the replicas during an upgrade.
+#[test]
+fn released_levels_get_no_new_rules() {
+    let count: usize = TABLES.sets.iter().map(|items| count_rules(items, Rules::LEVEL_2)).sum();
+    assert_eq!(count, 1_502, "give a new rule since=3, or put it below `if @since=3`: see docs/extend/a-rule.md");
 }
 
 #[test]
@@ -147,7 +179,7 @@ fn defaults_fill_only_objects_that_exist() {
     let tables =
         parse_table("set a\n\ta default {}\n\t\tb default \"x\"\n\tc.d default 1\n\te[].f default 2").expect("a table");
     let mut object = json!({"e": [{}, {"f": 0}]});
-    apply::set_defaults(&tables, tables.set(0), &mut object);
+    apply::set_defaults(&tables, tables.set(0), &mut object, Rules::LEVEL_2);
     assert_eq!(object, json!({"a": {"b": "x"}, "e": [{"f": 2}, {"f": 0}]}));
 }
 
@@ -156,6 +188,9 @@ fn a_bad_table_names_its_line() {
     for (text, expected) in [
         ("set a\n\tb use c", "b use c: no such set"),
         ("set a\n\tb min x", "b min x: x is not a number"),
+        ("set a\n\tb required since=x", "b required since=x: x is not a number"),
+        ("set a\n\tb use a since=3", "b use a since=3: use takes no since=: put the line below `if @since=LEVEL`"),
+        ("set a\n\tif @all", "if @all: unknown condition @all"),
         ("set a\nset a", "set a: defined twice"),
         ("set a\n\t\tb required", "b required: expected kind, status, defaults or set, or fewer tabs"),
     ] {

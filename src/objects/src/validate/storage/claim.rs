@@ -59,7 +59,7 @@ pub(super) fn check_size(resources: &Subject<'_>, findings: &mut Findings) {
     let size = amount(resources.value, &REQUEST);
     if place::get(resources.value, &REQUEST).is_none() {
         findings.errors.push(FieldError::required(&resources.path().key("storage"), ""));
-    } else if size.is_negative() || (size <= Quantity::ZERO && resources.rules == Rules::All) {
+    } else if size.is_negative() || (size <= Quantity::ZERO && resources.rules >= Rules::LEVEL_2) {
         findings.errors.push(not_positive(&resources.path().key("storage"), size));
     }
     for list in ["requests", "limits"] {
@@ -113,7 +113,7 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
     let empty = json!({});
     let [spec, old_spec] = [claim.value, old].map(|claim| claim.get("spec").unwrap_or(&empty));
     // The new spec with the changes undone that are allowed. Level 1 allows all but that of the volume.
-    let mut rest = if claim.rules == Rules::All { spec.clone() } else { old_spec.clone() };
+    let mut rest = if claim.rules >= Rules::LEVEL_2 { spec.clone() } else { old_spec.clone() };
     let has_volume = !place::text_or_empty(old_spec, &["volumeName"]).is_empty();
     let mut before = old_spec.clone();
     place::keep(&mut rest, spec, &["volumeName"]);
@@ -130,7 +130,7 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
         place::remove(&mut rest, &["storageClassName"]);
     }
     let is_moved_to_field = gets_class && annotated.is_none();
-    if claim.rules == Rules::All && !is_moved_to_field && annotated.unwrap_or("") != old_annotated.unwrap_or("") {
+    if claim.rules >= Rules::LEVEL_2 && !is_moved_to_field && annotated.unwrap_or("") != old_annotated.unwrap_or("") {
         let at = Path::new("metadata.annotations").child(CLASS_ANNOTATION);
         findings.errors.push(FieldError::invalid(&at, &annotated.unwrap_or("").into(), IMMUTABLE));
     }
@@ -152,7 +152,7 @@ pub(super) fn check_change(claim: &Subject<'_>, findings: &mut Findings) {
                       bound claims";
         refuse("spec", &format!("{detail}{}", go_struct::diff(&before, &rest, SPEC_SHAPE)));
     }
-    if claim.rules == Rules::Released {
+    if claim.rules < Rules::LEVEL_2 {
         return;
     }
     // An expansion that failed can be retried with a smaller size.

@@ -46,7 +46,7 @@ fn changes_of_claims() {
         ("Bound", &size("0"), size("0"), "", ""),
     ];
     for (phase, before, after, released, all) in table {
-        for (rules, expected) in [(Rules::Released, released), (Rules::All, all)] {
+        for (rules, expected) in [(Rules::LEVEL_1, released), (Rules::LATEST, all)] {
             let errors = check(claims(), &claim(phase, &after), Some(&claim(phase, before)), rules).errors;
             let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
             assert_eq!(fields.join(" "), expected, "{phase} {before} {after} {rules:?}");
@@ -74,6 +74,6 @@ fn data_sources_are_copied_or_dropped() {
         // Level 1 has stored the claim as it was sent.
         let mut updated = stored.clone();
         complete_data_sources(place::get_mut(&mut updated, &["spec"]).expect("a spec"), field == "dataSource");
-        assert_eq!(check(claims(), &updated, Some(&stored), Rules::All).errors, []);
+        assert_eq!(check(claims(), &updated, Some(&stored), Rules::LATEST).errors, []);
     }
 }

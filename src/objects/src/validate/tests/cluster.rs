@@ -56,17 +56,17 @@ fn objects_of_level_one_stay_changeable_and_deletable() {
         if kind.is_namespaced() {
             object = with(&object, "/metadata/namespace", json!("d"));
         }
-        assert_eq!(check(kind, &object, None, Rules::Released).errors, [], "{name}");
-        let refused = check(kind, &object, None, Rules::All).errors;
+        assert_eq!(check(kind, &object, None, Rules::LEVEL_1).errors, [], "{name}");
+        let refused = check(kind, &object, None, Rules::LATEST).errors;
         assert_eq!(refused.first().map(|error| error.field.as_str()), Some(field), "{name}");
 
         let labelled = with(&object, "/metadata/labels", json!({"a": "b"}));
-        assert_eq!(check(kind, &labelled, Some(&object), Rules::All).errors, [], "{name}");
-        assert_eq!(check_status(kind, &labelled, &object, Rules::All).errors, [], "{name}");
+        assert_eq!(check(kind, &labelled, Some(&object), Rules::LATEST).errors, [], "{name}");
+        assert_eq!(check_status(kind, &labelled, &object, Rules::LATEST).errors, [], "{name}");
         let deleting = with(&object, "/metadata/deletionTimestamp", json!("2026-01-01T00:00:00Z"));
         let held = with(&deleting, "/metadata/finalizers", json!(["keep", "example.com/keep"]));
         let released = with(&held, "/metadata/finalizers", json!(["keep"]));
-        assert_eq!(check(kind, &released, Some(&held), Rules::All).errors, [], "{name}");
+        assert_eq!(check(kind, &released, Some(&held), Rules::LATEST).errors, [], "{name}");
     }
 }
 
@@ -79,7 +79,7 @@ fn level_one_keeps_its_refusals() {
         ("", "LimitRange", json!({"limits": [{"type": "Pod"}, {"type": "Pod"}]}), "spec.limits[1].type"),
     ] {
         let object = json!({"metadata": {"name": "a", "namespace": "d"}, "spec": spec});
-        let errors = check(kind(group, "v1", name), &object, None, Rules::Released).errors;
+        let errors = check(kind(group, "v1", name), &object, None, Rules::LEVEL_1).errors;
         assert_eq!(errors.iter().map(|error| error.field.as_str()).collect::<Vec<_>>(), [field]);
     }
 }

@@ -60,7 +60,7 @@ fn new_objects_are_completed_at_level_2() {
         ("/Pod", in_vm(), "/spec/nodeSelector/vm", "yes"),
         ("/Pod", in_vm(), "/spec/tolerations/2/key", "vm"),
     ] {
-        for (rules, expected) in [(Rules::Released, None), (Rules::All, Some(expected))] {
+        for (rules, expected) in [(Rules::LEVEL_1, None), (Rules::LATEST, Some(expected))] {
             let admitted = admit_beside_classes(kind, None, object.clone(), rules).expect("admitted");
             assert_eq!(admitted.pointer(pointer).and_then(Value::as_str), expected, "{pointer} {rules:?}");
         }
@@ -79,10 +79,10 @@ fn refusals_at_level_2() {
         ("/Pod", None, pod_with(&conflict), "conflict: runtimeClass.scheduling.nodeSelector[vm] = yes"),
     ] {
         let decide = |rules| admit_beside_classes(kind, old.as_ref(), object.clone(), rules);
-        decide(Rules::Released).expect(expected);
-        let refusal = decide(Rules::All).expect_err(expected);
+        decide(Rules::LEVEL_1).expect(expected);
+        let refusal = decide(Rules::LATEST).expect_err(expected);
         assert!(refusal.contains("403") && refusal.contains(expected), "{refusal}");
     }
     let growing = |size| claim(Some("growing"), size);
-    admit_beside_classes(CLAIM, Some(&growing("1Gi")), growing("2Gi"), Rules::All).expect("its class allows it");
+    admit_beside_classes(CLAIM, Some(&growing("1Gi")), growing("2Gi"), Rules::LATEST).expect("its class allows it");
 }
