@@ -163,7 +163,7 @@ async fn another_root_key_is_refused() -> Result<()> {
 
 /// A backup of 0.2.0 names no key, and neither does its data: the key is tried on what is encrypted there.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_of_the_last_release_is_restored() -> Result<()> {
+async fn a_backup_of_release_0_2_is_restored() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let dir = directory.path();
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("backups/5807e09"))? {

@@ -8,8 +8,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use cluster_tests::binary;
 use cluster_tests::client::{Client, Credential};
-use cluster_tests::cluster::{Cluster, Plan, Shape, elements};
+use cluster_tests::cluster::{Cluster, Plan, Shape, Standalone, elements, free_address};
 use cluster_tests::wait::until;
 use prost::Message;
 use quilt_proto::state::MachineState;
@@ -25,8 +26,12 @@ fn fixture(release: &str, file: &str) -> PathBuf {
 
 /// Unpacks the data of a release, for replicas on free ports and with new certificates.
 pub(crate) fn unpack(release: &str, dir: &Path) -> Result<()> {
+    unpack_archive(&fixture(release, "data.tgz"), dir)
+}
+
+fn unpack_archive(archive: &Path, dir: &Path) -> Result<()> {
     let parent = dir.parent().context("it is in a directory")?;
-    let unpacked = Command::new("tar").arg("xzf").arg(fixture(release, "data.tgz")).arg("-C").arg(parent).status()?;
+    let unpacked = Command::new("tar").arg("xzf").arg(archive).arg("-C").arg(parent).status()?;
     ensure!(unpacked.success(), "tar failed: {unpacked}");
     std::fs::rename(parent.join("d"), dir)?;
     let path = dir.join("ports.json");
@@ -44,7 +49,8 @@ pub(crate) fn unpack(release: &str, dir: &Path) -> Result<()> {
     for id in 1..=3 {
         let data = dir.join(format!("replica-{id}"));
         readdress(&data, &moved)?;
-        // `quiltd dev` issues missing certificates.
+        // `quiltd dev` issues missing certificates, and writes its own copy of the root key with them.
+        std::fs::copy(data.join("root.key"), dir.join("pki/root.key"))?;
         std::fs::remove_file(data.join("bootstrap.json"))?;
         std::fs::remove_dir_all(data.join("tls"))?;
     }
@@ -223,17 +229,10 @@ fn has_part(whole: &Value, part: &Value) -> bool {
     }
 }
 
-/// Objects, credentials, field managers, allocations and running workloads of release 0.2.0 are as they were, also after
-/// the feature level has risen.
-#[tokio::test]
-async fn data_of_release_0_2_is_served() -> Result<()> {
-    let Expected { credentials, checks } =
-        serde_json::from_slice(&std::fs::read(fixture("5807e09", "expected.json"))?)?;
-    let (shape, fill) = (Shape { replicas: 3, agents: 1 }, |dir: &Path| unpack("5807e09", dir));
-    let cluster = Cluster::launch(Plan { shape, fill: Some(fill), ..Plan::default() }).await?;
-    wait_for_level(&cluster).await?;
-    // Launching has lifted them.
-    cluster.admin(1)?.patch("/api/admin/limits", &json!({"enabled": true})).await?.expect(200)?;
+/// Sends the requests of a file, of which there must be `count`. Each read goes to all replicas, and writes to one after
+/// the other.
+async fn check_answers(file: &Path, count: usize, replicas: &[&str], ca: &str) -> Result<()> {
+    let Expected { credentials, checks } = serde_json::from_slice(&std::fs::read(file)?)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let mut clients = BTreeMap::new();
     for (name, stored) in credentials.into_iter().filter(|(_, stored)| stored.ends.is_none_or(|ends| now < ends)) {
@@ -242,17 +241,69 @@ async fn data_of_release_0_2_is_served() -> Result<()> {
             StoredCredential { token: Some(token), .. } => Credential::Bearer(token),
             StoredCredential { pem, .. } => Credential::Certificate(pem.context("it is a token or a certificate")?),
         };
-        clients.insert(name, Client::new(&cluster.replica(1)?.api, cluster.ca_pem(), credential)?);
+        let each = replicas.iter().map(|replica| Client::new(replica, ca, credential.clone()));
+        clients.insert(name, each.collect::<Result<Vec<_>>>()?);
     }
     let mut wrong = Vec::new();
-    for (check, client) in checks.iter().filter_map(|check| Some((check, clients.get(&check.credential)?))) {
-        let result = match check.wait {
-            Some(_) => until("the answer is right", || check.run(client)).await,
-            None => check.run(client).await,
-        };
-        wrong.extend(result.err().map(|error| format!("{error:#}")));
+    for (number, check) in checks.iter().enumerate() {
+        let each = clients.get(&check.credential).into_iter().flatten().cycle().skip(number % replicas.len());
+        for client in each.take(if check.method.is_some() { 1 } else { replicas.len() }) {
+            let result = match check.wait {
+                Some(_) => until("the answer is right", || check.run(client)).await,
+                None => check.run(client).await,
+            };
+            wrong.extend(result.err().map(|error| format!("{error:#}")));
+        }
     }
-    ensure!(checks.len() == 156 && clients.len() >= 15 && wrong.is_empty(), "{}", wrong.join("\n\n"));
+    ensure!(checks.len() == count && clients.len() >= 15 && wrong.is_empty(), "{}", wrong.join("\n\n"));
+    Ok(())
+}
+
+/// Objects, credentials, field managers, allocations and running workloads are as they were, also after the feature level
+/// has risen, unless it is held.
+async fn check_data(fill: fn(&Path) -> Result<()>, expected: &Path, count: usize, is_held: bool) -> Result<()> {
+    let shape = Shape { replicas: 3, agents: 1 };
+    let cluster = Cluster::launch(Plan { shape, fill: Some(fill), ..Plan::default() }).await?;
+    if !is_held {
+        wait_for_level(&cluster).await?;
+    }
+    // Launching has lifted them.
+    for id in cluster.ids() {
+        cluster.admin(id)?.patch("/api/admin/limits", &json!({"enabled": true})).await?.expect(200)?;
+    }
+    let replicas: Vec<&str> = cluster.manifest().replicas.iter().map(|replica| replica.api.as_str()).collect();
+    check_answers(expected, count, &replicas, cluster.ca_pem()).await?;
     cluster.passed();
     Ok(())
+}
+
+#[tokio::test]
+async fn data_of_release_0_2_is_served() -> Result<()> {
+    check_data(|dir| unpack("5807e09", dir), &fixture("5807e09", "expected.json"), 156, false).await
+}
+
+#[tokio::test]
+async fn data_of_release_0_3_is_served() -> Result<()> {
+    check_data(|dir| unpack("0ee09c2", dir), &fixture("0ee09c2", "expected.json"), 183, false).await
+}
+
+#[tokio::test]
+async fn data_of_a_killed_release_0_3_is_served() -> Result<()> {
+    let fill = |dir: &Path| unpack_archive(&fixture("0ee09c2", "data-cut.tgz"), dir);
+    check_data(fill, &fixture("0ee09c2", "expected-cut.json"), 224, true).await
+}
+
+#[tokio::test]
+async fn a_backup_of_release_0_3_is_restored() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (data, listen, peer) = (directory.path().join("replica"), free_address(1)?, free_address(1)?);
+    let mut restore = Command::new(binary::quiltd()?);
+    restore.current_dir(fixture("0ee09c2", "")).args(["operator", "snapshot", "restore", "backup.quilt"]);
+    restore.args(["--root-key", "backup-root.key", "--listen", &listen, "--peer-listen", &peer, "--data-dir"]);
+    let restored = restore.arg(&data).output()?;
+    ensure!(restored.status.success(), "{restored:?}");
+    let replica = Standalone::start_at(data, &listen, &peer, &[])?;
+    replica.wait_ready().await?;
+    let ca = std::fs::read_to_string(replica.data_dir.join("tls/ca.crt"))?;
+    check_answers(&fixture("0ee09c2", "expected-backup.json"), 169, &[&format!("https://{listen}")], &ca).await
 }

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -11,12 +11,16 @@ use cluster_tests::client::{CONFIG_MAPS, Client, PODS, Reply};
 use cluster_tests::cluster::{Build, Cluster, Plan, ProxyPlan, Shape, condition, items};
 use cluster_tests::wait::{LIMIT, until};
 use cluster_tests::{binary, pages};
+use quilt_state::feature::SUPPORTED;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::budgets;
 use crate::restart::{Installed, find_backups};
 use crate::stored_data::wait_for_level;
+
+/// The feature level of this release.
+const LEVEL: u64 = SUPPORTED as u64;
 
 /// How long an orderly stop may take.
 const STOPS: Duration = Duration::from_secs(20);
@@ -82,7 +86,7 @@ impl Mixed {
 
     /// No replica has raised its feature level, and those of this release report who holds it back.
     async fn is_held_back(&self) -> Result<()> {
-        let older = json!(self.older());
+        let older = json!(if self.level < LEVEL { self.older() } else { Vec::new() });
         for id in &self.upgraded {
             let is_held_back = |status: &Value| {
                 status["feature_level"]["in_force"] == self.level && status["feature_level"]["held_back_by"] == older
@@ -96,7 +100,7 @@ impl Mixed {
             let format = if self.level == 0 { "format = 3\n" } else { "format = 4\n" };
             ensure!(identity.starts_with(format), "the earlier release cannot read replica {id}: {identity}");
         }
-        if let Some(id) = self.upgraded.first() {
+        if let Some(id) = self.upgraded.first().filter(|_| self.level < 2) {
             let admin = self.cluster.admin(*id)?;
             admin.patch("/api/admin/budgets", &json!({"enforced": true})).await?.expect(503)?;
             admin.post("/quilt/restore", &json!({"at": "1s"})).await?.expect(409)?;
@@ -127,14 +131,15 @@ async fn new_pods_have_tokens(admin: &Client) -> Result<()> {
     admin.wait_until("a new Pod has a token", &format!("{PODS}?labelSelector=app%3Dlate"), has_token).await.map(drop)
 }
 
-/// The history that the earlier release has written names no user, and can be restored.
-async fn earlier_versions_come_back(admin: &Client) -> Result<()> {
+/// The history that the earlier release has written can be restored. Before level 2 it names no user.
+async fn earlier_versions_come_back(admin: &Client, level: u64) -> Result<()> {
     let name = "before-through-1";
     admin.delete(&format!("{CONFIG_MAPS}/{name}")).await?.expect(200)?;
     let history = admin.get(&format!("/quilt/history?name={name}")).await?.expect(200)?;
     let (deleted, created) = (&history["changes"][0], &history["changes"][1]);
+    let author = json!((level >= 2).then_some("quilt:admin"));
     ensure!(
-        deleted["user"] == "quilt:admin" && created["action"] == "create" && created["user"].is_null(),
+        deleted["user"] == "quilt:admin" && created["action"] == "create" && created["user"] == author,
         "{history}"
     );
     let restore = json!({"resource": "configmaps", "name": name, "at": created["revision"].to_string()});
@@ -152,7 +157,7 @@ async fn run_pod(admin: &Client, name: &str) -> Result<Value> {
 /// A rolling upgrade from an earlier release. After each step both releases lead in turn under writes through every
 /// replica, and one replica is downgraded and upgraded again. Nothing that the earlier release does not know is written
 /// before its last replica is replaced. Then the feature level rises, all data is there, and the earlier release
-/// refuses it.
+/// refuses it. If both have the same level, it serves it.
 #[tokio::test]
 #[ignore = "needs a build of an earlier release: cargo xtask upgrade makes one and runs this"]
 async fn replicas_are_upgraded_one_by_one() -> Result<()> {
@@ -187,8 +192,10 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     }
     let admin = mixed.cluster.admin(1)?;
     new_pods_have_tokens(&admin).await?;
-    earlier_versions_come_back(&admin).await?;
-    budgets::are_enforced_on_request(&admin).await?;
+    earlier_versions_come_back(&admin, level).await?;
+    if level < 2 {
+        budgets::are_enforced_on_request(&admin).await?;
+    }
     // The agent is still of the earlier release.
     let now = admin.get(&format!("{PODS}/before")).await?.expect(200)?;
     ensure!(now["status"]["containerStatuses"] == pod["status"]["containerStatuses"], "{pod} became {now}");
@@ -197,6 +204,13 @@ async fn replicas_are_upgraded_one_by_one() -> Result<()> {
     ensure!(items(&nodes).filter(|node| condition(node, "Ready")).count() == 1, "{nodes}");
     mixed.agree().await?;
 
+    if level == LEVEL {
+        mixed.become_of(1, Build::Previous).await?;
+        mixed.holds_all(&admin).await?;
+        mixed.agree().await?;
+        mixed.cluster.passed();
+        return Ok(());
+    }
     mixed.cluster.stop(1, STOPS).await?;
     mixed.cluster.restart_as(1, Build::Previous)?;
     let refused = mixed.cluster.process_mut(1)?.wait_for_exit(LIMIT).await?;
@@ -274,32 +288,40 @@ async fn check_release(cluster: &Cluster, program: &Path, level: u64) -> Result<
 
 async fn follow_manual(cluster: &mut Cluster, installed: &Installed, previous: &Path) -> Result<()> {
     let (current, cli) = (binary::quiltd()?, Cli::of(cluster, 1)?.with_all_replicas(cluster));
+    let level = cluster.status(1).await?["feature_level"]["in_force"].as_u64().context("it has no feature level")?;
     installed.replace(&current)?;
     type_block(cluster, "--dry-run").await?;
     let printed = type_block(cluster, "--restart-command").await?;
-    ensure!(printed.contains("systemctl restart quiltd-agent on: default/node-1"), "{printed}");
+    let agent = if level < 2 { "systemctl restart quiltd-agent on: default/node-1" } else { "and 1 agent" };
+    ensure!(printed.contains(agent), "{printed}");
     let backup = printed.lines().find_map(|line| line.strip_prefix("backup: ")).context("no backup was taken")?;
-    check_release(cluster, &current, 1).await?;
+    let mut backups = vec![PathBuf::from(backup.split_once(" on replica ").map_or(backup, |(path, _)| path))];
+    check_release(cluster, &current, level).await?;
 
     installed.replace(previous)?;
     type_block(cluster, "restart --yes").await.context("the way back")?;
-    check_release(cluster, previous, 1).await?;
+    check_release(cluster, previous, level).await?;
 
     installed.replace(&current)?;
     type_block(cluster, "--restart-command").await.context("the second upgrade")?;
-    check_release(cluster, &current, 1).await?;
+    check_release(cluster, &current, level).await?;
     type_block(cluster, "finalize").await?;
     wait_for_level(cluster).await?;
-    let last = find_backups(cluster, "before-level-2").pop().context("the level rose without a backup")?;
-    for file in [Path::new(backup), &last] {
+    if level < LEVEL {
+        let last = find_backups(cluster, &format!("before-level-{LEVEL}")).pop();
+        backups.push(last.context("the level rose without a backup")?);
+        installed.replace(previous)?;
+        let (_, error) = cli.exits("operator restart --yes", 1).await?;
+        ensure!(
+            error.contains(&format!("supports feature level {level}, and the data is at level {LEVEL}")),
+            "{error}"
+        );
+    }
+    for file in &backups {
         let verified = Command::new(previous).args(["operator", "snapshot", "verify"]).arg(file).output().await?;
         ensure!(verified.status.success(), "the earlier release cannot read {}: {verified:?}", file.display());
     }
-
-    installed.replace(previous)?;
-    let (_, error) = cli.exits("operator restart --yes", 1).await?;
-    ensure!(error.contains("supports feature level 1, and the data is at level 2"), "{error}");
-    check_release(cluster, &current, 2).await
+    check_release(cluster, &current, LEVEL).await
 }
 
 /// An upgrade with a hold, the way back, a second upgrade and its end, under four writers without a pause.

@@ -9,8 +9,8 @@ use anyhow::{Context, Result, bail};
 use crate::workspace::Workspace;
 use crate::{cache, ci, rocksdb};
 
-/// The last release, 0.2.0.
-const RELEASED: &str = "5807e09";
+/// The last release, 0.3.0.
+const RELEASED: &str = "0ee09c2";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
