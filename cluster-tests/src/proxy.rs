@@ -67,6 +67,13 @@ type Redirects = Mutex<BTreeMap<Place, (Place, SocketAddr)>>;
 struct Links(Mutex<BTreeMap<(Place, Place), Arc<Link>>>);
 
 impl Links {
+    /// Whether no link to or from this place is cut.
+    fn are_open(&self, place: Place) -> bool {
+        let links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = links.iter().filter(|((from, to), _)| [from, to].contains(&&place));
+        own.all(|(_, link)| link.shape().flow == Flow::Open)
+    }
+
     fn between(&self, from: Place, to: Place) -> Arc<Link> {
         let mut links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(links.entry((from, to)).or_default())
@@ -141,6 +148,11 @@ impl Network {
                             let (to, target) = successor.unwrap_or((to, target));
                             let rng = Rng::new(rng.draw());
                             connections.spawn(async move {
+                                // Replicas dial a dead one all the time, and finding the dialler is expensive.
+                                let is_dead = matches!(to, Place::Replica(id) if !owners.processes().contains_key(&id));
+                                if matches!(dialling, Dialling::Replicas) && is_dead && links.are_open(to) {
+                                    return carry::reset(&stream);
+                                }
                                 let Some(from) = dialler(dialling, &owners, peer, at).await else { return };
                                 connect(stream, target, &links.between(from, to), &links.between(to, from), rng).await;
                             });

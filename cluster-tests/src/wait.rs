@@ -8,7 +8,9 @@ use anyhow::{Result, bail};
 /// Far above what a loaded host with two cores needs.
 pub const LIMIT: Duration = Duration::from_secs(120);
 
-const PAUSE: Duration = Duration::from_millis(25);
+/// The pause between two checks grows with the time waited, since a check may start a program or make a connection.
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// Polls until `check` succeeds. The last error becomes the reason of a timeout.
 pub async fn until<T, F>(what: &str, check: impl FnMut() -> F) -> Result<T>
@@ -28,7 +30,7 @@ where
         match check().await {
             Ok(found) => return Ok(found),
             Err(reason) if started.elapsed() > limit => bail!("not within {limit:?}: {what}: {reason:#}"),
-            Err(_not_yet) => tokio::time::sleep(PAUSE).await,
+            Err(_not_yet) => tokio::time::sleep((started.elapsed() / 8).clamp(PAUSE_MIN, PAUSE_MAX)).await,
         }
     }
 }

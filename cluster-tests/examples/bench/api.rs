@@ -19,6 +19,9 @@ pub(crate) struct Arguments {
     /// The number of objects in the list.
     #[arg(long, value_name = "N")]
     objects: Option<u64>,
+    /// The number of objects that are read one at a time.
+    #[arg(long, value_name = "N")]
+    keys: Option<u64>,
     /// The number of hostile schemas.
     #[arg(long, value_name = "N")]
     hostile: Option<usize>,
@@ -66,7 +69,7 @@ fn plan(arguments: &Arguments, under: PathBuf) -> Plan {
     let quick = options.quick;
     let mut plan = Plan {
         patterns: options.rows.clone(),
-        slices: options.slices(SLICE_QUICK, KEYS, under),
+        slices: options.slices(SLICE_QUICK, arguments.keys.unwrap_or(KEYS).max(1), under),
         objects: arguments.objects.unwrap_or(if quick { OBJECTS_QUICK } else { OBJECTS }).max(1),
         hostile: arguments.hostile.unwrap_or(if quick { HOSTILE_QUICK } else { HOSTILE }),
         large_kinds: arguments.large_kinds.unwrap_or(if quick { LARGE_KINDS_QUICK } else { LARGE_KINDS }).max(1),

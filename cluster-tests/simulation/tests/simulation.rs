@@ -34,14 +34,14 @@ fn the_same_seed_gives_the_same_trace() {
     }
 }
 
-/// By pace: the number of tests, which run in parallel, and of worlds in each.
+/// By pace: the number of tests in the nightly form, which run in parallel, and of worlds in each.
 const BUSY: (u64, u64) = (2, 20);
 const USUAL: (u64, u64) = (4, 8);
 const QUIET: (u64, u64) = (6, 3);
 /// Virtual seconds under faults of a busy world.
 const SECONDS: u64 = 60;
 
-/// All tests together simulate at least a day.
+/// The nightly tests together simulate at least a day.
 #[test]
 fn a_day_is_simulated() {
     let all = [(Pace::Busy, BUSY), (Pace::Usual, USUAL), (Pace::Quiet, QUIET)];
@@ -61,10 +61,26 @@ fn worlds_hold(pace: Pace, part: u64, (tests, worlds): (u64, u64)) {
     assert!(least >= worlds, "too little happened to prove anything: {report}");
 }
 
+#[test]
+fn busy_worlds_hold() {
+    worlds_hold(Pace::Busy, 1, (2, 10));
+}
+
+#[test]
+fn usual_worlds_hold() {
+    worlds_hold(Pace::Usual, 1, (2, 4));
+}
+
+#[test]
+fn quiet_worlds_hold() {
+    worlds_hold(Pace::Quiet, 1, (2, 2));
+}
+
 macro_rules! worlds {
     ($($name:ident: $pace:ident, $part:literal, $worlds:ident;)*) => {
         $(
             #[test]
+            #[ignore = "further seeds: ./scripts/test --nightly long"]
             fn $name() {
                 worlds_hold(Pace::$pace, $part, $worlds);
             }

@@ -22,6 +22,8 @@ use super::usage::{self, Usage};
 
 /// Clients that share a connection, as in the connection pools of applications.
 const CLIENTS_PER_CONNECTION: usize = 10;
+/// The longest time for a slice that ends by a count.
+const COUNTED_MAX: Duration = Duration::from_secs(3_600);
 /// Values are parts of this many random bytes, so that compression has no effect.
 const RANDOM_BYTES: usize = 1 << 20;
 
@@ -47,6 +49,8 @@ pub struct Spec {
     pub keys: u64,
     /// Requests due per second over all clients (open loop). Without it the loop is closed.
     pub rate: Option<u64>,
+    /// Ends the slice instead of the two times below. All of them are measured.
+    pub requests: Option<u64>,
     pub warm_ms: u64,
     pub measure_ms: u64,
     /// Time after the last answer in which the servers' resource usage still counts.
@@ -177,7 +181,7 @@ impl Loader {
         }
     }
 
-    /// Sends requests until the window ends.
+    /// Sends requests until the window ends, or it has sent its share of them.
     async fn run(mut self, window: Window) -> Counted {
         let mut counted = Counted::default();
         // The due times are spread evenly over the clients.
@@ -186,7 +190,7 @@ impl Loader {
             (every * u32::try_from(self.number).unwrap_or(0), every * u32::try_from(self.spec.clients).unwrap_or(1))
         });
         let mut due = period.map(|(offset, _)| Instant::now() + offset);
-        loop {
+        for _ in 0..self.spec.requests.map_or(u64::MAX, |all| all.div_ceil(self.spec.clients as u64)) {
             let began = match due {
                 Some(due) => {
                     tokio::time::sleep_until(due.into()).await;
@@ -195,7 +199,7 @@ impl Loader {
                 None => Instant::now(),
             };
             if began >= window.to {
-                return counted;
+                break;
             }
             let number = self.rng.below(self.spec.keys);
             let answer = self.ask(number).await;
@@ -215,6 +219,7 @@ impl Loader {
             }
             due = due.zip(period).map(|(due, (_, period))| due + period);
         }
+        counted
     }
 
     /// Writes its share of all keys once.
@@ -257,7 +262,12 @@ pub async fn run(spec: Spec) -> Result<SliceResult> {
     let connections = connections(&spec, spec.clients).await?;
     let now = Instant::now();
     let from = now + Duration::from_millis(spec.warm_ms);
-    let window = Window { from, to: from + Duration::from_millis(spec.measure_ms) };
+    let is_timed = spec.work != Work::Fill && spec.requests.is_none();
+    let window = if is_timed {
+        Window { from, to: from + Duration::from_millis(spec.measure_ms) }
+    } else {
+        Window { from: now, to: now + COUNTED_MAX }
+    };
     let mut clients = JoinSet::new();
     if spec.work == Work::Fanout {
         fanout::start(&spec, &connections, window, &mut clients).await?;
@@ -274,12 +284,12 @@ pub async fn run(spec: Spec) -> Result<SliceResult> {
             }
         }
     }
-    if spec.work != Work::Fill {
+    if is_timed {
         tokio::time::sleep_until(window.from.into()).await;
     }
     let (began, before, client_before, host_before) =
         (Instant::now(), usage::of(&spec.pids)?, usage::own_cpu_us()?, usage::host()?);
-    if spec.work != Work::Fill {
+    if is_timed {
         tokio::time::sleep_until(window.to.into()).await;
     }
     let mut sum = Counted::default();
@@ -287,7 +297,7 @@ pub async fn run(spec: Spec) -> Result<SliceResult> {
     while let Some(counted) = clients.join_next().await {
         sum.add(counted.context("a client broke off")?);
     }
-    if spec.work == Work::Fill {
+    if !is_timed {
         (elapsed, client_cpu_us) = (began.elapsed(), usage::own_cpu_us()? - client_before);
     }
     tokio::time::sleep(Duration::from_millis(spec.settle_ms)).await;

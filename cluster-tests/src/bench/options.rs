@@ -123,6 +123,9 @@ pub struct Options {
     /// The number of pairs of slices of each case.
     #[arg(long, value_name = "N")]
     pub pairs: Option<usize>,
+    /// End each slice of reads or writes after this many requests, without a warm-up, instead of after a time.
+    #[arg(long, value_name = "N")]
+    requests: Option<u64>,
     /// The etcd to compare with. Without it there is no comparison.
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
@@ -155,7 +158,7 @@ impl Options {
     #[must_use]
     pub fn slices(&self, quick_length: Duration, keys: u64, under: PathBuf) -> Slices {
         let (pairs, length) = if self.quick { (PAIRS_QUICK, quick_length) } else { (PAIRS, SLICE) };
-        Slices { pairs: self.pairs.unwrap_or(pairs).max(1), length, keys, rate: None, under }
+        Slices { pairs: self.pairs.unwrap_or(pairs).max(1), length, requests: self.requests, keys, rate: None, under }
     }
 
     #[must_use]
@@ -177,11 +180,11 @@ impl Options {
         let kind = if self.quick { "quick run, a first look only" } else { "run" };
         let (text, more) = more;
         let text = format!(
-            "{kind}: {} pairs of slices of {:?} per case, {text}, about {} minutes\n\
+            "{kind}: {} pairs of slices of {} per case, {text}, about {} minutes\n\
              {build}, server --kv-api, else as installed\n{peer}\n\
              TLS on both sides, 10 clients a connection; {cpus} CPUs, load before the run {load}; data in {}",
             slices.pairs,
-            slices.length,
+            slices.requests.map_or_else(|| format!("{:?}", slices.length), |count| format!("{count} requests")),
             estimate.as_secs().div_ceil(60),
             self.common.under().display(),
         );

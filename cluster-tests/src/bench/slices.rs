@@ -38,6 +38,8 @@ pub struct Slices {
     pub pairs: usize,
     /// The measured time of a slice.
     pub length: Duration,
+    /// Requests of all clients together, after which a slice ends instead.
+    pub requests: Option<u64>,
     pub keys: u64,
     /// Requests due per second, for an open loop.
     pub rate: Option<u64>,
@@ -164,6 +166,7 @@ pub(super) async fn spec(slices: &Slices, load: &Load<'_>, case: &Case, number: 
         value_bytes: case.value_bytes,
         keys: slices.keys,
         rate: slices.rate.filter(|_| load.work != Work::Fill),
+        requests: slices.requests.filter(|_| load.work != Work::Fanout),
         warm_ms: millis(WARM),
         measure_ms: millis(slices.length),
         settle_ms: millis(SETTLE),
@@ -266,7 +269,7 @@ mod tests {
     #[test]
     fn runs_are_shortened() {
         let length = Duration::from_millis(3_200);
-        let mut slices = Slices { pairs: 5, length, keys: 1, rate: None, under: PathBuf::new() };
+        let mut slices = Slices { pairs: 5, length, requests: None, keys: 1, rate: None, under: PathBuf::new() };
         let mut steps = 0;
         let mut before = slices.time(slices.pairs);
         while slices.shorten() {

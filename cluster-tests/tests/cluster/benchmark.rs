@@ -45,7 +45,7 @@ fn counts_are_within_their_goals() -> Result<()> {
     let counted = syncs::method().is_some();
     let rows = COUNTS.iter().filter(|(row, _)| counted || !row.starts_with("fsyncs"));
     let rows: Vec<_> = rows.chain(&[("put/256c/1KiB", f64::INFINITY)]).collect();
-    let mut arguments = vec!["--minutes", "1", "--keys", "2000"];
+    let mut arguments = vec!["--pairs=1", "--requests=2500", "--keys=2000"];
     arguments.extend(rows.iter().flat_map(|(row, _)| ["--row", row]));
     if !counted {
         eprintln!("NOT SHOWN: syncs for each commit, since neither perf nor strace can count them here");
@@ -61,7 +61,7 @@ fn counts_are_within_their_goals() -> Result<()> {
 /// A short run measures every row of the Kubernetes API, and all requests of its clients succeed.
 #[test]
 fn every_row_of_the_api_is_measured() -> Result<()> {
-    let short = ["--minutes", "1", "--pairs", "1", "--objects", "300", "--hostile", "3", "--large-kinds", "2"];
+    let short = ["--pairs=1", "--requests=100", "--keys=100", "--objects=300", "--hostile=3", "--large-kinds=2"];
     let (table, written) = run("api", &[&short[..], &["--flood-percent", "1", "--backup-mib", "1"]].concat())?;
     for rows in ALL.iter().map(Case::rows) {
         let mut cases = elements(&written["cases"]);

@@ -107,10 +107,10 @@ async fn a_generated_client_of_the_quilt_api() -> Result<()> {
     Ok(())
 }
 
-/// How long Schemathesis calls the API. The environment variable `SCHEMATHESIS_SECONDS` sets another time.
-const CALLS_SECS: u64 = 45;
-/// How much longer it may take to start, and to report.
-const OVERHEAD: Duration = Duration::from_secs(90);
+/// Random calls of each route, after those with boundary values. The environment variable `SCHEMATHESIS_EXAMPLES` sets another
+/// number.
+const EXAMPLES: &str = "3";
+const CALLS_TIMEOUT: Duration = Duration::from_secs(570);
 
 /// Calls made from the document get no 5xx, and no status, header or field that it lacks.
 #[tokio::test(flavor = "multi_thread")]
@@ -135,8 +135,7 @@ async fn answers_match_the_openapi_document() -> Result<()> {
         .expect(201)?;
     let other = cluster.admin(1)?.post("/api/admin/tenants", &json!({"name": "other"})).await?.expect(201)?;
 
-    let seconds = std::env::var_os("SCHEMATHESIS_SECONDS").and_then(|seconds| seconds.to_str()?.parse().ok());
-    let seconds: u64 = seconds.unwrap_or(CALLS_SECS);
+    let examples = std::env::var_os("SCHEMATHESIS_EXAMPLES").unwrap_or_else(|| EXAMPLES.into());
     let document = format!("{}/openapi/quilt.json", replica.api);
     let manifest = cluster.manifest();
     let variables = [
@@ -151,9 +150,8 @@ async fn answers_match_the_openapi_document() -> Result<()> {
         ("QUILT_TENANT", &text(&other["tenant_id"])),
         ("QUILT_WORKLOAD", &workload),
     ];
-    let arguments = ["run", &document, "--max-time", &seconds.to_string(), "--continue-on-failure"];
-    let timeout = Duration::from_secs(seconds) + OVERHEAD;
-    Programs::new(&cluster, replica)?.run_with("schemathesis", &arguments, &variables, timeout).await?;
+    let arguments = ["run", &document, "--max-examples", &examples.to_string_lossy(), "--continue-on-failure"];
+    Programs::new(&cluster, replica)?.run_with("schemathesis", &arguments, &variables, CALLS_TIMEOUT).await?;
     cluster.passed();
     Ok(())
 }

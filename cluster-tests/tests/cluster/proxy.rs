@@ -213,6 +213,8 @@ async fn knows_who_dials() -> Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let network = Network::new(7);
     network.owners().set(5, std::process::id());
+    // Without a process, B would count as dead.
+    network.owners().set(1, 1);
     let proxy = network.proxy("127.0.0.1:0".parse()?, Dialling::Replicas, B, listener.local_addr()?).await?;
     let (a, b) = tokio::join!(TcpStream::connect(proxy), listener.accept());
     let (mut a, mut b) = (a?, b?.0);

@@ -81,7 +81,7 @@ pub(super) async fn beside(
         token: None,
     };
     let loads = [load(Work::Put, "beside"), load(Work::Get(Freshness::Linear), "read-beside")];
-    let slices = &Slices { keys: READ, ..slices.clone() };
+    let slices = &Slices { keys: READ.min(slices.keys), ..slices.clone() };
     slices::fill(slices, &loads[1], case.size.value_bytes).await?;
     let progress = Arc::new(Progress::default());
     let (mut pairs, mut failures) = ([Vec::new(), Vec::new()], Failures::default());

@@ -11,7 +11,7 @@ mod specification;
 mod streams;
 mod volumes;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
 
 const AGENTS: [u8; 2] = [1, 2];
@@ -61,35 +61,19 @@ async fn nothing_leaks_through_long_outages() -> Result<()> {
     with_agents(&hosts, "", crashes::check(&hosts, 100)).await
 }
 
+/// These checks share their hosts. Each has a namespace, and only the last one has a fault.
 #[tokio::test]
-async fn pods_live_and_end() -> Result<()> {
-    let hosts = boot().await?;
-    with_agents(&hosts, "", life::check(&hosts)).await
-}
-
-#[tokio::test]
-async fn kubectl_reaches_containers() -> Result<()> {
-    let hosts = boot().await?;
-    with_agents(&hosts, "", streams::check(&hosts)).await
-}
-
-#[tokio::test]
-async fn containers_extend_the_api() -> Result<()> {
-    let hosts = boot().await?;
-    with_agents(&hosts, "", extensions::check(&hosts)).await
-}
-
-#[tokio::test]
-async fn volumes_are_mounted() -> Result<()> {
+async fn containers_work_as_on_a_kubelet() -> Result<()> {
     let hosts = boot().await?;
     volumes::prepare(&hosts).await?;
-    with_agents(&hosts, "", volumes::check(&hosts)).await
-}
-
-#[tokio::test]
-async fn containers_are_isolated() -> Result<()> {
-    let hosts = boot().await?;
-    with_agents(&hosts, "", isolation::check(&hosts)).await
+    let checks = async {
+        volumes::check(&hosts).await.context("volumes")?;
+        isolation::check(&hosts).await.context("isolation")?;
+        streams::check(&hosts).await.context("streams")?;
+        life::check(&hosts).await.context("the life of Pods")?;
+        extensions::check(&hosts).await.context("extensions of the API")
+    };
+    with_agents(&hosts, "", checks).await
 }
 
 #[tokio::test]
