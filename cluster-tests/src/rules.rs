@@ -122,7 +122,7 @@ pub fn step(block: &Block, places: &Places) -> Result<Step> {
 /// runs in the background as the process `$dev`, and writes to `dev.log`.
 #[must_use]
 pub fn on_hosts(mut page: Page) -> Page {
-    page.blocks.retain(|block| block.text.trim() != GATE);
+    page.blocks.retain(|block| !begins(block.text.trim(), GATE));
     for block in &mut page.blocks {
         if let Some(arguments) = block.text.trim().strip_prefix("./scripts/dev") {
             block.text = format!(

@@ -92,12 +92,12 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
     )
 }
 
-/// `cargo install --git` does not read that file, and would build another program.
+/// `cargo install --git` does not read that file, and would build another program. The wrapper changes only tests.
 #[test]
 fn the_configuration_of_cargo_has_no_build_settings() -> Result<()> {
     expect_output(
         Path::new(SOURCES),
         "grep -v '^#' .cargo/config.toml",
-        "[alias]\nxtask = …\n[env]\nPROPTEST_RNG_SEED = …",
+        "[alias]\nxtask = …\n[build]\nrustc-wrapper = \"scripts/rustc\"\n[env]\nPROPTEST_RNG_SEED = …",
     )
 }

@@ -6,8 +6,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::rocksdb;
 use crate::workspace::Workspace;
+use crate::{features, rocksdb};
 
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
@@ -23,7 +23,7 @@ pub(crate) fn run(workspace: &Workspace, Args { arguments }: &Args) -> Result<()
     if !dir.join("quiltd").exists() {
         eprintln!("Building quiltd and the chaos tests: about 5 minutes the first time");
     }
-    let mut build = vec!["--profile=ci", "--bins", "--lib"];
+    let mut build = vec!["--profile=ci", "--bins", "--lib", features::PACKAGE];
     build.extend(["--package=quiltd", "--package=cluster-tests", "--package=cluster-tests-shim"]);
     if arguments.iter().any(|argument| ["--simulate", "--mutants", "--museum"].iter().any(|flag| argument == flag)) {
         build.push("--package=simulation");

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{cache, nodes};
+use crate::{cache, conda};
 
 /// The environment variable with the directory of the clients.
 pub(crate) const VARIABLE: &str = "QUILTD_CLIENTS";
@@ -57,8 +57,7 @@ fn install(source: &Path, dir: &Path) -> Result<()> {
         "--requirement",
     ]);
     run(pip.arg(source.join("requirements.txt")))?;
-    nodes::install_conda_packages(&dir.join("node"), &[NODE]).context("cannot get Node.js from conda-forge")?;
-    let _ = std::fs::remove_dir_all(dir.join("node/mamba"));
+    conda::install(&dir.join("node"), &[NODE])?;
     for name in ["node", "npm"] {
         std::os::unix::fs::symlink(dir.join("node/prefix/bin").join(name), programs.join(name))
             .with_context(|| format!("cannot link {name}"))?;

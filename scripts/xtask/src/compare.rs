@@ -8,10 +8,9 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::workspace::Workspace;
-use crate::{cache, nodes, rocksdb};
+use crate::{conda, features, rocksdb};
 
 const PACKAGES: [&str; 2] = ["kubernetes-server==1.34.3", "etcd==3.4.16"];
-const PROGRAMS: [&str; 4] = ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "etcd"];
 
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
@@ -24,7 +23,7 @@ pub(crate) struct Args {
 pub(crate) fn run(workspace: &Workspace, Args { arguments }: &Args) -> Result<()> {
     let library = rocksdb::ensure(workspace)?;
     let build = ["--profile=ci", "--package=quiltd", "--package=cluster-tests", "--bin=quiltd", "--example=compare"];
-    rocksdb::build_with(workspace, &library, &build)?;
+    rocksdb::build_with(workspace, &library, &[&build[..], &[features::PACKAGE]].concat())?;
     let dir = workspace.target_directory.join("ci");
     let program = dir.join("examples/compare");
     let mut comparison = Command::new(&program);
@@ -38,24 +37,5 @@ pub(crate) fn run(workspace: &Workspace, Args { arguments }: &Args) -> Result<()
 
 /// Returns the directory with the programs.
 pub(crate) fn install_upstream() -> Result<PathBuf> {
-    let dir = std::path::absolute(cache::dir()?)?.join("upstream");
-    let (work, installed, wanted) = (dir.join("conda"), dir.join("installed"), PACKAGES.join(" "));
-    let _lock = cache::lock("upstream")?;
-    let is_complete = PROGRAMS.iter().all(|name| dir.join(name).is_file());
-    if is_complete && std::fs::read_to_string(&installed).is_ok_and(|installed| installed == wanted) {
-        return Ok(dir);
-    }
-    eprintln!("   Installing {wanted} into {}: about a minute, only once", dir.display());
-    if work.exists() {
-        std::fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))?;
-    }
-    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    nodes::install_conda_packages(&work, &PACKAGES).with_context(|| format!("cannot get {wanted} from conda-forge"))?;
-    for name in PROGRAMS {
-        std::fs::copy(work.join("prefix/bin").join(name), dir.join(name))
-            .with_context(|| format!("cannot copy {name} from its package"))?;
-    }
-    std::fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))?;
-    std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
-    Ok(dir)
+    conda::ensure("upstream", &PACKAGES)
 }

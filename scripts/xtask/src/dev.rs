@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::workspace::Workspace;
-use crate::{kubectl, rocksdb};
+use crate::{features, kubectl, rocksdb};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -31,7 +31,7 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     step(2, "RocksDB");
     let library = rocksdb::ensure(workspace)?;
     step(3, "quiltd");
-    rocksdb::build_with(workspace, &library, &["--profile=ci", "--package=quiltd"])?;
+    rocksdb::build_with(workspace, &library, &["--profile=ci", "--package=quiltd", features::PACKAGE])?;
     link(workspace, &binary)?;
     step(4, "kubectl");
     let mut dev = Command::new(&binary);

@@ -3,6 +3,7 @@
 
 use anyhow::Result;
 
+use crate::features;
 use crate::workspace::{Package, Workspace, fail_on};
 
 /// The tests of every crate may use it.
@@ -52,6 +53,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
     // Wraps functions of the C library in any process.
     ("cluster-tests-shim", &[]),
     (TEST_SUPPORT, &[]),
+    (features::CRATE, &[]),
     ("xtask", &["quilt-proto", "quilt-objects"]),
 ];
 
@@ -88,7 +90,9 @@ const LAYERS: &[(&str, &str)] = &[
 ];
 
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
-    let mut errors: Vec<String> = workspace.members().flat_map(check_package).collect();
+    let mut errors = features::check(workspace)?;
+    // That crate names all external ones, and uses none.
+    errors.extend(workspace.members().filter(|package| package.name != features::CRATE).flat_map(check_package));
     for name in workspace.files()? {
         if name.ends_with(".rs") && LAYERS.iter().any(|(dir, _)| name.starts_with(dir)) {
             errors.extend(check_imports(&name, &std::fs::read_to_string(workspace.workspace_root.join(&name))?));
@@ -143,7 +147,10 @@ fn check_package(package: &Package) -> Vec<String> {
         let other = dependency.name.as_str();
         let is_for_tests = dependency.kind.as_deref() == Some("dev");
         if INTERNAL.iter().any(|(internal, _)| *internal == other) {
-            if !(allowed.contains(&other) || other == name || (is_for_tests && other == TEST_SUPPORT)) {
+            if !(allowed.contains(&other)
+                || other == name
+                || (is_for_tests && [TEST_SUPPORT, features::CRATE].contains(&other)))
+            {
                 errors.push(format!("{name} must not depend on {other}"));
             }
             continue;

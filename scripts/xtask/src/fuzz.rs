@@ -92,8 +92,8 @@ fn test_properties(workspace: &Workspace) -> Result<bool> {
     }
     let seed = RandomState::new().hash_one(());
     println!("{} property tests; to repeat one: PROPTEST_RNG_SEED={seed} ./scripts/test NAME", names.len());
-    let mut tests = Command::new(std::env::current_exe()?);
-    tests.arg("ci").args(names).env("PROPTEST_RNG_SEED", seed.to_string());
+    let mut tests = workspace.cargo();
+    tests.args(["xtask", "ci"]).args(names).env("PROPTEST_RNG_SEED", seed.to_string());
     Ok(tests.status().context("cannot run the tests")?.success())
 }
 

@@ -1,10 +1,11 @@
 //! `cargo xtask`: development tasks, with a module for each.
 //!
-//! `ci` runs all checks, both on a developer's machine and in CI, and changes no files. `fix` does. Some checks are
+//! `ci` runs the checks, both on a developer's machine and in CI, and changes no files. `fix` does. Some checks are
 //! also tasks of their own.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is a command-line program")]
 
+mod advisories;
 mod bench;
 mod browser;
 mod cache;
@@ -13,10 +14,12 @@ mod ci;
 mod citations;
 mod clients;
 mod compare;
+mod conda;
 mod debian;
 mod dev;
 mod dist;
 mod edges;
+mod features;
 mod fuzz;
 mod javascript;
 #[cfg(feature = "kinds")]
@@ -24,8 +27,11 @@ mod kindgen;
 mod kinds;
 mod kubectl;
 mod licences;
+mod nightly;
 mod nodes;
 mod rocksdb;
+mod runner;
+mod suites;
 mod tidy;
 mod timing;
 mod upgrade;
@@ -48,7 +54,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run all checks and tests. Changes no files.
+    /// Run checks and tests, as ./scripts/test does. Changes no files.
     Ci(ci::Args),
     /// Fix formatting and simple lints.
     Fix,
@@ -58,6 +64,8 @@ enum Command {
     Edges,
     /// Check licences and duplicate versions of external crates against deny.toml.
     Licences,
+    /// Check external crates for known vulnerabilities. Needs the internet.
+    Advisories,
     /// Check the web console and its tests: third-party files, formatting, lints and types.
     Javascript,
     /// Build quiltd and run `quiltd dev` with the given arguments.
@@ -115,10 +123,11 @@ fn run(command: Command) -> Result<ExitCode> {
     let done = match command {
         Command::TimeTest(args) => return timing::run_test(&args),
         Command::Ci(args) => ci::run(&Workspace::load()?, &args),
-        Command::Fix => ci::fix(&Workspace::load()?),
+        Command::Fix => runner::fix(&Workspace::load()?),
         Command::Tidy => tidy::check(&Workspace::load()?),
         Command::Edges => edges::check(&Workspace::load()?),
         Command::Licences => licences::check(&Workspace::load()?),
+        Command::Advisories => advisories::run(&Workspace::load()?),
         Command::Javascript => javascript::check(&Workspace::load()?),
         Command::Dev(args) => dev::run(&Workspace::load()?, &args),
         Command::Dist(args) => dist::run(&Workspace::load()?, &args),

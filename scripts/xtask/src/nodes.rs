@@ -1,13 +1,11 @@
 //! Makes the file system of the test hosts in the cache: a small Debian with containerd and nginx, and the node programs
 //! of Kubernetes from conda-forge. It needs no root, and nothing is installed on the system.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
-use crate::cache;
-use crate::debian::{self, run};
+use crate::{cache, conda, debian};
 
 /// The environment variable with the root of that file system.
 pub(crate) const VARIABLE: &str = "QUILTD_NODE_PROGRAMS";
@@ -22,20 +20,6 @@ const CONDA: [&str; 4] = ["kubernetes-node==1.34.3", "kubernetes-client==1.34.3"
 /// What the hosts get of the packages in [`CONDA`].
 const CONDA_PROGRAMS: [&str; 6] = ["kubelet", "kube-proxy", "kubeadm", "kubectl", "coredns", "weed"];
 
-/// The conda project's library, for machines without micromamba.
-const RATTLER: &str = "py-rattler==0.28.0";
-
-const RATTLER_SCRIPT: &str = r#"
-import asyncio, pathlib, sys, rattler
-
-async def install(work, packages):
-    gateway, machine = rattler.Gateway(cache_dir=work / "lists"), rattler.VirtualPackage.detect()
-    records = await rattler.solve(["conda-forge"], packages, gateway=gateway, virtual_packages=machine)
-    await rattler.install(records, work / "prefix", cache_dir=work / "packages", show_progress=False)
-
-asyncio.run(install(pathlib.Path(sys.argv[1]), sys.argv[2:]))
-"#;
-
 /// Returns the root of the file system.
 pub(crate) fn ensure() -> Result<PathBuf> {
     let dir = std::path::absolute(cache::dir()?)?.join("nodes");
@@ -48,8 +32,7 @@ pub(crate) fn ensure() -> Result<PathBuf> {
     eprintln!("   Installing the programs of test hosts into {}: about a minute, only once", dir.display());
     debian::fetch_system(&DEBIAN.split_whitespace().collect::<Vec<_>>(), &dir)?;
     let work = dir.join("conda");
-    install_conda_packages(&work, &CONDA)
-        .with_context(|| format!("cannot get {} from conda-forge", CONDA.join(", ")))?;
+    conda::install(&work, &CONDA)?;
     for name in ["mnt", "usr/local/bin"] {
         std::fs::create_dir_all(root.join(name)).with_context(|| format!("cannot create {name} in the hosts"))?;
     }
@@ -60,20 +43,4 @@ pub(crate) fn ensure() -> Result<PathBuf> {
     std::fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))?;
     std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
     Ok(root)
-}
-
-/// Installs the packages into `work/prefix`, and keeps all downloads in `work`.
-pub(crate) fn install_conda_packages(work: &Path, packages: &[&str]) -> Result<()> {
-    if run(Command::new("micromamba").arg("--version")).is_ok() {
-        let mut micromamba = Command::new("micromamba");
-        // With --quiet it would not say why it fails.
-        micromamba.args(["create", "--yes", "--override-channels", "--channel", "conda-forge"]);
-        micromamba.arg("--root-prefix").arg(work.join("mamba")).arg("--prefix").arg(work.join("prefix"));
-        return run(micromamba.args(packages));
-    }
-    run(Command::new("python3").args(["-m", "venv"]).arg(work.join("python")))
-        .context("install micromamba, or the package python3-venv")?;
-    let python = work.join("python/bin/python");
-    run(Command::new(&python).args(["-m", "pip", "install", "--quiet", "--only-binary", ":all:", RATTLER]))?;
-    run(Command::new(&python).args(["-c", RATTLER_SCRIPT]).arg(work).args(packages))
 }

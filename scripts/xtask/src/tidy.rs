@@ -62,7 +62,7 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
 fn is_checked(name: &str) -> bool {
     let extension = Path::new(name).extension().and_then(|extension| extension.to_str());
     let is_script = extension.is_none() && ["scripts/", ".ci/"].iter().any(|dir| name.starts_with(dir));
-    let is_text = extension.is_some_and(|extension| ["rs", "js", "md", "proto", "toml"].contains(&extension));
+    let is_text = extension.is_some_and(|extension| ["rs", "js", "md", "proto", "toml", "yml"].contains(&extension));
     (is_script || is_text) && !name.contains("/vendor/")
 }
 

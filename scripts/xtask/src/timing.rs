@@ -6,8 +6,9 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
-use std::time::Instant;
+use std::process::{Command, ExitCode, ExitStatus};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
@@ -15,15 +16,18 @@ use serde::{Deserialize, Serialize};
 /// The unit of times in `/proc`, on every architecture that Rust supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How many of the slowest tests are listed.
 const SLOWEST: usize = 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Timing {
-    name: String,
+    /// Of a test: the ID of its program, a space, and its own name.
+    pub(crate) name: String,
     pub(crate) wall_seconds: f64,
-    /// Of all processes that were started and waited for.
-    cpu_seconds: f64,
+    /// With all processes that it has started.
+    pub(crate) cpu_seconds: f64,
 }
 
 pub(crate) fn measure<T>(name: &str, run: impl FnOnce() -> T) -> (T, Timing) {
@@ -33,15 +37,59 @@ pub(crate) fn measure<T>(name: &str, run: impl FnOnce() -> T) -> (T, Timing) {
     (result, Timing { name: name.to_owned(), wall_seconds, cpu_seconds })
 }
 
+/// The CPU time of this process, and of those that it has waited for.
 fn cpu_seconds() -> f64 {
-    parse_cpu_seconds(&std::fs::read_to_string("/proc/self/stat").unwrap_or_default())
+    read_process("self").map_or(0.0, |process| process.cpu_seconds)
 }
 
-/// Adds up fields 14 to 17: user and system time of the process and of its children. Field 2 is the name of the
-/// program in parentheses, and may contain anything.
-fn parse_cpu_seconds(stat: &str) -> f64 {
-    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-    fields.skip(11).take(4).filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / TICKS_PER_SECOND
+#[derive(Debug, PartialEq)]
+struct Process {
+    id: u32,
+    parent: u32,
+    cpu_seconds: f64,
+}
+
+fn read_process(id: &str) -> Option<Process> {
+    parse_stat(&std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
+}
+
+/// Field 2 is the name of the program in parentheses, and may contain anything. Fields 14 to 17 are the user and system time
+/// of the process and of the children that it has waited for.
+fn parse_stat(stat: &str) -> Option<Process> {
+    let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
+    let ticks: f64 = fields.get(11..15)?.iter().filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
+    let (id, parent) = (stat.split(' ').next()?.parse().ok()?, fields[1].parse().ok()?);
+    Some(Process { id, parent, cpu_seconds: ticks / TICKS_PER_SECOND })
+}
+
+/// The CPU time of a process and all its descendants.
+fn add_up_tree(processes: &[Process], id: u32) -> f64 {
+    let own = processes.iter().filter(|process| process.id == id).map(|process| process.cpu_seconds);
+    let children = processes.iter().filter(|process| process.parent == id);
+    own.chain(children.map(|child| add_up_tree(processes, child.id))).sum()
+}
+
+/// Runs a program, and samples the CPU time of its descendants: nobody waits for those that end with a test host or a shell.
+/// Returns the highest sample.
+fn run_sampled(command: &mut Command) -> std::io::Result<(ExitStatus, f64)> {
+    let mut child = command.spawn()?;
+    let (id, (running, ended)) = (child.id(), mpsc::channel::<()>());
+    let sampler = std::thread::spawn(move || {
+        let mut most = 0.0;
+        while ended.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+            let processes: Vec<Process> = entries
+                .filter_map(|entry| {
+                    read_process(entry.file_name().to_str().filter(|name| name.parse::<u32>().is_ok())?)
+                })
+                .collect();
+            most = add_up_tree(&processes, id).max(most);
+        }
+        most
+    });
+    let status = child.wait()?;
+    drop(running);
+    Ok((status, sampler.join().unwrap_or_default()))
 }
 
 #[derive(Debug, clap::Args)]
@@ -58,8 +106,9 @@ pub(crate) fn run_test(Args { record, program, arguments }: &Args) -> Result<Exi
     let variable = |name| std::env::var_os(name).unwrap_or_default().to_string_lossy().into_owned();
     let test = variable("NEXTEST_TEST_NAME");
     let name = format!("{} {test}", variable("NEXTEST_BINARY_ID"));
-    let (status, timing) = measure(&name, || Command::new(program).args(arguments).status());
-    let status = status.with_context(|| format!("cannot run {}", program.display()))?;
+    let (ran, mut timing) = measure(&name, || run_sampled(Command::new(program).args(arguments)));
+    let (status, sampled) = ran.with_context(|| format!("cannot run {}", program.display()))?;
+    timing.cpu_seconds = timing.cpu_seconds.max(sampled);
     // Without a name, the program has listed its tests.
     if !test.is_empty() {
         let line = serde_json::to_string(&timing)? + "\n";
@@ -73,12 +122,16 @@ pub(crate) fn run_test(Args { record, program, arguments }: &Args) -> Result<Exi
     Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// Tables of the steps, and of the slowest tests in `record`.
-pub(crate) fn report(steps: &[Timing], record: &Path) -> String {
+/// The times of the tests, those with the most CPU time first.
+pub(crate) fn read_record(record: &Path) -> Vec<Timing> {
     let lines = std::fs::read_to_string(record).unwrap_or_default();
     let mut tests: Vec<Timing> = lines.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-    tests.sort_by(|one, other| other.wall_seconds.total_cmp(&one.wall_seconds));
-    tests.truncate(SLOWEST);
+    tests.sort_by(|one, other| other.cpu_seconds.total_cmp(&one.cpu_seconds));
+    tests
+}
+
+/// Tables of the steps, and of the first tests.
+pub(crate) fn report(steps: &[Timing], tests: &[Timing]) -> String {
     let sum = |part: fn(&Timing) -> f64| steps.iter().map(part).sum();
     let all = Timing {
         name: "all steps".to_owned(),
@@ -87,7 +140,7 @@ pub(crate) fn report(steps: &[Timing], record: &Path) -> String {
     };
     let mut text = table("step", steps.iter().chain([&all]));
     if !tests.is_empty() {
-        text += &table(&format!("slowest tests; all are in {}", record.display()), tests.iter());
+        text += &table("slowest tests", tests.iter().take(SLOWEST));
     }
     text
 }
@@ -107,7 +160,10 @@ mod tests {
     #[test]
     fn cpu_time_includes_children() {
         let stat = "7 (a) 1 (b) S 1 7 7 0 -1 4194304 90 0 0 0 100 20 3000 30 20 0 1 0 5";
-        assert!((parse_cpu_seconds(stat) - 31.5).abs() < f64::EPSILON);
+        assert_eq!(parse_stat(stat), Some(Process { id: 7, parent: 1, cpu_seconds: 31.5 }));
+        let tree = [(1, 0), (2, 1), (3, 2), (4, 3), (5, 2), (6, 1)];
+        let tree = tree.map(|(id, parent)| Process { id, parent, cpu_seconds: f64::from(id) });
+        assert!((add_up_tree(&tree, 2) - 14.0).abs() < f64::EPSILON);
     }
 
     #[test]
@@ -118,7 +174,7 @@ mod tests {
             let test = timing(format!("test-{seconds}"), f64::from(seconds));
             writeln!(&record, "{}", serde_json::to_string(&test).unwrap()).unwrap();
         }
-        let text = report(&[timing("lints".into(), 2.0), timing("tests".into(), 5.0)], record.path());
+        let text = report(&[timing("lints".into(), 2.0), timing("tests".into(), 5.0)], &read_record(record.path()));
         assert!(text.contains("     7.0      3.5  all steps\n"), "{text}");
         let tests: Vec<&str> = text.split_whitespace().filter(|word| word.starts_with("test-")).collect();
         assert_eq!((tests.len(), tests[0], tests[SLOWEST - 1]), (SLOWEST, "test-30", "test-11"));

@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{cache, ci, rocksdb};
+use crate::{cache, rocksdb, runner};
 
 /// The last release, 0.3.0.
-const RELEASED: &str = "0ee09c2";
+pub(crate) const RELEASED: &str = "0ee09c2";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -20,15 +20,15 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(workspace: &Workspace, Args { from }: &Args) -> Result<()> {
-    let previous = previous(workspace, from)?;
-    ci::ignored_tests(workspace, "upgrade", ("QUILTD_PREVIOUS", previous))
+    let previous = ensure_release(workspace, from)?;
+    runner::run_ignored_tests(workspace, "upgrade", &[("QUILTD_PREVIOUS", previous)])
         .with_context(|| format!("the upgrade from {from} failed; the error is above"))?;
     println!("the rolling upgrade from {from} works");
     Ok(())
 }
 
 /// The binary of an earlier commit.
-fn previous(workspace: &Workspace, from: &str) -> Result<PathBuf> {
+pub(crate) fn ensure_release(workspace: &Workspace, from: &str) -> Result<PathBuf> {
     let commit = commit(workspace, from)?;
     let dir = cache::dir()?.join("releases").join(&commit);
     let binary = dir.join("quiltd");
@@ -45,18 +45,13 @@ fn previous(workspace: &Workspace, from: &str) -> Result<PathBuf> {
 }
 
 fn commit(workspace: &Workspace, from: &str) -> Result<String> {
-    let output = git(workspace).args(["rev-parse", "--verify", "--quiet", &format!("{from}^{{commit}}")]).output();
+    let output =
+        workspace.command("git").args(["rev-parse", "--verify", "--quiet", &format!("{from}^{{commit}}")]).output();
     let output = output.context("cannot run git rev-parse")?;
     if !output.status.success() {
         bail!("commit {from} is not in this clone: fetch the history, or choose another commit with --from");
     }
     Ok(String::from_utf8(output.stdout).context("git rev-parse returned invalid UTF-8")?.trim().to_owned())
-}
-
-fn git(workspace: &Workspace) -> Command {
-    let mut git = Command::new("git");
-    git.current_dir(&workspace.workspace_root);
-    git
 }
 
 /// Builds `quiltd` of a commit in `dir`, and leaves only the binary there.
@@ -78,7 +73,7 @@ fn build(workspace: &Workspace, commit: &str, dir: &Path) -> Result<()> {
 }
 
 fn unpack(workspace: &Workspace, commit: &str, into: &Path) -> Result<()> {
-    let archive = git(workspace).args(["archive", commit]).stdout(Stdio::piped()).spawn();
+    let archive = workspace.command("git").args(["archive", commit]).stdout(Stdio::piped()).spawn();
     let mut archive = archive.context("cannot run git archive")?;
     let files = archive.stdout.take().context("git archive has no output")?;
     let tar = Command::new("tar").arg("x").arg("-C").arg(into).stdin(files).status().context("cannot run tar")?;

@@ -1,6 +1,7 @@
 //! [`Workspace`]: the output of `cargo metadata`.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -89,31 +90,48 @@ impl Workspace {
 
     /// Tracked and untracked files without ignored ones, relative to the root.
     pub(crate) fn files(&self) -> Result<Vec<String>> {
-        let output = Command::new("git")
-            .current_dir(&self.workspace_root)
-            .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
-            .output()
-            .context("cannot run git ls-files")?;
-        if !output.status.success() {
-            bail!("git ls-files failed: {}", String::from_utf8_lossy(&output.stderr).trim());
-        }
-        let text = String::from_utf8(output.stdout).context("a file name is not valid UTF-8")?;
-        let exists = |name: &&str| !name.is_empty() && self.workspace_root.join(name).exists();
-        Ok(text.split('\0').filter(exists).map(str::to_owned).collect())
+        let mut files = self.ask_git(&["ls-files", "-z", "--cached", "--others", "--exclude-standard"])?;
+        files.retain(|name| self.workspace_root.join(name).exists());
+        Ok(files)
     }
 
-    /// cargo in the directory of the workspace.
+    /// Files that were changed, added or removed since this branch left `since`, also those that are not committed.
+    pub(crate) fn changed_files(&self, since: Option<&str>) -> Result<Vec<String>> {
+        let diff = |commit| self.ask_git(&["diff", "-z", "--name-only", "--no-renames", "--merge-base", commit, "--"]);
+        let mut files = match since {
+            Some(commit) => diff(commit).with_context(|| format!("--since: cannot compare with {commit}"))?,
+            None => diff("@{upstream}").or_else(|_| diff("origin/HEAD")).or_else(|_| diff("HEAD"))?,
+        };
+        files.extend(self.ask_git(&["ls-files", "-z", "--others", "--exclude-standard"])?);
+        Ok(files)
+    }
+
+    /// The names that a command of git with `-z` prints.
+    fn ask_git(&self, arguments: &[&str]) -> Result<Vec<String>> {
+        let output = self.command("git").args(arguments).output().context("cannot run git")?;
+        if !output.status.success() {
+            bail!("git {} failed: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim());
+        }
+        let text = String::from_utf8(output.stdout).context("a file name is not valid UTF-8")?;
+        Ok(text.split_terminator('\0').map(str::to_owned).collect())
+    }
+
     pub(crate) fn cargo(&self) -> Command {
-        let mut cargo = Command::new(cargo_program());
-        cargo.current_dir(&self.workspace_root);
+        self.command(cargo_program())
+    }
+
+    /// A program in the directory of the workspace.
+    pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new(program);
+        command.current_dir(&self.workspace_root);
         // `cargo run` describes this program to it. The build script of ring asks for that, so ring and all that depends on it
         // would be built again whenever somebody runs cargo without `xtask` in between.
         for (name, _) in std::env::vars_os() {
             if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
-                cargo.env_remove(name);
+                command.env_remove(name);
             }
         }
-        cargo
+        command
     }
 }
 

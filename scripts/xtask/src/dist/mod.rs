@@ -15,9 +15,11 @@ use anyhow::{Context, Result, bail};
 
 use self::files::{Tree, capture_output};
 use crate::workspace::Workspace;
-use crate::{ci, debian};
+use crate::{debian, runner};
 
 const SUMMARY: &str = "highly available control plane with the Kubernetes API";
+
+const SIGNATURE: &str = "SHA256SUMS.sig";
 
 const UNITS: [&str; 2] = ["quiltd.service", "quiltd-agent.service"];
 
@@ -35,6 +37,9 @@ pub(crate) struct Args {
     /// Directory for the packages. By default target/dist, which is emptied first.
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
+    /// Sign SHA256SUMS with this private key: ECDSA or RSA, in PEM.
+    #[arg(long, value_name = "FILE")]
+    signing_key: Option<PathBuf>,
     /// Then install and use them on test hosts with systemd. Needs root and debootstrap.
     #[arg(long)]
     test: bool,
@@ -56,6 +61,9 @@ struct Release {
 pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     // What the machine may lack comes before the long build.
     debian::run(Command::new("dpkg-deb").arg("--version")).context("packages are made on Debian or Ubuntu")?;
+    if let Some(key) = &args.signing_key {
+        sign(key, Path::new("/dev/null"), Path::new("/dev/null"))?;
+    }
     let certificates = image::read_public_certificates()?;
     let hosts = args.test.then(test_hosts::ensure).transpose()?;
     let release = Release::prepare(workspace, args.binary.as_deref())?;
@@ -74,15 +82,29 @@ pub(crate) fn run(workspace: &Workspace, args: &Args) -> Result<()> {
     ];
     std::fs::remove_dir_all(&work.0).with_context(|| format!("cannot remove {}", work.0.display()))?;
     out.write("SHA256SUMS", &capture_output(Command::new("sha256sum").current_dir(&out.0).args(&names))?)?;
-    for name in names.iter().map(String::as_str).chain(["SHA256SUMS"]) {
+    // A signature of earlier packages would not fit these.
+    let _ = std::fs::remove_file(out.path(SIGNATURE));
+    if let Some(key) = &args.signing_key {
+        sign(key, &out.path("SHA256SUMS"), &out.path(SIGNATURE))?;
+    }
+    let signature = args.signing_key.as_ref().map(|_| SIGNATURE);
+    for name in names.iter().map(String::as_str).chain(["SHA256SUMS"]).chain(signature) {
         println!("{}", out.path(name).display());
     }
     match hosts {
         Some(hosts) => {
-            ci::ignored_tests_with(workspace, "packages", &[("QUILTD_DIST", out.0), ("QUILTD_DEBIAN", hosts)])
+            runner::run_ignored_tests(workspace, "packages", &[("QUILTD_DIST", out.0), ("QUILTD_DEBIAN", hosts)])
         }
         None => Ok(()),
     }
+}
+
+/// openssl asks for the passphrase of an encrypted key on the terminal.
+fn sign(key: &Path, file: &Path, signature: &Path) -> Result<()> {
+    let mut openssl = Command::new("openssl");
+    debian::run(openssl.args(["dgst", "-sha256", "-sign"]).arg(key).arg("-out").arg(signature).arg(file)).with_context(
+        || format!("--signing-key: cannot sign with {}: expected a private ECDSA or RSA key in PEM", key.display()),
+    )
 }
 
 /// Returns the name of the file.

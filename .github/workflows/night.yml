@@ -1,0 +1,28 @@
+# Each night: what takes too long for a merge, new seeds, and advisories. The runners are virtual machines with cgroup v2.
+name: Night
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [advisories, gate, upgrade, long, simulation, chaos, fuzz, packages]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The last release is built from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - if: matrix.part == 'packages'
+        run: sudo apt-get update && sudo apt-get install --yes debootstrap
+      - uses: ./.github/actions/test
+        with:
+          arguments: --nightly ${{ matrix.part }}
+          cache: ${{ matrix.part }}

@@ -1,0 +1,91 @@
+//! `./scripts/test --nightly`: the checks that take too long for every change, or need new seeds or the internet.
+
+use std::hash::{BuildHasher, RandomState};
+
+use anyhow::{Result, ensure};
+use clap::ValueEnum;
+
+use crate::workspace::Workspace;
+use crate::{advisories, ci, runner, upgrade};
+
+/// `.github/workflows/night.yml` has a job for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Part {
+    /// Known vulnerabilities of dependencies.
+    Advisories,
+    /// All that --all runs.
+    Gate,
+    /// The rolling upgrade from the last release.
+    Upgrade,
+    /// The long forms of tests, with further fixed seeds.
+    Long,
+    /// The simulation with new seeds.
+    Simulation,
+    /// Every chaos scenario with a new seed, also those with the last release.
+    Chaos,
+    /// The fuzzers, and the property tests with a new seed.
+    Fuzz,
+    /// The packages, on hosts with systemd.
+    Packages,
+}
+
+/// The ignored tests, except those that other parts run, and tools.
+const LONG: &str = "not test(/^(upgrade|packages)::|one_page|measure_the_move|own_library_agrees|record_a_golden_log/)";
+
+const SIMULATED_WORLDS: u64 = 300;
+
+/// Runs all parts even if one fails.
+pub(crate) fn run(workspace: &Workspace, parts: &[Part]) -> Result<()> {
+    let parts = if parts.is_empty() { Part::value_variants() } else { parts };
+    let (mut lines, mut failed) = (String::new(), 0);
+    for part in parts {
+        eprintln!("══ {}", part.name());
+        let result = part.run(workspace);
+        failed += usize::from(result.is_err());
+        let result = result.map_or_else(|error| format!("FAILED: {error:#}"), |()| "ok".to_owned());
+        lines += &format!("{:12}{result}\n", part.name());
+    }
+    eprintln!("\n{lines}{} passed, {failed} failed", parts.len() - failed);
+    ensure!(failed == 0, "to repeat a part, run ./scripts/test --nightly PART");
+    Ok(())
+}
+
+impl Part {
+    fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
+    fn run(self, workspace: &Workspace) -> Result<()> {
+        // Some tasks replace their process, and the builds replace this program's file.
+        let run_task = |arguments: &[&str]| runner::check(workspace.cargo().arg("xtask").args(arguments));
+        let seed = RandomState::new().hash_one(()) % 1_000_000_000;
+        match self {
+            Self::Advisories => advisories::run(workspace),
+            Self::Gate => ci::run_all(workspace),
+            Self::Upgrade => run_task(&["upgrade"]),
+            Self::Long => ci::run_tests(workspace, &["--run-ignored=only", "--filterset", LONG].map(str::to_owned)),
+            Self::Simulation => {
+                run_task(&["chaos", "--simulate", &format!("--seeds={seed}..{}", seed + SIMULATED_WORLDS)])
+            }
+            Self::Chaos => {
+                let previous = upgrade::ensure_release(workspace, upgrade::RELEASED)?;
+                run_task(&["chaos", &format!("--seed={seed}"), &format!("--previous={}", previous.display())])
+            }
+            Self::Fuzz => run_task(&["fuzz"]),
+            Self::Packages => run_task(&["dist", "--test"]),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_workflow_and_the_help_have_every_part() {
+        let names: Vec<String> = Part::value_variants().iter().map(|part| part.name()).collect();
+        for text in [include_str!("../../../.github/workflows/night.yml"), include_str!("../../test")] {
+            assert!(text.contains(&names.join(", ")), "{names:?} are not in:\n{text}");
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! [`SUITES`]: the tests in groups, each with the paths that it is run for and its budget of CPU time.
+
+use std::fmt::Write as _;
+
+use anyhow::Result;
+
+use crate::timing::Timing;
+use crate::workspace::fail_on;
+
+/// Tests of one program: its ID in nextest, and their names, separated by spaces. `*` matches any text.
+type Tests = (&'static str, &'static str);
+
+struct Suite {
+    name: &'static str,
+    /// CPU-seconds on an AMD EPYC of the third generation.
+    budget: u32,
+    tests: &'static [Tests],
+    /// `./scripts/test` runs it if a file has changed that one of these patterns matches.
+    paths: &'static str,
+}
+
+const CLUSTER: &str = "cluster-tests::cluster";
+
+/// The paths of suites that `./scripts/test` always runs.
+const ALWAYS: &str = "";
+
+/// A test belongs to the first suite that names it.
+const SUITES: &[Suite] = &[
+    Suite {
+        name: "simulation",
+        budget: 150,
+        tests: &[("simulation::simulation", "*"), (CLUSTER, "documentation::page::reference_simulation")],
+        paths: "proto/* raft/* storage/* cluster-tests/simulation/* cluster-tests/seeds/*",
+    },
+    Suite {
+        name: "chaos",
+        budget: 350,
+        tests: &[(CLUSTER, "chaos::* failover::* oracle::*")],
+        paths: "proto/* raft/* storage/* cluster-tests/shim/* cluster-tests/src/chaos* cluster-tests/src/fault* \
+            cluster-tests/src/history/* cluster-tests/src/oracle/* cluster-tests/src/proxy* cluster-tests/src/validator/* \
+            cluster-tests/src/workload/*",
+    },
+    Suite {
+        name: "containers",
+        budget: 200,
+        tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],
+        paths: "src/agent/* src/network/* src/streams/* cluster-tests/src/hosts/*",
+    },
+    Suite {
+        name: "browser",
+        budget: 120,
+        tests: &[(CLUSTER, "browser::* console::*")],
+        paths: "src/quiltd/console/* src/quiltd/src/console/* cluster-tests/browser/*",
+    },
+    Suite {
+        name: "benchmarks",
+        budget: 50,
+        tests: &[(CLUSTER, "benchmark::*")],
+        paths: "cluster-tests/src/bench/* cluster-tests/examples/*",
+    },
+    Suite {
+        name: "pages",
+        budget: 80,
+        tests: &[(CLUSTER, "documentation::*")],
+        paths: "src/quiltd/src/cli/* src/quiltd/src/dev/* cluster-tests/stand-ins/* cluster-tests/src/pages.rs \
+            cluster-tests/src/reader.rs cluster-tests/src/rules.rs",
+    },
+    Suite {
+        name: "operation",
+        budget: 150,
+        tests: &[(
+            CLUSTER,
+            "backups::* certificates::* command_line::* damage::* endpoints::* floating_address::* health::* keys::* \
+            membership::* monitoring::* one_address::* recovery::* restart::* restore::* setup::* shared_names::* \
+            stored_data::* support::*",
+        )],
+        paths: "proto/* raft/* storage/* src/quiltd/src/* src/quiltd/monitoring/* src/quiltd/systemd/* cluster-tests/backups/* \
+            cluster-tests/fixtures/* cluster-tests/src/cluster/*",
+    },
+    Suite {
+        name: "scripts",
+        budget: 15,
+        tests: &[(CLUSTER, "packages::* proxy::* scripts::* shim::*")],
+        paths: ALWAYS,
+    },
+    Suite {
+        name: "clients",
+        budget: 250,
+        tests: &[(CLUSTER, "*")],
+        paths: "src/api/* src/controllers/* src/objects/* src/quilt/* src/scheduler/* src/types/* cluster-tests/clients/* \
+            cluster-tests/compare/* cluster-tests/projects/* cluster-tests/src/compare/*",
+    },
+    Suite { name: "crates", budget: 200, tests: &[("*", "*")], paths: ALWAYS },
+];
+
+/// One real case of each kind, which `./scripts/test` always runs.
+const SAMPLES: &[Tests] = &[
+    (
+        CLUSTER,
+        "documentation::containers::the_readme_serves_nginx main_job::* chaos::scenario::kill_leader \
+        documentation::page::start_daily_work documentation::every_page_* documentation::quoted_messages_exist \
+        browser::failover browser::unit_tests browser::every_file_* stored_data::data_of_release_0_3_is_served",
+    ),
+    ("simulation::simulation", "busy_worlds_hold the_page_has_every_rule"),
+];
+
+/// The tests of pages, if they do not have the name of the page.
+const PAGES: &[(&str, &str)] = &[
+    ("docs/extend/releasing.md", "packages::*"),
+    ("docs/operate/backup*", "backups::pages::*"),
+    ("docs/operate/floating-address.md", "floating_address::the_page_works"),
+    ("docs/operate/keys.md", "keys::the_page_works"),
+    ("docs/operate/monitoring.md", "monitoring::*"),
+    ("docs/operate/support.md", "support::the_page_works"),
+    ("docs/reference/differences.md", "differences::*"),
+    ("docs/reference/metrics.md", "monitoring::*"),
+    ("docs/start/containers.md", "documentation::containers::*"),
+    ("docs/start/kubelets.md", "kubelets::*"),
+    ("docs/start/one-machine.md", "documentation::the_first_walk_*"),
+    ("docs/start/undo.md", "undo::the_page_*"),
+];
+
+/// A suite fails the gate when it takes this many times its budget.
+const EXCESS_MAX: f64 = 1.5;
+
+fn matches(pattern: &str, text: &str) -> bool {
+    let Some((start, rest)) = pattern.split_once('*') else { return pattern == text };
+    let Some(text) = text.strip_prefix(start) else { return false };
+    (0..=text.len()).any(|at| text.get(at..).is_some_and(|tail| matches(rest, tail)))
+}
+
+fn matches_any(patterns: &str, text: &str) -> bool {
+    patterns.split_whitespace().any(|pattern| matches(pattern, text))
+}
+
+/// The index of a test's suite.
+fn find_suite(test: &Timing) -> Option<usize> {
+    let (program, name) = test.name.split_once(' ')?;
+    let is_named = |(programs, names): &Tests| matches(programs, program) && matches_any(names, name);
+    SUITES.iter().position(|suite| suite.tests.iter().any(is_named))
+}
+
+/// The tests in the filter language of nextest.
+fn write_filter<'a>(tests: impl IntoIterator<Item = &'a (&'a str, &'a str)>) -> String {
+    let filters = tests.into_iter().map(|(program, names)| {
+        let names: Vec<String> = names.split_whitespace().map(|name| format!("test(#{name})")).collect();
+        format!("(binary_id(#{program}) & ({}))", names.join(" | "))
+    });
+    format!("({})", filters.collect::<Vec<_>>().join(" | "))
+}
+
+/// The tests of `./scripts/test` after these files have changed: a filter for nextest, and a line for each added suite.
+pub(crate) fn select(changed: &[String]) -> (String, String) {
+    let (mut filter, mut added) = ("none()".to_owned(), String::new());
+    for suite in SUITES.iter().rev() {
+        let reason = changed.iter().find(|file| matches_any(suite.paths, file));
+        if let Some(file) = reason {
+            let _infallible = writeln!(added, "Adding the suite {}, because {file} has changed", suite.name);
+        }
+        let operator = if reason.is_some() || suite.paths == ALWAYS { '|' } else { '-' };
+        filter = format!("({filter} {operator} {})", write_filter(suite.tests));
+    }
+    let own: Vec<String> = changed.iter().flat_map(|file| find_own_tests(file)).collect();
+    let own: Vec<(&str, &str)> = own.iter().map(|names| (CLUSTER, names.as_str())).collect();
+    (format!("{filter} | {}", write_filter(SAMPLES.iter().chain(&own))), added)
+}
+
+/// The tests with processes that follow a page, or that a file defines.
+fn find_own_tests(file: &str) -> Vec<String> {
+    let page = file.strip_prefix("docs/").and_then(|page| page.strip_suffix(".md"));
+    let page = page.map(|page| format!("documentation::page::{}", page.replace(['/', '-'], "_")));
+    let module = file.strip_prefix("cluster-tests/tests/cluster/").and_then(|path| path.split(['/', '.']).next());
+    let named = PAGES.iter().filter(|(pages, _)| matches(pages, file)).map(|(_, names)| (*names).to_owned());
+    // Any other character would be part of the filter's syntax.
+    let is_name = |name: &String| name.chars().all(|letter| letter.is_ascii_alphanumeric() || "_:*".contains(letter));
+    named.chain(page).chain(module.map(|module| format!("{module}::*"))).filter(is_name).collect()
+}
+
+/// For each suite, the number of its tests that have run and their CPU-seconds.
+fn add_up(tests: &[Timing]) -> Vec<(usize, f64)> {
+    let mut sums = vec![(0, 0.0); SUITES.len()];
+    for (test, index) in tests.iter().filter_map(|test| Some((test, find_suite(test)?))) {
+        sums[index] = (sums[index].0 + 1, sums[index].1 + test.cpu_seconds);
+    }
+    sums
+}
+
+pub(crate) fn report(tests: &[Timing]) -> String {
+    let mut text = "\n   tests    CPU s   budget  suite\n".to_owned();
+    for (Suite { name, budget, .. }, (count, seconds)) in SUITES.iter().zip(add_up(tests)).filter(|(_, sum)| sum.0 > 0)
+    {
+        let _infallible = writeln!(text, "{count:8} {seconds:8.1} {budget:8}  {name}");
+    }
+    text
+}
+
+/// After a run of all tests: checks the budgets, and that every name in the tables is that of a test. A slower machine is no
+/// failure, so the budgets grow by the factor of the median suite.
+pub(crate) fn check(tests: &[Timing]) -> Result<()> {
+    let mut errors = check_budgets(&add_up(tests));
+    let pages = PAGES.iter().map(|(_, names)| (CLUSTER, *names));
+    for (program, names) in SUITES.iter().flat_map(|suite| suite.tests).chain(SAMPLES).copied().chain(pages) {
+        let is_found = |name: &&str| tests.iter().any(|test| matches(&format!("{program} {name}"), &test.name));
+        let unknown = names.split_whitespace().filter(|name| !is_found(name));
+        errors.extend(unknown.map(|name| format!("scripts/xtask/src/suites.rs names {name}, which is no test")));
+    }
+    fail_on(errors)
+}
+
+fn check_budgets(sums: &[(usize, f64)]) -> Vec<String> {
+    let shares: Vec<f64> = SUITES.iter().zip(sums).map(|(suite, sum)| sum.1 / f64::from(suite.budget)).collect();
+    let mut sorted = shares.clone();
+    sorted.sort_by(f64::total_cmp);
+    let most = EXCESS_MAX * sorted[sorted.len() / 2].max(1.0);
+    let exceeded = SUITES.iter().zip(shares).filter(|(_, share)| *share > most);
+    let remedy = "make it cheaper, or raise the budget in scripts/xtask/src/suites.rs";
+    exceeded
+        .map(|(suite, share)| format!("the suite {} took {share:.1} times its budget: {remedy}", suite.name))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::workspace::Workspace;
+
+    #[test]
+    fn changes_add_their_suites() {
+        for (file, suites) in [
+            ("raft/src/read.rs", &["operation", "chaos", "simulation"][..]),
+            ("src/agent/src/gateway.rs", &["containers"]),
+            ("src/quiltd/console/lib/yaml.js", &["browser"]),
+            ("docs/operate/access.md", &[]),
+        ] {
+            let (_, added) = select(&[file.to_owned()]);
+            let names: Vec<_> = added.lines().filter_map(|line| line.split([' ', ',']).nth(3)).collect();
+            assert_eq!(names, suites, "{file}");
+        }
+        assert_eq!(find_own_tests("docs/operate/pod-security.md"), ["documentation::page::operate_pod_security"]);
+        assert_eq!(find_own_tests("docs/start/undo.md")[0], "undo::the_page_*");
+        assert_eq!(find_own_tests("cluster-tests/tests/cluster/cri/life.rs"), ["cri::*"]);
+        assert_eq!(find_own_tests("docs/a (copy).md"), [""; 0]);
+    }
+
+    /// After a move, a pattern would silently add nothing.
+    #[test]
+    fn every_path_exists() {
+        let files = Workspace::load_from(Path::new(env!("CARGO_MANIFEST_DIR"))).unwrap().files().unwrap();
+        let patterns = SUITES.iter().flat_map(|suite| suite.paths.split_whitespace());
+        for pattern in patterns.chain(PAGES.iter().map(|(pages, _)| *pages)) {
+            assert!(files.iter().any(|file| matches(pattern, file)), "no file matches {pattern}");
+        }
+    }
+
+    #[test]
+    fn a_suite_that_grows_fails_but_a_slow_machine_does_not() {
+        let count_errors = |machine: f64, first: f64| {
+            let mut sums: Vec<_> = SUITES.iter().map(|suite| (1, f64::from(suite.budget) * machine)).collect();
+            sums[0].1 *= first;
+            check_budgets(&sums).len()
+        };
+        let cases = [(1.0, 1.4), (1.0, 1.6), (3.0, 1.4), (3.0, 1.6), (0.5, 2.9)];
+        assert_eq!(cases.map(|(machine, first)| count_errors(machine, first)), [0, 1, 0, 1, 0]);
+    }
+}
