@@ -4,12 +4,13 @@ set -eu
 
 usage() {
     cat <<'END'
-Usage: sh install.sh [--from FILE|DIR|URL] [server|agent [ARGUMENTS...]]
+Usage: sh install.sh [--from FILE|DIR|URL] [--key FILE] [server|agent [ARGUMENTS...]]
 
 Verifies the tarball of quiltd against SHA256SUMS and installs it in /usr/local. It restarts nothing.
 With a role, it then runs: quiltd setup server|agent ARGUMENTS...
 
   --from FILE|DIR|URL  The tarball or its directory, with SHA256SUMS in it. By default the directory of this script.
+  --key FILE           The releaser's public key: ECDSA or RSA, in PEM. SHA256SUMS.sig must be a signature with it.
 
 With QUILTD_ROOT=DIR it installs in DIR/usr/local.
 END
@@ -45,6 +46,22 @@ fetch_file() {
     esac
 }
 
+verify_signature() {
+    has openssl || fail "--key needs openssl: install it, then run this again"
+    # It is read only once, since it may be a pipe.
+    openssl pkey -pubin -in "$key" -out "$work/key" 2> /dev/null ||
+        fail "--key: expected a file with a public key in PEM, not $key" 2
+    case $from in
+        http://* | https://*) ;;
+        *) [ -f "$from/SHA256SUMS.sig" ] ||
+            fail "$from/SHA256SUMS.sig does not exist: the release is not signed, or the file was not copied; nothing was installed" ;;
+    esac
+    fetch_file SHA256SUMS.sig
+    openssl dgst -sha256 -verify "$work/key" -signature "$work/SHA256SUMS.sig" "$work/SHA256SUMS" > /dev/null 2>&1 ||
+        fail "SHA256SUMS is not signed with the key in $key, which must be ECDSA or RSA; nothing was installed"
+    say "SHA256SUMS is signed with the key in $key"
+}
+
 # Sets $tarball, and leaves that file in $work.
 fetch_verified_tarball() {
     case $(uname -sm) in
@@ -59,6 +76,7 @@ fetch_verified_tarball() {
     esac
     from=${from%/}
     fetch_file SHA256SUMS
+    [ -z "$key" ] || verify_signature
     # Without a byte-order mark, Windows line ends, and the star of binary mode.
     LC_ALL=C tr -d '\357\273\277\r*' < "$work/SHA256SUMS" > "$work/sums"
     echo >> "$work/sums"
@@ -115,7 +133,7 @@ install_files() (
 )
 
 main() {
-    from=
+    from='' key=''
     [ ! -f "$0" ] || from=$(dirname -- "$0")
     while [ $# -gt 0 ]; do
         case $1 in
@@ -126,13 +144,26 @@ main() {
                 shift
                 from=$1
                 ;;
+            --key | --key=*)
+                case $1 in
+                    --key) key=${2:-} && [ $# -lt 2 ] || shift ;;
+                    *) key=${1#*=} ;;
+                esac
+                # An unset variable of the caller must not turn the check off.
+                [ -n "$key" ] || fail "--key needs a file" 2
+                ;;
             -h | --help)
                 usage
                 return
                 ;;
-            *) fail "unexpected argument '$1': expected --from, server or agent; see sh install.sh --help" 2 ;;
+            *) fail "unexpected argument '$1': expected --from, --key, server or agent; see sh install.sh --help" 2 ;;
         esac
         shift
+    done
+    for argument; do
+        case $argument in
+            --key | --key=*) fail "--key goes before $1; nothing was installed" 2 ;;
+        esac
     done
     [ -n "$from" ] || fail "say where the tarball is with --from FILE|DIR|URL" 2
     root=${QUILTD_ROOT:-}

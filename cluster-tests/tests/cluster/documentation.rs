@@ -39,6 +39,7 @@ const KUBELETS: &str = "docs/start/kubelets.md";
 
 /// The pages that the tests of their topics follow.
 const TESTED_ELSEWHERE: &[&str] = &[
+    "docs/extend/releasing.md",
     "docs/operate/backup.md",
     "docs/operate/backup-s3.md",
     "docs/operate/floating-address.md",

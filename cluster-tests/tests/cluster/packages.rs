@@ -57,6 +57,15 @@ fn the_packages_are_complete_and_reproducible() -> Result<()> {
         5",
     )?;
     let page = read_install_page()?;
+    // The page on releasing makes a key, and verifies with it.
+    let releasing = pages::read("releasing.md", include_str!("../../../docs/extend/releasing.md")).0;
+    let block = |words: &str| releasing.blocks.iter().find(|block| block.text.contains(words)).context("no such block");
+    expect(&block("genpkey")?.text, "")?;
+    let pack = r#"env -C "$SOURCES" "${QUILTD_BIN%/*}/xtask" dist --binary "$PWD/program" --out "$PWD/target/dist""#;
+    expect(&format!("{pack} --signing-key $PWD/release.pub || echo $?"), "--signing-key: cannot sign with …\n…\n1")?;
+    expect(&format!("{pack} --signing-key $PWD/release.key"), "…\n…/SHA256SUMS.sig")?;
+    let verify = block("-verify")?;
+    expect(&verify.text, verify.output.as_deref().unwrap_or_default())?;
     let install = page.blocks.first().context("the page installs nothing")?;
     expect(&install.text, install.output.as_deref().unwrap_or_default())?;
     expect("dpkg-deb --extract target/dist/*.deb deb", "")?;

@@ -19,7 +19,12 @@ for version in 1 2 broken; do
     chmod +x files/bin/quiltd
     for machine in amd64 arm64; do tar -czf $version/quiltd-$version-linux-$machine.tar.gz files; done
     (cd $version; cp "$SOURCES/scripts/install.sh" .; sha256sum * > SHA256SUMS)
-done"#;
+done
+for key in releaser other; do
+    openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out $key.key
+    openssl pkey -in $key.key -pubout -out $key.pub
+done
+openssl dgst -sha256 -sign releaser.key -out 2/SHA256SUMS.sig 2/SHA256SUMS"#;
 
 /// Returns the directory of the releases and its URL.
 fn serve_releases() -> Result<(TempDir, String)> {
@@ -67,6 +72,17 @@ fn it_installs_from_every_kind_of_source() -> Result<()> {
 }
 
 #[test]
+fn it_verifies_a_signature() -> Result<()> {
+    let (directory, url) = serve_releases()?;
+    for arguments in ["--key releaser.pub", "--key <(cat releaser.pub)", &format!("--key=releaser.pub --from {url}/2")]
+    {
+        let script = format!("rm -rf root; sh 2/install.sh {arguments}");
+        expect_output(directory.path(), &script, "SHA256SUMS is signed with the key in …\ninstalled quiltd 2 as …")?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_second_run_keeps_the_program_and_an_upgrade_leaves_the_open_file() -> Result<()> {
     expect_output(
         serve_releases()?.0.path(),
@@ -96,7 +112,8 @@ fn a_failure_changes_nothing() -> Result<()> {
     let (directory, url) = serve_releases()?;
     let prepare = "sh 1/install.sh; cp -r root before; mkdir tmp empty both
         cp -r 2 wrong; for file in wrong/*.gz; do cp 1/*amd64.tar.gz $file; done
-        touch empty/SHA256SUMS; cat {1,2}/SHA256SUMS > both/SHA256SUMS";
+        touch empty/SHA256SUMS; cat {1,2}/SHA256SUMS > both/SHA256SUMS
+        cp -r 1 forged; cp 2/SHA256SUMS.sig forged";
     expect_output(directory.path(), prepare, "installed …")?;
     for (arguments, error, code) in [
         ("--from $url/wrong", "quiltd-2-… has the checksum …, but SHA256SUMS has …", 1),
@@ -107,6 +124,14 @@ fn a_failure_changes_nothing() -> Result<()> {
         ("--from both", "SHA256SUMS lists quiltd-1-… and quiltd-2-…", 2),
         ("--from broken", "the program in … does not run on this host…", 1),
         ("--from 2/SHA256SUMS", "--from: expected a .tar.gz file…", 2),
+        ("--key other.pub", "SHA256SUMS is not signed with the key in other.pub…", 1),
+        ("--key releaser.pub --from forged", "SHA256SUMS is not signed with the key in releaser.pub…", 1),
+        ("--key releaser.pub --from $url/1", "cannot download …/SHA256SUMS.sig; nothing was installed", 1),
+        ("--key 2/SHA256SUMS", "--key: expected a file with a public key in PEM…", 2),
+        ("--key releaser.pub --from 1", "1/SHA256SUMS.sig does not exist: the release is not signed…", 1),
+        ("agent --key releaser.pub", "--key goes before agent…", 2),
+        ("--key ''", "--key needs a file", 2),
+        ("--key=", "--key needs a file", 2),
         ("sever", "unexpected argument 'sever'…", 2),
     ] {
         expect_output(
