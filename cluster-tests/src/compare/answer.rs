@@ -11,8 +11,9 @@ use super::server::Reply;
 use super::suite::{Base, Case, Group};
 use super::types::text;
 
-/// What a server draws or reads from its clock. The times in the objects are before 2025, and their uids are words.
-const VARYING: [(&str, &str); 10] = [
+/// Our release, and what a server draws or reads from its clock. The times in the objects are before 2025, and their uids are words.
+const VARYING: [(&str, &str); 11] = [
+    (r#"\+quilt\.[0-9][^"]*"#, "+quilt.<release>"),
     ("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "<uid>"),
     ("20(2[5-9]|[3-9][0-9])-[0-9-]{5}T[0-9:]{8}", "<time>"),
     (r"<time>\.[0-9]+", "<time>.<fraction>"),

@@ -72,8 +72,9 @@ pub async fn replay(root: &Path, quiltd: &Path) -> Result<()> {
                 let [is_known, is_deliberate] =
                     format_labels(class, &digest).map(|label| listed.contains(&label.as_str()));
                 if !(is_known || is_deliberate && exceptions.covers(&name, class)) {
-                    let (class, code) = (class.name(), upstream.code);
-                    failures.push(format!("{class}: {name}: upstream {code}, quiltd {} {}", reply.code, ours.message));
+                    let (hash, class, code) = (digest.hash_of(class), class.name(), upstream.code);
+                    let ours = format!("{} {}", reply.code, ours.message);
+                    failures.push(format!("{class}={hash:x}: {name}: upstream {code}, quiltd {ours}"));
                 }
             }
         }
