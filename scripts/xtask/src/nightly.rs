@@ -69,7 +69,12 @@ impl Part {
             }
             Self::Chaos => {
                 let previous = upgrade::ensure_release(workspace, upgrade::RELEASED)?;
-                run_task(&["chaos", &format!("--seed={seed}"), &format!("--previous={}", previous.display())])
+                run_task(&[
+                    "chaos",
+                    "--rate=80",
+                    &format!("--seed={seed}"),
+                    &format!("--previous={}", previous.display()),
+                ])
             }
             Self::Fuzz => run_task(&["fuzz"]),
             Self::Packages => run_task(&["dist", "--test"]),

@@ -28,13 +28,13 @@ const ALWAYS: &str = "";
 const SUITES: &[Suite] = &[
     Suite {
         name: "simulation",
-        budget: 150,
+        budget: 110,
         tests: &[("simulation::simulation", "*"), (CLUSTER, "documentation::page::reference_simulation")],
         paths: "proto/* raft/* storage/* cluster-tests/simulation/* cluster-tests/seeds/*",
     },
     Suite {
         name: "chaos",
-        budget: 350,
+        budget: 520,
         tests: &[(CLUSTER, "chaos::* failover::* oracle::*")],
         paths: "proto/* raft/* storage/* cluster-tests/shim/* cluster-tests/src/chaos* cluster-tests/src/fault* \
             cluster-tests/src/history/* cluster-tests/src/oracle/* cluster-tests/src/proxy* cluster-tests/src/validator/* \
@@ -42,32 +42,32 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "containers",
-        budget: 200,
+        budget: 250,
         tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],
         paths: "src/agent/* src/network/* src/streams/* cluster-tests/src/hosts/*",
     },
     Suite {
         name: "browser",
-        budget: 120,
+        budget: 190,
         tests: &[(CLUSTER, "browser::* console::*")],
         paths: "src/quiltd/console/* src/quiltd/src/console/* cluster-tests/browser/*",
     },
     Suite {
         name: "benchmarks",
-        budget: 50,
+        budget: 40,
         tests: &[(CLUSTER, "benchmark::*")],
         paths: "cluster-tests/src/bench/* cluster-tests/examples/*",
     },
     Suite {
         name: "pages",
-        budget: 80,
+        budget: 85,
         tests: &[(CLUSTER, "documentation::*")],
         paths: "src/quiltd/src/cli/* src/quiltd/src/dev/* cluster-tests/stand-ins/* cluster-tests/src/pages.rs \
             cluster-tests/src/reader.rs cluster-tests/src/rules.rs",
     },
     Suite {
         name: "operation",
-        budget: 150,
+        budget: 180,
         tests: &[(
             CLUSTER,
             "backups::* certificates::* command_line::* damage::* endpoints::* floating_address::* health::* keys::* \
@@ -85,12 +85,12 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "clients",
-        budget: 250,
+        budget: 260,
         tests: &[(CLUSTER, "*")],
         paths: "src/api/* src/controllers/* src/objects/* src/quilt/* src/scheduler/* src/types/* cluster-tests/clients/* \
             cluster-tests/compare/* cluster-tests/projects/* cluster-tests/src/compare/*",
     },
-    Suite { name: "crates", budget: 200, tests: &[("*", "*")], paths: ALWAYS },
+    Suite { name: "crates", budget: 185, tests: &[("*", "*")], paths: ALWAYS },
 ];
 
 /// One real case of each kind, which `./scripts/test` always runs.
