@@ -64,7 +64,7 @@ fn run_steps(workspace: &Workspace, form: Form, arguments: &[String]) -> Result<
         steps.run("conventions", "fix the lines above", || tidy::check(workspace))?;
         steps.run("licences", "see deny.toml: an exception needs a reason", || licences::check(workspace))?;
     }
-    let (runner, programs) = steps.run("RocksDB and downloads", "the message is above", || {
+    let (mut runner, programs) = steps.run("RocksDB and downloads", "the message is above", || {
         std::thread::scope(|scope| {
             let downloads = scope.spawn(|| install_programs(workspace));
             let runner = Runner::new(workspace)?;
@@ -74,14 +74,16 @@ fn run_steps(workspace: &Workspace, form: Form, arguments: &[String]) -> Result<
     if form >= Form::Quick {
         steps.run("workflows", "actionlint's message is above", || runner::check_workflows(workspace))?;
         steps.run("JavaScript", FIX, || javascript::check(workspace))?;
+    }
+    if form == Form::Quick {
         steps.run("lints", FIX, || runner.lint())?;
     }
     if form == Form::All {
-        steps.run("documentation", "rustdoc's message is above", || runner.check_documentation())?;
-    }
-    steps.run("test build", "the compiler's message is above", || runner.build_tests())?;
-    if form == Form::All {
+        runner = runner.with_checks();
+        steps.run("lints, documentation and build", FIX, || runner.build_tests())?;
         steps.run("documentation tests", "the failing example is above", || runner.run_documentation_tests())?;
+    } else {
+        steps.run("test build", "the compiler's message is above", || runner.build_tests())?;
     }
     let (status, summary) = steps.measure("tests", || runner.run_tests(arguments, &programs))?;
     let tests = timing::read_record(&runner.record());

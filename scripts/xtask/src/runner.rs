@@ -66,50 +66,50 @@ pub(crate) struct Runner<'a> {
     workspace: &'a Workspace,
     /// See [`rocksdb::ensure`].
     library: Vec<Variable>,
+    /// See [`Runner::with_checks`].
+    checks_while_building: bool,
 }
 
 impl<'a> Runner<'a> {
     pub(crate) fn new(workspace: &'a Workspace) -> Result<Self> {
-        Ok(Self { workspace, library: rocksdb::ensure(workspace)? })
+        Ok(Self { workspace, library: rocksdb::ensure(workspace)?, checks_while_building: false })
+    }
+
+    /// Makes the build fail on a warning of clippy or rustdoc. This is the cheapest way to check everything once. It is not
+    /// incremental, and cargo keeps its results apart from those of other builds.
+    pub(crate) fn with_checks(self) -> Self {
+        Self { checks_while_building: true, ..self }
+    }
+
+    fn configure(&self, mut command: Command) -> Command {
+        rocksdb::link(&mut command, &self.library);
+        if self.checks_while_building {
+            command.env("RUSTC_WORKSPACE_WRAPPER", self.workspace.workspace_root.join("scripts/rustc-checked"));
+            command.env("CARGO_INCREMENTAL", "0");
+        }
+        command
     }
 
     /// A subcommand of cargo for the whole workspace.
     fn cargo(&self, subcommand: &str) -> Command {
-        let mut cargo = self.workspace.cargo();
-        rocksdb::link(&mut cargo, &self.library);
+        let mut cargo = self.configure(self.workspace.cargo());
         cargo.args([subcommand, "--workspace", "--locked", "--profile", PROFILE, features::OPTIONAL]);
         cargo
     }
 
-    /// What `cargo clippy` does, but for any subcommand, so that `doc` reuses what the lints have checked.
-    fn cargo_with_clippy(&self, subcommand: &str) -> Command {
-        let mut cargo = self.cargo(subcommand);
-        cargo.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver").env("CLIPPY_ARGS", "-Dwarnings");
-        cargo
-    }
-
     fn nextest(&self) -> Result<Command> {
-        let mut nextest = self.workspace.command(ensure_tools()?.join("cargo-nextest"));
-        rocksdb::link(&mut nextest, &self.library);
+        let mut nextest = self.configure(self.workspace.command(ensure_tools()?.join("cargo-nextest")));
         nextest.args(["nextest", "run", "--workspace", "--locked", "--cargo-profile", PROFILE, features::OPTIONAL]);
         Ok(nextest)
     }
 
     pub(crate) fn lint(&self) -> Result<()> {
-        check(self.cargo_with_clippy("check").arg("--all-targets"))
+        check(self.cargo("clippy").args(["--all-targets", "--", "-Dwarnings"]))
     }
 
-    pub(crate) fn check_documentation(&self) -> Result<()> {
-        let mut cargo = self.cargo_with_clippy("doc");
-        // The documentation of a crate links to its private modules, because it is read together with the source.
-        cargo.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private_intra_doc_links");
-        check(cargo.args(["--lib", "--bins", "--examples", "--no-deps"]))
-    }
-
-    /// Builds the tests and the programs that they start. The shim is separate, because it is a library without tests.
+    /// Builds the tests, and the programs and the shim that they start.
     pub(crate) fn build_tests(&self) -> Result<()> {
-        check(self.nextest()?.arg("--no-run"))?;
-        rocksdb::build_with(self.workspace, &self.library, &["--profile", PROFILE, "--package=cluster-tests-shim"])
+        check(self.cargo("build").arg("--all-targets"))
     }
 
     pub(crate) fn run_documentation_tests(&self) -> Result<()> {
@@ -158,5 +158,33 @@ impl<'a> Runner<'a> {
             }
         }
         Ok((nextest.wait()?, std::fs::read_to_string(notes)? + &errors + &summary))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_checked_build_fails_on_each_kind_of_warning() -> Result<()> {
+        let directory = tempfile::tempdir()?;
+        let (source, results) = (directory.path().join("main.rs"), directory.path().join("ci/deps"));
+        for (kind, text, warning) in [
+            ("--crate-type lib", "/// See [`Vec`].\npub fn run() {}", None),
+            ("--crate-type lib", "fn run() {}", Some("dead_code")),
+            ("--crate-type lib", "pub fn run() { return; }", Some("needless_return")),
+            ("--crate-type lib", "/// See [`Missing`].\npub fn run() {}", Some("broken_intra_doc_links")),
+            ("--crate-type bin", "/// See [`Missing`].\nfn main() {}", Some("broken_intra_doc_links")),
+            ("--test", "#[test]\nfn run() { return; }", Some("needless_return")),
+        ] {
+            std::fs::write(&source, text)?;
+            let mut compiler = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../rustc-checked"));
+            compiler.arg("rustc").arg(&source).args(kind.split(' ')).args(["--emit=link", "--out-dir"]).arg(&results);
+            let output = compiler.output()?;
+            let said = String::from_utf8_lossy(&output.stderr);
+            assert_eq!(output.status.success(), warning.is_none(), "{text}: {said}");
+            assert!(said.contains(warning.unwrap_or_default()), "{text}: {said}");
+        }
+        Ok(())
     }
 }
