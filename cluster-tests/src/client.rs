@@ -155,8 +155,8 @@ impl Client {
 #[must_use]
 pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
     use rustls::crypto::ring::{default_provider, kx_group};
-    // X25519 comes first, as in Go and OpenSSL. rustls would choose P-384, which takes milliseconds for a handshake.
-    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    // A server of rustls chooses P-384 whenever it is offered, which takes milliseconds for a handshake.
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
     rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }
 

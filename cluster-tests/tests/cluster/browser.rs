@@ -21,6 +21,8 @@ fn run_node(arguments: &[&str]) -> Result<()> {
     let mut node = Command::new(Path::new(&browser).join("isolated"));
     node.arg(Path::new(&clients).join("python/bin/node"));
     node.arg("--test-reporter=spec").args(arguments).current_dir(directory()).stdin(Stdio::null());
+    // Otherwise each case compiles Playwright again.
+    node.env("NODE_COMPILE_CACHE", Path::new(env!("CARGO_TARGET_TMPDIR")).join("node"));
     let output = node.env("QUILTD_BIN", binary::quiltd()?).output().context("cannot run Node.js")?;
     let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     ensure!(output.status.success(), "{report}");
