@@ -64,22 +64,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Replicas publish their addresses shortly after they are ready. Until then the command line does not find all of them.
-    async fn wait_for_addresses(&self) -> Result<()> {
-        for id in self.ids() {
-            let client = self.admin(id)?;
-            until(&format!("replica {id} names the addresses of all"), || async {
-                let response = client.request(http::Method::GET, "/readyz").send().await?;
-                let named = response.headers().get("x-quilt-replicas").context("it names none")?.to_str()?;
-                let known = named.split(',').filter(|replica| !replica.ends_with('='));
-                ensure!(known.count() >= self.replicas.len(), "it names {named}");
-                Ok(())
-            })
-            .await?;
-        }
-        Ok(())
-    }
-
     /// `quiltd dev` itself.
     pub fn dev(&self) -> Result<&Process> {
         self.supervisors.first().filter(|_| self.proxies.is_none()).context("quiltd dev did not start this cluster")

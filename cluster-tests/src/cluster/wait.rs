@@ -106,6 +106,22 @@ impl Cluster {
         self.wait_for_status(1, "the feature level is raised", is_raised).await.map(drop)
     }
 
+    /// Replicas publish their addresses shortly after they are ready. Until then the command line does not find all of them.
+    pub(super) async fn wait_for_addresses(&self) -> Result<()> {
+        for id in self.ids() {
+            let client = self.admin(id)?;
+            until(&format!("replica {id} names the addresses of all"), || async {
+                let response = client.request(http::Method::GET, "/readyz").send().await?;
+                let named = response.headers().get("x-quilt-replicas").context("it names none")?.to_str()?;
+                let known = named.split(',').filter(|replica| !replica.ends_with('='));
+                ensure!(known.count() >= self.replicas.len(), "it names {named}");
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
     /// Waits until at least `count` nodes are ready.
     pub(super) async fn wait_nodes_ready(&self, count: usize) -> Result<()> {
         let are_ready = |list: &Value| items(list).filter(|node| condition(node, "Ready")).count() >= count;

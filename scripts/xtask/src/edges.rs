@@ -4,7 +4,7 @@
 use anyhow::Result;
 
 use crate::features;
-use crate::workspace::{Package, Workspace, fail_on};
+use crate::workspace::{Package, Workspace, fail_on, matches};
 
 /// The tests of every crate may use it.
 const TEST_SUPPORT: &str = "quilt-test-support";
@@ -169,13 +169,6 @@ fn check_package(package: &Package) -> Vec<String> {
         }
     }
     errors
-}
-
-fn matches(pattern: &str, name: &str) -> bool {
-    match pattern.strip_suffix('*') {
-        Some(start) => name.starts_with(start),
-        None => name == pattern,
-    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use anyhow::Result;
 
 use crate::timing::Timing;
-use crate::workspace::fail_on;
+use crate::workspace::{fail_on, matches};
 
 /// Tests of one program: its ID in nextest, and their names, separated by spaces. `*` matches any text.
 type Tests = (&'static str, &'static str);
@@ -122,12 +122,6 @@ const PAGES: &[(&str, &str)] = &[
 
 /// A suite fails the gate when it takes this many times its budget.
 const EXCESS_MAX: f64 = 1.5;
-
-fn matches(pattern: &str, text: &str) -> bool {
-    let Some((start, rest)) = pattern.split_once('*') else { return pattern == text };
-    let Some(text) = text.strip_prefix(start) else { return false };
-    (0..=text.len()).any(|at| text.get(at..).is_some_and(|tail| matches(rest, tail)))
-}
 
 fn matches_any(patterns: &str, text: &str) -> bool {
     patterns.split_whitespace().any(|pattern| matches(pattern, text))

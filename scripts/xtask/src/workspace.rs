@@ -144,6 +144,13 @@ pub(crate) fn shown<'a>(root: &Path, path: &'a Path) -> std::path::Display<'a> {
     path.strip_prefix(root).unwrap_or(path).display()
 }
 
+/// Whether a text matches a pattern in which `*` stands for any text.
+pub(crate) fn matches(pattern: &str, text: &str) -> bool {
+    let Some((start, rest)) = pattern.split_once('*') else { return pattern == text };
+    let Some(text) = text.strip_prefix(start) else { return false };
+    (0..=text.len()).any(|at| text.get(at..).is_some_and(|tail| matches(rest, tail)))
+}
+
 /// Fails if there are errors, and lists them.
 pub(crate) fn fail_on(mut errors: Vec<String>) -> Result<()> {
     if errors.is_empty() {
