@@ -36,6 +36,8 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const TRANSFER_ATTEMPT: Duration = Duration::from_secs(2);
 /// The leader enforces the time limit itself; wait a little longer to receive its answer.
 const ANSWER_MARGIN: Duration = Duration::from_secs(1);
+/// openraft ignores a request for a snapshot while it builds one, which may be too old. So the request is repeated.
+const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
 /// Pause before retrying with the next leader.
 const RETRY_AFTER: Duration = Duration::from_millis(25);
 
@@ -288,13 +290,21 @@ impl Admin {
 
 /// Builds a snapshot that covers `index`.
 pub(crate) async fn take_snapshot(raft: &Raft, index: u64, timeout: Duration) -> Result<(), AdminError> {
-    raft.trigger().snapshot().await.map_err(|_| AdminError::Stopped)?;
-    let wait = raft.wait(Some(timeout));
-    let covered = wait.metrics(
-        |metrics| metrics.snapshot.as_ref().is_some_and(|snapshot| snapshot.index >= index),
-        "snapshot covers the applied state",
-    );
-    covered.await.map(drop).map_err(|_| AdminError::Timeout("the snapshot is not finished yet".into()))
+    let take = async {
+        loop {
+            raft.trigger().snapshot().await.map_err(|_| AdminError::Stopped)?;
+            let wait = raft.wait(Some(SNAPSHOT_RETRY));
+            let covered = wait.metrics(
+                |metrics| metrics.snapshot.as_ref().is_some_and(|snapshot| snapshot.index >= index),
+                "snapshot covers the applied state",
+            );
+            if covered.await.is_ok() {
+                return Ok(());
+            }
+        }
+    };
+    let taken = TypeConfig::timeout(timeout, take).await;
+    taken.map_err(|_| AdminError::Timeout("the snapshot is not finished yet".into()))?
 }
 
 /// Carries out a change on the leader.

@@ -233,6 +233,23 @@ async fn a_paged_list_continues_on_any_replica_under_any_leader() {
     cluster.stop().await;
 }
 
+/// openraft ignores a request for a snapshot while it builds one, which may be older than the request.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_is_taken_while_an_older_one_is_built() {
+    let cluster = Cluster::start(1).await;
+    let replica = cluster.get(cluster.leader().await);
+    for round in 0..10 {
+        let write_and_take = async |name: &str| {
+            last(replica.propose(create(&format!("{name}{round}")), DEADLINE).await.expect("applied"));
+            replica.admin().snapshot().await.expect("a snapshot");
+        };
+        let take_older = async { replica.admin().snapshot().await.expect("a snapshot") };
+        write_and_take("a").await;
+        tokio::join!(take_older, write_and_take("b"));
+    }
+    cluster.stop().await;
+}
+
 /// A fourth replica joins as a learner and becomes a voter, and another one is removed. Any replica accepts the
 /// requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
