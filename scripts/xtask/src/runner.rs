@@ -137,6 +137,8 @@ impl<'a> Runner<'a> {
         nextest.env("QUILTD_TEST_NOTES", &notes);
         // The backtrace of an error shows only the async runtime. Panics keep theirs.
         nextest.env("RUST_LIB_BACKTRACE", "0");
+        // A short run of kubectl spends a quarter of its time collecting garbage.
+        nextest.env("GOGC", "400");
         let wrapper = serde_json::to_string(&[&built.join("xtask"), Path::new("time-test"), &record])?;
         nextest.args(["--config", &format!("target.'cfg(unix)'.runner={wrapper}")]);
         nextest.args(if std::io::stderr().is_terminal() { ["--color", "always"] } else { ["--status-level", "slow"] });
