@@ -11,6 +11,7 @@ mod backup;
 mod clock;
 mod cut;
 mod disk;
+mod firewall;
 mod greed;
 mod kill;
 mod members;
@@ -34,6 +35,7 @@ use quilt_test_support::Rng;
 
 pub use cut::Partition;
 pub use disk::DiskFault;
+pub use firewall::Blocked;
 pub use greed::Greed;
 pub use members::MembershipChange;
 pub use obligation::{Blame, Failure};
@@ -54,6 +56,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The longest time for an orderly stop of a replica.
 const STOPS: Duration = Duration::from_secs(20);
+
+/// The longest time until a majority takes a write under a fault.
+const RESUMES: Duration = Duration::from_secs(2);
+/// The same if the leader has to notice the fault and hand over.
+const GIVES_WAY: Duration = Duration::from_secs(5);
 
 /// Waits for a leader, which there must be.
 async fn leader(cluster: &Cluster) -> Result<u16> {
@@ -167,6 +174,8 @@ pub enum Fault {
     Restart(Order),
     /// Messages between replicas do not arrive.
     Cut(Partition),
+    /// Connections between replicas cannot be opened in one direction.
+    Firewall(Blocked),
     /// Messages are late, slow or corrupted, or their connections end.
     Links(LinkSet, LinkFault),
     /// A disk fails, fills up or is slow.
@@ -209,6 +218,7 @@ impl Display for Fault {
             Self::Pause(target) => write!(f, "pause {target}"),
             Self::Restart(order) => write!(f, "{order}"),
             Self::Cut(way) => write!(f, "{way}"),
+            Self::Firewall(blocked) => write!(f, "{blocked}"),
             Self::Links(over, trouble) => write!(f, "{trouble} {over}"),
             Self::Disk(target, trouble) => write!(f, "{trouble} of {target}"),
             Self::Rot(target, files, When::Stopped) => write!(f, "{files} of {target}"),
@@ -273,6 +283,7 @@ pub enum Active {
     Pause(pause::Pause),
     Restart(restart::Restart),
     Cut(cut::Cut),
+    Firewall(firewall::Firewall),
     Links(trouble::Links),
     Disk(disk::Disk),
     Rot(rot::Rot),
@@ -294,6 +305,7 @@ impl Fault {
             Self::Pause(target) => Active::Pause(pause::Pause::begin(cluster, rng, target).await?),
             Self::Restart(order) => Active::Restart(restart::Restart::begin(cluster, rng, order).await?),
             Self::Cut(way) => Active::Cut(cut::Cut::begin(cluster, rng, way).await?),
+            Self::Firewall(blocked) => Active::Firewall(firewall::Firewall::begin(cluster, rng, blocked).await?),
             Self::Links(over, trouble) => Active::Links(trouble::Links::begin(cluster, rng, over, trouble).await?),
             Self::Disk(target, trouble) => Active::Disk(disk::Disk::begin(cluster, rng, target, trouble).await?),
             Self::Rot(target, files, when) => Active::Rot(rot::Rot::begin(cluster, rng, target, files, when).await?),
@@ -310,7 +322,10 @@ impl Fault {
     /// Whether it needs the fault shim.
     #[must_use]
     pub fn needs_shim(self) -> bool {
+        use MembershipChange::{JoinFull, JoinSlow};
+
         matches!(self, Self::PowerCut(..) | Self::Disk(..) | Self::Clock(..) | Self::SickLeader(_))
+            || matches!(self, Self::Members(JoinFull | JoinSlow))
     }
 
     /// Whether it needs the previous build.
@@ -322,7 +337,9 @@ impl Fault {
     /// Whether it may leave another replica in the place of one.
     #[must_use]
     pub fn may_replace(self) -> bool {
-        matches!(self, Self::Members(MembershipChange::Replace | MembershipChange::GrowAndShrink))
+        use MembershipChange::{GrowAndShrink, JoinFull, JoinSlow, Replace};
+
+        matches!(self, Self::Members(Replace | GrowAndShrink | JoinFull | JoinSlow))
     }
 
     /// Whether an operator has to begin a new epoch after it.
@@ -331,12 +348,15 @@ impl Fault {
         matches!(self, Self::Rot(Target::Majority | Target::All, Files::Log, _))
     }
 
-    /// The promise that the replicas it does not affect must keep.
+    /// The promise that the replicas it does not affect must keep, and the time within which they must take a write.
     #[must_use]
-    pub fn to_serve(self) -> Promise {
+    pub fn to_serve(self) -> (Promise, Duration) {
         match self {
-            Self::Cut(_) | Self::Pause(_) => Promise::G17,
-            _ => Promise::G20,
+            Self::Cut(_) | Self::Pause(_) => (Promise::G17, RESUMES),
+            Self::Firewall(_) => (Promise::G17, GIVES_WAY),
+            Self::Disk(_, DiskFault::SlowSync(_)) => (Promise::G16, GIVES_WAY),
+            Self::Links(LinkSet::PeersOf(_), _) => (Promise::G17, GIVES_WAY),
+            _ => (Promise::G20, RESUMES),
         }
     }
 
@@ -348,7 +368,7 @@ impl Fault {
             Self::PowerCut(..) => "power cut",
             Self::Pause(_) => "pause",
             Self::Restart(_) => "restart",
-            Self::Cut(_) => "cut",
+            Self::Cut(_) | Self::Firewall(_) => "cut",
             Self::Links(LinkSet::Clients, _) => "client links",
             Self::Links(..) => "peer links",
             Self::Disk(..) | Self::SickLeader(_) => "disk",
@@ -381,7 +401,16 @@ impl Active {
             Self::Kill(kill) => kill.unaffected(cluster),
             Self::Pause(pause) => pause.unaffected(cluster),
             Self::Cut(cut) => cut.unaffected(cluster),
-            _ => Vec::new(),
+            Self::Firewall(firewall) => without(cluster, &[firewall.id]),
+            Self::Disk(disk) => without(cluster, &disk.ids),
+            Self::Members(members) => members.unaffected(cluster),
+            Self::Links(links) => links.unaffected.clone(),
+            Self::Restart(_) | Self::Rot(_) | Self::Clock(_) | Self::Absence(_) | Self::Backups(_) => {
+                let is_away = |id: &u16| self.may_end(*id) || !cluster.running().contains(id);
+                without(cluster, &cluster.ids().into_iter().filter(is_away).collect::<Vec<_>>())
+            }
+            // These write through the other replicas themselves, with stricter limits.
+            Self::Sick(_) | Self::Upgrade(_) | Self::Greedy(_) => Vec::new(),
         }
     }
 
@@ -401,6 +430,7 @@ impl Active {
             Self::Pause(pause) => pause.end(cluster),
             Self::Restart(restart) => restart.end(cluster),
             Self::Cut(cut) => Ok(cut.end(cluster).await),
+            Self::Firewall(firewall) => Ok(firewall.end()),
             Self::Links(links) => Ok(links.end()),
             Self::Disk(disk) => disk.end(cluster).await,
             Self::Rot(rot) => rot.end(cluster).await,

@@ -190,8 +190,8 @@ async fn dialler(dialling: Dialling, owners: &Arc<Owners>, peer: SocketAddr, at:
 
 async fn connect(dialled: TcpStream, target: SocketAddr, up: &Arc<Link>, down: &Arc<Link>, rng: Rng) {
     // A connection cannot be made while one direction is cut, since its first packet is lost.
-    up.wait_open().await;
-    down.wait_open().await;
+    up.wait_open(true).await;
+    down.wait_open(false).await;
     match TcpStream::connect(target).await {
         Ok(answered) => carry::carry(dialled, answered, up, down, rng).await,
         // Nobody listens there. The client gets an error at once, as without a proxy.

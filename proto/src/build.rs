@@ -66,7 +66,7 @@ impl Txn {
     /// A transaction of `compares` and `ops`. The proposer fills in request id and expiry.
     #[must_use]
     pub const fn new(compares: Vec<Compare>, ops: Vec<Op>) -> Self {
-        Self { request_id: None, expires_at_ms: 0, compares, ops, user: String::new() }
+        Self { request_id: None, expires_at_ms: 0, compares, ops, user: String::new(), uses_reserve: false }
     }
 
     /// Names the user for the history.

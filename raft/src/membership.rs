@@ -17,12 +17,14 @@ use openraft::type_config::TypeConfigExt;
 use quilt_proto::ReplicaId;
 use tokio::sync::{Mutex, MutexGuard};
 
+use crate::clock::millis;
 use crate::disk::Disk;
 use crate::error::{AdminError, SilentVoter, UnsafeChange};
 use crate::feature_level::Levels;
 use crate::host::watch;
 use crate::leadership::Leadership;
 use crate::peer::Member;
+use crate::reach::Reach;
 use crate::space::Room;
 use crate::state_machine::Raft;
 use crate::status::{alive, has_answered_since, last_contact_ms, matched_index};
@@ -33,6 +35,10 @@ use crate::types::{Metrics, Node, TypeConfig};
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 /// How long to wait for the next leader's first answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+
+/// A learner does not become a voter while a sync of its log takes this long, and several times as long as the leader's.
+const SLOW_SYNC: Duration = Duration::from_millis(250);
+const TIMES_SLOWER: u32 = 3;
 
 /// Outcome of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,15 +108,41 @@ impl Membership {
     }
 
     /// Promotes a learner to voter once it has stored everything that the leader's log held at the time of the request.
-    /// It must also answer now: a voter that is down can leave the others without a majority.
+    /// It must also answer now: a voter that is down can leave the others without a majority. And it must be
+    /// fit to vote.
     pub(crate) async fn promote(&self, id: u64, timeout: Duration) -> Result<Changed, AdminError> {
         self.must_know(id)?;
         self.levels.admit_member(id)?;
         self.caught_up(id, timeout).await?;
+        self.refuse_if_unfit(id).await?;
         let _turn = self.turn.lock().await;
         self.must_know(id)?;
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), FormerVoter::Stays).await?;
         Ok(Changed::Done(id))
+    }
+
+    /// Refuses a learner that would stop or slow down the others as a voter.
+    async fn refuse_if_unfit(&self, id: u64) -> Result<(), AdminError> {
+        let voters = current_voters(&self.metrics());
+        if voters.contains(&id) {
+            return Ok(());
+        }
+        let silent = || AdminError::Timeout(format!("replica {id} does not answer the leader"));
+        let report = self.peers.ask_report(id).await.ok_or_else(silent)?;
+        let reach = Reach::of(&self.metrics(), &self.peers);
+        let with_voter =
+            |(from, to): &(u64, u64)| *from == id && voters.contains(to) || *to == id && voters.contains(from);
+        let slow = SLOW_SYNC.max(self.disk.sync().unwrap_or_default() * TIMES_SLOWER);
+        let why = if report.room > Some(Room::Enough) {
+            "its disk has less room than the reserve, so that new objects would be refused: make room on it".to_owned()
+        } else if let Some(sync) = report.sync.filter(|sync| *sync >= slow) {
+            format!("a sync of its log takes {} ms, which writes would have to wait for: check its disk", millis(sync))
+        } else if let Some(link) = reach.broken_links().find(with_voter) {
+            reach.describe(link)
+        } else {
+            return Ok(());
+        };
+        Err(AdminError::Refused(format!("replica {id} cannot become a voter: {why}")))
     }
 
     /// Demotes a voter to learner.
@@ -199,13 +231,16 @@ impl Membership {
             Some(to) => to,
             None => {
                 let others = voters.iter().copied().filter(|id| *id != self.id && alive(metrics, &self.peers, *id));
-                let slow = |id| self.peers.fresh_report(id).is_some_and(|report| report.disk_is_slow);
-                let best = others.max_by_key(|id| (Reverse(self.room(*id)), !slow(*id), matched_index(metrics, *id)));
+                let best = others.max_by_key(|id| {
+                    let report = self.peers.fresh_report(*id);
+                    let flaws = report.map(|report| (report.linked_voters == Some(0), report.disk_is_slow));
+                    (Reverse((self.room(*id), flaws.unwrap_or_default())), matched_index(metrics, *id))
+                });
                 best.ok_or_else(|| AdminError::Refused("no other voter answers that could lead".into()))?
             }
         };
         if full == FullDisk::Refused && self.room(to) > self.disk.space.room() {
-            let alarm = self.room(to).alarm(ReplicaId(to)).unwrap_or_default();
+            let alarm = self.room(to).alarm(ReplicaId(to), true).unwrap_or_default();
             return Err(AdminError::FullDisk { alarm });
         }
         self.transfer_to(to).await?;
@@ -224,6 +259,19 @@ impl Membership {
     pub(crate) async fn hand_over_unless_busy(&self, to: u64, begun: impl FnOnce() + Send) {
         let Ok(_turn) = self.turn.try_lock() else { return };
         begun();
+        if self.transfer_to(to).await.is_err() {
+            tracing::debug!("Raft has stopped");
+        }
+    }
+
+    /// Transfers leadership, if this replica has it, because another voter reaches more of the others. It does
+    /// not wait for a membership change, which may be stuck for the same reason.
+    pub(crate) async fn give_way(&self, to: u64) {
+        let metrics = self.metrics();
+        if metrics.state != openraft::ServerState::Leader || *self.transferred_term.borrow() >= metrics.current_term {
+            return;
+        }
+        tracing::warn!(to, "this replica and other voters cannot connect to each other: handing leadership over");
         if self.transfer_to(to).await.is_err() {
             tracing::debug!("Raft has stopped");
         }

@@ -170,7 +170,7 @@ impl Proposer {
             }
             queue.known.extend(key);
             queue.bytes += bytes;
-            let command = Command { kind: Some(command::Kind::Txn(txn)) };
+            let command = Command { kind: Some(command::Kind::Txn(Txn { uses_reserve: false, ..txn })) };
             queue.items.push_back(Item { command, bytes, key, fence, done: None, reservation });
         }
         drop(queue);

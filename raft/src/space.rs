@@ -65,9 +65,10 @@ impl Room {
     }
 
     /// The alarm about a replica's disk, if any.
-    pub(crate) fn alarm(self, id: ReplicaId) -> Option<String> {
+    pub(crate) fn alarm(self, id: ReplicaId, is_voter: bool) -> Option<String> {
         match self {
             Self::Enough => None,
+            _ if !is_voter => Some(format!("the disk of replica {id} is nearly full: it cannot become a voter")),
             Self::Low => Some(format!("the disk of replica {id} is nearly full: no new objects while it votes")),
             Self::Out => Some(format!("the disk of replica {id} is full: only deletions while it votes")),
         }
@@ -148,7 +149,7 @@ impl Space {
         let puts =
             || txn.ops.iter().filter_map(|op| if let Some(op::Kind::Put(put)) = &op.kind { Some(put) } else { None });
         let bytes: u64 = puts().map(|put| (put.key.len() + put.value.len() + put.sealed.len()) as u64).sum();
-        if bytes == 0 || shrinks_tenant_range(txn) {
+        if bytes == 0 || txn.uses_reserve || shrinks_tenant_range(txn) {
             return Ok(());
         }
         let mut disks = self.disks.lock();
@@ -169,7 +170,7 @@ impl Space {
 
     /// Takes the free and the total bytes of this replica's disk. Returns its room.
     fn measure(&self, free: u64, total: u64, reserve_bytes: u64) -> Room {
-        let reserve = reserve_bytes.min(total / 3 * 2);
+        let reserve = disk_reserve(total, reserve_bytes);
         let mut disks = self.disks.lock();
         let room = classify(disks.own.room, free, reserve);
         disks.own = Measurement { room, spare_bytes: free.saturating_sub(for_deletions(reserve)) };
@@ -203,6 +204,12 @@ impl Space {
             TypeConfig::sleep(INTERVAL).await;
         }
     }
+}
+
+/// The reserve of a disk of this size.
+#[must_use]
+pub fn disk_reserve(total_bytes: u64, reserve_bytes: u64) -> u64 {
+    reserve_bytes.min(total_bytes / 3 * 2)
 }
 
 /// The part of the reserve that only deletions, flushes and compactions may use.
@@ -305,6 +312,7 @@ mod tests {
         for (room, accepted) in expected {
             space.set(room);
             assert_eq!([&delete, &update, &create, &blind].map(|txn| space.admits(txn).is_ok()), accepted);
+            assert_eq!(space.admits(&Txn { uses_reserve: true, ..create.clone() }), Ok(()));
         }
     }
 

@@ -115,6 +115,12 @@ pub struct Status {
     pub failures_tolerated: u64,
     /// The voters that do not answer this replica.
     pub silent_voters: Vec<ReplicaId>,
+    /// Whether a member that runs cannot connect to another one.
+    #[serde(skip)]
+    pub has_broken_link: bool,
+    /// Whether new objects are refused, because the disk of a voter is nearly full.
+    #[serde(skip)]
+    pub refuses_writes: bool,
     /// Load of this replica.
     pub load: Load,
     /// Result of the last complete scan of the state; `None` before the first.

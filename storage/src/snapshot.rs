@@ -371,8 +371,10 @@ impl Snapshots {
     /// Free and total bytes of the disk of the data directory.
     #[must_use]
     pub fn space(&self) -> Option<(u64, u64)> {
-        let disk = rustix::fs::statvfs(&self.shared.home).ok()?;
-        Some((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
+        // Through the C library, like all that RocksDB does to the disk, so that the fault shim sees it.
+        let disk = nix::sys::statvfs::statvfs(&self.shared.home).ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+        Some((bytes(disk.blocks_available()), bytes(disk.blocks())))
     }
 
     /// The last known members, encoded by the Raft layer.

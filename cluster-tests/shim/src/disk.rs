@@ -107,6 +107,19 @@ unsafe extern "C" fn fdatasync(file: c_int) -> c_int {
     sync(file, real::fdatasync)
 }
 
+/// # Safety
+/// As the C library's own.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn statvfs(path: *const c_char, to: *mut libc::statvfs) -> c_int {
+    // SAFETY: the caller's arguments are handed on.
+    let result = unsafe { real::statvfs(path, to) };
+    if result == 0 && word(Word::LooksFull).is_some_and(|full| full.load(Ordering::Relaxed) != 0) {
+        // SAFETY: the call has just filled it.
+        unsafe { (*to).f_bavail = 0 };
+    }
+    result
+}
+
 /// Whether this many bytes may be written to a file of the data directory. If so, they are subtracted from the free
 /// space.
 fn has_space(descriptor: c_int, bytes: u64) -> bool {

@@ -48,6 +48,8 @@ pub(crate) enum Word {
     SyncLies = 19,
     /// Set by the harness: the real wall-clock time at which the drift was set, in nanoseconds.
     WallSinceNs = 20,
+    /// Set by the harness: file systems report that no space is free, and still take writes.
+    LooksFull = 21,
 }
 
 pub(crate) const UNLIMITED: u64 = u64::MAX;

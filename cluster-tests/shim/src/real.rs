@@ -61,6 +61,7 @@ real! {
     ftruncate64(file: c_int, length: off_t) -> c_int;
     fallocate(file: c_int, mode: c_int, at: off_t, length: off_t) -> c_int;
     fallocate64(file: c_int, mode: c_int, at: off_t, length: off_t) -> c_int;
+    statvfs(path: *const c_char, to: *mut libc::statvfs) -> c_int;
     clock_gettime(clock: libc::clockid_t, to: *mut timespec) -> c_int;
     gettimeofday(to: *mut timeval, zone: *mut c_void) -> c_int;
 }

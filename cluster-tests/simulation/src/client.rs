@@ -143,7 +143,7 @@ impl Client {
         self.propose(host, replica, vec![PlannedWrite { key, value: Some(value), ttl_ms, expected: None }]).await;
     }
 
-    pub(crate) async fn propose(&mut self, host: &Host, replica: &Replica, wanted: Vec<PlannedWrite>) {
+    pub(crate) async fn propose(&mut self, host: &Host, replica: &Replica, wanted: Vec<PlannedWrite>) -> Outcome {
         let request = self.sim.next_number();
         let writes: Vec<_> = wanted
             .iter()
@@ -178,7 +178,8 @@ impl Client {
             }
             Some(Err(_)) | None => Outcome::Unknown,
         };
-        checker.observe(&Observation::Answered { request, outcome });
+        checker.observe(&Observation::Answered { request, outcome: outcome.clone() });
+        outcome
     }
 
     async fn read(&mut self, host: &Host, replica: &Replica, consistency: Consistency) {

@@ -126,6 +126,8 @@ struct DiskState {
     /// Counts starts. Handles of earlier starts do nothing any more.
     boot: u64,
     sync_model: SyncModel,
+    /// It reports that no space is free, and still takes writes, as within the reserve.
+    is_full: bool,
     flush_one_in: u64,
     rng: Rng,
     synced: Image,
@@ -181,6 +183,7 @@ impl Disk {
         let state = DiskState {
             boot: 0,
             sync_model: SyncModel { sync_us: (100, 1_000), fail_next: false },
+            is_full: false,
             flush_one_in: *rng.child(2).pick(&FLUSH_ONE_IN).expect("there are some"),
             rng,
             synced: Image::default(),
@@ -195,6 +198,16 @@ impl Disk {
 
     pub(crate) fn set_sync_model(&self, sync_model: SyncModel) {
         self.state.lock().sync_model = sync_model;
+    }
+
+    pub(crate) fn set_full(&self, is_full: bool) {
+        self.state.lock().is_full = is_full;
+    }
+
+    /// Whether it has room, and syncs succeed in the usual time.
+    pub(crate) fn is_sound(&self, sync_us: (u64, u64)) -> bool {
+        let state = self.state.lock();
+        !state.is_full && !state.sync_model.fail_next && state.sync_model.sync_us == sync_us
     }
 
     /// Flushes what was applied so far, as a full memtable does.
@@ -513,6 +526,10 @@ pub(crate) struct Rocks {
 }
 
 impl Rocks {
+    pub(crate) fn is_full(&self) -> bool {
+        self.disk.state.lock().is_full
+    }
+
     fn flush_all(state: &mut DiskState) {
         for batch in std::mem::take(&mut state.unflushed) {
             put(&mut state.flushed, &batch);

@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{Either, select};
+use quilt_proto::ReplicaId;
 use quilt_raft_simulated::model::sleep;
 use quilt_test_support::Rng;
 
 use crate::disk::{CrashKind, SyncModel};
-use crate::node::Node;
+use crate::majority;
+use crate::node::{Node, run_on};
+use crate::operator::{NODES_MAX, join};
 use crate::plan::Plan;
 use crate::world::Simulation;
 
@@ -25,6 +28,13 @@ pub enum Fault {
     /// A leader receives nothing and soon sends nothing either, until another one leads. Then the peers' delayed
     /// messages arrive one peer after the other.
     IsolateLeader,
+    /// Some connections to or from one replica cannot be opened. Open ones go on.
+    Firewall,
+    /// A replica gets another address: nobody can dial it, and it dials the others. In half of all cases it comes back
+    /// with that address from a power cut of all, before the others.
+    ChangeAddress,
+    /// A replica with a full or a slow disk joins, and is removed again.
+    UnfitJoiner,
     /// A host is paused.
     Pause,
     /// All hosts have many more runnable threads than CPUs.
@@ -46,7 +56,10 @@ impl Fault {
     /// `drawn` is below 100.
     const fn of(drawn: u64) -> Self {
         match drawn {
-            0..22 => Self::Crash,
+            0..16 => Self::Crash,
+            16..19 => Self::Firewall,
+            19..21 => Self::ChangeAddress,
+            21 => Self::UnfitJoiner,
             22..27 => Self::CrashAll,
             27..40 => Self::Cut,
             40..46 => Self::Partition,
@@ -131,6 +144,9 @@ impl FaultInjector {
             Fault::Cut => self.cut(&victim),
             Fault::Partition => self.partition(),
             Fault::IsolateLeader => self.isolate_leader().await,
+            Fault::Firewall => self.firewall(&victim).await,
+            Fault::ChangeAddress => self.change_address(victim).await,
+            Fault::UnfitJoiner => self.unfit_joiner().await,
             Fault::Pause => self.pause(&victim),
             Fault::Starve => self.starve(),
             Fault::SlowDisk => self.slow_disk(&victim),
@@ -224,6 +240,68 @@ impl FaultInjector {
         let both = one.iter().flat_map(|here| other.iter().flat_map(|there| [(*here, *there), (*there, *here)]));
         let cut = both.collect();
         self.cut_all(cut);
+    }
+
+    async fn firewall(&mut self, victim: &Node) {
+        let (inbound, outbound) = *self.rng.one(&[(100, 0), (0, 100), (70, 70)]);
+        let mut blocked = Vec::new();
+        for other in self.sim.nodes().iter().filter(|other| other.id != victim.id) {
+            blocked.extend(self.rng.percent(inbound).then_some((other.id, victim.id)));
+            blocked.extend(self.rng.percent(outbound).then_some((victim.id, other.id)));
+        }
+        self.block_all(blocked).await;
+    }
+
+    async fn change_address(&mut self, victim: Arc<Node>) {
+        let others: Vec<_> = self.sim.nodes().into_iter().filter(|other| other.id != victim.id).collect();
+        let blocked = others.iter().map(|other| (other.id, victim.id)).collect();
+        if self.rng.percent(50) {
+            self.sim.nodes().iter().for_each(|node| node.crash(CrashKind::Power, &self.sim));
+            self.restart_later(victim, 100);
+            for other in others {
+                let down = self.rng.between(100, 2_000);
+                self.restart_later(other, down);
+            }
+        } else if let Some(host) = victim.host() {
+            self.sim.net.reset(&host);
+        }
+        self.block_all(blocked).await;
+    }
+
+    /// Blocks dials until a majority has shown that it serves, and for a while after that, beside the next faults.
+    async fn block_all(&mut self, blocked: Vec<(u64, u64)>) {
+        self.sim.checker.note(&format!("block {blocked:?}"));
+        blocked.iter().for_each(|(from, to)| self.sim.net.block(*from, *to));
+        sleep(ms(self.rng.between(0, 4_000))).await;
+        majority::check(&self.sim).await;
+        let lasts = self.lasts(100, 10_000);
+        self.later(lasts, move |sim| {
+            sim.checker.note(&format!("unblock {blocked:?}"));
+            blocked.into_iter().for_each(|(from, to)| sim.net.unblock(from, to));
+        });
+    }
+
+    async fn unfit_joiner(&mut self) {
+        let leader = self.sim.leader().and_then(|node| node.replica());
+        let Some((host, replica)) = leader.filter(|_| self.sim.all_nodes().len() < NODES_MAX) else { return };
+        let (node, is_full) = (self.sim.add_node(), self.rng.percent(60));
+        if is_full {
+            node.disk.set_full(true);
+        } else {
+            node.disk.set_sync_model(SyncModel { sync_us: (500_000, 3_000_000), fail_next: false });
+        }
+        node.start(&self.sim);
+        let joined = run_on(&host, join(replica.clone(), Arc::clone(&node))).await;
+        self.sim.checker.note(&format!("join {}, full: {is_full}: {joined:?}", node.id));
+        sleep(ms(2_000)).await;
+        majority::check(&self.sim).await;
+        let id = ReplicaId(node.id);
+        if run_on(&host, async move { replica.admin().remove(id).await }).await == Some(Ok(())) {
+            node.crash(CrashKind::Process, &self.sim);
+            self.sim.retire(node.id);
+        }
+        node.disk.set_full(false);
+        node.disk.set_sync_model(SyncModel { sync_us: self.sim.plan.sync_us, fail_next: false });
     }
 
     /// Isolates a leader, first only for incoming messages, until another one is elected. Then it receives what its

@@ -17,6 +17,7 @@ mod disk;
 pub mod drill;
 mod fault;
 pub mod invariant;
+mod majority;
 pub mod mutants;
 mod node;
 mod observation;

@@ -59,6 +59,12 @@ impl Node {
         Some((up.host.clone(), up.replica.clone()?))
     }
 
+    /// Whether its replica still runs on this host, and neither host nor disk has a fault.
+    pub(crate) fn is_sound(&self, host: &Host, sim: &Simulation) -> bool {
+        let runs = self.replica().is_some_and(|(now, _)| now == *host);
+        runs && !host.is_paused() && !host.is_starved() && self.disk.is_sound(sim.plan.sync_us)
+    }
+
     /// Whether it takes itself for the leader.
     pub(crate) fn leads(&self) -> bool {
         self.replica().is_some_and(|(_, replica)| replica.leadership().borrow().held().is_some())

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quilt_proto::{ClusterId, ReplicaId, Revision};
 use quilt_raft_simulated::model::sleep;
+use quilt_raft_simulated::{AdminError, Replica};
 use quilt_test_support::Rng;
 
 use crate::disk::CrashKind;
@@ -15,11 +16,18 @@ use crate::plan::Plan;
 use crate::world::{CLUSTER, Simulation};
 
 /// The most machines that a world ever has, including the removed ones.
-const NODES_MAX: usize = 12;
+pub(crate) const NODES_MAX: usize = 12;
 
 pub(crate) struct Operator {
     pub(crate) sim: Arc<Simulation>,
     pub(crate) rng: Rng,
+}
+
+/// Adds a machine that runs as a learner, and promotes it.
+pub(crate) async fn join(through: Replica, node: Arc<Node>) -> Result<(), AdminError> {
+    let (admin, id) = (through.admin(), ReplicaId(node.id));
+    admin.add_learner(id, node.address.clone()).await?;
+    admin.promote(id, Duration::from_secs(20)).await
 }
 
 impl Operator {
@@ -91,13 +99,7 @@ impl Operator {
         if self.rng.percent(50) && self.sim.all_nodes().len() < NODES_MAX {
             let node = self.sim.add_node();
             node.start(&self.sim);
-            let (id, address) = (ReplicaId(node.id), node.address.clone());
-            let done = run_on(&host, async move {
-                let admin = replica.admin();
-                admin.add_learner(id, address).await?;
-                admin.promote(id, Duration::from_secs(20)).await
-            });
-            let done = done.await;
+            let done = run_on(&host, join(replica, node)).await;
             self.record("add", &done);
             return;
         }

@@ -34,6 +34,11 @@ impl SnapshotHome for Snapshots {
         Ok(kept)
     }
 
+    fn space(&self) -> Option<(u64, u64)> {
+        const TOTAL: u64 = 1 << 40;
+        Some((if self.store.is_full() { 0 } else { TOTAL }, TOTAL))
+    }
+
     fn newest(&self) -> Option<Arc<dyn SnapshotSource>> {
         Some(self.store.kept()?)
     }

@@ -219,6 +219,7 @@ impl Simulation {
         }
         drop(self.spawn(supervise(Arc::clone(self))));
         drop(self.spawn(FaultInjector { sim: Arc::clone(self), rng: self.rng.child(3_000) }.run()));
+        drop(self.spawn(crate::majority::watch(Arc::clone(self))));
         drop(self.spawn(Operator { sim: Arc::clone(self), rng: self.rng.child(3_001) }.run()));
         if !self.run_for(Duration::from_secs(seconds * self.plan.pace.stretch())).await {
             return None;
@@ -285,6 +286,7 @@ impl Simulation {
         self.net.heal_all();
         self.net.set_weather(Weather::calm());
         for node in self.nodes() {
+            node.disk.set_full(false);
             node.disk.set_sync_model(SyncModel { sync_us: (50, 500), fail_next: false });
             if let Some(host) = node.host() {
                 host.resume();

@@ -4,8 +4,8 @@
 use std::ops::Range;
 
 use crate::fault::{
-    Clock, DiskFault, Fault, Files, Greed, LinkFault, LinkSet, MembershipChange, Order, Partition, Steps, Tail, Target,
-    When,
+    Blocked, Clock, DiskFault, Fault, Files, Greed, LinkFault, LinkSet, MembershipChange, Order, Partition, Steps,
+    Tail, Target, When,
 };
 use crate::oracle::Promise::{self, G1, G2, G3, G4, G5, G6, G7, G10, G11, G13, G15, G16, G17, G19, G20, G21, G22, G23};
 
@@ -129,6 +129,9 @@ const TOKENS_END_MS: u64 = 74_000;
 /// Longer than a replica may take to say that it cannot serve, and than the bystanders' nodes may be silent.
 const OUTAGE_MS: Range<u64> = 10_000..11_000;
 
+/// Longer than a leader may take to give way.
+const FIREWALL_MS: Range<u64> = 6_000..6_500;
+
 const DAY: i64 = 86_400;
 
 /// Not in the table: a disk that acknowledges syncs it does not do, and a power cut. Acknowledged writes are lost, and
@@ -197,6 +200,12 @@ pub const SCENARIOS: &[Scenario] = &[
         &[phase(&[Fault::Cut(Partition::Mask)], 700..1_200), phase(&[Fault::Cut(Partition::Mask)], 700..1_200), phase(&[Fault::Cut(Partition::Mask)], 700..1_200)], &[G17]),
     on("cut-leader-rollout", "Controllers of an isolated leader change nothing.", Rollout,
         &[phase(&[Fault::Cut(Partition::Around(Target::Leader))], 1_500..2_500)], &[G7, G17]),
+    on("address-changed", "A leader that the others can no longer dial gives way.", Objects,
+        &[phase(&[Fault::Firewall(Blocked::Address)], FIREWALL_MS)], &[G17]),
+    on("firewall-inbound", "So does one that they can read through, but cannot send their writes to.", Objects,
+        &[phase(&[Fault::Firewall(Blocked::Inbound)], FIREWALL_MS)], &[G17]),
+    on("firewall-outbound", "So does one that can send heartbeats, but not its log.", Objects,
+        &[phase(&[Fault::Firewall(Blocked::Outbound)], FIREWALL_MS)], &[G17]),
     on("outage-of-one", "A leader that stays cut off says so, and the nodes that know only its address keep their Pods.", Objects,
         &[phase(&[Fault::Cut(Partition::Around(Target::Leader))], OUTAGE_MS)], &[G17]),
     on("outage-of-majority", "The last replica says that it cannot serve, and no Pod is evicted when the others are back.", Objects,
@@ -275,6 +284,10 @@ pub const SCENARIOS: &[Scenario] = &[
         &[phase(&[Fault::Members(MembershipChange::Replace)], 300..600)], &[G11]),
     on("members-grow", "A replica joins and is removed again.", Objects,
         &[phase(&[Fault::Members(MembershipChange::GrowAndShrink)], 300..600)], &[G11]),
+    on("members-join-full", "A replica with a full disk gets no vote, and stops no write.", Objects,
+        &[phase(&[Fault::Members(MembershipChange::JoinFull)], 2_500..3_000)], &[G11]),
+    on("members-join-slow", "Neither does one with a slow disk.", Objects,
+        &[phase(&[Fault::Members(MembershipChange::JoinSlow)], 2_500..3_000)], &[G11]),
     on("members-demoted", "A replica loses its vote and gets it back.", Objects,
         &[phase(&[Fault::Members(MembershipChange::DemoteAndPromote)], 500..1_000)], &[G11]),
     on("members-abandoned", "The leader is killed in the middle of a membership change, which is completed afterwards.", Objects,

@@ -241,9 +241,8 @@ impl Cluster {
         self.restart(id)
     }
 
-    /// Lets a new replica join with a token. It is a voter when this returns. If it replaces a removed replica, that
-    /// one's clients are redirected to it.
-    pub async fn join(&mut self, through: u16, replaces: Option<u16>, limit: Duration) -> Result<u16> {
+    /// Gives a new replica a token to join with, and does not start it yet.
+    pub async fn prepare_join(&mut self, through: u16, replaces: Option<u16>) -> Result<u16> {
         let id = self.next_id()?;
         let wanted = json!({ "ttl_secs": 600, "max_uses": 1 });
         let token = self.admin(through)?.post("/api/admin/replica-tokens", &wanted).await?.expect(201)?;
@@ -256,6 +255,13 @@ impl Cluster {
             format!("--token-file={}", self.save_token(&format!("replica-{id}.token"), &token["token"])?),
         ]);
         self.add_replica(id, flags).await?;
+        Ok(id)
+    }
+
+    /// Lets a new replica join. It is a voter when this returns. If it replaces a removed replica, that one's clients are
+    /// redirected to it.
+    pub async fn join(&mut self, through: u16, replaces: Option<u16>, limit: Duration) -> Result<u16> {
+        let id = self.prepare_join(through, replaces).await?;
         self.restart(id)?;
         within(limit, &format!("replica {id} is a voter"), || async {
             let status = self.status(through).await?;

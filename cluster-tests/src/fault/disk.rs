@@ -52,7 +52,7 @@ impl Display for DiskFault {
 #[derive(Debug)]
 pub struct Disk {
     fault: DiskFault,
-    ids: Vec<u16>,
+    pub(super) ids: Vec<u16>,
     before: Vec<Counts>,
     term: Option<u64>,
     since: Instant,

@@ -19,6 +19,10 @@ pub enum MembershipChange {
     Replace,
     /// A new replica joins, and is removed again.
     GrowAndShrink,
+    /// A replica whose disk is full joins, and becomes a voter only when it has room. Then it is removed.
+    JoinFull,
+    /// The same with a slow disk.
+    JoinSlow,
     /// A follower loses its vote, and gets it back.
     DemoteAndPromote,
     /// The leader is killed while a follower loses its vote. The change is completed afterwards, as an operator would
@@ -32,6 +36,8 @@ impl Display for MembershipChange {
         f.write_str(match self {
             Self::Replace => "a replica is replaced",
             Self::GrowAndShrink => "a replica joins and is removed",
+            Self::JoinFull => "a replica with a full disk joins",
+            Self::JoinSlow => "a replica with a slow disk joins",
             Self::DemoteAndPromote => "a replica loses its vote and gets it back",
             Self::Abandon => "the leader is killed in the middle of a membership change",
             Self::Transfer => "leadership is handed over",
@@ -41,6 +47,9 @@ impl Display for MembershipChange {
 
 /// Do not wait longer for a change whose leader is killed. The remaining voters may be too few until it is back.
 const ANSWER: Duration = Duration::from_secs(2);
+
+/// The syncs of a slow joiner take this much longer.
+const SLOW_SYNC: Duration = Duration::from_millis(400);
 
 /// The leader is killed within this time after the start of a change.
 const ABANDONED_WITHIN_US: u64 = 30_000;
@@ -76,6 +85,11 @@ impl Members {
                 members.took.push(format!("replica {joined} joined"));
                 members.joined = Some(joined);
             }
+            MembershipChange::JoinFull | MembershipChange::JoinSlow => {
+                let (joined, refusal) = join_unfit(cluster, leads, change).await?;
+                members.took.push(refusal);
+                members.joined = Some(joined);
+            }
             MembershipChange::DemoteAndPromote => {
                 demote(cluster, follower).await?;
                 members.took.push(format!("replica {follower} lost its vote"));
@@ -100,12 +114,22 @@ impl Members {
         Ok(members)
     }
 
+    /// The voters that must serve meanwhile.
+    pub(super) fn unaffected(&self, cluster: &Cluster) -> Vec<u16> {
+        let is_spared = |id: &u16| ![self.joined, self.demoted].contains(&Some(*id));
+        if self.killed.is_some() { Vec::new() } else { cluster.running().into_iter().filter(is_spared).collect() }
+    }
+
     pub(super) async fn end(self, cluster: &mut Cluster) -> Result<Proof> {
         let mut proof = Proof { took: self.took, missing: self.missing, ..Proof::default() };
         if let Some(killed) = self.killed {
             cluster.restart(killed)?;
         }
         if let Some(joined) = self.joined {
+            if self.change != MembershipChange::GrowAndShrink {
+                cluster.shim(joined)?.heal()?;
+                promote(cluster, joined).await?;
+            }
             remove(cluster, joined).await?;
             cluster.forget(joined)?;
             proof.took.push(format!("replica {joined} was removed"));
@@ -163,6 +187,32 @@ async fn replace(cluster: &mut Cluster, dead: u16) -> Result<String> {
 async fn join(cluster: &mut Cluster, through: u16, replaces: Option<u16>) -> Result<u16> {
     let obligation = Obligation::of(cluster, TIMEOUT, Promise::G11, "a replica that joins becomes a voter")?;
     obligation.finish(cluster.join(through, replaces, Obligation::longest(TIMEOUT))).await
+}
+
+/// Lets a replica with a bad disk join, and returns it with the leader's refusal to promote it.
+async fn join_unfit(cluster: &mut Cluster, through: u16, change: MembershipChange) -> Result<(u16, String)> {
+    let id = cluster.prepare_join(through, None).await?;
+    let shim = cluster.shim(id)?;
+    if change == MembershipChange::JoinFull {
+        shim.use_up_reserve()?;
+    } else {
+        shim.slow_syncs(SLOW_SYNC)?;
+    }
+    cluster.restart(id)?;
+    let refusal = format!("replica {id} cannot become a voter");
+    // A replica needs dozens of syncs to start.
+    let obligation = Obligation::of(cluster, TIMEOUT * 3, Promise::G11, "a replica with a bad disk gets no vote")?;
+    let refused = obligation.until(|| async {
+        ensure!(cluster.log(cluster.presumed_leader().await?)?.contains(&refusal), "the leader has not refused it");
+        Ok(())
+    });
+    refused.await.map(|()| (id, refusal))
+}
+
+/// Asks the leader to hand over to a replica that may be unable to lead, so any answer will do, or none.
+pub(super) async fn offer_leadership(cluster: &Cluster, to: u16) -> Result<()> {
+    let asked = ask(cluster, leader(cluster).await?, Method::POST, "/api/admin/leader", json!({ "to": to }));
+    tokio::time::timeout(ANSWER / 4, asked).await.map_or(Ok(()), |answer| answer.map(drop))
 }
 
 /// Transfers leadership to another replica. It is repeated if the asked replica has just lost it.

@@ -11,13 +11,11 @@ use crate::cluster::Cluster;
 use crate::oracle::Promise;
 use crate::starvation::{Canary, Withheld};
 
-/// The longest time until a write that began under the fault is acknowledged.
-const RESUMES: Duration = Duration::from_secs(2);
-
 /// Clients that write while a fault lasts.
 #[derive(Debug)]
 pub struct Service {
-    promise: Promise,
+    /// With the longest time until a write that began under the fault is acknowledged.
+    promise: (Promise, Duration),
     unaffected: Vec<u16>,
     since: Instant,
     canary: Canary,
@@ -26,7 +24,7 @@ pub struct Service {
 
 impl Service {
     /// Starts to write through these replicas, right after the fault has begun.
-    pub fn begin(cluster: &Cluster, unaffected: &[u16], promise: Promise) -> Result<Self> {
+    pub fn begin(cluster: &Cluster, unaffected: &[u16], promise: (Promise, Duration)) -> Result<Self> {
         let canary = Canary::start(cluster.directory(), &cluster.pids())?;
         let (since, probe) = (Instant::now(), Probe::start(cluster, unaffected)?);
         Ok(Self { promise, unaffected: unaffected.to_vec(), since, canary, probe })
@@ -38,7 +36,7 @@ impl Service {
         let (lasted, withheld) = (since.elapsed(), canary.withheld(&cluster.pids()));
         let seen = probe.stop();
         let proof = resumed(&seen, promise, since, lasted, withheld);
-        let proof = seen.judged(proof, promise, "a majority serves under the fault", withheld, lasted);
+        let proof = seen.judged(proof, promise.0, "a majority serves under the fault", withheld, lasted);
         match super::probe::clear(cluster, &unaffected)
             .await
             .context("what was written to see whether a majority serves")
@@ -50,14 +48,20 @@ impl Service {
 }
 
 /// The first write under the fault must be acknowledged in time, unless the fault was shorter.
-fn resumed(seen: &Seen, promise: Promise, since: Instant, lasted: Duration, withheld: Withheld) -> Proof {
+fn resumed(
+    seen: &Seen,
+    (promise, limit): (Promise, Duration),
+    since: Instant,
+    lasted: Duration,
+    withheld: Withheld,
+) -> Proof {
     let first = seen.took.iter().map(|(began, took)| *began + *took).min();
     let gap = first.map_or(lasted, |first| first.saturating_duration_since(since));
     let proof = match first {
         Some(_) => Proof::took(format!("the majority took a write after {} ms", gap.as_millis())),
         None => Proof::default(),
     };
-    if withheld.share(gap, lasted) <= RESUMES {
+    if withheld.share(gap, lasted) <= limit {
         return proof;
     }
     let explanation = match first {
@@ -77,7 +81,8 @@ mod tests {
     fn a_majority_must_serve_soon() {
         let (since, seconds) = (Instant::now(), Duration::from_secs);
         let after = |took| Seen { took: vec![(since, seconds(took)), (since, seconds(9))], ..Seen::default() };
-        let judged = |seen: &Seen, lasted, withheld| resumed(seen, Promise::G17, since, seconds(lasted), withheld);
+        let judged =
+            |seen: &Seen, lasted, withheld| resumed(seen, (Promise::G17, seconds(2)), since, seconds(lasted), withheld);
         let idle = Withheld::default();
         assert!(judged(&after(1), 10, idle).broken.is_empty());
         assert_eq!(judged(&after(1), 10, idle).took, ["the majority took a write after 1000 ms"]);

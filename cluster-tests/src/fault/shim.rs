@@ -116,6 +116,7 @@ impl Shim {
         self.set(Word::SyncErrorIn, 0)?;
         self.set(Word::SyncsLie, 0)?;
         self.set(Word::SpaceLeft, UNLIMITED)?;
+        self.set(Word::LooksFull, 0)?;
         self.set_clock(None)
     }
 
@@ -135,6 +136,11 @@ impl Shim {
 
     pub fn leave_space(&self, bytes: u64) -> Result<()> {
         self.set(Word::SpaceLeft, bytes)
+    }
+
+    /// Makes the replica measure no free space. Its writes still succeed, as they do within the reserve.
+    pub fn use_up_reserve(&self) -> Result<()> {
+        self.set(Word::LooksFull, 1)
     }
 
     /// Sets or removes a fault of the clocks. A monotonic clock never goes back and keeps its offset.

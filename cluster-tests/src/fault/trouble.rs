@@ -75,6 +75,8 @@ pub struct Links {
     trouble: LinkFault,
     links: Vec<(Arc<Link>, Passed)>,
     repeated: Option<JoinHandle<()>>,
+    /// The replicas whose links to each other have no fault, if they are a majority.
+    pub(super) unaffected: Vec<u16>,
 }
 
 impl Links {
@@ -104,7 +106,8 @@ impl Links {
                 Some(tokio::spawn(repeat(links, trouble, Rng::new(rng.draw()))))
             }
         };
-        Ok(Self { trouble, links, repeated })
+        let unaffected = super::without(cluster, if over == LinkSet::Clients { &[] } else { &chosen });
+        Ok(Self { trouble, links, repeated, unaffected })
     }
 
     pub(super) fn end(self) -> Proof {

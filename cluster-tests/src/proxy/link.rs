@@ -15,6 +15,8 @@ pub struct Shape {
     /// Unlimited if `None`.
     pub bytes_per_second: Option<u64>,
     pub flow: Flow,
+    /// No connection can be opened in this direction. Open ones go on, and so do those of the other end.
+    pub blocks_dials: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -88,6 +90,10 @@ impl Link {
         self.shape.send_modify(|shape| shape.flow = Flow::Stalled);
     }
 
+    pub fn block_dials(&self) {
+        self.shape.send_modify(|shape| shape.blocks_dials = true);
+    }
+
     /// Removes the constant faults.
     pub fn heal(&self) {
         self.corrupt_in.store(-1, Ordering::SeqCst);
@@ -136,14 +142,15 @@ impl Link {
         self.orders.subscribe()
     }
 
-    /// Returns when the link is not stalled.
-    pub(super) async fn wait_open(&self) {
+    /// Returns when the link passes the opening of a connection, or the answer to that.
+    pub(super) async fn wait_open(&self, is_dial: bool) {
         let mut shapes = self.shapes();
-        if shapes.borrow().flow == Flow::Stalled {
+        let is_open = |shape: &Shape| shape.flow == Flow::Open && !(is_dial && shape.blocks_dials);
+        if !is_open(&shapes.borrow()) {
             self.dials_held.fetch_add(1, Ordering::SeqCst);
         }
         // The sender lives as long as this link.
-        let _open = shapes.wait_for(|shape| shape.flow == Flow::Open).await;
+        let _open = shapes.wait_for(is_open).await;
     }
 
     pub(super) fn note_held(&self, bytes: usize) {

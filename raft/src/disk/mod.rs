@@ -20,6 +20,7 @@ pub(crate) use watch::DiskWatch;
 
 use crate::election::LEASE_MAX;
 use crate::latency::Latency;
+use crate::reach::Reach;
 use crate::space::{Room, Space};
 use crate::transport::Peers;
 use crate::types::{Metrics, TypeConfig, Vote};
@@ -75,12 +76,15 @@ impl Disk {
         self.is_slow.load(Ordering::Relaxed)
     }
 
-    /// Whether other replicas should start an election first: their disks are faster, or have more room.
+    /// Whether other replicas should start an election first: their disks are faster or have more room, or they reach
+    /// a majority and this one does not.
     pub(crate) fn campaigns_last(&self, metrics: &Metrics, peers: &Peers) -> bool {
         let own = self.space.room();
         let has_more_room = |id| peers.room(id).is_some_and(|room| room < own);
         let mut others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
-        self.is_slow() || own > Room::Enough && others.any(has_more_room)
+        self.is_slow()
+            || own > Room::Enough && others.any(has_more_room)
+            || Reach::of(metrics, peers).successor().is_some()
     }
 
     /// A vote is handed to the log. Until it is durable, nothing may rely on it or on the previous one.

@@ -76,7 +76,7 @@ pub(super) struct Voter {
     pub(super) is_slow: bool,
     /// How much room its disk has, by its recent report.
     pub(super) room: Option<Room>,
-    /// Whether it answers the leader.
+    /// Whether it answers the leader, and reaches a majority itself.
     pub(super) answers: bool,
     /// Entries of the leader's log that it has not stored yet.
     pub(super) lag_entries: u64,

@@ -97,8 +97,8 @@ impl DiskWatch {
                     id,
                     sync: report.as_ref().and_then(|report| report.sync),
                     is_slow: report.as_ref().is_some_and(|report| report.disk_is_slow),
-                    room: report.and_then(|report| report.room),
-                    answers: alive(metrics, &self.peers, id),
+                    room: report.as_ref().and_then(|report| report.room),
+                    answers: alive(metrics, &self.peers, id) && report.is_none_or(|it| it.linked_voters != Some(0)),
                     lag_entries: matched_index(metrics, id).map_or(u64::MAX, |matched| last.saturating_sub(matched)),
                 }
             })

@@ -352,7 +352,7 @@ impl Replica {
     }
 
     /// By their kind.
-    fn alarms(&self, members: &[Member], leadership: Leadership) -> [(&'static str, Vec<String>); 7] {
+    fn alarms(&self, members: &[Member], leadership: Leadership) -> [(&'static str, Vec<String>); 8] {
         let inner = &self.inner;
         let is_unreached =
             |member: &&Member| leadership.held().is_some() && !member.voter && member.last_heard_ms.is_none();
@@ -374,8 +374,12 @@ impl Replica {
             ("removed", Vec::from_iter(inner.removal.is_confirmed().then(|| removal::ALARM.to_owned()))),
             ("epoch", inner.peers.other_epochs.alarms(inner.options.id.0, inner.options.epoch)),
             ("unreached", unreached.collect()),
+            ("link", inner.peers.broken_links.alarms()),
             ("clock", wall::alarms(&clocks, inner.clock.wall_is_behind())),
-            ("disk_full", members.iter().filter_map(|member| member.disk_room?.alarm(member.id)).collect()),
+            (
+                "disk_full",
+                members.iter().filter_map(|member| member.disk_room?.alarm(member.id, member.voter)).collect(),
+            ),
             ("disk_slow", slow.collect()),
         ]
     }
@@ -407,6 +411,8 @@ impl Replica {
             room: Some(inner.disk.space.room()),
             spare_bytes: None,
             feature_level: inner.options.feature_level,
+            undialable: Vec::new(),
+            linked_voters: None,
             at: TypeConfig::now(),
         };
         let report = |id| if id == inner.options.id.0 { Some(own()) } else { inner.peers.report(id) };
@@ -448,6 +454,8 @@ impl Replica {
             membership_changing: metrics.membership_config.get_joint_config().len() > 1,
             failures_tolerated: if leader.is_some() { failures_tolerated } else { 0 },
             silent_voters: status::silent_voters(&metrics, &inner.peers).into_iter().map(ReplicaId).collect(),
+            has_broken_link: !inner.peers.broken_links.alarms().is_empty(),
+            refuses_writes: inner.disk.space.is_short(),
             load: Load {
                 proposals_waiting: inner.proposer.waiting(),
                 event_ring_bytes: inner.hub.bytes(),

@@ -260,6 +260,7 @@ fn serve_peers(inner: &Inner, listening: Listening) {
         alarms: Arc::clone(&inner.alarms),
         raft: inner.raft.clone(),
         removal: Arc::clone(&inner.removal),
+        membership: Arc::clone(&inner.membership),
     };
     TypeConfig::spawn(pinger.run());
     let (id, cluster, epoch) = (inner.options.id, inner.options.cluster.clone(), inner.options.epoch);

@@ -15,13 +15,14 @@ use tonic::{Request, Status};
 
 use super::PeerError;
 use super::control::{Client, Dial};
+use super::dials::Dials;
 use super::wire::{self, Channel, Tls};
 use crate::election::Promise;
 use crate::host::{Handle, wall_ms};
 use crate::peer::control_frame::Body;
 use crate::peer::data_client::DataClient;
 use crate::peer::snapshot_transfer_client::SnapshotTransferClient;
-use crate::peer::{Hello, PingReply};
+use crate::peer::{ForwardRequest, Hello, PingReply};
 use crate::space::Room;
 use crate::types::TypeConfig;
 
@@ -29,6 +30,9 @@ type Instant = openraft::alias::InstantOf<TypeConfig>;
 
 /// Maximum size of a peer message: a raft entry and its framing. tonic's own default is 4 MiB, on both sides.
 pub(crate) const PEER_MESSAGE_BYTES_MAX: usize = 20 << 20;
+
+/// Time limit for opening a data connection before it is needed.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const CLUSTER: &str = "quilt-cluster";
 const EPOCH: &str = "quilt-epoch";
@@ -86,6 +90,8 @@ pub(crate) struct Connection {
     control: Client,
     data: Channel,
     snapshots: Channel,
+    control_dials: Dials,
+    data_dials: Dials,
     /// When its last message arrived, on a connection of either side.
     last_received: Mutex<Option<Instant>>,
     /// Its last report.
@@ -119,6 +125,10 @@ pub(crate) struct PeerReport {
     pub(crate) spare_bytes: Option<u64>,
     /// The highest feature level it supports.
     pub(crate) feature_level: u32,
+    /// The members to which it cannot open a connection.
+    pub(crate) undialable: Vec<u64>,
+    /// See [`crate::reach::Reach::linked_voters`]; `None` from an earlier release.
+    pub(crate) linked_voters: Option<u32>,
     /// When the report arrived.
     pub(crate) at: Instant,
 }
@@ -135,9 +145,11 @@ impl Connection {
     ) -> Result<Self, String> {
         let id = hello.to;
         let introduce = Introduce::new(&hello)?;
-        let data = wire::data(id, &address, Arc::clone(tls))?;
+        let (control_dials, data_dials) = (Dials::default(), Dials::default());
+        let data = wire::data(id, &address, Arc::clone(tls), data_dials.clone())?;
         let snapshots = wire::snapshots(id, &address, Arc::clone(tls), apart)?;
-        let dial = Dial { address: address.clone(), hello, tls: Arc::clone(tls), resets: resets.clone() };
+        let (tls, dials) = (Arc::clone(tls), control_dials.clone());
+        let dial = Dial { address: address.clone(), hello, tls, dials, resets: resets.clone() };
         let (last_received, report, acknowledged) = (Mutex::default(), Mutex::default(), Mutex::default());
         let promise = Mutex::default();
         let lost_log_in = AtomicU64::new(0);
@@ -147,6 +159,8 @@ impl Connection {
             control: Client::new(dial),
             data,
             snapshots,
+            control_dials,
+            data_dials,
             last_received,
             report,
             promise,
@@ -196,6 +210,8 @@ impl Connection {
             room: Room::from_code(reply.disk_room),
             spare_bytes: reply.disk_spare_bytes,
             feature_level: reply.feature_level,
+            undialable: reply.undialable.clone(),
+            linked_voters: reply.linked_voters,
             at: TypeConfig::now(),
         });
     }
@@ -251,6 +267,27 @@ impl Connection {
 
     pub(crate) fn is_connected(&self) -> bool {
         self.control.is_connected()
+    }
+
+    /// Whether the control connection or the data connection cannot be opened.
+    pub(crate) fn is_undialable(&self) -> bool {
+        self.control_dials.has_failed() || self.data_dials.has_failed()
+    }
+
+    /// Whether the last attempt to open the data connection has not succeeded.
+    pub(super) fn lacks_data_connection(&self) -> bool {
+        self.data_dials.is_pending()
+    }
+
+    /// Opens the data connection in the background, with a batch that is empty, if the peer runs.
+    pub(super) fn open_data(&self) {
+        if self.is_connected() {
+            let (id, mut client) = (self.id, self.data());
+            TypeConfig::spawn(async move {
+                // If this fails, the first use opens the connection.
+                let _ = super::answer(id, OPEN_TIMEOUT, client.forward(ForwardRequest::default())).await;
+            });
+        }
     }
 
     pub(super) fn is_refused(&self) -> bool {

@@ -7,6 +7,7 @@ mod connection;
 mod control;
 mod convert;
 mod credit;
+mod dials;
 mod epochs;
 #[cfg(simulated)]
 mod modelled;
@@ -57,6 +58,7 @@ use crate::peer::control_frame::Body;
 use crate::peer::{
     AskRequest, ForwardReply, ForwardRequest, Hello, ReadIndexReply, ReadIndexRequest, ask_reply, read_index_reply,
 };
+use crate::reach::BrokenLinks;
 use crate::space::Room;
 use crate::types::TypeConfig;
 use crate::wall::WallClock;
@@ -65,8 +67,6 @@ pub(crate) use connection::PeerReport;
 
 /// How long a peer's report about its clock or its disk counts.
 const FRESH: Duration = Duration::from_secs(3);
-/// Time limit for opening a data connection before it is needed.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a replica needs to talk to its peers.
 #[derive(Debug)]
@@ -122,6 +122,7 @@ pub(crate) struct Peers {
     /// The peer of each control connection that is being served here.
     served: Mutex<Vec<u64>>,
     pub(crate) other_epochs: epochs::OtherEpochs,
+    pub(crate) broken_links: BrokenLinks,
 }
 
 impl Peers {
@@ -151,9 +152,15 @@ impl Peers {
         Some(connection)
     }
 
+    /// Asks a member for a current report.
+    pub(crate) async fn ask_report(&self, id: u64) -> Option<PeerReport> {
+        ping::ping(&*self.get(id).ok()?).await?;
+        self.report(id)
+    }
+
     /// Asks a member for the highest feature level that it supports.
     pub(crate) async fn feature_level(&self, id: u64) -> Option<u32> {
-        Some(ping::ping(&*self.get(id).ok()?).await?.feature_level)
+        Some(self.ask_report(id).await?.feature_level)
     }
 
     /// The same for a replica that is not a member yet. Must be called on the replica's own runtime.
@@ -206,16 +213,20 @@ impl Peers {
         self.get(id).is_ok_and(|connection| connection.is_refused()) && !self.served.lock().contains(&id)
     }
 
-    /// Opens the data connections to all connected peers, with a batch that is empty. Followers have none to each other,
-    /// and the handshakes can take place while votes are written. Must be called on the replica's own runtime.
+    /// Opens the data connections to all connected peers. Followers have none to each other, and the handshakes can take
+    /// place while votes are written. Must be called on the replica's own runtime.
     pub(crate) fn open_data_connections(&self) {
-        for connection in self.all().into_iter().filter(|connection| connection.is_connected()) {
-            TypeConfig::spawn(async move {
-                let mut client = connection.data();
-                // If this fails, the first use opens the connection.
-                let _ = answer(connection.id, OPEN_TIMEOUT, client.forward(ForwardRequest::default())).await;
-            });
-        }
+        self.all().iter().for_each(|connection| connection.open_data());
+    }
+
+    /// The members to which this replica cannot open a connection.
+    pub(crate) fn undialable(&self) -> Vec<u64> {
+        self.connections.read().values().filter(|peer| peer.is_undialable()).map(|peer| peer.id).collect()
+    }
+
+    /// Whether a control connection between this replica and the peer is open, whoever has opened it.
+    pub(crate) fn is_running(&self, id: u64) -> bool {
+        self.is_connected(id) || self.served.lock().contains(&id)
     }
 
     /// The peer's last report.

@@ -1,5 +1,5 @@
-//! [`Pinger`]: tells idle peers that this replica is alive, collects their reports, and compares state hashes with
-//! them.
+//! [`Pinger`]: tells idle peers that this replica is alive, collects their reports, compares state hashes with
+//! them, and gives up a leadership that they cannot use.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +14,10 @@ use super::Peers;
 use super::connection::Connection;
 use crate::applied::Applied;
 use crate::hash_consensus::{Diverged, HashConsensus};
+use crate::membership::Membership;
 use crate::peer::control_frame::Body;
 use crate::peer::{PingReply, PingRequest};
+use crate::reach::{ROUNDS_BROKEN, Reach};
 use crate::removal::Removal;
 use crate::snapshot::SnapshotHome;
 use crate::state_machine::Raft;
@@ -34,15 +36,18 @@ pub(crate) struct Pinger {
     pub(crate) alarms: Arc<Mutex<Vec<String>>>,
     pub(crate) raft: Raft,
     pub(crate) removal: Arc<Removal>,
+    pub(crate) membership: Arc<Membership>,
 }
 
 impl Pinger {
     /// Pings all peers until the replica stops.
     pub(crate) async fn run(self) {
         let hashes = HashConsensus::default();
-        let mut known = BTreeSet::new();
+        let (mut known, mut rounds_behind) = (BTreeSet::new(), 0);
         loop {
             let peers = self.peers.all();
+            // Only another attempt shows that a failure is over.
+            peers.iter().filter(|peer| peer.lacks_data_connection()).for_each(|peer| peer.open_data());
             let replies = join_all(peers.iter().map(|connection| ping(connection))).await;
             for (peer, reply) in peers.iter().zip(&replies) {
                 match reply {
@@ -54,6 +59,7 @@ impl Pinger {
             let own = self.raft.metrics().borrow_watched().membership_config.log_id().as_ref().map_or(0, |id| id.index);
             self.removal.record_round(own, &replies.into_iter().flatten().collect::<Vec<_>>());
             self.compare(&hashes, peers.len() + 1, &mut known);
+            self.check_reach(&mut rounds_behind).await;
             TypeConfig::sleep(INTERVAL).await;
         }
     }
@@ -78,6 +84,17 @@ pub(super) async fn ping(connection: &Connection) -> Option<PingReply> {
 }
 
 impl Pinger {
+    /// `rounds_behind` counts the rounds in a row in which another voter has reached more.
+    async fn check_reach(&self, rounds_behind: &mut u32) {
+        let reach = Reach::of(&self.raft.metrics().borrow_watched(), &self.peers);
+        self.peers.broken_links.record_round(&reach);
+        let better = reach.better_leader();
+        *rounds_behind = if better.is_some() { ROUNDS_BROKEN.min(*rounds_behind + 1) } else { 0 };
+        if let Some(to) = reach.successor().or(better.filter(|_| *rounds_behind == ROUNDS_BROKEN)) {
+            self.membership.give_way(to).await;
+        }
+    }
+
     fn record(&self, hashes: &HashConsensus, peer: u64, reply: &PingReply) {
         let milestone = (reply.milestone_hash_high, reply.milestone_hash_low);
         hashes.report(peer, reply.milestone_index, milestone);

@@ -87,6 +87,31 @@ async fn wait_for_refusals(replica: &Replica, are_refused: bool) {
     }
 }
 
+/// A learner whose disk is full gets no vote, so the others go on creating objects.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_with_a_full_disk_gets_no_vote() {
+    let cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let full = cluster.ids().into_iter().find(|id| *id != leader).expect("a follower");
+    let admin = cluster.get(leader).admin();
+    cluster.fill_disk(full, true);
+    cluster.until(leader, |status| status.refuses_writes).await;
+    let urgent = Txn { uses_reserve: true, ..create("roster") };
+    cluster.get(full).propose(urgent, DEADLINE).await.expect("changes of the members use the reserve");
+    admin.demote(ReplicaId(full)).await.expect("demoted");
+    let refused = admin.promote(ReplicaId(full), DEADLINE).await;
+    assert!(
+        matches!(&refused, Err(AdminError::Refused(why)) if why.contains("less room than the reserve")),
+        "{refused:?}"
+    );
+    wait_for_refusals(cluster.get(full), false).await;
+
+    cluster.fill_disk(full, false);
+    cluster.until(leader, |status| status.alarms.is_empty()).await;
+    admin.promote(ReplicaId(full), DEADLINE).await.expect("promoted");
+    cluster.stop().await;
+}
+
 /// All replicas raise an alarm for a follower whose disk is full. It does not become leader, whether chosen or named,
 /// unless the caller accepts that. When the leader dies, the follower with room takes over, and refuses what the full disk
 /// could not store.

@@ -13,6 +13,11 @@ pub(crate) fn outgoing() -> Option<IpAddr> {
     specified(socket.local_addr().ok()?.ip())
 }
 
+/// Whether no interface of this host has the address.
+pub(crate) fn is_foreign(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
+}
+
 /// The address, unless it is the wildcard `0.0.0.0` or `::`.
 pub(crate) fn specified(ip: IpAddr) -> Option<IpAddr> {
     (!ip.is_unspecified()).then_some(ip)

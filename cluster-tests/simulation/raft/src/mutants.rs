@@ -80,6 +80,15 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     // A replica starts on a state that neither its log nor a snapshot reaches.
     mutant("state ahead of its log without a snapshot", "rebuild.rs", "covered >= needed", "true"),
+    // Availability.
+    mutant("leader that nobody can dial stays", "transport/ping.rs", "self.membership.give_way(to).await", "drop(to)"),
+    mutant(
+        "failed dial of the data connection ignored",
+        "transport/connection.rs",
+        "self.data_dials.has_failed()",
+        "false",
+    ),
+    mutant("joiner with a full disk promoted", "membership.rs", "report.room > Some(Room::Enough)", "false"),
     // Apply.
     mutant(
         "clock in apply",

@@ -228,6 +228,11 @@ impl Host {
         self.state.starved_us.store(u64::try_from(most.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
+    #[must_use]
+    pub fn is_starved(&self) -> bool {
+        self.state.starved_us.load(Ordering::Relaxed) > 0
+    }
+
     /// How long a runnable task waits for a CPU.
     fn waits(&self) -> Duration {
         let most_us = self.state.starved_us.load(Ordering::Relaxed);

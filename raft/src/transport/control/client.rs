@@ -20,6 +20,7 @@ use super::frame::{self, Reader};
 use crate::host::watch;
 use crate::peer::control_frame::Body;
 use crate::peer::{ControlFrame, Hello};
+use crate::transport::dials::Dials;
 use crate::transport::wire::{self, PeerStream, Tls};
 use crate::types::TypeConfig;
 
@@ -55,6 +56,7 @@ pub(crate) struct Dial {
     pub(crate) address: String,
     pub(crate) hello: Hello,
     pub(crate) tls: Arc<Tls>,
+    pub(in crate::transport) dials: Dials,
     /// Receives the peer's id when it closes or resets an open connection.
     pub(crate) resets: mpsc::UnboundedSender<u64>,
 }
@@ -144,7 +146,7 @@ impl Drop for Client {
 async fn keep_connected(dial: Dial, session: watch::Sender<Option<Session>>, is_refused: Arc<AtomicBool>) {
     let mut pause = RETRY_MIN;
     loop {
-        let attempt = TypeConfig::timeout(CONNECT_TIMEOUT, connect(&dial)).await;
+        let attempt = TypeConfig::timeout(CONNECT_TIMEOUT, dial.dials.attempt(connect(&dial))).await;
         let refused = matches!(&attempt, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
         is_refused.store(refused, Ordering::Relaxed);
         if refused {

@@ -23,6 +23,7 @@ use crate::peer::{
     AppendReply, ControlFrame, PingReply, ReadIndexReply, RejoinReply, TransferReply, VoteReply, Welcome,
     read_index_reply, rejoin_reply,
 };
+use crate::reach::Reach;
 use crate::read::{Round, confirm};
 use crate::removal;
 use crate::transport::Service;
@@ -200,6 +201,7 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
             let mark = service.applied.mark();
             let (membership_index, asker_is_member) =
                 removal::known(&raft.metrics().borrow_watched(), mark.index, peer);
+            let reach = Reach::of(&raft.metrics().borrow_watched(), &service.peers);
             let (milestone_index, milestone_hash) = service.applied.milestones().last().copied().unwrap_or_default();
             Body::PingReply(PingReply {
                 term: mark.term,
@@ -219,6 +221,8 @@ async fn handle(service: &Service, peer: u64, body: Body) -> Result<Body, String
                 membership_index,
                 asker_is_member,
                 feature_level: service.feature_level,
+                undialable: service.peers.undialable(),
+                linked_voters: Some(reach.linked_voters()),
             })
         }
         _ => return Err("not a request".into()),

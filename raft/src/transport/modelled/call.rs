@@ -15,6 +15,7 @@ use tonic::Status;
 
 use super::conn::{self, End, Item, Reader, Writer};
 use super::{PeerId, Tls};
+use crate::transport::dials::Dials;
 use crate::types::TypeConfig;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,11 +28,12 @@ pub(super) type Response = http::Response<tonic::body::Body>;
 pub(crate) struct Channel {
     address: String,
     tls: Arc<Tls>,
+    dials: Dials,
 }
 
 impl Channel {
-    pub(super) const fn new(address: String, tls: Arc<Tls>) -> Self {
-        Self { address, tls }
+    pub(super) const fn new(address: String, tls: Arc<Tls>, dials: Dials) -> Self {
+        Self { address, tls, dials }
     }
 }
 
@@ -55,9 +57,10 @@ impl tower::Service<http::Request<tonic::body::Body>> for Channel {
     }
 
     fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
-        let Self { address, tls } = self.clone();
+        let Self { address, tls, dials } = self.clone();
         Box::pin(async move {
-            let connected = TypeConfig::timeout(CONNECT_TIMEOUT, tls.net.reach(&tls.host, &address)).await;
+            let connected =
+                TypeConfig::timeout(CONNECT_TIMEOUT, dials.attempt(tls.net.reach(&tls.host, &address))).await;
             let there = connected.map_err(|_| Status::unavailable("connecting timed out"))?;
             let there = there.map_err(|error| Status::unavailable(error.to_string()))?;
             let (ours, theirs) = conn::connect(&tls.net, &tls.host, &there.host);

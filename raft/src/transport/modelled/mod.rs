@@ -25,6 +25,7 @@ use crate::host::modelled::Host;
 use crate::peer::data_server::DataServer;
 use crate::peer::snapshot_transfer_server::SnapshotTransferServer;
 use crate::transport::connection::PEER_MESSAGE_BYTES_MAX;
+use crate::transport::dials::Dials;
 use crate::transport::{Service, control as served};
 use net::Accepts;
 
@@ -80,12 +81,12 @@ pub(super) async fn control(tls: &Tls, address: &str, id: u64) -> io::Result<Pee
 }
 
 #[allow(clippy::unnecessary_wraps)]
-pub(super) fn data(_id: u64, address: &str, tls: Arc<Tls>) -> Result<Channel, String> {
-    Ok(Channel::new(address.to_owned(), tls))
+pub(super) fn data(_id: u64, address: &str, tls: Arc<Tls>, dials: Dials) -> Result<Channel, String> {
+    Ok(Channel::new(address.to_owned(), tls, dials))
 }
 
 pub(super) fn snapshots(id: u64, address: &str, tls: Arc<Tls>, _on: &Handle) -> Result<Channel, String> {
-    data(id, address, tls)
+    data(id, address, tls, Dials::default())
 }
 
 struct Serving(Arc<Service>);

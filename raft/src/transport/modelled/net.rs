@@ -22,7 +22,7 @@ const CONNECT_RETRY: Duration = Duration::from_millis(200);
 const RETRANSMIT_US: (u64, u64) = (200_000, 400_000);
 
 /// Delays and faults of messages on links that are not cut.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Weather {
     /// Minimum and maximum one-way delay, in microseconds.
     pub delay_us: (u64, u64),
@@ -68,6 +68,8 @@ struct NetState {
     rng: Rng,
     weather: Weather,
     cuts: BTreeSet<(u64, u64)>,
+    /// The first host cannot open a connection to the second.
+    blocks: BTreeSet<(u64, u64)>,
     addresses: BTreeMap<String, Address>,
     conns: Vec<Weak<Conn>>,
 }
@@ -87,13 +89,19 @@ impl Net {
     /// A network on which every host can reach every other.
     #[must_use]
     pub fn new(rng: Rng, weather: Weather) -> Arc<Self> {
-        let state = NetState { rng, weather, cuts: BTreeSet::new(), addresses: BTreeMap::new(), conns: Vec::new() };
+        let (cuts, blocks) = Default::default();
+        let state = NetState { rng, weather, cuts, blocks, addresses: BTreeMap::new(), conns: Vec::new() };
         Arc::new(Self { state: Mutex::new(state) })
     }
 
     /// Changes delays and faults from now on.
     pub fn set_weather(&self, weather: Weather) {
         self.state.lock().weather = weather;
+    }
+
+    #[must_use]
+    pub fn weather(&self) -> Weather {
+        self.state.lock().weather
     }
 
     pub fn cut(&self, from: u64, to: u64) {
@@ -108,9 +116,26 @@ impl Net {
         }
     }
 
+    /// Lets no connection be opened from one host to another, as a firewall does. Open ones go on.
+    pub fn block(&self, from: u64, to: u64) {
+        self.state.lock().blocks.insert((from, to));
+    }
+
+    pub fn unblock(&self, from: u64, to: u64) {
+        self.state.lock().blocks.remove(&(from, to));
+    }
+
+    /// Whether a host can open a connection to another one that listens.
+    #[must_use]
+    pub fn can_dial(&self, from: u64, to: u64) -> bool {
+        let NetState { cuts, blocks, .. } = &*self.state.lock();
+        !(blocks.contains(&(from, to)) || cuts.contains(&(from, to)) || cuts.contains(&(to, from)))
+    }
+
     /// Repairs all links.
     pub fn heal_all(&self) {
         self.state.lock().cuts.clear();
+        self.state.lock().blocks.clear();
         self.update(Conn::resume);
     }
 
@@ -203,11 +228,11 @@ impl Net {
                 Some(Address::Silent) => None,
                 Some(Address::Refusing) | None => return Err(io::ErrorKind::ConnectionRefused.into()),
             };
-            if let Some(listening) = found {
-                let (here, other) = (from.id(), listening.host.id());
-                if !listening.host.is_paused() && !self.is_cut(here, other) && !self.is_cut(other, here) {
-                    return Ok(listening);
-                }
+            if let Some(listening) = found
+                && !listening.host.is_paused()
+                && self.can_dial(from.id(), listening.host.id())
+            {
+                return Ok(listening);
             }
             sleep(CONNECT_RETRY).await;
         }

@@ -15,6 +15,7 @@ use super::purpose::Purpose;
 use super::stream::PeerStream;
 use super::tls::{self, Tls};
 use crate::host::Handle;
+use crate::transport::dials::Dials;
 
 type Request = http::Request<tonic::body::Body>;
 
@@ -36,14 +37,14 @@ pub(in crate::transport) async fn control(tls: &Tls, address: &str, id: u64) -> 
 }
 
 /// Prepares a connection for the log. The current runtime opens it on first use and reopens it when it is lost.
-pub(in crate::transport) fn data(id: u64, address: &str, tls: Arc<Tls>) -> Result<Channel, String> {
-    channel(id, address, tls, Purpose::Data)
+pub(in crate::transport) fn data(id: u64, address: &str, tls: Arc<Tls>, dials: Dials) -> Result<Channel, String> {
+    channel(id, address, tls, Purpose::Data, dials)
 }
 
 /// Prepares a connection for snapshots, like [`data`] but on the runtime `on`.
 pub(in crate::transport) fn snapshots(id: u64, address: &str, tls: Arc<Tls>, on: &Handle) -> Result<Channel, String> {
     let _on = on.enter();
-    channel(id, address, tls, Purpose::Snapshots)
+    channel(id, address, tls, Purpose::Snapshots, Dials::default())
 }
 
 async fn connect(address: &str, purpose: Purpose) -> io::Result<TcpStream> {
@@ -53,7 +54,7 @@ async fn connect(address: &str, purpose: Purpose) -> io::Result<TcpStream> {
     Ok(socket)
 }
 
-fn channel(id: u64, address: &str, tls: Arc<Tls>, purpose: Purpose) -> Result<Channel, String> {
+fn channel(id: u64, address: &str, tls: Arc<Tls>, purpose: Purpose, dials: Dials) -> Result<Channel, String> {
     let bad = |error: &dyn std::fmt::Display| format!("address {address:?} of replica {id}: {error}");
     // The scheme only keeps tonic from adding its own TLS: the connector below adds ours.
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| bad(&error))?;
@@ -66,12 +67,13 @@ fn channel(id: u64, address: &str, tls: Arc<Tls>, purpose: Purpose) -> Result<Ch
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     let address = address.to_owned();
     let connector = tower::service_fn(move |_: http::Uri| {
-        let (address, tls) = (address.clone(), Arc::clone(&tls));
-        async move {
+        let (address, tls, dials) = (address.clone(), Arc::clone(&tls), dials.clone());
+        let dial = async move {
             let socket = connect(&address, purpose).await?;
             let stream = tls.data_connector().connect(tls::server_name(id), socket).await?;
             Ok::<_, io::Error>(TokioIo::new(PeerStream::new(stream, id)))
-        }
+        };
+        async move { dials.attempt(dial).await }
     });
     Ok(Channel::new(endpoint.connect_with_connector_lazy(connector), end_forward_early))
 }

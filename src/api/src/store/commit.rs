@@ -2,7 +2,6 @@
 //! when another write came first. A refusal is only returned after it was repeated on a linearizable view.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -130,12 +129,12 @@ pub async fn plan_and_commit<T, E: Refusal>(
     plan: impl FnMut(&View) -> Result<WritePlan<T>, E>,
     contended: impl FnOnce() -> E,
 ) -> Result<WriteOutcome<T>, E> {
-    plan_and_commit_as(&OnceLock::new(), replica, until, dry_run, plan, contended).await
+    plan_and_commit_with(|txn| txn, replica, until, dry_run, plan, contended).await
 }
 
-/// As [`plan_and_commit`]. The history names `author`, which `plan` may set.
-pub(crate) async fn plan_and_commit_as<T, E: Refusal>(
-    author: &OnceLock<String>,
+/// As [`plan_and_commit`]. `complete` sets the other fields of the transaction that was planned.
+pub(crate) async fn plan_and_commit_with<T, E: Refusal>(
+    complete: impl Fn(Txn) -> Txn,
     replica: &Replica,
     until: Instant,
     dry_run: DryRun,
@@ -154,7 +153,7 @@ pub(crate) async fn plan_and_commit_as<T, E: Refusal>(
                 }
             }
             Ok(WritePlan::Commit(change)) => {
-                let txn = Txn::new(change.compares, change.ops).by(author.get().cloned().unwrap_or_default());
+                let txn = complete(Txn::new(change.compares, change.ops));
                 match replica.propose(txn, left()).await {
                     Ok(Decision::Applied { first, last, .. }) => {
                         return Ok(WriteOutcome { answer: change.answer, first: Some(first), last: Some(last) });

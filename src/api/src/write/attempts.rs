@@ -12,7 +12,7 @@ use quilt_objects::convert::Unconverted;
 use quilt_objects::kind::Kind;
 use quilt_objects::names;
 use quilt_objects::timestamp::Timestamp;
-use quilt_proto::Key;
+use quilt_proto::{Key, Txn};
 use quilt_raft::{Replica, Stage, View};
 use ring::digest::{Context, SHA256};
 use tokio::time::Instant;
@@ -26,7 +26,7 @@ use crate::access::audit::Trail;
 use crate::access::limits::Working;
 use crate::http::problem::{Problem, Refusal};
 use crate::http::query::DryRun;
-use crate::store::commit::{WriteOutcome, WritePlan, plan_and_commit_as};
+use crate::store::commit::{WriteOutcome, WritePlan, plan_and_commit_with};
 
 /// Costs nothing until a plan uses it.
 pub struct Attempts {
@@ -202,7 +202,9 @@ impl Attempts {
     ) -> Result<WriteOutcome<T>, E> {
         let plan = Mutex::new(plan);
         let plan = |view: &View| plan.lock()(view);
-        self.run(|| plan_and_commit_as(&self.author, self.replica(), self.extend(until), dry_run, plan, &contended))
+        // The plan may set the author.
+        let by_author = |txn: Txn| txn.by(self.author.get().cloned().unwrap_or_default());
+        self.run(|| plan_and_commit_with(by_author, self.replica(), self.extend(until), dry_run, plan, &contended))
             .await
     }
 

@@ -26,6 +26,7 @@ use quilt_storage::{Home, HomeError};
 use tokio::runtime::Runtime;
 
 use self::peer_address::PeerAddress;
+pub(crate) use self::peer_address::describe_lost_address;
 use crate::connections::ConnectionLimits;
 use crate::console::listen::UiPort;
 use crate::identity::names;

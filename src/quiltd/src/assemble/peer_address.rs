@@ -4,9 +4,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use quilt_proto::ReplicaId;
 use quilt_raft::Replica;
 
-use crate::host::specified;
+use crate::host::{is_foreign, specified};
 use crate::identity::names::host_of;
 
 /// After this time without a leader, the comparison uses what the replica knows by itself.
@@ -18,6 +19,15 @@ pub(crate) struct PeerAddress {
     pub(crate) advertise: Option<String>,
     /// The known address was not chosen by an operator, but detected by a restore.
     pub(crate) is_provisional: bool,
+}
+
+/// The cause and the cure, if the IP address at which the others dial a replica is not one of this host.
+pub(crate) fn describe_lost_address(id: ReplicaId, known: &str) -> Option<String> {
+    let ip = host_of(known).parse().ok().filter(|ip| is_foreign(*ip))?;
+    Some(format!(
+        "this host no longer has {ip}, at which the others dial this replica: give it that address again, or run quiltd \
+         operator raft remove {id}, and let it join again with an empty directory"
+    ))
 }
 
 impl PeerAddress {
@@ -44,6 +54,11 @@ impl PeerAddress {
             "run quiltd operator raft remove {id}, and let this replica join again with an empty directory and the \
              right --peer-advertise"
         );
+        // Behind address translation no replica has the address that the others dial, but it becomes ready.
+        if let Some(lost) = describe_lost_address(id, known).filter(|_| !is_ready && self.advertise.is_none()) {
+            tracing::error!("{lost}");
+            return;
+        }
         let Some(given) = self.other_than(known) else {
             if members.is_empty() {
                 tracing::warn!(

@@ -152,11 +152,15 @@ fn summary(status: &Status) -> String {
     match (status.leader, status.role) {
         _ if status.removed => format!("removed: replica {id} is no longer a member of the control plane"),
         (None, _) => format!("no leader: replica {id} knows of {voters} (term {term})"),
-        (Some(leader), Role::Leader) => format!(
-            "{}: replica {leader} leads {voters} (term {term}), {} tolerated",
-            if status.silent_voters.is_empty() { "healthy" } else { "degraded" },
-            counted(status.failures_tolerated, "failure", "failures"),
-        ),
+        (Some(leader), Role::Leader) => {
+            let is_healthy = status.silent_voters.is_empty() && !status.has_broken_link && !status.refuses_writes;
+            format!(
+                "{}: replica {leader} leads {voters} (term {term}), {} tolerated{}",
+                if is_healthy { "healthy" } else { "degraded" },
+                counted(status.failures_tolerated, "failure", "failures"),
+                if status.refuses_writes { "; writes are refused, because a disk is nearly full" } else { "" },
+            )
+        }
         (Some(leader), _) => format!("replica {leader} leads {voters} (term {term}), as replica {id} sees it"),
     }
 }
@@ -215,6 +219,8 @@ mod tests {
             (healthy.clone(), "healthy: replica 1 leads 1 voter (term 1), 0 failures tolerated", None),
             (silent(&[3]), "degraded: ", Some("degraded: replica 3 does not answer replica 1")),
             (silent(&[2, 3]), "degraded: ", Some("degraded: replicas 2, 3 do not answer replica 1")),
+            (Status { has_broken_link: true, ..healthy.clone() }, "degraded: ", None),
+            (Status { refuses_writes: true, ..healthy.clone() }, "degraded: ", None),
             (lost, "no leader: ", Some("no leader: replica 1 has no contact with a majority")),
             (behind, "healthy: ", Some("replica 1 is far behind the leader")),
         ] {

@@ -15,7 +15,7 @@ mod tokens;
 
 use std::time::Duration;
 
-use quilt_proto::{Compare, Key, KeyPrefix, Op, ReplicaId, Revision};
+use quilt_proto::{Compare, Key, KeyPrefix, Op, ReplicaId, Revision, Txn};
 use quilt_raft::{Limit, ProposeError, ReadError, Replica, View};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use crate::access::authn::bound::GENERATIONS_MAX;
 use crate::http::problem::Refusal;
 use crate::http::query::DryRun;
-use crate::store::commit::{WritePlan, plan_and_commit};
+use crate::store::commit::{WritePlan, plan_and_commit, plan_and_commit_with};
 use crate::store::put_record;
 use crate::store::{TENANT_RANGE_GROUP, tenant_range};
 
@@ -151,7 +151,7 @@ impl Roster {
     /// See [`RosterError`]; [`RosterError::NumberUsed`] when a removed replica had this id.
     pub async fn add_member(&self, id: ReplicaId, address: &str) -> Result<(), RosterError> {
         let since = self.now_secs();
-        self.write(|view| {
+        self.write_membership(|view| {
             let all = stored(view)?;
             match all.iter().find(|(_, _, entry)| entry.id == id.0) {
                 Some((_, _, entry)) if entry.standing == Standing::Removed => {
@@ -180,7 +180,7 @@ impl Roster {
     /// See [`RosterError`].
     pub async fn set_standing(&self, id: ReplicaId, standing: Standing) -> Result<(), RosterError> {
         let since = self.now_secs();
-        self.write(|view| {
+        self.write_membership(|view| {
             let all = stored(view)?;
             let (key, compare, entry) = match all.into_iter().find(|(_, _, entry)| entry.id == id.0) {
                 Some((_, _, entry)) if [standing, Standing::Removed].contains(&entry.standing) => {
@@ -209,6 +209,16 @@ impl Roster {
         let until = Instant::now() + self.deadline;
         let outcome = plan_and_commit(&self.replica, until, DryRun::Off, plan, || RosterError::Deadline).await?;
         Ok(outcome.answer)
+    }
+
+    /// Writes what a change of the members needs, also on a full disk, for which such a change is a cure.
+    async fn write_membership<T>(
+        &self,
+        plan: impl FnMut(&View) -> Result<WritePlan<T>, RosterError>,
+    ) -> Result<T, RosterError> {
+        let (until, late) = (Instant::now() + self.deadline, || RosterError::Deadline);
+        let complete = |txn| Txn { uses_reserve: true, ..txn };
+        Ok(plan_and_commit_with(complete, &self.replica, until, DryRun::Off, plan, late).await?.answer)
     }
 }
 

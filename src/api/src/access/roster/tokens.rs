@@ -56,7 +56,7 @@ impl Roster {
             uses_left: max_uses,
             expires_at_cluster_ms: self.replica.cluster_time_ms() + ttl_ms,
         };
-        self.write(|_| {
+        self.write_membership(|_| {
             let op =
                 put_expiring_record(&key, &json!(TokenRecord { info: info.clone(), bound: bound.cloned() }), ttl_ms);
             Ok(WritePlan::commit(vec![Compare::absent(&key)], vec![op], ()))
@@ -88,7 +88,7 @@ impl Roster {
     /// # Errors
     /// See [`RosterError`]; [`RosterError::NoToken`].
     pub async fn revoke_token(&self, token_id: &str) -> Result<(), RosterError> {
-        self.write(|view| {
+        self.write_membership(|view| {
             let found = stored_tokens(view)?.into_iter().find(|(_, _, info)| info.token_id == token_id);
             let (key, revision, _) = found.ok_or_else(|| RosterError::NoToken(token_id.to_owned()))?;
             Ok(WritePlan::commit(vec![Compare::at(&key, revision)], vec![Op::delete(&key)], ()))
@@ -111,7 +111,7 @@ impl Roster {
     ) -> Result<ReplicaId, RosterError> {
         let joined_by = JoinedBy { token: token.as_str().to_owned(), key: public_key.as_str().to_owned() };
         let since = self.now_secs();
-        self.write(|view| {
+        self.write_membership(|view| {
             let all = stored(view)?;
             let again = all.iter().find(|(_, _, entry)| entry.joined_by.as_ref() == Some(&joined_by));
             match again {

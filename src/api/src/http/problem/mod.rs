@@ -205,6 +205,18 @@ impl Problem {
         Status::too_many_requests(format!("the control plane is busy: limit {limit} is reached"), 1).into()
     }
 
+    /// 429. The Kubernetes API sends no `Retry-After`, with which kubectl would try ten times before it shows the cause.
+    fn disk_full() -> Self {
+        let message = format!(
+            "the disk of a replica is nearly full: its last {} MiB, or two thirds of a small disk, are kept for deletions \
+             and recovery, and writes are refused until there is room again (limit {DISK_RESERVE})",
+            DISK_RESERVE_BYTES >> 20
+        );
+        let status = Status::new(Reason::TooManyRequests, message);
+        let envelope = Envelope { retry_after: Some(30), ..Envelope::of(&status) };
+        Self::from(status).with_envelope(envelope)
+    }
+
     /// 429 if waiting helps, otherwise 403 as for a quota.
     fn over_budget(OverBudget { message, retry_after_secs }: OverBudget) -> Self {
         if let Some(seconds) = retry_after_secs {
@@ -278,15 +290,7 @@ impl From<ProposeError> for Problem {
             }
             // This replica stops before it knows whether the write was committed.
             ProposeError::Unknown | ProposeError::Stopped => Self::unknown_outcome(),
-            ProposeError::Overloaded { limit } if limit == DISK_RESERVE => Status::too_many_requests(
-                format!(
-                    "the disk of a replica is nearly full: its last {} MiB, or two thirds of a small disk, are kept for \
-                     deletions and recovery, and writes are refused until there is room again (limit {limit})",
-                    DISK_RESERVE_BYTES >> 20
-                ),
-                30,
-            )
-            .into(),
+            ProposeError::Overloaded { limit } if limit == DISK_RESERVE => Self::disk_full(),
             ProposeError::Overloaded { limit } => Self::busy(limit),
             ProposeError::OverBudget(refusal) => Self::over_budget(*refusal),
             ProposeError::Invalid(message) => Status::too_large(&message).into(),
@@ -365,6 +369,9 @@ mod tests {
             (busy.status(), &busy.headers()[RETRY_AFTER]),
             (StatusCode::TOO_MANY_REQUESTS, &HeaderValue::from(1))
         );
+        let full = Problem::from(ProposeError::Overloaded { limit: DISK_RESERVE });
+        assert_eq!((full.code(), full.envelope().retry_after), (429, Some(30)));
+        assert!(!full.response().headers().contains_key(RETRY_AFTER), "kubectl would wait in silence");
         let large = Problem::from(ProposeError::Invalid("the transaction is too large".into())).response();
         assert_eq!(large.status(), StatusCode::PAYLOAD_TOO_LARGE);
         for unknown in [ProposeError::Unknown, ProposeError::Stopped] {

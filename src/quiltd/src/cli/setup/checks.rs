@@ -3,6 +3,8 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
+use quilt_raft::{DISK_RESERVE_BYTES, disk_reserve};
+
 use super::service::run;
 use crate::config::Settings;
 use crate::exit::{Failure, hinted};
@@ -24,13 +26,21 @@ pub(super) fn check_port(key: &str, address: SocketAddr) -> anyhow::Result<()> {
     })
 }
 
-pub(super) fn check_disk(data_dir: &Path) {
-    let Some(disk) = data_dir.ancestors().find_map(|path| rustix::fs::statvfs(path).ok()) else { return };
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    if free < DISK_BYTES_MIN {
-        let (path, mib) = (data_dir.display(), free >> 20);
-        output::note(&format!("warning: {path} has {mib} MiB free; a replica should begin with 10 GiB"));
+/// A new replica needs the reserve. One that has data already must be able to start, to let objects be deleted.
+pub(super) fn check_disk(data_dir: &Path, is_new: bool) -> anyhow::Result<()> {
+    let Some(disk) = data_dir.ancestors().find_map(|path| rustix::fs::statvfs(path).ok()) else { return Ok(()) };
+    let [free, total] = [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize));
+    let (found, reserve) =
+        (format!("{} has {} MiB free", data_dir.display(), free >> 20), disk_reserve(total, DISK_RESERVE_BYTES));
+    if is_new && free < reserve {
+        let error =
+            Failure::Refused(format!("{found}, and a replica accepts no new objects below {} MiB", reserve >> 20));
+        return Err(hinted(error, "make room, or choose another --data-dir; a replica should begin with 10 GiB"));
     }
+    if free < DISK_BYTES_MIN {
+        output::note(&format!("warning: {found}; a replica should begin with 10 GiB"));
+    }
+    Ok(())
 }
 
 pub(super) fn check_time_server() {

@@ -10,6 +10,7 @@ use super::draft::Draft;
 use super::service::{self, Service};
 use super::token::{NewSetupToken, Purpose, SetupToken};
 use super::{Options, checks};
+use crate::assemble::describe_lost_address;
 use crate::cli::client::block_on;
 use crate::cli::login::StoredLogin;
 use crate::cli::{Command, config};
@@ -20,6 +21,8 @@ use crate::tls::files::{self, ReplicaFiles};
 use crate::{host, http, output};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a replica may take to serve at another address, which only one that is alone can.
+const MOVED_TIMEOUT: Duration = Duration::from_secs(20);
 /// The only directory that the unit may write without a drop-in.
 const STATE_DIRECTORY: &str = "/var/lib/quiltd";
 
@@ -34,7 +37,7 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
     if !was_running {
         checks::check_ports(settings)?;
     }
-    checks::check_disk(data_dir);
+    checks::check_disk(data_dir, owner.is_none())?;
     checks::check_time_server();
     let reached = token.as_ref().map(SetupToken::reach).transpose()?;
     if options.dry_run {
@@ -74,7 +77,10 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
     let (url, paths) = (own_url(settings)?, ReplicaFiles::new(data_dir));
     // A replica with data may be the first of several to start, and cannot be ready then.
     let check = if owner.is_some() && token.is_none() { "livez" } else { "readyz" };
-    service.wait("the replica to serve", options.wait_timeout, || probe(&paths, &format!("{url}/{check}")))?;
+    let lost = owner.as_ref().filter(|_| settings.value("peer-advertise").is_none()).and_then(find_lost_address);
+    let timeout = if lost.is_some() { options.wait_timeout.min(MOVED_TIMEOUT) } else { options.wait_timeout };
+    let served = service.wait("the replica to serve", timeout, || probe(&paths, &format!("{url}/{check}")));
+    served.map_err(|error| lost.map_or(error, |lost| Failure::Refused(lost).into()))?;
     let id = Owner::of(data_dir, false)?.map(|owner| owner.replica.0).unwrap_or_default();
     // Otherwise a login that follows at once would not learn of this replica.
     if token.is_some() && !url.starts_with("https://127.0.0.1:") {
@@ -100,6 +106,12 @@ pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_
         output::note("for more tokens: quiltd setup token server|agent|login");
     }
     Ok(())
+}
+
+/// Says which address this host has lost, if the others dial the replica there.
+fn find_lost_address(owner: &Owner) -> Option<String> {
+    let initial = || owner.initial_cluster.iter().find(|(id, _)| *id == owner.replica).map(|(_, address)| address);
+    describe_lost_address(owner.replica, owner.joined.as_ref().map(|joined| &joined.address).or_else(initial)?)
 }
 
 /// The directory of a new replica goes to its user with all that is in it.

@@ -1,0 +1,111 @@
+//! The rule that a majority serves: while a majority of the voters run and can dial each other, a write through one of
+//! them succeeds within a bound, whatever happens to the others.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use quilt_raft_simulated::model::{Host, sleep};
+
+use crate::client::{Client, ClientKind, PlannedWrite, key};
+use crate::node::{Node, run_on};
+use crate::observation::Outcome;
+use crate::plan::Plan;
+use crate::world::Simulation;
+
+const RULE: &str = "a majority serves";
+/// The longest lease, connections that are given up, and an election with relaxed timing fit into this.
+const BOUND: Duration = Duration::from_secs(20);
+const STEP: Duration = Duration::from_millis(100);
+
+/// A replica that runs, and the voters that it knows.
+#[derive(Clone)]
+struct Voter {
+    node: Arc<Node>,
+    host: Host,
+    voters: BTreeSet<u64>,
+}
+
+/// Checks the rule about as often as faults begin.
+pub(crate) async fn watch(sim: Arc<Simulation>) {
+    let mut rng = sim.rng.child(3_002);
+    while sim.injects_faults() {
+        sleep(Plan::around(&mut rng, sim.plan.fault_every_ms)).await;
+        check(&sim).await;
+    }
+}
+
+/// Writes through a majority that is well now, until that succeeds or the majority is disturbed.
+pub(crate) async fn check(sim: &Arc<Simulation>) {
+    let Some(majority) = find(sim).await.filter(|_| sim.injects_faults()) else { return };
+    let (is_written, is_over) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    for Voter { node, .. } in &majority {
+        drop(sim.spawn(write(Arc::clone(sim), Arc::clone(node), Arc::clone(&is_written), Arc::clone(&is_over))));
+    }
+    let mut waited = Duration::ZERO;
+    while !is_written.load(Ordering::Relaxed) && is_well(sim, &majority) && have_same_voters(&majority).await {
+        if waited >= BOUND {
+            let ids: Vec<u64> = majority.iter().map(|voter| voter.node.id).collect();
+            sim.checker.fail(RULE, format!("replicas {ids:?} took no write in {BOUND:?}"));
+            break;
+        }
+        sleep(STEP).await;
+        waited += STEP;
+    }
+    is_over.store(true, Ordering::Relaxed);
+}
+
+async fn write(sim: Arc<Simulation>, node: Arc<Node>, is_written: Arc<AtomicBool>, is_over: Arc<AtomicBool>) {
+    let number = 1_000_000 + sim.next_number();
+    let mut client = Client { rng: sim.rng.child(number), sim, number, made: 0, kind: ClientKind::Keys };
+    while !is_over.load(Ordering::Relaxed)
+        && let Some((host, replica)) = node.replica()
+    {
+        let write = PlannedWrite { key: key(0), value: Some(client.unique().into()), ttl_ms: 0, expected: None };
+        if matches!(client.propose(&host, &replica, vec![write]).await, Outcome::Applied(..)) {
+            return is_written.store(true, Ordering::Relaxed);
+        }
+        sleep(STEP * 5).await;
+    }
+}
+
+/// `None` during a change of the membership.
+async fn read_voters(node: &Node) -> Option<BTreeSet<u64>> {
+    let (host, replica) = node.replica()?;
+    let status = run_on(&host, async move { replica.status() }).await.filter(|status| !status.membership_changing)?;
+    Some(status.members.iter().filter(|member| member.voter).map(|member| member.id.0).collect())
+}
+
+async fn have_same_voters(set: &[Voter]) -> bool {
+    let now = futures::future::join_all(set.iter().map(|voter| read_voters(&voter.node))).await;
+    set.iter().zip(now).all(|(voter, now)| now.as_ref() == Some(&voter.voters))
+}
+
+/// A largest set that is well.
+async fn find(sim: &Simulation) -> Option<Vec<Voter>> {
+    let mut sound = Vec::new();
+    for node in sim.nodes() {
+        if let Some(host) = node.host().filter(|host| node.is_sound(host, sim))
+            && let Some(voters) = read_voters(&node).await
+        {
+            sound.push(Voter { node, host, voters });
+        }
+    }
+    let mut choices: Vec<u32> = (1..1 << sound.len()).collect();
+    choices.sort_by_key(|choice| choice.count_zeros());
+    let chosen = |choice: u32| sound.iter().enumerate().filter(move |(at, _)| choice >> at & 1 == 1);
+    let mut sets = choices.into_iter().map(|choice| chosen(choice).map(|(_, voter)| voter.clone()).collect::<Vec<_>>());
+    sets.find(|set| is_well(sim, set))
+}
+
+/// Whether these replicas still run without a fault, can dial each other, and are a majority of the voters that each
+/// of them knows.
+fn is_well(sim: &Simulation, set: &[Voter]) -> bool {
+    let ids: BTreeSet<u64> = set.iter().map(|voter| voter.node.id).collect();
+    let is_well = |Voter { node, host, voters }: &Voter| {
+        let is_majority = ids.is_subset(voters) && ids.len() > voters.len() / 2;
+        is_majority && node.is_sound(host, sim) && ids.iter().all(|to| sim.net.can_dial(node.id, *to))
+    };
+    sim.net.weather() == sim.plan.weather && set.iter().all(is_well)
+}

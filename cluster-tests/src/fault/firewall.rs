@@ -1,0 +1,65 @@
+//! Faults by who opens a connection. A replica that has such a fault can still be elected, so it is made the leader.
+
+use std::fmt::{self, Display, Formatter};
+use std::sync::Arc;
+
+use anyhow::Result;
+use quilt_test_support::Rng;
+
+use super::{Proof, Target, members};
+use crate::cluster::Cluster;
+use crate::proxy::{Link, Place};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Blocked {
+    /// The connections of the leader end, and nobody can open one to it.
+    Address,
+    /// Open connections go on, and nobody can open one to the next leader.
+    Inbound,
+    /// Open connections go on, and the next leader can open none.
+    Outbound,
+}
+
+impl Display for Blocked {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Address => "another address of the leader",
+            Self::Inbound => "no new connections to the next leader",
+            Self::Outbound => "no new connections from the next leader",
+        })
+    }
+}
+
+#[derive(Debug)]
+pub struct Firewall {
+    pub(super) id: u16,
+    /// Each with the dials that it had held before.
+    links: Vec<(Arc<Link>, u64)>,
+}
+
+impl Firewall {
+    pub(super) async fn begin(cluster: &Cluster, rng: &mut Rng, blocked: Blocked) -> Result<Self> {
+        let target = if blocked == Blocked::Address { Target::Leader } else { Target::Follower };
+        let (id, network) = (target.one(cluster, rng).await?, cluster.network());
+        let mut links = Vec::new();
+        for other in cluster.ids().into_iter().filter(|other| *other != id) {
+            let (from, to) = if blocked == Blocked::Outbound { (id, other) } else { (other, id) };
+            let link = network.link(Place::Replica(from), Place::Replica(to));
+            links.push((Arc::clone(&link), link.passed().dials_held));
+            link.block_dials();
+            if blocked == Blocked::Address {
+                link.reset();
+            }
+        }
+        if blocked != Blocked::Address {
+            members::offer_leadership(cluster, id).await?;
+        }
+        Ok(Self { id, links })
+    }
+
+    pub(super) fn end(self) -> Proof {
+        let held = self.links.iter().map(|(link, before)| link.passed().dials_held - before).sum();
+        self.links.iter().for_each(|(link, _)| link.heal());
+        Proof::counted(held, "dials held")
+    }
+}
