@@ -133,7 +133,13 @@ impl Step {
                 _ => {}
             },
             Self::Descend => descend(value, found),
-            Self::Union(steps) => steps.iter().for_each(|step| step.apply(value, found)),
+            Self::Union(steps) => {
+                for step in steps {
+                    if found.len() <= VALUES_MAX {
+                        step.apply(value, found);
+                    }
+                }
+            }
             Self::Filter(filter) => {
                 found.extend(value.as_array().into_iter().flatten().filter(|item| filter.matches(item)));
             }
@@ -450,5 +456,13 @@ mod tests {
                 let _ = path.find(&json!({"a": [{"a": 1}, 2], "é": null}));
             }
         }
+    }
+
+    #[test]
+    fn a_union_ends_at_the_limit() {
+        let (items, mut found) = (Value::from(vec![0; 1_000]), Vec::new());
+        let union = Step::Union(vec![Step::Each; 1_000]);
+        union.apply(&items, &mut found);
+        assert_eq!(found.len(), VALUES_MAX + 1_000);
     }
 }

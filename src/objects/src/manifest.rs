@@ -20,6 +20,8 @@ pub use write::{Format, write};
 pub const BYTES_MAX: usize = 4 << 20;
 /// Most objects in one manifest. Each takes a few operations of a transaction, whose number is limited.
 pub const OBJECTS_MAX: usize = 1_000;
+/// No valid `apiVersion` and `kind` are longer together.
+const TYPE_BYTES_MAX: usize = 400;
 
 /// One object of a manifest.
 #[derive(Clone, Debug, PartialEq)]
@@ -181,8 +183,12 @@ fn is_list(map: &Map<String, Value>) -> bool {
 fn complete(list: &Value, items: &mut [Value]) {
     let kind = place::text_or_empty(list, &["kind"]);
     let Some(kind) = kind.strip_suffix("List").filter(|kind| !kind.is_empty()) else { return };
-    for item in items {
-        place::fill(item, "apiVersion", place::text_or_empty(list, &["apiVersion"]));
+    let api_version = place::text_or_empty(list, &["apiVersion"]);
+    if api_version.len() + kind.len() > TYPE_BYTES_MAX {
+        return;
+    }
+    for item in items.iter_mut().filter(|item| item.is_object()).take(OBJECTS_MAX) {
+        place::fill(item, "apiVersion", api_version);
         place::fill(item, "kind", kind);
     }
 }

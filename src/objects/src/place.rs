@@ -149,6 +149,17 @@ pub fn keep(target: &mut Value, source: &Value, path: &[&str]) {
     set_or_remove(target, path, get(source, path).cloned());
 }
 
+/// About the length of a value as JSON, and never more.
+#[must_use]
+pub fn size(value: &Value) -> usize {
+    match value {
+        Value::String(text) => text.len() + 2,
+        Value::Array(items) => items.iter().map(size).sum::<usize>() + 2,
+        Value::Object(map) => map.iter().map(|(key, value)| key.len() + 3 + size(value)).sum::<usize>() + 2,
+        _ => 1,
+    }
+}
+
 /// Whether two objects have the same fields, apart from `ignored`. Any other value has no fields.
 pub fn equal_except(one: &Value, other: &Value, ignored: &[&str]) -> bool {
     let [one, other] = [one, other]

@@ -162,7 +162,9 @@ impl Walk {
             Some(_) if self.is_masked => MASK.into(),
             Some(value) => cut(value),
         };
-        let path = self.path.trim_start_matches('.').to_owned();
+        // Each change repeats the keys above it.
+        let path = self.path.trim_start_matches('.');
+        let path = path[..path.floor_char_boundary(CHARACTERS_MAX)].to_owned();
         self.changes.push(FieldChange { path, from: shown(old), to: shown(to) });
     }
 }
@@ -328,5 +330,11 @@ mod tests {
         let (old, new) = (pod(["a", "b"]), pod(["b", "a"]));
         let expected = ("spec.initContainers".to_owned(), json!(["a", "b"]), json!(["b", "a"]));
         assert_eq!(shown("", "Pod", &old, &new, &new), [expected]);
+    }
+
+    #[test]
+    fn a_long_path_is_cut() {
+        let [old, new] = [1, 2].map(|value| json!({"spec": {"x".repeat(10_000): {"a": value}}}));
+        assert_eq!(shown("apps", "Deployment", &old, &new, &new)[0].0.len(), CHARACTERS_MAX);
     }
 }

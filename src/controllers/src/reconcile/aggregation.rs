@@ -73,11 +73,11 @@ fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Opt
             for (selector, rules) in selectors.iter().zip(&mut found) {
                 if selector.matches_object(&role.value) {
                     bytes += record.value.len();
+                    if bytes > BYTES_MAX {
+                        return Ok(None);
+                    }
                     rules.extend_from_slice(place::items(&role.value, &["rules"]));
                 }
-            }
-            if bytes > BYTES_MAX {
-                return Ok(None);
             }
         }
     }

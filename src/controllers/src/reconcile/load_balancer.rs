@@ -25,6 +25,8 @@ pub(crate) const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load
 const INGRESS: [&str; 3] = ["status", "loadBalancer", "ingress"];
 /// Every node gets the list with each change of an endpoint, so it must not grow with the cluster.
 const NODES_MAX: usize = 100;
+/// Each address lists all ports. More than this would not fit into a Service.
+const LISTED_PORTS_MAX: usize = 40_000;
 /// Without these ports, hosts could not be reached or not reach each other.
 const RESERVED: [(&str, u16, &str); 4] =
     [("TCP", 22, "SSH"), ("TCP", API_PORT, "the API"), ("TCP", 7443, "Raft"), ("UDP", 4789, "the Pod network")];
@@ -188,9 +190,9 @@ fn choose_addresses(
         let is_listed = |carrier: &&Carrier<'_>| carrier.network.addresses.iter().any(|own| listed.contains(own));
         chosen = allowed.filter(|carrier| carrier.ready == Ready::Unknown).filter(is_listed).filter(is_free).collect();
     }
-    let mut seen = BTreeSet::new();
+    let (mut seen, most) = (BTreeSet::new(), (LISTED_PORTS_MAX / ports.len().max(1)).max(1));
     let addresses = chosen.iter().flat_map(|carrier| carrier.network.addresses.iter().copied());
-    let addresses: Vec<Ipv4Addr> = addresses.filter(|address| seen.insert(*address)).collect();
+    let addresses: Vec<Ipv4Addr> = addresses.filter(|address| seen.insert(*address)).take(most).collect();
     if !addresses.is_empty() {
         return Ok(addresses);
     }

@@ -31,6 +31,24 @@ pub struct Remarks {
     pub annotations: Vec<(String, String)>,
 }
 
+impl Remarks {
+    const COUNT_MAX: usize = 256;
+    const WARNING_BYTES_MAX: usize = 8 << 10;
+
+    /// A policy says the same for each of its bindings and parameters, so further warnings are dropped.
+    fn warn(&mut self, warning: std::fmt::Arguments<'_>) {
+        if self.warnings.len() < Self::COUNT_MAX {
+            self.warnings.push(crate::shorten::shortened(&warning, Self::WARNING_BYTES_MAX));
+        }
+    }
+
+    fn annotate(&mut self, key: String, value: String) {
+        if self.annotations.len() < Self::COUNT_MAX {
+            self.annotations.push((key, value));
+        }
+    }
+}
+
 /// The compiled objects of [`GROUP`] in one cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Configuration {

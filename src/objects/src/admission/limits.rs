@@ -6,12 +6,15 @@ use serde_json::Value;
 
 use super::Resource;
 use crate::amounts::{Amounts, List};
+use crate::decode::MAX_BODY_BYTES;
 use crate::hooks::initial_pod_status;
 use crate::place;
 use crate::quantity::Quantity;
 
 /// Says in a Pod which amounts are defaults.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
+/// With this many errors, no further bounds are checked.
+const ERRORS_MAX: usize = 100;
 
 /// Whether limit ranges apply to this kind.
 #[must_use]
@@ -28,9 +31,9 @@ pub fn apply_to_changes(resource: Resource<'_>) -> bool {
 /// Gives the containers of a new Pod the defaults of all these limit ranges, and the Pod the status that follows from them.
 /// Returns whether any default was missing.
 pub fn set_defaults<'a>(ranges: impl IntoIterator<Item = &'a Value>, pod: &mut Value) -> bool {
-    let mut completed = false;
+    let (mut completed, mut bytes) = (false, 0);
     for range in ranges {
-        completed |= complete(range, pod);
+        completed |= complete(range, pod, &mut bytes);
     }
     if completed {
         let status = initial_pod_status(pod);
@@ -39,8 +42,8 @@ pub fn set_defaults<'a>(ranges: impl IntoIterator<Item = &'a Value>, pod: &mut V
     completed
 }
 
-/// Does that for one limit range, without the status.
-fn complete(range: &Value, pod: &mut Value) -> bool {
+/// Does that for one limit range, without the status. Stops once the added `bytes` make the Pod too large to be stored.
+fn complete(range: &Value, pod: &mut Value, bytes: &mut usize) -> bool {
     let (mut limits, mut requests) = (Amounts::default(), Amounts::default());
     for limit in items(range, "Container") {
         limits.add_missing(&Amounts::read(limit, &["default"]));
@@ -49,12 +52,16 @@ fn complete(range: &Value, pod: &mut Value) -> bool {
     let mut notes = Vec::new();
     for (list, title) in [("containers", "container"), ("initContainers", "init container")] {
         for container in place::items_mut(pod, &["spec", list]) {
+            if *bytes > MAX_BODY_BYTES / 2 {
+                break;
+            }
             let name = place::text_or_empty(container, &["name"]).to_owned();
             for (field, defaults, what) in [("requests", &requests, "request"), ("limits", &limits, "limit")] {
                 let path = ["resources", field];
                 let known = Amounts::read(container, &path);
                 let missing = defaults.filtered(|resource, _| !known.has(resource));
                 for (resource, amount) in missing.iter() {
+                    *bytes += resource.len() + r#""":"0","#.len();
                     place::set(container, &["resources", field, resource], amount.to_string());
                 }
                 if !missing.is_empty() {
@@ -116,6 +123,9 @@ fn items<'a>(range: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value>
 }
 
 fn bounds(limit: &Value, kind: &str, requests: &Amounts, limits: &Amounts, errors: &mut BTreeSet<String>) {
+    if errors.len() >= ERRORS_MAX {
+        return;
+    }
     for (name, least) in Amounts::read(limit, &["min"]).iter() {
         errors.extend(minimum(kind, name, least, requests.get(name), limits.get(name)));
     }
@@ -267,5 +277,16 @@ mod tests {
         assert_eq!(check(&range, claims, &claim("3Gi")), Err(refusal.to_owned()));
         let refusal = "minimum storage usage per PersistentVolumeClaim is 1Gi, but request is 1Mi";
         assert_eq!(check(&range, claims, &claim("1Mi")), Err(refusal.to_owned()));
+    }
+
+    #[test]
+    fn defaults_and_errors_do_not_multiply_with_containers() {
+        let amounts: Value = (0..1_000).map(|at| (format!("example.com/{at:050}"), "1")).collect();
+        let asking = |at: u32| json!({"name": "a", "resources": {"requests": {"cpu": at.to_string()}}});
+        let mut pod = json!({"spec": {"containers": (0..200).map(asking).collect::<Value>()}});
+        let errors = check(&range("Container", &json!({"min": {"cpu": "1k"}})), PODS, &pod).expect_err("too little");
+        assert_eq!(errors.matches("minimum").count(), ERRORS_MAX);
+        set_defaults([&range("Container", &json!({"default": amounts}))], &mut pod);
+        assert!((MAX_BODY_BYTES / 2..2 * MAX_BODY_BYTES).contains(&pod.to_string().len()));
     }
 }

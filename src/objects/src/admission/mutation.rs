@@ -46,9 +46,18 @@ impl Mutation {
         } else {
             apply::merge_parts(kind, inputs.object, &result).map_err(|why| format!("error applying patch: {why}"))?
         };
+        check_size(&changed)?;
         let decoded = decode::value(kind, changed, FieldValidation::Strict);
         decoded.map(|decoded| decoded.object).map_err(|error| format!("error applying patch: {error}"))
     }
+}
+
+/// Each of many mutations and webhooks could add to an object what a whole body has.
+pub(super) fn check_size(object: &Value) -> Result<(), String> {
+    if place::size(object) > decode::MAX_BODY_BYTES {
+        return Err(format!("the changed object exceeds {} bytes", decode::MAX_BODY_BYTES));
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -120,5 +129,15 @@ mod tests {
             let error = mutate(patch_type, expression).expect_err(expression);
             assert!(error.contains(expected), "{expression}: {error}");
         }
+    }
+
+    #[test]
+    fn a_mutation_cannot_grow_an_object_beyond_a_body() {
+        let add = format!("JSONPatch{{op: 'add', path: '/metadata/labels/l', value: '{}'}}", "x".repeat(50_000));
+        let copies = (0..62)
+            .map(|at| format!(", JSONPatch{{op: 'copy', from: '/metadata/labels/l', path: '/metadata/labels/l{at}'}}"));
+        let error =
+            mutate("JSONPatch", &format!("[{add}{}]", copies.collect::<String>())).map(drop).expect_err("too large");
+        assert!(error.contains("the changed object exceeds"), "{error}");
     }
 }

@@ -9,6 +9,10 @@ use thiserror::Error;
 
 use super::step::Step;
 use crate::decode::MAX_DEPTH;
+use crate::shorten::shortened;
+
+/// The path of each field repeats what is above it.
+const ABOVE_BYTES_MAX: usize = 400;
 
 /// The stored form of a set is not valid.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -163,7 +167,20 @@ impl FieldSet {
         let here = self.children.iter().filter(|(_, inner)| inner.here);
         paths.extend(here.map(|(step, _)| format!("{above}{step}")));
         for (step, inner) in &self.children {
-            inner.collect(&format!("{above}{step}"), paths);
+            inner.collect(&shortened(&format_args!("{above}{step}"), ABOVE_BYTES_MAX), paths);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn paths_do_not_repeat_a_long_key() {
+        let set = FieldSet::parse(&json!({format!("f:{}", "x".repeat(10_000)): {"f:a": {}}})).expect("a set");
+        assert_eq!(set.paths(), [format!(".{}….a", "x".repeat(ABOVE_BYTES_MAX - 1))]);
     }
 }

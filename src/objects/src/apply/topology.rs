@@ -134,7 +134,9 @@ impl<'a> Type<'a> {
                 Type::Declared { field: Some(field), .. } => field.default.as_ref(),
                 _ => None,
             };
-            map.get(&**key).or_else(default).map(|value| (&**key, value))
+            // Each item gets a copy, also one that the request has left empty.
+            let is_short = |default: &&Value| key.len() + crate::place::size(default) <= crate::decode::PATH_BYTES_MAX;
+            map.get(&**key).or_else(|| default().filter(is_short)).map(|value| (&**key, value))
         });
         match Step::item(found) {
             Step::Item(found) if found.is_empty() => Err(format!(

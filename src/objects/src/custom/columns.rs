@@ -4,7 +4,11 @@ use serde_json::{Value, json};
 
 use crate::jsonpath::JsonPath;
 use crate::place;
+use crate::shorten::shortened;
 use crate::table::{name, since};
+
+/// The texts of a row may have twice the size of its object, and this much. Each of many columns can show the whole object.
+const EXTRA_BYTES: usize = 16 << 10;
 
 /// A column. Every kind also has the name as its first one.
 #[derive(Clone, Debug, PartialEq)]
@@ -59,11 +63,11 @@ impl Column {
     }
 
     /// Null where the value is absent or of another type.
-    fn cell(&self, object: &Value, now: i64) -> Value {
+    fn cell(&self, object: &Value, now: i64, bytes_max: usize) -> Value {
         let Some(value) = self.path.first(object).filter(|value| !value.is_null()) else { return Value::Null };
         match (self.ty.as_str(), value) {
-            ("string", Value::String(_)) => value.clone(),
-            ("string", other) => other.to_string().into(),
+            ("string", Value::String(text)) => shortened(text, bytes_max).into(),
+            ("string", other) => shortened(other, bytes_max).into(),
             ("integer", Value::Number(number)) => {
                 number.as_i64().map_or_else(|| truncated(number.as_f64()), Value::from)
             }
@@ -84,7 +88,12 @@ fn truncated(number: Option<f64>) -> Value {
 
 /// The cells of an object, its name first.
 pub(crate) fn cells(columns: &[Column], object: &Value, now: i64) -> Vec<Value> {
-    let cells = columns.iter().map(|column| column.cell(object, now));
+    let mut bytes_left = 2 * place::size(object) + EXTRA_BYTES;
+    let cells = columns.iter().map(|column| {
+        let cell = column.cell(object, now, bytes_left);
+        bytes_left = bytes_left.saturating_sub(cell.as_str().map_or(0, str::len));
+        cell
+    });
     std::iter::once(name(object)).chain(cells).collect()
 }
 
@@ -128,5 +137,17 @@ mod tests {
         let size = json!({"name": "Size", "type": "integer", "format": "", "priority": 1,
             "description": "Custom resource definition column (in JSONPath format): .spec.size"});
         assert_eq!(definitions(json!({"additionalPrinterColumns": declared})), [size]);
+    }
+
+    #[test]
+    fn a_row_is_not_much_larger_than_its_object() {
+        let column = json!({"name": "A", "type": "string", "jsonPath": ".spec"});
+        let columns = parse(&json!({"additionalPrinterColumns": vec![column; 100]}));
+        let long = "x".repeat(100_000);
+        for spec in [json!(long), json!([long])] {
+            let row = cells(&columns, &json!({"spec": spec}), 0);
+            assert!(row[2].as_str().is_some_and(|cell| cell.contains(&long)));
+            assert_eq!(row[100], "…");
+        }
     }
 }

@@ -19,7 +19,7 @@ fn fill_value(schema: &Structural, value: &mut Value, budget: &mut usize) {
         Value::Object(map) => {
             for (name, property) in &schema.properties {
                 if map.get(name).is_none_or(|value| value.is_null() && !property.nullable)
-                    && let Some(default) = default_of(property, budget)
+                    && let Some(default) = default_of(name, property, budget)
                 {
                     map.insert(name.clone(), default);
                 }
@@ -44,16 +44,16 @@ fn fill_value(schema: &Structural, value: &mut Value, budget: &mut usize) {
 fn fill_element(schema: &Structural, value: &mut Value, budget: &mut usize) {
     if value.is_null()
         && !schema.nullable
-        && let Some(default) = default_of(schema, budget)
+        && let Some(default) = default_of("", schema, budget)
     {
         *value = default;
     }
     fill_value(schema, value, budget);
 }
 
-fn default_of(schema: &Structural, budget: &mut usize) -> Option<Value> {
+fn default_of(name: &str, schema: &Structural, budget: &mut usize) -> Option<Value> {
     let default = schema.default.as_ref()?;
-    *budget = budget.checked_sub(size(default))?;
+    *budget = budget.checked_sub(name.len() + size(default))?;
     Some(default.clone())
 }
 
@@ -108,5 +108,14 @@ mod tests {
         let mut object = Value::from(vec![json!({}); 100_000]);
         fill(&schema, &mut object);
         assert!(size(&object) < 2 * BYTES_MAX);
+    }
+
+    #[test]
+    fn the_names_of_defaults_count() {
+        let name = "x".repeat(1_000_000);
+        let schema = Structural::parse(&serde_json::json!({"items": {"properties": {&name: {"default": 1}}}}));
+        let mut list = Value::from(vec![serde_json::json!({}); 10]);
+        fill(&schema, &mut list);
+        assert!(list[3].get(&name).is_some() && list[4].get(&name).is_none());
     }
 }

@@ -11,6 +11,11 @@ use crate::registry::registry;
 use crate::schema::{Gvk, Text};
 use crate::{condition, discovery, place, well_known};
 
+/// Each served version has a copy of the names and of the conversion. Versions whose copies exceed this are not served.
+const COPIED_BYTES_MAX: usize = 8 << 20;
+/// Short names take this many times their JSON in memory.
+const NAMES_WEIGHT: usize = 16;
+
 /// Whether the objects of this `CustomResourceDefinition` are served. Clients can write the condition, so it does not count
 /// where the control plane's own records or built-in kinds are stored.
 #[must_use]
@@ -27,7 +32,12 @@ pub fn is_established(definition: &Value) -> bool {
 pub fn kinds(definition: &Value) -> Vec<Arc<Kind>> {
     let known = Versions::new(versions(definition).iter().map(|version| schema(definition, version)).collect());
     let served = versions(definition).iter().zip(&*known.all).filter(|(version, _)| is_served(version));
-    served.map(|(version, schema)| Arc::new(kind(definition, version, schema, &known))).collect()
+    let copied =
+        NAMES_WEIGHT * place::size(names(definition)) + place::size(place::at(definition, &["spec", "conversion"]));
+    served
+        .take((COPIED_BYTES_MAX / copied).max(1))
+        .map(|(version, schema)| Arc::new(kind(definition, version, schema, &known)))
+        .collect()
 }
 
 fn is_served(version: &Value) -> bool {

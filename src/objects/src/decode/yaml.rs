@@ -112,7 +112,7 @@ fn read_documents(text: &str) -> Result<Result<Vec<YamlDocument>, ScanError>, De
             Err(error) => return Ok(Err(error)),
         };
         match event {
-            Event::DocumentStart(..) => tree = Tree { values, ..Tree::default() },
+            Event::DocumentStart(..) => tree = Tree { values, aliased: (0, tree.aliased.1), ..Tree::default() },
             Event::DocumentEnd => {
                 if let Some((_, first)) = tree.events.first().filter(|(event, _)| !is_empty(event)) {
                     let line = first.line();
@@ -159,7 +159,7 @@ struct Tree<'a> {
     open: Vec<usize>,
     /// The number of aliases that are being read.
     aliases: usize,
-    /// The number of values and the bytes of text that aliases have repeated.
+    /// The number of values and the bytes of text that aliases have repeated, the bytes also in earlier documents.
     aliased: (usize, usize),
     values: usize,
     duplicates: Vec<String>,
@@ -256,12 +256,14 @@ impl<'a> Tree<'a> {
     fn key(&mut self, at: &mut usize) -> Result<(String, bool, Marker), DecodeError> {
         let Some((event, marker)) = self.events.get(*at).cloned() else { return Err(DecodeError::NoDocument) };
         *at += 1;
+        let is_repeated = self.aliases > 0 || matches!(event, Event::Alias(_));
         let target = match event {
             Event::Alias(anchor) => self.events.get(self.target(anchor, marker)?).map(|(event, _)| event.clone()),
             event => Some(event),
         };
         match target {
             Some(Event::Scalar(text, style, _, tag)) => {
+                self.repeat(0, if is_repeated { text.len() } else { 0 }, marker)?;
                 let merges = text == "<<" && style == ScalarStyle::Plain && !tag.as_deref().is_some_and(is_text);
                 Ok((text.into_owned(), merges, marker))
             }
@@ -301,15 +303,15 @@ impl<'a> Tree<'a> {
         if self.values > MAX_VALUES {
             return Err(DecodeError::TooMany);
         }
-        if self.aliases > 0 {
-            self.aliased.0 += 1;
-            if let Event::Scalar(text, ..) = event {
-                self.aliased.1 += text.len();
-            }
-            if self.aliased.0 > ALIASED_VALUES_MAX || self.aliased.1 > MAX_BODY_BYTES {
-                let problem = format!("aliases (*name) repeat more than {ALIASED_VALUES_MAX} values: write them out");
-                return Err(error(marker, problem));
-            }
+        let bytes = if let Event::Scalar(text, ..) = event { text.len() } else { 0 };
+        if self.aliases > 0 { self.repeat(1, bytes, marker) } else { Ok(()) }
+    }
+
+    fn repeat(&mut self, values: usize, bytes: usize, marker: Marker) -> Result<(), DecodeError> {
+        self.aliased = (self.aliased.0 + values, self.aliased.1 + bytes);
+        if self.aliased.0 > ALIASED_VALUES_MAX || self.aliased.1 > MAX_BODY_BYTES {
+            let problem = format!("aliases (*name) repeat more than {ALIASED_VALUES_MAX} values: write them out");
+            return Err(error(marker, problem));
         }
         Ok(())
     }

@@ -1,6 +1,8 @@
 //! What a new Pod gets from its service account: secrets for pulling images, and a volume by which its programs reach the
 //! API. Clients look for the token, the CA and the namespace at [`API_ACCESS_PATH`] by themselves.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
 
 use crate::place;
@@ -12,6 +14,8 @@ pub const API_ACCESS_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount
 const VOLUME: &str = "kube-api-access-";
 /// As in upstream, an hour and 7 seconds: so a token whose validity nobody has chosen can be recognised.
 const TTL_SECS: i64 = 3607;
+/// Each container gets a copy of the name of the volume, before that is validated.
+const NAME_BYTES_MAX: usize = 253;
 const APPLIES_TO: [&str; 2] = ["initContainers", "containers"];
 
 /// Completes the spec of a new Pod. `account` is its service account, if that exists already, and `suffix` ends the name of
@@ -62,8 +66,11 @@ pub(super) fn keep(new: &mut Value, old: &Value) {
     let Some(volume) = own_volume(old).filter(|_| own_volume(new).is_none()) else { return };
     place::push(new, &["volumes"], volume.clone());
     for list in APPLIES_TO {
+        let known = place::items(old, &[list]).iter();
+        let mut known: BTreeMap<_, _> = known.map(|before| (place::text_or_empty(before, &["name"]), before)).collect();
         for container in place::items_mut(new, &[list]) {
-            let before = place::items(old, &[list]).iter().find(|before| before["name"] == container["name"]);
+            // An update may repeat a name, and only the first gets a copy.
+            let before = known.remove(place::text_or_empty(container, &["name"]));
             let own = before.and_then(mount).filter(|own| own["name"] == volume["name"]);
             if let Some(own) = own
                 && mount(container).is_none()
@@ -76,7 +83,8 @@ pub(super) fn keep(new: &mut Value, old: &Value) {
 
 fn own_volume(spec: &Value) -> Option<&Value> {
     let mut volumes = place::items(spec, &["volumes"]).iter();
-    volumes.find(|volume| place::text_or_empty(volume, &["name"]).starts_with(VOLUME))
+    let is_own = |name: &str| name.starts_with(VOLUME) && name.len() <= NAME_BYTES_MAX;
+    volumes.find(|volume| is_own(place::text_or_empty(volume, &["name"])))
 }
 
 /// What a container has at [`API_ACCESS_PATH`].
@@ -124,5 +132,17 @@ mod tests {
         assert_eq!(joined(Value::Null, Some(&account)), (Some(1), account["imagePullSecrets"].clone()));
         assert_eq!(joined(json!(true), Some(&account)).0, Some(2));
         assert_eq!(joined(json!(false), None), (Some(1), Value::Null));
+    }
+
+    #[test]
+    fn nothing_large_is_copied_to_each_container() {
+        let (long, containers) = (format!("{VOLUME}{}", "x".repeat(10_000)), vec![json!({"name": "a"}); 10]);
+        let mut spec = json!({"volumes": [{"name": long}], "containers": containers});
+        join_service_account(&mut spec, None, "s");
+        assert!(place::size(&spec) < 2 * long.len());
+        let mounts = json!([{"name": VOLUME, "mountPath": API_ACCESS_PATH, "subPath": long}]);
+        let mut new = json!({"containers": containers});
+        keep(&mut new, &json!({"volumes": [{"name": VOLUME}], "containers": [{"name": "a", "volumeMounts": mounts}]}));
+        assert_eq!(place::size(&new) / long.len(), 1);
     }
 }

@@ -11,7 +11,7 @@ type Piece<'a> = (usize, &'a str);
 /// Parses a text with JSON documents. `None` if it has none: then it is YAML as a whole.
 pub(super) fn documents(text: &str) -> Result<Option<Vec<YamlDocument>>, ManifestError> {
     let Some(pieces) = pieces(text) else { return Ok(None) };
-    let (mut documents, mut values) = (Vec::new(), 0);
+    let (mut documents, mut values, mut bytes) = (Vec::new(), 0, 0);
     // Lines before `counted`. A text may have hundreds of thousands of pieces, so each line is only counted once.
     let (mut lines, mut counted) = (0, 0);
     for (at, piece) in &pieces {
@@ -29,6 +29,11 @@ pub(super) fn documents(text: &str) -> Result<Option<Vec<YamlDocument>>, Manifes
         values += found.iter().map(|document| count(&document.parsed.value)).sum::<usize>();
         if values > MAX_VALUES {
             return Err(ManifestError::TooManyValues);
+        }
+        // Each piece may repeat text by aliases.
+        bytes += found.iter().map(|document| crate::place::size(&document.parsed.value)).sum::<usize>();
+        if bytes > 2 * BYTES_MAX {
+            return Err(ManifestError::TooLarge { bytes });
         }
         documents.extend(found.into_iter().map(|found| YamlDocument { line: found.line + lines, ..found }));
     }

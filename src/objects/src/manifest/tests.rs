@@ -175,3 +175,21 @@ proptest! {
         let _ = read(&text);
     }
 }
+
+#[test]
+fn a_long_text_is_not_repeated_without_limit() {
+    let long = "x".repeat(40_000);
+    let aliases = |count| vec!["*a"; count].join(",");
+    let document = format!("a: &a {long}\nb: [{}]\n---\n", aliases(50));
+    for text in [
+        format!("a: &a {long}\nb: [{}]", vec!["{*a : 1}"; 100].join(",")),
+        format!("a: &a\n  ? {long}\n  : 1\nb: [{}]", aliases(100)),
+        document.repeat(2),
+        document.repeat(5) + "{}",
+    ] {
+        let error = read(&text).map(drop).expect_err("too large").to_string();
+        assert!(error.contains("aliases") || error.contains("the limit is"), "{error}");
+    }
+    let list = serde_json::json!({"apiVersion": long, "kind": "PodList", "items": [{}]});
+    assert!(read(&list.to_string()).expect("a list")[0].parsed.value.get("apiVersion").is_none());
+}

@@ -8,7 +8,7 @@ use json_patch::{PatchErrorKind, PatchOperation};
 use serde_json::Value;
 
 use super::PatchError;
-use crate::decode::{MAX_DEPTH, MAX_VALUES};
+use crate::decode::{MAX_BODY_BYTES, MAX_DEPTH, MAX_VALUES};
 use crate::place;
 
 /// Most operations in one patch, as upstream.
@@ -26,7 +26,7 @@ pub fn apply(current: &Value, patch: Value) -> Result<Value, PatchError> {
         return Err(PatchError::TooLarge(format!("{count} operations, the limit is {MAX_OPERATIONS}")));
     }
     let mut patched = current.clone();
-    let mut budget = Budget { touched: 0, copied: 0 };
+    let mut budget = Budget { touched: 0, copied: 0, copied_bytes: 0 };
     for (index, mut operation) in operations.into_iter().enumerate() {
         standardize(&patched, &mut operation);
         let operation: PatchOperation = serde_json::from_value(operation)
@@ -83,6 +83,7 @@ fn tests_absence(document: &Value, operation: &PatchOperation) -> bool {
 struct Budget {
     touched: usize,
     copied: usize,
+    copied_bytes: usize,
 }
 
 impl Budget {
@@ -95,10 +96,11 @@ impl Budget {
             PatchOperation::Move(moved) => self.source(document, moved.from.as_str()),
             PatchOperation::Remove(_) | PatchOperation::Test(_) => return Ok(()),
         };
-        if matches!(operation, PatchOperation::Copy(_)) {
+        if let PatchOperation::Copy(copy) = operation {
             self.copied += size.values;
+            self.copied_bytes += document.pointer(copy.from.as_str()).map_or(0, place::size);
         }
-        if self.touched > MAX_TOUCHED || self.copied > MAX_VALUES {
+        if self.touched > MAX_TOUCHED || self.copied > MAX_VALUES || self.copied_bytes > MAX_BODY_BYTES {
             return Err(PatchError::TooLarge(format!("operation {index} copies or moves too many values")));
         }
         if path.count() + size.depth > MAX_DEPTH {
@@ -145,4 +147,22 @@ fn refused(operation: &PatchOperation, index: usize, kind: &PatchErrorKind) -> P
         PatchErrorKind::CannotMoveInsideItself => format!("operation {index}: {path} cannot be moved inside itself"),
         _ => format!("operation {index}: {path}: {kind}"),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn copies_of_long_texts_and_keys_are_counted() {
+        let long = "x".repeat(1_000_000);
+        let copies =
+            |count| (0..count).map(|at| json!({"op": "copy", "from": "/a", "path": format!("/b{at}")})).collect();
+        for object in [json!({"a": long}), json!({"a": {long: 1}})] {
+            assert!(apply(&object, copies(3)).is_ok());
+            assert!(matches!(apply(&object, copies(4)), Err(PatchError::TooLarge(_))));
+        }
+    }
 }

@@ -4,6 +4,11 @@ use std::fmt;
 
 use serde_json::Value;
 
+use crate::shorten::shortened;
+
+/// The paths of all fields below a key repeat it. No valid label is longer.
+const KEY_BYTES_MAX: usize = 400;
+
 /// What is wrong with a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FieldErrorReason {
@@ -155,7 +160,8 @@ impl Path {
 
     #[must_use]
     pub fn child(&self, name: &str) -> Self {
-        if self.0.is_empty() { Self(name.to_owned()) } else { Self(format!("{}.{name}", self.0)) }
+        let name = shortened(&name, KEY_BYTES_MAX);
+        if self.0.is_empty() { Self(name) } else { Self(format!("{}.{name}", self.0)) }
     }
 
     #[must_use]
@@ -165,7 +171,7 @@ impl Path {
 
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
-        Self(format!("{}[{key}]", self.0))
+        Self(format!("{}[{}]", self.0, shortened(&key, KEY_BYTES_MAX)))
     }
 }
 
@@ -203,5 +209,11 @@ mod tests {
             assert_eq!(error.to_string(), text);
         }
         assert_eq!(Path::new("data").key("a.b").to_string(), "data[a.b]");
+    }
+
+    #[test]
+    fn long_keys_are_shortened() {
+        let long = "x".repeat(10_000);
+        assert!(Path::new("a").key(&long).child(&long).to_string().len() < 3 * KEY_BYTES_MAX);
     }
 }

@@ -11,6 +11,11 @@ use serde_json::Value;
 
 use super::{Constraint, Hashed, NodeFilter, Peers, PodTerm, Rules, Scope, Topology};
 
+/// Each spread constraint has a copy of the keys of the others. Further keys do not decide which nodes it counts.
+const OTHER_KEYS_MAX: usize = 16;
+/// No label is this long, so what follows makes no difference.
+const KEY_BYTES_MAX: usize = 324;
+
 /// What the rules of a Pod refer to besides their own fields.
 pub(crate) struct Reader<'a> {
     pub(crate) namespace: &'a str,
@@ -65,7 +70,8 @@ impl Reader<'_> {
         // Only nodes with the labels of all constraints of the same kind count.
         let keys = |required: bool| -> Vec<String> {
             let same = raw.iter().filter(|one| is_required(one) == required);
-            same.map(|one| one.topology_key.clone()).collect()
+            let cut = |key: &str| key[..key.floor_char_boundary(KEY_BYTES_MAX)].to_owned();
+            same.take(OTHER_KEYS_MAX).map(|one| cut(&one.topology_key)).collect()
         };
         let keys_of = [keys(false), keys(true)];
         let read = |one: RawConstraint| {

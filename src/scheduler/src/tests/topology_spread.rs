@@ -121,3 +121,11 @@ fn revisions_are_spread_on_their_own() {
     let keys = json!({"nodeAffinityPolicy": "Ignore", "matchLabelKeys": ["pod-template-hash"]});
     assert_eq!(chosen(decide(&snapshot, &next(&keys))), "node1");
 }
+
+#[test]
+fn constraints_do_not_multiply_their_keys() {
+    let constraints: Vec<Value> = (0..100).map(|at| constraint(&format!("{at:x<2000}"), &json!({}))).collect();
+    let pod = spread(&constraints, &json!({}));
+    let copied = pod.rules.spread.iter().map(|constraint| constraint.on.topology.also.concat().len());
+    assert!(copied.max().is_some_and(|bytes| bytes < 6_000));
+}

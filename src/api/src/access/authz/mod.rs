@@ -208,7 +208,10 @@ pub(crate) fn rules(
     identity: &Identity,
     namespace: &str,
 ) -> Result<Vec<Rule>, ReadError> {
-    let held = read_roles(authorizer, view, cluster, |roles| roles.held(identity, namespace))?;
+    let mut held = read_roles(authorizer, view, cluster, |roles| roles.held(identity, namespace))?;
+    // Many small bindings may name one large role.
+    let mut seen = std::collections::HashSet::new();
+    held.retain(|held| seen.insert(held.rules.as_ptr()));
     let all = if is_unlimited(identity, cluster) { Rule::everything().to_vec() } else { Vec::new() };
     Ok(all.into_iter().chain(held.iter().flat_map(|held| held.rules.iter().cloned())).collect())
 }

@@ -27,6 +27,8 @@ const PART_COST: usize = 10;
 const MISSING_MAX: usize = 10_000;
 /// Missing permissions that an error lists.
 const LISTED_MAX: usize = 100;
+/// What it shows of a text, which each combination repeats.
+const SHOWN_BYTES_MAX: usize = 256;
 
 /// Checks a write of a role or binding. Returns preconditions for the transaction.
 ///
@@ -219,15 +221,16 @@ struct Missing<'a> {
 impl<'a> Missing<'a> {
     fn add(&mut self, part: Permission<'a>) {
         self.count += 1;
+        let cut = |text: &'a str| &text[..text.floor_char_boundary(SHOWN_BYTES_MAX)];
         match part {
             Permission::Resource { verb, group, resource, name } => {
-                let verbs = self.resources.entry((group, resource, name)).or_default();
-                if !verbs.contains(&verb) {
-                    verbs.push(verb);
+                let verbs = self.resources.entry((cut(group), cut(resource), name.map(cut))).or_default();
+                if !verbs.contains(&cut(verb)) {
+                    verbs.push(cut(verb));
                 }
             }
             Permission::Url { verb, url } => {
-                self.urls.insert((url, verb));
+                self.urls.insert((cut(url), cut(verb)));
             }
         }
     }
@@ -309,5 +312,15 @@ mod tests {
         let wanted = rules(&json!([{"verbs": many, "apiGroups": many, "resources": many, "resourceNames": many}]));
         let all = held(&json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]));
         assert!(matches!(compare(&[all], &wanted), Comparison::TooLarge));
+    }
+
+    #[test]
+    fn missing_permissions_do_not_repeat_long_texts() {
+        let long = ["x".repeat(10_000)];
+        let wanted = rules(
+            &json!([{"verbs": long, "apiGroups": long, "resources": long, "resourceNames": long, "nonResourceURLs": long}]),
+        );
+        let Comparison::Missing(lines) = compare(&[], &wanted) else { panic!("nothing is held") };
+        assert!(lines.len() == 2 && lines.iter().all(|line| line.len() < 5 * SHOWN_BYTES_MAX));
     }
 }

@@ -1,7 +1,7 @@
 //! [`ClusterReviewer`]: runs the policies and calls the webhooks of a cluster, in upstream's order.
 //!
 //! Mutating policies come first, then mutating webhooks, one after the other, and then once more those that ask for it.
-//! After validation come the validating policies, and then all validating webhooks at once.
+//! After validation come the validating policies, and then the validating webhooks, several at once.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use futures::StreamExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use quilt_objects::admission::dynamic::{
     AdmissionRequest, Author, Binding, Configuration, Criteria, Failure, Parameters, Policy, Remarks, Webhook,
 };
@@ -38,6 +38,8 @@ use crate::write::{ObjectWrite, Writer, object_key};
 
 /// Objects of one plan that are reviewed at the same time.
 const QUESTIONS_AT_ONCE: usize = 16;
+/// Validating webhooks that are called at the same time for one object. Each call has a copy of it.
+const CALLS_AT_ONCE: usize = 16;
 
 /// Most bytes that are read to find the parameters of one binding.
 const PARAMETER_BYTES_MAX: usize = 16 << 20;
@@ -233,14 +235,16 @@ impl ClusterReviewer {
         }
         verdict?;
         let webhooks: Vec<_> = self.configuration.webhooks(Phase::Check, request.action()).collect();
-        let mut calls = Vec::new();
+        let (mut calls, mut by_version) = (Vec::new(), BTreeMap::new());
         for (index, webhook) in webhooks {
             if let Some(matched) = self.request_for(webhook, request).await? {
-                calls.push(self.ask_for_consent(index, webhook, matched));
+                let shared = by_version.entry(matched.version.api_version()).or_insert_with(|| Arc::new(matched));
+                calls.push(self.ask_for_consent(index, webhook, Arc::clone(shared)));
             }
         }
         let mut verdict = Ok(());
-        for (own, said) in join_all(calls).await {
+        let mut answers = futures::stream::iter(calls).buffered(CALLS_AT_ONCE);
+        while let Some((own, said)) = answers.next().await {
             remarks.warnings.extend(said.warnings);
             remarks.annotations.extend(said.annotations);
             verdict = verdict.and(own);
@@ -252,7 +256,7 @@ impl ClusterReviewer {
         &self,
         index: usize,
         webhook: &Webhook,
-        request: AdmissionRequest,
+        request: Arc<AdmissionRequest>,
     ) -> (Result<(), Status>, Remarks) {
         let mut remarks = Remarks::default();
         let outcome = self.call(webhook, &request, &mut remarks).await;

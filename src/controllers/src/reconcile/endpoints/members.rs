@@ -15,6 +15,10 @@ use crate::object::{Object, Phase};
 use crate::tally::{self, Tally};
 use crate::view::{LoadError, View};
 
+/// For the different lists of ports of one Service. With named target ports each Pod can have its own, and Pods beyond this
+/// are no members.
+const PORT_LISTS_BYTES_MAX: usize = 2 << 20;
+
 /// All that Endpoints and slices say of a Pod. They list members in the order of the fields.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Member {
@@ -50,6 +54,8 @@ pub(super) struct Members {
     loose: BTreeSet<Arc<Member>>,
     settled: BTreeMap<Key, Settled>,
     pub(super) addresses: Addresses,
+    /// Members with the same ports share them.
+    port_lists: BTreeSet<Arc<str>>,
 }
 
 impl Tally for Members {
@@ -83,8 +89,11 @@ impl Members {
                 loose: BTreeSet::new(),
                 settled: BTreeMap::new(),
                 addresses: Addresses::default(),
+                port_lists: BTreeSet::new(),
             })
         });
+        members.port_lists.retain(|list| Arc::strong_count(list) > 1);
+        let mut bytes = members.port_lists.iter().map(|list| list.len()).sum();
         let mut reader = Reader::new(service);
         for key in std::mem::take(&mut members.changed) {
             let pod =
@@ -93,9 +102,19 @@ impl Members {
                 Some(pod) => reader.read(view, pod)?,
                 None => None,
             };
+            let member = member.and_then(|member| members.share_ports(member, &mut bytes));
             members.replace(&key, member);
         }
         Ok(members)
+    }
+
+    /// `bytes` are those of all lists. `None` if a new one does not fit.
+    fn share_ports(&mut self, member: Member, bytes: &mut usize) -> Option<Member> {
+        if !self.port_lists.contains(&member.ports) {
+            *bytes = Some(*bytes + member.ports.len()).filter(|bytes| *bytes <= PORT_LISTS_BYTES_MAX)?;
+            self.port_lists.insert(Arc::clone(&member.ports));
+        }
+        Some(Member { ports: Arc::clone(self.port_lists.get(&member.ports)?), ..member })
     }
 
     fn replace(&mut self, key: &Key, new: Option<Member>) {

@@ -174,3 +174,13 @@ fn an_address_of_the_pool_is_released() {
     assert_eq!(addresses(&mut world, &web), ["10.0.0.1"]);
     assert_eq!(world.get(&record), None);
 }
+
+#[test]
+fn a_service_with_very_many_ports_gets_fewer_addresses() {
+    let mut world = World::new();
+    (1..=9).for_each(|number| drop(carrier(&mut world, number)));
+    let service = balancer(&mut world, "web", 80);
+    let ports: Value = (20_000..25_000).map(|port| json!({"port": port, "protocol": "TCP"})).collect();
+    world.change(&service, |service| service["spec"]["ports"] = ports.clone());
+    assert_eq!(addresses(&mut world, &service).len(), 8);
+}

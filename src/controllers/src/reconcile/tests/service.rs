@@ -289,3 +289,22 @@ fn endpoints_that_are_too_large_are_truncated() {
     world.pass(1, &["n1"]);
     assert_eq!(listed(&world), (1_001, Value::Null));
 }
+
+#[test]
+fn the_ports_of_a_service_do_not_multiply_with_its_pods() {
+    let mut world = World::new();
+    world.node("n1");
+    let ports = json!([{"port": 80, "targetPort": "http", "appProtocol": "x".repeat(600_000)}]);
+    world.put(
+        &World::key("", "services", "default", "web"),
+        json!({"spec": {"selector": {"app": "web"}, "ports": ports}}),
+    );
+    for port in 1..=5 {
+        let pod = World::key("", "pods", "default", &format!("web-{port}"));
+        let containers = json!([{"ports": [{"name": "http", "containerPort": port}]}]);
+        world.put(&pod, json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": containers}}));
+        world.run_pod(&pod, "n1");
+    }
+    world.settle();
+    assert_eq!(world.all("discovery.k8s.io", "endpointslices").len(), 3);
+}

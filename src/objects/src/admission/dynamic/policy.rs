@@ -262,7 +262,7 @@ impl Policy {
         for Violation { index, message, .. } in &violations {
             if binding.does("Warn") {
                 let source = format!("ValidatingAdmissionPolicy '{}' with binding '{}'", self.name, binding.name);
-                remarks.warnings.push(format!("Validation failed for {source}: {message}"));
+                remarks.warn(format_args!("Validation failed for {source}: {message}"));
             }
             // As upstream, the audit log has the first failure.
             if binding.does("Audit") && remarks.annotations.iter().all(|(key, _)| key != FAILURES) {
@@ -323,7 +323,7 @@ impl Policy {
             match program.and_then(|program| evaluator.evaluate(program).map_err(|error| error.to_string())) {
                 Ok(Value::String(text)) if !text.trim().is_empty() => {
                     let text = text.trim().chars().take(ANNOTATION_CHARS_MAX).collect();
-                    remarks.annotations.push((format!("{}/{key}", self.name), text));
+                    remarks.annotate(format!("{}/{key}", self.name), text);
                 }
                 Ok(_) => {}
                 Err(why) => error = error.or(Some(why)),

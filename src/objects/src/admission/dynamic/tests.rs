@@ -281,3 +281,17 @@ fn each_mutation_sees_the_one_before() {
     policy.mutate(&binding, &mut request, &json!({"data": {"team": "x"}}), &authorize).expect("mutated");
     assert_eq!(request.object["metadata"]["labels"], json!({"app": "web", "team": "x", "copy": "x"}));
 }
+
+#[test]
+fn a_policy_with_many_bindings_says_little() {
+    let spec = json!({"validations": [{"expression": "false", "message": "x".repeat(100_000)}],
+        "auditAnnotations": [{"key": "k", "valueExpression": "'v'"}]});
+    let policy = Policy::read(Phase::Check, &json!({"spec": spec}));
+    let binding = Binding::read(&json!({"spec": {"validationActions": ["Warn"]}}));
+    let (request, mut remarks) = (request("CREATE v1 pods"), Remarks::default());
+    for _ in 0..300 {
+        policy.validate(&binding, &request, &Value::Null, &authorize, &mut remarks).expect("it only warns");
+    }
+    assert_eq!((remarks.warnings.len(), remarks.annotations.len()), (Remarks::COUNT_MAX, Remarks::COUNT_MAX));
+    assert!(remarks.warnings[0].len() < 10_000);
+}

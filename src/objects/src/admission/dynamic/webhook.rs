@@ -189,6 +189,7 @@ impl Webhook {
             internal(format!("admission webhook {:?} {why}", self.name))
         })?;
         let patched = patch::json::apply(&request.object, operations).map_err(|error| internal(error.to_string()))?;
+        crate::admission::mutation::check_size(&patched).map_err(internal)?;
         let decoded = decode::value(target, patched, FieldValidation::Ignore);
         let mut object = decoded.map_err(|error| internal(error.to_string()))?.object;
         request.complete(&mut object);

@@ -253,7 +253,8 @@ fn stored_versions(definition: &Value, errors: &mut Vec<FieldError>) {
         return;
     }
     let versions = kind::versions(definition);
-    for version in versions.iter().filter(|version| place::flag(version, &["storage"])) {
+    // Each error repeats the list, and a second storage version is an error already.
+    for version in versions.iter().filter(|version| place::flag(version, &["storage"])).take(2) {
         let name = place::text_or_empty(version, &["name"]);
         if !stored.iter().any(|stored| stored == name) {
             errors.push(FieldError::invalid(&at, &all, &format!("must have the storage version {name}")));

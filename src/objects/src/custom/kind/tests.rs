@@ -255,3 +255,15 @@ fn values_for_the_scale_subresource_are_checked() {
         [status]
     );
 }
+
+#[test]
+fn large_names_and_conversions_limit_the_served_versions() {
+    let versions: Vec<_> = (0..50).map(|at| json!({"name": format!("v{at}"), "served": true})).collect();
+    let count = |mut spec: Value| {
+        spec["versions"] = json!(versions);
+        kinds(&json!({"spec": spec})).len()
+    };
+    assert_eq!(count(json!({"conversion": {"webhook": "x".repeat(100_000)}})), 50);
+    assert_eq!(count(json!({"conversion": {"webhook": "x".repeat(1_000_000)}})), 8);
+    assert_eq!(count(json!({"names": {"categories": vec!["a"; 50_000]}})), 3);
+}
