@@ -90,7 +90,7 @@ impl Pinger {
         self.peers.broken_links.record_round(&reach);
         let better = reach.better_leader();
         *rounds_behind = if better.is_some() { ROUNDS_BROKEN.min(*rounds_behind + 1) } else { 0 };
-        if let Some(to) = reach.successor().or(better.filter(|_| *rounds_behind == ROUNDS_BROKEN)) {
+        if let Some(to) = reach.successor().or_else(|| better.filter(|_| *rounds_behind == ROUNDS_BROKEN)) {
             self.membership.give_way(to).await;
         }
     }

@@ -1,17 +1,13 @@
-//! [`Assignment`]: a placement on this node, as the control plane sends it: the Pod, and what its references to
-//! ConfigMaps, Secrets and PersistentVolumeClaims resolve to.
+//! [`Assignment`]: a placement on this node: the Pod, and what its references to ConfigMaps, Secrets and
+//! PersistentVolumeClaims resolve to.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use quilt_types::Strings;
-use quilt_types::agents::{self, ClaimLocation, RegistryLogin};
-use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
-use thiserror::Error;
+use quilt_objects::materials::{self, BYTES_MAX, Referred, Source};
+use quilt_types::agents::PlacedPod;
+use serde_json::Value;
 
+use crate::materials::Materials;
 use crate::pod::{Pod, PodError};
 use crate::tokens::Tokens;
 
@@ -20,42 +16,44 @@ pub(crate) struct Assignment {
     pub(crate) placement_id: String,
     pub(crate) pod: Arc<Pod>,
     /// `None` after the Pod was restored from disk, until the control plane sends it again.
-    pub(crate) materials: Option<Materials>,
+    pub(crate) materials: Option<Arc<Materials>>,
     /// `None` until the control plane has sent them.
     pub(crate) tokens: Option<Tokens>,
     /// Stop the Pod, and report when it has ended.
     pub(crate) terminating: bool,
 }
 
-#[derive(Debug, Error)]
-pub(crate) enum AssignmentError {
-    #[error("the entry has no placement.id")]
-    NoPlacement,
-    #[error("invalid pod of placement {placement_id}: {source}")]
-    Pod { placement_id: String, source: PodError },
-}
-
 impl Assignment {
-    pub(crate) fn new(mut sent: agents::Assignment<IgnoredAny>) -> Result<Self, AssignmentError> {
-        let placement_id = Some(sent.placement.id).filter(|id| !id.is_empty()).ok_or(AssignmentError::NoPlacement)?;
-        if let Some(handler) = sent.materials.runtime_handler.take() {
+    /// `find` gets the kind and the name of each object that the Pod refers to.
+    pub(crate) fn new(
+        placed: &PlacedPod,
+        mut object: Value,
+        token_key: &str,
+        mut find: impl FnMut(Referred, &str) -> Option<Source>,
+    ) -> Result<Self, PodError> {
+        let resolved = materials::resolve(&object, BYTES_MAX, &mut find);
+        // Also for a Pod that is too large now: its sandbox keeps this handler.
+        let class = Some(quilt_objects::place::text_or_empty(&object, &["spec", "runtimeClassName"]));
+        if let Some(Source::Object(class)) = class.and_then(|name| find(Referred::RuntimeClass, name)) {
             // In the object, so that a Pod that is restored from disk has it too.
-            quilt_objects::place::set(&mut sent.pod, &["spec", "runtimeClassName"], handler);
+            quilt_objects::place::set(&mut object, &["spec", "runtimeClassName"], class["handler"].clone());
         }
-        let pod = Pod::parse(&sent.pod)
-            .map_err(|source| AssignmentError::Pod { placement_id: placement_id.clone(), source })?;
+        let pod = Pod::parse(&object)?;
         Ok(Self {
-            placement_id,
-            terminating: sent.terminating || pod.deletion_requested(),
+            placement_id: placed.placement.clone(),
+            terminating: placed.terminating || pod.deletion_requested(),
             tokens: Self::first_tokens(&pod),
+            materials: Some(Arc::new(Materials::new(resolved, if pod.needs_tokens() { token_key } else { "" }))),
             pod: Arc::new(pod),
-            materials: Some(Materials::new(sent.materials)),
         })
     }
 
+    /// From `pod`, and `materials` as they are stored.
     #[cfg(test)]
-    pub(crate) fn parse(entry: &serde_json::Value) -> Result<Self, AssignmentError> {
-        Self::new(serde_json::from_value(entry.clone()).expect("an assignment"))
+    pub(crate) fn parse(entry: &Value) -> Result<Self, PodError> {
+        let materials = entry.get("materials").map(|it| serde_json::from_value(it.clone()).expect("materials"));
+        let assignment = Self::new(&PlacedPod::default(), entry["pod"].clone(), "", |_, _| None)?;
+        Ok(Self { materials: Some(Arc::new(materials.unwrap_or_default())), ..assignment })
     }
 
     /// What is known of a pod's tokens before the first request for them.
@@ -70,85 +68,11 @@ impl Assignment {
 
     /// Takes over what the control plane has sent about the placement, and keeps the tokens. Returns whether it differs.
     pub(crate) fn update(&mut self, sent: &Self) -> bool {
-        let tokens = std::mem::replace(&mut self.tokens, sent.tokens.clone());
-        let differs = self != sent;
-        if differs {
-            self.clone_from(sent);
+        if Arc::ptr_eq(&self.pod, &sent.pod) {
+            return false;
         }
-        self.tokens = tokens;
-        differs
-    }
-}
-
-/// The data of the ConfigMaps and Secrets that a Pod refers to: environment variables by container, files by volume; and
-/// where the data of bound claims is, by volume.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Materials {
-    env: BTreeMap<String, Strings>,
-    files: BTreeMap<String, BTreeMap<String, Vec<u8>>>,
-    claims: BTreeMap<String, Claimed>,
-    /// When it changes, the tokens of the pod have to be replaced.
-    token_key: String,
-    pub(crate) registry_logins: Vec<RegistryLogin>,
-    pub(crate) missing_pull_secrets: Vec<String>,
-    /// As `configmap/NAME` and `secret/NAME`.
-    pub(crate) missing_sources: Vec<String>,
-}
-
-/// Where the data of a claim is.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Claimed {
-    /// In a directory that the agent of a node keeps.
-    Directory { name: String, node: String },
-    /// At a path of the host.
-    Path(String),
-    /// Somewhere that the agent cannot reach.
-    Unsupported,
-}
-
-impl Materials {
-    fn new(sent: agents::Materials) -> Self {
-        let agents::Materials {
-            env,
-            files,
-            claims,
-            token_key,
-            registry_logins,
-            missing_pull_secrets,
-            missing_sources,
-            ..
-        } = sent;
-        let decode = |(path, content): (String, String)| Some((path, STANDARD.decode(content).ok()?));
-        let files = files.into_iter().map(|(volume, files)| (volume, files.into_iter().filter_map(decode).collect()));
-        let locate = |ClaimLocation { path, volume, node }| match volume {
-            Some(name) => Claimed::Directory { name, node: node.unwrap_or_default() },
-            None => path.map_or(Claimed::Unsupported, Claimed::Path),
-        };
-        let claims = claims.into_iter().map(|(volume, location)| (volume, locate(location))).collect();
-        Self {
-            env,
-            files: files.collect(),
-            claims,
-            token_key: token_key.unwrap_or_default(),
-            registry_logins,
-            missing_pull_secrets,
-            missing_sources,
-        }
-    }
-
-    pub(crate) fn env(&self, container: &str) -> impl Iterator<Item = (&str, &str)> {
-        self.env.get(container).into_iter().flatten().map(|(name, value)| (name.as_str(), value.as_str()))
-    }
-
-    /// Where the data of a volume's claim is; `None` while the claim is not bound.
-    pub(crate) fn claim(&self, volume: &str) -> Option<&Claimed> {
-        self.claims.get(volume)
-    }
-
-    /// The files of a volume; `None` if its ConfigMap or Secret does not exist.
-    pub(crate) fn files(&self, volume: &str) -> Option<&BTreeMap<String, Vec<u8>>> {
-        self.files.get(volume)
+        let next = Self { tokens: self.tokens.clone(), ..sent.clone() };
+        std::mem::replace(self, next) != *self
     }
 }
 
@@ -165,9 +89,10 @@ mod tests {
             "containers": [{"name": "a"}], "runtimeClassName": "sandboxed", "volumes": [{"name": "tmp", "ephemeral": {}}],
         });
         let pod = json!({"metadata": {"namespace": "default", "name": "web", "uid": "u-1"}, "spec": spec});
-        for (materials, handler) in [(json!({}), "sandboxed"), (json!({"runtime_handler": "runsc"}), "runsc")] {
-            let entry = json!({"placement": {"id": "p"}, "pod": pod, "materials": materials});
-            let sent = Assignment::parse(&entry).expect("an assignment").pod;
+        let class = Source::new("runtimeclasses", json!({"handler": "runsc"}));
+        for (class, handler) in [(None, "sandboxed"), (Some(class), "runsc")] {
+            let find = |kind, _: &str| class.clone().filter(|_| kind == Referred::RuntimeClass);
+            let sent = Assignment::new(&PlacedPod::default(), pod.clone(), "", find).expect("an assignment").pod;
             for pod in [&*sent, &Pod::parse(&sent.object).expect("a Pod")] {
                 assert_eq!(pod.spec.runtime_class_name, handler);
                 let claim = pod.spec.volumes[0].persistent_volume_claim.as_ref().expect("a claim");

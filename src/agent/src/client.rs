@@ -25,7 +25,7 @@ use crate::replicas::{Discovery, PROBE_TIMEOUT, Replica, Replicas, http_client, 
 /// Longer than the 10 s for which a replica without a leader holds a write, so that its error response arrives.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const CA_TIMEOUT: Duration = Duration::from_secs(3);
-/// Enough for the largest list of a node. It limits the memory that a broken server can cost.
+/// Enough for the network of a large cluster. It limits the memory that a broken server can cost.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 const CA_BYTES_MAX: u64 = 1 << 20;
 
@@ -41,11 +41,20 @@ pub(crate) struct ApiRequest {
     body: Option<Value>,
     /// How long the replica may hold it.
     wait: Duration,
+    /// Replicas of 0.3.0 do not have its route, so 404 makes the client try the next one.
+    is_new: bool,
 }
 
 impl ApiRequest {
     pub(crate) fn get(path: impl Into<String>) -> Self {
-        Self { method: Method::GET, path: path.into(), headers: Vec::new(), body: None, wait: Duration::ZERO }
+        Self {
+            method: Method::GET,
+            path: path.into(),
+            headers: Vec::new(),
+            body: None,
+            wait: Duration::ZERO,
+            is_new: false,
+        }
     }
 
     pub(crate) fn post(path: impl Into<String>, body: &impl Serialize) -> Self {
@@ -55,6 +64,10 @@ impl ApiRequest {
     pub(crate) fn header(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));
         self
+    }
+
+    pub(crate) fn of_new_route(self) -> Self {
+        Self { is_new: true, ..self }
     }
 
     pub(crate) fn long_poll(mut self, wait: Duration) -> Self {
@@ -99,6 +112,8 @@ pub(crate) struct Unavailable {
     attempts: Vec<String>,
     /// Whether the request may have taken effect although its response was lost.
     pub(crate) may_have_applied: bool,
+    /// Whether a replica has responded that is too old for the request.
+    pub(crate) is_outdated: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -147,7 +162,7 @@ impl ControlPlane {
         &self,
         request: &ApiRequest,
     ) -> Result<ApiResponse<T>, Unavailable> {
-        let mut unavailable = Unavailable { attempts: Vec::new(), may_have_applied: false };
+        let mut unavailable = Unavailable { attempts: Vec::new(), may_have_applied: false, is_outdated: false };
         let mut tried = Vec::new();
         loop {
             let replica = match self.replicas.choose(&tried, Duration::MAX).await {
@@ -175,6 +190,10 @@ impl ControlPlane {
                 result = Box::pin(given_up) => result,
             };
             let failure = match result {
+                Ok(response) if request.is_new && response.status == StatusCode::NOT_FOUND => {
+                    unavailable.is_outdated = true;
+                    Failure { may_have_applied: false, reason: "it runs release 0.3.0 or an earlier one".to_owned() }
+                }
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };

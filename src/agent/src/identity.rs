@@ -17,6 +17,7 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use ring::rand::{SecureRandom, SystemRandom};
 use rustix::fs::FlockOperation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -45,6 +46,13 @@ pub(crate) struct Registration {
     pub(crate) body: Value,
     /// Whether an attempt may have taken effect although its response was lost.
     pub(crate) answer_was_lost: bool,
+}
+
+/// Random hexadecimal digits, by which a request is recognised.
+pub(crate) fn new_key() -> Result<String, AgentError> {
+    let mut bytes = [0_u8; 16];
+    SystemRandom::new().fill(&mut bytes).map_err(|_unspecified| AgentError::NoRandomness)?;
+    Ok(hex::encode(bytes))
 }
 
 #[derive(Debug)]

@@ -11,14 +11,13 @@ use std::time::Duration;
 use quilt_objects::well_known;
 use quilt_types::agents::{self, GpuReport, NodeNetwork, NodeReport, Registered, SystemInfo};
 use quilt_types::{Strings, request_body};
-use ring::rand::{SecureRandom, SystemRandom};
 use serde::Deserialize;
 use serde_json::json;
 use tracing::{info, warn};
 
 use crate::client::{ApiRequest, ApiResponse, ControlPlane, RetryBackoff};
 use crate::error::AgentError;
-use crate::identity::{DataDirectory, Identity, Registration};
+use crate::identity::{DataDirectory, Identity, Registration, new_key};
 use crate::options::{AgentOptions, RuntimeKind};
 use crate::session::{Session, SessionError};
 use crate::{gpus, host};
@@ -236,10 +235,4 @@ fn read_token(path: &Path) -> Result<String, AgentError> {
         });
     }
     Ok(token.to_owned())
-}
-
-fn new_key() -> Result<String, AgentError> {
-    let mut bytes = [0_u8; 16];
-    SystemRandom::new().fill(&mut bytes).map_err(|_unspecified| AgentError::NoRandomness)?;
-    Ok(hex::encode(bytes))
 }

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! join ──► session ───┬─► heartbeat   every 10 s
-//!  (identity on disk) ├─► sync        long poll of the placements ──► pods (a task for each) ──► runtime, reports
+//!  (identity on disk) ├─► sync        long poll of the objects ─────► pods (a task for each) ──► runtime, reports
 //!                     ├─► tokens      of service accounts, for the volumes of pods
 //!                     ├─► network     with real containers: routes, Services, policies and DNS
 //!                     ├─► eviction    with real containers: of pods, when the node is short of something
@@ -44,8 +44,10 @@ mod identity;
 mod join;
 mod kubelet;
 mod logs;
+mod materials;
 pub mod metrics;
 mod network;
+mod objects;
 mod options;
 mod pod;
 mod pods;
@@ -93,6 +95,7 @@ use crate::kubelet::KubeletServer;
 use crate::metrics::NodeMetrics;
 use crate::network::Network;
 use crate::pods::Pods;
+use crate::pods::volumes::Directories;
 use crate::replicas::{Refresh, Replicas};
 use crate::runtime::cri::CriRuntime;
 use crate::runtime::{ProcessRuntime, Runtime, SimulatedRuntime};
@@ -209,7 +212,7 @@ async fn serve(
     let pods = Arc::new(Pods {
         runtime,
         directory: data.join("pods"),
-        volumes: data.join("volumes"),
+        volumes: Directories::new(data.join("volumes"), session.clone()),
         address,
         capacity: serde_json::json!(node.capacity),
         backoff: options.restart_backoff,
@@ -228,6 +231,7 @@ async fn serve(
     let mut sync = Sync::new(session.clone(), pods.clone(), Finished(data.join("finished")));
     sync.restore();
     tasks.spawn(pods.clone().clean_up());
+    tasks.spawn(pods.volumes.clone().finish_deletions());
     let health = monitor.start(pods.clone());
 
     let mut on_shutdown = options.on_shutdown;

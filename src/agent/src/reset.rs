@@ -53,7 +53,8 @@ impl Reset {
     /// The number of claims whose data is here.
     #[must_use]
     pub fn claims(&self) -> usize {
-        names_in(&self.path.join("volumes")).map_or(0, |names| names.len())
+        names_in(&self.path.join("volumes"))
+            .map_or(0, |names| names.iter().filter(|name| !name.starts_with('.')).count())
     }
 
     /// Calls `done` with a sentence after each step.

@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quilt_types::agents::{Assignments, Events, Heartbeat, PlacementReport, PodTokens, WAIT_SECS_MAX};
+use quilt_types::agents::{
+    Events, Heartbeat, NodeObjects, ObjectRevisions, PlacementReport, PodTokens, VolumeCreation, VolumeDirectory,
+    WAIT_SECS_MAX,
+};
 use quilt_types::network::ClusterNetwork;
 use quilt_types::nodes::{AccessDecision, AccessReview, Allocation};
 use quilt_types::service::Success;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 use crate::client::{ApiRequest, ApiResponse, CA_HEADER, ControlPlane, Unavailable};
@@ -91,31 +94,45 @@ impl Session {
         self.send(request).await
     }
 
-    /// Long-polls the placements of this node. The response arrives once they differ from `etag`, or after half a
-    /// minute.
-    pub(crate) async fn placements(
+    /// The revisions of this node's objects, or their changes since `etag`. If it `waits`, the response arrives once there
+    /// are any, or after half a minute.
+    pub(crate) async fn revisions(
         &self,
         etag: Option<&str>,
-    ) -> Result<ApiResponse<Assignments<IgnoredAny>>, SessionError> {
-        self.long_poll("placements", etag).await
+        waits: bool,
+    ) -> Result<ApiResponse<ObjectRevisions>, SessionError> {
+        self.send(self.long_poll("revisions", etag, if waits { WAIT_SECS_MAX } else { 0 }).of_new_route()).await
+    }
+
+    /// `ids` are separated by commas.
+    pub(crate) async fn objects(&self, ids: &str) -> Result<NodeObjects, SessionError> {
+        Ok(self.send(ApiRequest::get(self.path(&format!("/objects?ids={ids}"))).of_new_route()).await?.body)
     }
 
     /// Long-polls the network of the cluster. The response may be a delta against `etag`.
     pub(crate) async fn network(&self, etag: Option<&str>) -> Result<ApiResponse<ClusterNetwork>, SessionError> {
-        self.long_poll("network", etag).await
+        self.send(self.long_poll("network", etag, WAIT_SECS_MAX)).await
     }
 
-    async fn long_poll<T: DeserializeOwned + Default>(
+    fn long_poll(&self, route: &str, etag: Option<&str>, wait_secs: u64) -> ApiRequest {
+        let request = ApiRequest::get(self.path(&format!("/{route}?wait_secs={wait_secs}")));
+        let request = request.long_poll(Duration::from_secs(wait_secs));
+        etag.into_iter().fold(request, |request, etag| request.header("if-none-match", etag))
+    }
+
+    pub(crate) async fn record_volume(
         &self,
-        route: &str,
-        etag: Option<&str>,
-    ) -> Result<ApiResponse<T>, SessionError> {
-        let mut request = ApiRequest::get(self.path(&format!("/{route}?wait_secs={WAIT_SECS_MAX}")))
-            .long_poll(Duration::from_secs(WAIT_SECS_MAX));
-        if let Some(etag) = etag {
-            request = request.header("if-none-match", etag);
-        }
-        self.send(request).await
+        volume: &str,
+        body: &VolumeCreation,
+    ) -> Result<VolumeDirectory, SessionError> {
+        let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/creation")), body);
+        Ok(self.send(request.of_new_route()).await?.body)
+    }
+
+    /// Succeeds if the data of the volume is to be deleted now.
+    pub(crate) async fn delete_volume(&self, volume: &str) -> Result<VolumeDirectory, SessionError> {
+        let request = ApiRequest::post(self.path(&format!("/volumes/{volume}/deletion")), &());
+        Ok(self.send(request.of_new_route()).await?.body)
     }
 
     pub(crate) async fn report(&self, placement: &str, body: &PlacementReport) -> Result<(), SessionError> {

@@ -5,17 +5,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_types::agents::{Assignments, PlacementReport};
+use quilt_types::agents::PlacementReport;
 use quilt_types::workloads::PlacementState;
-use serde::de::IgnoredAny;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use crate::assignment::{Assignment, AssignmentError};
+use crate::assignment::Assignment;
 use crate::client::RetryBackoff;
 use crate::error::AgentError;
 use crate::finished::Finished;
+use crate::objects::{Invalid, Objects};
 use crate::pods::status::Progress;
 use crate::pods::{PodHandle, Pods, StopCause};
 use crate::report;
@@ -26,6 +27,8 @@ use crate::tokens;
 const SHUTDOWN_GRACE_MAX: Duration = Duration::from_secs(10);
 /// A refused request is likely to be refused again, so it is retried slowly.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the agent says that it waits for an upgrade.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 struct ManagedPod {
     handle: PodHandle,
@@ -49,7 +52,7 @@ impl ManagedPod {
 /// What a poll of the placements has found.
 struct Polled {
     /// `None` if it is the same as before.
-    list: Option<Assignments<IgnoredAny>>,
+    list: Option<Vec<Result<Assignment, Invalid>>>,
     /// Whether the control plane was unavailable since the last poll.
     was_interrupted: bool,
 }
@@ -126,18 +129,16 @@ impl Sync {
         result
     }
 
-    fn set_desired(&mut self, list: Assignments<IgnoredAny>) {
+    fn set_desired(&mut self, list: Vec<Result<Assignment, Invalid>>) {
         let mut desired = Vec::new();
-        let placements: BTreeSet<&str> = list.assignments.iter().map(|entry| entry.placement.id.as_str()).collect();
-        self.reported_ended.retain(|id, _| placements.contains(id.as_str()));
-        for entry in list.assignments {
-            match Assignment::new(entry) {
+        let ids = list.iter().map(|entry| entry.as_ref().map_or_else(|it| &it.placement_id, |it| &it.placement_id));
+        let placements: BTreeSet<&String> = ids.collect();
+        self.reported_ended.retain(|id, _| placements.contains(id));
+        for entry in list {
+            match entry {
                 Ok(assignment) => desired.push(assignment),
-                Err(AssignmentError::NoPlacement) => {
-                    warn!("ignoring an entry without placement.id in the list of placements");
-                }
-                Err(AssignmentError::Pod { placement_id, source }) => {
-                    self.report_ended(placement_id, failed(&format!("invalid pod: {source}")));
+                Err(Invalid { placement_id, reason }) => {
+                    self.report_ended(placement_id, failed(&format!("invalid pod: {reason}")));
                 }
             }
         }
@@ -298,25 +299,17 @@ fn failed(message: &str) -> PlacementReport {
 
 /// Sends each new list of placements, and returns when the node is removed.
 async fn poll(session: Session, lists: mpsc::Sender<Polled>) {
-    let mut etag: Option<String> = None;
+    let mut objects = Objects::default();
+    let mut warned_at: Option<Instant> = None;
     let mut backoff = RetryBackoff::default();
     let mut interruptions = session.interruptions();
     loop {
-        match session.placements(etag.as_deref()).await {
-            Ok(response) => {
+        match objects.poll(&session).await {
+            Ok(list) => {
                 backoff.reset();
                 let was_interrupted = std::mem::replace(&mut interruptions, session.interruptions()) != interruptions;
-                let unchanged = response.status == 304 || (response.etag.is_some() && response.etag == etag);
-                if !unchanged {
-                    etag = response.etag;
-                }
-                let polled = Polled { list: (!unchanged).then_some(response.body), was_interrupted };
-                if (!unchanged || was_interrupted) && lists.send(polled).await.is_err() {
+                if (list.is_some() || was_interrupted) && lists.send(Polled { list, was_interrupted }).await.is_err() {
                     return;
-                }
-                if etag.is_none() {
-                    // Without an ETag, the next poll would return at once.
-                    tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             }
             Err(SessionError::Removed) => return,
@@ -326,6 +319,10 @@ async fn poll(session: Session, lists: mpsc::Sender<Polled>) {
             }
             Err(SessionError::Unavailable(reason)) => {
                 debug!(%reason, "cannot get the placements yet: retrying");
+                if reason.is_outdated && warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                    warned_at = Some(Instant::now());
+                    warn!(%reason, "waiting until a replica is upgraded: Pods keep running, but none is started or stopped");
+                }
                 backoff.wait().await;
             }
         }

@@ -30,6 +30,7 @@ pub mod jsonpath;
 pub mod jwt;
 pub mod kind;
 pub mod manifest;
+pub mod materials;
 pub mod names;
 pub mod node_rules;
 pub mod openapi;

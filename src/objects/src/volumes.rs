@@ -305,3 +305,71 @@ pub fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
         name
     })
 }
+
+/// Annotation of a volume of [`LOCAL_VOLUMES`]: its directory was created, and is never created again. The value is a mark
+/// that the agent has chosen.
+pub const CREATED: &str = "volumes.quilt.sh/created";
+
+/// The PersistentVolume of a bound claim, as a node mounts it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BoundVolume {
+    pub name: String,
+    pub location: Location,
+    /// With `ro` if the volume is read-only.
+    pub mount_options: Vec<String>,
+}
+
+/// Where the data of a volume is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Location {
+    /// In the directory `handle` that the agent of `node` keeps. `mark` is the value of [`CREATED`].
+    Directory { handle: String, node: String, mark: Option<String> },
+    /// In a directory of the host that must exist.
+    Local { path: String },
+    /// At a path of the host, which `kind` checks or creates.
+    HostPath { path: String, kind: String },
+    /// Somewhere that an agent cannot reach.
+    Unsupported,
+}
+
+impl BoundVolume {
+    #[must_use]
+    pub fn read(volume: &Value) -> Self {
+        let spec = place::get(volume, &["spec"]).unwrap_or(&Value::Null);
+        let text = |path: &[&str]| place::text_or_empty(spec, path).to_owned();
+        let location = if text(&["csi", "driver"]) == LOCAL_VOLUMES {
+            let mark = place::text(volume, &["metadata", "annotations", CREATED]).map(str::to_owned);
+            Location::Directory {
+                handle: text(&["csi", "volumeHandle"]),
+                node: text(&["csi", "volumeAttributes", "node"]),
+                mark,
+            }
+        } else if place::map(spec, &["local"]).is_some() {
+            Location::Local { path: text(&["local", "path"]) }
+        } else if place::map(spec, &["hostPath"]).is_some() {
+            Location::HostPath { path: text(&["hostPath", "path"]), kind: text(&["hostPath", "type"]) }
+        } else {
+            Location::Unsupported
+        };
+        let options = place::items(spec, &["mountOptions"]).iter().filter_map(Value::as_str);
+        let options = options
+            .flat_map(|options| options.split(','))
+            .chain((place::get(spec, &["csi", "readOnly"]) == Some(&Value::Bool(true))).then_some("ro"));
+        let name = place::text_or_empty(volume, &["metadata", "name"]).to_owned();
+        Self { name, location, mount_options: options.map(str::to_owned).collect() }
+    }
+
+    /// About how much memory it takes.
+    pub(crate) fn bytes(&self) -> usize {
+        let location = match &self.location {
+            Location::Directory { handle, node, mark } => {
+                handle.len() + node.len() + mark.as_ref().map_or(0, String::len)
+            }
+            Location::Local { path } | Location::HostPath { path, .. } => path.len(),
+            Location::Unsupported => 0,
+        };
+        self.name.len()
+            + location
+            + self.mount_options.iter().map(|option| size_of::<String>() + option.len()).sum::<usize>()
+    }
+}

@@ -67,6 +67,7 @@ use tokio::time::Instant;
 
 use self::admin::keys::Keys;
 use self::agent::known_lists::KnownLists;
+use self::agent::listing::Listings;
 use self::agent::network::Network;
 use self::agent::peers::Peers;
 use self::agent::together::Registrations;
@@ -97,6 +98,7 @@ pub struct Quilt {
     bound: Arc<Indexes<PodsByNode>>,
     peers: Indexes<Peers>,
     network: Arc<Indexes<Network>>,
+    listings: Listings,
     registrations: Registrations,
 }
 
@@ -137,6 +139,7 @@ impl Quilt {
             bound: Arc::default(),
             peers: Indexes::default(),
             network: Arc::default(),
+            listings: Listings::default(),
             registrations: Registrations::default(),
         }
     }
@@ -321,7 +324,11 @@ impl Quilt {
             Route::Agent { cluster, node, verb: AgentVerb::Peers } => {
                 agent::peers::list(self, call, cluster, node).await
             }
-            Route::Agent { cluster, node, verb: verb @ (AgentVerb::Placements | AgentVerb::Network) } => {
+            Route::Agent {
+                cluster,
+                node,
+                verb: verb @ (AgentVerb::Placements | AgentVerb::Revisions | AgentVerb::Network),
+            } => {
                 let wait_secs = match wait_secs(query) {
                     Ok(wait_secs) => wait_secs,
                     Err(problem) => {
@@ -329,11 +336,14 @@ impl Quilt {
                         return Err(problem);
                     }
                 };
-                if verb == AgentVerb::Network {
-                    agent::network::get(self, call, cluster, node, wait_secs).await
-                } else {
-                    agent::placements::list(self, call, cluster, node, wait_secs).await
+                match verb {
+                    AgentVerb::Network => agent::network::get(self, call, cluster, node, wait_secs).await,
+                    AgentVerb::Revisions => agent::objects::list_revisions(self, call, cluster, node, wait_secs).await,
+                    _ => agent::placements::list(self, call, cluster, node, wait_secs).await,
                 }
+            }
+            Route::Agent { cluster, node, verb: AgentVerb::Objects } => {
+                Box::pin(agent::objects::get(self, call, cluster, node, query)).await
             }
             _ => Err(refuse::not_found("route")),
         }
@@ -405,6 +415,12 @@ impl Quilt {
             }
             Route::Agent { cluster, node, verb: AgentVerb::Tokens { placement } } => {
                 agent::tokens::create(self, call, cluster, node, placement).await
+            }
+            Route::Agent { cluster, node, verb: AgentVerb::VolumeCreation { volume } } => {
+                agent::volumes::record_creation(call, cluster, node, volume, body).await
+            }
+            Route::Agent { cluster, node, verb: AgentVerb::VolumeDeletion { volume } } => {
+                agent::volumes::begin_deletion(call, cluster, node, volume).await
             }
             Route::Agent { cluster, node, verb: AgentVerb::AccessReviews } => {
                 agent::access_reviews::review(call, cluster, node, body).await

@@ -112,7 +112,7 @@ fn class_of(route: &Route<'_>, method: &Method) -> Option<Class> {
     Some(match route {
         Route::Agent { verb: AgentVerb::Heartbeat, .. } => return None,
         // Agents wait there for changes.
-        Route::Agent { verb: AgentVerb::Placements | AgentVerb::Network, .. } => Class::Watch,
+        Route::Agent { verb: AgentVerb::Placements | AgentVerb::Revisions | AgentVerb::Network, .. } => Class::Watch,
         // They are sent with POST, but change nothing.
         Route::Schema | Route::Validate | Route::Diff | Route::Export => Class::Get,
         _ if *method == Method::DELETE => Class::Delete,

@@ -1,7 +1,9 @@
 //! [`Reply`]: a successful response of a Quilt route.
 
+use std::convert::Infallible;
+
 use axum::body::Body;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, Response, StatusCode, header};
 use quilt_api::http::problem::REPLAYED;
 use quilt_types::service::SUCCESS;
@@ -15,7 +17,7 @@ pub(crate) struct Reply {
     status: StatusCode,
     body: Option<Value>,
     /// The body, if it was built as text instead.
-    text: Option<Bytes>,
+    text: Option<Vec<Bytes>>,
     etag: Option<String>,
     origin: Origin,
 }
@@ -35,7 +37,12 @@ impl Reply {
 
     /// 200 with a body that is JSON text already, which avoids encoding a long document. Only for GET requests, because
     /// such replies cannot be recorded for idempotency keys.
-    pub(crate) const fn text(document: Bytes) -> Self {
+    pub(crate) fn text(document: Bytes) -> Self {
+        Self::parts(vec![document])
+    }
+
+    /// The same from the parts of a [`Document`].
+    pub(crate) const fn parts(document: Vec<Bytes>) -> Self {
         Self { status: StatusCode::OK, body: None, text: Some(document), etag: None, origin: Origin::Fresh }
     }
 
@@ -81,7 +88,8 @@ impl Reply {
 
     pub(crate) fn into_response(self) -> Response<Body> {
         let body = match (self.text, self.body) {
-            (Some(text), _) => Body::from(text),
+            (Some(mut parts), _) if parts.len() == 1 => Body::from(parts.swap_remove(0)),
+            (Some(parts), _) => Body::from_stream(futures::stream::iter(parts.into_iter().map(Ok::<_, Infallible>))),
             (None, Some(body)) => Body::from(body.to_string()),
             (None, None) => Body::empty(),
         };
@@ -101,6 +109,36 @@ impl Reply {
     }
 }
 
+/// JSON text in parts. A large value that it has many times is in memory once.
+#[derive(Default)]
+pub(crate) struct Document {
+    parts: Vec<Bytes>,
+    tail: BytesMut,
+}
+
+impl Document {
+    /// A shorter value is copied: it takes no more memory than a part.
+    const SHARED_BYTES_MIN: usize = 256;
+
+    pub(crate) fn write(&mut self, text: impl AsRef<[u8]>) {
+        self.tail.extend_from_slice(text.as_ref());
+    }
+
+    pub(crate) fn share(&mut self, text: &Bytes) {
+        if text.len() < Self::SHARED_BYTES_MIN {
+            return self.write(text);
+        }
+        self.parts.extend([Bytes::copy_from_slice(&self.tail), text.clone()]);
+        self.tail.clear();
+    }
+
+    pub(crate) fn finish(mut self) -> Vec<Bytes> {
+        self.parts.push(self.tail.freeze());
+        self.parts.retain(|part| !part.is_empty());
+        self.parts
+    }
+}
+
 /// Computes an entity tag from several parts.
 pub(crate) struct Tag(Context);
 
@@ -113,8 +151,13 @@ impl Default for Tag {
 impl Tag {
     /// Adds a part. The boundaries between parts matter.
     pub(crate) fn add(&mut self, part: &[u8]) {
-        self.0.update(&part.len().to_be_bytes());
-        self.0.update(part);
+        self.add_joined(&[part]);
+    }
+
+    /// Adds one part that is in pieces.
+    pub(crate) fn add_joined(&mut self, pieces: &[impl AsRef<[u8]>]) {
+        self.0.update(&pieces.iter().map(|piece| piece.as_ref().len()).sum::<usize>().to_be_bytes());
+        pieces.iter().for_each(|piece| self.0.update(piece.as_ref()));
     }
 
     pub(crate) fn finish(self) -> String {

@@ -12,6 +12,8 @@ use crate::{Object, Strings};
 
 /// Most Events in one request.
 pub const EVENTS_MAX: usize = 100;
+/// Most objects that one request may ask for.
+pub const OBJECTS_MAX: usize = 64;
 /// Longest time for which a request for the assignments may wait for a change.
 pub const WAIT_SECS_MAX: u64 = 30;
 
@@ -189,20 +191,19 @@ pub struct Peer {
     pub allocation: Option<Allocation>,
 }
 
-// An agent that runs the Pod skips the workload, with `W = IgnoredAny`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Assignments<W: Default = Workload> {
-    pub assignments: Vec<Assignment<W>>,
+pub struct Assignments {
+    pub assignments: Vec<Assignment>,
 }
 
 /// A placement on this node, with everything that is needed to run it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct Assignment<W: Default = Workload> {
+pub struct Assignment {
     pub placement: Placement,
     /// Null if its Kubernetes object was just deleted.
-    pub workload: Option<W>,
+    pub workload: Option<Workload>,
     /// A Kubernetes Pod, for agents that can run one.
     #[schemars(with = "Object")]
     pub pod: Value,
@@ -238,6 +239,87 @@ pub struct Materials {
     /// The handler of the Pod's RuntimeClass. Without it, the name of the class is the handler.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runtime_handler: Option<String>,
+    /// Why the Pod gets nothing, and must not be started. All that it refers to is then among `missing_sources`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// The Pods of a node and the objects that they refer to, or what has changed among them.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ObjectRevisions {
+    /// Whether this has only the changes since the list whose tag was sent.
+    pub is_delta: bool,
+    /// By `RESOURCE/NAMESPACE/NAME`. An object that does not exist is not listed.
+    pub objects: BTreeMap<String, ObjectRevision>,
+    /// In a delta: the objects that are no longer listed.
+    pub removed: Vec<String>,
+    /// When it changes, replace the tokens of all Pods at once.
+    pub token_key: String,
+}
+
+/// The current version of an object.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ObjectRevision {
+    /// When it was last written.
+    pub revision: u64,
+    /// Only for a Pod.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod: Option<PlacedPod>,
+}
+
+/// A Pod that a node has to run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PlacedPod {
+    /// Of the Pod. Another one may have its name by the time it is read.
+    pub uid: String,
+    /// The id for reports and tokens.
+    pub placement: String,
+    /// Whether it has to stop.
+    pub terminating: bool,
+}
+
+/// The first of the objects that were asked for: at least one, and no more after 4 MiB.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct NodeObjects {
+    pub objects: Vec<NodeObject>,
+}
+
+/// An object that a node needs.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct NodeObject {
+    /// `RESOURCE/NAMESPACE/NAME`.
+    pub id: String,
+    /// When it was last written.
+    pub revision: u64,
+    /// A Kubernetes object; of a Secret only `data`. Null if it is no longer listed for this node.
+    #[schemars(with = "Option<Object>")]
+    pub object: Value,
+}
+
+/// Asks to record that the directory of a PersistentVolume exists from now on.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("examples" = [{"mark": "5f0c2a", "is_found": false}]))]
+pub struct VolumeCreation {
+    /// Letters and digits by which the agent recognises its own request later.
+    #[schemars(length(min = 1, max = 64))]
+    pub mark: String,
+    /// Whether the directory exists already.
+    pub is_found: bool,
+}
+
+/// What is recorded about the directory of a PersistentVolume.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct VolumeDirectory {
+    /// Its name.
+    pub handle: String,
+    /// Of the first request that was recorded. Only that one may create the directory. Null if none may.
+    pub mark: Option<String>,
 }
 
 /// A login for pulling images.

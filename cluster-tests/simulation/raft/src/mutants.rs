@@ -81,7 +81,12 @@ pub const MUTANTS: &[Mutant] = &[
     // A replica starts on a state that neither its log nor a snapshot reaches.
     mutant("state ahead of its log without a snapshot", "rebuild.rs", "covered >= needed", "true"),
     // Availability.
-    mutant("leader that nobody can dial stays", "transport/ping.rs", "self.membership.give_way(to).await", "drop(to)"),
+    mutant(
+        "leader that nobody can dial stays",
+        "transport/ping.rs",
+        "self.membership.give_way(to).await",
+        "tracing::debug!(to, \"this leader stays\")",
+    ),
     mutant(
         "failed dial of the data connection ignored",
         "transport/connection.rs",

@@ -1,12 +1,13 @@
 //! Resolves the references of a container: to ConfigMaps, Secrets, fields, variables and volumes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::assignment::Materials;
 use crate::events::EventType;
 use crate::gpus;
+use crate::materials::Materials;
 use crate::pod::Container;
-use crate::pods::environment::{self, expand};
+use crate::pods::environment;
 use crate::pods::record::PodState;
 use crate::pods::{stored, volumes};
 use crate::runtime::{ContainerConfig, StartError, VolumePaths};
@@ -22,8 +23,25 @@ const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(3);
 /// What all containers of a pod are started from.
 #[derive(Debug, Default)]
 pub(super) struct Sources {
-    pub(super) materials: Materials,
+    pub(super) materials: Arc<Materials>,
     volumes: VolumePaths,
+}
+
+fn report_failed_mount(state: &PodState, message: String) -> StartError {
+    state.report_event(EventType::Warning, "FailedMount", &message);
+    if state.isolates() { StartError { reason: CREATING, message } } else { StartError::configuration(message) }
+}
+
+/// Creates the directories of claims that have never had one.
+pub(super) async fn create_directories(state: &PodState) -> Result<(), StartError> {
+    let materials = state.assignment.borrow().materials.clone().filter(|_| state.runs_programs()).unwrap_or_default();
+    for directory in materials.directories() {
+        let created = state.pods.volumes.create_once(directory, state.isolates()).await;
+        let failed =
+            |error| format!("cannot create the directory of PersistentVolume \"{}\": {error}", directory.volume);
+        created.map_err(|error| report_failed_mount(state, failed(error)))?;
+    }
+    Ok(())
 }
 
 /// Also creates the volumes of the pod.
@@ -37,7 +55,7 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, StartError> {
     let stored = || is_alone.then(|| stored::read(state.directory())).flatten();
     let known = match (assignment.materials, assignment.tokens) {
         (Some(materials), Some(tokens)) => Some((materials, tokens)),
-        (materials, _) => stored().map(|(stored, tokens)| (materials.unwrap_or(stored), tokens)),
+        (materials, _) => stored().map(|(stored, tokens)| (materials.unwrap_or_else(|| Arc::new(stored)), tokens)),
     };
     let Some((materials, tokens)) = known else {
         return Err(StartError { reason: CREATING, message: NO_SOURCES.to_owned() });
@@ -48,13 +66,11 @@ pub(super) fn sources(state: &PodState) -> Result<Sources, StartError> {
             message: format!("persistentvolumeclaim \"{claim}\" is not bound"),
         });
     }
-    let volumes = state.volumes.create(pod, &materials, &tokens, state.node_fields(pod)).map_err(|message| {
-        if !state.isolates() {
-            return StartError::configuration(message);
-        }
+    let created = state.volumes.create(pod, &materials, &tokens, state.node_fields(pod));
+    let volumes = created.map_err(|message| report_failed_mount(state, message))?;
+    for message in volumes::ignored_options(&materials, state.isolates()) {
         state.report_event(EventType::Warning, "FailedMount", &message);
-        StartError { reason: CREATING, message }
-    })?;
+    }
     Ok(Sources { materials, volumes })
 }
 
@@ -71,12 +87,15 @@ pub(super) fn resolve(
     let node = state.node_fields(&pod);
     let base = state.sandbox.environment(container, volumes);
     let environment = environment::build(base, &pod, container, materials, node).map_err(StartError::configuration)?;
-    let mounts =
+    let mut mounts =
         state.volumes.mounts(&pod, container, volumes, &environment, node).map_err(StartError::configuration)?;
-    let expand_all = |words: &[String]| words.iter().map(|word| expand(word, &environment)).collect();
+    for (mount, wanted) in mounts.iter_mut().zip(&container.volume_mounts) {
+        mount.read_only |= materials.mount_options(&wanted.name).iter().any(|option| option == "ro");
+    }
+    let expand_all = |words| environment::expand_all(words, &environment).map_err(StartError::configuration);
     let mut config = ContainerConfig {
-        command: expand_all(&container.command),
-        args: expand_all(&container.args),
+        command: expand_all(&container.command)?,
+        args: expand_all(&container.args)?,
         environment,
         mounts,
         ..ContainerConfig::default()

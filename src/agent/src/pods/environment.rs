@@ -1,14 +1,18 @@
 //! The environment variables of a container, with resolved references and expanded `$(VAR)`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 
 use serde_json::Value;
 
-use crate::assignment::Materials;
+use crate::materials::Materials;
 use crate::pod::{Container, EnvSource, EnvVar, Pod};
 use crate::pods::resources::resource_field;
+
+/// What `execve` takes at most for one variable or argument, and for all together.
+const STRING_BYTES_MAX: usize = 128 << 10;
+const STRINGS_BYTES_MAX: usize = 6 << 20;
 
 /// The node, for references such as `spec.nodeName`.
 #[derive(Debug, Clone, Copy)]
@@ -54,25 +58,45 @@ pub(super) fn build(
     }
     // Includes variables that `env` sets again, because `PATH=$(PATH):/x` refers to them. Excludes those that `env`
     // takes from an object: `resolved` has their new value, which is set below.
-    for (name, value) in &resolved {
-        if !container.env.iter().any(|env| env.name == *name && env.value_from.is_some()) {
-            variables.insert((*name).to_owned(), (*value).to_owned());
-        }
+    let from_objects: BTreeSet<&str> =
+        container.env.iter().filter(|env| env.value_from.is_some()).map(|env| env.name.as_str()).collect();
+    let mut bytes = 0;
+    for (name, value) in resolved.iter().filter(|(name, _)| !from_objects.contains(*name)) {
+        count(&mut bytes, value).map_err(|why| format!("variable \"{name}\": {why}"))?;
+        variables.insert((*name).to_owned(), (*value).to_owned());
     }
     for env in &container.env {
-        match &env.value_from {
-            None => {
-                let value = expand(env.value.as_deref().unwrap_or_default(), &variables);
-                variables.insert(env.name.clone(), value);
-            }
-            Some(source) => {
-                if let Some(value) = resolve(env, source, (pod, container), &resolved, node)? {
-                    variables.insert(env.name.clone(), value);
-                }
-            }
+        let too_long = |why| format!("variable \"{}\": {why}", env.name);
+        let value = match &env.value_from {
+            None => Some(expand(env.value.as_deref().unwrap_or_default(), &variables).map_err(too_long)?),
+            Some(source) => resolve(env, source, (pod, container), &resolved, node)?,
+        };
+        if let Some(value) = value {
+            count(&mut bytes, &value).map_err(too_long)?;
+            variables.insert(env.name.clone(), value);
         }
     }
     Ok(variables)
+}
+
+/// Adds a variable or an argument to the `bytes` of all.
+fn count(bytes: &mut usize, value: &str) -> Result<(), String> {
+    *bytes += value.len();
+    if *bytes > STRINGS_BYTES_MAX {
+        return Err(format!(
+            "all together exceed {} MiB, which no program can be started with",
+            STRINGS_BYTES_MAX >> 20
+        ));
+    }
+    Ok(())
+}
+
+/// Expands a command or its arguments.
+pub(super) fn expand_all(words: &[String], variables: &BTreeMap<String, String>) -> Result<Vec<String>, String> {
+    let mut bytes = 0;
+    let expanded =
+        words.iter().map(|word| expand(word, variables).and_then(|word| count(&mut bytes, &word).map(|()| word)));
+    expanded.collect::<Result<_, _>>().map_err(|why| format!("the command and its arguments: {why}"))
 }
 
 /// Whether a ConfigMap or Secret that the Pod refers to does not exist.
@@ -140,17 +164,26 @@ fn lines(map: &BTreeMap<String, String>) -> String {
 }
 
 /// Replaces `$(NAME)` by the value of the variable, and `$$` by `$`. Unknown variables stay as they are.
-pub(super) fn expand(text: &str, variables: &BTreeMap<String, String>) -> String {
+pub(super) fn expand(text: &str, variables: &BTreeMap<String, String>) -> Result<String, String> {
     let mut expanded = String::with_capacity(text.len());
-    let mut rest = text;
+    // Once no closing bracket was found, none is looked for again.
+    let (mut rest, mut is_closed) = (text, true);
     while let Some(at) = rest.find('$') {
         expanded.push_str(&rest[..at]);
         rest = &rest[at + 1..];
         if let Some(after) = rest.strip_prefix('$') {
             expanded.push('$');
             rest = after;
-        } else if let Some((name, after)) = rest.strip_prefix('(').and_then(|in_| in_.split_once(')')) {
+        } else if let Some((name, after)) =
+            rest.strip_prefix('(').filter(|_| is_closed).and_then(|in_| in_.split_once(')'))
+        {
             match variables.get(name) {
+                Some(value) if expanded.len() + value.len() > STRING_BYTES_MAX => {
+                    let kib = STRING_BYTES_MAX >> 10;
+                    return Err(format!(
+                        "with $({name}) the value exceeds {kib} KiB, which no program can be started with"
+                    ));
+                }
                 Some(value) => expanded.push_str(value),
                 None => {
                     expanded.push_str("$(");
@@ -160,11 +193,12 @@ pub(super) fn expand(text: &str, variables: &BTreeMap<String, String>) -> String
             }
             rest = after;
         } else {
+            is_closed &= !rest.starts_with('(');
             expanded.push('$');
         }
     }
     expanded.push_str(rest);
-    expanded
+    Ok(expanded)
 }
 
 #[cfg(test)]
@@ -249,6 +283,17 @@ mod tests {
         assert_eq!(without_source, Err("configmap \"all\" not found".to_owned()));
     }
 
+    /// Neither doubling a variable again and again, nor repeating a large one, takes more than a program could get.
+    #[test]
+    fn expansion_is_bounded() {
+        let doubled = |at: usize| json!({"name": format!("V{}", at + 1), "value": format!("$(V{at})$(V{at})")});
+        let error = environment(&(0..40).map(doubled).collect(), &json!({})).expect_err("too long");
+        assert!(error.contains("V15") && error.contains("128 KiB"), "{error}");
+        let large = json!({"env": {"main": {"L": "x".repeat(100 << 10)}}});
+        let repeated = (0..100).map(|at| json!({"name": format!("V{at}"), "value": "$(L)"})).collect();
+        assert!(environment(&repeated, &large).is_err_and(|error| error.contains("6 MiB")));
+    }
+
     #[test]
     fn expansion_follows_kubernetes() {
         let variables = BTreeMap::from([("A".to_owned(), "1".to_owned())]);
@@ -260,7 +305,7 @@ mod tests {
             ("$A $( $", "$A $( $"),
             ("$$$(A)", "$1"),
         ] {
-            assert_eq!(expand(text, &variables), expected, "{text}");
+            assert_eq!(expand(text, &variables).as_deref(), Ok(expected), "{text}");
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The life of pods, for every [runtime](crate::runtime). Each pod has a task that runs its containers and publishes
-//! their state. Nothing here uses the control plane.
+//! their state. Only the directories of persistent volumes need the control plane.
 //!
 //! ```text
 //! supervisor   order of init containers, sidecars and main containers; the deadline, eviction, a lost sandbox
@@ -93,8 +93,7 @@ pub(crate) struct Pods {
     pub(crate) runtime: Arc<dyn Runtime>,
     /// Contains a directory for each pod, named by its uid.
     pub(crate) directory: PathBuf,
-    /// Contains a directory for each persistent volume.
-    pub(crate) volumes: PathBuf,
+    pub(crate) volumes: volumes::Directories,
     pub(crate) address: IpAddr,
     /// Of the node, as Kubernetes quantities.
     pub(crate) capacity: Value,
@@ -186,9 +185,9 @@ impl Pods {
     pub(crate) fn delete(&self, uid: &str) {
         self.by_name().retain(|_name, state| state.upgrade().is_some_and(|state| state.pod().uid != uid));
         let directory = self.directory.join(uid);
-        let delete = if self.runtime.isolates() { volumes::delete } else { durable::remove_dir };
+        // Another runtime may have mounted claims there.
         if self.runtime.runs_programs()
-            && let Err(error) = delete(&directory)
+            && let Err(error) = volumes::delete(&directory)
         {
             warn!(pod = %directory.display(), %error, "cannot delete the directory of a pod");
         }

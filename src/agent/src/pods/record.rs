@@ -131,6 +131,7 @@ impl PodState {
 
     pub(super) fn node_fields<'a>(&'a self, pod: &'a Pod) -> NodeFields<'a> {
         let Pods { address, capacity, volumes, .. } = &*self.pods;
+        let volumes = volumes.root();
         let (pod_address, isolated) = (self.address(), self.isolates());
         NodeFields { name: &pod.spec.node_name, address: *address, pod_address, isolated, capacity, volumes }
     }

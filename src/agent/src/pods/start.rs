@@ -107,6 +107,7 @@ impl ContainerSupervisor {
     async fn try_start(&self) -> Result<Arc<RunningContainer>, Failure> {
         let Self { state, container, .. } = self;
         let number = self.next_run();
+        config::create_directories(state).await?;
         let sources = state.change_files(config::sources).await.map_err(StartError::from)??;
         if state.isolates() {
             // A pull may take minutes.

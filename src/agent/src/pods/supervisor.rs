@@ -29,6 +29,7 @@ pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>
     tokio::select! {
         biased;
         () = refresh_volumes(&state) => {}
+        () = state.pods.volumes.record_found(state.assignment.clone()) => {}
         () = run_containers(&state, &stop) => {}
     }
     if state.isolates() && state.seen().borrow().progress != Progress::Active {
@@ -341,19 +342,26 @@ async fn refresh_volumes(state: &Arc<PodState>) {
     let mut assignment = state.assignment.clone();
     // The first start of a container creates them.
     let mut has_changed = assignment.has_changed().unwrap_or(false);
+    let mut last = None;
     loop {
-        assignment.mark_unchanged();
-        let refresh = move |state: &PodState| {
-            let now = state.assignment.borrow().clone();
-            let (Some(materials), Some(tokens)) = (&now.materials, &now.tokens) else { return Ok(()) };
-            if has_changed {
-                // An error is reported at the next start of a container. Running ones keep the old files.
-                let _ignored = state.volumes.create(&now.pod, materials, tokens, state.node_fields(&now.pod));
+        let now = assignment.borrow_and_update().clone();
+        let known = now.materials.clone().filter(|materials| materials.error.is_none()).zip(now.tokens);
+        // The status of a Pod changes far more often than what its files are made of.
+        let inputs = Some((known.clone(), now.pod.metadata.clone()));
+        if let Some((materials, tokens)) = known.filter(|_| inputs != last) {
+            let refresh = move |state: &PodState| {
+                if has_changed {
+                    // An error is reported at the next start of a container. Running ones keep the old files.
+                    let _ignored = state.volumes.create(&now.pod, &materials, &tokens, state.node_fields(&now.pod));
+                }
+                if state.isolates() { stored::write(state.directory(), &materials, &tokens) } else { Ok(()) }
+            };
+            match state.change_files(refresh).await.and_then(|stored| stored) {
+                Ok(()) => last = inputs,
+                Err(error) => {
+                    warn!(pod = %state.pod().name, %error, "cannot store what the pod needs while the control plane is down");
+                }
             }
-            if state.isolates() { stored::write(state.directory(), materials, tokens) } else { Ok(()) }
-        };
-        if let Err(error) = state.change_files(refresh).await.and_then(|stored| stored) {
-            warn!(pod = %state.pod().name, %error, "cannot store what the pod needs while the control plane is down");
         }
         changed(&mut assignment).await;
         has_changed = true;

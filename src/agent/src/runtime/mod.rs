@@ -30,8 +30,8 @@ use quilt_streams::Streams;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
-use crate::assignment::Materials;
 use crate::logs::ContainerLog;
+use crate::materials::Materials;
 use crate::pod::{Container, MountPropagation, Pod};
 
 pub(crate) type Environment = BTreeMap<String, String>;

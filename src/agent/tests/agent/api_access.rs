@@ -33,7 +33,7 @@ async fn containers_reach_the_api() {
         "volumeMounts": [{"name": "access", "mountPath": at}]});
     let volume = json!({"name": "access", "projected": {"sources": sources}});
     let spec = json!({"terminationGracePeriodSeconds": 1, "containers": [container], "volumes": [volume]});
-    plane.place_spec("web", spec, json!({"files": {"access": {"ca.crt": "Y2E="}}, "token_key": "first"}));
+    plane.place_spec("web", spec, json!({"configmaps/default/kube-root-ca.crt": {"data": {"ca.crt": "ca"}}}));
 
     let pod = plane.directory.path().join("agent/pods/uid-web");
     let environment = content(&pod.join("env"), |_| true).await;
@@ -42,7 +42,7 @@ async fn containers_reach_the_api() {
     assert_eq!(content(&files.join("ca.crt"), |_| true).await, "ca");
     assert_eq!(content(&files.join("namespace"), |_| true).await, "default");
     assert_eq!(content(&files.join("token"), |_| true).await, "token 1");
-    plane.change(|state| state.assignments.get_mut("web").expect("placed")["materials"]["token_key"] = json!("second"));
+    plane.change(|state| state.token_key = "second".to_owned());
     content(&files.join("token"), |token| token == "token 2").await;
 
     let [host, port] = ["KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"].map(|name| environment[name]);

@@ -42,7 +42,7 @@ async fn fails_over_when_its_replica_dies() {
     let agent = Agent::start(plane.options("data"));
     plane
         .until("a poll", |state| {
-            let polled = |request: &(usize, http::Method, String)| request.2.ends_with("/placements");
+            let polled = |request: &(usize, http::Method, String)| request.2.ends_with("/revisions");
             state.requests.iter().any(polled).then_some(())
         })
         .await;
@@ -71,7 +71,7 @@ async fn learns_the_other_replicas() {
             None => plane.servers[0].kill(),
         }
         let polls_second = |state: &mut State| {
-            state.requests.iter().any(|(server, _, path)| *server == 1 && path.ends_with("/placements")).then_some(())
+            state.requests.iter().any(|(server, _, path)| *server == 1 && path.ends_with("/revisions")).then_some(())
         };
         plane.until("a poll of the second replica", polls_second).await;
         agent.stop().await.expect("stops");

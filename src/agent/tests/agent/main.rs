@@ -4,6 +4,7 @@ mod api_access;
 mod failover;
 mod gateway;
 mod moved;
+mod objects;
 mod process;
 mod restore;
 mod simulated;

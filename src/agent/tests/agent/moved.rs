@@ -4,7 +4,7 @@ use quilt_agent::AgentOptions;
 use serde_json::json;
 
 use crate::suite::container;
-use crate::support::{Agent, FakeControlPlane, content};
+use crate::support::{Agent, FakeControlPlane, bound_claim, content};
 
 /// The container runs on through the move, and its exit code is known. Its next run has all volumes.
 #[tokio::test]
@@ -25,7 +25,7 @@ async fn the_data_directory_can_move() {
         "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "c"}}, {"name": "inner", "emptyDir": {}}],
     });
     let agent = Agent::start(plane.options("data"));
-    plane.place_spec("p", spec, json!({"claims": {"data": {"volume": "pvc-1", "node": "node-a"}}}));
+    plane.place_spec("p", spec, bound_claim("node-a"));
     plane.report("p", "running", |report| report["state"] == "running").await;
     assert_eq!(content(&result).await, "first\n");
     agent.stop().await.expect("stops");
@@ -52,7 +52,7 @@ async fn pods_have_the_name_that_the_node_got() {
         "containers": [{"name": "main", "command": command, "env": env}],
         "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "c"}}],
     });
-    plane.place_spec("p", spec, json!({"claims": {"data": {"volume": "pvc-1", "node": "edge-7"}}}));
+    plane.place_spec("p", spec, bound_claim("edge-7"));
     assert_eq!(content(&result).await, "edge-7\n");
     agent.stop().await.expect("stops");
 }

@@ -125,7 +125,7 @@ async fn a_container_has_its_environment_and_volumes() {
             }],
             "volumes": [{"name": "cfg", "configMap": {"name": "cfg"}}, {"name": "tmp", "emptyDir": {}}],
         }),
-        json!({"env": {"main": {"KEY": "value"}}, "files": {"cfg": {"a.txt": "Y29udGVudAo="}}}),
+        json!({"configmaps/default/cfg": {"data": {"k": "value", "a.txt": "content\n"}}}),
     );
     plane.report("p", "running", |report| report["state"] == "running").await;
     let expected = "hello-p-value-127.0.0.1\ncontent\ncontent\nx\n/tmp\narg:hello!\n0\n";

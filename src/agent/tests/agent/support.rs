@@ -53,6 +53,12 @@ pub(crate) struct State {
     pub(crate) assignments: BTreeMap<String, Value>,
     /// Placement id to reports.
     pub(crate) reports: BTreeMap<String, Vec<Value>>,
+    /// The ids of the objects that an agent has read, in order.
+    pub(crate) fetched: Vec<String>,
+    /// Identifies the key that signs tokens.
+    pub(crate) token_key: String,
+    /// Whether it has only the routes of 0.3.0.
+    pub(crate) is_outdated: bool,
     /// How often an agent has requested tokens.
     pub(crate) token_requests: usize,
     /// The CA file that the control plane has now.
@@ -244,18 +250,17 @@ impl FakeControlPlane {
         );
     }
 
+    /// `objects` has what the Pod refers to, by id.
     #[expect(clippy::needless_pass_by_value, reason = "callers pass what json! makes")]
-    pub(crate) fn place_spec(&self, id: &str, mut spec: Value, materials: Value) {
+    pub(crate) fn place_spec(&self, id: &str, mut spec: Value, objects: Value) {
         (self.adapt)(&mut spec);
         let entry = json!({
-            "placement": {"id": id},
-            "workload": {},
             "pod": {
                 "apiVersion": "v1", "kind": "Pod",
                 "metadata": {"namespace": "default", "name": id, "uid": format!("uid-{id}")},
                 "spec": spec, "status": {"phase": "Pending"},
             },
-            "materials": materials,
+            "objects": objects,
             "terminating": false,
         });
         self.change(|state| {
@@ -279,9 +284,14 @@ impl FakeControlPlane {
 
     /// A client for the kubelet endpoint, with a certificate signed by `issuer`.
     pub(crate) fn log_client(&self, issuer: Option<&CertifiedIssuer<'static, KeyPair>>) -> reqwest::Client {
+        Self::client_named(issuer, "quilt:cluster:c-1")
+    }
+
+    pub(crate) fn client_named(issuer: Option<&CertifiedIssuer<'static, KeyPair>>, name: &str) -> reqwest::Client {
         let mut builder = reqwest::Client::builder().no_proxy().http1_only().danger_accept_invalid_certs(true);
         if let Some(issuer) = issuer {
             let mut params = CertificateParams::new(Vec::<String>::new()).expect("params");
+            params.distinguished_name.push(rcgen::DnType::CommonName, name);
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
             let key = KeyPair::generate().expect("key");
             let certificate = params.signed_by(&key, issuer).expect("leaf");
@@ -412,7 +422,7 @@ async fn route(
         state.names.push(name.clone());
         state.removed = false;
         let answer = json!({
-            "node": {"id": "n-1", "name": name, "state": "registered"},
+            "node": {"id": "n-1", "name": name.to_lowercase(), "state": "registered"},
             "allocation": {"node_id": "n-1", "pod_cidr": POD_SUBNET},
             "node_token": format!("qn_{}", state.names.len()),
         });
@@ -444,7 +454,18 @@ async fn route(
             state.lock().expect("lock").events.extend(events);
             json_answer(200, &json!({"success": true}))
         }
-        "placements" => long_poll(placements, query, &header("if-none-match"), state, version).await,
+        "revisions" | "objects" if state.lock().expect("lock").is_outdated => refuse(404, "NOT_FOUND"),
+        "revisions" => long_poll(revisions, query, &header("if-none-match"), state, version).await,
+        "objects" => {
+            let mut state = state.lock().expect("lock");
+            let (all, ids) = (objects(&state), query?.strip_prefix("ids=")?.split(','));
+            state.fetched.extend(ids.clone().map(str::to_owned));
+            let found = |id| json!({"id": id, "revision": all.get(id).map_or(0, revision), "object": all.get(id)});
+            json_answer(200, &json!({"objects": ids.map(found).collect::<Vec<_>>()}))
+        }
+        other if other.ends_with("/creation") => {
+            json_answer(200, &json!({"handle": other.split('/').nth(1), "mark": body["mark"]}))
+        }
         "network" => long_poll(network, query, &header("if-none-match"), state, version).await,
         other if other.ends_with("/tokens") => {
             let mut state = state.lock().expect("lock");
@@ -469,8 +490,37 @@ async fn route(
     }
 }
 
-fn placements(state: &State) -> Value {
-    json!({"assignments": state.assignments.values().collect::<Vec<_>>()})
+/// The claim `c`, bound to a directory of `node`.
+pub(crate) fn bound_claim(node: &str) -> Value {
+    let csi = json!({"driver": "volumes.quilt.sh", "volumeHandle": "pvc-1", "volumeAttributes": {"node": node}});
+    json!({
+        "persistentvolumeclaims/default/c":
+            {"metadata": {"uid": "c-1"}, "spec": {"volumeName": "pvc-1"}, "status": {"phase": "Bound"}},
+        "persistentvolumes//pvc-1": {"metadata": {"name": "pvc-1"}, "spec": {"claimRef": {"uid": "c-1"}, "csi": csi}},
+    })
+}
+
+fn pod_id(entry: &Value) -> String {
+    format!("pods/default/{}", entry["pod"]["metadata"]["name"].as_str().expect("a name"))
+}
+
+fn objects(state: &State) -> BTreeMap<String, Value> {
+    let referred =
+        state.assignments.values().flat_map(|entry| entry["objects"].as_object().cloned().unwrap_or_default());
+    referred.chain(state.assignments.values().map(|entry| (pod_id(entry), entry["pod"].clone()))).collect()
+}
+
+fn revision(object: &Value) -> u64 {
+    hash(&object.to_string())
+}
+
+fn revisions(state: &State) -> Value {
+    let mut listed: Value = objects(state).iter().map(|(id, it)| (id, json!({"revision": revision(it)}))).collect();
+    for (placement, entry) in &state.assignments {
+        let (uid, terminating) = (&entry["pod"]["metadata"]["uid"], &entry["terminating"]);
+        listed[pod_id(entry)]["pod"] = json!({"uid": uid, "placement": placement, "terminating": terminating});
+    }
+    json!({"objects": listed, "token_key": state.token_key})
 }
 
 /// Without Services, policies and other nodes.

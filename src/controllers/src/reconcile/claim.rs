@@ -236,6 +236,8 @@ impl<'a> Binder<'a> {
             Err("only volume mode Filesystem is supported")
         } else if !modes.iter().all(|mode| matches!(mode.as_str(), Some("ReadWriteOnce" | "ReadWriteOncePod"))) {
             Err("only access mode ReadWriteOnce is supported: the volume is a directory of one node")
+        } else if ["dataSource", "dataSourceRef"].iter().any(|field| self.claim.value["spec"][field].is_object()) {
+            Err("a data source is not supported: the volume would be empty")
         } else {
             agent.ok_or("the node of the Pod has no Quilt agent")
         };
@@ -267,6 +269,11 @@ impl<'a> Binder<'a> {
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
             },
         });
+        place::set_or_remove(
+            &mut volume,
+            &["spec", "mountOptions"],
+            place::get(&class.value, &["mountOptions"]).cloned(),
+        );
         self.bind(wanted, &mut volume);
         self.annotate(SELECTED_NODE, node.name());
         self.plan.create(key, volume);

@@ -10,8 +10,8 @@ use quilt_proto::Key;
 use serde_json::{Value, json};
 
 use super::claim::has_finalizer;
-use crate::deletion::remove_finalizer;
-use crate::object::{Facts, Phase};
+use crate::deletion::{delete_pod, remove_finalizer};
+use crate::object::{Facts, Object, Phase};
 use crate::plan::Plan;
 use crate::pods::{controller_reference, from_template};
 use crate::view::{LoadError, ReconcileContext, View};
@@ -27,7 +27,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
     let Some(mut volume) = view.load(key)? else { return Ok(plan) };
-    let phase = match relation(view, &volume) {
+    let relation = relation(view, &volume);
+    if !(matches!(relation, Relation::Unwanted | Relation::Left) && is_deleted(&volume)) {
+        // The volume was rescued before its node has deleted the data.
+        if let Some(pod) = find_cleaner(view, &volume).filter(|pod| pod.deletion.is_none()) {
+            delete_pod(&mut plan, view, pod, context.now)?;
+        }
+    }
+    let phase = match relation {
         Relation::Reserved if !volume.is_terminating() => return Ok(plan),
         Relation::Free | Relation::Reserved => "Available",
         Relation::Bound => "Bound",
@@ -117,23 +124,33 @@ fn is_deleted(volume: &StoredObject) -> bool {
         && volume.text(&["spec", "persistentVolumeReclaimPolicy"]) == "Delete"
 }
 
+fn cleaner_key(view: &View<'_>, volume: &StoredObject) -> Option<Key> {
+    view.cluster.key("", "pods", NAMESPACE, &format!("delete-{}", volume.name()))
+}
+
+/// The Pod that removes the directory of this volume, and not that of an earlier one with its name.
+fn find_cleaner<'a>(view: &View<'a>, volume: &StoredObject) -> Option<&'a Object> {
+    let pod = view.cluster.get(&cleaner_key(view, volume)?)?;
+    pod.controller().is_some_and(|owner| owner.uid == volume.uid()).then_some(pod)
+}
+
 /// Has the node remove the directory, and removes the volume after that, or at once if the node is gone.
 fn clean(view: &View<'_>, mut volume: StoredObject, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let node = volume.text(&["spec", "csi", "volumeAttributes", "node"]);
-    let name = format!("delete-{}", volume.name());
-    let Some(key) = view.cluster.key("", "pods", NAMESPACE, &name) else { return Ok(plan) };
-    let pod = view.cluster.get(&key);
-    let is_done = pod.and_then(|pod| pod.pod()).is_some_and(|facts| facts.phase == Phase::Succeeded);
+    let Some(key) = cleaner_key(view, &volume) else { return Ok(plan) };
+    let is_done =
+        find_cleaner(view, &volume).and_then(Object::pod).is_some_and(|facts| facts.phase == Phase::Succeeded);
     if is_done || view.cluster.node(node).is_none() {
         // The Pod belongs to the volume and goes with it.
         plan.delete(&volume.key, volume.revision);
         return Ok(plan);
     }
-    if pod.is_none() {
+    if view.cluster.get(&key).is_none() {
         let owner = controller_reference("v1", "PersistentVolume", &volume.value);
-        let template = cleaner(volume.name(), node);
-        plan.create(key, from_template(&template, NAMESPACE, &name, &owner, context));
+        let pod = from_template(&cleaner(volume.name(), node), NAMESPACE, key.parts().name, &owner, context);
+        plan.rely_on(&volume.key, volume.revision);
+        plan.create(key, pod);
     }
     if set_phase(view, &mut volume.value, "Released", context.now) {
         plan.update(volume);

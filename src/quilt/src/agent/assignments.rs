@@ -19,10 +19,10 @@ use quilt_objects::{place, well_known};
 use quilt_proto::{Key, Revision};
 use quilt_raft::{ReadError, View};
 use quilt_types::workloads::Placement;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::materials::Materials;
-use crate::reply::Tag;
+use crate::reply::{Document, Tag};
 use crate::view::node::is_pod_agent;
 use crate::view::placement;
 use crate::view::workload::Source;
@@ -31,7 +31,8 @@ pub(super) struct Assignments {
     pub(super) node: Key,
     pub(super) node_id: String,
     pub(super) revision: Revision,
-    pub(super) document: Bytes,
+    /// In parts, which share what several Pods have.
+    pub(super) document: Vec<Bytes>,
     /// The entity tag. It changes only if the agent may have something to do.
     pub(super) tag: String,
     /// Keys of everything that the list depends on besides the Pods of the node, including objects that do not exist.
@@ -51,27 +52,26 @@ pub(super) struct BoundPod {
     stored: Bytes,
 }
 
+/// If several Pods have the same placement id, a node gets only the one with the highest rank: a terminating one, or else
+/// the newest. Of equal ones it gets the first.
+pub(super) const fn rank(terminating: bool, created_at: u64) -> u64 {
+    if terminating { u64::MAX } else { created_at }
+}
+
 impl BoundPod {
-    /// If several Pods have the same placement id, the list has only one of them: a terminating one, or else the
-    /// newest.
     fn takes_precedence(&self, other: &Self) -> bool {
-        !other.terminating && (self.terminating || self.pod.created_at() > other.pod.created_at())
+        rank(self.terminating, self.pod.created_at()) > rank(other.terminating, other.pod.created_at())
     }
 }
 
 /// Those of `pods` that the agent of `node` sees, and the deleted ones that it no longer sees.
-fn bound_pods(
-    view: &View,
-    cluster: &str,
-    node: &StoredObject,
-    pods: OnNode,
-) -> Result<(Vec<BoundPod>, Vec<StoredObject>), Problem> {
+fn bound_pods(view: &View, node: &StoredObject, pods: OnNode) -> Result<(Vec<BoundPod>, Vec<StoredObject>), Problem> {
     let (mut by_placement, mut ended) = (BTreeMap::<String, BoundPod>::new(), Vec::new());
     let mut owners = BTreeMap::new();
     for (key, placement) in pods {
         let Some(record) = view.get(&key)? else { continue };
         let pod = store::parse(&key, &record)?;
-        let terminating = pod.is_terminating() || is_orphan(view, cluster, &pod, &mut owners)?;
+        let terminating = pod.is_terminating() || is_orphan(view, sole_workload(&pod).as_ref(), &mut owners)?;
         if terminating && !is_pod_agent(node) {
             if pod.is_terminating() {
                 ended.push(pod);
@@ -96,29 +96,29 @@ pub(super) fn find(
 ) -> Result<Option<BoundPod>, Problem> {
     let (view, mut pods) = bound.read(view, cluster, |pods| pods.on(node.name()))?;
     pods.retain(|(_, id)| id == placement);
-    Ok(bound_pods(&view, cluster, node, pods)?.0.pop())
+    Ok(bound_pods(&view, node, pods)?.0.pop())
 }
 
-/// Whether the Workload of a Pod was deleted, so that the Pod has to stop even before the garbage collector deletes it.
-/// This does not apply while the Workload is being deleted, since the deletion may orphan its Pods, nor to Pods with
-/// several owners.
-fn is_orphan(
+/// The key and the uid of the Workload that is the only owner of a Pod.
+pub(super) fn sole_workload(pod: &StoredObject) -> Option<(Key, String)> {
+    let is_alone = place::items(&pod.value, &["metadata", "ownerReferences"]).len() == 1;
+    let owner = pod.controller().filter(|owner| is_alone && is_of(*owner, WORKLOADS))?;
+    Some((WORKLOADS.key(pod.key.cluster(), pod.namespace(), owner.name)?, owner.uid.to_owned()))
+}
+
+/// Whether the [`sole_workload`] of a Pod was deleted, so that the Pod has to stop even before the garbage collector
+/// deletes it. This does not apply while the Workload is being deleted, since the deletion may orphan its Pods.
+pub(super) fn is_orphan(
     view: &View,
-    cluster: &str,
-    pod: &StoredObject,
+    workload: Option<&(Key, String)>,
     owners: &mut BTreeMap<Key, Option<Head>>,
 ) -> Result<bool, ReadError> {
-    let Some(owner) = pod.controller().filter(|owner| is_of(*owner, WORKLOADS)) else { return Ok(false) };
-    if place::items(&pod.value, &["metadata", "ownerReferences"]).len() != 1 {
-        return Ok(false);
-    }
-    let Some(key) = WORKLOADS.key(cluster, pod.namespace(), owner.name) else { return Ok(true) };
-    if !owners.contains_key(&key) {
-        let head = view.get(&key)?.map(|record| Head::read(&key, &record)).transpose()?;
+    let Some((key, uid)) = workload else { return Ok(false) };
+    if !owners.contains_key(key) {
+        let head = view.get(key)?.map(|record| Head::read(key, &record)).transpose()?;
         owners.insert(key.clone(), head);
     }
-    let head = owners.get(&key).and_then(Option::as_ref);
-    Ok(head.is_none_or(|head| head.uid != owner.uid))
+    Ok(owners.get(key).and_then(Option::as_ref).is_none_or(|head| head.uid != *uid))
 }
 
 fn is_of(owner: Owner<'_>, resource: ResourceKind) -> bool {
@@ -134,7 +134,7 @@ impl Assignments {
         node: &StoredObject,
         pods: OnNode,
     ) -> Result<Self, Problem> {
-        let (pods, ended) = bound_pods(view, cluster, node, pods)?;
+        let (pods, ended) = bound_pods(view, node, pods)?;
         let mut workloads = Workloads { view, cluster, known: BTreeMap::new(), read: BTreeMap::new() };
         let mut list = Vec::with_capacity(pods.len());
         for bound in pods {
@@ -144,46 +144,37 @@ impl Assignments {
         list.sort_by(|(one, ..), (two, ..)| {
             (one.created_at, one.replica_index, &one.id).cmp(&(two.created_at, two.replica_index, &two.id))
         });
-        let materials = Materials::new(view, cluster, root);
+        let mut materials = Materials::new(view, cluster, root);
         let typed = Prefix::new(PODS.api_version, PODS.kind);
-        let (mut document, mut tag) = (br#"{"assignments":["#.to_vec(), Tag::default());
+        let (mut document, mut tag) = (Document::default(), Tag::default());
+        document.write(r#"{"assignments":["#);
         for (index, (placement, workload, bound)) in list.iter().enumerate() {
-            // Through a `Value`, whose fields are sorted, so that replicas of all releases have the same tag.
-            let materials = json!(materials.of(&bound.pod)?).to_string();
-            let placement = json!(placement).to_string();
-            // Stored objects have no `apiVersion` and `kind`: the prefix with both replaces the opening brace.
-            let pod = [typed.bytes(), bound.stored.get(1..).unwrap_or(b"}")];
+            // Fields are sorted, so that replicas of all releases have the same tag.
+            let (materials, placement) = (materials.of(&bound.pod)?, json!(placement).to_string());
             let terminating = if bound.terminating { "true" } else { "false" };
-            for part in [placement.as_str(), &workload.relevant, &materials, terminating] {
-                tag.add(part.as_bytes());
-            }
+            tag.add(placement.as_bytes());
+            tag.add(workload.relevant.as_bytes());
+            tag.add_joined(&materials);
+            tag.add(terminating.as_bytes());
             tag.add(&bound.stored);
-            let separator: &[u8] = if index == 0 { b"" } else { b"," };
-            let parts: [&[u8]; 12] = [
-                separator,
-                br#"{"placement":"#,
-                placement.as_bytes(),
-                br#","workload":"#,
-                workload.document.as_bytes(),
-                br#","pod":"#,
-                pod[0],
-                pod[1],
-                br#","materials":"#,
-                materials.as_bytes(),
-                br#","terminating":"#,
-                terminating.as_bytes(),
-            ];
-            parts.iter().for_each(|part| document.extend_from_slice(part));
-            document.push(b'}');
+            document.write(format!(r#"{}{{"placement":{placement},"workload":"#, if index == 0 { "" } else { "," }));
+            document.share(&workload.document);
+            document.write(r#","pod":"#);
+            // Stored objects have no `apiVersion` and `kind`: the prefix with both replaces the opening brace.
+            document.write(typed.bytes());
+            document.write(bound.stored.get(1..).unwrap_or(b"}"));
+            document.write(r#","materials":"#);
+            materials.iter().for_each(|part| document.share(part));
+            document.write(format!(r#","terminating":{terminating}}}"#));
         }
-        document.extend_from_slice(b"]}");
+        document.write("]}");
         let owners = workloads.read.values().copied().collect();
         let dependencies = workloads.read.into_keys().chain(materials.into_keys()).collect();
         Ok(Self {
             node: node.key.clone(),
             node_id: node.uid().to_owned(),
             revision: view.revision(),
-            document: document.into(),
+            document: document.finish(),
             tag: tag.finish(),
             dependencies,
             owners,
@@ -214,17 +205,21 @@ fn placement(node: &StoredObject, bound: &BoundPod, workload: &RenderedWorkload)
 #[derive(Clone)]
 struct RenderedWorkload {
     id: String,
-    document: String,
+    document: Bytes,
     /// The part that is relevant to a node, and is included in the entity tag: not the status, which counts other
     /// replicas.
-    relevant: String,
+    relevant: Arc<str>,
 }
 
 impl RenderedWorkload {
     fn of(source: &Source, cluster: &str) -> Self {
         let workload = source.render_as_stored(cluster);
-        let relevant = json!([workload.id, workload.spec]).to_string();
-        Self { id: source.id().to_owned(), document: serde_json::to_string(&workload).unwrap_or_default(), relevant }
+        let relevant = json!([workload.id, workload.spec]).to_string().into();
+        Self {
+            id: source.id().to_owned(),
+            document: serde_json::to_vec(&workload).unwrap_or_default().into(),
+            relevant,
+        }
     }
 }
 
@@ -287,8 +282,8 @@ impl Workloads<'_> {
         // If the owner was just deleted, the Pod will be deleted too.
         let shown = shown.unwrap_or_else(|| RenderedWorkload {
             id: owner.uid.to_owned(),
-            document: Value::Null.to_string(),
-            relevant: String::new(),
+            document: Bytes::from_static(b"null"),
+            relevant: Arc::default(),
         });
         self.known.insert(owner.uid.to_owned(), shown.clone());
         Ok(shown)

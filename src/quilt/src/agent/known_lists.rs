@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use quilt_api::RootKey;
 use quilt_api::http::problem::Problem;
 use quilt_api::store::StoredObject;
@@ -109,7 +108,7 @@ impl KnownLists {
             node: node.key.clone(),
             node_id: known.node_id.clone(),
             revision: view.revision(),
-            document: Bytes::new(),
+            document: Vec::new(),
             tag: known.tag.clone(),
             dependencies: Arc::clone(&known.dependencies),
             owners: Arc::clone(&known.owners),

@@ -3,7 +3,7 @@
 use quilt_api::http::problem::Code;
 
 /// In the order of their status.
-pub(crate) const ERRORS: [(Code, &str); 19] = [
+pub(crate) const ERRORS: [(Code, &str); 20] = [
     (Code::BadRequest, "the body is not a JSON object, or a header is malformed"),
     (Code::ValidationFailed, "a value is out of range, or not one of the allowed ones"),
     (Code::Unauthorized, "the credential is missing, unknown, expired, revoked or used up"),
@@ -19,6 +19,7 @@ pub(crate) const ERRORS: [(Code, &str); 19] = [
     (Code::MethodNotAllowed, "`Allow` lists the methods"),
     (Code::BodyTimeout, "the body did not arrive in time"),
     (Code::NameTaken, "the name is in use"),
+    (Code::Conflict, "the state of a node or a volume forbids what its agent asks for"),
     (Code::PodCidrExhausted, "the cluster has no free subnet for another node"),
     (Code::IdempotencyKeyReused, "the `Idempotency-Key` was used for another request"),
     (Code::ManagedByKubernetes, "the workload comes from a Kubernetes object: change that one"),

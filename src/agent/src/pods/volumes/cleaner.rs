@@ -1,11 +1,11 @@
-//! Runs the Pod that deletes the data of a released claim, on a node with real containers.
+//! Runs the Pod that deletes the data of a released claim.
 //!
 //! That Pod names no image, and the node may reach no registry. So the agent deletes the directory itself, and the
 //! container ends as if it had done so.
 
 use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt, err, ready};
 use quilt_objects::well_known::NO_IMAGE;
@@ -13,8 +13,10 @@ use quilt_streams::Streams;
 use tokio::net::TcpStream;
 
 use crate::pod::{Container, Pod};
-use crate::pods::Pods;
-use crate::pods::volumes::{persistent, released, tree};
+use crate::pods::config::CREATING;
+use crate::pods::status::Progress;
+use crate::pods::volumes::released;
+use crate::pods::{PodState, Pods};
 use crate::runtime::{
     Adoption, Attempt, ContainerConfig, ContainerRun, Environment, Exec, Exit, RunId, Sandbox, Signal, StartError,
     VolumePaths,
@@ -27,15 +29,28 @@ pub(crate) fn cleaned_volume(pod: &Pod) -> Option<&str> {
 }
 
 /// The sandbox of such a Pod; `None` for every other one.
-pub(in crate::pods) fn cleaner(pod: &Pod, pods: &Pods) -> Option<Box<dyn Sandbox>> {
-    let directory = persistent(cleaned_volume(pod)?, &pods.volumes).ok()?;
-    pods.runtime.isolates().then(|| Box::new(Cleaner { uid: pod.uid.clone(), directory }) as _)
+pub(in crate::pods) fn cleaner(pod: &Pod, pods: &Arc<Pods>) -> Option<Box<dyn Sandbox>> {
+    let volume = cleaned_volume(pod).filter(|_| pods.runtime.runs_programs())?.to_owned();
+    Some(Box::new(Cleaner { uid: pod.uid.clone(), volume, pods: Arc::clone(pods) }))
 }
 
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 struct Cleaner {
     uid: String,
-    directory: PathBuf,
+    volume: String,
+    pods: Arc<Pods>,
+}
+
+impl std::fmt::Debug for Cleaner {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "the cleaner of {}", self.volume)
+    }
+}
+
+/// Whether a Pod may still write to a directory. It may have been deleted by force, so that its claim could go.
+fn uses(state: &PodState, handle: &str) -> bool {
+    let materials = state.assignment.borrow().materials.clone().unwrap_or_default();
+    state.seen().borrow().progress == Progress::Active && materials.directories().any(|it| it.name == handle)
 }
 
 impl Sandbox for Cleaner {
@@ -48,9 +63,12 @@ impl Sandbox for Cleaner {
         _attempt: Attempt<'a>,
         _config: &'a ContainerConfig,
     ) -> BoxFuture<'a, Result<Box<dyn ContainerRun>, StartError>> {
-        let directory = self.directory.clone();
+        let find_user =
+            |handle: &str| self.pods.all().into_iter().find(|it| uses(it, handle)).map(|it| it.pod().name.clone());
         Box::pin(async move {
-            tokio::task::spawn_blocking(move || tree::delete(&directory)).await.map_err(io::Error::other)??;
+            let waits =
+                |error| StartError { reason: CREATING, message: format!("the data is not deleted yet: {error}") };
+            self.pods.volumes.delete(&self.volume, find_user).await.map_err(waits)?;
             Ok(Box::new(self.clone()) as _)
         })
     }

@@ -8,16 +8,19 @@
 //! name -> ..data/name
 //! ```
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
+use quilt_objects::materials::TooLarge;
 use rustix::fs::FileType;
 use serde::Deserialize;
 
-use crate::assignment::Materials;
+use crate::materials::Materials;
 use crate::pod::{DownwardItem, FileSource, Pod, Volume};
 use crate::pods::environment::{NodeFields, is_missing, pod_field};
 use crate::pods::resources::resource_field;
@@ -29,7 +32,10 @@ use crate::{clock, durable};
 pub(super) const DATA: &str = "..data";
 
 /// Contents by path.
-pub(super) type Files = BTreeMap<String, Vec<u8>>;
+pub(super) type Files = BTreeMap<String, Bytes>;
+
+/// What the files of a pod are made of, and how many bytes they may still take from its own fields.
+pub(super) type Inputs<'a> = (&'a Materials, &'a Tokens, &'a Cell<usize>);
 
 /// Whether the agent writes the content of the volume.
 pub(super) fn has_files(volume: &Volume) -> bool {
@@ -52,15 +58,16 @@ fn downward_items(source: &Volume) -> impl Iterator<Item = &DownwardItem> {
     source.downward_api.iter().flat_map(|downward| &downward.items)
 }
 
-/// The files of all sources that exist.
+/// The files of all sources that exist. Those with fields of the Pod are taken from `bytes_left`.
 pub(super) fn collect(
     volume: &Volume,
     pod: &Pod,
-    (materials, tokens): (&Materials, &Tokens),
+    (materials, tokens, bytes_left): Inputs<'_>,
     node: NodeFields<'_>,
 ) -> Result<Files, String> {
-    let mut files = materials.files(&volume.name).cloned().unwrap_or_default();
-    files.extend(tokens.get(&volume.name).cloned().unwrap_or_default());
+    let contents = materials.files(&volume.name).into_iter().flatten().map(|(path, it)| (path.clone(), it.0.clone()));
+    let tokens = tokens.get(&volume.name).into_iter().flatten().map(|(path, it)| (path.clone(), it.clone().into()));
+    let mut files: Files = contents.chain(tokens).collect();
     for item in sources(volume).iter().flat_map(downward_items) {
         let field = item.field_ref.as_ref().map_or("", |field| &field.field_path);
         let value = match &item.resource_field_ref {
@@ -68,7 +75,8 @@ pub(super) fn collect(
             None => pod_field(pod, field, node).ok_or_else(|| format!("field \"{field}\" is not supported")),
         };
         let value = value.map_err(|reason| format!("volume \"{}\": {reason}", volume.name))?;
-        files.insert(item.path.clone(), value.into_bytes());
+        bytes_left.set(bytes_left.get().checked_sub(value.len()).ok_or_else(|| TooLarge.to_string())?);
+        files.insert(item.path.clone(), value.into());
     }
     Ok(files)
 }
@@ -92,25 +100,27 @@ pub(super) fn check_complete(volume: &Volume, materials: &Materials) -> Result<(
     Ok(())
 }
 
-/// The mode and the owner of a file for real containers.
-pub(super) fn access(volume: &Volume, pod: &Pod, path: &str) -> (u32, Option<u32>) {
-    let group = pod.spec.security_context.fs_group;
-    let mut mode = (volume.projected.as_ref().and_then(|projected| projected.default_mode))
+/// The mode and the owner of each file, by its path, for real containers.
+pub(super) fn access(volume: &Volume, pod: &Pod) -> impl Fn(&str) -> (u32, Option<u32>) + use<> {
+    let (group, user) = (pod.spec.security_context.fs_group, common_user(pod));
+    let default = (volume.projected.as_ref().and_then(|projected| projected.default_mode))
         .or_else(|| volume.downward_api.as_ref()?.default_mode)
-        .or_else(|| object_of(volume)?.1.default_mode);
-    let mut owner = None;
+        .or_else(|| object_of(volume)?.1.default_mode)
+        .unwrap_or(0o644);
+    let mut special = BTreeMap::new();
     for source in &sources(volume) {
         let keys = object_of(source).into_iter().flat_map(|(_, object)| &object.items);
-        let mut items =
+        let items =
             keys.map(|item| (&item.path, item.mode)).chain(downward_items(source).map(|item| (&item.path, item.mode)));
-        mode = items.find_map(|(item, mode)| mode.filter(|_| item == path)).or(mode);
+        special.extend(items.filter_map(|(path, mode)| Some((path.clone(), (mode?, None)))));
         // A token is private if it is known who needs it.
-        if source.others.get("serviceAccountToken").is_some_and(|token| token["path"] == path) {
-            owner = common_user(pod);
-            mode = owner.or(group).map(|_| 0o600).or(mode);
-        }
+        let token = source.others.get("serviceAccountToken").and_then(|token| token["path"].as_str());
+        special.extend(token.filter(|_| user.or(group).is_some()).map(|path| (path.to_owned(), (0o600, user))));
     }
-    ((mode.unwrap_or(0o644) & 0o777) | group.map_or(0, |_| 0o440), owner)
+    move |path| {
+        let (mode, owner) = special.get(path).copied().unwrap_or((default, None));
+        ((mode & 0o777) | group.map_or(0, |_| 0o440), owner)
+    }
 }
 
 /// The user that all containers run as, if the Pod names one.
@@ -164,7 +174,7 @@ fn has_exactly(version: &Path, files: &Files) -> bool {
     let is_there = |(name, bytes)| file_path(version, name).and_then(fs::read).is_ok_and(|found| found == bytes);
     counted.is_ok()
         && count == files.len()
-        && files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).all(is_there)
+        && files.iter().map(|(name, bytes)| (name.as_str(), &bytes[..])).all(is_there)
 }
 
 fn write_version(
@@ -198,7 +208,7 @@ pub(super) fn write(directory: &Path, files: &Files, mode: Option<u32>) -> io::R
         if let Some(parent) = path.parent() {
             durable::private_directory(parent)?;
         }
-        if durable::read_optional(&path)?.as_deref() != Some(bytes) {
+        if durable::read_optional(&path)?.as_deref() != Some(&bytes[..]) {
             durable::replace_unsynced(&path, bytes)?;
         }
         fs::set_permissions(&path, Permissions::from_mode(mode.unwrap_or(0o644) & 0o777))?;
@@ -241,7 +251,7 @@ mod tests {
         let volume = directory.path();
         fs::create_dir(volume.join("mount-point")).unwrap();
         let version = |files: &[(&str, &str)]| {
-            let files = files.iter().map(|(name, text)| ((*name).to_owned(), text.as_bytes().to_vec())).collect();
+            let files = files.iter().map(|(name, text)| ((*name).to_owned(), text.to_string().into())).collect();
             publish(volume, &files, |_| (0o640, None)).unwrap();
             volume.join(DATA).read_link().unwrap()
         };
@@ -271,7 +281,7 @@ mod tests {
             (json!({"runAsUser": 7}), [(0o400, None), (0o604, None), (0o555, None), (0o600, Some(7))]),
         ] {
             let pod = assignment(&volume, &context, &json!({})).pod;
-            let found = ["key", "plain", "name", "token"].map(|path| access(&pod.spec.volumes[0], &pod, path));
+            let found = ["key", "plain", "name", "token"].map(|path| access(&pod.spec.volumes[0], &pod)(path));
             assert_eq!(found, expected, "{context}");
         }
     }

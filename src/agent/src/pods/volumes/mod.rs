@@ -4,15 +4,18 @@
 //! for any user, `fsGroup`, tmpfs, read-only [`files`] that change atomically, and a [`mount`] for each `subPath`.
 
 mod cleaner;
+mod directories;
 mod files;
 mod mount;
 mod tree;
 
 pub(crate) use cleaner::cleaned_volume;
 pub(super) use cleaner::cleaner;
+pub(crate) use directories::Directories;
 pub(crate) use mount::unmount_all;
 pub(crate) use tree::{DiskUsage, delete, measure};
 
+use std::cell::Cell;
 use std::fs::{FileType, Permissions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -20,11 +23,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use quilt_objects::amounts::List;
+use quilt_objects::materials::BYTES_MAX;
 use quilt_objects::quantity::Quantity;
 use quilt_objects::well_known::LOCAL_VOLUMES;
 
-use crate::assignment::{Claimed, Materials};
 use crate::durable;
+use crate::materials::{Claimed, Directory, Materials};
 use crate::pod::{Container, HostPath, Pod, Volume};
 use crate::pods::environment::{NodeFields, expand};
 use crate::runtime::{Environment, Mount, VolumePaths, inside};
@@ -59,7 +63,9 @@ impl Volumes {
         node: NodeFields<'_>,
     ) -> Result<VolumePaths, String> {
         let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        let create = |volume: &Volume| match self.create_volume(volume, pod, (materials, tokens), node) {
+        materials.error.clone().map_or(Ok(()), Err)?;
+        let bytes_left = Cell::new(BYTES_MAX);
+        let create = |volume: &Volume| match self.create_volume(volume, pod, (materials, tokens, &bytes_left), node) {
             Ok(path) => Ok((volume.name.clone(), path)),
             Err(reason) if node.isolated => {
                 Err(format!("MountVolume.SetUp failed for volume \"{}\" : {reason}", volume.name))
@@ -74,23 +80,32 @@ impl Volumes {
         &self,
         volume: &Volume,
         pod: &Pod,
-        (materials, tokens): (&Materials, &Tokens),
+        inputs: files::Inputs<'_>,
         node: NodeFields<'_>,
     ) -> Result<PathBuf, String> {
-        let name = &volume.name;
+        let (name, materials) = (&volume.name, inputs.0);
         let failed = |error: io::Error| format!("cannot create volume \"{name}\": {error}");
         if let Some(host) = &volume.host_path {
             return on_host(host);
         }
         if let Some(claim) = &volume.persistent_volume_claim {
             let path = claimed(volume, materials, node)?;
-            if node.isolated && !claim.read_only && matches!(materials.claim(name), Some(Claimed::Directory { .. })) {
-                self.apply_fs_group(name, &path, pod).map_err(failed)?;
+            let options = materials.mount_options(name);
+            if !node.isolated || !matches!(materials.claims.get(name), Some(Claimed::Directory(_) | Claimed::Local(_)))
+            {
+                return Ok(path);
             }
-            return Ok(path);
+            let (flags, _) = mount::flags_of(options);
+            if !claim.read_only && !options.iter().any(|option| option == "ro") {
+                path.canonicalize().and_then(|path| self.apply_fs_group(name, &path, pod)).map_err(failed)?;
+            }
+            let Some(flags) = flags else { return Ok(path) };
+            let target = self.directory.join(".mounts").join(name);
+            return mount::bind_with(&path, &target, flags).map(|()| target).map_err(failed);
         }
         if let Some(name) = released(volume, pod) {
-            return persistent(name, node.volumes);
+            let path = persistent(name, node.volumes)?;
+            return if cleaned_volume(pod).is_some() { Ok(path) } else { existing(path) };
         }
         if volume.empty_dir.is_none() && !files::has_files(volume) {
             let csi = volume.csi.as_ref().map(|_| "csi");
@@ -103,13 +118,13 @@ impl Volumes {
         if volume.empty_dir.is_some() {
             return Ok(path);
         }
-        let content = files::collect(volume, pod, (materials, tokens), node)?;
+        let content = files::collect(volume, pod, inputs, node)?;
         if node.isolated {
             if let Err(missing) = files::check_complete(volume, materials) {
                 // As with a kubelet, a volume that was set up keeps its files, and containers restart with them.
                 return if path.join(files::DATA).exists() { Ok(path) } else { Err(missing) };
             }
-            files::publish(&path, &content, |file| files::access(volume, pod, file)).map_err(failed)?;
+            files::publish(&path, &content, files::access(volume, pod)).map_err(failed)?;
             return Ok(path);
         }
         let mode = match files::object_of(volume) {
@@ -155,7 +170,7 @@ impl Volumes {
             let name = &wanted.name;
             let (volume, root) = (pod.spec.volumes.iter().find(|volume| volume.name == *name).zip(volumes.get(name)))
                 .ok_or_else(|| format!("the pod has no volume \"{name}\" to mount"))?;
-            let sub_path = wanted.sub_path.clone() + &expand(&wanted.sub_path_expr, environment);
+            let sub_path = wanted.sub_path.clone() + &expand(&wanted.sub_path_expr, environment)?;
             let mut host_path =
                 inside(root, &sub_path).ok_or_else(|| format!("subPath \"{sub_path}\" leads out of its volume"))?;
             if node.isolated && !sub_path.is_empty() {
@@ -274,29 +289,70 @@ fn on_host(host: &HostPath) -> Result<PathBuf, String> {
     Err(format!("hostPath type check failed: {} is not a {expected}", path.display()))
 }
 
+/// Names the `mountOptions` that have no effect.
+pub(super) fn ignored_options(materials: &Materials, is_isolated: bool) -> impl Iterator<Item = String> {
+    materials.claims.keys().filter_map(move |volume| {
+        let options = materials.mount_options(volume);
+        let (ignored, why) = if is_isolated {
+            (
+                mount::flags_of(options).1.join(","),
+                "they belong to the file system, so set them where the host mounts it",
+            )
+        } else {
+            (options.join(","), "Pods that are processes have no mounts")
+        };
+        (!ignored.is_empty())
+            .then(|| format!("the mount options {ignored} of volume \"{volume}\" have no effect: {why}"))
+    })
+}
+
 /// The claim of a pod that is not bound to a volume yet.
 pub(super) fn unbound_claim<'a>(pod: &'a Pod, materials: &Materials) -> Option<&'a str> {
     pod.spec.volumes.iter().find_map(|volume| {
         let claim = volume.persistent_volume_claim.as_ref()?;
-        materials.claim(&volume.name).is_none().then_some(claim.claim_name.as_str())
+        (materials.error.is_none() && !materials.claims.contains_key(&volume.name)).then_some(claim.claim_name.as_str())
     })
 }
 
-/// The directory with the data of a claim.
+fn existing(path: PathBuf) -> Result<PathBuf, String> {
+    match path.metadata() {
+        Ok(found) if found.is_dir() => Ok(path),
+        Ok(_) => Err(format!("path \"{}\" is not a directory", path.display())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(format!("path \"{}\" does not exist", path.display()))
+        }
+        Err(error) => Err(format!("cannot read path \"{}\": {error}", path.display())),
+    }
+}
+
+/// What the owner of a missing directory can do.
+fn cure(directory: &Directory, volumes: &Path) -> String {
+    let former = persistent(&directory.volume, volumes).ok().filter(|path| path.is_dir());
+    match former {
+        Some(former) => format!("if the data is in {}, where agents of 0.3.0 kept it, rename that", former.display()),
+        None => {
+            "put the data of the claim back there. To start without it, delete the claim and the Pod, or create the \
+                 directory with mkdir -m 777"
+                .to_owned()
+        }
+    }
+}
+
+/// Where the data of a claim is. It is only found here: an empty directory in its place could spread to other copies.
 fn claimed(volume: &Volume, materials: &Materials, node: NodeFields<'_>) -> Result<PathBuf, String> {
     let name = &volume.name;
-    match materials.claim(name) {
-        Some(Claimed::Directory { name: directory, node: home }) if home == node.name => {
-            let path = persistent(directory, node.volumes)?;
-            let created = if node.isolated { shared_directory(&path, None) } else { durable::private_directory(&path) };
-            // Another pod of the claim may have been faster.
-            created
-                .or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })
-                .map_err(|error| format!("cannot create volume \"{name}\": {error}"))?;
-            Ok(path)
+    match materials.claims.get(name) {
+        Some(Claimed::Directory(directory)) if directory.node == node.name => {
+            let path = persistent(&directory.name, node.volumes)?;
+            existing(path).map_err(|why| format!("{why}: {}", cure(directory, node.volumes)))
         }
-        Some(Claimed::Directory { node: home, .. }) => Err(format!("volume \"{name}\" is on node {home}")),
-        Some(Claimed::Path(path)) => Ok(PathBuf::from(path)),
+        Some(Claimed::Directory(directory)) => Err(format!("volume \"{name}\" is on node {}", directory.node)),
+        Some(Claimed::Local(path)) => {
+            existing(path.into()).map_err(|why| format!("{why}: mount its disk, or correct the PersistentVolume"))
+        }
+        Some(Claimed::HostPath { path, kind }) => on_host(&HostPath { path: path.clone(), kind: kind.clone() }),
+        Some(Claimed::Path(path)) if Path::new(path).exists() => Ok(path.into()),
+        Some(Claimed::Path(path)) => existing(path.into()),
         Some(Claimed::Unsupported) => {
             Err(format!("the PersistentVolume of volume \"{name}\" is not supported by this agent"))
         }
@@ -306,7 +362,8 @@ fn claimed(volume: &Volume, materials: &Materials, node: NodeFields<'_>) -> Resu
 
 /// The directory of a persistent volume, which outlives its pods.
 fn persistent(name: &str, volumes: &Path) -> Result<PathBuf, String> {
-    let path = inside(volumes, name).filter(|path| path.parent() == Some(volumes));
+    // Names with a dot in front are the agent's own.
+    let path = Some(volumes.join(name)).filter(|_| !name.is_empty() && !name.starts_with('.') && !name.contains('/'));
     path.ok_or_else(|| format!("a volume cannot have the name \"{name}\""))
 }
 
@@ -343,15 +400,25 @@ mod tests {
             }));
             claimed(&volume, &assignment.expect("an assignment").materials.expect("known"), node)
         };
-        let path = place(&json!({"volume": "pvc-1", "node": "node-a"})).expect("on this node");
-        assert_eq!(path, directory.path().join("pvc-1"));
-        assert!(path.is_dir());
-        assert_eq!(place(&json!({"path": "/srv/data"})), Ok(PathBuf::from("/srv/data")));
-        let elsewhere = place(&json!({"volume": "pvc-1", "node": "node-b"}));
-        assert_eq!(elsewhere, Err("volume \"data\" is on node node-b".to_owned()));
-        for refused in
-            [json!({"volume": "../pods", "node": "node-a"}), json!({"volume": "a/b", "node": "node-a"}), json!({})]
+        let of = |name: &str, node: &str| json!({"Directory": {"name": name, "node": node}});
+        let missing = place(&of("pvc-1", "node-a")).expect_err("it is never created here");
+        assert!(missing.contains("pvc-1\" does not exist: put the data of the claim back"), "{missing}");
+        let path = directory.path().join("pvc-1");
+        std::fs::create_dir(&path).expect("a directory");
+        for found in
+            [of("pvc-1", "node-a"), json!({"Local": path}), json!({"HostPath": {"path": path, "kind": "Directory"}})]
         {
+            assert_eq!(place(&found).as_ref(), Ok(&path));
+        }
+        assert_eq!(place(&of("pvc-1", "node-b")), Err("volume \"data\" is on node node-b".to_owned()));
+        let absent = path.join("absent");
+        let hosts = [
+            json!({"Local": absent}),
+            json!({"Path": absent}),
+            json!({"HostPath": {"path": absent, "kind": "Directory"}}),
+        ];
+        let names = ["..", "", ".", "pvc-1/", "../pods", "a/b"].map(|name| of(name, "node-a"));
+        for refused in hosts.into_iter().chain(names).chain([json!("Unsupported")]) {
             assert!(place(&refused).is_err(), "{refused}");
         }
     }
@@ -392,7 +459,7 @@ mod tests {
             volumes.create(&sent.pod, sent.materials.as_ref().expect("known"), &Tokens::new(), node)
         };
         assert!(create(&json!({})).is_err());
-        create(&json!({"v": {"key": "YQ=="}})).expect("created");
+        create(&json!({"v": {"key": "a"}})).expect("created");
         let paths = create(&json!({})).expect("kept");
         assert_eq!(std::fs::read(paths["v"].join("key")).expect("a file"), b"a");
     }
@@ -421,7 +488,7 @@ mod tests {
     /// Containers that start at the same time create the same files, and none of them fails.
     #[test]
     fn containers_can_create_the_volumes_at_the_same_time() {
-        let files: BTreeMap<String, &str> = (0..20).map(|number| (format!("file-{number}"), "YQ==")).collect();
+        let files: BTreeMap<String, &str> = (0..20).map(|number| (format!("file-{number}"), "a")).collect();
         let assignment = Assignment::parse(&json!({
             "placement": {"id": "p"},
             "pod": {

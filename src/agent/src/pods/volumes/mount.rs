@@ -66,6 +66,47 @@ pub(super) fn bind_beneath(volume: &Path, path: &Path, target: &Path) -> io::Res
     Ok(rustix::mount::mount_bind(descriptor_path(&source), target)?)
 }
 
+/// The options that a bind mount can have.
+const OPTIONS: [(&str, MountFlags); 15] = [
+    ("ro", MountFlags::RDONLY),
+    ("noexec", MountFlags::NOEXEC),
+    ("nosuid", MountFlags::NOSUID),
+    ("nodev", MountFlags::NODEV),
+    ("noatime", MountFlags::NOATIME),
+    ("nodiratime", MountFlags::NODIRATIME),
+    ("relatime", MountFlags::RELATIME),
+    ("strictatime", MountFlags::STRICTATIME),
+    ("rw", MountFlags::empty()),
+    ("exec", MountFlags::empty()),
+    ("suid", MountFlags::empty()),
+    ("dev", MountFlags::empty()),
+    ("atime", MountFlags::empty()),
+    ("bind", MountFlags::empty()),
+    ("defaults", MountFlags::empty()),
+];
+
+/// The flags for the `mountOptions` of a directory; `None` if it needs no mount of its own. Other options belong to the
+/// file system, which the host has mounted: they come second.
+pub(super) fn flags_of(options: &[String]) -> (Option<MountFlags>, Vec<&str>) {
+    let flag = |option: &str| OPTIONS.iter().find(|(name, _)| *name == option).map(|(_, flag)| *flag);
+    let flags: MountFlags = options.iter().filter_map(|option| flag(option)).collect();
+    let others = options.iter().map(String::as_str).filter(|option| flag(option).is_none());
+    (Some(flags).filter(|flags| !flags.is_empty()), others.collect())
+}
+
+/// Mounts a directory at `target` with more flags than its own mount has, unless it is there already.
+pub(super) fn bind_with(source: &Path, target: &Path, flags: MountFlags) -> io::Result<()> {
+    std::fs::create_dir_all(target)?;
+    let identity = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino()));
+    if identity(source)? != identity(target)? {
+        rustix::mount::mount_bind_recursive(source, target)?;
+    }
+    // A remount would clear the restrictions that it does not name. `statvfs` has them in the same bits.
+    let restrictions = MountFlags::RDONLY | MountFlags::NOEXEC | MountFlags::NOSUID | MountFlags::NODEV;
+    let own = MountFlags::from_bits_truncate(fs::statvfs(source)?.f_flag.bits() as u32) & restrictions;
+    Ok(rustix::mount::mount_remount(target, MountFlags::BIND | flags | own, "")?)
+}
+
 pub(super) fn create_mount_point(path: &Path, is_directory: bool) -> io::Result<()> {
     match path.parent() {
         Some(parent) if !is_directory => std::fs::create_dir_all(parent).and_then(|()| std::fs::write(path, "")),

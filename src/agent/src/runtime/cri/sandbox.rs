@@ -18,8 +18,8 @@ use tokio::time::sleep;
 use tonic::{Code, Status};
 use tracing::warn;
 
-use crate::assignment::Materials;
 use crate::events::EventType;
+use crate::materials::Materials;
 use crate::pod::{Container, Pod};
 use crate::runtime::cri::client::{self, RETRY_INTERVAL};
 use crate::runtime::cri::config::{self, HOSTS_FILE, UID_LABEL};

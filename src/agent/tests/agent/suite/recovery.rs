@@ -19,7 +19,7 @@ async fn a_container_restarts_while_the_control_plane_is_down(plane: &Plane) {
         "livenessProbe": {"exec": {"command": ["test", "!", "-e", broken]}, "periodSeconds": 1, "timeoutSeconds": 60,
             "failureThreshold": 2}});
     let agent = plane.start_agent();
-    plane.place_spec("p", json!({"containers": [main]}), json!({"env": {"main": {"KEY": "secret"}}}));
+    plane.place_spec("p", json!({"containers": [main]}), json!({"secrets/default/s": {"data": {"k": "c2VjcmV0"}}}));
     plane.report("p", "running", |report| report["state"] == "running").await;
     assert_eq!(content(&runs).await, "secret\n");
     agent.stop().await.expect("stops");

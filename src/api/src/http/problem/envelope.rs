@@ -28,6 +28,8 @@ pub enum Code {
     /// The body did not arrive in time.
     BodyTimeout,
     NameTaken,
+    /// The state of a node or a volume forbids what its agent asks for.
+    Conflict,
     /// No subnet is left for another node.
     PodCidrExhausted,
     /// The idempotency key was used for another request.
@@ -91,6 +93,7 @@ impl Code {
             Self::MethodNotAllowed => (StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED"),
             Self::BodyTimeout => (StatusCode::REQUEST_TIMEOUT, "BODY_TIMEOUT"),
             Self::NameTaken => (StatusCode::CONFLICT, "NAME_TAKEN"),
+            Self::Conflict => (StatusCode::CONFLICT, "CONFLICT"),
             Self::PodCidrExhausted => (StatusCode::CONFLICT, "POD_CIDR_EXHAUSTED"),
             Self::IdempotencyKeyReused => (StatusCode::CONFLICT, "IDEMPOTENCY_KEY_REUSED"),
             Self::ManagedByKubernetes => (StatusCode::CONFLICT, "MANAGED_BY_KUBERNETES"),
@@ -202,9 +205,11 @@ impl Envelope {
             Code::NotFound => Reason::NotFound,
             Code::MethodNotAllowed => Reason::MethodNotAllowed,
             Code::NameTaken => Reason::AlreadyExists,
-            Code::PodCidrExhausted | Code::IdempotencyKeyReused | Code::ManagedByKubernetes | Code::BuiltIn => {
-                Reason::Conflict
-            }
+            Code::Conflict
+            | Code::PodCidrExhausted
+            | Code::IdempotencyKeyReused
+            | Code::ManagedByKubernetes
+            | Code::BuiltIn => Reason::Conflict,
             Code::PayloadTooLarge => Reason::RequestEntityTooLarge,
             Code::BodyTimeout => Reason::BodyTimeout,
             Code::HeaderTooLarge => Reason::HeaderTooLarge,

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::index::Network;
 use self::index::{Answer, Changes};
-use super::placements::{batches, watch_entry};
+use super::changes::{batches, watch_entry};
 use crate::Quilt;
 use crate::call::{Agent, Call};
 use crate::reply::Reply;

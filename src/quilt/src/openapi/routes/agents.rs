@@ -2,7 +2,8 @@
 
 use quilt_api::http::problem::Code;
 use quilt_types::agents::{
-    Assignments, Events, Heartbeat, Peers, PlacementReport, PodTokens, Registered, Registration, WAIT_SECS_MAX,
+    Assignments, Events, Heartbeat, NodeObjects, ObjectRevisions, Peers, PlacementReport, PodTokens, Registered,
+    Registration, VolumeCreation, VolumeDirectory, WAIT_SECS_MAX,
 };
 use quilt_types::network::ClusterNetwork;
 use quilt_types::nodes::{AccessDecision, AccessReview, Allocation};
@@ -55,6 +56,39 @@ pub(super) static GROUP: Group = Group {
                 .conditional()],
         },
         Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/revisions",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Revisions },
+            operations: &[get::<ObjectRevisions>(
+                "listRevisions",
+                "List the node's Pods and what they refer to, or the changes",
+            )
+            .query(&[WAIT])
+            .refuses(&[Code::UnprocessableEntity])
+            .conditional()],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/objects",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Objects },
+            operations: &[get::<NodeObjects>("getObjects", "Get objects that are listed for the node").query(&[IDS])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/volumes/{volume}/creation",
+            route: |[cluster, node, volume]| Route::Agent { cluster, node, verb: AgentVerb::VolumeCreation { volume } },
+            operations: &[post::<VolumeCreation>(
+                "recordVolumeCreation",
+                "Ask before the directory of a volume is created",
+            )
+            .answers::<VolumeDirectory>(200)
+            .refuses(&[Code::Conflict])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/volumes/{volume}/deletion",
+            route: |[cluster, node, volume]| Route::Agent { cluster, node, verb: AgentVerb::VolumeDeletion { volume } },
+            operations: &[action("beginVolumeDeletion", "Ask before the directory of a released volume is deleted")
+                .answers::<VolumeDirectory>(200)
+                .refuses(&[Code::Conflict])],
+        },
+        Path {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/placements/{placement}/report",
             route: |[cluster, node, placement]| Route::Agent { cluster, node, verb: AgentVerb::Report { placement } },
             operations: &[post::<PlacementReport>(
@@ -94,4 +128,11 @@ const WAIT: Parameter = Parameter {
     about: "With `If-None-Match`: how many seconds the answer may wait for a change.",
     is_required: false,
     schema: || json!({"type": "integer", "minimum": 0, "maximum": WAIT_SECS_MAX, "default": 0}),
+};
+
+const IDS: Parameter = Parameter {
+    name: "ids",
+    about: "Up to 64 ids from the list of revisions, separated by commas.",
+    is_required: true,
+    schema: || json!({"type": "string", "examples": ["configmaps/default/settings"]}),
 };

@@ -4,38 +4,57 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use quilt_objects::place;
-use quilt_types::agents::RegistryLogin;
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::value::RawValue;
 
-/// The key in the Secret, and where that file has its registries.
-const FORMATS: [(&str, &[&str]); 2] = [(".dockerconfigjson", &["auths"]), (".dockercfg", &[])];
+use super::Contents;
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct Login {
+    /// As the Secret has it.
+    pub registry: String,
+    pub username: String,
+    pub password: String,
+}
+
+/// By registry. An invalid entry does not spoil the others.
+type Entries<'a> = BTreeMap<String, &'a RawValue>;
+
+#[derive(Deserialize)]
+struct Configuration<'a> {
+    #[serde(borrow, default)]
+    auths: Entries<'a>,
+}
+
+#[derive(Deserialize)]
+struct Entry {
+    auth: Option<String>,
+    username: Option<String>,
+    password: Option<String>,
+}
 
 /// Entries without a valid login are left out.
-pub(super) fn logins(data: &BTreeMap<String, Vec<u8>>) -> Vec<RegistryLogin> {
-    let file = FORMATS.iter().find_map(|(key, path)| Some((serde_json::from_slice(data.get(*key)?).ok()?, path)));
-    let Some((file, path)) = file else { return Vec::new() };
-    place::map(&file, path).into_iter().flatten().filter_map(|(registry, entry)| login(registry, entry)).collect()
+pub(super) fn logins(data: &Contents) -> Vec<Login> {
+    let current =
+        || serde_json::from_slice(data.get(".dockerconfigjson")?).ok().map(|file: Configuration<'_>| file.auths);
+    let entries: Option<Entries<'_>> = current().or_else(|| serde_json::from_slice(data.get(".dockercfg")?).ok());
+    entries.into_iter().flatten().filter_map(|(registry, entry)| login(registry, entry)).collect()
 }
 
 /// As for a kubelet, `auth` counts if there is one.
-fn login(registry: &str, entry: &Value) -> Option<RegistryLogin> {
-    let text = |field| place::text_or_empty(entry, &[field]).to_owned();
-    let mut auth = text("auth");
+fn login(registry: String, entry: &RawValue) -> Option<Login> {
+    let entry: Entry = serde_json::from_str(entry.get()).ok()?;
+    let mut auth = entry.auth.unwrap_or_default();
     // `base64` wraps its output, and some tools omit the padding.
     auth.retain(|letter| !letter.is_ascii_whitespace() && letter != '=');
     let (username, password) = if auth.is_empty() {
-        (text("username"), text("password"))
+        (entry.username.unwrap_or_default(), entry.password.unwrap_or_default())
     } else {
         let decoded = String::from_utf8(STANDARD_NO_PAD.decode(auth).ok()?).ok()?;
         let (username, password) = decoded.split_once(':')?;
         (username.to_owned(), password.to_owned())
     };
-    (!username.is_empty() || !password.is_empty()).then(|| RegistryLogin {
-        registry: registry.to_owned(),
-        username,
-        password,
-    })
+    (!username.is_empty() || !password.is_empty()).then_some(Login { registry, username, password })
 }
 
 #[cfg(test)]
@@ -47,7 +66,7 @@ mod tests {
     #[test]
     fn both_formats_are_read() {
         let read = |key: &str, file: &str| -> Vec<String> {
-            let found = logins(&[(key.to_owned(), file.into())].into());
+            let found = logins(&[(key.to_owned(), file.to_owned().into())].into());
             found.iter().map(|login| format!("{} {} {}", login.registry, login.username, login.password)).collect()
         };
         let entries = json!({

@@ -1,0 +1,169 @@
+//! [`Materials`]: what a Pod takes from other objects. They are stored with the Pod, and those of 0.3.0 are read too.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use bytes::Bytes;
+use quilt_objects::materials::{Contents, Login, Resolved, TooLarge};
+use quilt_objects::volumes::Location;
+use quilt_types::agents::RegistryLogin;
+use serde::de::{SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Materials {
+    /// By container.
+    env: BTreeMap<String, BTreeMap<String, Content>>,
+    /// By volume, like the next two.
+    files: BTreeMap<String, BTreeMap<String, Content>>,
+    pub(crate) claims: BTreeMap<String, Claimed>,
+    mount_options: BTreeMap<String, Vec<String>>,
+    /// When it changes, the tokens of the pod have to be replaced.
+    pub(crate) token_key: String,
+    pub(crate) registry_logins: Vec<RegistryLogin>,
+    pub(crate) missing_pull_secrets: Vec<String>,
+    /// As `configmap/NAME` and `secret/NAME`.
+    pub(crate) missing_sources: Vec<String>,
+    /// Why there are none. No container starts then, and those that run keep their files.
+    pub(crate) error: Option<String>,
+}
+
+/// Where the data of a claim is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Claimed {
+    Directory(Directory),
+    /// In a directory of the host that must exist.
+    Local(String),
+    /// At a path of the host, which `kind` checks or creates.
+    HostPath {
+        path: String,
+        kind: String,
+    },
+    /// One of these two, as 0.3.0 has stored it.
+    Path(String),
+    /// Somewhere that the agent cannot reach.
+    Unsupported,
+}
+
+/// A directory that the agent of a node keeps.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Directory {
+    pub(crate) name: String,
+    pub(crate) node: String,
+    /// The name of its PersistentVolume.
+    pub(crate) volume: String,
+    /// What the control plane has recorded of its creation.
+    pub(crate) mark: Option<String>,
+}
+
+impl Materials {
+    pub(crate) fn new(resolved: Result<Resolved, TooLarge>, token_key: &str) -> Self {
+        let empty = Self { token_key: token_key.to_owned(), ..Self::default() };
+        let resolved = match resolved {
+            Ok(resolved) => resolved,
+            Err(error) => return Self { error: Some(error.to_string()), ..empty },
+        };
+        let wrap =
+            |(name, all): (String, Contents)| (name, all.into_iter().map(|(key, it)| (key, Content(it))).collect());
+        let login = |Login { registry, username, password }| RegistryLogin { registry, username, password };
+        let mut materials = Self {
+            env: resolved.env.into_iter().map(wrap).collect(),
+            files: resolved.files.into_iter().map(wrap).collect(),
+            registry_logins: resolved.logins.into_iter().map(login).collect(),
+            missing_pull_secrets: resolved.missing_pull_secrets,
+            missing_sources: resolved.missing_sources.into_iter().collect(),
+            ..empty
+        };
+        for (name, volume) in resolved.claims {
+            let claimed = match volume.location {
+                Location::Directory { handle, node, mark } => {
+                    Claimed::Directory(Directory { name: handle, node, volume: volume.name, mark })
+                }
+                Location::Local { path } => Claimed::Local(path),
+                Location::HostPath { path, kind } => Claimed::HostPath { path, kind },
+                Location::Unsupported => Claimed::Unsupported,
+            };
+            materials.claims.insert(name.clone(), claimed);
+            materials.mount_options.insert(name, volume.mount_options);
+        }
+        materials
+    }
+
+    pub(crate) fn env(&self, container: &str) -> impl Iterator<Item = (&str, &str)> {
+        let variables = self.env.get(container).into_iter().flatten();
+        variables.filter_map(|(name, value)| Some((name.as_str(), std::str::from_utf8(&value.0).ok()?)))
+    }
+
+    /// The directories of claims, on whichever node.
+    pub(crate) fn directories(&self) -> impl Iterator<Item = &Directory> {
+        self.claims.values().filter_map(|claimed| if let Claimed::Directory(it) = claimed { Some(it) } else { None })
+    }
+
+    pub(crate) fn mount_options(&self, volume: &str) -> &[String] {
+        self.mount_options.get(volume).map_or(&[], Vec::as_slice)
+    }
+
+    /// The files of a volume; `None` if its ConfigMap or Secret does not exist.
+    pub(crate) fn files(&self, volume: &str) -> Option<&BTreeMap<String, Content>> {
+        self.files.get(volume)
+    }
+}
+
+/// The value of a key, shared by all references to it. In JSON it is a string if it is UTF-8, and else a list of bytes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Content(pub(crate) Bytes);
+
+impl Serialize for Content {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match std::str::from_utf8(&self.0) {
+            Ok(text) => serializer.serialize_str(text),
+            Err(_) => serializer.serialize_bytes(&self.0),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Content {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ContentVisitor)
+    }
+}
+
+struct ContentVisitor;
+
+impl<'de> Visitor<'de> for ContentVisitor {
+    type Value = Content;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a string or a list of bytes")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Content, E> {
+        Ok(Content(text.to_owned().into()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut bytes: A) -> Result<Content, A::Error> {
+        std::iter::from_fn(|| bytes.next_element::<u8>().transpose()).collect::<Result<_, _>>().map(Content)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_materials_of_0_3_are_read_and_written_again() {
+        let claims =
+            json!({"a": {"Directory": {"name": "pvc-1", "node": "n"}}, "b": {"Path": "/srv"}, "c": "Unsupported"});
+        let stored =
+            json!({"env": {"main": {"A": "1"}}, "files": {"v": {"text": [97], "binary": [255]}}, "claims": claims});
+        let materials: Materials = serde_json::from_value(stored).expect("materials");
+        assert_eq!(materials.env("main").collect::<Vec<_>>(), [("A", "1")]);
+        assert_eq!(materials.directories().map(|it| it.name.as_str()).collect::<Vec<_>>(), ["pvc-1"]);
+        assert_eq!(json!(materials)["files"], json!({"v": {"text": "a", "binary": [255]}}));
+        assert_eq!(serde_json::from_value::<Materials>(json!(materials)).ok(), Some(materials));
+    }
+}

@@ -1,0 +1,136 @@
+//! [`Directories`]: the data of the claims of `local-path`, which outlives Pods. A directory is created once and deleted
+//! once, each time only after the control plane has recorded it, so that neither depends on what this disk remembers.
+//!
+//! ```text
+//! HANDLE             the data
+//! .new/HANDLE/MARK   a directory that waits for the record. It becomes HANDLE if MARK is what was recorded
+//! .deleted/HANDLE    data that is being deleted, and that no Pod can find
+//! ```
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_types::agents::VolumeCreation;
+use tokio::sync::{Mutex, watch};
+use tracing::{debug, info, warn};
+
+use super::{persistent, tree};
+use crate::assignment::Assignment;
+use crate::materials::Directory;
+use crate::pods::changed;
+use crate::session::Session;
+use crate::{durable, identity};
+
+const NEW: &str = ".new";
+const DELETED: &str = ".deleted";
+/// For a directory that exists but has no record yet.
+const RECORD_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone)]
+pub(crate) struct Directories {
+    root: PathBuf,
+    session: Session,
+    /// Held while a directory is created or taken away.
+    turn: Arc<Mutex<()>>,
+    /// Held while data is deleted, which may take minutes.
+    deleting: Arc<Mutex<()>>,
+}
+
+impl Directories {
+    pub(crate) fn new(root: PathBuf, session: Session) -> Self {
+        Self { root, session, turn: Arc::default(), deleting: Arc::default() }
+    }
+
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// `None` if it is on another node, or has an invalid name.
+    fn path_of(&self, directory: &Directory) -> Option<PathBuf> {
+        persistent(&directory.name, &self.root).ok().filter(|_| directory.node == self.session.node_name())
+    }
+
+    /// Creates the directory if it has never existed. One that is lost stays missing, which is no error here.
+    pub(in crate::pods) async fn create_once(&self, directory: &Directory, is_for_all_users: bool) -> io::Result<()> {
+        let is_missing =
+            |path: &PathBuf| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        let Some(path) = self.path_of(directory).filter(is_missing) else { return Ok(()) };
+        let _turn = self.turn.lock().await;
+        let waiting = self.root.join(NEW).join(&directory.name);
+        let own =
+            fs::read_dir(&waiting).ok().and_then(|mut entries| entries.next()?.ok()?.file_name().into_string().ok());
+        // Another Pod of the claim may have been faster.
+        if !is_missing(&path) || own.is_none() && directory.mark.is_some() {
+            return Ok(());
+        }
+        let mark = own.map_or_else(identity::new_key, Ok).map_err(io::Error::other)?;
+        let new = waiting.join(&mark);
+        durable::private_directory(&new)?;
+        fs::set_permissions(&new, Permissions::from_mode(if is_for_all_users { 0o777 } else { 0o700 }))?;
+        // After a power cut the record must not be there without this.
+        new.ancestors().take(5).try_for_each(durable::sync_dir)?;
+        let request = VolumeCreation { mark, is_found: false };
+        let recorded = self.session.record_volume(&directory.volume, &request).await.map_err(io::Error::other)?;
+        if recorded.mark == Some(request.mark) && recorded.handle == directory.name {
+            durable::rename(&new, &path)?;
+            info!(volume = directory.volume, path = %path.display(), "created the directory of a volume");
+        }
+        durable::remove_dir(&waiting)?;
+        // Otherwise a power cut could bring the one that waited back, to replace data that is lost later.
+        durable::sync_dir(&self.root.join(NEW))
+    }
+
+    /// Has the directories of a Pod recorded that exist without a record, as those of 0.3.0 do. Never completes.
+    pub(in crate::pods) async fn record_found(&self, mut assignment: watch::Receiver<Assignment>) {
+        loop {
+            let materials = assignment.borrow_and_update().materials.clone().unwrap_or_default();
+            let is_found = |it: &&Directory| it.mark.is_none() && self.path_of(it).is_some_and(|path| path.is_dir());
+            let mut is_done = true;
+            for directory in materials.directories().filter(is_found) {
+                let request = VolumeCreation { mark: "found".to_owned(), is_found: true };
+                if let Err(error) = self.session.record_volume(&directory.volume, &request).await {
+                    debug!(volume = directory.volume, %error, "cannot record the directory of a volume yet");
+                    is_done = false;
+                }
+            }
+            if is_done { changed(&mut assignment).await } else { tokio::time::sleep(RECORD_INTERVAL).await }
+        }
+    }
+
+    /// Deletes the data of a volume, if the control plane confirms that now. `find_user` names a Pod that has a directory.
+    pub(super) async fn delete(&self, volume: &str, find_user: impl Fn(&str) -> Option<String>) -> io::Result<()> {
+        let _deleting = self.deleting.lock().await;
+        self.delete_remains().await?;
+        let turn = self.turn.lock().await;
+        let handle = self.session.delete_volume(volume).await.map_err(io::Error::other)?.handle;
+        let (path, deleted) = (persistent(&handle, &self.root).map_err(io::Error::other)?, self.root.join(DELETED));
+        if let Some(pod) = find_user(&handle) {
+            return Err(io::Error::other(format!("the Pod {pod} still uses it")));
+        }
+        durable::remove_dir(&self.root.join(NEW).join(&handle))?;
+        if path.symlink_metadata().is_ok() {
+            warn!(volume, path = %path.display(), "deleting the data of a volume that is released with the policy Delete");
+            durable::private_directory(&deleted)?;
+            durable::rename(&path, &deleted.join(&handle))?;
+        }
+        drop(turn);
+        self.delete_remains().await
+    }
+
+    async fn delete_remains(&self) -> io::Result<()> {
+        let deleted = self.root.join(DELETED);
+        tokio::task::spawn_blocking(move || tree::delete(&deleted)).await?
+    }
+
+    /// Completes the deletions that the last run of the agent has begun.
+    pub(crate) async fn finish_deletions(self) {
+        let _deleting = self.deleting.lock().await;
+        if let Err(error) = self.delete_remains().await {
+            warn!(%error, "cannot finish the deletion of a volume");
+        }
+    }
+}
