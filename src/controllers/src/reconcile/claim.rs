@@ -232,12 +232,17 @@ impl<'a> Binder<'a> {
     fn provision(&mut self, wanted: &Claim, class: &StoredObject, node: &str) {
         let modes = place::items(&self.claim.value, &["spec", "accessModes"]).to_vec();
         let agent = self.view.cluster.node(node).filter(|node| node.labels.contains_key(AGENT));
+        let selector = &self.claim.value["spec"]["selector"];
+        let selects = place::map(selector, &["matchLabels"]).is_some_and(|labels| !labels.is_empty())
+            || !place::items(selector, &["matchExpressions"]).is_empty();
         let usable = if self.claim.text(&["spec", "volumeMode"]) == "Block" {
             Err("only volume mode Filesystem is supported")
         } else if !modes.iter().all(|mode| matches!(mode.as_str(), Some("ReadWriteOnce" | "ReadWriteOncePod"))) {
             Err("only access mode ReadWriteOnce is supported: the volume is a directory of one node")
         } else if ["dataSource", "dataSourceRef"].iter().any(|field| self.claim.value["spec"][field].is_object()) {
             Err("a data source is not supported: the volume would be empty")
+        } else if selects {
+            Err("a claim with a selector gets only a volume that exists")
         } else {
             agent.ok_or("the node of the Pod has no Quilt agent")
         };

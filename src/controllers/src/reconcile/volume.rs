@@ -20,6 +20,7 @@ use crate::view::{LoadError, ReconcileContext, View};
 pub(super) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// Where the Pods run that remove directories. The agent gives only Pods of this namespace a volume without its claim.
 const NAMESPACE: &str = "kube-system";
+const NODE: [&str; 4] = ["spec", "csi", "volumeAttributes", "node"];
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -134,14 +135,29 @@ fn find_cleaner<'a>(view: &View<'a>, volume: &StoredObject) -> Option<&'a Object
     pod.controller().is_some_and(|owner| owner.uid == volume.uid()).then_some(pod)
 }
 
-/// Has the node remove the directory, and removes the volume after that, or at once if the node is gone.
+/// Another volume that names the same directory.
+fn find_heir(view: &View<'_>, volume: &StoredObject) -> Result<Option<StoredObject>, LoadError> {
+    let own = Some((LOCAL_VOLUMES.to_owned(), volume.text(&["spec", "csi", "volumeHandle"]).to_owned()));
+    for other in view.cluster.resource("", "persistentvolumes", "") {
+        if matches!(&other.facts, Facts::Volume(facts) if facts.csi == own && other.key != volume.key)
+            && let Some(heir) = view.load(&other.key)?.filter(|other| other.text(&NODE) == volume.text(&NODE))
+        {
+            return Ok(Some(heir));
+        }
+    }
+    Ok(None)
+}
+
+/// Has the node remove the directory, and removes the volume after that, or at once if the node is gone or another volume
+/// has the directory.
 fn clean(view: &View<'_>, mut volume: StoredObject, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let node = volume.text(&["spec", "csi", "volumeAttributes", "node"]);
+    let node = volume.text(&NODE);
     let Some(key) = cleaner_key(view, &volume) else { return Ok(plan) };
     let is_done =
         find_cleaner(view, &volume).and_then(Object::pod).is_some_and(|facts| facts.phase == Phase::Succeeded);
-    if is_done || view.cluster.node(node).is_none() {
+    let heir = find_heir(view, &volume)?.inspect(|heir| plan.rely_on(&heir.key, heir.revision));
+    if is_done || heir.is_some() || view.cluster.node(node).is_none() {
         // The Pod belongs to the volume and goes with it.
         plan.delete(&volume.key, volume.revision);
         return Ok(plan);

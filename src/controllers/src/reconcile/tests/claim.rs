@@ -99,6 +99,62 @@ fn a_volume_belongs_to_one_node() {
     assert!(world.all("", "persistentvolumes").is_empty());
 }
 
+/// A claim that asks for data gets no empty directory.
+#[test]
+fn a_data_source_or_a_selector_is_refused() {
+    let source = json!({"kind": "PersistentVolumeClaim", "name": "original"});
+    let selector = json!({"matchLabels": {"app": "db"}});
+    for (field, value) in [("dataSource", &source), ("dataSourceRef", &source), ("selector", &selector)] {
+        let mut world = World::new();
+        world.node("n1");
+        add_default_class(&mut world);
+        let key = claim(&mut world, "ReadWriteOnce", "1Gi");
+        world.change(&key, |claim| claim["spec"][field] = value.clone());
+        select_node(&mut world, &key, "n1");
+        assert_eq!(reasons(&world, &key), ["ProvisioningFailed"], "{field}");
+        assert!(phase(&world, &key) == "Pending" && world.all("", "persistentvolumes").is_empty(), "{field}");
+    }
+}
+
+/// A volume whose claim is deleted, and the Pod that is to delete its data.
+fn released_volume() -> (World, Key, Key) {
+    let mut world = World::new();
+    world.node("n1");
+    add_default_class(&mut world);
+    let claim = claim(&mut world, "ReadWriteOnce", "1Gi");
+    select_node(&mut world, &claim, "n1");
+    world.delete(&claim);
+    world.settle();
+    let (volume, cleaner) = (world.all("", "persistentvolumes").remove(0).0, world.all("", "pods").remove(0).0);
+    (world, volume, cleaner)
+}
+
+#[test]
+fn the_cleaner_of_a_rescued_volume_is_taken_back() {
+    for (field, value) in [("persistentVolumeReclaimPolicy", json!("Retain")), ("claimRef", json!({}))] {
+        let (mut world, volume, cleaner) = released_volume();
+        world.change(&volume, |volume| volume["spec"][field] = value);
+        world.settle();
+        assert!(world.get(&cleaner).is_none_or(|pod| pod["metadata"]["deletionTimestamp"].is_string()), "{field}");
+        assert!(world.get(&volume).is_some(), "{field}");
+    }
+}
+
+/// Otherwise its cleaner would wait, and delete the data as soon as the other volume is deleted, even with `Retain`.
+#[test]
+fn a_volume_leaves_its_directory_to_another_with_the_same_handle() {
+    for (node, is_left) in [("n1", true), ("n2", false)] {
+        let (mut world, volume, cleaner) = released_volume();
+        let mut csi = world.get(&volume).expect("present")["spec"]["csi"].take();
+        csi["volumeAttributes"]["node"] = json!(node);
+        world.put(&World::key("", "persistentvolumes", "", "heir"), json!({"spec": {"csi": csi}}));
+        // The agent reports that it may not delete the data.
+        world.change(&cleaner, |pod| pod["status"]["message"] = json!("refused"));
+        world.settle();
+        assert_eq!(world.get(&volume).is_none(), is_left, "{node}");
+    }
+}
+
 /// Of the volumes that users have created, a claim gets the smallest one that suits it. It is kept after the claim.
 #[test]
 fn a_claim_gets_an_existing_volume() {
