@@ -1,5 +1,7 @@
 //! A StatefulSet keeps its data while its Pods come and go, and the data is deleted with its claim.
 
+mod model;
+
 use anyhow::{Result, ensure};
 use cluster_tests::cluster::{Cluster, Shape, items, text};
 use cluster_tests::kubectl::Kubectl;

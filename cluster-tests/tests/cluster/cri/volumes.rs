@@ -2,7 +2,9 @@
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::hosts::Hosts;
-use serde_json::json;
+use cluster_tests::tenant::with_fields;
+use cluster_tests::wait::until;
+use serde_json::{Value, json};
 
 const KUBECTL: &str = "kubectl -n volumes";
 
@@ -88,6 +90,7 @@ pub(super) async fn check(hosts: &Hosts) -> Result<()> {
     let evicted = status("large", "phase", "Failed") + "'{.status.reason}: {.status.message}'";
     expect(hosts, &evicted, "Evicted: Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\".").await?;
 
+    check_host_volumes(hosts).await.context("volumes of the host")?;
     check_removal(hosts).await?;
 
     let node = hosts.json("kubectl get node host-1 -o json").await?;
@@ -118,6 +121,70 @@ async fn check_files(hosts: &Hosts) -> Result<()> {
         .await?;
     let updated = "while [ -L /settings/gone ]; do sleep 0.1; done; cat /settings/mode /settings/..data/mode /etc/mode";
     expect(hosts, &in_pod(updated), "newnewold").await
+}
+
+/// Creates a Pod without root that has each source as a PersistentVolume, at the path of its name.
+async fn create_user_of(hosts: &Hosts, pod: &str, sources: &[(&str, Value)]) -> Result<()> {
+    let object = |kind, name, spec| json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
+    let on_host =
+        json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["host-1"]}]});
+    let (mut objects, mut volumes, mut mounts) = (Vec::new(), Vec::new(), Vec::new());
+    for (name, source) in sources {
+        let volume = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Mi"},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [on_host]}}});
+        let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}},
+            "storageClassName": "", "volumeName": name});
+        objects.push(object("PersistentVolume", *name, with_fields(volume, source)));
+        objects.push(object("PersistentVolumeClaim", *name, claim));
+        volumes.push(json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+        mounts.push(json!({"name": name, "mountPath": format!("/{name}")}));
+    }
+    let container = json!({"name": "main", "image": "nginx:1.21", "command": ["sleep", "999"], "volumeMounts": mounts});
+    let spec = json!({"terminationGracePeriodSeconds": 0, "securityContext": {"runAsUser": 1000, "fsGroup": 2000},
+        "containers": [container], "volumes": volumes});
+    objects.push(object("Pod", pod, spec));
+    let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
+    hosts.run(&format!("{KUBECTL} create -f - <<< '{list}'")).await.map(drop)
+}
+
+/// What is missing keeps its Pod waiting and is not created. The type, `fsGroup` and `mountOptions` act.
+async fn check_host_volumes(hosts: &Hosts) -> Result<()> {
+    const DISK: &str = "/var/lib/disk";
+    let local =
+        |name: &str, options: &[&str]| json!({"local": {"path": format!("{DISK}/{name}")}, "mountOptions": options});
+    let host = |name: &str, kind: &str| json!({"hostPath": {"path": format!("{DISK}/{name}"), "type": kind}});
+    let prepare = format!("mkdir -p {DISK}; cd {DISK}; mkdir -m 755 db; mkdir -m 777 ro noexec");
+    hosts.run_on(1, &prepare).await?;
+    let sources = [
+        ("db", local("db", &[])),
+        ("ro", local("ro", &["ro"])),
+        ("noexec", local("noexec", &["noexec"])),
+        ("file", host("file", "FileOrCreate")),
+    ];
+    create_user_of(hosts, "present", &sources).await?;
+    for (name, source, message) in [
+        ("no-disk", local("absent", &[]), "does not exist: mount its disk"),
+        ("no-directory", host("absent", "Directory"), "hostPath type check failed"),
+    ] {
+        create_user_of(hosts, name, &[(name, source)]).await?;
+        let events = format!("{KUBECTL} get events --field-selector reason=FailedMount,involvedObject.name={name}");
+        until(message, || async {
+            let events = hosts.run(&events).await?;
+            ensure!(events.contains(message), "{events}");
+            Ok(())
+        })
+        .await?;
+    }
+    hosts.run(&format!("{KUBECTL} wait pod/present --for=condition=Ready --timeout=2m")).await?;
+    let script = "touch /db/a; stat -c %a:%g /db; stat -c %F /file; cp /bin/true /noexec
+        { touch /ro/a; /noexec/true; } 2>&1 | grep -o -e Read-only -e denied";
+    let expected = "2775:2000\nregular empty file\nRead-only\ndenied";
+    expect(hosts, &format!("{KUBECTL} exec present -- sh -c '{script}'"), expected).await?;
+    // The end of the Pod unmounts its volumes, and leaves their files.
+    let uid = hosts.run(&format!("{KUBECTL} get pod present -o jsonpath={{.metadata.uid}}")).await?;
+    hosts.run(&format!("{KUBECTL} delete pod present no-disk no-directory")).await?;
+    let left = format!("test ! -e /var/lib/quilt-agent/pods/{uid}; cd {DISK}; ls db/a noexec/true; test ! -e absent");
+    until("only the files are left", || hosts.run_on(1, &left)).await.map(drop)
 }
 
 /// Nothing stays mounted, and the data of the claim goes with it.
