@@ -61,9 +61,11 @@ pub(crate) async fn record_creation(
     let written = call.write(|view| {
         let agent = call.agent(view, cluster, node)?;
         let (volume, directory) = find(view, &agent, name)?;
-        // Another handle names data that exists. And agents of 0.3.0 recorded nothing, so a volume that is older than
-        // its Node may have had data on the host that had this name before.
-        let is_new = directory.handle == name && created_at(view, &volume)? > created_at(view, &agent.node)?;
+        // Only the volume that was provisioned for this claim begins empty: any other names data that exists. And agents
+        // of 0.3.0 recorded nothing, so a volume that is older than its Node may have had data on an earlier host.
+        let is_provisioned =
+            directory.handle == name && name.strip_prefix("pvc-") == Some(volume.text(&["spec", "claimRef", "uid"]));
+        let is_new = is_provisioned && created_at(view, &volume)? > created_at(view, &agent.node)?;
         if directory.mark.is_some() || !(is_found || is_new) {
             return Ok(WritePlan::Unchanged(directory));
         }
@@ -84,6 +86,8 @@ pub(crate) async fn record_creation(
 /// Deletes the volume if its data is still to be deleted. From then on it cannot be bound, and its finalizer keeps it until
 /// the directory is gone.
 pub(crate) async fn begin_deletion(call: &Call<'_>, cluster: &str, node: &str, name: &str) -> Result<Reply, Problem> {
+    // No compare notices a new volume with the same handle, so this replica must have seen all of them.
+    call.read(|view| call.agent(view, cluster, node).map(drop)).await?;
     let written = call.write(|view| {
         let agent = call.agent(view, cluster, node)?;
         let (volume, directory) = find(view, &agent, name)?;

@@ -4,7 +4,7 @@
 //! ```text
 //! HANDLE             the data
 //! .new/HANDLE/MARK   a directory that waits for the record. It becomes HANDLE if MARK is what was recorded
-//! .deleted/HANDLE    data that is being deleted, and that no Pod can find
+//! .deleted/HANDLE/*  data that is being deleted, and that no Pod can find
 //! ```
 
 use std::fs::{self, Permissions};
@@ -18,11 +18,11 @@ use quilt_types::agents::VolumeCreation;
 use tokio::sync::{Mutex, watch};
 use tracing::{debug, info, warn};
 
-use super::{persistent, tree};
+use super::{check_unambiguous, persistent, tree};
 use crate::assignment::Assignment;
 use crate::materials::Directory;
 use crate::pods::changed;
-use crate::session::Session;
+use crate::session::{Session, SessionError};
 use crate::{durable, identity};
 
 const NEW: &str = ".new";
@@ -49,9 +49,9 @@ impl Directories {
         &self.root
     }
 
-    /// `None` if it is on another node, or has an invalid name.
+    /// `None` if it has an invalid name. The control plane checks the node, whose object may have another name than this host.
     fn path_of(&self, directory: &Directory) -> Option<PathBuf> {
-        persistent(&directory.name, &self.root).ok().filter(|_| directory.node == self.session.node_name())
+        persistent(&directory.name, &self.root).ok()
     }
 
     /// Creates the directory if it has never existed. One that is lost stays missing, which is no error here.
@@ -91,23 +91,29 @@ impl Directories {
             let is_found = |it: &&Directory| it.mark.is_none() && self.path_of(it).is_some_and(|path| path.is_dir());
             let mut is_done = true;
             for directory in materials.directories().filter(is_found) {
-                let request = VolumeCreation { mark: "found".to_owned(), is_found: true };
-                if let Err(error) = self.session.record_volume(&directory.volume, &request).await {
-                    debug!(volume = directory.volume, %error, "cannot record the directory of a volume yet");
-                    is_done = false;
-                }
+                is_done &= self.record(&directory.volume).await;
             }
             if is_done { changed(&mut assignment).await } else { tokio::time::sleep(RECORD_INTERVAL).await }
         }
     }
 
+    /// Says that the directory of a volume exists. Returns whether the control plane has answered.
+    async fn record(&self, volume: &str) -> bool {
+        let request = VolumeCreation { mark: "found".to_owned(), is_found: true };
+        let Err(error) = self.session.record_volume(volume, &request).await else { return true };
+        debug!(volume, %error, "cannot record the directory of a volume");
+        !matches!(error, SessionError::Unavailable(_))
+    }
+
     /// Deletes the data of a volume, if the control plane confirms that now. `find_user` names a Pod that has a directory.
     pub(super) async fn delete(&self, volume: &str, find_user: impl Fn(&str) -> Option<String>) -> io::Result<()> {
         let _deleting = self.deleting.lock().await;
-        self.delete_remains().await?;
         let turn = self.turn.lock().await;
         let handle = self.session.delete_volume(volume).await.map_err(io::Error::other)?.handle;
-        let (path, deleted) = (persistent(&handle, &self.root).map_err(io::Error::other)?, self.root.join(DELETED));
+        let path = persistent(&handle, &self.root).map_err(io::Error::other)?;
+        check_unambiguous(volume, &path, &self.root).map_err(io::Error::other)?;
+        // What cannot be deleted of one volume must not hold up the others.
+        let deleted = self.root.join(DELETED).join(&handle);
         if let Some(pod) = find_user(&handle) {
             return Err(io::Error::other(format!("the Pod {pod} still uses it")));
         }
@@ -115,22 +121,31 @@ impl Directories {
         if path.symlink_metadata().is_ok() {
             warn!(volume, path = %path.display(), "deleting the data of a volume that is released with the policy Delete");
             durable::private_directory(&deleted)?;
-            durable::rename(&path, &deleted.join(&handle))?;
+            durable::rename(&path, &deleted.join(identity::new_key().map_err(io::Error::other)?))?;
         }
         drop(turn);
-        self.delete_remains().await
+        delete_tree(deleted).await
     }
 
-    async fn delete_remains(&self) -> io::Result<()> {
-        let deleted = self.root.join(DELETED);
-        tokio::task::spawn_blocking(move || tree::delete(&deleted)).await?
-    }
-
-    /// Completes the deletions that the last run of the agent has begun.
+    /// Completes the deletions that the last run of the agent has begun. Then has all directories recorded, since no Pod may
+    /// use one of 0.3.0 before it is lost.
     pub(crate) async fn finish_deletions(self) {
-        let _deleting = self.deleting.lock().await;
-        if let Err(error) = self.delete_remains().await {
+        let deleting = self.deleting.lock().await;
+        if let Err(error) = delete_tree(self.root.join(DELETED)).await {
             warn!(%error, "cannot finish the deletion of a volume");
         }
+        drop(deleting);
+        let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        let is_uid = |uid: &str| uid.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+        for volume in Vec::from_iter(names.filter(|name| name.strip_prefix("pvc-").is_some_and(is_uid))) {
+            while !self.record(&volume).await {
+                tokio::time::sleep(RECORD_INTERVAL).await;
+            }
+        }
     }
+}
+
+async fn delete_tree(path: PathBuf) -> io::Result<()> {
+    tokio::task::spawn_blocking(move || tree::delete(&path)).await?
 }

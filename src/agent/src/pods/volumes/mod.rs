@@ -28,7 +28,7 @@ use quilt_objects::quantity::Quantity;
 use quilt_objects::well_known::LOCAL_VOLUMES;
 
 use crate::durable;
-use crate::materials::{Claimed, Directory, Materials};
+use crate::materials::{Claimed, Materials};
 use crate::pod::{Container, HostPath, Pod, Volume};
 use crate::pods::environment::{NodeFields, expand};
 use crate::runtime::{Environment, Mount, VolumePaths, inside};
@@ -291,9 +291,12 @@ fn on_host(host: &HostPath) -> Result<PathBuf, String> {
 
 /// Names the `mountOptions` that have no effect.
 pub(super) fn ignored_options(materials: &Materials, is_isolated: bool) -> impl Iterator<Item = String> {
-    materials.claims.keys().filter_map(move |volume| {
+    materials.claims.iter().filter_map(move |(volume, claimed)| {
         let options = materials.mount_options(volume);
-        let (ignored, why) = if is_isolated {
+        let (ignored, why) = if is_isolated && matches!(claimed, Claimed::HostPath { .. }) {
+            let others = options.iter().map(String::as_str).filter(|option| *option != "ro");
+            (Vec::from_iter(others).join(","), "a hostPath takes only ro, so use the source local")
+        } else if is_isolated {
             (
                 mount::flags_of(options).1.join(","),
                 "they belong to the file system, so set them where the host mounts it",
@@ -325,17 +328,16 @@ fn existing(path: PathBuf) -> Result<PathBuf, String> {
     }
 }
 
-/// What the owner of a missing directory can do.
-fn cure(directory: &Directory, volumes: &Path) -> String {
-    let former = persistent(&directory.volume, volumes).ok().filter(|path| path.is_dir());
-    match former {
-        Some(former) => format!("if the data is in {}, where agents of 0.3.0 kept it, rename that", former.display()),
-        None => {
-            "put the data of the claim back there. To start without it, delete the claim and the Pod, or create the \
-                 directory with mkdir -m 777"
-                .to_owned()
-        }
-    }
+/// Agents of 0.3.0 have named the directory after the volume, whatever its handle is. Only its owner knows which one counts.
+fn check_unambiguous(volume: &str, path: &Path, volumes: &Path) -> Result<(), String> {
+    let Some(former) = persistent(volume, volumes).ok().filter(|former| former != path && former.is_dir()) else {
+        return Ok(());
+    };
+    Err(format!(
+        "the volumeHandle names {}, but agents of 0.3.0 kept the data in {}: move that there, or out of the way",
+        path.display(),
+        former.display()
+    ))
 }
 
 /// Where the data of a claim is. It is only found here: an empty directory in its place could spread to other copies.
@@ -344,7 +346,13 @@ fn claimed(volume: &Volume, materials: &Materials, node: NodeFields<'_>) -> Resu
     match materials.claims.get(name) {
         Some(Claimed::Directory(directory)) if directory.node == node.name => {
             let path = persistent(&directory.name, node.volumes)?;
-            existing(path).map_err(|why| format!("{why}: {}", cure(directory, node.volumes)))
+            check_unambiguous(&directory.volume, &path, node.volumes)?;
+            existing(path).map_err(|why| {
+                format!(
+                    "{why}: put the data of the claim back there. To start without it, delete the claim and the Pod, \
+                     or create the directory with mkdir -m 777"
+                )
+            })
         }
         Some(Claimed::Directory(directory)) => Err(format!("volume \"{name}\" is on node {}", directory.node)),
         Some(Claimed::Local(path)) => {
@@ -411,6 +419,10 @@ mod tests {
             assert_eq!(place(&found).as_ref(), Ok(&path));
         }
         assert_eq!(place(&of("pvc-1", "node-b")), Err("volume \"data\" is on node node-b".to_owned()));
+        let renamed = json!({"Directory": {"name": "pvc-1", "node": "node-a", "volume": "renamed"}});
+        assert_eq!(place(&renamed).as_ref(), Ok(&path));
+        std::fs::create_dir(directory.path().join("renamed")).expect("a directory");
+        assert!(place(&renamed).is_err_and(|why| why.contains("agents of 0.3.0 kept the data in")));
         let absent = path.join("absent");
         let hosts = [
             json!({"Local": absent}),
