@@ -12,6 +12,7 @@ mod command_line;
 mod console;
 mod containers;
 mod controllers;
+mod costs;
 mod cri;
 mod custom_resources;
 mod damage;
