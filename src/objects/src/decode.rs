@@ -9,6 +9,7 @@ mod json;
 mod parse;
 mod protobuf;
 mod scalar;
+mod size;
 mod syntax;
 mod text;
 mod wire;
@@ -26,6 +27,7 @@ pub(crate) use check::zero;
 pub use json::{json, parsed, value};
 pub use parse::{Parsed, parse, parse_long, parse_unique};
 pub use protobuf::{is_protobuf, protobuf};
+pub use size::parsed_bytes;
 pub use text::utf8;
 pub(crate) use yaml::documents_up_to;
 pub use yaml::{YamlDocument, YamlStep, yaml, yaml_documents, yaml_line};
@@ -34,7 +36,7 @@ pub use yaml::{YamlDocument, YamlStep, yaml, yaml_documents, yaml_line};
 pub const MAX_BODY_BYTES: usize = 3 * 1024 * 1024;
 /// Deepest nesting of objects and lists, which limits recursion.
 pub const MAX_DEPTH: usize = 64;
-/// Most values in one body, which limits memory: a value takes about 40 bytes besides its text.
+/// Most values in one body, which limits memory: see [`parsed_bytes`].
 pub const MAX_VALUES: usize = 250_000;
 /// Most unknown, and most duplicate, fields reported for one body.
 const MAX_FIELD_ERRORS: usize = 100;

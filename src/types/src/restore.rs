@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::clusters::Cluster;
 use crate::manifests::FieldChange;
@@ -21,7 +22,7 @@ pub struct RestoreRequest {
     /// A point in this cluster's history: a revision, a time in RFC 3339, or a duration ago such as `10m`.
     pub at: Option<String>,
     /// The `items` of an [`Export`].
-    pub objects: Option<Vec<Value>>,
+    pub objects: Option<Box<RawValue>>,
     /// Deletes the selected objects that the source does not have.
     pub prune: bool,
     pub dry_run: bool,

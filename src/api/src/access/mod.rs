@@ -6,6 +6,7 @@
 pub mod audit;
 pub mod authn;
 pub mod authz;
+pub(crate) mod earlier_namespace;
 pub mod identity;
 pub(crate) mod leaf;
 pub mod limits;

@@ -12,6 +12,7 @@ use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
 use quilt_objects::admission::review::Operation;
 use quilt_objects::kind::Kind;
+use quilt_objects::status::Status;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::{Consistency, ReadError, View};
 use serde_json::Value;
@@ -19,7 +20,8 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use super::field_manager;
-use crate::access::authz::Attributes;
+use crate::access::authz::{self, Attributes};
+use crate::access::earlier_namespace::find_later_creation;
 use crate::access::identity::{Identity, IdentityKind};
 use crate::access::{Authorized, ClusterPath, Credentials, authorize};
 use crate::http::negotiate::{PatchType, patch_type};
@@ -174,17 +176,24 @@ impl KubeRequest {
             }
             Ok::<_, Problem>(authorized)
         };
-        let authorized = match check(&view) {
-            Ok(authorized) => authorized,
+        let (authorized, view) = match check(&view) {
+            Ok(authorized) => (authorized, view),
             Err(refusal) if at == ReadAt::Latest || !refusal.rests_on_state() => return Err(refusal),
-            Err(_) => check(&self.linearizable_view().await?)?,
+            Err(_) => {
+                let latest = self.linearizable_view().await?;
+                (check(&latest)?, latest)
+            }
         };
+        let ReadAt::Exact(version) = at else { return Ok((view, authorized)) };
         // The past is read with the permissions of the present.
-        let view = match at {
-            ReadAt::Exact(version) => view.at(version.into())?,
-            _ => view,
-        };
-        Ok((view, authorized))
+        let Authorized { identity, cluster } = &authorized;
+        if let Some(created) = find_later_creation(&view, &cluster.id, &self.attributes.namespace, version.into())? {
+            let everywhere = Attributes { namespace: String::new(), ..Attributes::clone(&self.attributes) };
+            if authz::allows(&self.api.writer.authorizer, &view, cluster, identity, &everywhere)?.is_none() {
+                return Err(Status::too_old(version, created.get()).into());
+            }
+        }
+        Ok((view.at(version.into())?, authorized))
     }
 
     /// Who sends the request, for what does not depend on permissions. `None` if this replica does not know the

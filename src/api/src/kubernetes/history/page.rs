@@ -18,6 +18,7 @@ use super::kinds::find_former_kind;
 use super::point::{above_floor, find_revision, format_time, oldest_time_ms};
 use crate::access::Authorized;
 use crate::access::authz::{self, Attributes};
+use crate::access::earlier_namespace::choose_scope;
 use crate::http::problem::Problem;
 use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::restore::{is_restorable, qualify};
@@ -145,7 +146,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Whether the query asks for a change, and the user may see it.
-    fn selects(&self, key: &Key, change: &Change) -> Result<bool, ReadError> {
+    fn selects(&self, key: &Key, revision: Revision, change: &Change) -> Result<bool, ReadError> {
         let parts = key.parts();
         let resource = (parts.group, parts.resource);
         let namespace = if resource == ("", "namespaces") { parts.name } else { parts.namespace };
@@ -153,17 +154,26 @@ impl<'a> Reader<'a> {
             && (change.user.is_empty() || SYSTEM_USERS.iter().any(|prefix| change.user.starts_with(prefix)));
         let is_wanted = self.namespace.is_none_or(|wanted| wanted == namespace)
             && self.query.name.as_ref().map_or(self.query.system || !is_by_system, |name| name == parts.name);
-        if let Some(kind) = &self.kind {
-            return Ok(is_wanted && resource == (&*kind.storage_group, &*kind.plural));
-        }
-        if !is_wanted || parts.group == INTERNAL_GROUP || NOISY.contains(&resource) {
+        let is_of_kind = self.kind.as_ref().map_or_else(
+            || parts.group != INTERNAL_GROUP && !NOISY.contains(&resource),
+            |kind| resource == (&*kind.storage_group, &*kind.plural),
+        );
+        if !is_wanted || !is_of_kind {
             return Ok(false);
+        }
+        // The deletion of a Namespace belongs to it, although it is gone at that revision.
+        let at =
+            if resource == ("", "namespaces") && change.previous_revision != 0 { previous(revision) } else { revision };
+        let scope = choose_scope(self.view, self.request.cluster.id.as_str(), namespace, at)?;
+        // The query for a kind was authorized as a whole.
+        if self.kind.is_some() && scope == namespace {
+            return Ok(true);
         }
         let listing = Attributes {
             verb: "list".into(),
             group: parts.group.into(),
             resource: parts.resource.into(),
-            namespace: namespace.into(),
+            namespace: scope.into(),
             name: parts.name.into(),
             ..Attributes::default()
         };
@@ -175,7 +185,7 @@ impl<'a> Reader<'a> {
     fn describe(&mut self, revision: Revision, change: Change) -> Result<Option<ObjectChange>, Problem> {
         self.work += WORK_OF_ROW;
         let key = Key::from_bytes(change.key.clone()).map_err(|error| Problem::internal(&error.to_string()))?;
-        if !self.selects(&key, &change)? {
+        if !self.selects(&key, revision, &change)? {
             return Ok(None);
         }
         let parts = key.parts();

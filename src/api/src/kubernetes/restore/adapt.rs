@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use quilt_objects::kind::Kind;
-use quilt_objects::volumes::{BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE};
+use quilt_objects::volumes::{BIND_COMPLETED, BOUND_BY_CONTROLLER, CREATED, SELECTED_NODE};
 use quilt_objects::well_known::{APPLICATION, PREFIX, UPDATED_AT};
 use quilt_objects::{condition, phase, place};
 use quilt_proto::Key;
@@ -87,6 +87,10 @@ pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
     }
     keep_annotations(object, current, &BINDING);
     keep_annotations(object, current, &COUNTERS);
+    // Without this record, a directory that is lost would be created again, empty.
+    if place::get(current, &["metadata", "annotations", CREATED]).is_some() {
+        keep_annotations(object, current, &[CREATED]);
+    }
 }
 
 fn keep_placement(pod: &mut Value, current: &Value) {

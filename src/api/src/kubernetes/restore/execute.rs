@@ -57,7 +57,7 @@ pub(super) async fn execute(
             let revision = revision_at(&view, cluster, &at, api.replica.wall_ms())?;
             (Source::stored(&view.at(revision)?, &api.store.root_key, cluster)?, Some(revision))
         }
-        (None, Some(objects)) => (Source::sent(&view, cluster, objects)?, None),
+        (None, Some(objects)) => (Source::sent(&view, cluster, &objects)?, None),
         _ => {
             return Err(Problem::bad_request(
                 "expected either at, a point in the history, or objects, the items of an export",

@@ -25,7 +25,7 @@ use serde_json::json;
 pub use self::finish::{Finisher, run};
 pub(super) use self::rules::{is_restorable, qualify};
 use self::select::{Reader, Scope, Selection};
-use self::slot::Slot;
+use self::slot::{BYTES_MAX, Size, Slot};
 use self::source::Source;
 use self::staged::Receipt;
 use super::history::revision_at;
@@ -41,8 +41,6 @@ use crate::store::directory::{self, Cluster};
 use crate::store::seal::RootKey;
 use crate::write::admission::reviews::InProgress;
 
-/// Of the objects of one restore or export, which are all in memory.
-const BYTES_MAX: usize = 64 << 20;
 /// Of a request without objects.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
@@ -91,7 +89,7 @@ async fn restore(mut request: KubeRequest, body: Body, permit: &Permit) -> Resul
     let bytes = api.read_body(body, if may_send.is_ok() { BYTES_MAX } else { SMALL_BYTES_MAX }).await;
     let bytes = bytes.map_err(|error| may_send.clone().err().unwrap_or_else(|| error.into()))?;
     let slot = Slot::new(&api, &caller.cluster.tenant_id);
-    slot.cover(bytes.len())?;
+    slot.cover(Size { stored: bytes.len(), parsed: 0 })?;
     let in_progress = Arc::new(InProgress { seat: permit.begin().await?.into(), ..InProgress::default() });
     request.in_progress = Arc::downgrade(&in_progress);
     let place = api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);

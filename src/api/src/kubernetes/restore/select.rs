@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use quilt_objects::place;
-use quilt_proto::Key;
+use quilt_proto::{Key, Revision};
 use quilt_raft::View;
 use serde_json::Value;
 
-use super::BYTES_MAX;
 use super::rules::{self, NAMESPACES, OWNERS, PODS, Resource, resource_of};
-use super::slot::Slot;
+use super::slot::{Size, Slot};
 use super::source::Source;
 use crate::access::Authorized;
 use crate::access::authz::{self, Attributes, Authorizer};
+use crate::access::earlier_namespace::choose_scope;
 use crate::http::problem::Problem;
 use crate::store::Head;
 use crate::write::metadata;
@@ -81,9 +81,10 @@ impl Reader<'_> {
         Ok(authz::allows(self.authorizer, self.view, cluster, identity, attributes)?.is_some())
     }
 
-    /// `get` is enough for an object whose name the caller knows.
-    fn may_read(&self, key: &Key, is_known: bool) -> Result<bool, Problem> {
-        let parts = key.parts();
+    /// Whether the caller may read an object as it was `at` a revision. `get` is enough if the caller knows its name.
+    fn may_read(&self, key: &Key, is_known: bool, at: Option<Revision>) -> Result<bool, Problem> {
+        let (parts, own) = (key.parts(), namespace_of(key));
+        let scope = at.map_or(Ok(own), |at| choose_scope(self.view, &self.authorized.cluster.id, own, at))?;
         let attributes = |verb: &str, namespace: &str, name: &str| Attributes {
             verb: verb.into(),
             group: parts.group.into(),
@@ -92,8 +93,8 @@ impl Reader<'_> {
             name: name.into(),
             ..Attributes::default()
         };
-        Ok(self.may(&attributes("list", parts.namespace, ""))?
-            || is_known && self.may(&attributes("get", namespace_of(key), parts.name))?)
+        Ok(self.may(&attributes("list", if parts.namespace.is_empty() { "" } else { scope }, ""))?
+            || is_known && self.may(&attributes("get", scope, parts.name))?)
     }
 }
 
@@ -112,7 +113,7 @@ pub(super) struct Selection<'a> {
     /// Whether a Namespace or a definition is being deleted in the source.
     ending: HashMap<Key, bool>,
     unreadable: BTreeSet<String>,
-    bytes: usize,
+    size: Size,
 }
 
 impl<'a> Selection<'a> {
@@ -124,7 +125,7 @@ impl<'a> Selection<'a> {
         target: Option<&View>,
     ) -> Result<Self, Problem> {
         let (objects, ending, unreadable) = (BTreeMap::new(), HashMap::new(), BTreeSet::new());
-        let mut selection = Self { source, scope, reader, objects, ending, unreadable, bytes: 0 };
+        let mut selection = Self { source, scope, reader, objects, ending, unreadable, size: Size::default() };
         for key in scope.keys(source)? {
             selection.add(&key)?;
         }
@@ -155,21 +156,21 @@ impl<'a> Selection<'a> {
     }
 
     fn load(&mut self, from: &Source, key: &Key) -> Result<Option<Value>, Problem> {
-        let Some((object, bytes)) = from.restorable(key)? else { return Ok(None) };
-        if let Some(reader) = self.reader
-            && !reader.may_read(key, self.scope.names(key) || resource_of(key) == NAMESPACES)?
-        {
+        let Some((object, size)) = from.restorable(key)? else { return Ok(None) };
+        if !self.may_read(from, key)? {
             self.unreadable.insert(rules::qualify(resource_of(key)));
             return Ok(None);
         }
-        self.bytes += bytes;
-        if self.bytes > BYTES_MAX {
-            return Err(Problem::too_large("the selection (take one namespace at a time)", BYTES_MAX));
-        }
+        self.size.add(size)?;
         if let Some(reader) = self.reader {
-            reader.slot.cover(self.bytes)?;
+            reader.slot.cover(self.size)?;
         }
         Ok(Some(object))
+    }
+
+    fn may_read(&self, from: &Source, key: &Key) -> Result<bool, Problem> {
+        let is_known = self.scope.names(key) || resource_of(key) == NAMESPACES;
+        self.reader.map_or(Ok(true), |reader| reader.may_read(key, is_known, from.revision()))
     }
 
     fn has_ending_parent(&mut self, key: &Key) -> Result<bool, Problem> {
@@ -221,6 +222,7 @@ impl<'a> Selection<'a> {
             if !self.objects.contains_key(&key)
                 && !needed.contains(&key)
                 && let Some(object) = self.load(target, &key)?
+                && self.may_read(self.source, &key)?
                 && (self.scope.names(&key) || rules::is_pruned(&key, &object))
             {
                 surplus.push((key, object));

@@ -13,6 +13,33 @@ use crate::kubernetes::context::Api;
 const FREE_BYTES: usize = 3 << 20;
 const PER_TENANT: u32 = 2;
 const PER_REPLICA: u32 = 3;
+/// Ordinary objects take about 16 times their text once they are parsed.
+const FREE_PARSED_BYTES: usize = 16 * FREE_BYTES;
+/// Of the objects of one restore or export, which are all in memory.
+pub(super) const BYTES_MAX: usize = 64 << 20;
+const PARSED_BYTES_MAX: usize = 512 << 20;
+
+/// The bytes of objects in the state, and in memory.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Size {
+    pub(super) stored: usize,
+    pub(super) parsed: usize,
+}
+
+impl Size {
+    /// # Errors
+    /// 413 if the sum is more than one request may hold.
+    pub(super) fn add(&mut self, other: Self) -> Result<(), Problem> {
+        *self = Self { stored: self.stored + other.stored, parsed: self.parsed + other.parsed };
+        if self.stored > BYTES_MAX {
+            return Err(Problem::too_large("the selection (take one namespace at a time)", BYTES_MAX));
+        }
+        if self.parsed > PARSED_BYTES_MAX {
+            return Err(Problem::too_large("the parsed selection (take one namespace at a time)", PARSED_BYTES_MAX));
+        }
+        Ok(())
+    }
+}
 
 /// Taken when a request turns out to be large, and held until it is dropped.
 pub(super) struct Slot {
@@ -28,8 +55,8 @@ impl Slot {
 
     /// # Errors
     /// 429 if so many bytes need a slot, and none is free.
-    pub(super) fn cover(&self, bytes: usize) -> Result<(), Problem> {
-        if bytes <= FREE_BYTES || self.taken.get().is_some() {
+    pub(super) fn cover(&self, size: Size) -> Result<(), Problem> {
+        if size.stored <= FREE_BYTES && size.parsed <= FREE_PARSED_BYTES || self.taken.get().is_some() {
             return Ok(());
         }
         let Some(taken) = self.all.open(&self.tenant, PER_TENANT).zip(self.all.open(&Arc::from(""), PER_REPLICA))

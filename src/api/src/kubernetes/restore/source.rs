@@ -5,13 +5,16 @@ use std::ops::ControlFlow;
 
 use quilt_objects::kind::{Verb, split_api_version};
 use quilt_objects::registry::registry;
-use quilt_objects::{canonical, place};
-use quilt_proto::{Key, KeyPrefix, Record};
+use quilt_objects::{canonical, decode, place};
+use quilt_proto::{Key, KeyPrefix, Record, Revision};
 use quilt_raft::View;
-use serde::Deserialize;
+use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::rules::{self, DEFINITIONS, NAMESPACES, PODS, Resource, resource_of};
+use super::slot::Size;
 use crate::http::problem::Problem;
 use crate::store::seal::RootKey;
 use crate::store::{self, records};
@@ -65,7 +68,8 @@ impl Definitions {
 
 enum Objects {
     Stored(View, RootKey),
-    Sent(BTreeMap<Key, Value>),
+    /// As text, which takes a fraction of the memory.
+    Sent(BTreeMap<Key, Box<RawValue>>),
 }
 
 pub(super) struct Source {
@@ -81,33 +85,38 @@ impl Source {
     }
 
     /// The definition of a custom resource is among the `objects`, or in `view`.
-    pub(super) fn sent(view: &View, cluster: &str, objects: Vec<Value>) -> Result<Self, Problem> {
+    pub(super) fn sent(view: &View, cluster: &str, objects: &RawValue) -> Result<Self, Problem> {
         let mut definitions = Definitions::read(view, cluster)?;
-        let sent = objects.iter().filter(|object| object["kind"] == "CustomResourceDefinition");
-        sent.filter_map(|object| Outline::deserialize(object).ok()).for_each(|outline| definitions.add(outline));
+        visit_sent(objects, |_, object| {
+            if object["kind"] == "CustomResourceDefinition" {
+                Outline::deserialize(object).into_iter().for_each(|outline| definitions.add(outline));
+            }
+            Ok(())
+        })?;
         let source = Self { cluster: cluster.to_owned(), definitions, objects: Objects::Sent(BTreeMap::new()) };
         let mut by_key = BTreeMap::new();
-        for (index, mut object) in objects.into_iter().enumerate() {
-            let refuse = |why: &str| Problem::bad_request(format!("objects[{index}]: {why}"));
+        visit_sent(objects, |text, object| {
             let name = place::text_or_empty(&object, &["metadata", "name"]);
             let namespace = place::text(&object, &["metadata", "namespace"]).filter(|name| !name.is_empty());
-            if name.is_empty() {
-                return Err(refuse("expected an object with apiVersion, kind and metadata.name"));
-            }
             let Some(key) = source.key_of(&object, namespace.unwrap_or("default"), name) else {
                 let [version, kind] = ["apiVersion", "kind"].map(|field| place::text_or_empty(&object, &[field]));
-                return Err(refuse(&format!(
+                return Err(format!(
                     "cannot store \"{name:.253}\" as kind \"{kind:.64}\" of \"{version:.253}\"; a custom resource needs its \
                      definition, in the cluster or among the objects"
-                )));
+                ));
             };
-            let namespace = Some(key.parts().namespace).filter(|name| !name.is_empty());
-            place::set_or_remove(&mut object, &["metadata", "namespace"], namespace.map(Value::from));
-            if by_key.insert(key.clone(), object).is_some() {
-                return Err(refuse(&format!("{} is there twice", rules::describe(&key))));
-            }
-        }
+            let earlier = by_key.insert(key.clone(), text.to_owned());
+            earlier.map_or(Ok(()), |_| Err(format!("{} is there twice", rules::describe(&key))))
+        })?;
         Ok(Self { objects: Objects::Sent(by_key), ..source })
+    }
+
+    /// `None` for objects that were sent.
+    pub(super) fn revision(&self) -> Option<Revision> {
+        match &self.objects {
+            Objects::Stored(view, _) => Some(view.revision()),
+            Objects::Sent(_) => None,
+        }
     }
 
     pub(super) const fn is_sent(&self) -> bool {
@@ -185,10 +194,10 @@ impl Source {
         Ok(keys)
     }
 
-    /// The object at `key`, and how many bytes were read for it.
-    pub(super) fn get(&self, key: &Key) -> Result<Option<(Value, usize)>, Problem> {
+    /// The object at `key`, and its size.
+    pub(super) fn get(&self, key: &Key) -> Result<Option<(Value, Size)>, Problem> {
         let (view, root) = match &self.objects {
-            Objects::Sent(objects) => return Ok(objects.get(key).map(|object| (object.clone(), 0))),
+            Objects::Sent(objects) => return objects.get(key).map(|text| parse_sent(key, text)).transpose(),
             Objects::Stored(view, root) => (view, root),
         };
         let Some(record) = view.get(key)? else { return Ok(None) };
@@ -197,18 +206,20 @@ impl Source {
         let Some(kind) = registry().stored(group, plural).map(|kind| &*kind.kind).or_else(custom) else {
             return Ok(None);
         };
-        Ok(Some((parse(root, key, kind, &record)?, record.value.len() + record.sealed.len())))
+        let (plain, sealed) = (&record.value, record.sealed.len());
+        let size = Size { stored: plain.len() + sealed, parsed: decode::parsed_bytes(plain) + sealed };
+        Ok(Some((parse(root, key, kind, &record)?, size)))
     }
 
     /// As [`Self::get`], unless the object is left out or being deleted.
-    pub(super) fn restorable(&self, key: &Key) -> Result<Option<(Value, usize)>, Problem> {
+    pub(super) fn restorable(&self, key: &Key) -> Result<Option<(Value, Size)>, Problem> {
         // Most objects of a large cluster are such Pods, so they are not parsed.
         if let (PODS, Objects::Stored(view, _)) = (resource_of(key), &self.objects)
             && view.get(key)?.is_some_and(|record| store::contains(&record.value, br#""controller":true"#))
         {
             return Ok(None);
         }
-        let Some((object, bytes)) = self.get(key)? else { return Ok(None) };
+        let Some((object, size)) = self.get(key)? else { return Ok(None) };
         if resource_of(key) == ("", "endpoints")
             && let Some(service) = store::SERVICES.key(&self.cluster, key.parts().namespace, key.parts().name)
             && let Some((service, _)) = self.get(&service)?
@@ -216,8 +227,54 @@ impl Source {
         {
             return Ok(None);
         }
-        Ok((!metadata::is_deleting(&object) && !rules::is_left_out(key, &object)).then_some((object, bytes)))
+        Ok((!metadata::is_deleting(&object) && !rules::is_left_out(key, &object)).then_some((object, size)))
     }
+}
+
+/// Parses the objects of a list one at a time, each within the limits of a body. `each` gets the text too.
+fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), String>) -> Result<(), Problem> {
+    struct Items<F>(F);
+
+    impl<'de, F: FnMut(&RawValue, Value) -> Result<(), String>> Visitor<'de> for Items<F> {
+        type Value = ();
+
+        fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            formatter.write_str("a list as objects")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<(), A::Error> {
+            for index in 0_usize.. {
+                let Some(text) = items.next_element::<&RawValue>()? else { break };
+                let visited = match decode::parse_long(text.get().as_bytes()) {
+                    Ok(parsed) if place::text_or_empty(&parsed.value, &["metadata", "name"]).is_empty() => {
+                        Err("expected an object with apiVersion, kind and metadata.name".to_owned())
+                    }
+                    Ok(parsed) => self.0(text, parsed.value),
+                    Err(error) => Err(error.to_string()),
+                };
+                visited.map_err(|why| A::Error::custom(format!("objects[{index}]: {why}")))?;
+            }
+            Ok(())
+        }
+    }
+
+    list.deserialize_seq(Items(each)).map_err(|error| {
+        // The position counts from the start of the list, not of the body.
+        let message = error.to_string();
+        Problem::bad_request(format!(
+            "{:.1000}",
+            message.rsplit_once(" at line ").map_or(&*message, |(cause, _)| cause)
+        ))
+    })
+}
+
+/// An object that [`visit_sent`] has accepted, in the namespace of its key.
+fn parse_sent(key: &Key, text: &RawValue) -> Result<(Value, Size), Problem> {
+    let text = text.get().as_bytes();
+    let mut object = decode::parse_long(text).map_err(|error| error.status())?.value;
+    let namespace = Some(key.parts().namespace).filter(|name| !name.is_empty());
+    place::set_or_remove(&mut object, &["metadata", "namespace"], namespace.map(Value::from));
+    Ok((object, Size { stored: 0, parsed: decode::parsed_bytes(text) }))
 }
 
 /// An object in the version in which it is stored, so that no webhook is needed.

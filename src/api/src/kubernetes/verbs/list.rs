@@ -178,8 +178,7 @@ pub(super) async fn start(request: &KubeRequest, options: &ListOptions) -> Resul
     if token.rv == 0 {
         return Ok(Start { view: request.view(ReadAt::Latest).await?, after, remaining });
     }
-    let newest = request.view(ReadAt::NotOlderThan(token.rv)).await?;
-    Ok(Start { view: newest.at(token.rv.into())?, after, remaining })
+    Ok(Start { view: request.view(ReadAt::Exact(token.rv)).await?, after, remaining })
 }
 
 /// The token of a page that starts after the key `after`.

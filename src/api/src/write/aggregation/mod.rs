@@ -37,6 +37,8 @@ const API_SERVICES: ResourceKind = ResourceKind {
 const DISCOVERIES: &str = "apidiscoveries";
 /// The longest document that the control plane reads for itself.
 const DOCUMENT_BYTES_MAX: usize = 4 << 20;
+/// The most memory that it may take once it is parsed.
+const PARSED_BYTES_MAX: usize = 16 << 20;
 
 /// An APIService that names a Service.
 pub(crate) struct ApiService {
@@ -140,6 +142,9 @@ impl ApiService {
         let (parts, body) = self.send(writer, &Identity::control_plane(), request).await?.into_parts();
         let body = Limited::new(body, DOCUMENT_BYTES_MAX).collect().await;
         let body = body.map_err(|error| format!("reading the response failed: {error}"))?.to_bytes();
+        if quilt_objects::decode::parsed_bytes(&body) > PARSED_BYTES_MAX {
+            return Err(format!("the response has too many values: it would take more than {PARSED_BYTES_MAX} bytes"));
+        }
         let parsers = writer.store.parsers.place(Some(self.cluster.as_str()), body.len());
         let document = parsers.run(async move { serde_json::from_slice::<Value>(&body).ok() }).await;
         Ok((parts.status, document.flatten().unwrap_or_default()))

@@ -70,6 +70,45 @@ async fn roles_decide_what_is_read_and_written() {
 }
 
 #[tokio::test]
+async fn rights_do_not_reach_into_an_earlier_namespace_of_the_name() {
+    let plane = Plane::restoring().await;
+    let secrets = format!("{SHOP}/secrets");
+    let create = async |names: &[&str]| {
+        plane.post(NAMESPACES, &json!({"metadata": {"name": "shop"}})).await.expect(201);
+        for name in names {
+            plane.post(&secrets, &json!({"metadata": {"name": name}})).await.expect(201);
+        }
+        plane.revision()
+    };
+    let earlier = create(&["former-1", "former-2"]).await;
+    let page = plane.get(&format!("{secrets}?limit=1")).await.expect(200);
+    plane.remove(&secrets).await;
+    plane.remove(SHOP).await;
+    plane.put(&format!("{SHOP}/finalize"), &json!({"metadata": {"name": "shop"}, "spec": {}})).await.expect(200);
+    let own = create(&["own"]).await;
+    grant(&plane, &["*"], &["namespaces", "secrets"]).await;
+    let token = place::text_or_empty(&page, &["metadata", "continue"]);
+    for (path, status) in [
+        (format!("{secrets}?resourceVersion={earlier}&resourceVersionMatch=Exact"), 410),
+        (format!("{secrets}?limit=1&continue={token}"), 410),
+        (format!("{secrets}?watch=true&timeoutSeconds=1&resourceVersion={earlier}"), 410),
+        (format!("/quilt/export?namespace=shop&at={earlier}"), 404),
+        ("/quilt/history?namespace=shop".to_owned(), 200),
+        ("/quilt/history?namespace=shop&resource=secrets".to_owned(), 200),
+    ] {
+        let shown = as_ann(&plane, Method::GET, &path, &Value::Null).await.expect(status).to_string();
+        assert!(!shown.contains("former") && shown.contains("\"own\"") == (status == 200), "{path}: {shown}");
+        if !path.contains("watch") {
+            assert!(plane.get(&path).await.expect(200).to_string().contains("former-2"), "{path}");
+        }
+    }
+    let request = json!({"at": earlier, "namespace": "shop", "prune": true});
+    assert_refused(as_ann(&plane, Method::POST, RESTORE, &request).await, 404, "nothing to restore");
+    let path = format!("{secrets}?resourceVersion={own}&resourceVersionMatch=Exact");
+    as_ann(&plane, Method::GET, &path, &Value::Null).await.expect(200);
+}
+
+#[tokio::test]
 async fn nobody_restores_a_permission_that_they_lost() {
     let plane = Plane::restoring().await;
     plane.fill_shop().await;

@@ -89,6 +89,6 @@ pub(super) fn add_objects(request: &mut RestoreRequest, export: Export) -> anyho
         let error = format!("the export has only the namespace '{exported}', not '{wanted}'");
         ensure!(*wanted == exported, Failure::NotFound(error));
     }
-    request.objects = Some(export.items);
+    request.objects = Some(serde_json::value::to_raw_value(&export.items)?);
     Ok(())
 }
