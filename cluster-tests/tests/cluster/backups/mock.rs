@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::{Context, Result};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use md5::{Digest, Md5};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -76,6 +79,10 @@ impl State {
                 return Some(self.objects.get(key).map_or_else(|| (404, Vec::new()), |bytes| (200, bytes.clone())));
             }
             "POST" => "<Result><UploadId>1</UploadId></Result>".into(),
+            // As a bucket with Object Lock.
+            "PUT" if !head.contains(&format!("content-md5: {}\r\n", STANDARD.encode(Md5::digest(&body)))) => {
+                return Some((400, "<Error><Code>InvalidRequest</Code></Error>".into()));
+            }
             "PUT" => {
                 self.objects.insert(key.to_owned(), body);
                 Vec::new()

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use http_body_util::BodyExt;
+use md5::{Digest, Md5};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
@@ -36,7 +39,17 @@ impl HttpConnector for Transport {
 
 #[async_trait::async_trait]
 impl HttpService for Transport {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        // A bucket with Object Lock needs a checksum of each upload. Unlike the newer ones, every store knows this one.
+        if request.method() == hyper::Method::PUT {
+            let (mut body, mut digest) = (request.body().clone(), Md5::new());
+            while let Some(frame) = body.frame().await {
+                frame?.data_ref().into_iter().for_each(|data| digest.update(data));
+            }
+            if let Ok(value) = STANDARD.encode(digest.finalize()).try_into() {
+                request.headers_mut().insert("content-md5", value);
+            }
+        }
         let request = request.map(reqwest::Body::wrap).try_into().map_err(classify_error)?;
         let response = hyper::Response::from(self.0.execute(request).await.map_err(classify_error)?);
         Ok(response.map(|body| HttpResponseBody::new(body.map_err(classify_error))))
