@@ -82,6 +82,12 @@ pub struct AgentSteps {
     pub is_done: bool,
     /// All, if it is empty.
     pub clusters: Vec<String>,
+    /// The cluster time at which each tenant's part of the batch was asked.
+    pub asked_ms: std::collections::BTreeMap<String, u64>,
+    /// The IDs of the nodes whose agents have not restarted in time.
+    pub skipped: std::collections::BTreeSet<String>,
+    /// Why no further agent of a tenant restarts, by tenant.
+    pub failures: crate::Strings,
 }
 
 /// What a replica tells the others.
@@ -109,6 +115,7 @@ pub struct AgentList {
 pub struct Agent {
     /// Of its node.
     pub id: String,
+    pub tenant: String,
     pub cluster: String,
     pub name: String,
     pub is_ready: bool,

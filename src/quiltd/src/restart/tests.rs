@@ -123,6 +123,7 @@ fn copies_become_equal_in_any_order() {
 fn start_agents(count: usize) -> (Roll, Vec<Agent>) {
     let agent = |n| Agent {
         id: format!("id-{n}"),
+        tenant: "acme".into(),
         cluster: "shop".into(),
         name: format!("node-{n}"),
         is_ready: true,
@@ -131,7 +132,7 @@ fn start_agents(count: usize) -> (Roll, Vec<Agent>) {
     let agents: Vec<Agent> = (0..count).map(agent).collect();
     let steps = AgentSteps { clusters: vec!["shop".into()], ..AgentSteps::default() };
     let mut roll = Roll { id: 7, attempt: 1, agents: Some(steps), ..Roll::default() };
-    advance_batch(&mut roll, &agents);
+    advance_batch(&mut roll, &agents, 0);
     (roll, agents)
 }
 
@@ -146,7 +147,7 @@ fn batches_double_and_leave_out_agents_that_cannot_restart() {
         for agent in agents.iter_mut().filter(|agent| batch.contains_key(&agent.id)) {
             agent.report = Some(roll.request());
         }
-        advance_batch(&mut roll, &agents);
+        advance_batch(&mut roll, &agents, 0);
     }
     assert_eq!(sizes, [1, 2, 4, 8, 16, 32, 64, 64, 9]);
     assert_eq!(roll.agents.expect("steps").restarted, 200);
@@ -161,9 +162,37 @@ fn no_agent_is_asked_before_the_batch_is_back() {
         ("none", false, Some("node shop/node-0 is not ready after its agent was asked to restart")),
     ] {
         let (mut roll, mut agents) = start_agents(3);
-        let expected = Roll { stopped: failure.map(|reason| Stop::Failed(reason.into())), ..roll.clone() };
         (agents[0].report, agents[0].is_ready) = (Some(report.into()), is_ready);
-        advance_batch(&mut roll, &agents);
-        assert_eq!(roll, expected);
+        advance_batch(&mut roll, &agents, 0);
+        assert_eq!(roll.stopped, failure.map(|reason| Stop::Failed(reason.into())));
+        assert_eq!(list_batch(&roll), Vec::from_iter(failure.is_none().then_some("id-0")));
+    }
+}
+
+fn list_batch(roll: &Roll) -> Vec<&str> {
+    roll.agents.iter().flat_map(|steps| steps.batch.keys()).map(String::as_str).collect()
+}
+
+/// The first nodes are those of a tenant whose agents do not restart, and the last 20 are another's.
+#[test]
+fn one_tenant_holds_up_no_other() {
+    for (count, report, skipped, failure) in [
+        (1, "none", 1, None),
+        (500, "none", 4, Some("agent shop/node-3 and 3 others of its tenant have not restarted in time")),
+        (500, "7.1 no", 0, Some("agent shop/node-0 keeps running as before: no")),
+    ] {
+        let (mut roll, mut agents) = start_agents(count + 20);
+        agents[count..].iter_mut().for_each(|agent| agent.tenant = "other".into());
+        let mut seconds = 0;
+        while !is_complete(&roll) && roll.stopped.is_none() {
+            for agent in agents.iter_mut().filter(|agent| list_batch(&roll).contains(&&*agent.id)) {
+                agent.report = Some(if agent.tenant == "other" { roll.request() } else { report.into() });
+            }
+            seconds += 10;
+            advance_batch(&mut roll, &agents, seconds * 1_000);
+            assert!(seconds < 60 || roll.agents.as_ref().is_some_and(|steps| steps.restarted == 20), "{roll:?}");
+        }
+        assert_eq!(roll.stopped, failure.map(|reason| Stop::Failed(reason.into())));
+        assert_eq!(roll.agents.map(|steps| (steps.restarted, steps.skipped.len())), Some((20, skipped)));
     }
 }

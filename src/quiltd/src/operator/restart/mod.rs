@@ -12,6 +12,7 @@ use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use quilt_api::roster::Roster;
+use quilt_api::store::directory;
 use quilt_objects::{condition, place, well_known};
 use quilt_raft::{ReadError, View};
 use quilt_types::restart::{ANNOTATION, Agent, AgentList, HEADER, RestartState};
@@ -54,6 +55,7 @@ async fn read_agents(view: View) -> Result<Vec<Agent>, ReadError> {
             if place::text(&node, &["metadata", "labels", well_known::AGENT]) == Some("true") {
                 agents.push(Agent {
                     id: place::text_or_empty(&node, &["metadata", "uid"]).to_owned(),
+                    tenant: String::new(),
                     cluster: cluster.to_owned(),
                     name: place::text_or_empty(&node, &["metadata", "name"]).to_owned(),
                     is_ready: condition::get(&node, "Ready").is_some_and(|ready| ready["status"] == "True"),
@@ -61,6 +63,11 @@ async fn read_agents(view: View) -> Result<Vec<Agent>, ReadError> {
                 });
             }
         })?;
+        for agents in agents.chunk_by_mut(|one, other| one.cluster == other.cluster) {
+            let tenant =
+                directory::find(&view, &agents[0].cluster)?.map(|entry| entry.cluster.tenant_id).unwrap_or_default();
+            agents.iter_mut().for_each(|agent| agent.tenant.clone_from(&tenant));
+        }
         Ok(agents)
     });
     read.await.map_err(|error| ReadError::Storage(error.to_string()))?

@@ -140,7 +140,8 @@ impl Restarts {
             None if status.leader == Some(id) => {
                 // With thousands of nodes, reading them all takes a while.
                 tokio::time::sleep(IDLE_INTERVAL).await;
-                agents::advance_batch(&mut roll, &read_agents(self.api.replica.own_view()).await?);
+                let all = read_agents(self.api.replica.own_view()).await?;
+                agents::advance_batch(&mut roll, &all, self.api.replica.cluster_time_ms());
             }
             _ => {}
         }

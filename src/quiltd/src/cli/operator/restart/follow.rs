@@ -97,7 +97,8 @@ impl Progress<'_> {
         } else if !plan::collect_state(&status).roll.as_ref().is_some_and(plan::is_complete) {
             return Ok(Some("agents restart after their next heartbeat".to_owned()));
         }
-        self.command.print_skipped(&self.command.list_agents_left(&self.roll, &status)?.unwrap_or_default());
+        self.command
+            .print_skipped(&self.roll, &self.command.list_agents_left(&self.roll, &status)?.unwrap_or_default());
         self.print_step(&format!("restarted {}", count_restarted(&self.roll)));
         if self.hold.is_held && takes_requests(&status) {
             self.print_step("the feature level is held until quiltd operator finalize");

@@ -155,7 +155,7 @@ impl Restart {
             steps.push("restart the agents, and name those that need a restart by hand".to_owned());
         }
         (1..).zip(steps).for_each(|(number, step)| self.print_line(&format!("{number}. {step}")));
-        self.print_skipped(&left.unwrap_or_default());
+        self.print_skipped(roll, &left.unwrap_or_default());
         if status.members.iter().filter(|member| member.voter).count() < 3 {
             output::note("warning: with fewer than 3 voters, the API is unavailable while one of them restarts");
         }
@@ -170,11 +170,14 @@ impl Restart {
         Ok(Some(left))
     }
 
-    fn print_skipped(&self, left: &[Agent]) {
+    fn print_skipped(&self, roll: &Roll, left: &[Agent]) {
         let skipped = left.iter().filter(|agent| !agent.is_ready || agent.report.is_none());
         let (unable, down): (Vec<_>, Vec<_>) = skipped.partition(|agent| agent.is_ready);
         let by_hand = "cannot restart on request; run systemctl restart quiltd-agent on";
-        for (skipped, why) in [(unable, by_hand), (down, "left out as not ready")] {
+        let is_late = |agent: &&Agent| roll.agents.as_ref().is_some_and(|steps| steps.skipped.contains(&agent.id));
+        let late = left.iter().filter(is_late).collect();
+        for (skipped, why) in [(unable, by_hand), (down, "left out as not ready"), (late, "skipped after two minutes")]
+        {
             if !skipped.is_empty() {
                 let names = join_names(skipped.iter().copied().map(agents::full_name).collect());
                 self.print_line(&format!("{} {why}: {names}", counted(skipped.len() as u64, "agent", "agents")));
@@ -211,7 +214,13 @@ fn resume_roll(last: Option<Roll>, status: &Status) -> anyhow::Result<Roll> {
     let mut roll = require_unfinished(last, "resume")?;
     if roll.stopped.take().is_some() {
         roll.attempt = roll.attempt.saturating_add(1);
-        roll.agents.iter_mut().for_each(|steps| steps.batch.clear());
+        for steps in roll.agents.iter_mut() {
+            *steps = AgentSteps {
+                clusters: std::mem::take(&mut steps.clusters),
+                restarted: steps.restarted,
+                ..AgentSteps::default()
+            };
+        }
     }
     plan::mark_restarted(&mut roll, status);
     Ok(roll)
