@@ -184,7 +184,7 @@ fn affects_the_same(change: &Change) -> bool {
 }
 
 /// Adds the work after a change of kinds that are not cached. The controller of their Service corrects what others write
-/// into Endpoints, or mirrors it. Pods may wait for their service account or their runtime class.
+/// into Endpoints, or mirrors it. Pods may wait for their service account or their runtime class. A changed CA is repaired.
 pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
     let parts = key.parts();
     match (parts.group, parts.resource) {
@@ -195,6 +195,7 @@ pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>)
                 queue_load_balancers(cluster, into);
             }
         }
+        ("", "configmaps") if parts.name == system_objects::ROOT_CA => restore_defaults(cluster, key, into),
         ("", "serviceaccounts") => wake_owners(cluster, parts.namespace, into),
         ("node.k8s.io", "runtimeclasses") => wake_owners(cluster, "", into),
         ("storage.k8s.io", "csidrivers") => storage::queue_attachments(cluster.resource("", "nodes", ""), into),

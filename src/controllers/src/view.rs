@@ -335,6 +335,11 @@ pub trait Source: Send + Sync {
     /// # Errors
     /// The state could not be read.
     fn page(&self, prefix: &KeyPrefix, after: Option<&Key>, limit: u32) -> Result<Vec<(Key, Record)>, LoadError>;
+
+    /// The CAs that Pods verify the API with, in PEM format. `None` if only the operator knows them.
+    fn root_ca(&self) -> Option<Arc<str>> {
+        None
+    }
 }
 
 /// An object could not be loaded. The reconcile is retried later.

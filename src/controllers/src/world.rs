@@ -40,10 +40,15 @@ pub(crate) struct World {
 /// A key and its new value, or `None` if it was deleted.
 pub(crate) type Written = (Key, Option<canonical::Canonical>);
 
+/// With the CA of the control plane.
 #[derive(Default)]
-pub(crate) struct Records(pub(crate) BTreeMap<Key, Record>);
+pub(crate) struct Records(pub(crate) BTreeMap<Key, Record>, pub(crate) Option<&'static str>);
 
 impl Source for Records {
+    fn root_ca(&self) -> Option<Arc<str>> {
+        self.1.map(Into::into)
+    }
+
     fn record(&self, key: &Key) -> Result<Option<Record>, LoadError> {
         Ok(self.0.get(key).cloned())
     }
@@ -206,7 +211,7 @@ impl World {
     /// What a new leader knows after it has listed all records.
     pub(crate) fn listed(&self) -> Self {
         let mut world = Self {
-            records: Records(self.records.0.clone()),
+            records: Records(self.records.0.clone(), self.records.1),
             now: self.now,
             cluster_ms: self.cluster_ms,
             revision: self.revision,

@@ -69,7 +69,20 @@ const REASONS_OF_NODES: [&str; 27] = [
     "Unsupported",
 ];
 
+/// Reasons of the Events that a replica makes of the heartbeats of a Node.
+pub const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
+pub const DUPLICATE_NODE: &str = "DuplicateNode";
+
 impl PendingEvent {
+    /// The warning about a Node that a replica has sent to the leader. It has no namespace.
+    #[must_use]
+    pub fn about_node(event: &PodEvent) -> Option<Self> {
+        let PodEvent { message, name, namespace, reason, uid, .. } = event;
+        let reason = [NETWORK_UNAVAILABLE, DUPLICATE_NODE].into_iter().find(|known| known == reason)?;
+        let regarding = ObjectReference { kind: "Node".into(), ..ObjectReference::pod(namespace, name, uid) };
+        Some(Self { regarding, kind: EventType::Warning, reason, message: message.clone() })
+    }
+
     /// The Event that a node reports about a Pod.
     ///
     /// # Errors

@@ -37,7 +37,7 @@ const TOLERATED: [(&str, &str); 6] = [
 /// Only with the node's own network.
 const TOLERATED_ON_HOST_NETWORK: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
 /// The least time between the creation of a Pod that ends at once and that of its successor.
-const RESTART_SECS: u64 = 10;
+pub(super) const RESTART_SECS: u64 = 10;
 
 /// One Pod that is not being deleted.
 struct Member {

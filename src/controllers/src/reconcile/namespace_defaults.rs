@@ -1,15 +1,15 @@
 //! Objects that every namespace has: the service account `default`, and the CA that its Pods verify the API with;
 //! namespace `default` also has the Service of the API. As long as `kube-system` exists, so do the default roles and the
-//! other objects that every cluster has. Deleted ones are created again.
+//! other objects that every cluster has. Deleted ones are created again, and a changed CA is repaired.
 
-use quilt_objects::system_objects;
+use quilt_objects::{place, system_objects};
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
 use crate::plan::{Plan, Write};
 use crate::view::{LoadError, ReconcileContext, View, parse};
 
-/// Namespaces to copy the CA from; the first one that has it is used.
+/// Namespaces to copy the CA from if the control plane does not know it; the first one that has it is used.
 const HAVE_CA: [&str; 3] = ["kube-system", "default", "kube-public"];
 /// Group of the control plane's own records.
 const INTERNAL: &str = quilt_objects::well_known::INTERNAL_GROUP;
@@ -30,6 +30,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         let map = system_objects::root_ca(&context.new_metadata(name, system_objects::ROOT_CA), &data);
         plan.create(place, map);
     }
+    repair_ca(&mut plan, view, name)?;
     if name == system_objects::API_SERVICE.0 {
         create_api_service(&mut plan, view, context)?;
         super::addresses::create_default_range(&mut plan, view, context)?;
@@ -50,7 +51,23 @@ fn missing(view: &View<'_>, resource: &str, namespace: &str, name: &str) -> Resu
     Ok(if view.source.record(&key)?.is_none() { Some(key) } else { None })
 }
 
+fn repair_ca(plan: &mut Plan, view: &View<'_>, namespace: &str) -> Result<(), LoadError> {
+    let key = view.cluster.key("", "configmaps", namespace, system_objects::ROOT_CA);
+    let Some((key, pem)) = key.zip(view.source.root_ca()) else { return Ok(()) };
+    let data = json!({"ca.crt": &*pem});
+    let Some(mut map) = view.load(&key)?.filter(|map| map.value.get("data") != Some(&data)) else { return Ok(()) };
+    place::set(&mut map.value, &["data"], data);
+    // Its key may have moved there, and no key may be in both.
+    place::remove(&mut map.value, &["binaryData"]);
+    place::remove(&mut map.value, &["immutable"]);
+    plan.update(map);
+    Ok(())
+}
+
 fn ca(view: &View<'_>) -> Result<Option<Value>, LoadError> {
+    if let Some(pem) = view.source.root_ca() {
+        return Ok(Some(json!({"ca.crt": &*pem})));
+    }
     for namespace in HAVE_CA {
         let Some(key) = view.cluster.key("", "configmaps", namespace, system_objects::ROOT_CA) else { continue };
         let data = view.load(&key)?.and_then(|map| map.value.get("data").cloned());

@@ -53,9 +53,14 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     }
     let present = with_adopted.as_ref().unwrap_or(&counts);
     let (mut status, present) = (present.status(&set.value, context.now, &mut plan), present.active);
+    let backoff = counts.find_end_of_backoff(desired.saturating_sub(present), context.now);
     view.cluster.tallies.keep(key, counts, present);
 
-    if present < desired && !view.cluster.is_terminating(key.parts().namespace) {
+    if let Some(end) = backoff {
+        plan.requeue(end);
+        let message = "Back-off creating pods: the last ones have failed, and their status has the reason";
+        plan.record_event(reference, EventType::Warning, "BackOff", message.to_owned());
+    } else if present < desired && !view.cluster.is_terminating(key.parts().namespace) {
         let template = place::get(&set.value, &["spec", "template"]).cloned().unwrap_or_default();
         let parts = key.parts();
         for _ in present..desired {

@@ -203,7 +203,10 @@ impl Reconciler<'_, '_> {
             let pod = Arc::clone(&member.pod);
             let (is_up, is_terminating) = (member.is_up(), member.is_terminating());
             let has_ended = pod.pod().is_some_and(|facts| facts.phase >= Phase::Succeeded);
-            if has_ended && !is_terminating {
+            let restart_at = pod.created.plus_secs(super::daemonset::RESTART_SECS);
+            if has_ended && !is_terminating && restart_at > context.now {
+                self.plan.requeue(restart_at);
+            } else if has_ended && !is_terminating {
                 self.delete(&pod, context)?;
             } else if pod.pod().is_some_and(|facts| facts.node.is_empty()) {
                 self.claims.create(self.plan, ordinal, pod.name(), context)?;

@@ -39,6 +39,7 @@ const CONFIRMED_FOR_MS: u64 = 2_000;
 
 type FoundReviewer = Result<Option<Arc<dyn Reviewer>>, quilt_raft::ReadError>;
 type Reviewers = Arc<dyn Fn(&str, &str) -> FoundReviewer + Send + Sync>;
+type RootCa = Arc<dyn Fn() -> Option<Arc<str>> + Send + Sync>;
 
 /// The controllers of one replica. Cheap to clone; [`Controllers::run`] does the work.
 #[derive(Clone)]
@@ -49,6 +50,7 @@ pub struct Controllers {
     metrics: Arc<Metrics>,
     metric_reader: Option<MetricReader>,
     reviewers: Reviewers,
+    root_ca: RootCa,
     /// They also receive the Events that nodes report.
     runners: Arc<ClusterRunners<PendingEvent>>,
 }
@@ -65,6 +67,7 @@ impl Controllers {
             metrics: Arc::default(),
             metric_reader: None,
             reviewers: Arc::new(|_, _| Ok(None)),
+            root_ca: Arc::new(|| None),
             runners: Arc::new(ClusterRunners::new("controllers", WAITING_MAX, memory)),
         };
         let (heartbeats, clock) = (Arc::clone(&controllers.heartbeats), controllers.replica.clone());
@@ -85,6 +88,12 @@ impl Controllers {
     #[must_use]
     pub fn reviewed_by(self, reviewers: impl Fn(&str, &str) -> FoundReviewer + Send + Sync + 'static) -> Self {
         Self { reviewers: Arc::new(reviewers), ..self }
+    }
+
+    /// Keeps what `root_ca` returns in the ConfigMap `kube-root-ca.crt` of every namespace.
+    #[must_use]
+    pub fn publishing_ca(self, root_ca: impl Fn() -> Option<Arc<str>> + Send + Sync + 'static) -> Self {
+        Self { root_ca: Arc::new(root_ca), ..self }
     }
 
     /// Runs no other controllers than these.
@@ -153,6 +162,7 @@ impl Controllers {
             metrics: Arc::clone(&self.metrics),
             metric_reader: self.metric_reader.clone(),
             reviewers: Arc::clone(&self.reviewers),
+            root_ca: Arc::clone(&self.root_ca),
         };
         let new = |cluster: &str, inbox| Runner::new(shared.clone(), cluster, inbox);
         // When the cluster is served again, each of its nodes has its whole timeout.
@@ -188,7 +198,8 @@ impl Drop for LeadershipGuard<'_> {
 fn take_events(runners: &ClusterRunners<PendingEvent>, request: &EventsRequest) -> Result<Done, String> {
     let runner = runners.messages(&request.cluster).map_err(|error| error.to_string())?;
     for event in &request.events {
-        let event = PendingEvent::of_node(event).map_err(|field| format!("invalid {field} in an Event of a node"))?;
+        let event = PendingEvent::about_node(event).map_or_else(|| PendingEvent::of_node(event), Ok);
+        let event = event.map_err(|field| format!("invalid {field} in an Event of a node"))?;
         let _dropped = runner.try_send(event);
     }
     Ok(Done {})

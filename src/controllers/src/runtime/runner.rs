@@ -65,6 +65,7 @@ pub(super) struct Shared {
     pub(super) metrics: Arc<Metrics>,
     pub(super) metric_reader: Option<MetricReader>,
     pub(super) reviewers: super::Reviewers,
+    pub(super) root_ca: super::RootCa,
 }
 
 /// What stays the same while a key is reconciled again for the answers of a reviewer: time, names and uids.
@@ -303,7 +304,7 @@ impl Runner {
         let newest = self.shared.replica.read(Consistency::Stale, READ_DEADLINE).await?;
         // The revision of the cache: nothing is decided on two different states.
         let view = newest.at(self.cluster.revision())?;
-        let source = Applied(view);
+        let source = Applied(view, (self.shared.root_ca)());
         let turn = Instant::now();
         for _ in 0..STEPS_MAX {
             let is_over = turn.elapsed() > TURN_MAX || self.written_until > Instant::now() + BURST;
@@ -622,10 +623,14 @@ async fn activation(replica: &Replica, feature: Option<Feature>) {
     }
 }
 
-/// The replica's state at the revision of the cache.
-struct Applied(quilt_raft::View);
+/// The replica's state at the revision of the cache, and its CAs.
+struct Applied(quilt_raft::View, Option<Arc<str>>);
 
 impl Source for Applied {
+    fn root_ca(&self) -> Option<Arc<str>> {
+        self.1.clone()
+    }
+
     fn record(&self, key: &Key) -> Result<Option<Record>, LoadError> {
         self.0.get(key).map_err(|error| LoadError::Read { key: key.bytes().clone(), reason: error.to_string() })
     }

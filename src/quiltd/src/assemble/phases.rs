@@ -66,7 +66,7 @@ pub(super) async fn serve(
     let api = Api::new(api_options(options, &renewal, parsers, audit), replica.clone());
     let memory_limit = options.memory_limit_bytes.or_else(memory::limit_bytes);
     let memory = ClusterMemory::new(memory_limit.unwrap_or(u64::MAX), memory::used_bytes);
-    start_controllers(&mut tasks, &api, &memory, reconcilers);
+    start_controllers(&mut tasks, &api, &memory, reconcilers, renewal.has_own_certificate());
     let workers = start_workers(&mut tasks, options, &api, &home, hold);
     let ui_origins = options.ui.as_ref().map(|ui| ui.origins.clone()).unwrap_or_default();
     tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, workers.clone(), options.data_dir.clone(), ui_origins));
@@ -198,10 +198,18 @@ fn api_options(options: &Options, renewal: &Renewal, parsers: &Handle, audit: Op
     }
 }
 
-/// Starts the controllers and the scheduler, which work while this replica leads.
-fn start_controllers(tasks: &mut Tasks, api: &Arc<Api>, memory: &Arc<ClusterMemory>, threads: &Handle) {
-    let writer = Arc::clone(&api.writer);
+/// Starts the controllers and the scheduler, which work while this replica leads. With a serving certificate of another
+/// CA, the operator gives Pods that CA.
+fn start_controllers(
+    tasks: &mut Tasks,
+    api: &Arc<Api>,
+    memory: &Arc<ClusterMemory>,
+    threads: &Handle,
+    has_own_certificate: bool,
+) {
+    let (writer, ca) = (Arc::clone(&api.writer), api.options.serving_ca.clone());
     let controllers = Controllers::new(api.replica.clone(), Arc::clone(memory))
+        .publishing_ca(move || Some(ca.get()).filter(|pem| has_own_certificate && !pem.is_empty()))
         .reviewed_by(move |cluster, account| reviewer_of_controller(&writer, cluster, account));
     let (reader, runtime) = (Arc::clone(api), Handle::current());
     let controllers = controllers.reading_metrics(Arc::new(move |cluster: &str, group, path| {

@@ -45,6 +45,12 @@ pub(crate) struct Renewal {
 }
 
 impl Renewal {
+    /// Whether the serving certificate is of the control plane's own CA.
+    pub(crate) fn has_own_certificate(&self) -> bool {
+        let serving = files::read(&ReplicaFiles::new(&self.data_dir).serving().0);
+        serving.and_then(|pem| validity::is_issued_by(&pem, &self.serving_ca.get())).unwrap_or(false)
+    }
+
     /// Renews what is due before the replica serves: the certificates may have expired while it was stopped, and it needs
     /// them to reach the others.
     pub(crate) fn start(

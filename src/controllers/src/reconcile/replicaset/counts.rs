@@ -8,10 +8,16 @@ use quilt_objects::select::LabelSelector;
 use quilt_objects::timestamp::Timestamp;
 use serde_json::{Value, json};
 
-use crate::object::{Labels, Object};
+use crate::object::{Labels, Object, Phase};
 use crate::plan::Plan;
 use crate::tally::{Tally, add};
 use crate::view::View;
+
+/// A failed Pod delays new ones only for this long after its creation.
+const FAILURE_WINDOW_SECS: u64 = 3_600;
+/// Each missing Pod may fail so often before its successor waits. The pause then doubles from a second to 256.
+const FREE_FAILURES: usize = 2;
+const DOUBLINGS_MAX: usize = 8;
 
 #[derive(Clone)]
 pub(super) struct Counts {
@@ -25,6 +31,8 @@ pub(super) struct Counts {
     ready: usize,
     /// How many have become ready at each time.
     ready_since: BTreeMap<Timestamp, usize>,
+    /// How many of its failed Pods were created at each time.
+    failed: BTreeMap<Timestamp, usize>,
     /// Pods to adopt or to release.
     pub(super) strays: usize,
     /// The labels that were compared with the template last, and the result. The Pods of a set mostly share their labels,
@@ -51,6 +59,7 @@ impl Counts {
             labelled: 0,
             ready: 0,
             ready_since: BTreeMap::new(),
+            failed: BTreeMap::new(),
             strays: 0,
             compared: None,
         });
@@ -76,12 +85,17 @@ impl Counts {
         if is_ready {
             add(&mut self.ready, by);
             let since = pod.pod().and_then(|facts| facts.ready_since).unwrap_or_default();
-            let count = self.ready_since.entry(since).or_default();
-            add(count, by);
-            if *count == 0 {
-                self.ready_since.remove(&since);
-            }
+            count_at(&mut self.ready_since, since, by);
         }
+    }
+
+    /// When the `missing` Pods may be created, if that is after `now`. Nodes may reject each Pod at once.
+    pub(super) fn find_end_of_backoff(&self, missing: usize, now: Timestamp) -> Option<Timestamp> {
+        let (newest, _) = self.failed.last_key_value().filter(|_| missing > 0)?;
+        let recent = self.failed.iter().rev().take_while(|(created, _)| created.plus_secs(FAILURE_WINDOW_SECS) > now);
+        let rounds = recent.map(|(_, count)| count).sum::<usize>() / missing;
+        let doublings = rounds.checked_sub(FREE_FAILURES + 1)?.min(DOUBLINGS_MAX);
+        Some(newest.plus_secs(1 << doublings)).filter(|end| *end > now)
     }
 
     pub(super) fn status(&self, set: &Value, now: Timestamp, plan: &mut Plan) -> Value {
@@ -114,6 +128,8 @@ impl Tally for Counts {
             Some(_) if self.selector.matches_labels(&pod.labels) => {
                 if pod.is_active_pod() {
                     self.count(pod, is_ready, by);
+                } else if pod.deletion.is_none() && pod.pod().is_some_and(|facts| facts.phase == Phase::Failed) {
+                    count_at(&mut self.failed, pod.created, by);
                 }
                 false
             }
@@ -123,6 +139,14 @@ impl Tally for Counts {
         if is_stray {
             add(&mut self.strays, by);
         }
+    }
+}
+
+fn count_at(counts: &mut BTreeMap<Timestamp, usize>, time: Timestamp, by: isize) {
+    let count = counts.entry(time).or_default();
+    add(count, by);
+    if *count == 0 {
+        counts.remove(&time);
     }
 }
 

@@ -35,6 +35,26 @@ fn a_deployment_creates_its_pods() {
     assert!(world.plan(Controller::Deployment, &key).writes.is_empty(), "nothing more to do");
 }
 
+#[test]
+fn pods_that_a_node_rejects_are_replaced_ever_more_slowly() {
+    let mut world = World::new();
+    world.node("n1");
+    deployment(&mut world, 1, "web:1", &json!({}));
+    let mut created_at = Vec::new();
+    for second in 0..600 {
+        world.pass(u64::from(second > 0), &["n1"]);
+        while let Some((key, _)) =
+            world.all("", "pods").into_iter().find(|(_, pod)| pod["status"]["phase"] == "Pending")
+        {
+            created_at.push(second);
+            assert!(created_at.len() < 100, "a flood of Pods");
+            world.change(&key, |pod| pod["status"]["phase"] = json!("Failed"));
+            world.settle();
+        }
+    }
+    assert_eq!(created_at, [0, 0, 0, 1, 3, 7, 15, 31, 63, 127, 255, 511]);
+}
+
 /// Pods that controllers create have all defaults: adding a label to one changes nothing else, and is valid.
 #[test]
 fn pods_of_controllers_have_all_defaults() {

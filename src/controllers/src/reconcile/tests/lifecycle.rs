@@ -263,6 +263,27 @@ fn namespaces_keep_their_defaults() {
     assert_eq!((world.get(&team), world.get(&account("team")), world.get(&ca("team"))), (None, None, None));
 }
 
+#[test]
+fn a_changed_ca_is_repaired_and_does_not_spread() {
+    let mut world = World::new();
+    world.records.1 = Some("the CA");
+    let ca = |namespace: &str| World::key("", "configmaps", namespace, "kube-root-ca.crt");
+    for (name, changed) in [
+        ("a", json!({"data": {"ca.crt": "x"}})),
+        ("b", json!({"data": {"ca.crt": "the CA", "more": "x"}})),
+        ("c", json!({"binaryData": {"ca.crt": "eA=="}, "immutable": true})),
+    ] {
+        world.put(&World::key("", "namespaces", "", "kube-system"), json!({}));
+        world.settle();
+        world.put(&World::key("", "namespaces", "", name), json!({}));
+        world.put(&ca("kube-system"), changed);
+        world.settle();
+        for map in ["kube-system", name].map(|namespace| world.get(&ca(namespace)).expect("there")) {
+            assert_eq!((&map["data"], map.get("binaryData")), (&json!({"ca.crt": "the CA"}), None), "{name}");
+        }
+    }
+}
+
 /// Roles, bindings and priority classes that tools look up exist in every cluster. Deleted ones are created again, and
 /// roles of earlier releases get their rules.
 #[test]

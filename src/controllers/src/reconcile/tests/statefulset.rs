@@ -171,7 +171,7 @@ fn a_failed_update_can_be_corrected() {
     assert_eq!(images(&world), ["db:2"; 2]);
 }
 
-/// A Pod that has ended is replaced, whatever its exit code.
+/// A Pod that has ended is replaced, whatever its exit code, but not within ten seconds of its creation.
 #[test]
 fn an_ended_pod_is_replaced() {
     for phase in ["Succeeded", "Failed"] {
@@ -184,6 +184,9 @@ fn an_ended_pod_is_replaced() {
             pod["metadata"]["uid"] = json!("ended");
             pod["status"] = json!({"phase": phase});
         });
+        world.pass(9, &["n1"]);
+        assert!(world.get(&pod).expect("the ended one")["metadata"]["deletionTimestamp"].is_null(), "{phase}");
+        world.pass(1, &["n1"]);
         roll_out(&mut world);
         assert_ne!(world.get(&pod).expect("a new one")["metadata"]["uid"], "ended", "{phase}");
         assert_eq!(pods(&world), ["db-0", "db-1"]);
@@ -305,6 +308,7 @@ fn random_histories_keep_one_pod_for_each_ordinal() {
         }
         scale(&mut world, &key, 3);
         set_image(&mut world, &key, "db:last");
+        world.pass(10, &["n1"]);
         roll_out(&mut world);
         assert_eq!(pods(&world), ["db-0", "db-1", "db-2"], "seed {seed}");
         assert_eq!(images(&world), ["db:last"; 3], "seed {seed}");
