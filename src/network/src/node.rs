@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use quilt_types::network::ClusterNetwork;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{info, warn};
 
@@ -24,8 +24,13 @@ use crate::stored::{HostPort, LocalPod, Stored};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the host is searched for a new firewall or replica.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+/// While it has found a firewall.
+const SEARCH_AGAIN_INTERVAL: Duration = Duration::from_secs(10);
 /// For how long a new Pod waits for its policy.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The steps without which no Pod of the node can be reached. A route may fail because of another node.
+const CONNECT: &str = "connect pods";
+const WRITE_RULES: &str = "write the rules of the node";
 
 type Reply = oneshot::Sender<Result<(), String>>;
 
@@ -44,6 +49,8 @@ pub struct Node {
     pub mtu: u32,
     /// Whole, and without `None`.
     pub cluster: watch::Receiver<Arc<ClusterNetwork>>,
+    /// Why Pods cannot be reached, with the cure.
+    pub problem: watch::Receiver<Option<String>>,
     requests: mpsc::UnboundedSender<Request>,
 }
 
@@ -64,13 +71,11 @@ impl Node {
         })?;
         let mut layout = Layout::new(settings, &stored.cluster.borrow())?;
         let peers = routes::peers(&layout, &stored.cluster.borrow());
-        if let Err(missing) = routes::check_overlaps(&layout, &peers).await.and(firewall::check(layout.pod_cidr).await)
-        {
-            // Pods that run already are better off with an agent.
-            if routes::pod_links().keys().all(|address| !layout.node.subnet.contains(address)) {
-                return Err(missing);
-            }
-            warn!("{missing}");
+        let overlap = routes::check_overlaps(&layout, &peers).await;
+        let connected = overlap.clone().and(firewall::check(layout.pod_cidr).await);
+        // Pods that run already are better off with an agent.
+        if routes::pod_links().keys().all(|address| !layout.node.subnet.contains(address)) {
+            connected.clone()?;
         }
         host::set_sysctl(FORWARDING, "1").map_err(|error| {
             Missing::new(error, "run the agent as root, or switch forwarding on: sysctl -w net.ipv4.ip_forward=1")
@@ -91,21 +96,25 @@ impl Node {
         let (sender, requests) = mpsc::unbounded_channel();
         let (layout, cluster) = (Arc::new(layout), stored.cluster.subscribe());
         let mut task = Task::new(Arc::clone(&layout), stored);
-        task.replicas = replicas.to_vec();
+        (task.replicas, task.has_overlap) = (replicas.to_vec(), overlap.is_err());
+        task.log(CONNECT, &connected);
         task.find_local_replica().await;
         task.apply_table().await.map_err(|error| {
             let cure = "run the agent as root, with nft 1.0.2 and Linux 5.13 or later and the modules nft_nat, nft_masq, \
                         nft_ct, nft_fib_ipv4, nft_numgen and nft_reject_ipv4";
             Missing::new(format!("cannot write the rules of the node: {error}"), cure)
         })?;
+        let (mut servers, problem) = (JoinSet::new(), task.problem.subscribe());
+        servers.spawn(dns.serve(cluster.clone()));
         task.apply().await;
-        let dns = tokio::spawn(dns.serve(cluster.clone()));
+        let (found, name_servers) = watch::channel(Vec::new());
+        servers.spawn(dns::neighbours::follow(Arc::clone(&layout), cluster.clone(), found));
         tokio::spawn(async move {
-            task.run(requests).await;
-            dns.abort();
+            task.run(requests, name_servers).await;
+            drop(servers);
             drop(lock);
         });
-        Ok((Self { layout, mtu, cluster, requests: sender }, listener))
+        Ok((Self { layout, mtu, cluster, problem, requests: sender }, listener))
     }
 
     /// Takes what the control plane has sent.
@@ -171,6 +180,9 @@ struct Task {
     replies: Vec<(Option<Ipv4Addr>, Reply)>,
     /// The last error of each step that fails, so that it is logged once.
     errors: BTreeMap<&'static str, String>,
+    problem: watch::Sender<Option<String>>,
+    /// Whether the host had a route of its own into the Pod network when it was last searched.
+    has_overlap: bool,
 }
 
 impl Task {
@@ -190,10 +202,16 @@ impl Task {
             waiting: Vec::new(),
             replies: Vec::new(),
             errors: BTreeMap::new(),
+            problem: watch::Sender::default(),
+            has_overlap: false,
         }
     }
 
-    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Request>) {
+    async fn run(
+        mut self,
+        mut requests: mpsc::UnboundedReceiver<Request>,
+        mut name_servers: watch::Receiver<Vec<SocketAddrV4>>,
+    ) {
         let (mut checks, mut searched) = (interval(CHECK_INTERVAL), Instant::now());
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -202,6 +220,9 @@ impl Task {
                     Some(request) => self.handle(request),
                     None => return,
                 },
+                Ok(()) = name_servers.changed() => {
+                    self.rules.set_name_servers(name_servers.borrow().clone(), &self.stored.cluster.borrow());
+                }
                 _ = checks.tick() => self.find_losses(),
             }
             while let Ok(request) = requests.try_recv() {
@@ -209,13 +230,24 @@ impl Task {
             }
             self.admit_pods();
             self.apply().await;
-            if searched.elapsed() > SEARCH_INTERVAL {
-                let result = firewall::check(self.layout.pod_cidr).await;
-                self.log("connect pods", &result);
+            if searched.elapsed()
+                > if self.errors.contains_key(CONNECT) { SEARCH_AGAIN_INTERVAL } else { SEARCH_INTERVAL }
+            {
+                let result = self.find_obstacle().await;
+                self.log(CONNECT, &result);
                 self.find_local_replica().await;
                 searched = Instant::now();
             }
         }
+    }
+
+    async fn find_obstacle(&mut self) -> Result<(), Missing> {
+        if self.has_overlap {
+            let peers = routes::peers(&self.layout, &self.stored.cluster.borrow());
+            routes::check_overlaps(&self.layout, &peers).await?;
+            self.has_overlap = false;
+        }
+        firewall::check(self.layout.pod_cidr).await
     }
 
     fn handle(&mut self, request: Request) {
@@ -285,7 +317,7 @@ impl Task {
     /// Does all that is due, beginning with what traffic waits for.
     async fn apply(&mut self) {
         let table = self.apply_table().await;
-        self.log("write the rules of the node", &table);
+        self.log(WRITE_RULES, &table);
         if self.routes.is_none() {
             let result = self.apply_routes().await;
             self.log("write the routes of the node", &result);
@@ -349,7 +381,9 @@ impl Task {
             Err(error) if self.errors.insert(step, error.clone()).as_ref() != Some(&error) => {
                 warn!("cannot {step}: {error}");
             }
-            _ => {}
+            _ => return,
         }
+        let describe = |step| Some(format!("the agent cannot {step}: {}", self.errors.get(step)?));
+        self.problem.send_replace([CONNECT, WRITE_RULES].into_iter().find_map(describe));
     }
 }

@@ -1,15 +1,7 @@
 //! The DNS server of a node. It answers for the cluster from memory, and forwards other queries to the host's servers.
 
 mod message;
-/// The response to a datagram, unless it gets none or needs the host's name servers.
-#[must_use]
-pub fn answer_datagram(network: &ClusterNetwork, query: &[u8]) -> Option<Vec<u8>> {
-    match answer(network, query, Transport::Udp) {
-        Step::Respond(response) => Some(response),
-        Step::Ignore | Step::Forward | Step::Complete(..) => None,
-    }
-}
-
+pub(crate) mod neighbours;
 #[cfg(test)]
 mod tests;
 mod upstream;
@@ -29,7 +21,7 @@ use simple_dns::RCODE;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::debug;
 
 use self::message::{DATAGRAM_BYTES_MAX, Step, Transport, answer, refuse};
@@ -42,6 +34,17 @@ const TASKS_EACH_MAX: usize = 128;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// After an error that affects all clients, such as too many open files.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Of the datagrams by which the kernel's rules see that the server is alive.
+const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_millis(400);
+
+/// The response to a datagram, unless it gets none or needs the host's name servers.
+#[must_use]
+pub fn answer_datagram(network: &ClusterNetwork, query: &[u8]) -> Option<Vec<u8>> {
+    match answer(network, query, Transport::Udp) {
+        Step::Respond(response) => Some(response),
+        Step::Ignore | Step::Forward | Step::Complete(..) => None,
+    }
+}
 
 #[derive(Debug)]
 pub struct Server {
@@ -96,8 +99,11 @@ impl Server {
     pub async fn serve(self, cluster: watch::Receiver<Arc<ClusterNetwork>>) {
         let resolver = Arc::new(Resolver { cluster, upstream: self.upstream });
         let (mut tasks, mut buffer) = (Tasks::default(), vec![0; DATAGRAM_BYTES_MAX.into()]);
+        let mut signs_of_life = interval(SIGN_OF_LIFE_INTERVAL);
+        signs_of_life.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let served = tokio::select! {
+                _ = signs_of_life.tick() => self.udp.local_addr().and_then(|own| self.udp.try_send_to(&[], own)).map(drop),
                 received = self.udp.recv_from(&mut buffer) => received.map(|(length, client)| {
                     resolver.serve_datagram(&self.udp, &buffer[..length], client, &mut tasks);
                 }),

@@ -11,7 +11,7 @@ pub(super) const BY_PORT: &str = "meta l4proto . th dport";
 /// `nft` accepts a port only after this.
 pub(super) const HAS_PORTS: &str = "meta l4proto { tcp, udp, sctp }";
 
-const SETS: [(&str, &str); 11] = [
+const SETS: [(&str, &str); 15] = [
     ("services", "type ipv4_addr . inet_proto . inet_service : verdict"),
     ("ports", "type inet_proto . inet_service : verdict"),
     // What differs for clients that are not on this node.
@@ -26,6 +26,11 @@ const SETS: [(&str, &str); 11] = [
     ("egress", "type ipv4_addr : verdict"),
     ("peers", "type ipv4_addr"),
     ("replicas", "type ipv4_addr . inet_service"),
+    // See `standby`. New connections go there after a short silence of the agent, and its own end after a longer one.
+    ("serving", "type ipv4_addr; flags dynamic,timeout; timeout 2s"),
+    ("running", "type ipv4_addr; flags dynamic,timeout; timeout 6s"),
+    ("standby", "type ipv4_addr . inet_proto . inet_service : verdict"),
+    ("standby_servers", "type ipv4_addr . inet_service"),
 ];
 
 macro_rules! rules {
@@ -36,6 +41,7 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
     let Layout { node, pod_cidr, service_cidr, gateway_port } = layout;
     let (address, subnet, bridge, dns_port) = (node.address, node.subnet, &node.bridge_name, node.dns_port);
     let (bridge_address, dns_address) = (layout.bridge_address(), *layout.dns_address().ip());
+    let api_address = *layout.api_address().ip();
     let reserved_ports = any_of(layout.reserved_ports());
     let vxlan = format!("udp dport {VXLAN_PORT} @th,96,24 {VXLAN_ID}");
     let base = |name: &str, kind: &str, hook: &str, priority: i32, rules| Object::Chain {
@@ -56,9 +62,11 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         "ip daddr . tcp dport @replicas accept",
         "tcp dport {reserved_ports} fib daddr type local accept",
         "udp dport {VXLAN_PORT} fib daddr type local accept",
+        "ip daddr {bridge_address} th dport {dns_port} accept",
     ];
     let prerouting = rules![
         "jump reserved",
+        "ip saddr {subnet} ip daddr != @serving {BY_ADDRESS} vmap @standby",
         "ip saddr != {subnet} {BY_ADDRESS} vmap @outside_services",
         "{BY_ADDRESS} vmap @services",
         "fib daddr type != local accept",
@@ -69,6 +77,7 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         // Only that node knows which of its ports are reserved.
         "ip daddr @peers accept",
         "jump reserved",
+        "ip daddr != @serving {BY_ADDRESS} vmap @standby",
         "{BY_ADDRESS} vmap @services",
         "fib daddr type local {BY_PORT} vmap @ports",
         // The route of all cluster IPs leads there, so this one has no such port.
@@ -102,15 +111,23 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
     let input = rules![
         "{vxlan} ip saddr != @peers drop",
         "{vxlan} ip daddr != {address} drop",
+        // The kernel would keep the connections of an agent that hangs open.
+        "ip daddr {bridge_address} tcp dport {gateway_port} ip saddr {subnet} ip daddr != @running reject with tcp reset",
         "ct state established,related accept",
         "iifname \"lo\" accept",
         "ip saddr {subnet} ip saddr vmap @egress",
         "ip saddr {subnet} accept",
+        // From a node whose agent is away.
+        "ip saddr {pod_cidr} ct original ip daddr {bridge_address} th dport {dns_port} accept",
         "ip daddr {bridge_address} tcp dport {{ {dns_port}, {gateway_port} }} drop",
         "ip daddr {bridge_address} udp dport {dns_port} drop",
     ];
     // While the agent restarts, a resolver would give up at an error. Without one it asks again.
     let errors = rules!["meta l4proto icmp ct original ip daddr {dns_address} ct reply ip saddr {bridge_address} drop"];
+    let alive = rules![
+        "ip daddr {bridge_address} udp dport {dns_port} udp sport {dns_port} update @running {{ ip daddr }} \
+         update @serving {{ {api_address} }} update @serving {{ {dns_address} }}"
+    ];
 
     let chains = [
         base("sources", "filter", "prerouting", -300, sources),
@@ -120,6 +137,7 @@ pub(super) fn objects(layout: &Layout) -> Vec<Object> {
         base("forward", "filter", "forward", 0, forward),
         base("input", "filter", "input", 0, input),
         base("dns_errors", "filter", "output", 0, errors),
+        base("alive", "filter", "output", 1, alive),
         Object::chain("reserved", reserved),
         Object::chain("translated", translated),
         Object::chain("replace_source", rules!["masquerade fully-random"]),

@@ -6,6 +6,7 @@
 mod base;
 mod policies;
 mod services;
+mod standby;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -38,6 +39,9 @@ pub(crate) struct Rules {
     pods: BTreeMap<String, (Vec<Claim>, Vec<Object>)>,
     peers: Vec<Object>,
     replicas: Vec<Object>,
+    /// The name servers of other nodes that stand in for this one, and the objects for them and for the API.
+    name_servers: Vec<SocketAddrV4>,
+    standby: Vec<Object>,
     /// The UDP frontends that have changed since their flows were last checked.
     changed_udp: BTreeSet<Frontend>,
 }
@@ -54,6 +58,8 @@ impl Rules {
             pods: BTreeMap::new(),
             peers: Vec::new(),
             replicas: Vec::new(),
+            name_servers: Vec::new(),
+            standby: Vec::new(),
             changed_udp: BTreeSet::new(),
         };
         rules.table.replace(Vec::new(), base::objects(&rules.layout));
@@ -65,7 +71,7 @@ impl Rules {
     pub(crate) fn rebuild(&mut self, cluster: &ClusterNetwork, pods: &LocalPods) {
         let old = std::mem::replace(self, Self::new(self.layout.clone()));
         self.changed_udp.extend(old.changed_udp);
-        self.replicas = old.replicas;
+        (self.replicas, self.name_servers) = (old.replicas, old.name_servers);
         self.zone.clone_from(&cluster.zone);
         self.table.replace(Vec::new(), self.replicas.clone());
         self.set_peers(cluster);
@@ -74,6 +80,7 @@ impl Rules {
                 service.iter().flat_map(|service| services::claims_of_service(service, &self.layout, &self.zone));
             self.replace_claims(name, Vec::new(), claims.collect());
         }
+        self.update_standby(cluster);
         for (uid, pod) in pods {
             self.set_pod(uid, Some(pod), cluster);
         }
@@ -92,7 +99,10 @@ impl Rules {
         if !replaced.nodes.is_empty() {
             self.set_peers(cluster);
         }
-        let has_other_replicas = replaced.services.contains_key(policies::API_SERVICE);
+        if !replaced.services.is_empty() {
+            self.update_standby(cluster);
+        }
+        let has_other_replicas = replaced.services.contains_key(standby::API_SERVICE);
         for (uid, pod) in pods.iter().filter(|(uid, _)| has_other_replicas || replaced.pods.contains_key(*uid)) {
             self.set_pod(uid, Some(pod), cluster);
         }
@@ -105,7 +115,7 @@ impl Rules {
         if let Some(pod) = pod {
             let closed = PodPolicy { ingress: Some(Vec::new()), egress: Some(Vec::new()) };
             let policy = cluster.pods.get(uid).and_then(Option::as_ref).or(pod.last_policy.as_ref()).unwrap_or(&closed);
-            claims = services::claims_of_pod(pod);
+            claims = services::claims_of_pod(pod, &self.layout);
             objects = policies::objects(pod.address, policy, &self.layout, cluster);
             self.pods.insert(uid.to_owned(), (claims.clone(), objects.clone()));
         }
@@ -118,6 +128,32 @@ impl Rules {
         let keys =
             addresses.iter().flat_map(|at| [at.port(), DEFAULT_PEER_PORT].map(|port| format!("{} . {port}", at.ip())));
         replace_members(&mut self.table, &mut self.replicas, "replicas", keys);
+    }
+
+    /// These name servers of other nodes get the queries of Pods while the agent is away.
+    pub(crate) fn set_name_servers(&mut self, servers: Vec<SocketAddrV4>, cluster: &ClusterNetwork) {
+        self.name_servers = servers;
+        self.update_standby(cluster);
+        self.changed_udp.insert(standby::frontend(self.layout.dns_address(), Protocol::Udp));
+    }
+
+    fn update_standby(&mut self, cluster: &ClusterNetwork) {
+        let replicas = standby::list_replicas(cluster);
+        let mut servers = vec![(standby::frontend(self.layout.api_address(), Protocol::Tcp), &*replicas)];
+        for protocol in [Protocol::Udp, Protocol::Tcp] {
+            let frontend = standby::frontend(self.layout.dns_address(), protocol);
+            // A Service that has the address of the name server needs no agent.
+            if self
+                .claims
+                .range((frontend, Rank::Api, String::new())..(frontend, Rank::Dns, String::new()))
+                .next()
+                .is_none()
+            {
+                servers.push((frontend, &self.name_servers));
+            }
+        }
+        let new = standby::objects(&servers);
+        self.table.replace(std::mem::replace(&mut self.standby, new.clone()), new);
     }
 
     fn set_peers(&mut self, cluster: &ClusterNetwork) {
@@ -154,7 +190,10 @@ impl Rules {
     /// The input for `nft -f` that makes the changes since the last call. Empty if there are none.
     pub(crate) fn take_transaction(&mut self) -> String {
         let changes = self.table.take_transaction();
-        if std::mem::take(&mut self.is_new) { format!("{DELETE_TABLE}add table ip quilt\n{changes}") } else { changes }
+        if !std::mem::take(&mut self.is_new) {
+            return changes;
+        }
+        format!("{DELETE_TABLE}add table ip quilt\n{changes}{}", standby::first_elements(&self.layout))
     }
 
     pub(crate) fn may_have_stale_flows(&self) -> bool {

@@ -4,12 +4,10 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use quilt_types::network::{ClusterNetwork, PodPolicy, PolicyRule, Protocol};
 
-use super::protocol_name;
 use super::table::{Object, any_of, push_chain};
+use super::{protocol_name, standby};
 use crate::layout::Layout;
 
-/// Its endpoints are the replicas.
-pub(super) const API_SERVICE: &str = "default/kubernetes";
 /// Up to this many pairs of a peer and a port get a rule each, instead of one rule with sets. The time to load sets grows
 /// with the square of their number, and each one slows down every later run of `nft`.
 const PLAIN_RULES_MAX: usize = 32;
@@ -66,19 +64,24 @@ fn patterns(ranges: &[String], pairs: usize) -> Vec<String> {
     if pairs <= PLAIN_RULES_MAX { ranges.to_vec() } else { vec![any_of(ranges)] }
 }
 
-/// No policy names the ports at which the agent serves DNS and the API. They count as the addresses that they stand for.
+/// No policy names the ports at which the agent, or what stands in for it, serves DNS and the API. They count as the addresses
+/// that they stand for.
 fn rules_for_agent(allowed: &[PolicyRule], layout: &Layout, cluster: &ClusterNetwork) -> Vec<String> {
-    let replicas = cluster.services.get(API_SERVICE).into_iter().flatten().flat_map(|service| &service.endpoints);
-    let mut api = replicas
-        .flat_map(|replica| replica.ports.iter().flatten().map(|port| SocketAddrV4::new(replica.address, *port)))
-        .chain([layout.api_address()]);
-    let dns = |protocol| (protocol, layout.node.dns_port, allows(allowed, protocol, layout.dns_address()));
-    let api = (Protocol::Tcp, layout.gateway_port, api.any(|address| allows(allowed, Protocol::Tcp, address)));
-    let rule = |(protocol, port, is_allowed): (Protocol, u16, bool)| {
-        let verdict = if is_allowed { "return" } else { "drop" };
-        format!("ip daddr {} {} dport {port} {verdict}", layout.bridge_address(), protocol_name(protocol))
-    };
-    [dns(Protocol::Udp), dns(Protocol::Tcp), api].map(rule).into()
+    let (api, dns) = (layout.api_address(), layout.dns_address());
+    let allows_api =
+        standby::list_replicas(cluster).into_iter().chain([api]).any(|to| allows(allowed, Protocol::Tcp, to));
+    let of_dns = |protocol| (protocol, dns, layout.node.dns_port, allows(allowed, protocol, dns));
+    let mut rules = Vec::new();
+    for (protocol, frontend, port, is_allowed) in
+        [of_dns(Protocol::Udp), of_dns(Protocol::Tcp), (Protocol::Tcp, api, layout.gateway_port, allows_api)]
+    {
+        let (protocol, verdict) = (protocol_name(protocol), if is_allowed { "return" } else { "drop" });
+        rules.push(format!("ip daddr {} {protocol} dport {port} {verdict}", layout.bridge_address()));
+        rules.extend(is_allowed.then(|| {
+            format!("ct original ip daddr {} ip daddr . {protocol} dport @standby_servers return", frontend.ip())
+        }));
+    }
+    rules
 }
 
 fn allows(allowed: &[PolicyRule], protocol: Protocol, to: SocketAddrV4) -> bool {

@@ -43,6 +43,8 @@ pub(super) enum Rank {
     NodePort,
     LoadBalancer,
     ExternalIp,
+    /// A host port on an address that the host may not have.
+    OtherHostIp,
 }
 
 pub(super) type Claim = (Frontend, Rank, Target);
@@ -56,6 +58,8 @@ pub(super) struct Target {
     sources: Option<Vec<Ipv4Net>>,
     /// The port of the Service, whose frontends share their clients, and for how many seconds one is remembered.
     affinity: Option<(SocketAddrV4, u32)>,
+    /// Whether it holds only while the host has the address of the frontend.
+    needs_local_address: bool,
 }
 
 /// What happens to clients that are not on this node.
@@ -108,13 +112,22 @@ impl Target {
             let rules = allow.into_iter().chain(["drop".to_owned()]).collect();
             verdict = format!("goto {}", push_chain(objects, "source_ranges", rules));
         }
+        if self.needs_local_address {
+            verdict =
+                format!("jump {}", push_chain(objects, "if_local", vec![format!("fib daddr type local {verdict}")]));
+        }
         objects.push(Object::entry(map, frontend, verdict));
     }
 }
 
 /// All frontends with the same number of endpoints share a chain, because `nft` slows down with the number of chains.
 /// Each chain has a map of its own, because `nft` 1.0.6 cannot add a rule for such a map once that exists.
-fn push_random(objects: &mut Vec<Object>, map: &str, frontend: Frontend, endpoints: &[SocketAddrV4]) -> String {
+pub(super) fn push_random(
+    objects: &mut Vec<Object>,
+    map: &str,
+    frontend: Frontend,
+    endpoints: &[SocketAddrV4],
+) -> String {
     let count = endpoints.len();
     let (name, key) = (format!("{map}_with_{count}"), if frontend.address.is_some() { BY_ADDRESS } else { BY_PORT });
     let rule = format!("{HAS_PORTS} dnat ip to {key} . numgen random mod {count} map @{name}");
@@ -160,11 +173,18 @@ pub(super) fn claims_of_agent(layout: &Layout) -> Vec<Claim> {
     ]
 }
 
-pub(super) fn claims_of_pod(pod: &LocalPod) -> Vec<Claim> {
+pub(super) fn claims_of_pod(pod: &LocalPod, layout: &Layout) -> Vec<Claim> {
     let claims = pod.host_ports.iter().map(|port| {
         let address = port.address.filter(|address| !address.is_unspecified());
-        let target = Target { outside: Outside::KeepAddress, ..Target::one(pod.address, port.container_port) };
-        (Frontend { address, protocol: port.protocol, port: port.host_port }, Rank::HostPort, target)
+        let needs_local_address =
+            address.is_some_and(|address| address != layout.node.address && !address.is_loopback());
+        let rank = if needs_local_address { Rank::OtherHostIp } else { Rank::HostPort };
+        let target = Target {
+            outside: Outside::KeepAddress,
+            needs_local_address,
+            ..Target::one(pod.address, port.container_port)
+        };
+        (Frontend { address, protocol: port.protocol, port: port.host_port }, rank, target)
     });
     claims.collect()
 }
@@ -186,7 +206,7 @@ pub(super) fn claims_of_service(service: &Service, layout: &Layout, zone: &str) 
             ..Target::default()
         };
         let outside = if service.external_local { Outside::Local(local) } else { Outside::Masquerade };
-        let external = Target { endpoints: Some(all), outside, sources: None, affinity };
+        let external = Target { endpoints: Some(all), outside, affinity, ..Target::default() };
         let at = |address| Frontend { address: Some(address), protocol: port.protocol, port: port.port };
 
         claims.push((at(cluster_ip), Rank::ClusterIp, internal));

@@ -65,6 +65,11 @@ impl Kernel {
         }
     }
 
+    /// What happens once the agent sends no sign of life.
+    pub(super) fn expire(&mut self) {
+        ["serving", "running"].iter().for_each(|name| self.sets.get_mut(*name).expect(name).clear());
+    }
+
     fn has(&self, reference: &str) -> bool {
         reference
             .strip_prefix('@')
@@ -217,6 +222,7 @@ impl Path<'_> {
             ["meta", "l4proto", ..] => (protocol.to_owned(), 2),
             [header, "dport", ..] if ["th", protocol].contains(header) => (to.port().to_string(), 2),
             [_, "dport", ..] => return None,
+            [_, "sport", ..] => ("40000".to_owned(), 2),
             ["@th,96,24", ..] => (crate::layout::VXLAN_ID.to_string(), 1),
             ["iifname", ..] => (link.to_owned(), 1),
             ["oifname", ..] => (self.route(*to.ip()).to_owned(), 1),

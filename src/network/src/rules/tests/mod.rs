@@ -22,6 +22,8 @@ const ENDPOINTS: [&str; 5] = ["10.42.0.2", "10.42.0.3", "10.42.1.2", "10.0.0.1",
 /// The names of Services, and their cluster IPs.
 const SERVICES: [(&str, &str); 3] = [("a/a", "10.96.0.50"), ("b/b", "10.96.0.10"), ("default/kubernetes", "10.96.0.1")];
 const EXTERNAL_IPS: [&str; 4] = ["10.0.0.1", "10.0.0.2", "192.0.2.1", "10.96.0.50"];
+/// The node has only the first.
+const HOST_IPS: [&str; 5] = ["10.0.0.1", "10.0.0.2", "10.42.0.3", "192.0.2.1", "10.96.0.50"];
 const PORTS: [u16; 4] = [53, 443, 6443, 30000];
 const PROTOCOLS: [Protocol; 3] = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
 
@@ -95,7 +97,7 @@ enum Change {
 }
 
 fn change() -> impl Strategy<Value = Change> {
-    let host_port = (select(&PROTOCOLS[..]), option::of(address(&NODES[..1])), select(&PORTS[..]))
+    let host_port = (select(&PROTOCOLS[..]), option::of(address(&HOST_IPS)), select(&PORTS[..]))
         .prop_map(|(protocol, address, host_port)| HostPort { protocol, address, host_port, container_port: 80 });
     prop_oneof![
         4 => (0..3_usize, option::weighted(0.8, service())).prop_map(|(n, service)| Change::Service(n, service)),
@@ -327,4 +329,40 @@ fn no_service_takes_the_ports_of_a_replica() {
         let outcome = node.send("", NODES[0], "tcp", "10.0.0.9:80", 0);
         assert!(matches!(outcome, Outcome::Delivered { to, .. } if to == at(expected)), "{outcome:?}");
     }
+}
+
+#[test]
+fn others_serve_the_api_and_dns_while_the_agent_is_away() {
+    let mut node = TestNode::new();
+    let only = |address| {
+        let rule = PolicyRule { peers: vec![[ip(address); 2]], ports: Vec::new() };
+        Some(PodPolicy { ingress: None, egress: Some(vec![rule]) })
+    };
+    node.rules.set_name_servers(vec![at("10.42.1.1:1053")], &node.stored.cluster.borrow());
+    let api = Change::Service(2, Some(simple_service(Protocol::Tcp, &["10.0.0.9"])));
+    node.apply([api, Change::Policy(0, only("10.96.0.1")), Change::Policy(1, only("10.96.0.10"))]);
+    let to = |to, is_masqueraded| Outcome::Delivered { to: at(to), is_masqueraded };
+    let (api, dns) = ("10.96.0.1:443", "10.96.0.10:53");
+    assert_eq!(node.send("veth1", LOCAL_PODS[0], "tcp", api, 0), to("10.42.0.1:4430", false));
+    node.kernel.expire();
+    for (link, from, protocol, frontend, outcome) in [
+        ("veth1", LOCAL_PODS[0], "tcp", api, to("10.0.0.9:8080", true)),
+        ("veth1", LOCAL_PODS[1], "udp", dns, to("10.42.1.1:1053", false)),
+        ("veth1", LOCAL_PODS[1], "tcp", dns, to("10.42.1.1:1053", false)),
+        ("", "10.42.0.1", "tcp", api, to("10.0.0.9:8080", true)),
+        // Policies hold as before.
+        ("veth1", LOCAL_PODS[0], "udp", dns, Outcome::Dropped),
+        ("veth1", LOCAL_PODS[1], "tcp", api, Outcome::Dropped),
+        ("veth1", LOCAL_PODS[0], "tcp", "10.0.0.9:8080", Outcome::Dropped),
+        ("eth0", "10.0.0.254", "tcp", api, Outcome::Dropped),
+        // This node stands in for other nodes, and for nobody else.
+        ("eth0", "10.42.1.7", "udp", "10.42.0.1:1053", to("10.42.0.1:1053", false)),
+        ("eth0", "10.0.0.254", "udp", "10.42.0.1:1053", Outcome::Dropped),
+    ] {
+        assert_eq!(node.send(link, from, protocol, frontend, 0), outcome, "{from} → {frontend}");
+    }
+    let mut name_server = simple_service(Protocol::Udp, &["10.42.1.2"]);
+    name_server.ports[0].port = 53;
+    node.apply([Change::Service(1, Some(name_server))]);
+    assert_eq!(node.send("", "10.42.0.1", "udp", dns, 0), to("10.42.1.2:8080", false));
 }

@@ -78,7 +78,7 @@ impl Model<'_> {
             agent(packet.to == layout.api_address() && packet.protocol == "tcp", layout.gateway_port),
             cluster_ip,
             agent(packet.to == layout.dns_address() && packet.protocol != "sctp", layout.node.dns_port),
-            host_port(Some(address)),
+            host_port(Some(address)).filter(|_| self.is_host(address)),
             load_balancer,
             service(&|service, at, _| service.external_ips.contains(&address) && at == port).map(external),
             host_port(None).filter(|_| self.is_host(address)),

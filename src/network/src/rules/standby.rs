@@ -1,0 +1,47 @@
+//! Where the API's address and DNS lead while the agent is stopped or hangs: to the replicas, and to other nodes.
+//!
+//! The agent's name server sends itself a datagram a few times a second. A rule turns each into elements of two sets, which
+//! expire. So the kernel notices by itself when the agent is away.
+
+use std::net::SocketAddrV4;
+
+use quilt_types::network::{ClusterNetwork, Protocol};
+
+use super::services::{Frontend, push_random};
+use super::table::Object;
+use crate::layout::Layout;
+
+/// Its endpoints are the replicas.
+pub(super) const API_SERVICE: &str = "default/kubernetes";
+
+pub(super) fn list_replicas(cluster: &ClusterNetwork) -> Vec<SocketAddrV4> {
+    let replicas = cluster.services.get(API_SERVICE).into_iter().flatten().flat_map(|service| &service.endpoints);
+    let ports = |replica: &quilt_types::network::Endpoint| {
+        replica.ports.iter().flatten().map(|port| SocketAddrV4::new(replica.address, *port)).collect::<Vec<_>>()
+    };
+    replicas.flat_map(ports).collect()
+}
+
+pub(super) fn frontend(at: SocketAddrV4, protocol: Protocol) -> Frontend {
+    Frontend { address: Some(*at.ip()), protocol, port: at.port() }
+}
+
+/// `servers` has those that stand in for the agent at each of its frontends.
+pub(super) fn objects(servers: &[(Frontend, &[SocketAddrV4])]) -> Vec<Object> {
+    let mut objects = Vec::new();
+    for (frontend, servers) in servers.iter().filter(|(_, servers)| !servers.is_empty()) {
+        let chain = push_random(&mut objects, "standby", *frontend, servers);
+        objects.push(Object::entry("standby", frontend, format!("goto {chain}")));
+        let keys = servers.iter().map(|server| format!("{} . {}", server.ip(), server.port()));
+        objects.extend(keys.map(|key| Object::member("standby_servers", key)));
+    }
+    objects.sort();
+    objects.dedup();
+    objects
+}
+
+/// A new table begins with these elements, so that no connection ends when it replaces another.
+pub(super) fn first_elements(layout: &Layout) -> String {
+    let (api, dns, own) = (*layout.api_address().ip(), *layout.dns_address().ip(), layout.bridge_address());
+    format!("add element ip quilt serving {{ {api}, {dns} }}\nadd element ip quilt running {{ {own} }}\n")
+}
