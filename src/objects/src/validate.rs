@@ -39,8 +39,13 @@ use crate::custom::WrittenPart;
 use crate::kind::Kind;
 use crate::names;
 use crate::place;
+use crate::shorten::shortened;
 
 pub(crate) const IMMUTABLE: &str = "field is immutable";
+/// With this many errors the checks stop. An error takes a hundred times the bytes of an empty value that causes it.
+const ERRORS_MAX: usize = 10_000;
+/// A name that each item of a list repeats in its messages is cut here. No valid name is this long.
+const REPEATED_NAME_BYTES_MAX: usize = 256;
 pub(crate) const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
 
 /// The errors of a new object, by all rules.
@@ -84,8 +89,10 @@ fn check_object(kind: &Kind, new: &Value, old: Option<&Value>, rules: Rules) -> 
         declared::check(kind, new, old, &mut findings);
     }
     // A table may repeat a rule of the hooks.
-    let mut seen = HashSet::new();
-    findings.errors.retain(|error| seen.insert(error.to_string()));
+    if findings.errors.len() < ERRORS_MAX {
+        let mut seen = HashSet::new();
+        findings.errors.retain(|error| seen.insert(error.to_string()));
+    }
     findings
 }
 
@@ -121,6 +128,10 @@ pub fn check_status(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Find
 
 /// Removes one error for each that the stored object has. An item may have moved within its list.
 pub(crate) fn drop_known(errors: &mut Vec<FieldError>, known: &[FieldError]) {
+    // The checks have stopped early, so they may have missed a new error.
+    if errors.len() >= ERRORS_MAX {
+        return;
+    }
     let identify = |error: &FieldError| {
         let parts = error.field.split(['[', ']']).filter(|part| part.parse::<usize>().is_err());
         (parts.collect::<String>(), error.body.clone())
@@ -132,7 +143,14 @@ pub(crate) fn drop_known(errors: &mut Vec<FieldError>, known: &[FieldError]) {
 
 /// Adds one `Invalid` for each detail.
 pub(crate) fn invalid(errors: &mut Vec<FieldError>, at: &Path, value: &str, details: Vec<String>) {
-    errors.extend(details.into_iter().map(|detail| FieldError::invalid(at, &value.into(), &detail)));
+    if errors.len() < ERRORS_MAX {
+        errors.extend(details.into_iter().map(|detail| FieldError::invalid(at, &value.into(), &detail)));
+    }
+}
+
+/// A name that is not validated yet, for the messages about the items of a list.
+fn repeated_name(name: &str) -> String {
+    shortened(&name, REPEATED_NAME_BYTES_MAX)
 }
 
 /// The text at `key`; adds `Required` if it is absent or empty.

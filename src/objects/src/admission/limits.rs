@@ -87,9 +87,11 @@ pub fn check(range: &Value, resource: Resource<'_>, object: &Value) -> Result<()
     let Some(spec) = place::get(object, &["spec"]) else { return Ok(()) };
     if resource.is("pods") {
         let containers = ["containers", "initContainers"].into_iter().flat_map(|list| place::items(spec, &[list]));
-        for container in containers {
-            let (requests, limits) = (List::Requests.of(container), List::Limits.of(container));
-            items(range, "Container").for_each(|limit| bounds(limit, "Container", &requests, &limits, &mut errors));
+        for limit in items(range, "Container") {
+            for container in containers.clone() {
+                let (requests, limits) = (List::Requests.of(container), List::Limits.of(container));
+                bounds(limit, "Container", &requests, &limits, &mut errors);
+            }
         }
         let (requests, limits) = (List::Requests.of_pod(spec), List::Limits.of_pod(spec));
         items(range, "Pod").for_each(|limit| bounds(limit, "Pod", &requests, &limits, &mut errors));

@@ -1,6 +1,8 @@
 //! What the other default admission plugins of Kubernetes do: default classes, finalizers that protect storage, the
 //! expansion of claims, runtime classes, and the taint of a new node.
 
+use std::collections::HashSet;
+
 use serde_json::{Value, json};
 
 use super::Resource;
@@ -146,8 +148,11 @@ fn join_runtime_class<H: Host>(host: &H, pod: &mut Value) -> Result<Result<(), S
         }
         place::set(pod, &["spec", "nodeSelector", key], value);
     }
-    for toleration in place::items(&class, &["scheduling", "tolerations"]) {
-        add_once(pod, &["spec", "tolerations"], toleration.clone());
+    let mut known: HashSet<&Value> = place::items(pod, &["spec", "tolerations"]).iter().collect();
+    let tolerations = place::items(&class, &["scheduling", "tolerations"]).iter();
+    let missing: Vec<Value> = tolerations.filter(|toleration| known.insert(toleration)).cloned().collect();
+    for toleration in missing {
+        place::push(pod, &["spec", "tolerations"], toleration);
     }
     Ok(Ok(()))
 }

@@ -3,6 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::section;
+use crate::decode;
 use crate::validate::go_struct;
 
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
@@ -268,7 +269,7 @@ fn list(value: Option<Value>) -> Vec<Value> {
 fn take_annotation(scaler: &mut Map<String, Value>, name: &str) -> Option<Value> {
     let metadata = scaler.get_mut("metadata")?.as_object_mut()?;
     let annotations = metadata.get_mut("annotations")?.as_object_mut()?;
-    let value = serde_json::from_str(annotations.get(name)?.as_str()?).ok()?;
+    let value = decode::parse(annotations.get(name)?.as_str()?.as_bytes()).ok()?.value;
     annotations.remove(name);
     if annotations.is_empty() {
         metadata.remove("annotations");

@@ -34,9 +34,11 @@ pub fn kinds(definition: &Value) -> Vec<Arc<Kind>> {
     let served = versions(definition).iter().zip(&*known.all).filter(|(version, _)| is_served(version));
     let copied =
         NAMES_WEIGHT * place::size(names(definition)) + place::size(place::at(definition, &["spec", "conversion"]));
+    let storage = versions(definition).iter().find(|version| place::flag(version, &["storage"]));
+    let is_terminating = condition::is_true(definition, "Terminating");
     served
         .take((COPIED_BYTES_MAX / copied).max(1))
-        .map(|(version, schema)| Arc::new(kind(definition, version, schema, &known)))
+        .map(|(version, schema)| Arc::new(kind(definition, version, schema, &known, storage, is_terminating)))
         .collect()
 }
 
@@ -65,7 +67,14 @@ fn schema(definition: &Value, version: &Value) -> VersionSchema {
     }
 }
 
-fn kind(definition: &Value, version: &Value, schema: &VersionSchema, known: &Versions) -> Kind {
+fn kind(
+    definition: &Value,
+    version: &Value,
+    schema: &VersionSchema,
+    known: &Versions,
+    storage: Option<&Value>,
+    is_terminating: bool,
+) -> Kind {
     let names = names(definition);
     let text = |key: &str| place::text_or_empty(names, &[key]).to_owned();
     let texts = |key: &str| -> Vec<Text> {
@@ -74,7 +83,7 @@ fn kind(definition: &Value, version: &Value, schema: &VersionSchema, known: &Ver
     let group = place::text_or_empty(definition, &["spec", "group"]);
     let name = place::text_or_empty(version, &["name"]);
     let (own, list_kind) = (text("kind"), text("listKind"));
-    let storage = versions(definition).iter().find(|version| place::flag(version, &["storage"]));
+
     let storage_version = storage.map_or(name, |version| place::text_or_empty(version, &["name"])).to_owned();
     let fields = place::items(version, &["selectableFields"]).iter();
     let fields = fields.filter_map(|field| place::text(field, &["jsonPath"])?.strip_prefix('.'));
@@ -110,7 +119,7 @@ fn kind(definition: &Value, version: &Value, schema: &VersionSchema, known: &Ver
             deprecation: deprecation(definition, version),
             conversion: conversion(definition),
             rules: OnceLock::new(),
-            is_terminating: condition::is_true(definition, "Terminating"),
+            is_terminating,
         })),
     }
 }

@@ -120,6 +120,18 @@ impl Walk<'_> {
         if self.values > MAX_VALUES { Err(Fault::TooMany) } else { Ok(()) }
     }
 
+    /// Embedded JSON shares the limits of the whole body.
+    fn count_within(&mut self, value: &Value, depth: usize) -> Result<(), Fault> {
+        if depth > MAX_DEPTH {
+            return Err(Fault::TooDeep);
+        }
+        let members = value.as_object().into_iter().flat_map(Map::values);
+        members.chain(value.as_array().into_iter().flatten()).try_for_each(|inner| {
+            self.count()?;
+            self.count_within(inner, depth + 1)
+        })
+    }
+
     fn message(
         &mut self,
         node: Node<'_>,
@@ -393,6 +405,7 @@ impl Walk<'_> {
         }
         if !is_protobuf(raw) {
             let parsed = parse(raw).map_err(|error| fault(place, error.to_string()))?;
+            self.count_within(&parsed.value, depth)?;
             return Ok(parsed.value);
         }
         let envelope = envelope(raw).map_err(|error| fault(place, error.to_string()))?;

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::rules::{Findings, Module, Subject};
@@ -228,12 +229,12 @@ fn check_docker_config(subject: &Subject<'_>, findings: &mut Findings) {
     let Some(bytes) = decode(subject.value, &key) else { return };
     let wrong_type =
         |name: &str| format!("json: cannot unmarshal {name} into Go value of type map[string]interface {{}}");
-    let detail = match serde_json::from_slice::<Value>(&bytes) {
-        Ok(Value::Object(_) | Value::Null) => return,
-        Ok(Value::Array(_)) => wrong_type("array"),
-        Ok(Value::String(_)) => wrong_type("string"),
-        Ok(Value::Number(_)) => wrong_type("number"),
-        Ok(Value::Bool(_)) => wrong_type("bool"),
+    let detail = match serde_json::from_slice::<IgnoredAny>(&bytes).map(|_| bytes.trim_ascii_start().first()) {
+        Ok(Some(b'{' | b'n')) => return,
+        Ok(Some(b'[')) => wrong_type("array"),
+        Ok(Some(b'"')) => wrong_type("string"),
+        Ok(Some(b't' | b'f')) => wrong_type("bool"),
+        Ok(_) => wrong_type("number"),
         Err(error) if error.is_eof() => "unexpected end of JSON input".to_owned(),
         Err(error) => match bytes.first().filter(|_| (error.line(), error.column()) == (1, 1)) {
             Some(first) => format!("invalid character '{}' looking for beginning of value", first.escape_ascii()),

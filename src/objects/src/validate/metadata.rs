@@ -179,7 +179,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     if place::get(old, &["metadata", "deletionTimestamp"]).is_none() {
         return;
     }
-    let before = place::items(old, &["metadata", "finalizers"]);
+    let before: HashSet<&Value> = place::items(old, &["metadata", "finalizers"]).iter().collect();
     let mut added: Vec<String> = place::items(new, &["metadata", "finalizers"])
         .iter()
         .filter(|finalizer| !before.contains(finalizer))

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::network::{NOT_A_CIDR, NOT_A_PORT, NOT_AN_IP, canonical_ip};
 use super::rules::{Findings, Rules, Subject};
 use super::shared::{parse_lenient_cidr, parse_lenient_ip};
-use super::{FieldError, FieldErrorReason, IMMUTABLE, Path, invalid, labels};
+use super::{ERRORS_MAX, FieldError, FieldErrorReason, IMMUTABLE, Path, invalid, labels};
 use crate::system_objects::API_SERVICE;
 use crate::{names, place};
 
@@ -260,7 +260,7 @@ pub(super) fn check_source_ranges(spec: &Subject<'_>, findings: &mut Findings) {
         findings.errors.push(FieldError::forbidden(&at, "may only be used when `type` is 'LoadBalancer'"));
     }
     let ranges = ranges.into_iter().map(str::trim).enumerate();
-    for (index, range) in ranges.filter(|(_, range)| parse_lenient_cidr(range).is_none()) {
+    for (index, range) in ranges.filter(|(_, range)| parse_lenient_cidr(range).is_none()).take(ERRORS_MAX) {
         let at = if listed.is_empty() { at.clone() } else { at.index(index) };
         findings.errors.push(FieldError::invalid(&at, &range.into(), NOT_A_CIDR));
     }

@@ -3,6 +3,7 @@
 mod autoscaling;
 mod batch;
 mod cluster;
+mod costs;
 mod scheduling;
 
 use serde_json::{Value, json};

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::rules::{Findings, Module, Subject};
 use super::shared::unless;
-use super::{FieldError, invalid};
+use super::{FieldError, invalid, repeated_name};
 use crate::custom::definition::conversion;
 use crate::{names, place};
 
@@ -107,7 +107,7 @@ fn check_audit_key(subject: &Subject<'_>, findings: &mut Findings) {
     if name.is_empty() {
         return findings.refuse(subject, "requires metadata.name be non-empty");
     }
-    let key = format!("{name}/{}", subject.text());
+    let key = format!("{}/{}", repeated_name(name), subject.text());
     invalid(&mut findings.errors, &subject.path(), &key, names::qualified_name(&key));
 }
 

@@ -10,6 +10,8 @@ mod keywords;
 mod parts;
 mod structure;
 
+use std::collections::HashSet;
+
 use serde_json::Value;
 
 use super::approval::{self, Approval};
@@ -260,8 +262,9 @@ fn stored_versions(definition: &Value, errors: &mut Vec<FieldError>) {
             errors.push(FieldError::invalid(&at, &all, &format!("must have the storage version {name}")));
         }
     }
+    let known: HashSet<&Value> = versions.iter().filter_map(|version| version.get("name")).collect();
     for (index, name) in stored.iter().enumerate() {
-        if !versions.iter().any(|version| version.get("name") == Some(name)) {
+        if !known.contains(name) {
             let text = name.as_str().unwrap_or_default();
             let detail = format!(
                 "missing from spec.versions; {text} was previously a storage version, and must remain in spec.versions until \

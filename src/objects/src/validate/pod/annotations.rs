@@ -57,7 +57,7 @@ pub(super) fn check_values(subject: &Subject<'_>, findings: &mut Findings) {
                 errors.push(FieldError::invalid(&at().child(key), &value.into(), "must be a valid seccomp profile"));
             }
         } else if key == TOLERATIONS
-            && !value.is_empty()
+            && (1..=ANNOTATIONS_BYTES_MAX).contains(&value.len())
             && let Err(error) = serde_json::from_str::<Option<Vec<serde_json::Map<String, Value>>>>(value)
         {
             errors.push(FieldError::invalid(&at(), &key.into(), &error.to_string()));

@@ -8,7 +8,7 @@ use super::{Container, enclosing_spec};
 use crate::amounts::{self, List};
 use crate::quantity::Quantity;
 use crate::validate::rules::{Findings, Subject};
-use crate::validate::{FieldError, FieldErrorReason, NOT_NEGATIVE, Path, Rules};
+use crate::validate::{ERRORS_MAX, FieldError, FieldErrorReason, NOT_NEGATIVE, Path, Rules};
 use crate::{names, place};
 
 /// What quotas count.
@@ -178,6 +178,9 @@ pub(super) fn check_claims(subject: &Subject<'_>, findings: &mut Findings) {
     for container in Container::all(subject.value) {
         let (mut used, mut used_names) = (BTreeSet::new(), BTreeSet::new());
         for (index, claim) in place::items(container.value, &["resources", "claims"]).iter().enumerate() {
+            if errors.len() >= ERRORS_MAX {
+                return;
+            }
             let at = container.path(&subject.path()).child("resources.claims").index(index);
             let [name, request] = ["name", "request"].map(|field| place::text_or_empty(claim, &[field]));
             if name.is_empty() {

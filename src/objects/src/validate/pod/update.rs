@@ -1,6 +1,6 @@
 //! What may change in the spec of a Pod.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
 
@@ -76,10 +76,11 @@ pub(super) fn check_update(subject: &Subject<'_>, findings: &mut Findings) {
 
 /// Ephemeral containers can only be added.
 fn ephemeral_containers_update(new: &Value, old: &Value, at: &Path, errors: &mut Vec<FieldError>) {
-    let new = place::items(new, &["ephemeralContainers"]);
+    let new = place::items(new, &["ephemeralContainers"]).iter().rev();
+    let new: HashMap<&str, &Value> = new.map(|one| (place::text_or_empty(one, &["name"]), one)).collect();
     for before in place::items(old, &["ephemeralContainers"]) {
         let name = place::text_or_empty(before, &["name"]);
-        let change = match new.iter().find(|one| place::text_or_empty(one, &["name"]) == name) {
+        let change = match new.get(name).copied() {
             None => "removed",
             Some(now) if now != before => "changed",
             Some(_) => continue,

@@ -8,7 +8,7 @@ use super::containers::{check_field_reference, check_resource_reference};
 use super::{Container, problem_if};
 use crate::place;
 use crate::validate::rules::{Findings, Subject};
-use crate::validate::{FieldError, Rules};
+use crate::validate::{FieldError, Rules, repeated_name};
 
 const FILE_FIELDS: [&str; 5] =
     ["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
@@ -72,7 +72,7 @@ pub(super) fn check_projected_paths(subject: &Subject<'_>, findings: &mut Findin
             for item in place::items(source, &[kind, "items"]) {
                 let path = place::text_or_empty(item, &["path"]);
                 if !path.is_empty() && !known.insert(path) {
-                    let shown = place::text(source, &[kind, "name"]).unwrap_or(path);
+                    let shown = place::text(source, &[kind, "name"]).map_or_else(|| path.to_owned(), repeated_name);
                     let detail = "conflicting duplicate paths";
                     findings.errors.push(FieldError::invalid(&subject.path(), &shown.into(), detail));
                 }
@@ -88,7 +88,7 @@ pub(super) fn check_projected_paths(subject: &Subject<'_>, findings: &mut Findin
 /// The claim of an ephemeral volume is named after the Pod and the volume, and belongs to that volume alone.
 pub(super) fn check_ephemeral_claims(subject: &Subject<'_>, findings: &mut Findings) {
     let (pod, volumes) =
-        (place::text_or_empty(subject.object, &["metadata", "name"]), place::items(subject.value, &[]));
+        (repeated_name(place::text_or_empty(subject.object, &["metadata", "name"])), place::items(subject.value, &[]));
     let mut claims = BTreeSet::new();
     for (index, volume) in volumes.iter().enumerate().filter(|(_, volume)| volume.get("ephemeral").is_some()) {
         let name = place::text_or_empty(volume, &["name"]);

@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::Container;
 use super::annotations::{self, APP_ARMOR, CONTAINER_SECCOMP, POD_SECCOMP};
 use crate::quantity::Quantity;
-use crate::validate::Path;
 use crate::validate::rules::{Findings, Subject};
+use crate::validate::{Path, repeated_name};
 use crate::{names, place};
 
 /// How many items of a list are compared with each other.
@@ -243,7 +243,7 @@ const FILE_SOURCES: [(&str, &str); 4] = [
 
 /// Two files of a volume have the same path, or one would be the directory of the other.
 pub(super) fn warn_of_overlaps(subject: &Subject<'_>, findings: &mut Findings) {
-    let volume = place::text_or_empty(subject.value, &["name"]);
+    let volume = repeated_name(place::text_or_empty(subject.value, &["name"]));
     let projected = place::items(subject.value, &["projected", "sources"]);
     if projected.iter().any(|source| source.as_object().is_some_and(serde_json::Map::is_empty)) {
         findings.warnings.push(format!("volume {volume:?} (Projected) has no sources provided"));
@@ -262,12 +262,13 @@ pub(super) fn warn_of_overlaps(subject: &Subject<'_>, findings: &mut Findings) {
     };
     let describe = |word: &str, source: &Value| {
         let name = place::text(source, &["name"]).or_else(|| place::text(source, &["secretName"]));
-        name.map_or_else(|| word.to_owned(), |name| format!("{word} {name:?}"))
+        name.map_or_else(|| word.to_owned(), |name| format!("{word} {:?}", repeated_name(name)))
     };
     for (position, &(path, word, source)) in files.iter().enumerate().take(COMPARED_MAX) {
         let mut earlier = files.iter().take(position);
         let found = earlier.find(|(other, _, _)| contains(path, other) || contains(other, path));
         let Some(&(other, other_word, other_source)) = found else { continue };
+        let other = repeated_name(other);
         let (own, others) = (describe(word, source), describe(other_word, other_source));
         findings.warnings.push(if projected.is_empty() {
             format!("volume {volume:?} ({own}): overlapping paths: {path:?} with {other:?}")

@@ -8,7 +8,7 @@ use super::{Condition, Findings, Item, Presence, Rule, Rules, Step, Subject, Tab
 use crate::custom::place::Place;
 use crate::place;
 use crate::validate::field_error::count;
-use crate::validate::{FieldError, FieldErrorReason, IMMUTABLE, Path};
+use crate::validate::{ERRORS_MAX, FieldError, FieldErrorReason, IMMUTABLE, Path};
 
 static ABSENT: Value = Value::Null;
 
@@ -21,6 +21,9 @@ pub(super) fn check(
 ) {
     let is_seen = is_seen(subject.value, presence);
     for item in items {
+        if findings.errors.len() >= ERRORS_MAX {
+            return;
+        }
         match item {
             Item::Field { path, presence, own, nested } => visit(path, subject, &mut |subject| {
                 check(tables, own, subject, *presence, findings);
