@@ -7,6 +7,8 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use quilt_objects::place;
+use quilt_objects::quantity::Quantity;
 use serde_json::Value;
 
 /// How long an answer is used. Less than the interval of an autoscaler, and more than a request may take.
@@ -16,6 +18,8 @@ const ASKED_MAX: usize = 32;
 
 /// A list of values, or a text for the user.
 pub type Answer = Result<Value, String>;
+/// What is kept of an answer: the name of each described object, with its value in thousandths.
+type Values = Result<Vec<(String, i128)>, String>;
 
 /// Starts a request, given a cluster, an API group and a path below its version. The request goes on without being polled,
 /// and ends within seconds.
@@ -31,7 +35,7 @@ pub struct Adapters {
 enum Reading {
     Asked(BoxFuture<'static, Answer>),
     /// With the cluster time of its arrival.
-    Answered(Arc<Answer>, u64),
+    Answered(Arc<Values>, u64),
 }
 
 impl Adapters {
@@ -40,7 +44,7 @@ impl Adapters {
     }
 
     /// `None` until the answer is there.
-    pub(crate) fn read(&self, cluster: &str, group: &'static str, path: String, now_ms: u64) -> Option<Arc<Answer>> {
+    pub(crate) fn read(&self, cluster: &str, group: &'static str, path: String, now_ms: u64) -> Option<Arc<Values>> {
         let Some(reader) = &self.reader else {
             let kind = group.split('.').next().unwrap_or_default();
             return Some(Arc::new(Err(format!("no {kind} metrics API ({group}) registered"))));
@@ -55,7 +59,7 @@ impl Adapters {
             if let Reading::Asked(request) = reading
                 && let Some(answer) = request.now_or_never()
             {
-                *reading = Reading::Answered(Arc::new(answer), now_ms);
+                *reading = Reading::Answered(Arc::new(answer.as_ref().map(values).map_err(String::clone)), now_ms);
             }
         }
         match readings.get(&key)? {
@@ -63,4 +67,12 @@ impl Adapters {
             Reading::Asked(_) => None,
         }
     }
+}
+
+fn values(list: &Value) -> Vec<(String, i128)> {
+    let value = |item: &Value| {
+        let amount = Quantity::from_value(item.get("value")?).ok()?;
+        Some((place::text_or_empty(item, &["describedObject", "name"]).to_owned(), i128::from(amount.milli_value())))
+    };
+    place::items(list, &["items"]).iter().filter_map(value).collect()
 }

@@ -1,5 +1,7 @@
 //! Keeps the rules of an aggregated `ClusterRole`: all rules of the `ClusterRoles` that its selectors match.
 
+use std::collections::HashSet;
+
 use quilt_objects::select::LabelSelector;
 use quilt_objects::timestamp::Timestamp;
 use quilt_objects::{apply, place};
@@ -81,11 +83,6 @@ fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Opt
             }
         }
     }
-    let mut rules = Vec::new();
-    for rule in found.into_iter().flatten() {
-        if !rules.contains(&rule) {
-            rules.push(rule);
-        }
-    }
-    Ok(Some(rules))
+    let mut known = HashSet::new();
+    Ok(Some(found.iter().flatten().filter(|rule| known.insert(*rule)).cloned().collect()))
 }

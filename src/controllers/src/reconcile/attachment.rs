@@ -114,7 +114,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
 /// By the names of their attachments, each with a Pod that uses it.
 fn wanted_volumes<'a>(view: &View<'a>, node: &str) -> Result<BTreeMap<String, (&'a Object, CsiVolume<'a>)>, LoadError> {
-    let mut wanted = BTreeMap::new();
+    let (mut wanted, mut attaches) = (BTreeMap::new(), BTreeMap::new());
     for pod in view.cluster.on_node(node) {
         let Some(facts) = pod.pod().filter(|facts| facts.phase < Phase::Succeeded) else { continue };
         for (position, name) in facts.claims.iter().enumerate() {
@@ -122,9 +122,13 @@ fn wanted_volumes<'a>(view: &View<'a>, node: &str) -> Result<BTreeMap<String, (&
             if position < facts.ephemeral_claims && claim.controller().is_none_or(|owner| owner.uid != pod.uid) {
                 continue;
             }
-            let driver = view.cluster.key(GROUP, "csidrivers", "", volume.driver);
-            let driver = driver.map_or(Ok(None), |key| view.load(&key))?;
-            if driver.is_none_or(|driver| place::flag(&driver.value, &["spec", "attachRequired"])) {
+            if !attaches.contains_key(volume.driver) {
+                let driver = view.cluster.key(GROUP, "csidrivers", "", volume.driver);
+                let driver = driver.map_or(Ok(None), |key| view.load(&key))?;
+                let is_required = driver.is_none_or(|driver| place::flag(&driver.value, &["spec", "attachRequired"]));
+                attaches.insert(volume.driver, is_required);
+            }
+            if attaches.get(volume.driver) == Some(&true) {
                 wanted.insert(volume.attachment_name(node), (&**pod, volume));
             }
         }

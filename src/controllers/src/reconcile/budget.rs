@@ -1,7 +1,9 @@
 //! Status of disruption budgets: how many Pods a budget covers, how many of them are healthy, and how many may be
 //! evicted now. Evictions reduce that number in the status themselves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
 
 use quilt_objects::int_or_string::{self, Rounding};
 use quilt_objects::select::LabelSelector;
@@ -26,8 +28,36 @@ struct Covered {
     selector: LabelSelector,
     pods: usize,
     ready: usize,
-    /// How many of them each controller has, by all that identifies it.
-    by_controller: BTreeMap<[String; 4], (Owner, usize)>,
+    /// How many of them each controller has.
+    by_controller: HashMap<ControllerOf, usize>,
+}
+
+/// The controller among the owners of a Pod. They are shared with the Pod, because each budget keeps them.
+#[derive(Clone)]
+struct ControllerOf(Arc<[Owner]>);
+
+impl ControllerOf {
+    fn owner(&self) -> Option<&Owner> {
+        self.0.iter().find(|owner| owner.controller)
+    }
+
+    fn id(&self) -> Option<[&str; 4]> {
+        self.owner().map(|owner| [&owner.uid, &owner.name, &owner.kind, &owner.api_version].map(String::as_str))
+    }
+}
+
+impl PartialEq for ControllerOf {
+    fn eq(&self, other: &Self) -> bool {
+        self.id() == other.id()
+    }
+}
+
+impl Eq for ControllerOf {}
+
+impl Hash for ControllerOf {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.id().hash(state);
+    }
 }
 
 impl Covered {
@@ -35,7 +65,7 @@ impl Covered {
     fn take(view: &View<'_>, key: &Key, selector: LabelSelector) -> Box<Self> {
         view.cluster.tallies.take::<Self>(key).filter(|kept| kept.selector == selector).unwrap_or_else(|| {
             let pods = view.cluster.pods_matching(key.parts().namespace, &selector);
-            let mut covered = Box::new(Self { selector, pods: 0, ready: 0, by_controller: BTreeMap::new() });
+            let mut covered = Box::new(Self { selector, pods: 0, ready: 0, by_controller: HashMap::new() });
             for pod in pods {
                 covered.note(pod, view.is_ready(pod), 1);
             }
@@ -55,9 +85,9 @@ impl Tally for Covered {
         }
         add(&mut self.pods, by);
         add(&mut self.ready, if is_ready { by } else { 0 });
-        if let Some(owner) = pod.controller() {
-            let id = [&owner.uid, &owner.name, &owner.kind, &owner.api_version].map(String::clone);
-            let (_, count) = self.by_controller.entry(id.clone()).or_insert_with(|| (owner.clone(), 0));
+        if pod.controller().is_some() {
+            let id = ControllerOf(Arc::clone(&pod.owners));
+            let count = self.by_controller.entry(id.clone()).or_default();
             add(count, by);
             if *count == 0 {
                 self.by_controller.remove(&id);
@@ -157,7 +187,7 @@ fn expected_pods(view: &View<'_>, budget: &Key, covered: &Covered) -> Result<i64
     // It is in the namespace of the Pods, and so their references lead from it to the same objects.
     let Some(budget) = view.cluster.get(budget) else { return Ok(0) };
     let (mut replicas, mut single) = (BTreeMap::new(), covered.pods);
-    for (owner, pods) in covered.by_controller.values() {
+    for (owner, pods) in covered.by_controller.iter().filter_map(|(of, pods)| Some((of.owner()?, pods))) {
         if let Some((uid, count)) = replicas_of(view, budget, owner, OWNERS_MAX)? {
             replicas.insert(uid, count);
             single = single.saturating_sub(*pods);

@@ -3,6 +3,7 @@
 //! The name of a Job is made from its time, so there is one for each time, whichever replica leads.
 
 use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
 
 use quilt_objects::registry::registry;
 use quilt_objects::schedule::Schedule;
@@ -44,7 +45,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     Ok(plan)
 }
 
-/// The Jobs that the CronJob controls.
+/// The Jobs that the CronJob controls. There may be many, so they lack their specs and managed fields.
 fn jobs_of(view: &View<'_>, cron: &Object) -> Result<Vec<StoredObject>, LoadError> {
     let mut jobs = Vec::new();
     for job in view.cluster.owned_by(&cron.uid) {
@@ -52,7 +53,10 @@ fn jobs_of(view: &View<'_>, cron: &Object) -> Result<Vec<StoredObject>, LoadErro
         if (parts.group, parts.resource) == ("batch", "jobs")
             && job.controller().is_some_and(|owner| owner.uid == cron.uid)
         {
-            jobs.extend(view.load_if_current(job)?);
+            let Some(mut job) = view.load_if_current(job)? else { continue };
+            place::remove(&mut job.value, &["spec"]);
+            place::remove(&mut job.value, &["metadata", "managedFields"]);
+            jobs.push(job);
         }
     }
     Ok(jobs)
@@ -65,11 +69,12 @@ fn record(plan: &mut Plan, cron: &Value, kind: EventType, reason: &'static str, 
 /// Removes Jobs that have finished or do not exist from the active ones, and notes the last success.
 fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObject]) -> Result<(), LoadError> {
     let mut active = place::items(cron, &ACTIVE).to_vec();
-    let mut gone = Vec::new();
+    let by_uid: HashMap<&str, &StoredObject> = jobs.iter().map(|job| (job.uid(), job)).collect();
+    let (mut gone, mut uids_by_name) = (HashSet::new(), HashMap::new());
     for entry in &active {
         let uid = place::text_or_empty(entry, &["uid"]);
         let name = place::text_or_empty(entry, &["name"]);
-        match jobs.iter().find(|job| place::text_or_empty(&job.value, &["metadata", "uid"]) == uid) {
+        match by_uid.get(uid) {
             Some(job) if is_finished(&job.value) => {
                 let outcome = if condition::is_true(&job.value, "Complete") { "Complete" } else { "Failed" };
                 let message = format!("Saw completed job: {name}, condition: {outcome}");
@@ -79,16 +84,18 @@ fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObj
             None => {
                 let namespace = place::text_or_empty(cron, &["metadata", "namespace"]);
                 let key = view.cluster.key("batch", "jobs", namespace, name);
-                let stored = key.map_or(Ok(None), |key| view.load(&key))?;
-                if stored.is_some_and(|job| place::text_or_empty(&job.value, &["metadata", "uid"]) == uid) {
+                if let Some(key) = key.filter(|_| !uids_by_name.contains_key(name)) {
+                    uids_by_name.insert(name, view.load(&key)?.map(|job| job.uid().to_owned()));
+                }
+                if uids_by_name.get(name).and_then(Option::as_deref) == Some(uid) {
                     continue;
                 }
                 record(plan, cron, EventType::Normal, "MissingJob", format!("Active job went missing: {name}"));
             }
         }
-        gone.push(uid.to_owned());
+        gone.insert(uid.to_owned());
     }
-    active.retain(|entry| !gone.iter().any(|uid| uid == place::text_or_empty(entry, &["uid"])));
+    active.retain(|entry| !gone.contains(place::text_or_empty(entry, &["uid"])));
     place::set_or_remove(cron, &ACTIVE, (!active.is_empty()).then(|| json!(active)));
     let time = |object: &Value, field| place::text(object, &["status", field]).and_then(Timestamp::parse);
     let successes = jobs.iter().filter(|job| condition::is_true(&job.value, "Complete"));
@@ -121,7 +128,7 @@ fn delete_old(
                 return Ok(());
             }
             if place::get(&job.value, &["metadata", "deletionTimestamp"]).is_none() {
-                delete(plan, view, cron, job.clone(), now)?;
+                delete(plan, view, cron, job, now)?;
             }
         }
     }
@@ -129,9 +136,11 @@ fn delete_old(
     Ok(())
 }
 
-fn delete(plan: &mut Plan, view: &View<'_>, cron: &Value, job: StoredObject, now: Timestamp) -> Result<(), LoadError> {
+fn delete(plan: &mut Plan, view: &View<'_>, cron: &Value, job: &StoredObject, now: Timestamp) -> Result<(), LoadError> {
     record(plan, cron, EventType::Normal, "SuccessfulDelete", format!("Deleted job {}", job.key.parts().name));
-    delete_object(plan, view, job, now)
+    // The plan fails if the Job has changed since the decision.
+    let whole = view.load(&job.key)?.unwrap_or_else(|| job.clone());
+    delete_object(plan, view, StoredObject { revision: job.revision, ..whole }, now)
 }
 
 /// Creates the Job of the last time that has passed, if there is one. Earlier times that were missed get none.
@@ -179,12 +188,10 @@ fn start_due(
     let Some(key) = view.cluster.key("batch", "jobs", object.namespace(), &name) else { return Ok(()) };
     if view.load(&key)?.is_none() {
         if policy == "Replace" {
-            let active = place::items(cron, &ACTIVE).to_vec();
-            let is_active = |job: &StoredObject| {
-                active.iter().any(|entry| place::get(entry, &["uid"]) == place::get(&job.value, &["metadata", "uid"]))
-            };
-            for job in unfinished.into_iter().filter(is_active) {
-                delete(plan, view, cron, job, now)?;
+            let active: HashSet<&str> =
+                place::items(cron, &ACTIVE).iter().filter_map(|entry| place::text(entry, &["uid"])).collect();
+            for job in unfinished.into_iter().filter(|job| active.contains(job.uid())) {
+                delete(plan, view, cron, &job, now)?;
             }
             place::remove(cron, &ACTIVE);
         }

@@ -80,7 +80,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(Set { loaded: set, owner, reference, pods, history }) = set else { return Ok(plan) };
     let Some(newest) = history.newest() else { return Ok(plan) };
     let hash = newest.label(REVISION_HASH).to_owned();
-    let template = pod_template(&newest.template, &hash);
+    let template = pod_template(newest.template(), &hash);
     let mut live: BTreeSet<String> = pods.iter().filter_map(|pod| pod.labels.get(REVISION_HASH).cloned()).collect();
     live.insert(hash.clone());
 
@@ -285,6 +285,9 @@ impl Reconciler<'_, '_> {
     }
 
     fn create(&mut self, node: &str, context: &mut ReconcileContext) -> Result<(), LoadError> {
+        if self.plan.refusal.is_some() {
+            return Ok(());
+        }
         let namespace = self.set.namespace();
         let name = replicaset::generated_name(self.set.name(), context);
         let Some(key) = self.view.cluster.key("", "pods", namespace, &name) else { return Ok(()) };

@@ -17,6 +17,7 @@ use quilt_proto::Key;
 use serde_json::Value;
 
 use self::status::progress_deadline;
+use super::folded::Folded;
 use super::replicaset;
 use crate::object::{Object, Phase, label_selector};
 use crate::plan::{ObjectReference, Plan};
@@ -31,7 +32,10 @@ const MAX: &str = "deployment.kubernetes.io/max-replicas";
 
 /// One `ReplicaSet` of the Deployment, with its changes.
 struct Set {
+    /// Without its template and selector, which are in `folded`.
     loaded: StoredObject,
+    folded: Folded,
+    has_wanted_template: bool,
     changed: bool,
     /// Pods that are neither being deleted nor finished.
     active: i64,
@@ -118,7 +122,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         desired,
         plan: &mut plan,
     };
-    rollout.new = rollout.sets.iter().position(|set| same_template(&set.loaded.value, &rollout.deployment.value));
+    rollout.new = rollout.sets.iter().position(|set| set.has_wanted_template);
     rollout.run(view, context);
     rollout.finish(context);
     Ok(plan)
@@ -144,7 +148,7 @@ fn claim(
         }
     }
     cached.sort_by(|a, b| (a.created, &a.key).cmp(&(b.created, &b.key)));
-    let mut sets = Vec::with_capacity(cached.len());
+    let (mut sets, wanted) = (Vec::with_capacity(cached.len()), comparable_template(&deployment.value));
     for object in cached {
         let Some(mut loaded) = view.load_if_current(object)? else { return Ok(None) };
         let adopted = object.controller().is_none();
@@ -152,22 +156,27 @@ fn claim(
             place::push(&mut loaded.value, &["metadata", "ownerReferences"], owner.clone());
         }
         let active = replicaset::active_pods(view, object);
-        sets.push(Set { loaded, changed: adopted, active: i64::try_from(active).unwrap_or(i64::MAX) });
+        let has_wanted_template = comparable_template(&loaded.value) == wanted;
+        let folded = Folded::take(&mut loaded.value, &[&["spec", "template"], &["spec", "selector"]]);
+        sets.push(Set {
+            loaded,
+            folded,
+            has_wanted_template,
+            changed: adopted,
+            active: i64::try_from(active).unwrap_or(i64::MAX),
+        });
     }
     Ok(Some(sets))
 }
 
-/// Whether a set has the Deployment's template.
-fn same_template(set: &Value, deployment: &Value) -> bool {
-    let template = |object: &Value| {
-        let mut template = place::get(object, &["spec", "template"]).cloned().unwrap_or_default();
-        place::remove(&mut template, &["metadata", "labels", HASH]);
-        if let Some(spec) = place::get_mut(&mut template, &["spec"]) {
-            default_host_ports(spec);
-        }
-        template
-    };
-    template(set) == template(deployment)
+/// The template of a set or a Deployment, without what differs between the two.
+fn comparable_template(object: &Value) -> Value {
+    let mut template = place::get(object, &["spec", "template"]).cloned().unwrap_or_default();
+    place::remove(&mut template, &["metadata", "labels", HASH]);
+    if let Some(spec) = place::get_mut(&mut template, &["spec"]) {
+        default_host_ports(spec);
+    }
+    template
 }
 
 struct Rollout<'a> {
@@ -248,15 +257,17 @@ impl Rollout<'_> {
 
     fn finish(self, context: &ReconcileContext) {
         let status = self.status(context);
-        let Self { before, mut deployment, sets, plan, .. } = self;
+        let Self { before, mut deployment, sets, new, plan, .. } = self;
         place::set(&mut deployment.value, &["status"], status);
         if let Some(deadline) = place::int(&deployment.value, &["spec", "progressDeadlineSeconds"])
             && let Some(due) = progress_deadline(&deployment.value, deadline)
         {
             plan.requeue(due);
         }
-        for set in sets {
-            if set.changed {
+        for (index, mut set) in sets.into_iter().enumerate() {
+            // Old sets can wait for the next plan: the new one has not counted on their changes.
+            if set.changed && (new == Some(index) || !plan.is_full()) {
+                set.folded.restore(&mut set.loaded.value);
                 plan.update(set.loaded);
             } else {
                 plan.rely_on(&set.loaded.key, set.loaded.revision);

@@ -5,6 +5,8 @@
 //! dependents. A reference that cannot be followed proves nothing, so the object stays. Nor does a missing owner whose
 //! kind was not served yet when the object was created: the object comes from another cluster, where its owner is.
 
+use std::collections::{HashMap, HashSet};
+
 use quilt_objects::kind::api_version;
 use quilt_objects::place;
 use quilt_objects::registry::registry;
@@ -22,6 +24,8 @@ const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 /// Most namespaces that are searched for an owner that is not in its dependent's namespace.
 const NAMESPACES_MAX: usize = 100;
+/// Most missing owners of one object that are looked for in them.
+const SEARCHED_OWNERS_MAX: usize = 8;
 /// Most owners of one object whose versions a plan requires: a transaction has a limited number of compares.
 const GUARDED_OWNERS_MAX: usize = 8;
 
@@ -147,15 +151,16 @@ pub(super) fn follow_owners(
     let Some(mut loaded) = view.load_if_current(object)? else { return Ok(()) };
     plan.relies_on.extend(owners.versions.iter().take(GUARDED_OWNERS_MAX).cloned());
     if owners.exists {
-        let useless: Vec<&str> = owners.missing.iter().chain(&owners.waiting).map(|owner| owner.uid.as_str()).collect();
-        remove_owners(&mut loaded.value, |reference| useless.contains(&place::text_or_empty(reference, &["uid"])));
+        let useless: HashSet<&str> =
+            owners.missing.iter().chain(&owners.waiting).map(|owner| owner.uid.as_str()).collect();
+        remove_owners(&mut loaded.value, |reference| useless.contains(place::text_or_empty(reference, &["uid"])));
         plan.update(loaded);
         return Ok(());
     }
     if !owners.waiting.is_empty() {
         return delete_with_dependents(plan, view, object, loaded, context);
     }
-    for owner in &owners.missing {
+    for owner in owners.missing.iter().take(SEARCHED_OWNERS_MAX) {
         if is_in_another_namespace(view, object, owner)? {
             report_invalid(plan, view, object, owner);
         }
@@ -168,6 +173,8 @@ pub(super) fn follow_owners(
 fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Result<Option<Owners<'a>>, LoadError> {
     let mut owners = Owners::default();
     let mut resolvable = true;
+    // References with different uids can name one large object.
+    let mut loaded = HashMap::new();
     for owner in object.owners.iter() {
         let key = match view.cluster.owner_key(object, owner) {
             Ok(key) => key,
@@ -184,12 +191,14 @@ fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Resu
             continue;
         }
         // From the whole state: most kinds are not cached.
-        let found = view.load(&key)?;
+        if !loaded.contains_key(&key) {
+            loaded.insert(key.clone(), view.load(&key)?.as_ref().map(StoredOwner::of));
+        }
+        let found = loaded.get(&key).and_then(Option::as_ref);
         if found.is_none() {
             owners.versions.push((key.clone(), Revision::ZERO));
         }
-        let found = found.filter(|found| place::text_or_empty(&found.value, &["metadata", "uid"]) == owner.uid);
-        let Some(found) = found else {
+        let Some(found) = found.filter(|found| found.uid == owner.uid) else {
             if was_served(view, object, &key) {
                 owners.missing.push(owner);
             } else {
@@ -197,9 +206,7 @@ fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Resu
             }
             continue;
         };
-        let terminating = place::get(&found.value, &["metadata", "deletionTimestamp"]).is_some();
-        let finalizers = place::items(&found.value, &["metadata", "finalizers"]);
-        if terminating && finalizers.iter().any(|held| held.as_str() == Some(FOREGROUND)) {
+        if found.is_waiting {
             owners.waiting.push(owner);
             owners.versions.push((key, found.revision));
         } else {
@@ -207,6 +214,22 @@ fn find_owners<'a>(plan: &mut Plan, view: &View<'_>, object: &'a Object) -> Resu
         }
     }
     Ok(resolvable.then_some(owners))
+}
+
+/// What matters of the object that an owner reference names.
+struct StoredOwner {
+    uid: String,
+    revision: Revision,
+    /// Its deletion waits for its dependents.
+    is_waiting: bool,
+}
+
+impl StoredOwner {
+    fn of(object: &StoredObject) -> Self {
+        let finalizers = place::items(&object.value, &["metadata", "finalizers"]);
+        let is_waiting = object.is_terminating() && finalizers.iter().any(|held| held == FOREGROUND);
+        Self { uid: object.uid().to_owned(), revision: object.revision, is_waiting }
+    }
 }
 
 /// Whether the kind of the owner at `key` was served when `object` was created, so that the owner can have existed here.

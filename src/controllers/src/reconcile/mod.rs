@@ -14,6 +14,7 @@ pub mod deployment;
 pub mod disruption;
 pub mod endpoints;
 pub mod ephemeral;
+mod folded;
 pub mod garbage;
 pub mod job;
 pub mod load_balancer;

@@ -1,11 +1,14 @@
 //! ControllerRevisions: the earlier Pod templates of a StatefulSet or DaemonSet, for partial updates and rollbacks.
 
+use std::cell::OnceCell;
+
 use quilt_objects::place;
 use quilt_objects::select::LabelSelector;
 use quilt_objects::stored::StoredObject;
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
+use super::folded::Folded;
 use crate::object::Object;
 use crate::plan::Plan;
 use crate::pods;
@@ -19,9 +22,12 @@ const OWNER_BYTES_MAX: usize = 223;
 
 /// One ControllerRevision.
 pub(super) struct Revision {
+    /// Without what is in `folded`.
     object: StoredObject,
-    /// The Pod template, with the defaults of this release.
-    pub(super) template: Value,
+    folded: Folded,
+    owner: Key,
+    has_wanted_template: bool,
+    template: OnceCell<Value>,
     change: Change,
 }
 
@@ -39,6 +45,15 @@ impl Revision {
 
     pub(super) fn label(&self, name: &str) -> &str {
         self.object.text(&["metadata", "labels", name])
+    }
+
+    /// The Pod template, with the defaults of this release.
+    pub(super) fn template(&self) -> &Value {
+        self.template.get_or_init(|| {
+            let mut whole = self.object.value.clone();
+            self.folded.restore(&mut whole);
+            template_of(&whole, &self.owner)
+        })
     }
 
     fn number(&self) -> i64 {
@@ -75,9 +90,17 @@ impl History {
             if !is_own {
                 place::push(&mut loaded.value, &["metadata", "ownerReferences"], reference.clone());
             }
-            let template = template_of(&loaded.value, &owner.key);
+            let has_wanted_template = template_of(&loaded.value, &owner.key) == *place::at(&owner.value, &TEMPLATE);
+            let folded = Folded::take(&mut loaded.value, &[&["data"]]);
             let change = if is_own { Change::None } else { Change::Updated };
-            revisions.push(Revision { object: loaded, template, change });
+            revisions.push(Revision {
+                object: loaded,
+                folded,
+                owner: owner.key.clone(),
+                has_wanted_template,
+                template: OnceCell::new(),
+                change,
+            });
         }
         revisions.sort_by(|a, b| (a.number(), a.name()).cmp(&(b.number(), b.name())));
         let collisions = place::int(&owner.value, &["status", "collisionCount"]).unwrap_or_default();
@@ -96,7 +119,7 @@ impl History {
     ) {
         let template = place::get(&owner.value, &TEMPLATE).cloned().unwrap_or_default();
         let number = self.revisions.last().map_or(0, Revision::number).saturating_add(1);
-        if let Some(index) = self.revisions.iter().rposition(|revision| revision.template == template) {
+        if let Some(index) = self.revisions.iter().rposition(|revision| revision.has_wanted_template) {
             if index + 1 < self.revisions.len() {
                 let mut revision = self.revisions.remove(index);
                 if revision.number() != number {
@@ -120,7 +143,14 @@ impl History {
         place::set_or_remove(&mut metadata, &["annotations"], annotations);
         place::set(&mut metadata, &["ownerReferences"], json!([reference]));
         let value = json!({ "metadata": metadata, "data": data, "revision": number });
-        self.revisions.push(Revision { object: StoredObject::new(key, value), template, change: Change::Created });
+        self.revisions.push(Revision {
+            object: StoredObject::new(key, value),
+            folded: Folded::default(),
+            owner: owner.key.clone(),
+            has_wanted_template: true,
+            template: template.into(),
+            change: Change::Created,
+        });
     }
 
     /// The hash of `data`, and a key that ends with it and is not taken.
@@ -151,7 +181,7 @@ impl History {
     pub(super) fn write(self, plan: &mut Plan, limit: i64, is_live: impl Fn(&Revision) -> bool) {
         let unused = self.revisions.iter().filter(|revision| !is_live(revision)).count();
         let mut surplus = unused.saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
-        for revision in self.revisions {
+        for mut revision in self.revisions {
             let is_surplus = surplus > 0 && !is_live(&revision);
             match revision.change {
                 Change::Created => plan.create(revision.object.key, revision.object.value),
@@ -159,8 +189,11 @@ impl History {
                     surplus -= 1;
                     plan.delete(&revision.object.key, revision.object.revision);
                 }
-                Change::Updated => plan.update(revision.object),
-                Change::None => {}
+                Change::Updated if revision.has_wanted_template || !plan.is_full() => {
+                    revision.folded.restore(&mut revision.object.value);
+                    plan.update(revision.object);
+                }
+                Change::Updated | Change::None => {}
             }
         }
     }

@@ -310,7 +310,7 @@ impl Reconciler<'_, '_> {
         }
         let keeps_current = !self.desired.on_delete && ordinal < self.desired.partition;
         let revision = if keeps_current { self.current } else { self.newest };
-        let mut template = revision.template.clone();
+        let mut template = revision.template().clone();
         for (label, value) in identity(&name, ordinal) {
             place::set(&mut template, &["metadata", "labels", label], value);
         }

@@ -1,6 +1,8 @@
 //! The PersistentVolumeClaims of a StatefulSet: one for each template and ordinal. Deleting them is left to garbage
 //! collection: as the retention policy says, they belong to the set, to a Pod that is scaled away, or to nobody.
 
+use std::collections::HashSet;
+
 use quilt_objects::place;
 use quilt_objects::stored::StoredObject;
 use quilt_proto::Key;
@@ -20,22 +22,27 @@ pub(super) struct Claims<'a, 'v> {
     /// The owner reference to the set.
     owner: &'a Value,
     reference: &'a ObjectReference,
+    /// The first claim template of each name.
+    templates: Vec<&'a Value>,
 }
 
 impl<'a, 'v> Claims<'a, 'v> {
-    pub(super) const fn new(
+    pub(super) fn new(
         view: &'a View<'v>,
         set: &'a StoredObject,
         owner: &'a Value,
         reference: &'a ObjectReference,
     ) -> Self {
-        Self { view, set, owner, reference }
+        let mut names = HashSet::new();
+        let templates = place::items(&set.value, &["spec", "volumeClaimTemplates"]).iter();
+        let templates = templates.filter(|template| names.insert(template_name(template))).collect();
+        Self { view, set, owner, reference, templates }
     }
 
     /// Each template with the key of its claim.
     fn of(&self, ordinal: i64) -> impl Iterator<Item = (&'a Value, Key)> {
         let (view, set) = (self.view, self.set);
-        place::items(&set.value, &["spec", "volumeClaimTemplates"]).iter().filter_map(move |template| {
+        self.templates.iter().filter_map(move |&template| {
             let name = format!("{}-{}-{ordinal}", template_name(template), set.name());
             Some((template, view.cluster.key("", "persistentvolumeclaims", set.namespace(), &name)?))
         })
@@ -116,7 +123,8 @@ impl<'a, 'v> Claims<'a, 'v> {
         if claims.is_empty() {
             return;
         }
-        place::retain(template, &VOLUMES, |volume| claims.iter().all(|claim| claim["name"] != volume["name"]));
+        let names: HashSet<&Value> = claims.iter().map(|claim| &claim["name"]).collect();
+        place::retain(template, &VOLUMES, |volume| !names.contains(&volume["name"]));
         for claim in claims {
             place::push(template, &VOLUMES, claim);
         }
@@ -141,6 +149,9 @@ impl<'a, 'v> Claims<'a, 'v> {
             let is_managed_elsewhere = owners.iter().any(|owner| owner.controller && !is_ours(&owner.uid));
             if is_managed_elsewhere || (has(&pod.uid) == by_pod && has(self.set.uid()) == by_set) {
                 continue;
+            }
+            if plan.is_full() {
+                break;
             }
             let Some(mut claim) = self.view.load(&key)? else { continue };
             place::retain(&mut claim.value, &OWNERS, |owner| !is_ours(place::text_or_empty(owner, &["uid"])));

@@ -163,7 +163,7 @@ pub struct Topology {
     pub key: String,
     /// Further labels that a node must have to count.
     pub also: Vec<String>,
-    pub nodes: NodeFilter,
+    pub nodes: Arc<Hashed<NodeFilter>>,
 }
 
 /// Which nodes count.

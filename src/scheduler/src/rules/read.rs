@@ -74,20 +74,25 @@ impl Reader<'_> {
             same.take(OTHER_KEYS_MAX).map(|one| cut(&one.topology_key)).collect()
         };
         let keys_of = [keys(false), keys(true)];
+        // A filter may be large, so it is hashed once for all constraints with the same policies.
+        let mut filters = BTreeMap::new();
         let read = |one: RawConstraint| {
             let required = is_required(&one);
             let [preferred_keys, required_keys] = &keys_of;
             let others = if required { required_keys } else { preferred_keys };
             let honors_affinity = one.node_affinity_policy.as_deref() != Some("Ignore");
             let honors_taints = one.node_taints_policy.as_deref() == Some("Honor");
+            let filter = || NodeFilter {
+                selector: if honors_affinity { Arc::clone(self.node_selector) } else { Arc::default() },
+                terms: self.node_terms.filter(|_| honors_affinity).cloned(),
+                tolerations: honors_taints.then(|| Arc::clone(self.tolerations)),
+            };
+            let nodes =
+                filters.entry((honors_affinity, honors_taints)).or_insert_with(|| Arc::new(Hashed::new(filter())));
             let topology = Topology {
                 also: others.iter().filter(|key| **key != one.topology_key).cloned().collect(),
                 key: one.topology_key,
-                nodes: NodeFilter {
-                    selector: if honors_affinity { Arc::clone(self.node_selector) } else { Arc::default() },
-                    terms: self.node_terms.filter(|_| honors_affinity).cloned(),
-                    tolerations: honors_taints.then(|| Arc::clone(self.tolerations)),
-                },
+                nodes: Arc::clone(nodes),
             };
             let scope = Scope {
                 namespaces: vec![self.namespace.to_owned()],

@@ -1,6 +1,6 @@
 //! Preferred node affinity.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::filter::Candidate;
 use crate::node::Node;
@@ -19,16 +19,16 @@ pub(crate) fn weight(pod: &Pod, node: &Node) -> i64 {
 }
 
 /// The zones that a Pod prefers, if each of its terms prefers some of these zones to the others.
-pub(crate) fn preferred_zones<'z>(pod: &Pod, zones: impl Iterator<Item = &'z str>) -> Option<Vec<&'z str>> {
+pub(crate) fn preferred_zones<'z>(pod: &Pod, zones: impl Iterator<Item = &'z str>) -> Option<BTreeSet<&'z str>> {
     pod.rules.nodes.first()?;
     let zones: Vec<_> = zones.map(|zone| (zone, BTreeMap::from([(ZONE.to_owned(), zone.to_owned())]))).collect();
-    let mut preferred = Vec::new();
+    let mut preferred = BTreeSet::new();
     for (_, term) in &pod.rules.nodes {
-        let before = preferred.len();
-        preferred.extend(zones.iter().filter(|(_, labels)| term.holds("", labels)).map(|(zone, _)| *zone));
-        if !(1..zones.len()).contains(&(preferred.len() - before)) {
+        let own: Vec<_> = zones.iter().filter(|(_, labels)| term.holds("", labels)).map(|(zone, _)| *zone).collect();
+        if !(1..zones.len()).contains(&own.len()) {
             return None;
         }
+        preferred.extend(own);
     }
     Some(preferred)
 }

@@ -126,6 +126,8 @@ fn revisions_are_spread_on_their_own() {
 fn constraints_do_not_multiply_their_keys() {
     let constraints: Vec<Value> = (0..100).map(|at| constraint(&format!("{at:x<2000}"), &json!({}))).collect();
     let pod = spread(&constraints, &json!({}));
+    let filter = |at: usize| &pod.rules.spread[at].on.topology.nodes;
+    assert!(std::sync::Arc::ptr_eq(filter(0), filter(1)));
     let copied = pod.rules.spread.iter().map(|constraint| constraint.on.topology.also.concat().len());
     assert!(copied.max().is_some_and(|bytes| bytes < 6_000));
 }

@@ -153,17 +153,14 @@ impl Adapted<'_, '_> {
         let answer =
             view.scaling.adapters.read(view.cluster.id(), group, target, self.now_ms).ok_or(Unknown::Waiting)?;
         let api = group.split('.').next().unwrap_or_default();
-        let list = (*answer)
+        let values = (*answer)
             .as_ref()
             .map_err(|why| failed(format!("unable to fetch metrics from {api} metrics API: {why}")))?;
-        let value = |item: &Value| {
-            Some((place::text_or_empty(item, &["describedObject", "name"]).to_owned(), milli(item.get("value")?)?))
-        };
-        let values: Vec<_> = place::items(list, &["items"]).iter().filter_map(value).collect();
+
         if values.is_empty() {
             return Err(failed(format!("no metrics returned from {api} metrics API")).into());
         }
-        Ok(values)
+        Ok(values.clone())
     }
 }
 

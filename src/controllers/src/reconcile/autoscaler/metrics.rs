@@ -16,6 +16,8 @@ use crate::view::{LoadError, ReconcileContext, View};
 const CPU_INITIALIZATION_SECS: u64 = 300;
 /// A Pod that was not ready so soon after its start has never been ready.
 const INITIAL_READINESS_SECS: u64 = 30;
+/// Most metrics of one autoscaler that are evaluated. Each may read all Pods of the target.
+const METRICS_MAX: usize = 32;
 /// A tenth, in billionths.
 const TOLERANCE: i128 = 100_000_000;
 
@@ -74,7 +76,8 @@ pub(super) fn recommend(
     };
     let tolerance = Tolerance { up: tolerance("scaleUp"), down: tolerance("scaleDown") };
     let (mut all, mut is_waiting) = (Recommendation::default(), false);
-    for metric in place::items(spec, &["metrics"]) {
+    let metrics = place::items(spec, &["metrics"]);
+    for metric in metrics.iter().take(METRICS_MAX) {
         let evaluated = match place::text_or_empty(metric, &["type"]) {
             "Resource" | "ContainerResource" => Some(evaluate(subject, metric, tolerance, context)?),
             _ => ask_adapter(subject, metric, tolerance, context)?,
@@ -90,6 +93,10 @@ pub(super) fn recommend(
             }
             Err(failure) => all.failures.push(failure),
         }
+    }
+    if metrics.len() > METRICS_MAX {
+        let message = format!("only the first {METRICS_MAX} metrics are evaluated; remove the others");
+        all.failures.push(Failure { reason: "TooManyMetrics", message, value: "a further".to_owned() });
     }
     Ok((!is_waiting).then_some(all))
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quilt_objects::admission::{Resource, scopes, usage};
 use quilt_objects::amounts::Amounts;
+use quilt_objects::place;
 use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Key;
 use serde_json::Value;
@@ -61,7 +62,9 @@ pub(super) fn count(
             tally.changed.insert(key.clone());
         }
         if scopes::select(spec, PODS, &pod) {
-            tally.insert(key, usage::of(PODS, &pod, now));
+            // Each quota has a tally, so it keeps only what it limits.
+            let limited = usage::of(PODS, &pod, now).filtered(|name, _| place::get(spec, &["hard", name]).is_some());
+            tally.insert(key, limited);
         }
     }
     // It also saves reading the Pods that are out of scope.

@@ -236,3 +236,14 @@ fn two_autoscalers_of_the_same_pods_do_nothing() {
     }
     assert_eq!(replicas(&world, &web_key), 2);
 }
+
+#[test]
+fn only_the_first_metrics_are_evaluated() {
+    let (mut world, _) = start(2);
+    let resource = json!({"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}});
+    let key =
+        scaler(&mut world, &web(), &json!({"metrics": vec![json!({"type": "Resource", "resource": resource}); 100]}));
+    let plan = world.plan(Controller::Autoscaler, &key);
+    let count = |reason| plan.events.iter().filter(|event| event.reason == reason).count();
+    assert_eq!((count("FailedGetResourceMetric"), count("TooManyMetrics")), (32, 1));
+}

@@ -478,3 +478,23 @@ fn the_largest_scale_is_shared_in_proportion() {
         }
     }
 }
+
+#[test]
+fn large_sets_are_adopted_in_several_plans_and_stay_whole() {
+    let mut world = World::new();
+    let key = deployment(&mut world, 0, "a", &json!({"maxUnavailable": 0, "maxSurge": 1}));
+    let (labels, image) = (json!({"app": "web"}), "x".repeat(600_000));
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": image}]}});
+    let set = json!({"metadata": {"labels": labels}, "spec": {"replicas": 0, "selector": {"matchLabels": labels}, "template": template}});
+    let keys = ["a", "b", "c", "d"].map(|name| World::key("apps", "replicasets", "default", name));
+    for key in &keys {
+        world.put(key, set.clone());
+    }
+    let plan = world.plan(Controller::Deployment, &key);
+    assert_eq!(plan.writes.iter().filter(|write| keys.contains(write.key())).count(), 2);
+    world.settle();
+    for set in keys.map(|key| world.get(&key).expect("present")) {
+        assert_eq!(set["metadata"]["ownerReferences"][0]["name"], "web");
+        assert_eq!(set["spec"]["template"]["spec"]["containers"][0]["image"], image);
+    }
+}

@@ -174,3 +174,14 @@ fn a_namespace_is_never_deleted_before_its_content() {
     world.settle();
     assert_eq!(world.get(&team), None);
 }
+
+#[test]
+fn references_to_one_name_are_told_apart_by_uid() {
+    let mut world = World::new();
+    let (large, dependent) = (config_map("default", "large"), config_map("default", "dependent"));
+    world.put(&large, json!({"metadata": {}}));
+    let uid = world.get(&large).expect("present")["metadata"]["uid"].as_str().expect("text").to_owned();
+    world.put(&dependent, owned(&["a", &uid, "b"].map(|uid| owner("v1", "ConfigMap", "large", uid))));
+    world.settle();
+    assert_eq!(owners_of(&world, &dependent), 1);
+}

@@ -4,6 +4,7 @@ use quilt_proto::Key;
 use serde_json::{Value, json};
 
 use super::statefulset::stateful_set;
+use crate::reconcile::Controller;
 use crate::world::World;
 
 fn with_claims(world: &mut World, when_deleted: &str, when_scaled: &str) -> Key {
@@ -102,4 +103,17 @@ fn a_changed_mind_keeps_the_claim() {
     world.change(&key, |set| set["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] = json!("Delete"));
     world.settle();
     assert_eq!(owners(&world)[0]["kind"], "StatefulSet");
+}
+
+#[test]
+fn templates_of_one_name_share_a_claim() {
+    let mut world = World::new();
+    let key = with_claims(&mut world, "Retain", "Retain");
+    world.settle();
+    world.change(&key, |set| {
+        set["spec"]["volumeClaimTemplates"] = json!(vec![set["spec"]["volumeClaimTemplates"][0].clone(); 50]);
+        set["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] = json!("Delete");
+    });
+    let plan = world.plan(Controller::StatefulSet, &key);
+    assert_eq!(plan.writes.iter().filter(|write| write.key().parts().resource == "persistentvolumeclaims").count(), 2);
 }

@@ -1,0 +1,44 @@
+//! [`Folded`]: the large parts of an object as text. A controller may hold all objects of one owner at once, and parsed they
+//! take up to a hundred times their size.
+
+use quilt_objects::place;
+use serde_json::Value;
+
+type Path = &'static [&'static str];
+
+const MANAGED_FIELDS: Path = &["metadata", "managedFields"];
+
+#[derive(Default)]
+pub(super) struct Folded(Vec<(Path, String)>);
+
+impl Folded {
+    /// Removes the managed fields and the parts at `paths` from the object.
+    pub(super) fn take(object: &mut Value, paths: &[Path]) -> Self {
+        let paths = paths.iter().copied().chain([MANAGED_FIELDS]);
+        Self(paths.filter_map(|path| Some((path, place::remove(object, path)?.to_string()))).collect())
+    }
+
+    /// Puts them back.
+    pub(super) fn restore(&self, object: &mut Value) {
+        for (path, text) in &self.0 {
+            place::set(object, path, text.parse::<Value>().expect("the text was made from a parsed value"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_parts_are_taken_and_restored() {
+        let whole = json!({"metadata": {"name": "a", "managedFields": [{}]}, "spec": {"template": {"a": [1, null]}}});
+        let mut object = whole.clone();
+        let folded = Folded::take(&mut object, &[&["spec", "template"], &["absent"]]);
+        assert_eq!(object, json!({"metadata": {"name": "a"}, "spec": {}}));
+        folded.restore(&mut object);
+        assert_eq!(object, whole);
+    }
+}
