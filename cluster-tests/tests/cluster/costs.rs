@@ -255,6 +255,49 @@ const REPLICA_CASES: &[Case] = &[
         let review = send(Method::POST, reviews, JSON, &json!({"spec": {"namespace": "default"}}), "status 201");
         [create(&format!("{RBAC}/clusterroles"), "large", &rules)].into_iter().chain(bindings).chain([review]).collect()
     }),
+    ("the name of a Pod in many claims", |count| {
+        let volumes = json!({"volumes": many(count, |name| json!({"name": name, "ephemeral": {}}))});
+        vec![post(PODS, &large(), &pod(&json!({}), &volumes), "status 422")]
+    }),
+    ("commas as source ranges", |_| {
+        let annotations = json!({"service.beta.kubernetes.io/load-balancer-source-ranges": ",".repeat(3 * LARGE)});
+        let service = json!({"metadata": {"name": "a", "annotations": annotations}, "spec": {"ports": [{"port": 80}]}});
+        vec![post("/api/v1/namespaces/default/services", "a", &service, "status 422")]
+    }),
+    ("small values in many revisions", |_| {
+        let (apps, labels) = ("/apis/apps/v1/namespaces/default", json!({"a": "b"}));
+        let data = json!({"spec": {"template": {"a": vec![json!({"": 0}); 15_000]}}});
+        let revision = |at| {
+            let name = format!("r{at}");
+            let fields = json!({"metadata": {"name": name, "labels": labels}, "data": data, "revision": at});
+            create(&format!("{apps}/controllerrevisions"), &name, &fields)
+        };
+        let template =
+            json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "a", "image": "none"}]}});
+        let set = json!({"spec": {"replicas": 0, "selector": {"matchLabels": labels}, "template": template}});
+        let sets = format!("{apps}/statefulsets");
+        (1..=40)
+            .map(revision)
+            .chain([create(&sets, "a", &set), wait_for(&format!("{sets}/a"), "updateRevision")])
+            .collect()
+    }),
+    ("small values in many parameters", |_| {
+        let policy = json!({"spec": {"paramKind": {"apiVersion": "example.com/v0", "kind": "Thing"},
+            "matchConstraints": {"resourceRules": config_map_rules()}, "validations": [{"expression": "true"}]}});
+        let binding = json!({"spec": {"policyName": "a", "validationActions": ["Deny"],
+            "paramRef": {"selector": {}, "parameterNotFoundAction": "Deny"}}});
+        let parameter = |at| {
+            let mut object = thing(&json!(vec![json!({"": 0}); 15_000]));
+            object["metadata"]["name"] = json!(format!("n{at}"));
+            send(Method::POST, THINGS, JSON, &object, "status 201")
+        };
+        let rest = [
+            create(&format!("{ADMISSION}/validatingadmissionpolicies"), "a", &policy),
+            create(&format!("{ADMISSION}/validatingadmissionpolicybindings"), "a", &binding),
+            post(CONFIG_MAPS, "c", &json!({}), "the parsed form of the parameters"),
+        ];
+        define(1, &json!({}), &json!({})).into_iter().chain((0..40).map(parameter)).chain(rest).collect()
+    }),
     ("one object for many webhooks", |count| {
         // The Service does not exist, so no connection is opened.
         let webhook = |name| {

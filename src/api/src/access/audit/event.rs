@@ -175,9 +175,13 @@ impl Event {
         const OVERHEAD: usize = 1 << 10;
         let sent = self.sent.as_ref().map_or(0, |sent| sent.name.len() + sent.uid.len() + sent.resource_version.len());
         let user_agent = self.line.user_agent.as_ref().map_or(0, String::len);
+        let annotations: usize = self.annotations.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let target = self.line.uri.len() + self.line.action.path.len();
         OVERHEAD
             + sent
             + user_agent
+            + annotations
+            + target
             + [&self.request, &self.response].into_iter().flatten().map(Content::bytes).sum::<usize>()
     }
 

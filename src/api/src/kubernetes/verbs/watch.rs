@@ -32,7 +32,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
 use tokio::time::{Instant, Sleep};
 
-use self::change::{Delivery, EventType, Style};
+use self::change::{Change, Delivery, EventType, Style};
 pub(crate) use self::feed::Feeds;
 use self::routes::Interest;
 use self::source::{Found, Source};
@@ -55,6 +55,8 @@ const REMOVED_EVERY: Duration = Duration::from_millis(20);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Shared events that are ready are joined into chunks of about this size, since each chunk is a frame of its own.
 const CHUNK_BYTES: usize = 64 << 10;
+/// A bookmark is left out if the events before it take more than this.
+const SETTLED_BYTES_MAX: usize = 2 * mailbox::BYTES_MAX;
 
 pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All)?;
@@ -71,7 +73,17 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         WatchStart::After(0) => (request.authorized_view(ReadAt::Latest).await?, false),
         // When history was compacted beyond this version, the 410 is the first event of the stream, as in upstream.
         // Clients that resume a watch look for it there, and some of them retry for ever on any other error.
-        WatchStart::After(version) => (request.authorized_view(ReadAt::Exact(version)).await?, false),
+        WatchStart::After(version) => match request.authorized_view(ReadAt::Exact(version)).await {
+            Err(expired) if expired.code() == 410 => {
+                let (renderer, mut event) =
+                    (Renderer::new(request, form, include_object).streaming(request), BytesMut::new());
+                renderer.frame_json("ERROR", expired.to_json().as_bytes(), &mut event);
+                let mut response = Response::new(Body::from(event.freeze()));
+                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(renderer.watch_media_type()));
+                return Ok(response);
+            }
+            found => (found?, false),
+        },
     };
     if !request.api.replica.has_contact() {
         return Err(ReadError::NoLeader.into());
@@ -336,13 +348,13 @@ impl Watcher {
             self.state = StreamState::Ended;
             return Ok(());
         };
-        for event in &events {
-            if let Some(event_type) = EventType::of(event, &self.source.interest.selection)? {
-                out.push(self.encode(event, event_type)?);
-                self.omit_columns();
+        // Defaults can make an object far larger than its record, so a batch is not encoded at once.
+        for event in events {
+            if let Some(event_type) = EventType::of(&event, &self.source.interest.selection)? {
+                self.ready.push_back(Delivery { change: Change::new(event), event_type });
             }
         }
-        Ok(())
+        self.send_ready(CHUNK_BYTES, out)
     }
 
     /// The events in the version of the request. `None` if the watch ends before the webhook has answered.
@@ -414,9 +426,9 @@ impl Watcher {
         let deliveries = self.source.settle().await;
         if !deliveries.is_empty() {
             self.receive(deliveries, out).await?;
-            self.send_ready(usize::MAX, out)?;
+            self.send_ready(SETTLED_BYTES_MAX, out)?;
         }
-        if self.state == StreamState::Open {
+        if self.state == StreamState::Open && self.ready.is_empty() {
             out.push(self.bookmark(None));
         }
         Ok(())

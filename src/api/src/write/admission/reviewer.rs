@@ -18,7 +18,7 @@ use quilt_objects::cel::policy::{AccessCheck, Decision};
 use quilt_objects::kind::{Kind, split_api_version};
 use quilt_objects::registry::registry;
 use quilt_objects::status::Status;
-use quilt_objects::{convert, place};
+use quilt_objects::{convert, decode, place};
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::{Consistency, ReadError, View};
 use serde_json::{Value, json};
@@ -43,6 +43,8 @@ const CALLS_AT_ONCE: usize = 16;
 
 /// Most bytes that are read to find the parameters of one binding.
 const PARAMETER_BYTES_MAX: usize = 16 << 20;
+/// Memory for the parsed parameters of one binding. Small values and defaults take far more than what is stored.
+const PARSED_PARAMETER_BYTES_MAX: usize = 64 << 20;
 
 /// Reviews the requests of one author, by one version of the configuration.
 #[derive(Clone)]
@@ -362,7 +364,16 @@ impl ClusterReviewer {
         if let Some(hook) = hook {
             Box::pin(hook.records(&mut found)).await?;
         }
-        found.iter().map(|(_, record)| records::parse(&self.writer.store.root_key, kind, record)).collect()
+        let (mut parsed, mut bytes) = (Vec::<Value>::new(), 0);
+        for (_, record) in &found {
+            // Most bindings have one parameter, which is not measured.
+            bytes += parsed.last().map_or(0, |last| decode::parsed_bytes(last.to_string().as_bytes()));
+            if bytes > PARSED_PARAMETER_BYTES_MAX {
+                return Err(Problem::too_large("the parsed form of the parameters", PARSED_PARAMETER_BYTES_MAX));
+            }
+            parsed.push(records::parse(&self.writer.store.root_key, kind, record)?);
+        }
+        Ok(parsed)
     }
 
     /// The built-in kinds of this group and version, or else the custom ones of the group.

@@ -37,7 +37,9 @@ impl Labels {
     }
 
     fn satisfy(&self, selector: &LabelSelector) -> bool {
-        selector.matches_with(|wanted| self.0.iter().find(|(key, _)| key == wanted).map(|(_, value)| value.as_str()))
+        // They are in the order of their keys, as in the object.
+        let find = |wanted: &str| self.0.binary_search_by(|(key, _)| key.as_str().cmp(wanted)).ok();
+        selector.matches_with(|wanted| Some(self.0.get(find(wanted)?)?.1.as_str()))
     }
 }
 
@@ -50,6 +52,7 @@ pub(super) struct Pod {
     host_network: bool,
     address: Option<Ipv4Addr>,
     labels: Labels,
+    /// Sorted by name and protocol.
     ports: Arc<[NamedPort]>,
 }
 
@@ -65,6 +68,8 @@ impl Pod {
         let containers = place::items(pod, &["spec", "containers"]).iter().chain(sidecars);
         let ports = containers.flat_map(|container| place::items(container, &["ports"]));
         let ports = ports.filter_map(|port| NamedPort::read(port, "containerPort"));
+        let mut ports: Vec<NamedPort> = ports.filter(|port| !port.name.is_empty()).collect();
+        ports.sort_by(|one, other| (&one.name, one.protocol).cmp(&(&other.name, other.protocol)));
         let host_network = place::flag(pod, &["spec", "hostNetwork"]);
         let further = place::items(pod, &["status", "podIPs"]).iter().map(|entry| &entry["ip"]);
         let mut addresses = [&pod["status"]["podIP"]].into_iter().chain(further);
@@ -74,7 +79,7 @@ impl Pod {
             host_network,
             address: addresses.find_map(|address| routable(address.as_str()?)).filter(|_| !host_network),
             labels: Labels::read(pod),
-            ports: ports.filter(|port| !port.name.is_empty()).collect(),
+            ports: ports.into(),
         })
     }
 

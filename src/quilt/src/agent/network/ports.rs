@@ -32,7 +32,9 @@ impl NamedPort {
         Some(Self { name, protocol: protocol(value)?, number: port(value, field)? })
     }
 
+    /// `ports` must be sorted by name and protocol.
     pub(super) fn find(ports: &[Self], name: &str, protocol: Protocol) -> Option<u16> {
-        ports.iter().find(|port| port.name == name && port.protocol == protocol).map(|port| port.number)
+        let first = ports.get(ports.partition_point(|port| (port.name.as_str(), port.protocol) < (name, protocol)))?;
+        (first.name == name && first.protocol == protocol).then_some(first.number)
     }
 }

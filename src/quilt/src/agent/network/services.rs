@@ -1,6 +1,6 @@
 //! [`Services`]: joins Services with their EndpointSlices.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::Ipv4Addr;
 
 use quilt_api::store::cidr::{Ipv4Block, routable};
@@ -183,10 +183,9 @@ fn read_service(service: &Value) -> Service {
 /// An address of a load balancer that lists ports is only for these. It may be that of a node, where a port that was
 /// just added to the Service belongs to something else.
 fn is_granted(entry: &Value, ports: &[ServicePort]) -> bool {
-    let listed = place::items(entry, &["ports"]);
-    let is_listed = |own: &ServicePort| {
-        listed.iter().any(|it| (port(it, "port"), protocol(it)) == (Some(own.port), Some(own.protocol)))
-    };
+    let listed: HashSet<_> =
+        place::items(entry, &["ports"]).iter().map(|it| (port(it, "port"), protocol(it))).collect();
+    let is_listed = |own: &ServicePort| listed.contains(&(Some(own.port), Some(own.protocol)));
     listed.is_empty() || ports.iter().all(is_listed)
 }
 

@@ -8,9 +8,13 @@ use quilt_objects::kind::Kind;
 use quilt_objects::table::{Definitions, IncludeObject};
 use quilt_proto::{Event, Record};
 
+use super::mailbox::weigh;
 use crate::http::negotiate::Form;
 use crate::http::problem::Problem;
 use crate::kubernetes::selection::Selection;
+
+/// An encoding is shared only if it takes at most this many times the memory of its event.
+const KEPT_MULTIPLE_MAX: usize = 8;
 
 /// What a change is for one selection: an object that stops matching is deleted for its watchers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +98,10 @@ impl Delivery {
             return Ok(bytes.clone());
         }
         let bytes = encode(&self.change.event, self.event_type)?;
-        encoded.push((style.clone(), self.event_type, bytes.clone()));
+        // A watcher that stalls keeps what others have encoded, and its mailbox counts only the records.
+        if bytes.len() <= KEPT_MULTIPLE_MAX * weigh(&self.change.event) {
+            encoded.push((style.clone(), self.event_type, bytes.clone()));
+        }
         Ok(bytes)
     }
 }

@@ -101,7 +101,7 @@ fn before(revision: Revision) -> Revision {
     Revision::new(revision.get().saturating_sub(1))
 }
 
-fn weigh(event: &Event) -> usize {
+pub(super) fn weigh(event: &Event) -> usize {
     let records = event.record.iter().chain(&event.previous);
     CHANGE_OVERHEAD_BYTES + records.map(|record| record.value.len() + record.sealed.len()).sum::<usize>()
 }
