@@ -239,7 +239,7 @@ async fn bad_requests_say_what_is_wrong() {
         (json!({"at": at, "namespace": "typo"}), 404, "nothing to restore"),
         (json!({"objects": [7]}), 400, "objects[0]: expected an object"),
         (json!({"objects": {}}), 400, "expected a list as objects"),
-        (json!({"objects": [vec![0; 250_000]]}), 400, "objects[0]: the body holds more than 250000 values"),
+        (json!({"objects": [vec![[[0]]; 700_000]]}), 400, "objects[0]: the object has too many values"),
         (json!({"objects": [object("Thing")]}), 400, "needs its definition"),
         (json!({"objects": [object("Secret"), object("Secret")]}), 400, "twice"),
         (json!({"objects": [object("ConfigMap")]}), 400, "configmaps default/a"),

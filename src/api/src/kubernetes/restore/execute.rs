@@ -22,7 +22,6 @@ use crate::write::admission::reviews::Sent;
 /// More objects are staged, even if they would fit into a transaction: all other writes wait for it.
 const OBJECTS_MAX: usize = 2_000;
 const PLANS_MAX: usize = 32;
-const ERRORS_MAX: usize = 100;
 
 /// The id of a plan is `PLANNED-SOURCE-DIGEST`, with two revisions. Returns the last two parts.
 pub(super) fn parse_id(id: &str) -> Result<(u64, &str), Problem> {
@@ -131,11 +130,10 @@ async fn attempt(
     plan.report.source_revision = source;
     plan.report.id =
         shown.map_or_else(|| format!("{}-{}-{digest}", view.revision(), source.unwrap_or(0)), str::to_owned);
-    let errors = plan.refusals.iter().map(|(key, problem)| format!("{}: {problem}", rules::describe(key)));
-    plan.report.errors = errors.take(ERRORS_MAX).collect();
-    if let Some((_, first)) = plan.refusals.first().filter(|_| task.dry_run == DryRun::Off) {
+    plan.report.errors = std::mem::take(&mut plan.errors);
+    if let Some(first) = plan.refusal.as_ref().filter(|_| task.dry_run == DryRun::Off) {
         let mut status = first.status().clone();
-        let others = plan.refusals.len() - 1;
+        let others = plan.refused - 1;
         let others = if others == 0 { String::new() } else { format!(" (and {others} more, which a dry run lists)") };
         status.message = format!("nothing was restored: {}{others}", plan.report.errors[0]);
         return Err(status.into());

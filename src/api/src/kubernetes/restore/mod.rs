@@ -89,7 +89,7 @@ async fn restore(mut request: KubeRequest, body: Body, permit: &Permit) -> Resul
     let bytes = api.read_body(body, if may_send.is_ok() { BYTES_MAX } else { SMALL_BYTES_MAX }).await;
     let bytes = bytes.map_err(|error| may_send.clone().err().unwrap_or_else(|| error.into()))?;
     let slot = Slot::new(&api, &caller.cluster.tenant_id);
-    slot.cover(Size { stored: bytes.len(), parsed: 0 })?;
+    slot.cover(Size { sent: bytes.len(), ..Size::default() })?;
     let in_progress = Arc::new(InProgress { seat: permit.begin().await?.into(), ..InProgress::default() });
     request.in_progress = Arc::downgrade(&in_progress);
     let place = api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);

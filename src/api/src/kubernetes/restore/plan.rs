@@ -33,6 +33,9 @@ use crate::write::admission::reviews::review_deletion;
 use crate::write::conversion::Hook;
 use crate::write::{Attempts, ObjectWrite, Writer, create, definitions, field_changes, metadata, update, webhook};
 
+const ERRORS_MAX: usize = 100;
+const ERROR_CHARS_MAX: usize = 8_000;
+
 /// What stays the same when a restore is planned again.
 pub(super) struct Task {
     pub(super) writer: Arc<Writer>,
@@ -46,7 +49,10 @@ pub(super) struct Task {
 
 pub(super) struct Plan {
     pub(super) report: Restore,
-    pub(super) refusals: Vec<(Key, Problem)>,
+    /// The first one whole, the texts of the first few, and their number.
+    pub(super) refusal: Option<Problem>,
+    pub(super) errors: Vec<String>,
+    pub(super) refused: usize,
     pub(super) draft: Draft,
     /// The same writes, in case they are too many for one transaction.
     pub(super) steps: Vec<Step>,
@@ -70,7 +76,9 @@ pub(super) fn plan(task: &Task, view: &View, authorized: &Authorized) -> Result<
     let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &store.root_key.bytes()), b"restore plan");
     let plan = Plan {
         report: Restore { notes: selection.notes(), undo_revision: view.revision().get(), ..Restore::default() },
-        refusals: Vec::new(),
+        refusal: None,
+        errors: Vec::new(),
+        refused: 0,
         draft: Draft::new(store, view),
         steps: Vec::new(),
         grants: Compares::default(),
@@ -180,7 +188,15 @@ impl Planner<'_> {
             Err(problem) => {
                 self.reader.view.check_readable(&cluster.id)?;
                 self.refused.insert(key.clone());
-                self.plan.refusals.push((key.clone(), problem));
+                if self.plan.errors.len() < ERRORS_MAX {
+                    self.plan.errors.push(format!(
+                        "{}: {:.ERROR_CHARS_MAX$}",
+                        rules::describe(key),
+                        problem.to_string()
+                    ));
+                }
+                self.plan.refusal.get_or_insert(problem);
+                self.plan.refused += 1;
             }
         }
         Ok(())

@@ -18,11 +18,15 @@ const FREE_PARSED_BYTES: usize = 16 * FREE_BYTES;
 /// Of the objects of one restore or export, which are all in memory.
 pub(super) const BYTES_MAX: usize = 64 << 20;
 const PARSED_BYTES_MAX: usize = 512 << 20;
+/// Enough for any object that the API accepts. A selection may take that, and a multiple of its text.
+pub(super) const OBJECT_PARSED_BYTES_MAX: usize = 192 << 20;
+const EXPANSION_MAX: usize = 24;
 
-/// The bytes of objects in the state, and in memory.
+/// The bytes of objects in the state or in the request, and in memory.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Size {
     pub(super) stored: usize,
+    pub(super) sent: usize,
     pub(super) parsed: usize,
 }
 
@@ -30,12 +34,17 @@ impl Size {
     /// # Errors
     /// 413 if the sum is more than one request may hold.
     pub(super) fn add(&mut self, other: Self) -> Result<(), Problem> {
-        *self = Self { stored: self.stored + other.stored, parsed: self.parsed + other.parsed };
+        *self = Self {
+            stored: self.stored + other.stored,
+            sent: self.sent + other.sent,
+            parsed: self.parsed + other.parsed,
+        };
         if self.stored > BYTES_MAX {
             return Err(Problem::too_large("the selection (take one namespace at a time)", BYTES_MAX));
         }
-        if self.parsed > PARSED_BYTES_MAX {
-            return Err(Problem::too_large("the parsed selection (take one namespace at a time)", PARSED_BYTES_MAX));
+        let most = PARSED_BYTES_MAX.min(OBJECT_PARSED_BYTES_MAX + EXPANSION_MAX * (self.stored + self.sent));
+        if self.parsed > most {
+            return Err(Problem::too_large("the parsed selection (take one namespace or object at a time)", most));
         }
         Ok(())
     }
@@ -56,7 +65,7 @@ impl Slot {
     /// # Errors
     /// 429 if so many bytes need a slot, and none is free.
     pub(super) fn cover(&self, size: Size) -> Result<(), Problem> {
-        if size.stored <= FREE_BYTES && size.parsed <= FREE_PARSED_BYTES || self.taken.get().is_some() {
+        if size.stored + size.sent <= FREE_BYTES && size.parsed <= FREE_PARSED_BYTES || self.taken.get().is_some() {
             return Ok(());
         }
         let Some(taken) = self.all.open(&self.tenant, PER_TENANT).zip(self.all.open(&Arc::from(""), PER_REPLICA))

@@ -14,7 +14,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::rules::{self, DEFINITIONS, NAMESPACES, PODS, Resource, resource_of};
-use super::slot::Size;
+use super::slot::{OBJECT_PARSED_BYTES_MAX, Size};
 use crate::http::problem::Problem;
 use crate::store::seal::RootKey;
 use crate::store::{self, records};
@@ -207,7 +207,7 @@ impl Source {
             return Ok(None);
         };
         let (plain, sealed) = (&record.value, record.sealed.len());
-        let size = Size { stored: plain.len() + sealed, parsed: decode::parsed_bytes(plain) + sealed };
+        let size = Size { stored: plain.len() + sealed, sent: 0, parsed: decode::parsed_bytes(plain) + sealed };
         Ok(Some((parse(root, key, kind, &record)?, size)))
     }
 
@@ -231,7 +231,7 @@ impl Source {
     }
 }
 
-/// Parses the objects of a list one at a time, each within the limits of a body. `each` gets the text too.
+/// Parses the objects of a list one at a time, each within a limit. `each` gets the text too.
 fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), String>) -> Result<(), Problem> {
     struct Items<F>(F);
 
@@ -245,13 +245,15 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
         fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<(), A::Error> {
             for index in 0_usize.. {
                 let Some(text) = items.next_element::<&RawValue>()? else { break };
-                let visited = match decode::parse_long(text.get().as_bytes()) {
-                    Ok(parsed) if place::text_or_empty(&parsed.value, &["metadata", "name"]).is_empty() => {
-                        Err("expected an object with apiVersion, kind and metadata.name".to_owned())
-                    }
-                    Ok(parsed) => self.0(text, parsed.value),
-                    Err(error) => Err(error.to_string()),
+                let parsed = if decode::parsed_bytes(text.get().as_bytes()) > OBJECT_PARSED_BYTES_MAX {
+                    Err("the object has too many values".to_owned())
+                } else {
+                    serde_json::from_str(text.get()).map_err(|error| error.to_string())
                 };
+                let visited = parsed.and_then(|object| match place::text_or_empty(&object, &["metadata", "name"]) {
+                    "" => Err("expected an object with apiVersion, kind and metadata.name".to_owned()),
+                    _ => self.0(text, object),
+                });
                 visited.map_err(|why| A::Error::custom(format!("objects[{index}]: {why}")))?;
             }
             Ok(())
@@ -271,10 +273,10 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
 /// An object that [`visit_sent`] has accepted, in the namespace of its key.
 fn parse_sent(key: &Key, text: &RawValue) -> Result<(Value, Size), Problem> {
     let text = text.get().as_bytes();
-    let mut object = decode::parse_long(text).map_err(|error| error.status())?.value;
+    let mut object = serde_json::from_slice(text).map_err(|error| Problem::internal(&error.to_string()))?;
     let namespace = Some(key.parts().namespace).filter(|name| !name.is_empty());
     place::set_or_remove(&mut object, &["metadata", "namespace"], namespace.map(Value::from));
-    Ok((object, Size { stored: 0, parsed: decode::parsed_bytes(text) }))
+    Ok((object, Size { stored: 0, sent: text.len(), parsed: decode::parsed_bytes(text) }))
 }
 
 /// An object in the version in which it is stored, so that no webhook is needed.

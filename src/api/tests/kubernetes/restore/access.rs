@@ -91,17 +91,17 @@ async fn rights_do_not_reach_into_an_earlier_namespace_of_the_name() {
     for (path, status) in [
         (format!("{secrets}?resourceVersion={earlier}&resourceVersionMatch=Exact"), 410),
         (format!("{secrets}?limit=1&continue={token}"), 410),
-        (format!("{secrets}?watch=true&timeoutSeconds=1&resourceVersion={earlier}"), 410),
         (format!("/quilt/export?namespace=shop&at={earlier}"), 404),
         ("/quilt/history?namespace=shop".to_owned(), 200),
         ("/quilt/history?namespace=shop&resource=secrets".to_owned(), 200),
     ] {
         let shown = as_ann(&plane, Method::GET, &path, &Value::Null).await.expect(status).to_string();
         assert!(!shown.contains("former") && shown.contains("\"own\"") == (status == 200), "{path}: {shown}");
-        if !path.contains("watch") {
-            assert!(plane.get(&path).await.expect(200).to_string().contains("former-2"), "{path}");
-        }
+        assert!(plane.get(&path).await.expect(200).to_string().contains("former-2"), "{path}");
     }
+    let path = format!("{secrets}?watch=true&timeoutSeconds=1&resourceVersion={earlier}");
+    let event = as_ann(&plane, Method::GET, &path, &Value::Null).await.expect(200);
+    assert_eq!((&event["type"], &event["object"]["code"]), (&json!("ERROR"), &json!(410)));
     let request = json!({"at": earlier, "namespace": "shop", "prune": true});
     assert_refused(as_ann(&plane, Method::POST, RESTORE, &request).await, 404, "nothing to restore");
     let path = format!("{secrets}?resourceVersion={own}&resourceVersionMatch=Exact");
