@@ -83,6 +83,9 @@ impl State {
             "PUT" if !head.contains(&format!("content-md5: {}\r\n", STANDARD.encode(Md5::digest(&body)))) => {
                 return Some((400, "<Error><Code>InvalidRequest</Code></Error>".into()));
             }
+            "PUT" if !head.contains("SignedHeaders=content-md5;") => {
+                return Some((403, "<Error><Code>AccessDenied</Code></Error>".into()));
+            }
             "PUT" => {
                 self.objects.insert(key.to_owned(), body);
                 Vec::new()

@@ -60,7 +60,7 @@ impl Bucket {
         if let Some(token) = &keys.session_token {
             store = store.with_token(token);
         }
-        let store = store.with_http_connector(Transport::new(target)?).build()?;
+        let store = store.with_http_connector(Transport::new(target, keys, region)?).build()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(Self { url: target.url.trim_end_matches('/').to_owned(), store, runtime, cancelled })
     }
