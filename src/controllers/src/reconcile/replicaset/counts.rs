@@ -92,6 +92,10 @@ impl Counts {
     /// When the `missing` Pods may be created, if that is after `now`. Nodes may reject each Pod at once.
     pub(super) fn find_end_of_backoff(&self, missing: usize, now: Timestamp) -> Option<Timestamp> {
         let (newest, _) = self.failed.last_key_value().filter(|_| missing > 0)?;
+        // A Pod that has become ready since shows that new ones can run.
+        if self.ready_since.last_key_value().is_some_and(|(ready, _)| ready > newest) {
+            return None;
+        }
         let recent = self.failed.iter().rev().take_while(|(created, _)| created.plus_secs(FAILURE_WINDOW_SECS) > now);
         let rounds = recent.map(|(_, count)| count).sum::<usize>() / missing;
         let doublings = rounds.checked_sub(FREE_FAILURES + 1)?.min(DOUBLINGS_MAX);
