@@ -201,7 +201,7 @@ impl Resolver<'_> {
         let mut set = |resolver: &mut Self, name: String, value: &Bytes| match std::str::from_utf8(value) {
             Ok(_) => resolver.put(&mut variables, name, value),
             // A large value takes as long to skip as to take.
-            Err(error) => resolver.count(error.valid_up_to()),
+            Err(error) => resolver.count(name.len() + error.valid_up_to()),
         };
         for source in items(container, &["envFrom"]) {
             let Some((_, contents)) = self.follow(source, ["configMapRef", "secretRef"]) else { continue };

@@ -258,8 +258,8 @@ pub(super) fn read_fingerprint(view: &View, key: &Key) -> Result<Option<u64>, Re
 struct Workloads<'a> {
     view: &'a View,
     cluster: &'a str,
-    /// By uid of the owner in the Pod.
-    known: BTreeMap<String, RenderedWorkload>,
+    /// By the namespace of the Pod and the uid of its owner. A Pod can name any uid.
+    known: BTreeMap<(String, String), RenderedWorkload>,
     /// All objects that were read, with their fingerprint.
     read: BTreeMap<Key, u64>,
 }
@@ -272,7 +272,8 @@ impl Workloads<'_> {
                 Source::Projected { api_version: PODS.api_version.into(), kind: PODS.kind.into(), object: pod.clone() };
             return Ok(RenderedWorkload::of(&bare, self.cluster));
         };
-        if let Some(known) = self.known.get(owner.uid) {
+        let id = (pod.namespace().to_owned(), owner.uid.to_owned());
+        if let Some(known) = self.known.get(&id) {
             return Ok(known.clone());
         }
         let shown = match OWNERS.into_iter().find(|resource| is_of(owner, *resource)) {
@@ -285,7 +286,7 @@ impl Workloads<'_> {
             document: Bytes::from_static(b"null"),
             relevant: Arc::default(),
         });
-        self.known.insert(owner.uid.to_owned(), shown.clone());
+        self.known.insert(id, shown.clone());
         Ok(shown)
     }
 

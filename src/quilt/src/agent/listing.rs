@@ -41,7 +41,9 @@ struct Parsed {
 impl Parsed {
     fn of(object: &StoredObject) -> Self {
         let named = if object.key.parts().resource == Referred::Claim.resource() {
-            BTreeSet::from([(Referred::Volume, object.text(&["spec", "volumeName"]).to_owned())])
+            // A claim can name any volume.
+            let is_bound = object.text(&["status", "phase"]) == "Bound";
+            BTreeSet::from_iter(is_bound.then(|| (Referred::Volume, object.text(&["spec", "volumeName"]).to_owned())))
         } else {
             references(&object.value)
         };

@@ -25,8 +25,10 @@ use super::tokens::needs_tokens;
 use crate::refuse;
 use crate::reply::Document;
 
-/// For all Pods of a list. In base64 that stays below the 64 MiB that an agent of 0.3.0 reads.
+/// Of the text for all Pods of a list, except the small ones. An agent of 0.3.0 reads 64 MiB.
 const LIST_BYTES_MAX: usize = 44 << 20;
+/// A Pod gets this much, whatever the others take.
+const SMALL_BYTES_MAX: usize = 128 << 10;
 
 /// The key of an object that a Pod in `namespace` refers to.
 pub(super) fn key_of(cluster: &str, kind: Referred, namespace: &str, name: &str) -> Option<Key> {
@@ -70,7 +72,36 @@ impl<'a> Materials<'a> {
 
     /// The parts of the text of [`Sent`], with sorted fields.
     pub(super) fn of(&mut self, pod: &StoredObject) -> Result<Vec<Bytes>, Problem> {
-        let (resolved, error) = self.resolve(pod)?;
+        let limit = self.bytes_left.clamp(SMALL_BYTES_MAX, BYTES_MAX);
+        let error = match self.resolve(pod, limit)? {
+            Ok(resolved) => {
+                let counted = resolved.bytes;
+                let parts = self.render(pod, resolved, None)?;
+                // Escapes make a text up to six times as long.
+                let bytes = counted.max(parts.iter().map(Bytes::len).sum());
+                if let Some(left) = self.bytes_left.checked_sub(if bytes > SMALL_BYTES_MAX { bytes } else { 0 }) {
+                    self.bytes_left = left;
+                    return Ok(parts);
+                }
+                None
+            }
+            Err(too_large) => (limit == BYTES_MAX).then(|| too_large.to_string()),
+        };
+        let error = error.unwrap_or_else(|| {
+            let mib = LIST_BYTES_MAX >> 20;
+            format!("the variables and files of this node's Pods exceed {mib} MiB in one list; upgrade its agent")
+        });
+        tracing::warn!(
+            cluster = self.cluster,
+            namespace = pod.namespace(),
+            pod = pod.name(),
+            "a Pod cannot start: {error}"
+        );
+        // It is as if no object existed.
+        self.render(pod, materials::resolve(&pod.value, usize::MAX, |_, _| None).unwrap_or_default(), Some(error))
+    }
+
+    fn render(&mut self, pod: &StoredObject, resolved: Resolved, error: Option<String>) -> Result<Vec<Bytes>, Problem> {
         let mut token_key = None;
         if needs_tokens(&pod.value)
             && let Some((key, id)) = Issuer::service_accounts(self.cluster).key_in_use(self.view)?
@@ -107,30 +138,12 @@ impl<'a> Materials<'a> {
         self.read.into_keys()
     }
 
-    /// For a Pod that is too large, it is as if no object existed, and the second value says why.
-    fn resolve(&mut self, pod: &StoredObject) -> Result<(Resolved, Option<String>), Problem> {
-        let (limit, mut failure) = (self.bytes_left.min(BYTES_MAX), None);
+    fn resolve(&mut self, pod: &StoredObject, limit: usize) -> Result<Result<Resolved, TooLarge>, Problem> {
+        let mut failure = None;
         let find =
             |kind, name: &str| self.find(kind, pod.namespace(), name).map_err(|error| failure = Some(error)).ok()?;
         let resolved = materials::resolve(&pod.value, limit, find);
-        failure.map_or(Ok(()), Err)?;
-        if let Ok(resolved) = resolved {
-            self.bytes_left -= resolved.bytes;
-            return Ok((resolved, None));
-        }
-        let error = if limit < BYTES_MAX {
-            let mib = LIST_BYTES_MAX >> 20;
-            format!("the variables and files of this node's Pods exceed {mib} MiB in one list; upgrade its agent")
-        } else {
-            TooLarge.to_string()
-        };
-        tracing::warn!(
-            cluster = self.cluster,
-            namespace = pod.namespace(),
-            pod = pod.name(),
-            "a Pod cannot start: {error}"
-        );
-        Ok((materials::resolve(&pod.value, usize::MAX, |_, _| None).unwrap_or_default(), Some(error)))
+        failure.map_or(Ok(resolved), Err)
     }
 
     fn find(&mut self, kind: Referred, namespace: &str, name: &str) -> Result<Option<Source>, Problem> {

@@ -18,6 +18,7 @@ mod moves;
 mod mutants;
 mod network;
 mod nodes;
+mod objects;
 mod pod_tokens;
 mod races;
 mod refusals;
