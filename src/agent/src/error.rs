@@ -25,6 +25,8 @@ pub enum AgentError {
     DirectoryInUse { path: PathBuf },
     #[error("data directory {} belongs to node \"{name}\" of cluster \"{cluster}\"", path.display())]
     OtherCluster { path: PathBuf, cluster: String, name: String },
+    #[error("--name is \"{given}\", but this host has joined as node \"{name}\", and a node cannot be renamed")]
+    OtherName { given: String, name: String },
     #[error("data directory {} belongs to an agent with {flags}, whose containers may still run", path.display())]
     OtherRuntime { path: PathBuf, flags: String },
     #[error("{} is not the data directory of an agent", path.display())]
@@ -72,6 +74,7 @@ impl AgentError {
                 "create a new one with quiltd cluster join-token: this one is unknown, expired, used up or for another cluster",
             ),
             Self::NameTaken { .. } => Some("remove the old node with kubectl delete node, or choose another --name"),
+            Self::OtherName { .. } => Some("leave out --name; or, to join as a new node, first run quiltd agent reset"),
             Self::OtherCluster { .. } => Some("use another --data-dir for another cluster"),
             Self::NodeRemoved { .. } => Some("to join as a new node, start the agent with a new --join-token-file"),
             Self::DirectoryInUse { .. } => Some("stop the other agent, or use another --data-dir"),

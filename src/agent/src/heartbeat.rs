@@ -4,6 +4,7 @@
 //! an interruption, since a backup may have an older description. Others have only the state, the pressure, and what
 //! was measured. A change of the first two is sent at once.
 
+pub(crate) mod host;
 mod restart;
 
 use std::time::Duration;
@@ -11,9 +12,10 @@ use std::time::Duration;
 use quilt_types::agents::{Heartbeat, NodeReport};
 use quilt_types::nodes::NodeState;
 use tokio::sync::watch;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
-use crate::client::RetryBackoff;
+use self::host::Host;
+use crate::client::{RetryBackoff, parse_server};
 use crate::eviction::Health;
 use crate::join::NodeInfo;
 use crate::options::AgentOptions;
@@ -26,11 +28,12 @@ use crate::usage::UsageMeter;
 const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limits how much a runtime that hangs delays a heartbeat.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBLEM_CHARACTERS_MAX: usize = 1_024;
 
-/// Runs until the node is removed, or the agent has to restart.
+/// Runs until the node is removed, the host is refused, or the agent has to restart.
 pub(crate) async fn run(
     session: Session,
-    node: &NodeInfo,
+    (node, host): (&NodeInfo, &Host),
     pods: &Pods,
     mut health: watch::Receiver<Health>,
     trust: &mut Trust,
@@ -41,7 +44,25 @@ pub(crate) async fn run(
     let mut meter = UsageMeter::default();
     let mut described_at = None;
     let mut backoff = RetryBackoff::default();
+    let (mut is_replaced, mut last_problem) = (false, None);
     loop {
+        let lost = (!crate::host::has_address(node.address)).then(|| {
+            let cure =
+                if options.address.is_some() { "change --address, and restart the agent" } else { "restart the agent" };
+            format!("this host no longer has the address {}: give it back, or {cure}", node.address)
+        });
+        if let Some(problem) = &lost {
+            if last_problem != lost {
+                warn!("{problem}");
+            }
+            if prepare_for_new_address(node, options).await {
+                return;
+            }
+        }
+        last_problem = lost.or_else(|| pods.runtime.network_problem());
+        let network_problem = last_problem
+            .as_ref()
+            .map(|text| text.replace(char::is_control, " ").chars().take(PROBLEM_CHARACTERS_MAX).collect());
         let now = (session.interruptions(), pods.runtime.version());
         let mut report =
             if described_at.as_ref() == Some(&now) { NodeReport::default() } else { node.report(now.1.clone()) };
@@ -50,8 +71,18 @@ pub(crate) async fn run(
         report.pressure = pressure;
         let state = if is_runtime_down { NodeState::NotReady } else { NodeState::Ready };
         let reported = restart.as_ref().map(|restart| restart.header.clone());
-        let heartbeat = Heartbeat { state: state.to_string(), report };
-        match session.heartbeat(&heartbeat, trust.sha256(), reported.as_deref()).await {
+        let heartbeat =
+            Heartbeat { state: state.to_string(), host: Some(host.claim(is_replaced)), network_problem, report };
+        let answer = session.heartbeat(&heartbeat, trust.sha256(), reported.as_deref()).await;
+        let was_replaced =
+            std::mem::replace(&mut is_replaced, matches!(answer, Err(SessionError::Refused { status: 409, .. })));
+        match answer {
+            Err(_) if session.is_copy() => return,
+            Err(_) if is_replaced && !was_replaced => {
+                warn!("another host has sent a heartbeat for this node, perhaps a copy of this one: keeping the node");
+                // The Node may describe that host by now.
+                described_at = None;
+            }
             Ok(answer) => {
                 described_at = Some(now);
                 meter.sent();
@@ -82,10 +113,21 @@ pub(crate) async fn run(
     }
 }
 
+/// Whether the agent restarts, because the host reaches the control plane from another address now.
+async fn prepare_for_new_address(node: &NodeInfo, options: &AgentOptions) -> bool {
+    let Some(prepare) = options.prepare_restart.filter(|_| options.address.is_none()) else { return false };
+    let servers: Vec<_> = options.servers.iter().filter_map(|server| parse_server(server).ok()).collect();
+    let detected = tokio::time::timeout(MEASURE_TIMEOUT, crate::host::detect_address(&servers)).await;
+    let Some(address) = detected.ok().filter(|new| *new != node.address && !new.is_loopback()) else { return false };
+    info!(%address, "the host has another address: restarting with it");
+    prepare().await.inspect_err(|reason| warn!(%reason, "cannot restart")).is_ok()
+}
+
 /// Reports the node as not ready at shutdown, so that the control plane need not wait for missing heartbeats. Best
 /// effort.
-pub(crate) async fn report_not_ready(session: &Session, trust: &Trust) {
-    let body = Heartbeat { state: NodeState::NotReady.to_string(), ..Heartbeat::default() };
+pub(crate) async fn report_not_ready(session: &Session, host: &Host, trust: &Trust) {
+    let body =
+        Heartbeat { state: NodeState::NotReady.to_string(), host: Some(host.claim(false)), ..Heartbeat::default() };
     let heartbeat = session.heartbeat(&body, trust.sha256(), None);
     match tokio::time::timeout(LAST_HEARTBEAT_TIMEOUT, heartbeat).await {
         Ok(Ok(_)) => {}

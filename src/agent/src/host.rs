@@ -55,6 +55,13 @@ pub(crate) async fn detect_address(servers: &[Url]) -> IpAddr {
     Ipv4Addr::LOCALHOST.into()
 }
 
+/// Whether the host has this address. Nothing is sent. With `ip_nonlocal_bind`, only connecting fails.
+pub(crate) fn has_address(address: IpAddr) -> bool {
+    use std::io::ErrorKind::{AddrNotAvailable, InvalidInput, NetworkUnreachable};
+    let connected = std::net::UdpSocket::bind((address, 0)).and_then(|socket| socket.connect(socket.local_addr()?));
+    !connected.is_err_and(|error| matches!(error.kind(), AddrNotAvailable | InvalidInput | NetworkUnreachable))
+}
+
 /// The capacity of the node, as Kubernetes quantities.
 pub(crate) fn capacity(data_dir: &Path) -> Strings {
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);

@@ -5,6 +5,8 @@
 //! ca.json            the CAs that have replaced those in the options
 //! registration.json  a registration without a response yet
 //! identity.json      ID, name and token of the node
+//! host.json          what tells this host from a copy of it
+//! refused            exists if another host runs this node
 //! kubelet.{crt,key}  the certificate of the kubelet endpoint
 //! gateway.port       the port at which containers reach the API
 //! replicas.json      the replicas that the agent has learned
@@ -36,6 +38,15 @@ pub(crate) struct Identity {
     pub(crate) token: String,
     /// The pod network of the node as the control plane has allocated it, for tools that set up networking.
     pub(crate) allocation: Value,
+}
+
+impl Identity {
+    /// # Errors
+    /// The node has another name than the one in the options.
+    pub(crate) fn check_name(&self, given: Option<&str>) -> Result<(), AgentError> {
+        let Some(given) = given.filter(|given| given.to_lowercase() != self.name.to_lowercase()) else { return Ok(()) };
+        Err(AgentError::OtherName { given: given.to_owned(), name: self.name.clone() })
+    }
 }
 
 /// A registration in progress. Sending it again with the same key and body returns the first response, with the token.
@@ -135,7 +146,7 @@ impl DataDirectory {
         durable::remove_optional(&path).map_err(AgentError::file(path))
     }
 
-    fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, AgentError> {
+    pub(crate) fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, AgentError> {
         let path = self.join(name);
         let Some(bytes) = durable::read_optional(&path).map_err(AgentError::file(&path))? else {
             return Ok(None);
@@ -145,7 +156,7 @@ impl DataDirectory {
             .map_err(|error| AgentError::Content { path, reason: error.to_string() })
     }
 
-    fn write<T: Serialize>(&self, name: &str, value: &T) -> Result<(), AgentError> {
+    pub(crate) fn write<T: Serialize>(&self, name: &str, value: &T) -> Result<(), AgentError> {
         let path = self.join(name);
         let bytes = serde_json::to_vec_pretty(value)
             .map_err(|error| AgentError::Content { path: path.clone(), reason: error.to_string() })?;

@@ -102,6 +102,7 @@ pub(crate) async fn join(
         let name = identity.name.clone();
         let session = Session::new(control.clone(), &identity);
         if is_registered(&session).await? {
+            identity.check_name(options.name.as_deref())?;
             return Ok(session);
         }
         if options.join_token_file.is_none() {

@@ -1,8 +1,10 @@
 //! [`KubeletServer`]: the endpoint of the node, with paths of a kubelet: `/containerLogs/…`, `/healthz`, those of
 //! [`crate::metrics`], and the connections to containers of [`crate::streaming`].
 //!
-//! Logs and connections are only for the control plane: the client needs a certificate signed by the CA that the agent trusts.
+//! Logs and connections are only for the control plane: [`clients`] knows it by its certificate.
 //! The control plane in turn pins the certificate of this endpoint, which it got at registration.
+
+mod clients;
 
 use std::convert::Infallible;
 use std::io;
@@ -23,11 +25,12 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::CertificateDer;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
+use self::clients::AnonymousConnections;
 use crate::certificate::KubeletCertificate;
 use crate::clock;
 use crate::error::AgentError;
@@ -36,17 +39,19 @@ use crate::logs::stream::send;
 use crate::metrics::NodeMetrics;
 use crate::pods::Pods;
 use crate::pods::status::ContainerState;
+use crate::replicas::Replicas;
 use crate::streaming::Streaming;
 
-/// Further connections wait. The control plane needs only a few.
-const CONNECTIONS_MAX: usize = 256;
 /// Chunks of a log buffered for a slow client.
 const CHUNKS_BUFFERED: usize = 4;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an anonymous client may take for its first request, and for each further one, as with a kubelet.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 type Body = BoxBody<Bytes, io::Error>;
 
-/// Whether a client has a certificate. The TLS handshake has refused invalid ones already.
+/// Whether a client has a certificate of the control plane. The TLS handshake has refused invalid ones already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Client {
     Authenticated,
@@ -60,6 +65,9 @@ pub(crate) struct KubeletServer {
     streaming: Streaming,
     metrics: Arc<NodeMetrics>,
     pods: Arc<Pods>,
+    /// By these it knows its control plane.
+    cluster: Arc<str>,
+    replicas: Replicas,
 }
 
 impl KubeletServer {
@@ -68,9 +76,10 @@ impl KubeletServer {
         authority: &[CertificateDer<'static>],
         pods: Arc<Pods>,
         metrics: Arc<NodeMetrics>,
+        (cluster, replicas): (&str, Replicas),
     ) -> Result<Self, AgentError> {
         let tls = Arc::new(Mutex::new(acceptor(certificate, authority)?));
-        Ok(Self { tls, streaming: Streaming::new(pods.clone()), metrics, pods })
+        Ok(Self { tls, streaming: Streaming::new(pods.clone()), metrics, pods, cluster: cluster.into(), replicas })
     }
 
     /// Accepts clients with certificates of these CAs only, from the next connection on.
@@ -84,13 +93,10 @@ impl KubeletServer {
     }
 
     pub(crate) async fn serve(self, listener: TcpListener) {
-        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let mut anonymous = AnonymousConnections::default();
         loop {
-            let Ok(permit) = permits.clone().acquire_owned().await else {
-                return;
-            };
-            let stream = match listener.accept().await {
-                Ok((stream, _from)) => stream,
+            let (stream, from) = match listener.accept().await {
+                Ok(accepted) => accepted,
                 Err(error) => {
                     // Usually there are no free file descriptors: wait until some are closed.
                     debug!(%error, "cannot accept a connection");
@@ -98,19 +104,20 @@ impl KubeletServer {
                     continue;
                 }
             };
-            let server = self.clone();
-            tokio::spawn(async move {
-                server.connection(stream).await;
-                drop(permit);
-            });
+            tokio::spawn(self.clone().connection(stream, anonymous.admit(from.ip())));
         }
     }
 
-    async fn connection(self, stream: TcpStream) {
+    /// Ends when it is `displaced`, unless it is the control plane's.
+    async fn connection(self, stream: TcpStream, mut displaced: oneshot::Receiver<()>) {
         // A call of a webhook consists of small messages, each of which waits for the one before.
         let _only_slower = stream.set_nodelay(true);
         let tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let stream = match timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
+        let handshake = tokio::select! {
+            handshake = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => handshake,
+            _ = &mut displaced => return,
+        };
+        let stream = match handshake {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
                 debug!(%error, "TLS handshake failed");
@@ -119,11 +126,16 @@ impl KubeletServer {
             Err(_elapsed) => return,
         };
         let client = match stream.get_ref().1.peer_certificates() {
-            Some([_, ..]) => Client::Authenticated,
+            Some([own, ..]) if clients::is_control_plane(own, &self.cluster, &self.replicas.urls()) => {
+                Client::Authenticated
+            }
             _ => Client::Anonymous,
         };
         let Self { pods, streaming, metrics, .. } = self;
+        let requested = Arc::new(Notify::new());
+        let (displaced, requests) = ((client == Client::Anonymous).then_some(displaced), Arc::clone(&requested));
         let service = service_fn(move |request: Request<Incoming>| {
+            requested.notify_one();
             let (pods, streaming, metrics) = (pods.clone(), streaming.clone(), metrics.clone());
             async move {
                 let is_upgrade = request.headers().contains_key(header::UPGRADE);
@@ -137,9 +149,25 @@ impl KubeletServer {
             }
         });
         let server = auto::Builder::new(TokioExecutor::new());
-        if let Err(error) = server.serve_connection_with_upgrades(TokioIo::new(stream), service).await {
+        let served = server.serve_connection_with_upgrades(TokioIo::new(stream), service);
+        let result = match displaced {
+            None => served.await,
+            Some(displaced) => tokio::select! {
+                result = served => result,
+                _ = displaced => Err("others need its place".into()),
+                () = wait_until_idle(&requests) => Err("it is idle".into()),
+            },
+        };
+        if let Err(error) = result {
             debug!(%error, "connection ended");
         }
+    }
+}
+
+async fn wait_until_idle(requests: &Notify) {
+    let mut limit = FIRST_REQUEST_TIMEOUT;
+    while timeout(limit, requests.notified()).await.is_ok() {
+        limit = IDLE_TIMEOUT;
     }
 }
 

@@ -21,6 +21,7 @@
 //!   the control plane is down. The exit codes of processes that have exited since are in files of their [`keeper`].
 //! - *The node is removed*, and its token refused: the agent removes its pods and their network, and exits with
 //!   [`AgentError::NodeRemoved`]. If it is started again with a valid join token, it joins as a new node.
+//! - *The host is a copy of another*: the agent is refused, stops its pods, and does not start again until it is reset.
 //! - *The control plane is unavailable*: pods keep running, and reports are sent later.
 //! - *It is restored from a backup*: the agent reports again what it has forgotten, and starts no pod that has finished.
 //!
@@ -89,6 +90,7 @@ use crate::client::{ControlPlane, parse_server};
 use crate::events::EventReporter;
 use crate::finished::Finished;
 use crate::gateway::Gateway;
+use crate::heartbeat::host::Host;
 use crate::identity::DataDirectory;
 use crate::join::NodeInfo;
 use crate::kubelet::KubeletServer;
@@ -199,6 +201,12 @@ async fn serve(
         // The new node has another subnet.
         remove_former_node(options, data).await?;
     }
+    let mut host = Host::identify(data, &session, address)?;
+    let ca_sha256 = authority.sha256();
+    tokio::select! {
+        waited = host.wait_for_original(data, &session, (options.heartbeat, &ca_sha256)) => waited?,
+        () = &mut shutdown => return Ok(()),
+    }
 
     let (events, queued_events) = EventReporter::new();
     tasks.spawn(events::run(session.clone(), queued_events));
@@ -222,7 +230,13 @@ async fn serve(
         cleaning: RwLock::new(()),
     });
     let metrics = NodeMetrics::new(options, session.clone(), pods.clone());
-    let server = KubeletServer::new(&certificate, &authority.certificates, pods.clone(), metrics.clone())?;
+    let server = KubeletServer::new(
+        &certificate,
+        &authority.certificates,
+        pods.clone(),
+        metrics.clone(),
+        (&options.cluster, control.replicas.clone()),
+    )?;
     if let Some(listener) = metrics_listener {
         tasks.spawn(metrics::serve_plain(listener, move || metrics.collect()));
     }
@@ -231,13 +245,13 @@ async fn serve(
     let mut sync = Sync::new(session.clone(), pods.clone(), Finished(data.join("finished")));
     sync.restore();
     tasks.spawn(pods.clone().clean_up());
-    tasks.spawn(pods.volumes.clone().finish_deletions());
+    tasks.spawn(pods.volumes.clone().catch_up_directories());
     let health = monitor.start(pods.clone());
 
     let mut on_shutdown = options.on_shutdown;
     let result = tokio::select! {
-        () = heartbeat::run(session.clone(), &node, &pods, health, &mut trust, options) => {
-            // The agent restarts, unless its node was removed.
+        () = heartbeat::run(session.clone(), (&node, &host), &pods, health, &mut trust, options) => {
+            // The agent restarts, unless its node was removed or another host has it.
             on_shutdown = OnShutdown::LeavePods;
             Ok(())
         }
@@ -247,6 +261,7 @@ async fn serve(
     let result = match result {
         // The removal of the node ends the heartbeats as well, maybe first.
         Ok(()) if session.is_removed() => Err(AgentError::NodeRemoved { name: session.node_name().to_owned() }),
+        Ok(()) if session.is_copy() => Err(heartbeat::host::record_refusal(data, &session)),
         other => other,
     };
     match (&result, on_shutdown) {
@@ -255,8 +270,12 @@ async fn serve(
             sync.stop_all().await;
             data.retire_identity()?;
         }
+        _ if session.is_copy() => {
+            warn!(node = %session.node_name(), "another host runs this node: stopping the pods here");
+            sync.stop_all().await;
+        }
         (_, OnShutdown::StopPods) => {
-            heartbeat::report_not_ready(&session, &trust).await;
+            heartbeat::report_not_ready(&session, &host, &trust).await;
             sync.stop_all().await;
         }
         (_, OnShutdown::LeavePods) => sync.leave_all(),

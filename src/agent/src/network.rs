@@ -106,6 +106,11 @@ impl Network {
         self.node.cluster.clone()
     }
 
+    /// Why pods cannot be reached, with the cure.
+    pub(crate) fn problem(&self) -> Option<String> {
+        self.node.problem.borrow().clone()
+    }
+
     /// Returns once the policy and the host ports of a pod are in force. After an error, none of its containers may start.
     pub(crate) async fn add_pod(&self, uid: &str, address: Ipv4Addr, host_ports: &[HostPort]) -> Result<(), String> {
         self.node.add_pod(uid, address, host_ports).await

@@ -16,8 +16,8 @@ use crate::runtime::cri::{self, containerd};
 const LOCK: &str = "agent.lock";
 
 /// The other names in a data directory. What is not here is not deleted: the directory may be a user's home.
-const OWN_NAMES: &str = "ca.json cni containerd finished gateway.port identity.json identity.removed.json kubelet.crt \
-    kubelet.key network pods registration.json registries replicas.json restart volumes";
+const OWN_NAMES: &str = "ca.json cni containerd finished gateway.port host.json identity.json identity.removed.json \
+    kubelet.crt kubelet.key network pods refused registration.json registries replicas.json restart volumes";
 
 /// The data directory of an agent that does not run, and cannot start until this is dropped.
 #[derive(Debug)]

@@ -43,6 +43,7 @@ struct Inner {
     node_id: String,
     node_name: String,
     removed: AtomicBool,
+    is_copy: AtomicBool,
 }
 
 impl Session {
@@ -55,6 +56,7 @@ impl Session {
                 node_id: identity.node_id.clone(),
                 node_name: identity.name.clone(),
                 removed: AtomicBool::new(false),
+                is_copy: AtomicBool::new(false),
             }),
         }
     }
@@ -69,6 +71,11 @@ impl Session {
 
     pub(crate) fn is_removed(&self) -> bool {
         self.inner.removed.load(Ordering::Acquire)
+    }
+
+    /// Whether a heartbeat was refused because another host runs the node.
+    pub(crate) fn is_copy(&self) -> bool {
+        self.inner.is_copy.load(Ordering::Acquire)
     }
 
     /// See [`ControlPlane::interruptions`].
@@ -166,6 +173,10 @@ impl Session {
         match response.status {
             200..300 | 304 => Ok(response),
             401 => Err(self.confirm_removal().await),
+            409 if response.refusal.error_code == "NAME_TAKEN" => {
+                self.inner.is_copy.store(true, Ordering::Release);
+                Err(SessionError::Refused { status: 409, message: response.error() })
+            }
             status => Err(SessionError::Refused { status, message: response.error() }),
         }
     }

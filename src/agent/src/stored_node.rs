@@ -29,6 +29,13 @@ impl StoredNode {
         Ok(identity.map(|identity| Self { name: identity.name, cluster: identity.cluster, has_containers }))
     }
 
+    /// # Errors
+    /// The options have another name than the node in their data directory.
+    pub fn check_name(options: &AgentOptions) -> Result<(), AgentError> {
+        let identity = DataDirectory::without_lock(&options.data_dir).identity()?;
+        identity.map_or(Ok(()), |identity| identity.check_name(options.name.as_deref()))
+    }
+
     /// Asks the control plane whether it knows the node of the agent with these options, and returns its name.
     ///
     /// # Errors

@@ -49,6 +49,10 @@ fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
 }
 
 impl Authority {
+    pub(crate) fn sha256(&self) -> String {
+        sha256(self.pem.as_bytes())
+    }
+
     /// Reads the given file, or what has replaced it.
     pub(crate) fn read(file: &Path, data: &DataDirectory) -> Result<Self, AgentError> {
         let bytes = std::fs::read(file).map_err(AgentError::file(file))?;

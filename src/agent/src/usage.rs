@@ -52,7 +52,7 @@ impl UsageMeter {
             return self.unsent.clone();
         }
         let runs = running.iter().map(|container| container.run.clone()).collect();
-        let reading = Reading::take(pods.runtime.usage(runs).await)?;
+        let reading = Reading::take(pods.runtime.usage(runs).await?)?;
         if let Some(last) = &self.last {
             self.has_measured = true;
             self.unsent = Some(reading.since(last, &running));

@@ -28,6 +28,8 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 const SEARCH_AGAIN_INTERVAL: Duration = Duration::from_secs(10);
 /// For how long a new Pod waits for its policy.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Has those of other nodes that stand in for this one.
+const NAME_SERVERS_FILE: &str = "name-servers";
 /// The steps without which no Pod of the node can be reached. A route may fail because of another node.
 const CONNECT: &str = "connect pods";
 const WRITE_RULES: &str = "write the rules of the node";
@@ -98,6 +100,10 @@ impl Node {
         let mut task = Task::new(Arc::clone(&layout), stored);
         (task.replicas, task.has_overlap) = (replicas.to_vec(), overlap.is_err());
         task.log(CONNECT, &connected);
+        // An agent that ends at each start has no time to find them again.
+        let last = std::fs::read_to_string(task.stored.directory.join(NAME_SERVERS_FILE)).unwrap_or_default();
+        let last: Vec<SocketAddrV4> = last.lines().filter_map(|line| line.parse().ok()).collect();
+        task.rules.set_name_servers(last.clone(), &cluster.borrow());
         task.find_local_replica().await;
         task.apply_table().await.map_err(|error| {
             let cure = "run the agent as root, with nft 1.0.2 and Linux 5.13 or later and the modules nft_nat, nft_masq, \
@@ -107,7 +113,7 @@ impl Node {
         let (mut servers, problem) = (JoinSet::new(), task.problem.subscribe());
         servers.spawn(dns.serve(cluster.clone()));
         task.apply().await;
-        let (found, name_servers) = watch::channel(Vec::new());
+        let (found, name_servers) = watch::channel(last);
         servers.spawn(dns::neighbours::follow(Arc::clone(&layout), cluster.clone(), found));
         tokio::spawn(async move {
             task.run(requests, name_servers).await;
@@ -220,9 +226,7 @@ impl Task {
                     Some(request) => self.handle(request),
                     None => return,
                 },
-                Ok(()) = name_servers.changed() => {
-                    self.rules.set_name_servers(name_servers.borrow().clone(), &self.stored.cluster.borrow());
-                }
+                Ok(()) = name_servers.changed() => self.set_name_servers(name_servers.borrow().clone()),
                 _ = checks.tick() => self.find_losses(),
             }
             while let Ok(request) = requests.try_recv() {
@@ -239,6 +243,12 @@ impl Task {
                 searched = Instant::now();
             }
         }
+    }
+
+    fn set_name_servers(&mut self, servers: Vec<SocketAddrV4>) {
+        let text = servers.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n");
+        let _found_again = std::fs::write(self.stored.directory.join(NAME_SERVERS_FILE), text);
+        self.rules.set_name_servers(servers, &self.stored.cluster.borrow());
     }
 
     async fn find_obstacle(&mut self) -> Result<(), Missing> {

@@ -26,6 +26,9 @@ pub const GPU_INVENTORY: &str = "quilt.sh/gpu-inventory";
 pub const GPU_RUNTIME: &str = "quilt.sh/gpu-runtime";
 /// Node: facts about its VM runtime, as JSON.
 pub const VMM_RUNTIME: &str = "quilt.sh/vmm-runtime";
+/// Node: the IDs of the hosts that have sent its heartbeats, the current one last, and of those that are refused.
+pub const HOSTS: &str = "quilt.sh/hosts";
+pub const REFUSED_HOSTS: &str = "quilt.sh/refused-hosts";
 /// Node: SHA-256 of the `ca.crt` that its agent has, in hex.
 pub const CA_SHA256: &str = "quilt.sh/ca-sha256";
 /// Node: SHA-256 of the certificate of its agent's kubelet-compatible endpoint, in hex.

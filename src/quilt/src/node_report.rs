@@ -1,12 +1,14 @@
 //! [`NodeReport`]: what an agent reports about its node, at registration and in heartbeats, and how it changes the Node
 //! object.
 
+pub(crate) mod hosts;
 pub(crate) mod labels;
 mod system;
 
 use std::net::IpAddr;
 
 use quilt_api::http::problem::Problem;
+use quilt_objects::event::NETWORK_UNAVAILABLE;
 use quilt_objects::{condition, names, place, quantity, well_known};
 use quilt_proto::usage::NodeUsage;
 use quilt_types::agents::{self, GpuReport};
@@ -304,6 +306,20 @@ pub(crate) fn apply_state(state: NodeState, node: &mut Value, now: &str) {
             set_ready(node, "False", "AgentNotReady", "the agent reports not_ready", now);
         }
     }
+}
+
+/// Sets the condition `NetworkUnavailable`. A Node has it only once there was a problem.
+pub(crate) fn apply_network_problem(problem: Option<&str>, node: &mut Value, now: &str) {
+    const BROKEN: &str = "PodNetworkBroken";
+    let known = condition::get(node, NETWORK_UNAVAILABLE).filter(|known| known["reason"] == BROKEN);
+    if known.and_then(|known| known["message"].as_str()) == problem {
+        return;
+    }
+    let (status, reason, message) =
+        problem.map_or(("False", "PodNetworkReady", "the network of pods works"), |problem| ("True", BROKEN, problem));
+    let new = json!({"type": NETWORK_UNAVAILABLE, "status": status, "reason": reason, "message": message,
+        "lastHeartbeatTime": now, "lastTransitionTime": now});
+    condition::set(node, new);
 }
 
 /// Cordons the Node and taints it as draining.

@@ -170,8 +170,27 @@ pub struct Heartbeat {
     /// `draining` lasts until the node is uncordoned.
     #[schemars(with = "NodeState")]
     pub state: String,
+    /// Lets the control plane refuse a second host that has a copy of the node's token.
+    pub host: Option<HostClaim>,
+    /// Why the Pods of the node cannot be reached, with the cure. The Node has the condition `NetworkUnavailable` for as
+    /// long as its heartbeats have this field.
+    #[schemars(length(min = 1, max = 1_024))]
+    pub network_problem: Option<String>,
     #[serde(flatten)]
     pub report: NodeReport,
+}
+
+/// Which host sends a heartbeat. A new `id` replaces the last one. A replaced host gets 409 `CONFLICT`; if it answers with
+/// `is_alive`, it has the node again, and those that came after it get 409 `NAME_TAKEN` from then on.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct HostClaim {
+    /// Random letters and digits, chosen again after each boot and each change of the address.
+    #[schemars(length(min = 1, max = 32))]
+    pub id: String,
+    /// Whether the last heartbeat of this host got 409 `CONFLICT`.
+    pub is_alive: Option<bool>,
+    /// Whether the host may be a copy, and waits for a refusal before it runs Pods. The rest of the heartbeat is ignored.
+    pub is_waiting: Option<bool>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

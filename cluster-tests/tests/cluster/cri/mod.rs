@@ -3,6 +3,7 @@
 
 mod crashes;
 mod extensions;
+mod faults;
 mod images;
 mod isolation;
 mod life;
@@ -80,6 +81,12 @@ async fn containers_work_as_on_a_kubelet() -> Result<()> {
 async fn the_network_carries_traffic() -> Result<()> {
     let hosts = boot().await?;
     with_agents(&hosts, "", network::check(&hosts)).await
+}
+
+#[tokio::test]
+async fn faults_of_a_node_harm_no_pod_and_are_reported() -> Result<()> {
+    let hosts = boot().await?;
+    with_agents(&hosts, "", faults::check(&hosts)).await
 }
 
 #[tokio::test]

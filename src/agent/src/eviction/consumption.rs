@@ -2,37 +2,51 @@
 //! pressure.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::eviction::RUNTIME_TIMEOUT;
+use tracing::warn;
+
 use crate::eviction::thresholds::Resource;
 use crate::eviction::victims::Consumption;
 use crate::host::read_text;
 use crate::pods::volumes::{self, DiskUsage};
-use crate::pods::{PodState, Pods};
+use crate::pods::{PodState, Pods, termination};
 use crate::runtime::{RunId, Usage};
+
+/// The runtime is slowest when the node is short of something.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) struct Measurement {
+    pub(super) pods: Vec<(Arc<PodState>, Consumption)>,
+    /// If not, the runtime has not answered, and the pods may use more.
+    pub(super) is_complete: bool,
+}
 
 /// The names and runs of the containers that are running.
 fn running(state: &PodState) -> Vec<(String, RunId)> {
     state.seen().borrow().records().filter_map(|record| Some((record.name.clone(), record.run_id()?))).collect()
 }
 
-pub(super) async fn measure(
-    pods: &Pods,
-    states: Vec<Arc<PodState>>,
-    resource: Resource,
-) -> Vec<(Arc<PodState>, Consumption)> {
-    if states.is_empty() {
-        return Vec::new();
+pub(super) async fn measure(pods: &Pods, states: Vec<Arc<PodState>>, resource: Resource) -> Measurement {
+    let runs: Vec<_> = states.iter().flat_map(|state| running(state)).map(|(_, run)| run).collect();
+    let usage = if runs.is_empty() || matches!(resource, Resource::Inodes | Resource::Pids) {
+        Some(BTreeMap::new())
+    } else {
+        tokio::time::timeout(USAGE_TIMEOUT, pods.runtime.usage(runs)).await.ok().flatten()
+    };
+    let is_complete = usage.is_some();
+    if !is_complete {
+        warn!(resource = resource.name(), "the container runtime does not say what containers use");
     }
-    let runs = states.iter().flat_map(|state| running(state)).map(|(_, run)| run).collect();
-    let usage = tokio::time::timeout(RUNTIME_TIMEOUT, pods.runtime.usage(runs)).await.unwrap_or_default();
+    let usage = usage.unwrap_or_default();
     let measured = tokio::task::spawn_blocking(move || {
         let threads = if resource == Resource::Pids { threads_by_cgroup() } else { Vec::new() };
         let consumptions = states.iter().map(|state| of_pod(state, resource, &usage, &threads));
         states.iter().cloned().zip(consumptions).collect()
     });
-    measured.await.unwrap_or_default()
+    Measurement { pods: measured.await.unwrap_or_default(), is_complete }
 }
 
 fn of_pod(
@@ -68,6 +82,10 @@ fn of_pod(
         let used = volumes::measure(&state.directory().join(volumes::DIRECTORY).join(&volume.name));
         consumption.volumes.insert(volume.name.clone(), amount(used));
     }
+    let etc_bytes: u64 =
+        state.sandbox.writable_files().iter().flat_map(std::fs::metadata).map(|file| file.blocks() * 512).sum();
+    let messages = volumes::measure(&state.directory().join(termination::DIRECTORY));
+    consumption.files = amount(DiskUsage { bytes: etc_bytes + messages.bytes, ..messages });
     consumption
 }
 

@@ -32,6 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 /// How long an evicted pod may take to end before the next one is chosen.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// After so many measurements in a row without the runtime, a pod is chosen by what is known.
+const INCOMPLETE_MAX: u32 = 5;
 const RUNTIME_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(10);
 /// A restart of the runtime takes less.
@@ -87,20 +89,23 @@ impl Monitor {
     }
 
     async fn watch_pressure(&self, pods: &Pods, mut conditions: Conditions, health: &watch::Sender<Health>) {
+        let mut incomplete = 0;
         loop {
             let shortages = self.shortages();
             let pressure = Some(conditions.update(&shortages, Instant::now()));
             health.send_if_modified(|health| std::mem::replace(&mut health.pressure, pressure) != health.pressure);
             // Meanwhile the node gets its taint, so that the replacement of an evicted pod goes elsewhere.
             sleep(POLL_INTERVAL).await;
-            if !shortages.is_empty() {
-                self.relieve(pods).await;
+            if shortages.is_empty() {
+                incomplete = 0;
+            } else {
+                self.relieve(pods, &mut incomplete).await;
             }
         }
     }
 
     /// Removes images or evicts one pod, if the node is still short of something.
-    async fn relieve(&self, pods: &Pods) {
+    async fn relieve(&self, pods: &Pods, incomplete: &mut u32) {
         // Without the runtime the wrong pods would be chosen, one after the other, and none would end.
         if !is_runtime_up(pods).await {
             return;
@@ -110,7 +115,15 @@ impl Monitor {
         }
         let Some(&shortage) = self.shortages().first() else { return };
         let measured = consumption::measure(pods, candidates(pods), shortage.resource).await;
-        let victim = measured.iter().min_by_key(|(state, used)| victims::rank(&state.pod(), used, shortage.resource));
+        *incomplete = if measured.is_complete { 0 } else { *incomplete % INCOMPLETE_MAX + 1 };
+        // The shortage may have ended meanwhile.
+        if (1..INCOMPLETE_MAX).contains(incomplete)
+            || self.shortages().iter().all(|now| now.resource != shortage.resource)
+        {
+            return;
+        }
+        let victim =
+            measured.pods.iter().min_by_key(|(state, used)| victims::rank(&state.pod(), used, shortage.resource));
         if let Some((state, used)) = victim {
             evict(state, victims::pressure_message(&state.pod(), used, shortage));
             let _slow = timeout(EVICTION_TIMEOUT, wait_until_released(state)).await;
@@ -169,7 +182,7 @@ async fn watch_limits(pods: &Pods) {
     loop {
         let (start, mut limited) = (Instant::now(), candidates(pods));
         limited.retain(|state| victims::has_disk_limit(&state.pod()));
-        for (state, used) in consumption::measure(pods, limited, Resource::Disk).await {
+        for (state, used) in consumption::measure(pods, limited, Resource::Disk).await.pods {
             if let Some(message) = victims::limit_message(&state.pod(), &used) {
                 evict(&state, message);
             }

@@ -20,11 +20,13 @@ pub(super) struct Consumption {
     /// By name.
     pub(super) containers: BTreeMap<String, u64>,
     pub(super) volumes: BTreeMap<String, u64>,
+    /// Files such as `/etc/hosts`, and the termination messages, which containers can write.
+    pub(super) files: u64,
 }
 
 impl Consumption {
     fn total(&self) -> u64 {
-        self.containers.values().chain(self.volumes.values()).sum()
+        self.containers.values().chain(self.volumes.values()).sum::<u64>() + self.files
     }
 }
 
@@ -109,7 +111,11 @@ mod tests {
     }
 
     fn using(a: u64, b: u64, volume: u64) -> Consumption {
-        Consumption { containers: [("a".into(), a), ("b".into(), b)].into(), volumes: [("v".into(), volume)].into() }
+        Consumption {
+            containers: [("a".into(), a), ("b".into(), b)].into(),
+            volumes: [("v".into(), volume)].into(),
+            files: 0,
+        }
     }
 
     #[test]

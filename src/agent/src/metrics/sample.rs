@@ -39,7 +39,7 @@ impl Sample {
     pub(super) async fn take(pods: &Pods) -> Option<Self> {
         let seen: Vec<_> = pods.all().iter().map(|state| (state.pod(), state.seen().borrow().clone())).collect();
         let runs = seen.iter().flat_map(|(_, seen)| seen.records()).filter_map(ContainerRecord::run_id).collect();
-        let reading = Reading::take(tokio::time::timeout(RUNTIME_TIMEOUT, pods.runtime.usage(runs)).await.ok()?)?;
+        let reading = Reading::take(tokio::time::timeout(RUNTIME_TIMEOUT, pods.runtime.usage(runs)).await.ok()??)?;
         let measure = |record: &ContainerRecord| {
             let ContainerState::Running { started_at, .. } = &record.state else { return None };
             let id = record.container_id.clone()?;

@@ -219,20 +219,41 @@ impl ContainerSupervisor {
         self.state.report_event(EventType::Normal, "Killing", &event);
         let own = || Stop::now(grace.unwrap_or_else(|| self.state.pod().grace()), StopCause::Removed);
         let stop = (*self.stop.borrow()).unwrap_or_else(own);
-        let exit = self.terminate(&running, stop).await;
+        let (pod, reason) = (self.state.pod(), self.explain_stop(&cause, stop));
+        info!(namespace = %pod.namespace, pod = %pod.name, container = %name, %reason, "stopping a container");
+        let was_ready = self.state.container(self.slot).ready;
+        // Services send a deleted Pod their traffic for as long as it is ready, if they have no other.
+        let serves_on = cause == EndCause::Stopped && pod.deletion_requested();
+        if !serves_on {
+            self.state.update(self.slot, |record| record.ready = false);
+        }
+        let exit = tokio::select! {
+            exit = self.terminate(&running, stop, was_ready) => exit,
+            () = Box::pin(probe::follow_readiness(&running)), if serves_on => running.run.wait().await,
+        };
         self.state.set_running(name, Weak::new());
         End { exit, cause: if cause == EndCause::Outdated && self.is_stopping() { EndCause::Stopped } else { cause } }
     }
 
+    fn explain_stop(&self, cause: &EndCause, stop: Stop) -> String {
+        let reason = match (cause, stop.cause) {
+            (EndCause::Unhealthy(error), _) => error,
+            (EndCause::Outdated, _) => "the pod names another image",
+            (_, StopCause::AgentShutdown) => "the agent stops its pods",
+            (_, StopCause::SandboxLost) => "its sandbox is lost",
+            _ if self.state.pod().deletion_requested() => "the pod is deleted",
+            _ if self.state.seen().borrow().eviction.is_some() => "the pod is evicted",
+            _ => "the pod has ended, or is no longer on this node",
+        };
+        reason.to_owned()
+    }
+
     /// Runs the preStop hook and sends SIGTERM, and SIGKILL after the grace period. A later stop request may shorten
     /// it.
-    async fn terminate(&mut self, running: &RunningContainer, stop: Stop) -> Exit {
+    async fn terminate(&mut self, running: &RunningContainer, stop: Stop, was_ready: bool) -> Exit {
         let mut deadline = stop.deadline();
-        let gets_requests = self.state.isolates()
-            && self.is_stopping()
-            && stop.cause == StopCause::Removed
-            && self.state.container(self.slot).ready;
-        self.state.update(self.slot, |record| record.ready = false);
+        let gets_requests =
+            self.state.isolates() && self.is_stopping() && stop.cause == StopCause::Removed && was_ready;
         if let Some(hook) = &self.container.lifecycle.pre_stop
             && !stop.grace.is_zero()
         {
@@ -272,6 +293,8 @@ impl ContainerSupervisor {
             tokio::select! {
                 exit = running.run.wait() => return exit,
                 () = sleep_until(deadline.max(earliest)) => {
+                    let (pod, container) = (self.state.pod(), &self.container.name);
+                    info!(namespace = %pod.namespace, pod = %pod.name, container, "killing a container: its grace period is over");
                     running.run.signal(Signal::Kill);
                     return running.run.wait().await;
                 }

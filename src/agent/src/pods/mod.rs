@@ -24,7 +24,7 @@ pub(crate) mod status;
 mod stop;
 mod stored;
 mod supervisor;
-mod termination;
+pub(crate) mod termination;
 pub(crate) mod volumes;
 
 pub(crate) use record::PodState;

@@ -71,7 +71,7 @@ pub(super) enum Slot {
 #[derive(Debug)]
 pub(crate) struct PodState {
     pub(super) pods: Arc<Pods>,
-    pub(super) sandbox: Box<dyn Sandbox>,
+    pub(crate) sandbox: Box<dyn Sandbox>,
     pub(super) sandbox_state: watch::Sender<SandboxState>,
     /// Held while the sandbox is prepared.
     pub(super) preparing: tokio::sync::Mutex<()>,

@@ -20,6 +20,8 @@ use crate::runtime::{ContainerConfig, ContainerRun, RunId, StartError};
 const PULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a start may take after a stop request. A container that has started by then is stopped gracefully.
 const LATE_START_TIMEOUT: Duration = Duration::from_secs(2);
+/// After a longer pull, the volumes are looked for again.
+const SOURCES_AGE_MAX: Duration = Duration::from_secs(2);
 
 pub(super) enum Start {
     Running(Arc<RunningContainer>),
@@ -108,7 +110,8 @@ impl ContainerSupervisor {
         let Self { state, container, .. } = self;
         let number = self.next_run();
         config::create_directories(state).await?;
-        let sources = state.change_files(config::sources).await.map_err(StartError::from)??;
+        let mut sources = state.change_files(config::sources).await.map_err(StartError::from)??;
+        let checked = tokio::time::Instant::now();
         if state.isolates() {
             // A pull may take minutes.
             state.update(self.slot, |record| {
@@ -125,6 +128,10 @@ impl ContainerSupervisor {
                 () = self.image_changed() => return Err(Failure::Interrupted),
                 pulled = state.sandbox.pull(container, &sources.materials) => pulled.map_err(Failure::Pull)?,
             }
+        }
+        // The runtime would create a path that has vanished meanwhile.
+        if checked.elapsed() > SOURCES_AGE_MAX {
+            sources = state.change_files(config::sources).await.map_err(StartError::from)??;
         }
         let mut config = config::resolve(state, container, &sources)?;
         if state.isolates() {

@@ -14,6 +14,9 @@ use crate::pod::Container;
 use crate::pods::record::PodState;
 use crate::runtime::Mount;
 
+/// In the directory of a pod.
+pub(crate) const DIRECTORY: &str = "termination";
+
 // The limits of a kubelet.
 const FILE_BYTES_MAX: usize = 4096;
 const POD_BYTES_MAX: usize = 12 * 1024;
@@ -21,7 +24,7 @@ const LOG_BYTES_MAX: usize = 2048;
 const LOG_LINES_MAX: u64 = 80;
 
 fn file(state: &PodState, container: &Container, run: u32) -> PathBuf {
-    state.directory().join("termination").join(format!("{}.{run}", container.name))
+    state.directory().join(DIRECTORY).join(format!("{}.{run}", container.name))
 }
 
 /// Creates the file of a run, which every user of the container can write, and adds it to the mounts.

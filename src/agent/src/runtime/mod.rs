@@ -61,6 +61,11 @@ pub(crate) trait Runtime: Debug + Send + Sync {
         ready(()).boxed()
     }
 
+    /// Why pods cannot be reached, with the cure.
+    fn network_problem(&self) -> Option<String> {
+        None
+    }
+
     /// Frees the disk space that no pod needs, such as that of unused images.
     fn reclaim_disk(&self) -> BoxFuture<'_, ()> {
         ready(()).boxed()
@@ -69,8 +74,9 @@ pub(crate) trait Runtime: Debug + Send + Sync {
     /// The sandbox of a pod that is new, or that a previous run of the agent has left. `directory` is the pod's own.
     fn sandbox(&self, pod: &Pod, directory: &Path) -> Box<dyn Sandbox>;
 
-    /// What these containers have used, by their id. Those that cannot be measured are missing.
-    fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, BTreeMap<String, Usage>>;
+    /// What these containers have used, by their id. Those that have ended are missing. `None` if the runtime fails.
+    /// The caller limits the time.
+    fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, Usage>>>;
 }
 
 /// What the containers of a pod share. With a runtime that isolates, `prepare`, `pull` and `start` are dropped when the
@@ -91,6 +97,11 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
     /// Completes when what the last [`Sandbox::prepare`] has found or created is broken. Cancel safe.
     fn lost(&self) -> BoxFuture<'_, ()> {
         pending().boxed()
+    }
+
+    /// The files of the host that its containers have in `/etc`, and can write to.
+    fn writable_files(&self) -> Vec<PathBuf> {
+        Vec::new()
     }
 
     /// Completes when no Service of this node has the pod as a ready endpoint. Cancel safe.

@@ -44,8 +44,8 @@ impl Runtime for SimulatedRuntime {
         Box::new(SimulatedSandbox { uid: pod.uid.clone(), ends: init.chain(main).collect() })
     }
 
-    fn usage(&self, _running: Vec<RunId>) -> BoxFuture<'_, BTreeMap<String, Usage>> {
-        ready(BTreeMap::new()).boxed()
+    fn usage(&self, _running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, Usage>>> {
+        ready(Some(BTreeMap::new())).boxed()
     }
 }
 

@@ -56,3 +56,16 @@ async fn pods_have_the_name_that_the_node_got() {
     assert_eq!(content(&result).await, "edge-7\n");
     agent.stop().await.expect("stops");
 }
+
+#[tokio::test]
+async fn a_node_keeps_its_name() {
+    let plane = FakeControlPlane::start(1).await;
+    let named = |name: &str| AgentOptions { name: Some(name.to_owned()), ..plane.options("data") };
+    for name in ["Edge_7", "Edge_7", "edge_7"] {
+        let agent = Agent::start(named(name));
+        plane.until("a heartbeat", |state| state.heartbeats.pop()).await;
+        agent.stop().await.expect("stops");
+    }
+    let error = quilt_agent::run(named("edge-8"), std::future::pending()).await.expect_err("another name");
+    assert!(error.to_string().contains("has joined as node \"Edge_7\""), "{error}");
+}

@@ -321,3 +321,26 @@ async fn events_are_reported() {
     }
     agent.stop().await.expect("stops");
 }
+
+#[tokio::test]
+async fn the_endpoint_serves_its_control_plane_whatever_others_do() {
+    let plane = FakeControlPlane::start(1).await;
+    let agent = Agent::start(plane.options("data"));
+    plane.place("p", "Always", &["sleep", "1000"]);
+    plane.report("p", "running", |report| report["state"] == "running").await;
+    let url = plane.log_url("/containerLogs/default/p/main").await;
+    let mut idle = Vec::new();
+    for _ in 0..300 {
+        let client = plane.log_client(None);
+        assert_eq!(
+            client.get(&url).send().await.expect("a response").bytes().await.map(|body| body.is_empty()).ok(),
+            Some(false)
+        );
+        idle.push(client);
+    }
+    for (name, status) in [("quilt:cluster:c-1", 200), ("quilt:cluster:c-2", 401), ("wiki.corp", 401)] {
+        let client = FakeControlPlane::client_named(Some(&plane.authority), name);
+        assert_eq!(client.get(&url).timeout(LIMIT).send().await.expect("a response").status(), status, "{name}");
+    }
+    agent.stop().await.expect("stops");
+}

@@ -422,7 +422,7 @@ async fn route(
         state.names.push(name.clone());
         state.removed = false;
         let answer = json!({
-            "node": {"id": "n-1", "name": name.to_lowercase(), "state": "registered"},
+            "node": {"id": "n-1", "name": name, "state": "registered"},
             "allocation": {"node_id": "n-1", "pod_cidr": POD_SUBNET},
             "node_token": format!("qn_{}", state.names.len()),
         });

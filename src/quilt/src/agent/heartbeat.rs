@@ -10,9 +10,11 @@ use quilt_api::access::authn::token::CA_HEADER;
 use quilt_api::http::problem::Problem;
 use quilt_api::store::NODES;
 use quilt_api::store::commit::WritePlan;
+use quilt_api::store::leader::request_leader;
 use quilt_api::write::admission::Part;
-use quilt_objects::{place, well_known};
-use quilt_proto::leader_service::NodeName;
+use quilt_objects::event::{DUPLICATE_NODE, NETWORK_UNAVAILABLE};
+use quilt_objects::{condition, place, well_known};
+use quilt_proto::leader_service::{EventsRequest, NodeName, PodEvent};
 use quilt_raft::{Feature, View};
 use quilt_types::agents::Heartbeat;
 use quilt_types::restart;
@@ -24,10 +26,12 @@ use crate::call::Call;
 use crate::fields;
 use crate::heartbeats::{Beat, Outcome};
 use crate::node_report::labels::{Reach, refuse_label};
-use crate::node_report::{NodeReport, apply_state, note_heartbeat, parse_state};
+use crate::node_report::{NodeReport, apply_network_problem, apply_state, hosts, note_heartbeat, parse_state};
 use crate::objects::Target;
 use crate::path::Route;
 use crate::reply::Reply;
+
+const PROBLEM_CHARACTERS_MAX: usize = 1_024;
 
 /// Whether a heartbeat repeats the last one of its node. If so, the leader has counted it, and nothing is left to do.
 pub(crate) async fn repeats(
@@ -63,10 +67,13 @@ pub(crate) async fn heartbeat(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     let name = call.check(|view| call.agent(view, cluster, node).map(|agent| agent.node.name().to_owned())).await?;
-    let (Heartbeat { state, report }, faults) = fields::read_with_faults(body)?;
+    let (Heartbeat { state, host, network_problem, report }, faults) = fields::read_with_faults(body)?;
     let report = NodeReport::read(report, faults)?;
     let state = parse_state(&state)?;
     report.check()?;
+    if let Some(problem) = &network_problem {
+        fields::of_length("network_problem", problem, PROBLEM_CHARACTERS_MAX)?;
+    }
 
     let alive = |name| Beat::Confirmed(NodeName { cluster: cluster.to_owned(), node: name });
     if call.attempts.may_be_reviewed(cluster) {
@@ -80,6 +87,13 @@ pub(crate) async fn heartbeat(
     let reach = if call.replica().is_active(Feature::NodeLabelRestriction) { Reach::Own } else { Reach::All };
     let change = |node: &mut Value| {
         let before = node.clone();
+        if let Some(host) = &host {
+            hosts::claim_node(node, host)?;
+            if host.is_waiting == Some(true) {
+                return Ok(());
+            }
+        }
+        apply_network_problem(network_problem.as_deref(), node, &now);
         report.apply(node, reach, &now);
         if let Some(ca) = ca {
             place::set(node, &["metadata", "annotations", well_known::CA_SHA256], ca);
@@ -102,16 +116,22 @@ pub(crate) async fn heartbeat(
             if refused.is_none() {
                 quilt.unchanged.remember(call.headers, view, &agent, body)?;
             }
-            return Ok(WritePlan::Unchanged((name, refused)));
+            return Ok(WritePlan::Unchanged((name, refused, Vec::new())));
         }
+        let events = list_warnings(&agent.node.value, &changed);
         let target = Target::new(call, agent.authorized(), NODES.kind(), "", &name);
-        let plan = target.update(view, Part::Whole, change)?.map(|_| (name, refused));
+        let plan = target.update(view, Part::Whole, change)?.map(|_| (name, refused, events));
         if refused.is_some() { Ok(plan) } else { call.record_reply(plan, |_| Reply::success()) }
     };
     // If nothing changes, `write` confirms that on a linearizable view, so that every replica refuses a revoked token
     // at once. Linearizable reads are batched, which keeps this cheap.
     let written = call.write(plan).await?;
-    let (name, refused) = written.answer;
+    let (name, refused, events) = written.answer;
+    if !events.is_empty() {
+        events.iter().for_each(|event| tracing::warn!(cluster, node = name, "{}", event.message.escape_debug()));
+        let request = EventsRequest { cluster: cluster.to_owned(), events };
+        let _may_be_lost = request_leader(call.replica(), &request, call.remaining()).await;
+    }
     let sent = quilt.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
     // A written Node object shows the leader that the node is alive.
     if written.first.is_none() {
@@ -122,4 +142,25 @@ pub(crate) async fn heartbeat(
         Some(label) => Err(refuse_label(label, "the rest of the heartbeat was accepted")),
         None => Ok(Reply::success()),
     }
+}
+
+/// The Events about what a heartbeat has changed in its Node.
+fn list_warnings(before: &Value, after: &Value) -> Vec<PodEvent> {
+    const COPIED: &str = "A second host has a copy of this node's data directory, and is refused. If that host is the copy, \
+        run quiltd agent reset there, and join it as a new node.";
+    let [refused, problem] = [
+        [before, after].map(|node| place::text(node, &["metadata", "annotations", well_known::REFUSED_HOSTS])),
+        [before, after].map(|node| {
+            let broken = condition::get(node, NETWORK_UNAVAILABLE).filter(|known| known["status"] == "True");
+            broken.and_then(|broken| broken["message"].as_str())
+        }),
+    ]
+    .map(|[old, new]| new.filter(|_| old != new));
+    let [name, uid] = ["name", "uid"].map(|field| place::text_or_empty(after, &["metadata", field]));
+    let warnings = [(DUPLICATE_NODE, refused.map(|_| COPIED)), (NETWORK_UNAVAILABLE, problem)];
+    let event = |(reason, message): (&str, Option<&str>)| {
+        let (name, uid, reason, message) = (name.into(), uid.into(), reason.into(), message?.into());
+        Some(PodEvent { name, uid, reason, message, namespace: String::new(), r#type: "Warning".into() })
+    };
+    warnings.into_iter().filter_map(event).collect()
 }

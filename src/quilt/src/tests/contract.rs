@@ -229,6 +229,7 @@ async fn every_field_of_a_heartbeat_changes_the_node() {
         "gpu_devices": [{"id": "a"}], "gpu_runtime": {"a": 1}, "vmm_runtime": {"a": 1}, "capacity": {"cpu": "77"},
         "kubelet_port": 7, "kubelet_cert_sha256": "7".repeat(64), "system": {"os_image": "Debian"}, "pressure": ["pid"],
         "network": {"bridge_name": "pods0", "dns_port": 53, "egress_limit_mbit": 50},
+        "host": {"id": "a"}, "network_problem": "a firewall",
     });
     let plane = Plane::start().await;
     let cluster = plane.cluster("c", "10.0.0.0/16", 24).await;

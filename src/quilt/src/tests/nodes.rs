@@ -480,3 +480,28 @@ async fn a_node_cannot_label_itself_into_pods() {
         "{shown}"
     );
 }
+
+#[tokio::test]
+async fn a_copied_host_changes_nothing_and_is_refused() {
+    let plane = Plane::start().await;
+    let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let node = plane.register(&cluster, "n1", json!({})).await;
+    let beat = async |host: Value, address: &str| {
+        let body = json!({"state": "ready", "host": host, "private_ip": address});
+        plane.agent(&node, "POST", "heartbeat", body).await
+    };
+    let (original, copy) = (json!({"id": "a"}), json!({"id": "b", "is_waiting": true}));
+    // The second one is remembered as one that changes nothing.
+    for _ in 0..2 {
+        beat(original.clone(), "10.0.0.4").await.expect(200);
+    }
+    beat(copy.clone(), "10.0.0.6").await.expect(200);
+    let shown =
+        plane.tenant("GET", &format!("/api/clusters/{cluster}/nodes/{}", node.id), Value::Null).await.expect(200);
+    assert!(shown.to_string().contains("10.0.0.4"), "{shown}");
+    beat(original.clone(), "10.0.0.4").await.refused(409, "CONFLICT");
+    beat(json!({"id": "a", "is_alive": true}), "10.0.0.4").await.expect(200);
+    beat(copy, "10.0.0.6").await.refused(409, "NAME_TAKEN");
+    beat(original, "10.0.0.4").await.expect(200);
+    beat(json!({"id": "a b"}), "10.0.0.4").await.expect(400);
+}

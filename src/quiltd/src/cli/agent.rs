@@ -194,6 +194,7 @@ impl Agent {
     pub(super) fn check(self) -> anyhow::Result<()> {
         let options = self.options()?;
         http::certificates(&files::read(&options.ca_file)?).context("--ca")?;
+        quilt_agent::StoredNode::check_name(&options).map_err(agent_error)?;
         if options.runtime == RuntimeKind::Cri {
             quilt_agent::check_host(&options.containers).map_err(agent_error)?;
         }

@@ -71,14 +71,22 @@ pub(super) async fn run(running: &RunningContainer, is_new: bool, turn: Option<o
     }
 }
 
+/// Runs only the readiness probe of a container that terminates. Never completes.
+pub(super) async fn follow_readiness(running: &RunningContainer) {
+    if !running.state.container(running.slot).started {
+        return pending().await;
+    }
+    let Some(probe) = &running.container.readiness_probe else { return pending().await };
+    let mut prober = Prober::new("Readiness", probe, running, Instant::now());
+    // The container has had its initial delay and its time to warm up.
+    (prober.due, prober.begun) = (prober.begun, prober.begun.checked_sub(WARM_UP).unwrap_or(prober.begun));
+    prober.record_readiness().await;
+}
+
 /// Never completes.
 async fn probe_readiness(running: &RunningContainer, begun: Instant) -> Unhealthy {
     let Some(probe) = &running.container.readiness_probe else { return pending().await };
-    let mut prober = Prober::new("Readiness", probe, running, begun);
-    loop {
-        let is_ready = prober.next_verdict().await.is_ok();
-        running.state.update(running.slot, |record| record.ready = is_ready);
-    }
+    Prober::new("Readiness", probe, running, begun).record_readiness().await
 }
 
 async fn probe_liveness(running: &RunningContainer, begun: Instant) -> Unhealthy {
@@ -111,6 +119,14 @@ impl<'a> Prober<'a> {
     fn new(kind: &'static str, probe: &'a Probe, running: &'a RunningContainer, begun: Instant) -> Self {
         let delay = Duration::from_secs(probe.initial_delay_seconds.unwrap_or(0));
         Self { kind, probe, running, begun, due: begun + delay, successes: 0, failures: 0 }
+    }
+
+    /// Never completes.
+    async fn record_readiness(&mut self) -> Unhealthy {
+        loop {
+            let is_ready = self.next_verdict().await.is_ok();
+            self.running.state.update(self.running.slot, |record| record.ready = is_ready);
+        }
     }
 
     /// The next result with which the threshold of consecutive successes or failures is reached. Every failure is an Event.

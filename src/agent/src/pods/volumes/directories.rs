@@ -129,7 +129,7 @@ impl Directories {
 
     /// Completes the deletions that the last run of the agent has begun. Then has all directories recorded, since no Pod may
     /// use one of 0.3.0 before it is lost.
-    pub(crate) async fn finish_deletions(self) {
+    pub(crate) async fn catch_up_directories(self) {
         let deleting = self.deleting.lock().await;
         if let Err(error) = delete_tree(self.root.join(DELETED)).await {
             warn!(%error, "cannot finish the deletion of a volume");

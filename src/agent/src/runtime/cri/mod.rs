@@ -55,8 +55,6 @@ use crate::runtime::{RunId, Runtime, Sandbox, Usage};
 
 /// More at once only make each one slower.
 const SANDBOX_STARTS_MAX: u8 = 4;
-/// The heartbeat waits for the usage.
-const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(crate) struct CriRuntime {
@@ -157,14 +155,17 @@ impl Runtime for CriRuntime {
         Box::new(CriSandbox::new(&self.node, pod, directory))
     }
 
-    fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, BTreeMap<String, Usage>> {
+    fn network_problem(&self) -> Option<String> {
+        self.node.network.problem()
+    }
+
+    fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, Usage>>> {
         Box::pin(async move {
             let mut runtime = self.node.client.runtime();
-            let listed = tokio::time::timeout(USAGE_TIMEOUT, runtime.list_container_stats(api::Empty {})).await;
-            let Ok(Ok(listed)) = listed else { return BTreeMap::new() };
+            let listed = runtime.list_container_stats(api::Empty {}).await.ok()?;
             let mut by_id: BTreeMap<_, _> = listed.into_inner().stats.into_iter().filter_map(usage_of).collect();
             let usage = |run: RunId| by_id.remove(config::bare_id(&run.container_id)).map(|it| (run.container_id, it));
-            running.into_iter().filter_map(usage).collect()
+            Some(running.into_iter().filter_map(usage).collect())
         })
     }
 }

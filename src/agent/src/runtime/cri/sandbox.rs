@@ -139,6 +139,7 @@ impl CriSandbox {
             if let Some(ready) = self.inspect(&newest.id, attempt_of(newest)).await? {
                 return Ok(ready);
             }
+            warn!(pod = %self.pod.name, id = %newest.id, "the sandbox is not ready: stopping its containers, and replacing it");
             self.node.network.remove_pod(&self.pod.uid).await;
             let containers = client.containers(label).await?;
             for sandbox in &existing {
@@ -189,7 +190,10 @@ impl CriSandbox {
     /// In place, since containers have it mounted.
     fn write_hosts_file(&self, address: IpAddr) -> io::Result<()> {
         let (file, content) = (self.directory.join(HOSTS_FILE), names::hosts_file(&self.pod, address));
-        if std::fs::read_to_string(&file).ok().as_ref() != Some(&content) {
+        // A container can make it as long as it likes.
+        let has_length = file.metadata().is_ok_and(|file| file.len() == content.len() as u64);
+        let read_start = || io::read_to_string(io::Read::take(std::fs::File::open(&file)?, content.len() as u64));
+        if !has_length || read_start().ok().as_ref() != Some(&content) {
             std::fs::write(&file, content)?;
         }
         std::fs::set_permissions(&file, Permissions::from_mode(0o644))
@@ -236,6 +240,12 @@ impl Sandbox for CriSandbox {
 
     fn id(&self) -> Option<String> {
         self.current().map(|current| current.id)
+    }
+
+    fn writable_files(&self) -> Vec<PathBuf> {
+        let own = self.node.has_own_containerd.then_some(&*self.node.settings.data_dir);
+        let of_runtime = self.id().map(|id| super::containerd::list_sandbox_files(own, &id));
+        of_runtime.into_iter().flatten().chain([self.directory.join(HOSTS_FILE)]).collect()
     }
 
     fn withdrawn(&self) -> BoxFuture<'_, ()> {

@@ -62,7 +62,8 @@ pub(super) fn admit(pod: &Pod, has_apparmor: bool) -> Result<(), StartError> {
         return refuse("AppArmor", "Cannot enforce AppArmor: AppArmor is not enabled on the host");
     }
     if spec.host_users == Some(false) {
-        return refuse("UserNamespacesNotSupported", "this node has no user namespaces: remove spec.hostUsers");
+        // The Pod waits, as on a kubelet whose runtime has none.
+        return refuse("ContainerCreating", "this node has no user namespaces: remove spec.hostUsers");
     }
     if spec.security_context.supplemental_groups_policy == "Strict" {
         let message = "SupplementalGroupsPolicy=Strict is not supported in this node";
@@ -320,7 +321,7 @@ mod tests {
             (apparmor("Unconfined"), None),
             (apparmor("RuntimeDefault"), Some("AppArmor")),
             (json!({"hostUsers": true}), None),
-            (json!({"hostUsers": false}), Some("UserNamespacesNotSupported")),
+            (json!({"hostUsers": false}), Some("ContainerCreating")),
             (
                 json!({"securityContext": {"supplementalGroupsPolicy": "Strict"}}),
                 Some("SupplementalGroupsPolicyNotSupported"),

@@ -49,6 +49,7 @@ pub(super) async fn remove_sandboxes(
     }
     // Such a container was created while its sandbox was removed.
     for container in containers.iter().filter(|it| sandboxes.iter().all(|sandbox| sandbox.id != it.pod_sandbox_id)) {
+        info!(id = %container.id, "removing a container whose sandbox is gone");
         failure = client.remove_container(&container.id).await.err().or(failure);
     }
     failure.map_or(Ok(removed), Err)
@@ -56,8 +57,13 @@ pub(super) async fn remove_sandboxes(
 
 /// A containerd that is killed may have started a shim, made a network namespace or reserved an address without a record.
 async fn remove_unrecorded(client: &Client, data_dir: &Path) -> Result<(), Status> {
+    // What a shim was started for is listed before the shim runs. So the shims are looked for first.
+    let shims = containerd::find_shims(data_dir);
+    let containers: BTreeSet<_> = client.containers(None).await?.into_iter().map(|container| container.id).collect();
     let ids: BTreeSet<_> = client.sandboxes(None).await?.into_iter().map(|sandbox| sandbox.id).collect();
-    containerd::kill_shims(data_dir, &ids).await;
+    for shim in shims.into_iter().filter(|shim| !ids.contains(&shim.id) && !containers.contains(&shim.id)) {
+        shim.kill("containerd has no such sandbox or container").await;
+    }
     let name = |file: &Path| file.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut addresses_in_use = 0;
     // The plugin `host-local` has a file for each address, whose first line is the id of the sandbox.

@@ -96,9 +96,9 @@ impl Runtime for ProcessRuntime {
         Box::new(ProcessSandbox { runtime: self.clone(), name, uid, directory: directory.to_owned() })
     }
 
-    fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, BTreeMap<String, Usage>> {
+    fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, Usage>>> {
         // Reading the state of all processes would delay other tasks.
-        tokio::task::spawn_blocking(move || table::usage(&running)).map(Result::unwrap_or_default).boxed()
+        tokio::task::spawn_blocking(move || table::usage(&running)).map(Result::ok).boxed()
     }
 }
 

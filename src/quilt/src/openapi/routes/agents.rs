@@ -27,7 +27,8 @@ pub(super) static GROUP: Group = Group {
         Path {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/heartbeat",
             route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Heartbeat },
-            operations: &[post::<Heartbeat>("sendHeartbeat", "Report that the node is alive, every 10 s")],
+            operations: &[post::<Heartbeat>("sendHeartbeat", "Report that the node is alive, every 10 s")
+                .refuses(&[Code::Conflict, Code::NameTaken])],
         },
         Path {
             template: "/api/agent/clusters/{cluster}/nodes/{node}/allocation",

@@ -63,6 +63,17 @@ pub(super) fn set_up(service: &Service, mut draft: Draft, options: &Options) -> 
 
     let Command::Agent(command) = config::parse(&draft.settings)?.command else { return Ok(()) };
     let agent = command.options()?;
+    let confirm = || {
+        let confirmed =
+            block_on(async { Ok(tokio::time::timeout(PROBE_TIMEOUT, StoredNode::confirm(&agent)).await?) })?;
+        confirmed.map_err(anyhow::Error::msg)
+    };
+    // A node that was deleted may join again with any name.
+    if let Err(error) = StoredNode::check_name(&agent)
+        && (reached.is_none() || confirm().is_ok())
+    {
+        return Err(agent_error(error));
+    }
     if agent.runtime == RuntimeKind::Cri {
         let or_processes = |text: &str| format!("{text}; or run Pods as processes, with --runtime process");
         quilt_agent::check_host(&agent.containers).map_err(|error| exit::reworded(agent_error(error), or_processes))?;
@@ -85,11 +96,7 @@ pub(super) fn set_up(service: &Service, mut draft: Draft, options: &Options) -> 
     draft.write()?;
     service.write_unit(if agent.runtime == RuntimeKind::Cri { WITH_CONTAINERS } else { WITH_PROCESSES })?;
     service.enable("restart")?;
-    let name = service.wait("the node to join", options.wait_timeout, || {
-        let confirmed =
-            block_on(async { Ok(tokio::time::timeout(PROBE_TIMEOUT, StoredNode::confirm(&agent)).await?) })?;
-        confirmed.map_err(anyhow::Error::msg)
-    })?;
+    let name = service.wait("the node to join", options.wait_timeout, confirm)?;
     // With its token, a node that was deleted would join again.
     if agent.join_token_file.as_ref() == Some(&token_file) {
         draft.set("join-token-file", Vec::new())?;

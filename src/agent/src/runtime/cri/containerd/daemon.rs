@@ -3,7 +3,6 @@
 //! Its standard input is a locked file, so there is never a second one, whenever an agent is killed. The socket tells
 //! its pid.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -190,31 +189,41 @@ pub(super) async fn kill_containers(paths: &Paths) {
             }
         }
     }
-    kill_shims(paths, &BTreeSet::new()).await;
+    for shim in find_shims(paths) {
+        shim.kill("its containerd is stopped").await;
+    }
 }
 
-pub(super) async fn kill_shims(paths: &Paths, except: &BTreeSet<String>) {
-    let Ok(run) = paths.run.metadata() else { return };
-    let socket = paths.socket();
-    for process in Path::new("/proc").read_dir().into_iter().flatten().flatten() {
-        let line = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
-        let mut words = line.split(|byte| *byte == 0);
-        let is_shim = words.next().is_some_and(|program| program.ends_with(b"containerd-shim-runc-v2"))
-            && words.clone().any(|word| word == socket.as_os_str().as_bytes())
-            && !words.any(|word| except.contains(&*String::from_utf8_lossy(word)));
-        // In another mount namespace, the same path is that of another agent.
-        let is_ours = || {
-            let theirs = std::fs::metadata(format!("{}/root{}", process.path().display(), paths.run.display()));
-            theirs.is_ok_and(|theirs| (theirs.dev(), theirs.ino()) == (run.dev(), run.ino()))
-        };
-        if is_shim
-            && is_ours()
-            && let Ok(shim) = Daemon::open(process.file_name().to_string_lossy().parse().ok())
-        {
-            let _has_ended = pidfd_send_signal(shim.0.get_ref(), Signal::KILL);
-            let _is_stuck = timeout(STOP_TIMEOUT, shim.ended()).await;
-        }
+/// The process that containerd starts for a sandbox, or for a container that cannot reach the one of its sandbox.
+pub(crate) struct Shim {
+    /// Of that sandbox or container.
+    pub(crate) id: String,
+    process: Daemon,
+}
+
+impl Shim {
+    pub(crate) async fn kill(&self, reason: &str) {
+        info!(id = %self.id, reason, "killing a shim of containerd");
+        let _has_ended = pidfd_send_signal(self.process.0.get_ref(), Signal::KILL);
+        let _is_stuck = timeout(STOP_TIMEOUT, self.process.ended()).await;
     }
+}
+
+pub(super) fn find_shims(paths: &Paths) -> Vec<Shim> {
+    let Ok(run) = paths.run.metadata() else { return Vec::new() };
+    let socket = paths.socket();
+    let read_shim = |process: std::fs::DirEntry| {
+        let line = std::fs::read(process.path().join("cmdline")).ok()?;
+        let mut words = line.split(|byte| *byte == 0);
+        words.next().filter(|program| program.ends_with(b"containerd-shim-runc-v2"))?;
+        words.clone().find(|word| *word == socket.as_os_str().as_bytes())?;
+        let id = String::from_utf8_lossy(words.skip_while(|word| *word != b"-id").nth(1)?).into_owned();
+        // In another mount namespace, the same path is that of another agent.
+        let theirs = std::fs::metadata(format!("{}/root{}", process.path().display(), paths.run.display())).ok();
+        theirs.filter(|theirs| (theirs.dev(), theirs.ino()) == (run.dev(), run.ino()))?;
+        Some(Shim { id, process: Daemon::open(process.file_name().to_string_lossy().parse().ok()).ok()? })
+    };
+    Path::new("/proc").read_dir().into_iter().flatten().flatten().filter_map(read_shim).collect()
 }
 
 #[cfg(test)]

@@ -16,7 +16,6 @@ pub(crate) use pause::REGISTRY as PAUSE_REGISTRY;
 pub(crate) use quilt_network::find_program;
 pub(crate) use registries::Registries;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -142,9 +141,16 @@ pub(crate) async fn stop(data_dir: &Path) -> Result<(), AgentError> {
     remove_directory(&paths.run)
 }
 
-/// Kills the shims of the agent's own containerd, except those of these sandboxes.
-pub(crate) async fn kill_shims(data_dir: &Path, except: &BTreeSet<String>) {
-    daemon::kill_shims(&Paths::new(data_dir), except).await;
+/// What containerd mounts as `/etc/hostname` and `/etc/resolv.conf`. Without a `data_dir`, it is the host's containerd, with its
+/// default directory.
+pub(crate) fn list_sandbox_files(data_dir: Option<&Path>, id: &str) -> [PathBuf; 2] {
+    let root = data_dir.map_or_else(|| "/var/lib/containerd".into(), |data_dir| Paths::new(data_dir).root());
+    ["hostname", "resolv.conf"].map(|name| root.join("io.containerd.grpc.v1.cri/sandboxes").join(id).join(name))
+}
+
+/// The shims of the agent's own containerd.
+pub(crate) fn find_shims(data_dir: &Path) -> Vec<daemon::Shim> {
+    daemon::find_shims(&Paths::new(data_dir))
 }
 
 fn remove_directory(directory: &Path) -> Result<(), AgentError> {
