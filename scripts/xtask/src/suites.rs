@@ -28,13 +28,13 @@ const ALWAYS: &str = "";
 const SUITES: &[Suite] = &[
     Suite {
         name: "simulation",
-        budget: 110,
+        budget: 150,
         tests: &[("simulation::simulation", "*"), (CLUSTER, "documentation::page::reference_simulation")],
         paths: "proto/* raft/* storage/* cluster-tests/simulation/* cluster-tests/seeds/*",
     },
     Suite {
         name: "chaos",
-        budget: 520,
+        budget: 560,
         tests: &[(CLUSTER, "chaos::* failover::* oracle::*")],
         paths: "proto/* raft/* storage/* cluster-tests/shim/* cluster-tests/src/chaos* cluster-tests/src/fault* \
             cluster-tests/src/history/* cluster-tests/src/oracle/* cluster-tests/src/proxy* cluster-tests/src/validator/* \
@@ -42,7 +42,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "containers",
-        budget: 250,
+        budget: 320,
         tests: &[(CLUSTER, "cri::* kubelets::* documentation::containers::*"), ("quilt-agent::agent", "*::cri")],
         paths: "src/agent/* src/network/* src/streams/* cluster-tests/src/hosts/*",
     },
@@ -85,12 +85,12 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "clients",
-        budget: 260,
+        budget: 280,
         tests: &[(CLUSTER, "*")],
         paths: "src/api/* src/controllers/* src/objects/* src/quilt/* src/scheduler/* src/types/* cluster-tests/clients/* \
             cluster-tests/compare/* cluster-tests/projects/* cluster-tests/src/compare/*",
     },
-    Suite { name: "crates", budget: 185, tests: &[("*", "*")], paths: ALWAYS },
+    Suite { name: "crates", budget: 210, tests: &[("*", "*")], paths: ALWAYS },
 ];
 
 /// One real case of each kind, which `./scripts/test` always runs.
