@@ -171,6 +171,15 @@ const REPLICA_CASES: &[Case] = &[
     ("small values in a restore", |_| {
         vec![send(Method::POST, "/quilt/restore", JSON, &small_values(8 << 20), "status 4")]
     }),
+    ("small values in stored limit ranges", |_| {
+        let fields: Value = (0..5_000).map(|at| (format!("f:{at:x}"), json!({"f:": {"f:": {}}}))).collect();
+        let entry = json!({"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1", "fieldsV1": fields});
+        let range =
+            |at| json!({"metadata": {"name": format!("r{at}"), "managedFields": [entry]}, "spec": {"limits": []}});
+        let ranges = (0..80)
+            .map(|at| send(Method::POST, "/api/v1/namespaces/default/limitranges", JSON, &range(at), "status 201"));
+        ranges.chain([post(PODS, "p", &pod(&json!({}), &json!({})), "too many small values")]).collect()
+    }),
     ("copies in a JSON patch", |count| {
         let copies = many(count, |key| json!({"op": "copy", "from": "/data/k", "path": format!("/data/{key}")}));
         let path = format!("{CONFIG_MAPS}/c");

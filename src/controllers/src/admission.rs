@@ -7,6 +7,7 @@ use quilt_objects::admission::pod_security::Policy;
 use quilt_objects::admission::priority::Class;
 use quilt_objects::admission::review::{Action, Operation, Reviewer, Reviews, Subject, Unanswered};
 use quilt_objects::admission::{self as chain, Author, Host, Part, Request, Resource, Settings};
+use quilt_objects::decode;
 use quilt_objects::kind::Kind;
 use quilt_objects::place;
 use quilt_objects::registry::registry;
@@ -312,8 +313,14 @@ impl Host for ControllerHost<'_> {
     }
 
     fn list(&self, resource: Resource<'_>, namespace: &str) -> Result<Vec<StoredObject>, Stop> {
+        let all = || self.view.cluster.resource(resource.group, resource.plural, namespace);
+        let records: Result<Vec<_>, _> = all().map(|cached| self.view.source.record(&cached.key)).collect();
+        if !decode::fit_when_parsed(records.map_err(Stop::Unreadable)?.iter().flatten().map(|record| &record.value[..]))
+        {
+            return Err(Status::too_large(decode::TOO_MANY_VALUES).into());
+        }
         let mut found = Vec::new();
-        for cached in self.view.cluster.resource(resource.group, resource.plural, namespace) {
+        for cached in all() {
             let written = self.plan.writes.iter().find_map(|write| match write {
                 Write::Update(written) if written.key == cached.key => Some(written.clone()),
                 _ => None,

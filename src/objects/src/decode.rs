@@ -27,7 +27,7 @@ pub(crate) use check::zero;
 pub use json::{json, parsed, value};
 pub use parse::{Parsed, parse, parse_long, parse_unique};
 pub use protobuf::{is_protobuf, protobuf};
-pub use size::parsed_bytes;
+pub use size::{OBJECT_PARSED_BYTES_MAX, TOO_MANY_VALUES, fit_when_parsed, parsed_bytes, parsed_bytes_max};
 pub use text::utf8;
 pub(crate) use yaml::documents_up_to;
 pub use yaml::{YamlDocument, YamlStep, yaml, yaml_documents, yaml_line};

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quilt_objects::kind::Kind;
 use quilt_objects::registry::registry;
-use quilt_objects::stored;
+use quilt_objects::{decode, stored};
 use quilt_proto::{Key, KeyPrefix, Op, Put, Record, Revision};
 use quilt_raft::{Limit, ReadError, View};
 use serde::Deserialize;
@@ -137,15 +137,15 @@ pub(crate) fn list(
     prefix: Option<KeyPrefix>,
     filter: impl Fn(&Record) -> bool,
 ) -> Result<Vec<StoredObject>, ReadError> {
-    let mut found = Vec::new();
-    let Some(prefix) = prefix else { return Ok(found) };
+    let (Some(prefix), mut found) = (prefix, Vec::new()) else { return Ok(Vec::new()) };
     visit(view, &prefix, |key, record| {
-        if filter(record) {
-            found.push(parse(key, record)?);
-        }
+        found.extend(filter(record).then(|| (key.clone(), record.clone())));
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok(found)
+    if !decode::fit_when_parsed(found.iter().map(|(_, record)| &record.value[..])) {
+        return Err(ReadError::Overloaded { limit: decode::TOO_MANY_VALUES });
+    }
+    found.into_iter().map(|(key, record)| parse(&key, &record)).collect()
 }
 
 /// Whether `bytes` contain `needle`. If not, parsing a record can often be avoided.

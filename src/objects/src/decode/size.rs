@@ -9,6 +9,28 @@ const ENTRY_BYTES: usize = 64;
 /// The smallest allocation.
 const STRING_BYTES: usize = 32;
 
+/// Enough for any one object that the API accepts.
+pub const OBJECT_PARSED_BYTES_MAX: usize = 192 << 20;
+/// Ordinary objects take about 16 times their text.
+const EXPANSION_MAX: usize = 24;
+
+/// The most memory that objects which are held at once may take, for so many bytes of text.
+pub const fn parsed_bytes_max(text_bytes: usize) -> usize {
+    OBJECT_PARSED_BYTES_MAX.saturating_add(text_bytes.saturating_mul(EXPANSION_MAX))
+}
+
+/// Whether these texts may all be parsed at once.
+pub fn fit_when_parsed<'a>(texts: impl Iterator<Item = &'a [u8]> + Clone) -> bool {
+    let text_bytes = texts.clone().map(<[u8]>::len).sum::<usize>();
+    // Most are too short to need a look.
+    text_bytes < OBJECT_PARSED_BYTES_MAX / OBJECT_BYTES
+        || texts.map(parsed_bytes).sum::<usize>() <= parsed_bytes_max(text_bytes)
+}
+
+/// Why they may not.
+pub const TOO_MANY_VALUES: &str =
+    "the objects that this has to read at once hold too many small values: delete the largest";
+
 /// About the most that the value of `text` takes. It need not be valid JSON.
 pub fn parsed_bytes(text: &[u8]) -> usize {
     let (mut total, mut rest) = (text.len(), text);
@@ -43,6 +65,14 @@ fn skip_string(mut text: &[u8]) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_many_small_values_do_not_fit() {
+        let (dense, plain) = (r#"{"":0},"#.repeat(100_000), format!("{:?}", "x".repeat(700_000)));
+        for (text, count, fits) in [(&dense, 1, true), (&dense, 4, false), (&plain, 4, true)] {
+            assert_eq!(fit_when_parsed(std::iter::repeat_n(text.as_bytes(), count)), fits, "{count}");
+        }
+    }
 
     #[test]
     fn structure_counts_only_outside_of_strings() {

@@ -8,6 +8,7 @@ use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use quilt_objects::admission::review::Unanswered;
 use quilt_objects::convert::Unconverted;
+use quilt_objects::decode::TOO_MANY_VALUES;
 use quilt_objects::kind::Kind;
 use quilt_objects::status::{Reason, Resource, Status};
 use quilt_objects::validate::{FieldError, Path};
@@ -315,6 +316,7 @@ impl From<ReadError> for Problem {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::NoLeader => Self::unavailable("no leader within the deadline"),
+            ReadError::Overloaded { limit: TOO_MANY_VALUES } => Status::too_large(TOO_MANY_VALUES).into(),
             ReadError::Overloaded { limit } => Self::busy(limit),
             ReadError::Compacted { floor } => {
                 Self::expired(format!("The resourceVersion is too old: history begins after {floor}"))

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use quilt_objects::decode::parsed_bytes_max;
 use quilt_objects::status::Status;
 
 use crate::access::limits::{OpenWatch, Watches};
@@ -18,9 +19,6 @@ const FREE_PARSED_BYTES: usize = 16 * FREE_BYTES;
 /// Of the objects of one restore or export, which are all in memory.
 pub(super) const BYTES_MAX: usize = 64 << 20;
 const PARSED_BYTES_MAX: usize = 512 << 20;
-/// Enough for any object that the API accepts. A selection may take that, and a multiple of its text.
-pub(super) const OBJECT_PARSED_BYTES_MAX: usize = 192 << 20;
-const EXPANSION_MAX: usize = 24;
 
 /// The bytes of objects in the state or in the request, and in memory.
 #[derive(Clone, Copy, Default)]
@@ -42,7 +40,7 @@ impl Size {
         if self.stored > BYTES_MAX {
             return Err(Problem::too_large("the selection (take one namespace at a time)", BYTES_MAX));
         }
-        let most = PARSED_BYTES_MAX.min(OBJECT_PARSED_BYTES_MAX + EXPANSION_MAX * (self.stored + self.sent));
+        let most = PARSED_BYTES_MAX.min(parsed_bytes_max(self.stored + self.sent));
         if self.parsed > most {
             return Err(Problem::too_large("the parsed selection (take one namespace or object at a time)", most));
         }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::rules::{self, DEFINITIONS, NAMESPACES, PODS, Resource, resource_of};
-use super::slot::{OBJECT_PARSED_BYTES_MAX, Size};
+use super::slot::Size;
 use crate::http::problem::Problem;
 use crate::store::seal::RootKey;
 use crate::store::{self, records};
@@ -245,7 +245,7 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
         fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<(), A::Error> {
             for index in 0_usize.. {
                 let Some(text) = items.next_element::<&RawValue>()? else { break };
-                let parsed = if decode::parsed_bytes(text.get().as_bytes()) > OBJECT_PARSED_BYTES_MAX {
+                let parsed = if decode::parsed_bytes(text.get().as_bytes()) > decode::OBJECT_PARSED_BYTES_MAX {
                     Err("the object has too many values".to_owned())
                 } else {
                     serde_json::from_str(text.get()).map_err(|error| error.to_string())
