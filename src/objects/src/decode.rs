@@ -25,7 +25,7 @@ use crate::status::Status;
 
 pub(crate) use check::zero;
 pub use json::{json, parsed, value};
-pub use parse::{Parsed, parse, parse_long, parse_unique};
+pub use parse::{Parsed, RESERVED_KEY, has_reserved_key, parse, parse_large, parse_long, parse_unique};
 pub use protobuf::{is_protobuf, protobuf};
 pub use size::{OBJECT_PARSED_BYTES_MAX, TOO_MANY_VALUES, fit_when_parsed, parsed_bytes, parsed_bytes_max};
 pub use text::utf8;

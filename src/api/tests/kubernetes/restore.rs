@@ -221,6 +221,18 @@ async fn an_export_becomes_a_clone_or_a_copy() {
     assert_ne!(after["deployments/copy/web"]["metadata"]["uid"], after["deployments/shop/web"]["metadata"]["uid"]);
 }
 
+/// The library would read it back as another object, or not at all.
+#[tokio::test]
+async fn no_write_stores_the_key_that_serde_json_reserves() {
+    let plane = Plane::restoring().await;
+    let revisions = "/apis/apps/v1/namespaces/default/controllerrevisions";
+    let data = json!({"x": [{quilt_objects::decode::RESERVED_KEY: "[1]"}]});
+    let object = json!({"apiVersion": "apps/v1", "kind": "ControllerRevision", "metadata": {"name": "a"}, "revision": 1, "data": data});
+    assert_refused(plane.post(revisions, &object).await, 400, "is reserved");
+    assert_refused(plane.patch(&format!("{revisions}/a?fieldManager=m"), APPLY, &object).await, 400, "is reserved");
+    assert_refused(plane.post(RESTORE, &json!({"objects": [object]})).await, 400, "is reserved");
+}
+
 #[tokio::test]
 async fn bad_requests_say_what_is_wrong() {
     let plane = Plane::restoring().await;

@@ -1,7 +1,7 @@
 //! [`Folded`]: the large parts of an object as text. A controller may hold all objects of one owner at once, and parsed they
 //! take up to a hundred times their size.
 
-use quilt_objects::place;
+use quilt_objects::{decode, place};
 use serde_json::Value;
 
 type Path = &'static [&'static str];
@@ -21,7 +21,11 @@ impl Folded {
     /// Puts them back.
     pub(super) fn restore(&self, object: &mut Value) {
         for (path, text) in &self.0 {
-            place::set(object, path, text.parse::<Value>().expect("the text was made from a parsed value"));
+            place::set(
+                object,
+                path,
+                decode::parse_large(text.as_bytes()).expect("the text was made from a parsed value"),
+            );
         }
     }
 }
@@ -34,7 +38,7 @@ mod tests {
 
     #[test]
     fn the_parts_are_taken_and_restored() {
-        let whole = json!({"metadata": {"name": "a", "managedFields": [{}]}, "spec": {"template": {"a": [1, null]}}});
+        let whole = json!({"metadata": {"name": "a", "managedFields": [{}]}, "spec": {"template": {"a": [1, null], decode::RESERVED_KEY: 1}}});
         let mut object = whole.clone();
         let folded = Folded::take(&mut object, &[&["spec", "template"], &["absent"]]);
         assert_eq!(object, json!({"metadata": {"name": "a"}, "spec": {}}));

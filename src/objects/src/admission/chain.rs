@@ -389,6 +389,9 @@ fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Val
 
 /// Returns the warnings about a valid object.
 fn validate(kind: &Kind, part: Part, old: Option<&Value>, object: &Value, rules: Rules) -> Result<Vec<String>, Status> {
+    if crate::decode::has_reserved_key(object) {
+        return Err(Status::bad_request(format!("the key {:?} is reserved: use another", crate::decode::RESERVED_KEY)));
+    }
     let strip = |object| {
         if kind.custom.is_some() {
             Cow::Borrowed(object)

@@ -5,6 +5,13 @@ use serde_json::{Map, Value};
 
 use super::{DecodeError, MAX_BODY_BYTES, MAX_DEPTH, MAX_FIELD_ERRORS, MAX_VALUES, Place, syntax, text};
 
+/// `serde_json` replaces an object with this key by the JSON in the key's string, so such an object cannot be stored.
+pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
+/// The most depth and values.
+const BODY_LIMITS: (usize, usize) = (MAX_DEPTH, MAX_VALUES);
+/// `serde_json` reads nothing deeper.
+const STORED_LIMITS: (usize, usize) = (128, usize::MAX);
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Parsed {
     /// The last of duplicate keys counts.
@@ -28,17 +35,32 @@ pub fn parse(body: &[u8]) -> Result<Parsed, DecodeError> {
 
 /// Like [`parse`], for a caller that limits the length of the body itself.
 pub fn parse_long(body: &[u8]) -> Result<Parsed, DecodeError> {
-    tree(body, Duplicates::Report)
+    tree(body, Duplicates::Report, BODY_LIMITS)
 }
 
 /// Parses a body in which no object may have a key twice. The caller limits its length.
 pub fn parse_unique(body: &[u8]) -> Result<Value, DecodeError> {
-    tree(body, Duplicates::Refuse).map(|parsed| parsed.value)
+    tree(body, Duplicates::Refuse, BODY_LIMITS).map(|parsed| parsed.value)
 }
 
-fn tree(body: &[u8], on_duplicate: Duplicates) -> Result<Parsed, DecodeError> {
+/// Parses what may be as large and as deep as a stored object. The caller limits its [`super::parsed_bytes`], which holds
+/// since [`RESERVED_KEY`] is an ordinary key here.
+pub fn parse_large(text: &[u8]) -> Result<Value, DecodeError> {
+    tree(text, Duplicates::Report, STORED_LIMITS).map(|parsed| parsed.value)
+}
+
+pub fn has_reserved_key(value: &Value) -> bool {
+    match value {
+        Value::Object(map) => map.iter().any(|(key, value)| key == RESERVED_KEY || has_reserved_key(value)),
+        Value::Array(items) => items.iter().any(has_reserved_key),
+        _ => false,
+    }
+}
+
+fn tree(body: &[u8], on_duplicate: Duplicates, (depth_max, values_max): (usize, usize)) -> Result<Parsed, DecodeError> {
     let body = &*text::utf8(body)?;
-    let mut state = ParseState { on_duplicate, duplicates: Vec::new(), values: 0, stopped: None };
+    let mut state =
+        ParseState { on_duplicate, depth_max, values_max, duplicates: Vec::new(), values: 0, stopped: None };
     let mut deserializer = serde_json::Deserializer::from_slice(body);
     let seed = Tree { state: &mut state, place: &Place::ROOT, depth: 0 };
     let parsed = seed.deserialize(&mut deserializer).and_then(|value| deserializer.end().map(|()| value));
@@ -67,6 +89,8 @@ enum Stopped {
 
 struct ParseState {
     on_duplicate: Duplicates,
+    depth_max: usize,
+    values_max: usize,
     duplicates: Vec<String>,
     values: usize,
     stopped: Option<Stopped>,
@@ -80,7 +104,7 @@ struct Tree<'s, 'p> {
 
 impl Tree<'_, '_> {
     fn enter<E: serde::de::Error>(&mut self) -> Result<(), E> {
-        if self.depth >= MAX_DEPTH {
+        if self.depth >= self.state.depth_max {
             self.state.stopped = Some(Stopped::Depth);
             return Err(E::custom("too deep"));
         }
@@ -93,7 +117,7 @@ impl<'de> DeserializeSeed<'de> for Tree<'_, '_> {
 
     fn deserialize<D: serde::Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         self.state.values += 1;
-        if self.state.values > MAX_VALUES {
+        if self.state.values > self.state.values_max {
             self.state.stopped = Some(Stopped::Values);
             return Err(D::Error::custom("too many values"));
         }

@@ -86,7 +86,8 @@ pub(crate) async fn retire(call: &Call<'_>, cluster: &str, key: &str) -> Result<
     if is_in_use {
         rotate(call, cluster).await?;
     }
-    let is_token = |record: &quilt_proto::Record| contains(&record.value, SERVICE_ACCOUNT_TOKEN.as_bytes());
+    let of_type = format!(r#""type":"{SERVICE_ACCOUNT_TOKEN}""#);
+    let is_token = |record: &quilt_proto::Record| contains(&record.value, of_type.as_bytes());
     for secret in call.read(|view| Ok(SECRETS.list(view, cluster, is_token)?)).await? {
         let authorized = Authorized { identity: Identity::control_plane(), cluster: entry.cluster.clone() };
         let target = Target::new(call, authorized, SECRETS.kind(), secret.namespace(), secret.name());

@@ -27,8 +27,9 @@ use crate::reply::Document;
 
 /// Of the text for all Pods of a list, except the small ones. An agent of 0.3.0 reads 64 MiB.
 const LIST_BYTES_MAX: usize = 44 << 20;
-/// A Pod gets this much, whatever the others take.
+/// Pods up to this size have a share of their own, which no large one can take.
 const SMALL_BYTES_MAX: usize = 128 << 10;
+const SMALL_SHARE_BYTES: usize = 16 << 20;
 
 /// The key of an object that a Pod in `namespace` refers to.
 pub(super) fn key_of(cluster: &str, kind: Referred, namespace: &str, name: &str) -> Option<Key> {
@@ -63,11 +64,20 @@ pub(super) struct Materials<'a> {
     /// By the address and the length of a value in `read`.
     encoded: HashMap<(usize, usize, Encoding), Bytes>,
     bytes_left: usize,
+    small_bytes_left: usize,
 }
 
 impl<'a> Materials<'a> {
     pub(super) fn new(view: &'a View, cluster: &'a str, root: &'a RootKey) -> Self {
-        Self { view, cluster, root, read: BTreeMap::new(), encoded: HashMap::new(), bytes_left: LIST_BYTES_MAX }
+        Self {
+            view,
+            cluster,
+            root,
+            read: BTreeMap::new(),
+            encoded: HashMap::new(),
+            bytes_left: LIST_BYTES_MAX,
+            small_bytes_left: SMALL_SHARE_BYTES,
+        }
     }
 
     /// The parts of the text of [`Sent`], with sorted fields.
@@ -79,8 +89,10 @@ impl<'a> Materials<'a> {
                 let parts = self.render(pod, resolved, None)?;
                 // Escapes make a text up to six times as long.
                 let bytes = counted.max(parts.iter().map(Bytes::len).sum());
-                if let Some(left) = self.bytes_left.checked_sub(if bytes > SMALL_BYTES_MAX { bytes } else { 0 }) {
-                    self.bytes_left = left;
+                let is_small = bytes <= SMALL_BYTES_MAX.min(self.small_bytes_left);
+                let share = if is_small { &mut self.small_bytes_left } else { &mut self.bytes_left };
+                if let Some(left) = share.checked_sub(bytes) {
+                    *share = left;
                     return Ok(parts);
                 }
                 None

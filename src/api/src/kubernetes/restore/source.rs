@@ -248,7 +248,7 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
                 let parsed = if decode::parsed_bytes(text.get().as_bytes()) > decode::OBJECT_PARSED_BYTES_MAX {
                     Err("the object has too many values".to_owned())
                 } else {
-                    serde_json::from_str(text.get()).map_err(|error| error.to_string())
+                    decode::parse_large(text.get().as_bytes()).map_err(|error| error.to_string())
                 };
                 let visited = parsed.and_then(|object| match place::text_or_empty(&object, &["metadata", "name"]) {
                     "" => Err("expected an object with apiVersion, kind and metadata.name".to_owned()),
@@ -273,7 +273,7 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
 /// An object that [`visit_sent`] has accepted, in the namespace of its key.
 fn parse_sent(key: &Key, text: &RawValue) -> Result<(Value, Size), Problem> {
     let text = text.get().as_bytes();
-    let mut object = serde_json::from_slice(text).map_err(|error| Problem::internal(&error.to_string()))?;
+    let mut object = decode::parse_large(text).map_err(|error| error.status())?;
     let namespace = Some(key.parts().namespace).filter(|name| !name.is_empty());
     place::set_or_remove(&mut object, &["metadata", "namespace"], namespace.map(Value::from));
     Ok((object, Size { stored: 0, sent: text.len(), parsed: decode::parsed_bytes(text) }))

@@ -146,7 +146,7 @@ impl ApiService {
             return Err(format!("the response has too many values: it would take more than {PARSED_BYTES_MAX} bytes"));
         }
         let parsers = writer.store.parsers.place(Some(self.cluster.as_str()), body.len());
-        let document = parsers.run(async move { serde_json::from_slice::<Value>(&body).ok() }).await;
+        let document = parsers.run(async move { quilt_objects::decode::parse_large(&body).ok() }).await;
         Ok((parts.status, document.flatten().unwrap_or_default()))
     }
 }
