@@ -29,7 +29,7 @@ pub struct Tenant {
     pub tenant_id: String,
     /// Unique.
     pub name: String,
-    /// Whether all its credentials are refused. The controllers of its clusters pause; their Pods continue.
+    /// Whether its users and programs are refused. The controllers of its clusters pause; their nodes and Pods continue.
     pub disabled: bool,
     /// Unix seconds.
     pub created_at: u64,

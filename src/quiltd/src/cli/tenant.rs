@@ -121,7 +121,7 @@ enum TenantVerb {
         #[arg(value_parser = PodSecurityLevel::NAMES.to_vec())]
         level: String,
     },
-    /// Reject all keys and tokens of a tenant until it is enabled again, and pause its controllers. Running Pods continue.
+    /// Refuse a tenant's users and programs until it is enabled again, and pause its controllers. Nodes and Pods continue.
     #[command(after_help = "Examples:\n  quiltd tenant disable acme")]
     Disable {
         /// Name or ID of the tenant.
