@@ -1,11 +1,14 @@
 //! Targets for the bodies of requests: JSON, YAML and protobuf; and for the readers of stored JSON.
 
 use prost::encoding::bytes;
-use quilt_objects::decode::{self, FieldValidation};
-use quilt_objects::kind::{Kind, split_api_version};
-use quilt_objects::manifest::{self, Format, ManifestError};
-use quilt_objects::registry::registry;
-use quilt_objects::{canonical, hooks, protobuf, scan, table, validate};
+use quilt_objects::codec::decode::{self, FieldValidation};
+use quilt_objects::codec::protobuf;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, split_api_version};
+use quilt_objects::rules::{hooks, validate};
+use quilt_objects::views::table;
+use quilt_values::manifest::{self, Format, ManifestError};
+use quilt_values::{canonical, document, scan};
 use serde_json::{Value, json};
 
 use crate::text;
@@ -19,7 +22,7 @@ pub(crate) fn check_object(kind: &Kind, mut object: Value) {
     hooks::complete(kind, &mut object);
     assert_eq!(object, once);
     if validate::create(kind, &object).is_empty() {
-        canonical::parse(kind, &canonical::encode(&object).splice(1)).expect("a stored object");
+        kind.parse_stored(&canonical::encode(&object).splice(1)).expect("a stored object");
         let _cells = table::cells(kind, &object, 0);
     }
 }
@@ -30,7 +33,7 @@ fn find_kind(object: &Value) -> Option<&'static Kind> {
 }
 
 pub(crate) fn check_json(input: &[u8]) -> Option<()> {
-    let parsed = decode::parse(input).ok()?;
+    let parsed = document::parse(input).ok()?;
     let kind = find_kind(&parsed.value)?;
     check_object(kind, decode::parsed(kind, parsed, FieldValidation::Warn).ok()?.object);
     Some(())
@@ -56,7 +59,7 @@ pub(crate) fn check_stored_json(input: &[u8]) -> Option<()> {
 /// Every value can be written as a manifest and read again.
 pub(crate) fn check_yaml(input: &[u8]) -> Option<()> {
     let _objects = text(input).map(manifest::read);
-    for document in decode::yaml_documents(input).ok()? {
+    for document in document::yaml_documents(input).ok()? {
         let objects = [json!({"apiVersion": "v1", "kind": "Thing", "value": document.parsed.value})];
         let written = manifest::write(&objects, Format::Yaml);
         match manifest::read(&written) {
@@ -81,7 +84,7 @@ pub(crate) fn check_protobuf(input: &[u8]) -> Option<()> {
 /// The bodies that were recorded from kubectl, and an empty object of every kind that has a wire form.
 pub(crate) fn protobuf_seeds() -> Vec<Vec<u8>> {
     let kinds = || (0..=u8::MAX).zip(registry().kinds());
-    let recorded = include_str!("../../../src/objects/src/decode/tests/kubectl.txt").lines().filter_map(|line| {
+    let recorded = include_str!("../../../src/objects/src/codec/decode/tests/kubectl.txt").lines().filter_map(|line| {
         let (body, object) = line.split_once(' ')?;
         let kind = find_kind(&serde_json::from_str(object).ok()?)?;
         let (number, _) = kinds().find(|(_, other)| std::ptr::eq(&***other, kind))?;

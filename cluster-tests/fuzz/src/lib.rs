@@ -10,7 +10,7 @@ mod schemas;
 mod spdy;
 mod texts;
 
-use quilt_objects::patch::PatchType;
+use quilt_objects::apply::patch::PatchType;
 
 pub struct Target {
     pub name: &'static str,

@@ -2,12 +2,13 @@
 
 use std::sync::LazyLock;
 
+use quilt_objects::apply::patch::{self, PatchType};
 use quilt_objects::apply::{self, Force, Writer};
-use quilt_objects::decode::{self, FieldValidation};
-use quilt_objects::kind::Kind;
-use quilt_objects::patch::{self, PatchType};
-use quilt_objects::registry::registry;
-use quilt_objects::{hooks, validate};
+use quilt_objects::codec::decode::{self, FieldValidation};
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::{hooks, validate};
+use quilt_values::document;
 use serde_json::Value;
 
 use crate::documents::check_object;
@@ -46,7 +47,7 @@ pub(crate) fn check(patch_type: PatchType, input: &[u8]) -> Option<()> {
 
 /// Applying a configuration again meets no conflict, and changes nothing.
 pub(crate) fn check_apply(input: &[u8]) -> Option<()> {
-    let applied = apply::decode(kind(), decode::parse(input).ok()?, FieldValidation::Warn).ok()?.object;
+    let applied = apply::decode(kind(), document::parse(input).ok()?, FieldValidation::Warn).ok()?.object;
     let apply = |current, force| apply::apply(kind(), Some(current), &applied, writer("applier"), force);
     let once = apply(&DEPLOYMENT, Force::Take).ok()?;
     assert_eq!(apply(&once, Force::Refuse).as_ref(), Ok(&once));

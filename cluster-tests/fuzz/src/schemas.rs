@@ -2,13 +2,14 @@
 
 use std::sync::LazyLock;
 
-use quilt_objects::cel::{Expression, Returns, Variable};
-use quilt_objects::custom::structural::Structural;
-use quilt_objects::custom::{self, rules, values};
-use quilt_objects::decode::{self, FieldValidation};
-use quilt_objects::hooks;
-use quilt_objects::registry::registry;
-use quilt_objects::validate::{self, Path};
+use quilt_objects::codec::decode::{self, FieldValidation};
+use quilt_objects::kinds::crd::structural::Structural;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::cel::{Expression, Returns, Variable};
+use quilt_objects::rules::custom::{self, validations, values};
+use quilt_objects::rules::{hooks, validate};
+use quilt_values::document;
+use quilt_values::field_error::Path;
 use serde_json::{Value, json};
 
 use crate::documents::check_object;
@@ -21,7 +22,7 @@ static EVERY_TYPE: LazyLock<[Value; 2]> = LazyLock::new(|| {
 
 /// A list of the schema of `spec` and its value. If the definition is accepted, the value is an object like any other.
 pub(crate) fn check_schema(input: &[u8]) -> Option<()> {
-    let [schema, spec]: [Value; 2] = serde_json::from_value(decode::parse(input).ok()?.value).ok()?;
+    let [schema, spec]: [Value; 2] = serde_json::from_value(document::parse(input).ok()?.value).ok()?;
     let definition = json!({"metadata": {"name": "things.example.com"}, "spec": {
         "group": "example.com", "scope": "Cluster", "names": {"plural": "things", "kind": "Thing"},
         "versions": [{"name": "v1", "served": true, "storage": true,
@@ -47,8 +48,8 @@ pub(crate) fn check_cel(input: &[u8]) -> Option<()> {
     let mut schema = schema.clone();
     schema["x-kubernetes-validations"] = json!([{"rule": text}, {"rule": "false", "messageExpression": text}]);
     let schema = Structural::parse(&schema);
-    rules::check_schema(&schema, &Path::new(""), &mut Vec::new());
-    rules::Rules::compile(&schema).check(value, Some(&json!({"text": "old"})), &Path::new(""), &mut Vec::new());
+    validations::check_schema(&schema, &Path::new(""), &mut Vec::new());
+    validations::Rules::compile(&schema).check(value, Some(&json!({"text": "old"})), &Path::new(""), &mut Vec::new());
     let evaluate = |text: &str| {
         let expression = Expression::compile(text, &[("self", Variable::Any)], Returns::Condition).ok()?;
         expression.evaluate(&[value]).ok()?.as_bool()

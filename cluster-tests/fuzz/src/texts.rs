@@ -2,14 +2,15 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quilt_objects::duration;
-use quilt_objects::jsonpath::JsonPath;
-use quilt_objects::jwt::{Jwt, parse_claims};
-use quilt_objects::quantity::Quantity;
-use quilt_objects::schedule::Schedule;
-use quilt_objects::select::field::Operator;
-use quilt_objects::select::{FieldSelector, LabelSelector};
-use quilt_objects::timestamp::Timestamp;
+use quilt_objects::views::select::FieldSelector;
+use quilt_objects::views::select::field_selector::Operator;
+use quilt_values::duration;
+use quilt_values::jsonpath::JsonPath;
+use quilt_values::jwt::{Jwt, parse_claims};
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::quantity::Quantity;
+use quilt_values::schedule::Schedule;
+use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
 use crate::patches::DEPLOYMENT;

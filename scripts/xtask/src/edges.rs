@@ -18,15 +18,16 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("quilt-durable", &[]),
     ("quilt-storage", &["quilt-proto", "quilt-durable", "quilt-state"]),
     ("quilt-raft", &["quilt-proto", "quilt-state", "quilt-storage"]),
-    ("quilt-objects", &["quilt-proto"]),
+    ("quilt-values", &["quilt-proto"]),
+    ("quilt-objects", &["quilt-proto", "quilt-values"]),
     ("quilt-streams", &[]),
     ("quilt-types", &[]),
-    ("quilt-api", &["quilt-proto", "quilt-objects", "quilt-streams", "quilt-types", "quilt-raft"]),
-    ("quilt-native-api", &["quilt-proto", "quilt-objects", "quilt-types", "quilt-raft", "quilt-api"]),
-    ("quilt-controllers", &["quilt-proto", "quilt-objects", "quilt-raft"]),
-    ("quilt-scheduler", &["quilt-proto", "quilt-objects", "quilt-raft"]),
+    ("quilt-api", &["quilt-proto", "quilt-values", "quilt-objects", "quilt-streams", "quilt-types", "quilt-raft"]),
+    ("quilt-native-api", &["quilt-proto", "quilt-values", "quilt-objects", "quilt-types", "quilt-raft", "quilt-api"]),
+    ("quilt-controllers", &["quilt-proto", "quilt-values", "quilt-objects", "quilt-raft"]),
+    ("quilt-scheduler", &["quilt-proto", "quilt-values", "quilt-raft"]),
     ("quilt-network", &["quilt-durable", "quilt-types"]),
-    ("quilt-agent", &["quilt-durable", "quilt-network", "quilt-objects", "quilt-streams", "quilt-types"]),
+    ("quilt-agent", &["quilt-durable", "quilt-network", "quilt-values", "quilt-streams", "quilt-types"]),
     (
         "quiltd",
         &[
@@ -35,6 +36,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
             "quilt-state",
             "quilt-storage",
             "quilt-raft",
+            "quilt-values",
             "quilt-objects",
             "quilt-types",
             "quilt-api",
@@ -49,13 +51,16 @@ const INTERNAL: &[(&str, &[&str])] = &[
     // The sources of quilt-raft with a simulated host, and the simulation (decision 22).
     ("quilt-raft-simulated", &["quilt-proto", "quilt-state", "quilt-storage", TEST_SUPPORT]),
     ("simulation", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft-simulated", TEST_SUPPORT]),
-    ("quilt-fuzz", &["quilt-storage", "quilt-network", "quilt-objects", "quilt-streams"]),
+    ("quilt-fuzz", &["quilt-storage", "quilt-network", "quilt-values", "quilt-objects", "quilt-streams"]),
     // Wraps functions of the C library in any process.
     ("cluster-tests-shim", &[]),
     (TEST_SUPPORT, &[]),
     (features::CRATE, &[]),
     ("xtask", &["quilt-proto", "quilt-objects"]),
 ];
+
+/// Crates that the tests of a crate may depend on besides.
+const FOR_TESTS: &[(&str, &str)] = &[("quilt-scheduler", "quilt-objects")];
 
 /// External crates that only some crates may use, and why. A trailing `*` matches any suffix.
 const EXTERNAL: &[(&str, &[&str], &str)] = &[
@@ -75,12 +80,13 @@ const EXTERNAL: &[(&str, &[&str], &str)] = &[
 ];
 
 /// Crates without side effects, and external crates that have some.
-const PURE: &[&str] = &["quilt-proto", "quilt-state", "quilt-objects", "quilt-types"];
+const PURE: &[&str] = &["quilt-proto", "quilt-state", "quilt-values", "quilt-objects", "quilt-types"];
 const IMPURE: &[&str] =
     &["tokio*", "futures*", "hyper*", "axum*", "tonic*", "reqwest", "rand*", "getrandom", "uuid", "rustix", "libc"];
 
 /// Directories whose modules are layers, from the top down. A module imports only those after it.
 const LAYERS: &[(&str, &str)] = &[
+    ("src/objects/src/", "views admission apply rules codec kinds"),
     ("src/api/src/", "server kubernetes write access store http"),
     (
         "src/quiltd/src/",
@@ -149,7 +155,8 @@ fn check_package(package: &Package) -> Vec<String> {
         if INTERNAL.iter().any(|(internal, _)| *internal == other) {
             if !(allowed.contains(&other)
                 || other == name
-                || (is_for_tests && [TEST_SUPPORT, features::CRATE].contains(&other)))
+                || (is_for_tests && [TEST_SUPPORT, features::CRATE].contains(&other))
+                || (is_for_tests && FOR_TESTS.contains(&(name, other))))
             {
                 errors.push(format!("{name} must not depend on {other}"));
             }

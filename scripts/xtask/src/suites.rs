@@ -87,7 +87,8 @@ const SUITES: &[Suite] = &[
         name: "clients",
         budget: 280,
         tests: &[(CLUSTER, "*")],
-        paths: "src/api/* src/controllers/* src/objects/* src/quilt/* src/scheduler/* src/types/* cluster-tests/clients/* \
+        paths: "src/api/* src/controllers/* src/objects/* src/quilt/* src/scheduler/* src/types/* src/values/* \
+            cluster-tests/clients/* \
             cluster-tests/compare/* cluster-tests/projects/* cluster-tests/src/compare/*",
     },
     Suite { name: "crates", budget: 210, tests: &[("*", "*")], paths: ALWAYS },

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use quilt_objects::materials::{self, BYTES_MAX, Referred, Source};
 use quilt_types::agents::PlacedPod;
+use quilt_values::references::{self, BYTES_MAX, Referred, Source};
 use serde_json::Value;
 
 use crate::materials::Materials;
@@ -31,12 +31,12 @@ impl Assignment {
         token_key: &str,
         mut find: impl FnMut(Referred, &str) -> Option<Source>,
     ) -> Result<Self, PodError> {
-        let resolved = materials::resolve(&object, BYTES_MAX, &mut find);
+        let resolved = references::resolve(&object, BYTES_MAX, &mut find);
         // Also for a Pod that is too large now: its sandbox keeps this handler.
-        let class = Some(quilt_objects::place::text_or_empty(&object, &["spec", "runtimeClassName"]));
+        let class = Some(quilt_values::field::text_or_empty(&object, &["spec", "runtimeClassName"]));
         if let Some(Source::Object(class)) = class.and_then(|name| find(Referred::RuntimeClass, name)) {
             // In the object, so that a Pod that is restored from disk has it too.
-            quilt_objects::place::set(&mut object, &["spec", "runtimeClassName"], class["handler"].clone());
+            quilt_values::field::set(&mut object, &["spec", "runtimeClassName"], class["handler"].clone());
         }
         let pod = Pod::parse(&object)?;
         Ok(Self {

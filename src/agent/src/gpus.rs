@@ -5,9 +5,9 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use quilt_objects::quantity::Quantity;
-use quilt_objects::well_known::{GPU, GPU_IDS};
 use quilt_types::nodes::Gpu;
+use quilt_values::quantity::Quantity;
+use quilt_values::well_known::{GPU, GPU_IDS};
 
 use crate::host::read_text;
 use crate::pod::{Container, Pod};

@@ -8,9 +8,9 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use quilt_objects::well_known;
 use quilt_types::agents::{self, GpuReport, NodeNetwork, NodeReport, Registered, SystemInfo};
 use quilt_types::{Strings, request_body};
+use quilt_values::well_known;
 use serde::Deserialize;
 use serde_json::json;
 use tracing::{info, warn};

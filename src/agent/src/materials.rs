@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
-use quilt_objects::materials::{Contents, Login, Resolved, TooLarge};
-use quilt_objects::volumes::Location;
 use quilt_types::agents::RegistryLogin;
+use quilt_values::references::{Contents, Login, Resolved, TooLarge};
+use quilt_values::volumes::Location;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quilt_objects::materials::{Referred, Source};
 use quilt_types::agents::{NodeObject, OBJECTS_MAX, ObjectRevision, ObjectRevisions, PlacedPod};
+use quilt_values::references::{Referred, Source};
 use serde_json::Value;
 
 use crate::assignment::Assignment;

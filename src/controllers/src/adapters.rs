@@ -7,8 +7,8 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quilt_objects::place;
-use quilt_objects::quantity::Quantity;
+use quilt_values::field;
+use quilt_values::quantity::Quantity;
 use serde_json::Value;
 
 /// How long an answer is used. Less than the interval of an autoscaler, and more than a request may take.
@@ -72,7 +72,7 @@ impl Adapters {
 fn values(list: &Value) -> Vec<(String, i128)> {
     let value = |item: &Value| {
         let amount = Quantity::from_value(item.get("value")?).ok()?;
-        Some((place::text_or_empty(item, &["describedObject", "name"]).to_owned(), i128::from(amount.milli_value())))
+        Some((field::text_or_empty(item, &["describedObject", "name"]).to_owned(), i128::from(amount.milli_value())))
     };
-    place::items(list, &["items"]).iter().filter_map(value).collect()
+    field::items(list, &["items"]).iter().filter_map(value).collect()
 }

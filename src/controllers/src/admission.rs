@@ -3,19 +3,19 @@
 
 use std::sync::Arc;
 
+use quilt_objects::admission as chain;
 use quilt_objects::admission::pod_security::Policy;
 use quilt_objects::admission::priority::Class;
 use quilt_objects::admission::review::{Action, Operation, Reviewer, Reviews, Subject, Unanswered};
-use quilt_objects::admission::{self as chain, Author, Host, Part, Request, Resource, Settings};
-use quilt_objects::decode;
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
-use quilt_objects::registry::registry;
-use quilt_objects::status::Status;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::validate::Rules;
+use quilt_objects::admission::{Author, Host, Part, Request, Resource, Settings};
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::validate::Rules;
 use quilt_proto::Key;
+use quilt_values::status::Status;
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{document, field};
 use serde_json::{Value, json};
 
 use crate::object::Facts;
@@ -251,7 +251,7 @@ fn load_if_reviewed(view: &View<'_>, key: &Key) -> Result<Option<(&'static Kind,
 }
 
 fn is_deleted(object: &Value) -> bool {
-    place::get(object, &["metadata", "deletionTimestamp"]).is_some()
+    field::get(object, &["metadata", "deletionTimestamp"]).is_some()
 }
 
 /// An object that is marked as deleted was reviewed when it got the mark.
@@ -315,9 +315,10 @@ impl Host for ControllerHost<'_> {
     fn list(&self, resource: Resource<'_>, namespace: &str) -> Result<Vec<StoredObject>, Stop> {
         let all = || self.view.cluster.resource(resource.group, resource.plural, namespace);
         let records: Result<Vec<_>, _> = all().map(|cached| self.view.source.record(&cached.key)).collect();
-        if !decode::fit_when_parsed(records.map_err(Stop::Unreadable)?.iter().flatten().map(|record| &record.value[..]))
-        {
-            return Err(Status::too_large(decode::TOO_MANY_VALUES).into());
+        if !document::fit_when_parsed(
+            records.map_err(Stop::Unreadable)?.iter().flatten().map(|record| &record.value[..]),
+        ) {
+            return Err(Status::too_large(document::TOO_MANY_VALUES).into());
         }
         let mut found = Vec::new();
         for cached in all() {

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
-use quilt_objects::timestamp::Timestamp;
+use quilt_values::timestamp::Timestamp;
 
 use crate::object::{Object, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};

@@ -1,15 +1,15 @@
 //! [`Definition`]: the part of a `CustomResourceDefinition` that controllers cache. It has no schemas, which may be one
 //! megabyte large each.
 
-use quilt_objects::custom::ca_bundle;
-use quilt_objects::kind::Scope;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{condition, place};
+use quilt_objects::kinds::Scope;
+use quilt_objects::rules::custom::ca_bundle;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{condition, field};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-pub use quilt_objects::custom::establish::FINALIZER;
+pub use quilt_objects::rules::custom::establish::FINALIZER;
 
 pub const GROUP: &str = "apiextensions.k8s.io";
 pub const RESOURCE: &str = "customresourcedefinitions";
@@ -138,7 +138,7 @@ impl Definition {
     #[must_use]
     pub fn established_at(&self) -> Option<Timestamp> {
         let established = condition::get(&self.outline, "Established")?;
-        Timestamp::parse(place::text_or_empty(established, &["lastTransitionTime"]))
+        Timestamp::parse(field::text_or_empty(established, &["lastTransitionTime"]))
     }
 
     #[must_use]

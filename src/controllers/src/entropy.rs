@@ -31,7 +31,7 @@ impl Entropy {
 
     /// Five letters and digits to end a generated name with.
     pub fn suffix(&mut self) -> String {
-        quilt_objects::names::encode_hash(self.next()).chars().take(5).collect()
+        quilt_values::names::encode_hash(self.next()).chars().take(5).collect()
     }
 
     /// Sixteen hexadecimal digits, for names of Events.

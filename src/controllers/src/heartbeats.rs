@@ -8,10 +8,10 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
-use quilt_objects::summary::Text;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::leader_service::{HeartbeatsReply, HeartbeatsRequest, NodeName};
 use quilt_proto::usage::{Measured, PodUsage, UsageReply, UsageRequest};
+use quilt_values::summary::Text;
+use quilt_values::timestamp::Timestamp;
 
 use crate::object::{Object, Ready};
 use crate::outages::{Silences, Uptime};

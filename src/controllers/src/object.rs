@@ -8,11 +8,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use quilt_objects::admission::priority::Class;
-use quilt_objects::event::ObjectReference;
-use quilt_objects::select::LabelSelector;
-pub use quilt_objects::summary::{Labels, NodeFacts, NodeNetwork, Owner, Phase, PodFacts, Port, Ready, Taint};
-use quilt_objects::summary::{Meta, Summary};
 use quilt_proto::Key;
+use quilt_values::event::ObjectReference;
+use quilt_values::label_selector::LabelSelector;
+pub use quilt_values::summary::{Labels, NodeFacts, NodeNetwork, Owner, Phase, PodFacts, Port, Ready, Taint};
+use quilt_values::summary::{Meta, Summary};
 use serde_json::Value;
 
 use crate::definition::Definition;

@@ -5,12 +5,15 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
-pub use quilt_objects::event::{EventType, ObjectReference, PendingEvent};
-use quilt_objects::registry::registry;
-use quilt_objects::stored::{StoredObject, put};
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{apply, place};
+use quilt_objects::apply;
+use quilt_objects::codec::record::put;
+use quilt_objects::codec::record::put_back;
+use quilt_objects::kinds::registry::registry;
 use quilt_proto::{Compare, Key, Op, Revision, Txn};
+pub use quilt_values::event::{EventType, ObjectReference, PendingEvent};
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
 /// Most objects that one plan writes; the next plan writes the rest. Keeps a transaction far below the limits of the
@@ -134,7 +137,7 @@ impl Plan {
                 }
                 Write::Update(object) => {
                     compares.push(Compare::at(&object.key, object.revision));
-                    ops.push(object.put().into());
+                    ops.push(put_back(object).into());
                 }
                 Write::Delete { key, at } => {
                     compares.push(Compare::at(key, *at));
@@ -173,7 +176,7 @@ impl fmt::Display for Plan {
             match write {
                 Write::Create { key, .. } | Write::Claim { key, .. } => writeln!(f, "+ {}", place(key))?,
                 Write::Update(StoredObject { key, revision, value, .. }) => {
-                    let deleted = place::get(value, &["metadata", "deletionTimestamp"]).is_some();
+                    let deleted = field::get(value, &["metadata", "deletionTimestamp"]).is_some();
                     let mark = if deleted { " (terminating)" } else { "" };
                     writeln!(f, "~ {} @{revision}{mark}", place(key))?;
                 }

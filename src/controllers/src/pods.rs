@@ -1,9 +1,8 @@
 //! Creates Pods from templates, for every controller.
 
-use quilt_objects::hooks::{default_service_account, initial_pod_status};
-use quilt_objects::names;
-use quilt_objects::place;
-use quilt_objects::timestamp::Timestamp;
+use quilt_objects::rules::hooks::{default_service_account, initial_pod_status};
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{field, names};
 use serde_json::{Value, json};
 
 use crate::object::{Object, Phase};
@@ -15,7 +14,7 @@ use crate::view::{ReconcileContext, View};
 pub fn controller_reference(api_version: &str, kind: &str, owner: &Value) -> Value {
     json!({
         "apiVersion": api_version, "kind": kind,
-        "name": place::text_or_empty(owner, &["metadata", "name"]), "uid": place::text_or_empty(owner, &["metadata", "uid"]),
+        "name": field::text_or_empty(owner, &["metadata", "name"]), "uid": field::text_or_empty(owner, &["metadata", "uid"]),
         "controller": true, "blockOwnerDeletion": true,
     })
 }
@@ -30,31 +29,31 @@ pub fn from_template(
     context: &mut ReconcileContext,
 ) -> Value {
     let mut metadata = context.new_metadata(namespace, name);
-    place::set(&mut metadata, &["ownerReferences"], json!([owner]));
+    field::set(&mut metadata, &["ownerReferences"], json!([owner]));
     for kept in ["labels", "annotations", "finalizers"] {
-        if let Some(value) = place::get(template, &["metadata", kept]) {
-            place::set(&mut metadata, &[kept], value.clone());
+        if let Some(value) = field::get(template, &["metadata", kept]) {
+            field::set(&mut metadata, &[kept], value.clone());
         }
     }
     let mut spec = template.get("spec").cloned().unwrap_or_else(|| json!({}));
     default_service_account(&mut spec);
     let mut pod = json!({ "metadata": metadata, "spec": spec });
     let status = initial_pod_status(&pod);
-    place::set(&mut pod, &["status"], status);
+    field::set(&mut pod, &["status"], status);
     pod
 }
 
 /// Sets `generateName` as the controllers of Kubernetes do. Webhooks derive the name of a Pod's workload from it.
 pub(crate) fn set_name_prefix(pod: &mut Value) {
-    let Some(owner) = place::items(pod, &["metadata", "ownerReferences"]).first() else { return };
-    if !matches!(place::text_or_empty(owner, &["apiVersion"]), "v1" | "apps/v1" | "batch/v1") {
+    let Some(owner) = field::items(pod, &["metadata", "ownerReferences"]).first() else { return };
+    if !matches!(field::text_or_empty(owner, &["apiVersion"]), "v1" | "apps/v1" | "batch/v1") {
         return;
     }
-    let owner = place::text_or_empty(owner, &["name"]);
+    let owner = field::text_or_empty(owner, &["name"]);
     // The Pods of an indexed Job have their index in it. A long name is cut.
-    let start = place::text_or_empty(pod, &["metadata", "name"]).rsplit_once('-').map(|(start, _)| start);
+    let start = field::text_or_empty(pod, &["metadata", "name"]).rsplit_once('-').map(|(start, _)| start);
     let prefix = format!("{}-", start.filter(|start| start.starts_with(owner)).unwrap_or(owner));
-    place::set(pod, &["metadata", "generateName"], prefix);
+    field::set(pod, &["metadata", "generateName"], prefix);
 }
 
 /// Whether a Pod serves.

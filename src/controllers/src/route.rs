@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quilt_objects::admission::quota;
-use quilt_objects::kind::split_api_version;
-use quilt_objects::system_objects;
-use quilt_objects::system_objects::addresses::{IP_ADDRESSES, SERVICE_CIDRS};
-use quilt_objects::system_objects::served::{API_SERVICES, AUTOMANAGED};
+use quilt_objects::kinds::split_api_version;
+use quilt_objects::rules::system_objects;
+use quilt_objects::rules::system_objects::addresses::{IP_ADDRESSES, SERVICE_CIDRS};
+use quilt_objects::rules::system_objects::served::{API_SERVICES, AUTOMANAGED};
 use quilt_proto::Key;
+use quilt_values::well_known;
 
 use crate::definition;
 use crate::object::{Facts, Labels, Object, Owner, Phase};
@@ -191,7 +192,7 @@ pub fn work_of_uncached(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>)
         ("", "endpoints") => {
             let service = cluster.key("", "services", parts.namespace, parts.name);
             into.extend(service.filter(|key| cluster.get(key).is_some()).map(|key| (Controller::Endpoints, key)));
-            if (parts.namespace, parts.name) == system_objects::API_SERVICE {
+            if (parts.namespace, parts.name) == well_known::API_SERVICE {
                 queue_load_balancers(cluster, into);
             }
         }
@@ -515,7 +516,7 @@ fn restore_defaults(cluster: &Cluster, key: &Key, into: &mut BTreeSet<Work>) {
         ("", "serviceaccounts", system_objects::SERVICE_ACCOUNT) | ("", "configmaps", system_objects::ROOT_CA) => {
             parts.namespace
         }
-        ("", "services", _) | (_, "servicecidrs", _) => system_objects::API_SERVICE.0,
+        ("", "services", _) | (_, "servicecidrs", _) => well_known::API_SERVICE.0,
         (group, resource, name) if system_objects::is_cluster_object(group, resource, name) => {
             system_objects::CLUSTER_OBJECTS_NAMESPACE
         }

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
-use quilt_objects::select::LabelSelector;
 use quilt_proto::Key;
+use quilt_values::label_selector::LabelSelector;
 
 use crate::adapters::{Adapters, MetricReader};
 

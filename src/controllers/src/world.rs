@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quilt_objects::admission::review::Reviews;
-use quilt_objects::canonical;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Key, KeyPrefix, Record, Revision, Txn, compare, op};
+use quilt_values::canonical;
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use crate::brake::Brake;

@@ -11,7 +11,7 @@ use quilt_controllers::Controllers;
 use quilt_controllers::reconcile::Controller;
 use quilt_controllers::runtime::Counter;
 use quilt_objects::admission::review::{Action, Answer, Operation, Phase, Question, Reviewer};
-use quilt_objects::stored::put;
+use quilt_objects::codec::record::put;
 use quilt_proto::{Compare, Event, Key, KeyPrefix, Op, ReplicaId, Revision, Txn};
 use quilt_raft::{ClusterMemory, Consistency, Decision, Limit, Options, Parts, Replica};
 use serde_json::{Value, json};
@@ -293,7 +293,7 @@ fn definition() -> Value {
 
 async fn is_established(bench: &Bench, key: &Key) -> bool {
     let (_, definition) = bench.get(key).await.expect("present");
-    quilt_objects::condition::is_true(&definition, "Established")
+    quilt_values::condition::is_true(&definition, "Established")
 }
 
 /// The first transaction after the creation of a definition establishes it, and the second makes its APIService. When it
@@ -411,7 +411,7 @@ impl Reviewer for Keeper {
     fn review<'a>(&'a self, questions: &'a [Question]) -> BoxFuture<'a, Vec<Answer>> {
         let answer = |Question { operation, kind, subresource, .. }: &Question| {
             self.0.lock().expect("not poisoned").insert(format!("{} {}/{subresource}", operation.word(), kind.plural));
-            let refusal = quilt_objects::status::Status::bad_request("no");
+            let refusal = quilt_values::status::Status::bad_request("no");
             Answer::from(if *operation == Operation::Delete { Err(refusal) } else { Ok(None) })
         };
         Box::pin(std::future::ready(questions.iter().map(answer).collect::<Vec<_>>()))

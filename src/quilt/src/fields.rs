@@ -4,9 +4,9 @@
 //! with the schema of the type first.
 
 use quilt_api::http::problem::{Code, Problem};
-use quilt_objects::decode::{self, DecodeError};
 use quilt_types::Object;
 use quilt_types::service::ErrorDetails;
+use quilt_values::document::{self, DecodeError};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -152,7 +152,7 @@ impl Faults {
         if text.trim().is_empty() {
             return Ok(Some(T::default()));
         }
-        let value = decode::parse(text.as_bytes()).map(|parsed| parsed.value).map_err(|error| {
+        let value = document::parse(text.as_bytes()).map(|parsed| parsed.value).map_err(|error| {
             let error = if let DecodeError::Syntax(cause) = error { cause } else { error.to_string() };
             refuse::with(Code::BadRequest, format!("{field} is not valid JSON: {error}"))
                 .details(ErrorDetails::new(field, &["a string that contains JSON"]).received(clip(text)))

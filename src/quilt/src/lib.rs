@@ -44,24 +44,22 @@ use bytes::Bytes;
 use http::header::DATE;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Request, Response};
-use quilt_api::Api;
-use quilt_api::Mount;
 use quilt_api::access::audit::Trail;
 use quilt_api::access::authn::PresentedKeys;
 use quilt_api::access::authn::token::CA_HEADER;
 use quilt_api::access::limits::{Permit, Standing};
-use quilt_api::http::headers::mark_unique;
-use quilt_api::http::headers::{REQUEST_ID, request_id};
+use quilt_api::http::headers::{REQUEST_ID, mark_unique, request_id};
 use quilt_api::http::problem::{Abandon, Code, Envelope, Problem};
 use quilt_api::http::request_body::BodyError;
 use quilt_api::store::index::Indexes;
 use quilt_api::store::pods_by_node::PodsByNode;
 use quilt_api::write::Attempts;
 use quilt_api::write::admission::reviews::{InProgress, Sent};
-use quilt_objects::decode;
+use quilt_api::{Api, Mount};
 use quilt_raft::View;
 use quilt_types::agents::WAIT_SECS_MAX;
 use quilt_types::service::{ErrorDetails, Health};
+use quilt_values::document;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
@@ -475,8 +473,8 @@ fn parse_object(bytes: &Bytes) -> Result<Map<String, Value>, Problem> {
     if bytes.iter().all(u8::is_ascii_whitespace) {
         return Ok(Map::new());
     }
-    let text = decode::utf8(bytes).map_err(|error| invalid(&error.to_string(), "another encoding"))?;
-    match decode::parse_long(&text).map(|parsed| parsed.value) {
+    let text = document::utf8(bytes).map_err(|error| invalid(&error.to_string(), "another encoding"))?;
+    match document::parse_long(&text).map(|parsed| parsed.value) {
         Ok(Value::Object(object)) => Ok(object),
         Ok(Value::Null) => Ok(Map::new()),
         Ok(other) => Err(invalid("the body must be a JSON object", type_name(&other))),

@@ -1,6 +1,6 @@
 //! Valid Kubernetes names for Quilt objects, whose own names can have any characters.
 
-use quilt_objects::names;
+use quilt_values::names;
 
 /// Longest slug: with a dash and eight digits it is still a valid label.
 const SLUG_MAX: usize = 54;

@@ -8,12 +8,12 @@ mod system;
 use std::net::IpAddr;
 
 use quilt_api::http::problem::Problem;
-use quilt_objects::event::NETWORK_UNAVAILABLE;
-use quilt_objects::{condition, names, place, quantity, well_known};
 use quilt_proto::usage::NodeUsage;
 use quilt_types::agents::{self, GpuReport};
 use quilt_types::nodes::NodeState;
 use quilt_types::{Strings, field};
+use quilt_values::event::NETWORK_UNAVAILABLE;
+use quilt_values::{condition, field, names, quantity, well_known};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -148,9 +148,9 @@ impl NodeReport {
         const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
         for taint in self.taints.iter().flatten() {
             let (key, value, effect) = (
-                place::text_or_empty(taint, &["key"]),
-                place::text_or_empty(taint, &["value"]),
-                place::text_or_empty(taint, &["effect"]),
+                field::text_or_empty(taint, &["key"]),
+                field::text_or_empty(taint, &["value"]),
+                field::text_or_empty(taint, &["effect"]),
             );
             if !EFFECTS.contains(&effect) {
                 let message = format!("taint effect must be one of {}", EFFECTS.join(", "));
@@ -194,7 +194,7 @@ impl NodeReport {
         self.system.apply(node, now);
         let mut note = |name: &str, value: Option<String>| {
             if let Some(value) = value {
-                place::set(node, &["metadata", "annotations", name], value);
+                field::set(node, &["metadata", "annotations", name], value);
             }
         };
         note(well_known::AGENT_VERSION, self.agent_version.clone());
@@ -206,10 +206,10 @@ impl NodeReport {
             self.kubelet_cert_sha256.as_ref().map(|digest| digest.to_ascii_lowercase()),
         );
         if let Some(port) = self.kubelet_port {
-            place::set(node, &["status", "daemonEndpoints", "kubeletEndpoint"], json!({"Port": port}));
+            field::set(node, &["status", "daemonEndpoints", "kubeletEndpoint"], json!({"Port": port}));
         }
         if let Some(version) = &self.agent_version {
-            place::set(node, &["status", "nodeInfo", "kubeletVersion"], version.as_str());
+            field::set(node, &["status", "nodeInfo", "kubeletVersion"], version.as_str());
         }
     }
 
@@ -227,7 +227,7 @@ impl NodeReport {
             .into_iter()
             .filter_map(|(kind, address)| address.map(|address| json!({"type": kind, "address": address})))
             .collect();
-        place::set(node, &["status", "addresses"], addresses);
+        field::set(node, &["status", "addresses"], addresses);
     }
 
     /// A label of the report that no node may give itself, and that `node` neither has nor had from an earlier report.
@@ -239,7 +239,7 @@ impl NodeReport {
         if self.capacity.is_none() && self.gpu_devices.is_none() {
             return;
         }
-        let mut capacity = place::map(node, &["status", "capacity"]).cloned().unwrap_or_default();
+        let mut capacity = field::map(node, &["status", "capacity"]).cloned().unwrap_or_default();
         for (name, amount) in self.capacity.iter().flatten() {
             capacity.insert(name.clone(), json!(amount));
         }
@@ -250,8 +250,8 @@ impl NodeReport {
                 capacity.insert(well_known::GPU.into(), json!(devices.len().to_string()));
             }
         }
-        place::set(node, &["status", "capacity"], capacity.clone());
-        place::set(node, &["status", "allocatable"], capacity);
+        field::set(node, &["status", "capacity"], capacity.clone());
+        field::set(node, &["status", "allocatable"], capacity);
     }
 }
 
@@ -292,7 +292,7 @@ pub(crate) fn apply_state(state: NodeState, node: &mut Value, now: &str) {
         }
         reported => reported,
     };
-    place::set(node, &["metadata", "annotations", well_known::REPORTED_STATE], remembered.name());
+    field::set(node, &["metadata", "annotations", well_known::REPORTED_STATE], remembered.name());
     match remembered {
         NodeState::Ready => {
             set_ready(node, "True", "AgentReady", "the agent reports ready", now);
@@ -324,21 +324,21 @@ pub(crate) fn apply_network_problem(problem: Option<&str>, node: &mut Value, now
 
 /// Cordons the Node and taints it as draining.
 pub(crate) fn drain(node: &mut Value, now: &str) {
-    place::set(node, &["spec", "unschedulable"], true);
-    if !place::items(node, &["spec", "taints"]).iter().any(|taint| taint["key"] == well_known::TAINT_DRAINING) {
+    field::set(node, &["spec", "unschedulable"], true);
+    if !field::items(node, &["spec", "taints"]).iter().any(|taint| taint["key"] == well_known::TAINT_DRAINING) {
         let taint = json!({"key": well_known::TAINT_DRAINING, "effect": "NoSchedule", "timeAdded": now});
-        place::push(node, &["spec", "taints"], taint);
+        field::push(node, &["spec", "taints"], taint);
     }
 }
 
 /// Ends a drain or a cordon.
 pub(crate) fn uncordon(node: &mut Value) {
-    place::remove(node, &["spec", "unschedulable"]);
+    field::remove(node, &["spec", "unschedulable"]);
     remove_taints(node, [well_known::TAINT_DRAINING, well_known::TAINT_UNSCHEDULABLE]);
 }
 
 fn remove_taints(node: &mut Value, keys: [&str; 2]) {
-    place::retain(node, &["spec", "taints"], |taint| !keys.contains(&place::text_or_empty(taint, &["key"])));
+    field::retain(node, &["spec", "taints"], |taint| !keys.contains(&field::text_or_empty(taint, &["key"])));
 }
 
 /// Sets the condition Ready. Changes nothing if status and reason are the same and it already has a heartbeat.
@@ -435,7 +435,7 @@ mod tests {
         let mut by_kubectl = node.clone();
         by_kubectl["spec"]["unschedulable"] = json!(false);
         assert_eq!(view::state(&by_kubectl).name(), "not_ready");
-        place::push(&mut node, &["spec", "taints"], json!({"key": "own", "effect": "NoSchedule"}));
+        field::push(&mut node, &["spec", "taints"], json!({"key": "own", "effect": "NoSchedule"}));
         uncordon(&mut node);
         assert_eq!(view::state(&node).name(), "not_ready");
         assert_eq!(node["spec"], json!({"taints": [{"key": "own", "effect": "NoSchedule"}]}));

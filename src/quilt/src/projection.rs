@@ -9,10 +9,10 @@ use quilt_api::store::{
     DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, Owner, PODS, REPLICA_SETS, ResourceKind, STATEFUL_SETS, StoredObject,
     WORKLOADS,
 };
-use quilt_objects::kind::Kind;
-use quilt_objects::{place, well_known};
+use quilt_objects::kinds::Kind;
 use quilt_raft::{ReadError, View};
 use quilt_types::workloads::{Placement, PlacementState, Placements, Workload};
+use quilt_values::{field, well_known};
 use serde_json::Value;
 
 use super::view::placement;
@@ -39,13 +39,13 @@ pub(crate) struct Slot<'a> {
 
 /// The slots of a Workload, without those above `spec.replicas`.
 pub(crate) fn slots(workload: &StoredObject) -> impl Iterator<Item = Slot<'_>> {
-    let wanted = place::get(&workload.value, &["spec", "replicas"]).and_then(Value::as_u64).unwrap_or(0);
-    let slots = place::items(&workload.value, &["status", "slots"]).iter();
+    let wanted = field::get(&workload.value, &["spec", "replicas"]).and_then(Value::as_u64).unwrap_or(0);
+    let slots = field::items(&workload.value, &["status", "slots"]).iter();
     slots
         .map(|slot| Slot {
             index: slot["index"].as_u64().unwrap_or(0),
-            placement_id: place::text_or_empty(slot, &["placementId"]),
-            pod_name: place::text_or_empty(slot, &["podName"]),
+            placement_id: field::text_or_empty(slot, &["placementId"]),
+            pod_name: field::text_or_empty(slot, &["podName"]),
             facts: slot,
         })
         // After a scale-down, surplus slots disappear at once, although the controller removes them later.
@@ -102,7 +102,7 @@ impl Projection {
                 of_slot(&workload, slot, pod)
             });
             projection.placements.insert(workload.uid().into(), placements.collect());
-            place::remove(&mut workload.value, &["status", "slots"]);
+            field::remove(&mut workload.value, &["status", "slots"]);
             projection.sources.push(Source::Own(workload));
         })?;
         projection.sources.extend(owners.into_sources());

@@ -9,11 +9,11 @@ use quilt_api::store::WORKLOADS;
 use quilt_api::store::commit::WritePlan;
 use quilt_api::store::leader::request_leader;
 use quilt_api::write::admission::Part;
-use quilt_objects::rebalance::{moves_left, set_moves_left};
 use quilt_proto::Revision;
 use quilt_proto::leader_service::SpreadRequest;
 use quilt_raft::{AskError, Feature, View};
 use quilt_types::workloads::Moves;
+use quilt_values::workload_rebalance::{moves_left, set_moves_left};
 use serde_json::Value;
 
 use super::call::Call;

@@ -9,11 +9,11 @@ use quilt_api::http::problem::{Code, Problem};
 use quilt_api::store::{self, PODS, StoredObject, WORKLOADS, kind_of};
 use quilt_api::write::admission::Part;
 use quilt_api::write::delete::DeleteOptions;
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
+use quilt_objects::kinds::Kind;
 use quilt_proto::{Key, KeyPrefix, Revision};
 use quilt_raft::{Consistency, Feature, View};
 use quilt_types::workloads::{Workload, Workloads};
+use quilt_values::field;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
@@ -73,7 +73,7 @@ pub(crate) fn own_or_refuse(call: &Call<'_>, view: &View, cluster: &str, id: &st
 
 async fn read_spec(call: &Call<'_>, body: &Map<String, Value>) -> Result<WorkloadSpec, Problem> {
     let spec = WorkloadSpec::read(body)?;
-    if place::items(&spec.document(), &["command"]).is_empty() {
+    if field::items(&spec.document(), &["command"]).is_empty() {
         // Whether the spec is accepted is decided with the write.
         call.has_feature(Feature::OptionalCommand).await;
     }
@@ -243,8 +243,8 @@ fn is_scheduled(
 ) -> Result<bool, Problem> {
     let Some(record) = view.get(key)? else { return Ok(true) };
     let workload = store::parse(key, &record)?;
-    let observed = place::get(&workload.value, &["status", "observed_generation"]).and_then(Value::as_u64).unwrap_or(0);
-    let wanted = place::get(&workload.value, &["spec", "replicas"]).and_then(Value::as_u64).unwrap_or(0);
+    let observed = field::get(&workload.value, &["status", "observed_generation"]).and_then(Value::as_u64).unwrap_or(0);
+    let wanted = field::get(&workload.value, &["spec", "replicas"]).and_then(Value::as_u64).unwrap_or(0);
     if observed < generation || slots(&workload).count() as u64 != wanted {
         return Ok(false);
     }
@@ -262,9 +262,9 @@ fn is_scheduled(
 }
 
 fn is_bound_or_unschedulable(pod: &Value) -> bool {
-    let conditions = place::items(pod, &["status", "conditions"]).iter();
+    let conditions = field::items(pod, &["status", "conditions"]).iter();
     let refused = |condition: &Value| {
         condition["type"] == "PodScheduled" && condition["status"] == "False" && condition["reason"] == "Unschedulable"
     };
-    !place::text_or_empty(pod, &["spec", "nodeName"]).is_empty() || conditions.into_iter().any(refused)
+    !field::text_or_empty(pod, &["spec", "nodeName"]).is_empty() || conditions.into_iter().any(refused)
 }

@@ -5,8 +5,8 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::Context;
-use quilt_objects::decode::{self, DecodeError, YamlDocument};
-use quilt_objects::manifest::BYTES_MAX;
+use quilt_values::document::{self, DecodeError, YamlDocument};
+use quilt_values::manifest::BYTES_MAX;
 
 use crate::exit::{Failure, hinted};
 
@@ -41,8 +41,8 @@ pub(crate) fn read_up_to(path: &Path, bytes_max: usize) -> anyhow::Result<String
         take(&mut file).with_context(cannot_read)?;
     }
     anyhow::ensure!(bytes.len() <= bytes_max, "{name} has more than {bytes_max} bytes");
-    let text = decode::utf8(&bytes).map_err(|error| located(&name, &error))?.into_owned();
-    String::from_utf8(text).map_err(|error| match decode::yaml_documents(error.as_bytes()) {
+    let text = document::utf8(&bytes).map_err(|error| located(&name, &error))?.into_owned();
+    String::from_utf8(text).map_err(|error| match document::yaml_documents(error.as_bytes()) {
         Err(error) => located(&name, &error),
         Ok(_) => error.into(),
     })
@@ -50,7 +50,7 @@ pub(crate) fn read_up_to(path: &Path, bytes_max: usize) -> anyhow::Result<String
 
 /// The documents of a text.
 pub(crate) fn documents(name: &str, text: &str) -> anyhow::Result<Vec<YamlDocument>> {
-    decode::yaml_documents(text.as_bytes()).map_err(|error| {
+    document::yaml_documents(text.as_bytes()).map_err(|error| {
         // Text that was copied from a web page has them.
         match text.lines().zip(1..).find(|(line, _)| line.contains(":\u{a0}")) {
             Some((_, line)) => hinted(located(name, &error), format!("replace the no-break space in line {line}")),

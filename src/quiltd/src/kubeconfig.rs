@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quilt_api::roster::PemPair;
-use quilt_objects::manifest::yaml;
+use quilt_values::manifest::yaml;
 use serde_json::Value;
 
 /// How the user of a kubeconfig authenticates.
@@ -76,7 +76,7 @@ mod tests {
 
         for name in ["no", "2026", "1e3", "a: b"] {
             let text = render(&[(name.to_owned(), "https://[::1]:6443".to_owned())], "pem", &Credential::Token("qa_x"));
-            let read = quilt_objects::decode::yaml(text.as_bytes()).expect("YAML").value;
+            let read = quilt_values::document::yaml(text.as_bytes()).expect("YAML").value;
             assert_eq!([&read["current-context"], &read["contexts"][0]["context"]["cluster"]], [name, name]);
         }
     }

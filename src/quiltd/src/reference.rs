@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use quilt_api::{SUBRESOURCES, serves};
 use quilt_controllers::route::acts_on;
-use quilt_objects::kind::Kind;
-use quilt_objects::registry::registry;
-use quilt_objects::schema::{Node, Shape};
-use quilt_objects::unsupported::warnings;
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::schema::{Node, Shape};
+use quilt_objects::rules::unsupported::warnings;
 use quilt_scheduler::filter::FILTERS;
 use quilt_scheduler::score::PREFERENCES;
 use quilt_test_support::page;

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use quilt_objects::partial::PartialObject;
-use quilt_objects::stored::{StoredObject, mark_deleted};
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::well_known::{GPU_IDS, PLACEMENT_ID, REPLACES, REPLICA_INDEX};
-use quilt_objects::{condition, place};
 use quilt_proto::{Compare, Key, Op, Put, Record, Revision, Txn};
+use quilt_values::partial::PartialObject;
+use quilt_values::stored::{StoredObject, mark_deleted};
+use quilt_values::timestamp::Timestamp;
+use quilt_values::well_known::{GPU_IDS, PLACEMENT_ID, REPLACES, REPLICA_INDEX};
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use crate::pod::Pod;
@@ -68,21 +68,21 @@ impl Batch {
         let Some(record) = read_at(read, key, binding.pod.revision) else { return false };
         let Ok(mut pod) = PartialObject::parse(key, &record, &BOUND_FIELDS) else { return false };
         let Some(node) = snapshot.node(&binding.node) else { return false };
-        place::set(&mut pod.value, &["spec", "nodeName"], binding.node.as_str());
+        field::set(&mut pod.value, &["spec", "nodeName"], binding.node.as_str());
         scheduled(&mut pod.value, now);
-        place::remove(&mut pod.value, &["status", "nominatedNodeName"]);
+        field::remove(&mut pod.value, &["status", "nominatedNodeName"]);
         let annotations = ["metadata", "annotations"];
         if let Some(index) = binding.index {
-            place::set(&mut pod.value, &["metadata", "annotations", REPLICA_INDEX], index.to_string());
+            field::set(&mut pod.value, &["metadata", "annotations", REPLICA_INDEX], index.to_string());
         }
         if !binding.gpus.is_empty() {
-            place::set(&mut pod.value, &["metadata", "annotations", GPU_IDS], binding.gpus.join(","));
+            field::set(&mut pod.value, &["metadata", "annotations", GPU_IDS], binding.gpus.join(","));
         }
-        place::remove(&mut pod.value, &["metadata", "annotations", REPLACES]);
-        if place::map(&pod.value, &annotations).is_some_and(serde_json::Map::is_empty) {
-            place::remove(&mut pod.value, &annotations);
+        field::remove(&mut pod.value, &["metadata", "annotations", REPLACES]);
+        if field::map(&pod.value, &annotations).is_some_and(serde_json::Map::is_empty) {
+            field::remove(&mut pod.value, &annotations);
         }
-        let placement = place::text(&pod.value, &["metadata", "annotations", PLACEMENT_ID]).map(str::to_owned);
+        let placement = field::text(&pod.value, &["metadata", "annotations", PLACEMENT_ID]).map(str::to_owned);
         self.compare(Basis::Pod(key.clone()), key, binding.pod.revision);
         if let Some(node_key) = &node.key {
             self.compare(Basis::Shared(node_key.clone()), node_key, node.revision);
@@ -110,7 +110,7 @@ impl Batch {
         {
             self.compare(Basis::Pod(key.clone()), key, old.revision);
             let node_exists = snapshot.node(&old.node).is_some();
-            let is_held = !place::items(&pod.value, &["metadata", "finalizers"]).is_empty();
+            let is_held = !field::items(&pod.value, &["metadata", "finalizers"]).is_empty();
             if (old.node.is_empty() || old.ended || !node_exists) && !is_held {
                 self.ops.push(Op::delete(key));
             } else {
@@ -123,7 +123,7 @@ impl Batch {
         let parts = pod.parts();
         let Ok(key) = Key::new(parts.cluster, "quilt.sh", "workloads", parts.namespace, &owner.name) else { return };
         let Some(workload) = self.shared(&key, read) else { return };
-        let mut slots = place::items_mut(&mut workload.value, &["status", "slots"]).iter_mut();
+        let mut slots = field::items_mut(&mut workload.value, &["status", "slots"]).iter_mut();
         if let Some(slot) = slots.find(|slot| slot["placementId"] == placement) {
             slot["podName"] = json!(parts.name);
         }
@@ -149,7 +149,7 @@ impl Batch {
     }
 
     pub(crate) fn put(&mut self, object: &StoredObject) {
-        self.push(object.put());
+        self.push(object.put_built_in());
     }
 
     fn push(&mut self, put: Put) {
@@ -178,7 +178,7 @@ fn read_at(read: Read<'_>, key: &Key, revision: Revision) -> Option<Record> {
 
 /// Marks a Pod as being deleted, with its grace period.
 pub(crate) fn end_gracefully(pod: &mut Value, now: Timestamp) {
-    let grace = place::int(pod, &["spec", "terminationGracePeriodSeconds"]).unwrap_or(30);
+    let grace = field::int(pod, &["spec", "terminationGracePeriodSeconds"]).unwrap_or(30);
     mark_deleted(pod, now, u64::try_from(grace).unwrap_or_default());
 }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quilt_objects::node_rules::Toleration;
-use quilt_objects::summary::{NodeFacts, Ready, Summary};
-use quilt_objects::well_known::{AGENT, GPU, GPU_INVENTORY, POD_NETWORK};
 use quilt_proto::{Key, Record, Revision};
+use quilt_values::node_rules::Toleration;
+use quilt_values::summary::{NodeFacts, Ready, Summary};
+use quilt_values::well_known::{AGENT, GPU, GPU_INVENTORY, POD_NETWORK};
 use serde_json::Value;
 
 use crate::resources::{PODS, Resources};

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use quilt_objects::node_rules::{Term, Toleration};
-use quilt_objects::summary::{Phase, PodFacts, Summary, Text, share};
-use quilt_objects::well_known::{GPU, GPU_IDS, NO_IMAGE, REPLACES, SPREAD, WORKLOAD};
 use quilt_proto::{Key, Record, Revision};
+use quilt_values::node_rules::{Term, Toleration};
+use quilt_values::summary::{Phase, PodFacts, Summary, Text, share};
+use quilt_values::well_known::{GPU, GPU_IDS, NO_IMAGE, REPLACES, SPREAD, WORKLOAD};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -265,7 +265,7 @@ impl Template {
     }
 }
 
-/// See [`quilt_objects::summary::PodSpec::scheduling`].
+/// See [`quilt_values::summary::PodSpec::scheduling`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawSpec {

@@ -1,11 +1,11 @@
 //! [`Requests`]: what a Pod requests, from its containers and its own resources.
 //!
-//! The rule is that of [`quilt_objects::amounts::List`]. This copy works on integers and on the few fields that the scheduler
+//! The rule is that of [`quilt_values::amounts::List`]. This copy works on integers and on the few fields that the scheduler
 //! parses of every Pod, and a property test holds both together.
 
 use std::collections::BTreeMap;
 
-use quilt_objects::amounts::is_pod_level;
+use quilt_values::amounts::is_pod_level;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -126,9 +126,9 @@ mod tests {
     use proptest::collection::{btree_map, vec};
     use proptest::prelude::*;
     use proptest::sample::select;
-    use quilt_objects::amounts::List;
-    use quilt_objects::hooks;
-    use quilt_objects::registry::registry;
+    use quilt_objects::kinds::registry::registry;
+    use quilt_objects::rules::hooks;
+    use quilt_values::amounts::List;
     use serde_json::{from_value, json};
 
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quilt_objects::quantity::Quantity;
+use quilt_values::quantity::Quantity;
 use serde_json::Value;
 
 pub const PODS: &str = "pods";

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use quilt_objects::well_known::HOSTNAME;
+use quilt_values::well_known::HOSTNAME;
 
 use crate::node::Node;
 use crate::others::{Counted, Others};

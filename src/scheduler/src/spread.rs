@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use quilt_objects::well_known::TAINT_DRAINING;
+use quilt_values::well_known::TAINT_DRAINING;
 
 use crate::decide::check;
 use crate::filter::Candidate;

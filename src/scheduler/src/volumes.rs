@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;
 
-use quilt_objects::place;
-use quilt_objects::select::LabelSelector;
-use quilt_objects::volumes::{Claim, Class, Volume, bytes, read_selector};
-use quilt_objects::well_known::AGENT;
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::volumes::{Claim, Class, Volume, bytes, read_selector};
+use quilt_values::well_known::AGENT;
 use serde_json::Value;
 
 use crate::node::Node;
@@ -113,13 +113,13 @@ impl VolumeIndex {
             "persistentvolumeclaims" => replace(&mut self.claims, key.clone(), object.map(Claim::read)),
             "persistentvolumes" => {
                 let is_unbound =
-                    object.is_some_and(|volume| place::text(volume, &["status", "phase"]) != Some("Bound"));
+                    object.is_some_and(|volume| field::text(volume, &["status", "phase"]) != Some("Bound"));
                 let has_moved = if is_unbound { self.unbound.insert(name.clone()) } else { self.unbound.remove(&name) };
                 replace(&mut self.volumes, name, object.map(Volume::read)) || has_moved
             }
             "storageclasses" => replace(&mut self.classes, name, object.map(Class::read)),
             "csidrivers" => {
-                let reporting = object.filter(|driver| place::flag(driver, &["spec", "storageCapacity"]));
+                let reporting = object.filter(|driver| field::flag(driver, &["spec", "storageCapacity"]));
                 replace(&mut self.reporting, name, reporting.map(drop))
             }
             "csistoragecapacities" => replace(&mut self.capacities, key.clone(), object.and_then(read_capacity)),
@@ -251,17 +251,17 @@ impl VolumeIndex {
 
 fn read_capacity(capacity: &Value) -> Option<Capacity> {
     Some(Capacity {
-        class: place::text_or_empty(capacity, &["storageClassName"]).to_owned(),
-        nodes: read_selector(place::get(capacity, &["nodeTopology"])?),
+        class: field::text_or_empty(capacity, &["storageClassName"]).to_owned(),
+        nodes: read_selector(field::get(capacity, &["nodeTopology"])?),
         bytes_max: bytes(capacity, &["maximumVolumeSize"]).or_else(|| bytes(capacity, &["capacity"]))?,
     })
 }
 
 fn read_limits(node: &Value) -> BTreeMap<String, i64> {
     let limit = |driver: &Value| {
-        Some((place::text(driver, &["name"])?.to_owned(), place::int(driver, &["allocatable", "count"])?))
+        Some((field::text(driver, &["name"])?.to_owned(), field::int(driver, &["allocatable", "count"])?))
     };
-    place::items(node, &["spec", "drivers"]).iter().filter_map(limit).collect()
+    field::items(node, &["spec", "drivers"]).iter().filter_map(limit).collect()
 }
 
 /// Whether this reason is about the Pod, and so the same for all nodes.

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use quilt_objects::quantity::{Format, Quantity};
 use quilt_types::agents::Pressure;
+use quilt_values::quantity::{Format, Quantity};
 
 use crate::host::{memory_line, read_text};
 

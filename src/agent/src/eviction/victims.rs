@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quilt_objects::amounts::List;
-use quilt_objects::quantity::Quantity;
+use quilt_values::amounts::List;
+use quilt_values::quantity::Quantity;
 use serde_json::Value;
 
 use crate::eviction::thresholds::{Resource, Shortage};

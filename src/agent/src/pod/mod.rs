@@ -5,8 +5,8 @@ pub(crate) mod security;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quilt_objects::phase;
 use quilt_types::network::Protocol;
+use quilt_values::phase;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use thiserror::Error;
@@ -440,7 +440,7 @@ impl Pod {
         for volume in &mut spec.volumes {
             check_name("spec.volumes[].name", &volume.name)?;
             if volume.others.remove("ephemeral").is_some() {
-                let claim_name = quilt_objects::volumes::ephemeral_claim_name(&name, &volume.name);
+                let claim_name = quilt_values::volumes::ephemeral_claim_name(&name, &volume.name);
                 volume.persistent_volume_claim = Some(ClaimSource { claim_name, read_only: false });
             }
         }

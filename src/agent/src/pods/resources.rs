@@ -1,6 +1,6 @@
 //! The value of a `resourceFieldRef`: an amount of a container's limits or requests.
 
-use quilt_objects::quantity::Quantity;
+use quilt_values::quantity::Quantity;
 use serde_json::Value;
 
 use crate::pod::{Container, Pod, ResourceFieldRef};

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use quilt_objects::condition::keep_transition_time;
-use quilt_objects::phase;
-use quilt_objects::well_known::FAILING_REASONS;
 use quilt_types::workloads::PlacementState;
+use quilt_values::condition::keep_transition_time;
+use quilt_values::phase;
+use quilt_values::well_known::FAILING_REASONS;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

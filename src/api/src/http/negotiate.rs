@@ -2,8 +2,8 @@
 
 use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
-use quilt_objects::openapi::Format;
-use quilt_objects::table::MetaVersion;
+use quilt_objects::views::openapi::Format;
+use quilt_objects::views::table::MetaVersion;
 
 /// The encoding of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use quilt_objects::decode::FieldValidation;
-use quilt_objects::duration;
+use quilt_objects::codec::decode::FieldValidation;
+use quilt_values::duration;
 
 use crate::http::problem::Problem;
 use crate::http::route::percent_decode;

@@ -1,7 +1,7 @@
 //! [`RequestLabels`]: what the metrics call a request. No value comes from the client, so their number is bounded.
 
 use http::{Method, Uri};
-use quilt_objects::registry::registry;
+use quilt_objects::kinds::registry::registry;
 
 use super::route::{Endpoint, ResourcePath, Target};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::body::Body;
 use http::header::LOCATION;
 use http::{Method, Response, StatusCode, Uri};
-use quilt_objects::place;
+use quilt_values::field;
 use serde_json::Value;
 
 use crate::access::identity::Identity;
@@ -123,7 +123,7 @@ impl Api {
         let path = format!("{}{path}", service.path());
         let answer = tokio::time::timeout(METRICS_TIMEOUT, Box::pin(service.get(&self.writer, &path))).await;
         let (status, body) = answer.map_err(|_| "context deadline exceeded")??;
-        match place::text(&body, &["message"]) {
+        match field::text(&body, &["message"]) {
             _ if status.is_success() => Ok(body),
             Some(message) => Err(message.chars().take(1 << 10).collect()),
             None => Err(format!("the server responded with the status code {}", status.as_u16())),

@@ -9,12 +9,12 @@ use http::header::HOST;
 use http::request::Parts;
 use http::uri::Authority;
 use http::{Method, Response, StatusCode};
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
-use quilt_objects::system_objects::CLUSTER_INFO;
-use quilt_objects::timestamp::Timestamp;
+use quilt_objects::kinds::Kind;
+use quilt_objects::rules::system_objects::CLUSTER_INFO;
 use quilt_proto::ClusterId;
 use quilt_raft::Feature;
+use quilt_values::field;
+use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
 use crate::access::authz;
@@ -83,8 +83,8 @@ pub(crate) async fn cluster_info(request: &KubeRequest, address: Option<Authorit
 
 /// The warning for a binding that names clients without a credential.
 pub(crate) fn warning(kind: &Kind, object: &Value) -> Option<String> {
-    let subjects = if kind.group == authz::GROUP { place::items(object, &["subjects"]) } else { &[] };
-    let mut names = subjects.iter().map(|subject| place::text_or_empty(subject, &["name"]));
+    let subjects = if kind.group == authz::GROUP { field::items(object, &["subjects"]) } else { &[] };
+    let mut names = subjects.iter().map(|subject| field::text_or_empty(subject, &["name"]));
     let name = names.find(|name| [ANONYMOUS, UNAUTHENTICATED].contains(name))?;
     Some(format!(
         "whatever is granted to {name}, requests without a credential reach only kube-public/cluster-info, \

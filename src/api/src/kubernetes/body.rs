@@ -1,9 +1,10 @@
 //! Decoding of request bodies: JSON, YAML and protobuf become the same validated document.
 
 use bytes::Bytes;
-use quilt_objects::decode::{self, DecodeError, Decoded};
-use quilt_objects::kind::Target;
-use quilt_objects::registry::registry;
+use quilt_objects::codec::decode::{self, Decoded};
+use quilt_objects::kinds::Target;
+use quilt_objects::kinds::registry::registry;
+use quilt_values::document::{self, DecodeError};
 use serde_json::Value;
 
 use crate::http::negotiate::{BodyType, body_type};
@@ -24,7 +25,7 @@ pub(crate) fn decode(request: &KubeRequest, bytes: &Bytes, target: Target<'_>) -
     let unsupported = || Problem::unsupported_media_type(&MEDIA_TYPES);
     let decoded = match body_type(&request.headers).map_err(|_| unsupported())? {
         BodyType::Json => decode::json(target, bytes, validation)?,
-        BodyType::Yaml => decode::parsed(target, decode::yaml(bytes)?, validation)?,
+        BodyType::Yaml => decode::parsed(target, document::yaml(bytes)?, validation)?,
         // Custom resources have no protobuf schema.
         BodyType::Protobuf if target.custom.is_some() => return Err(unsupported()),
         BodyType::Protobuf => decode::protobuf(registry(), target, bytes)?,

@@ -121,9 +121,9 @@ fn add_roots(generator: &mut SchemaGenerator) {
 mod tests {
     use std::collections::BTreeMap;
 
-    use quilt_objects::discovery::Catalogue;
-    use quilt_objects::openapi::{Format, PartWriters, write_built_in};
-    use quilt_objects::registry::registry;
+    use quilt_objects::kinds::registry::registry;
+    use quilt_objects::views::discovery::Catalogue;
+    use quilt_objects::views::openapi::{Format, PartWriters, write_built_in};
     use serde_json::Value;
 
     use super::describe;

@@ -1,7 +1,7 @@
 //! Who a request writes as: its field manager.
 
 use http::header::USER_AGENT;
-use quilt_objects::validate::{FieldError, Path};
+use quilt_values::field_error::{FieldError, Path};
 use serde_json::Value;
 
 use super::request::KubeRequest;

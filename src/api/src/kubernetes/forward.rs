@@ -10,9 +10,9 @@ use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use quilt_objects::status::{Reason, Status};
 use quilt_proto::Revision;
 use quilt_streams::{IDLE_TIMEOUT, relay};
+use quilt_values::status::{Reason, Status};
 use tokio::time::timeout;
 
 use crate::access::Authorized;

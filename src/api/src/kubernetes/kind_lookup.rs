@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quilt_objects::kind::Kind;
-use quilt_objects::registry::registry;
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
 
 use super::request::KubeRequest;
 use crate::http::problem::Problem;

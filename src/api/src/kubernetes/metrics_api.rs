@@ -3,13 +3,13 @@
 
 use axum::body::Body;
 use http::{Response, StatusCode};
-use quilt_objects::duration;
-use quilt_objects::kind::Kind;
-use quilt_objects::status::{Resource, Status};
-use quilt_objects::timestamp::Timestamp;
+use quilt_objects::kinds::Kind;
 use quilt_proto::usage::{Measured, PodOnNode, UsageReply, UsageRequest};
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::AskError;
+use quilt_values::duration;
+use quilt_values::status::{Resource, Status};
+use quilt_values::timestamp::Timestamp;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -19,8 +19,7 @@ use crate::http::query::{ListOptions, ReadAt};
 use crate::kubernetes::render::{Renderer, include, respond, respond_value};
 use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::selection::Selection;
-use crate::store::leader::leader_failed;
-use crate::store::leader::request_leader;
+use crate::store::leader::{leader_failed, request_leader};
 use crate::store::{NODES, PAGE, PODS, ResourceKind, corrupt};
 
 const GROUP: &str = "metrics.k8s.io";

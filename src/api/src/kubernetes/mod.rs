@@ -36,7 +36,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderMap, Method, Request, Response};
-use quilt_objects::kind::{Kind, Verb};
+use quilt_objects::kinds::{Kind, Verb};
 use quilt_raft::Stage;
 
 use crate::access::audit::Trail;

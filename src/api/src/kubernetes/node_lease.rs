@@ -1,17 +1,16 @@
 //! The Lease of an agent's node, which `kubectl describe node` reads. Heartbeats of agents are not writes, so it is not
 //! stored: a GET makes it from the last heartbeat that the leader has received.
 
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{place, well_known};
 use quilt_raft::View;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{field, well_known};
 use serde_json::{Value, json};
 
 use crate::access::authz::node::LEASES;
 use crate::http::problem::Problem;
 use crate::kubernetes::request::KubeRequest;
-use crate::store::NODES;
-use crate::store::directory;
 use crate::store::leader::{last_heartbeats, stored_heartbeat};
+use crate::store::{NODES, directory};
 
 /// `None` unless the request is for the Lease of an agent's node. A kubelet has to find out that its own is missing.
 pub(crate) async fn of_agent(request: &KubeRequest, view: &View) -> Result<Option<Value>, Problem> {
@@ -23,7 +22,7 @@ pub(crate) async fn of_agent(request: &KubeRequest, view: &View) -> Result<Optio
     let (Some(node), Some(entry)) = (NODES.get(view, cluster, "", name)?, directory::find(view, cluster)?) else {
         return Ok(None);
     };
-    if place::text(&node.value, &["metadata", "labels", well_known::AGENT]) != Some("true") {
+    if field::text(&node.value, &["metadata", "labels", well_known::AGENT]) != Some("true") {
         return Ok(None);
     }
     let received = last_heartbeats(&api.replica, cluster, std::slice::from_ref(name), request.deadline).await;

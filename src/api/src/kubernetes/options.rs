@@ -1,8 +1,8 @@
 //! The query parameters of a create, an update or a patch, with the errors of Kubernetes.
 
-use quilt_objects::decode::FieldValidation;
-use quilt_objects::status::{Resource, Status};
-use quilt_objects::validate::{FieldError, Path};
+use quilt_objects::codec::decode::FieldValidation;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::status::{Resource, Status};
 
 use super::request::KubeRequest;
 use crate::http::problem::Problem;

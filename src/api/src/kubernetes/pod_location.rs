@@ -1,8 +1,8 @@
 //! Where the containers of a Pod run: for requests that the Pod's node answers.
 
-use quilt_objects::place;
-use quilt_objects::registry::registry;
+use quilt_objects::kinds::registry::registry;
 use quilt_raft::View;
+use quilt_values::field;
 use serde_json::Value;
 
 use crate::http::problem::Problem;
@@ -20,8 +20,8 @@ pub(crate) fn pod(request: &KubeRequest, view: &View) -> Result<Value, Problem> 
 /// The container that the request names, or else the annotated default, or else the only one.
 pub(crate) fn container(request: &KubeRequest, pod: &Value) -> Result<String, Problem> {
     let names = |list: &str| -> Vec<String> {
-        let items = place::items(pod, &["spec", list]);
-        items.iter().map(|container| place::text_or_empty(container, &["name"]).to_owned()).collect()
+        let items = field::items(pod, &["spec", list]);
+        items.iter().map(|container| field::text_or_empty(container, &["name"]).to_owned()).collect()
     };
     let (main, init) = (names("containers"), names("initContainers"));
     let all: Vec<&String> = init.iter().chain(&main).collect();
@@ -32,7 +32,7 @@ pub(crate) fn container(request: &KubeRequest, pod: &Value) -> Result<String, Pr
         }
         return Err(Problem::bad_request(format!("container {asked} is not valid for pod {}", request.name)));
     }
-    let annotated = place::text(pod, &["metadata", "annotations", "kubectl.kubernetes.io/default-container"]);
+    let annotated = field::text(pod, &["metadata", "annotations", "kubectl.kubernetes.io/default-container"]);
     if let Some(default) = annotated.filter(|default| main.iter().any(|name| name == default)) {
         return Ok(default.to_owned());
     }
@@ -47,7 +47,7 @@ pub(crate) fn container(request: &KubeRequest, pod: &Value) -> Result<String, Pr
 
 /// The endpoint of the node that `pod` is bound to.
 pub(crate) fn node(request: &KubeRequest, view: &View, pod: &Value) -> Result<KubeletEndpoint, Problem> {
-    let name = place::text_or_empty(pod, &["spec", "nodeName"]);
+    let name = field::text_or_empty(pod, &["spec", "nodeName"]);
     if name.is_empty() {
         return Err(Problem::bad_request(format!("pod {} does not have a host assigned", request.name)));
     }

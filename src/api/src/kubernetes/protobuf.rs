@@ -5,8 +5,8 @@
 use axum::body::Body;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, UPGRADE};
 use http::{HeaderValue, Request, Response};
-use quilt_objects::protobuf::encode;
-use quilt_objects::registry::registry;
+use quilt_objects::codec::protobuf::encode;
+use quilt_objects::kinds::registry::registry;
 
 use crate::http::negotiate::{Encoding, Shape, Shapes, accept, accept_protobuf};
 use crate::http::problem::Problem;

@@ -4,9 +4,9 @@ use axum::body::Body;
 use http::header::{HOST, LOCATION};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
 use quilt_objects::admission::review::Operation;
-use quilt_objects::place;
-use quilt_objects::status::{Reason, Status};
 use quilt_types::nodes::NodeEndpoint;
+use quilt_values::field;
+use quilt_values::status::{Reason, Status};
 use serde_json::{Value, json};
 
 use crate::http::problem::Problem;
@@ -113,7 +113,7 @@ async fn pass_on(
     let namespace = forward.request.namespace.clone();
     let (place, host) = if kind.kind == "Pod" {
         let port = pod_port(&object, &named).ok_or_else(invalid)?;
-        let host = authority(place::text_or_empty(&object, &["status", "podIP"]), port);
+        let host = authority(field::text_or_empty(&object, &["status", "podIP"]), port);
         (Place::Pod { namespace, name: named.name.to_owned(), port }, host)
     } else {
         let service = ServicePort { port: service_port(&object, &named)?, name: named.name.to_owned(), namespace };
@@ -152,20 +152,20 @@ fn pod_port(pod: &Value, named: &Named<'_>) -> Option<u16> {
     if !named.port.is_empty() {
         return named.port.parse().ok().filter(|port| *port > 0);
     }
-    let containers = place::items(pod, &["spec", "containers"]);
-    match containers.iter().find_map(|container| place::items(container, &["ports"]).first()) {
-        Some(first) => place::int(first, &["containerPort"])?.try_into().ok(),
+    let containers = field::items(pod, &["spec", "containers"]);
+    match containers.iter().find_map(|container| field::items(container, &["ports"]).first()) {
+        Some(first) => field::int(first, &["containerPort"])?.try_into().ok(),
         None => Some(if named.is_https { HTTPS } else { HTTP }),
     }
 }
 
 fn service_port(service: &Value, named: &Named<'_>) -> Result<u16, Problem> {
     // Its host is allowed for webhooks, and not for any request.
-    let has_endpoints = place::text(service, &["spec", "type"]) != Some("ExternalName");
+    let has_endpoints = field::text(service, &["spec", "type"]) != Some("ExternalName");
     let by_name = || {
-        let mut ports = place::items(service, &["spec", "ports"]).iter();
-        let port = ports.find(|port| place::text_or_empty(port, &["name"]) == named.port)?;
-        place::int(port, &["port"])?.try_into().ok()
+        let mut ports = field::items(service, &["spec", "ports"]).iter();
+        let port = ports.find(|port| field::text_or_empty(port, &["name"]) == named.port)?;
+        field::int(port, &["port"])?.try_into().ok()
     };
     let port = named.port.parse().ok().or_else(by_name).filter(|_| has_endpoints);
     port.ok_or_else(|| unreachable(format!("no endpoints available for service {:?}", named.name)))

@@ -10,13 +10,14 @@ use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
-use quilt_objects::always_written::Missing;
-use quilt_objects::canonical::Prefix;
-use quilt_objects::convert::Conversion;
-use quilt_objects::kind::{Kind, Origin};
-use quilt_objects::table::{self, Definitions, IncludeObject, Projection};
-use quilt_objects::{protobuf, scan};
+use quilt_objects::codec::always_written::Missing;
+use quilt_objects::codec::convert::Conversion;
+use quilt_objects::codec::protobuf;
+use quilt_objects::kinds::{Kind, Origin};
+use quilt_objects::views::table::{self, Definitions, IncludeObject, Projection};
 use quilt_proto::Record;
+use quilt_values::canonical::Prefix;
+use quilt_values::scan;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -57,7 +58,7 @@ pub(crate) fn include(text: Option<&str>) -> Result<IncludeObject, Problem> {
 impl Renderer {
     pub(crate) fn new(request: &KubeRequest, form: Form, include: IncludeObject) -> Self {
         let (kind, api) = (Arc::clone(&request.kind), &request.api);
-        let prefix = Prefix::of(&kind);
+        let prefix = kind.prefix();
         let (root_key, now_ms) = (api.options.root_key.clone(), api.replica.wall_ms());
         let schema_since = request.definition.as_ref().map_or(u64::MAX, |definition| definition.schema_since().get());
         let missing = Missing::of(&kind);
@@ -354,7 +355,7 @@ pub(crate) fn respond(code: StatusCode, encoding: Encoding, json: Bytes) -> Resu
         }
         Encoding::Yaml => {
             let value: Value = serde_json::from_slice(&json).map_err(|error| Problem::internal(&error.to_string()))?;
-            Body::from(quilt_objects::manifest::yaml::document(&value))
+            Body::from(quilt_values::manifest::yaml::document(&value))
         }
     };
     let mut response = Response::new(body);

@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
-use quilt_objects::convert;
-use quilt_objects::kind::Kind;
-use quilt_objects::select::field::Operator;
-use quilt_objects::select::stored::{Attribute, Found, Term, has_labels};
-use quilt_objects::select::{FieldSelector, LabelSelector};
+use quilt_objects::codec::convert;
+use quilt_objects::kinds::Kind;
+use quilt_objects::views::select::FieldSelector;
+use quilt_objects::views::select::field_selector::Operator;
+use quilt_objects::views::select::stored::{Attribute, Found, Term, has_labels};
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::View;
+use quilt_values::label_selector::LabelSelector;
 use serde_json::Value;
 
 use crate::http::problem::Problem;

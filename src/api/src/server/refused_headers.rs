@@ -6,7 +6,7 @@
 
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response};
-use quilt_objects::status::{Reason, Status};
+use quilt_values::status::{Reason, Status};
 
 use crate::access::authz::IMPERSONATE;
 use crate::http::headers::{REQUEST_ID, request_id};

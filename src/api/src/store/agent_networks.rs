@@ -2,9 +2,9 @@
 
 use std::collections::HashSet;
 
-use quilt_objects::well_known::{AGENT, POD_NETWORK};
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::{ReadError, View};
+use quilt_values::well_known::{AGENT, POD_NETWORK};
 
 use crate::store::index::Index;
 use crate::store::{NODES, Store, contains};

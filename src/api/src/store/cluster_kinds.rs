@@ -7,11 +7,12 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quilt_objects::kind::Kind;
-use quilt_objects::registry::registry;
-use quilt_objects::{custom, place};
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::custom;
 use quilt_proto::{Compare, Key, KeyPrefix, Record, Revision};
 use quilt_raft::{EventStream, Feature, Replica, View};
+use quilt_values::field;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 
@@ -98,8 +99,8 @@ impl Parsed {
         let established = custom::kind::is_established(&definition);
         let kinds = if established { custom::kind::kinds(&definition) } else { Vec::new() };
         let revision = Revision::new(record.mod_revision);
-        let uid = place::text_or_empty(&definition, &["metadata", "uid"]).to_owned();
-        let generation = place::int(&definition, &["metadata", "generation"]).unwrap_or_default();
+        let uid = field::text_or_empty(&definition, &["metadata", "uid"]).to_owned();
+        let generation = field::int(&definition, &["metadata", "generation"]).unwrap_or_default();
         let before = before.filter(|before| before.uid == uid && before.generation == generation);
         Self { revision, spec: before.unwrap_or(SpecVersion { uid, generation, since: revision }), kinds }
     }

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quilt_objects::condition;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::leader_service::{HeartbeatsRequest, LeaderRequest, NodeName};
 use quilt_raft::{AskError, Replica};
+use quilt_values::condition;
+use quilt_values::timestamp::Timestamp;
 use tokio::time::Instant;
 
 use crate::http::problem::Problem;

@@ -21,9 +21,9 @@ pub mod uids;
 
 use std::time::Duration;
 
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Key;
 use quilt_raft::{Feature, Replica};
+use quilt_values::timestamp::Timestamp;
 
 use self::agent_networks::AgentNetworks;
 use self::api_only::ApiOnly;

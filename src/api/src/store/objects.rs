@@ -6,16 +6,17 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quilt_objects::kind::Kind;
-use quilt_objects::registry::registry;
-use quilt_objects::{decode, stored};
+use quilt_objects::codec::record;
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
 use quilt_proto::{Key, KeyPrefix, Op, Put, Record, Revision};
 use quilt_raft::{Limit, ReadError, View};
+use quilt_values::document;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-pub use quilt_objects::stored::{Owner, StoredObject};
+pub use quilt_values::stored::{Owner, StoredObject};
 
 /// A kind that this crate names in its code: where its objects are stored, and their `apiVersion` and `kind`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,8 +143,8 @@ pub(crate) fn list(
         found.extend(filter(record).then(|| (key.clone(), record.clone())));
         Ok(ControlFlow::Continue(()))
     })?;
-    if !decode::fit_when_parsed(found.iter().map(|(_, record)| &record.value[..])) {
-        return Err(ReadError::Overloaded { limit: decode::TOO_MANY_VALUES });
+    if !document::fit_when_parsed(found.iter().map(|(_, record)| &record.value[..])) {
+        return Err(ReadError::Overloaded { limit: document::TOO_MANY_VALUES });
     }
     found.into_iter().map(|(key, record)| parse(&key, &record)).collect()
 }
@@ -251,7 +252,7 @@ pub fn parse(key: &Key, record: &Record) -> Result<StoredObject, ReadError> {
 
 /// Stores an object of a kind without sensitive fields.
 pub fn put(key: &Key, value: &Value) -> Op {
-    stored::put(key, value, Bytes::new()).into()
+    record::put(key, value, Bytes::new()).into()
 }
 
 /// Stores one of the control plane's own records. Unlike an object it does not contain its revision.

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use quilt_objects::summary::{PodFacts, Summary, Text};
-use quilt_objects::well_known::PLACEMENT_ID;
 use quilt_proto::{Key, KeyPrefix, Record, Revision};
 use quilt_raft::ReadError;
+use quilt_values::summary::{PodFacts, Summary, Text};
+use quilt_values::well_known::PLACEMENT_ID;
 use serde::Deserialize;
 
 use crate::store::index::Index;

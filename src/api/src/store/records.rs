@@ -1,19 +1,20 @@
 //! Converts between stored records and objects. Sensitive fields, as marked in the kinds table, are stored encrypted.
 
 use bytes::Bytes;
-use quilt_objects::convert::{self, Conversion};
-use quilt_objects::kind::{Kind, api_version};
-use quilt_objects::stored::StoredObject;
-use quilt_objects::well_known::LAST_APPLIED;
-use quilt_objects::{always_written, canonical, place, stored};
+use quilt_objects::codec::always_written;
+use quilt_objects::codec::convert::{self, Conversion};
+use quilt_objects::codec::record::{self, put_back};
+use quilt_objects::kinds::{Kind, api_version};
 use quilt_proto::{Key, Op, Record};
 use quilt_raft::Feature;
+use quilt_values::stored::StoredObject;
+use quilt_values::well_known::LAST_APPLIED;
+use quilt_values::{canonical, field};
 use serde_json::{Map, Value, json};
 
 use crate::http::problem::Problem;
 use crate::store::Store;
-use crate::store::seal;
-use crate::store::seal::RootKey;
+use crate::store::seal::{self, RootKey};
 
 /// Largest stored object, including its sealed part.
 pub const OBJECT_BYTES_MAX: usize = 3 << 19;
@@ -33,7 +34,7 @@ pub fn parse_any_version(root: &RootKey, kind: &Kind, record: &Record) -> Result
 /// As [`put`], but without converting the object if that takes a webhook.
 pub(crate) fn put_any_version(store: &Store, kind: &Kind, key: &Key, object: &Value) -> Result<Op, Problem> {
     if kind.has_webhook() {
-        Ok(StoredObject::new(key.clone(), object.clone()).put().into())
+        Ok(put_back(&StoredObject::new(key.clone(), object.clone())).into())
     } else {
         put(store, kind, key, object)
     }
@@ -56,7 +57,7 @@ fn corrupt(kind: &Kind, why: &dyn std::fmt::Display) -> Problem {
 }
 
 fn decode(kind: &Kind, record: &Record) -> Result<Value, Problem> {
-    canonical::parse(kind, &record.value).map_err(|error| corrupt(kind, &error))
+    kind.parse_stored(&record.value).map_err(|error| corrupt(kind, &error))
 }
 
 fn read(root: &RootKey, kind: &Kind, record: &Record, mut object: Value) -> Result<Value, Problem> {
@@ -67,8 +68,8 @@ fn read(root: &RootKey, kind: &Kind, record: &Record, mut object: Value) -> Resu
         let mut fields: Map<String, Value> = serde_json::from_slice(&plain).map_err(|error| corrupt(kind, &error))?;
         if let Some(metadata) = fields.remove("metadata") {
             for path in SENSITIVE_METADATA {
-                if let Some(value) = place::get(&metadata, path) {
-                    place::set(&mut object, &with_metadata(path), value.clone());
+                if let Some(value) = field::get(&metadata, path) {
+                    field::set(&mut object, &with_metadata(path), value.clone());
                 }
             }
         }
@@ -85,7 +86,7 @@ pub fn put(store: &Store, kind: &Kind, key: &Key, object: &Value) -> Result<Op, 
     let names = sensitive(kind);
     let nothing_sensitive = names.is_empty();
     let put = if nothing_sensitive && Conversion::of(kind) == Conversion::None {
-        stored::put(key, object, Bytes::new())
+        record::put(key, object, Bytes::new())
     } else {
         let mut plain = object.clone();
         convert::to_stored(kind, &mut plain)?;
@@ -100,9 +101,9 @@ pub fn put(store: &Store, kind: &Kind, key: &Key, object: &Value) -> Result<Op, 
                 continue;
             }
             let path_in_object = with_metadata(path);
-            if let Some(value) = place::get(&plain, &path_in_object) {
-                place::set(&mut metadata, path, value.clone());
-                place::remove(&mut plain, &path_in_object);
+            if let Some(value) = field::get(&plain, &path_in_object) {
+                field::set(&mut metadata, path, value.clone());
+                field::remove(&mut plain, &path_in_object);
             }
         }
         if metadata != json!({}) {
@@ -114,7 +115,7 @@ pub fn put(store: &Store, kind: &Kind, key: &Key, object: &Value) -> Result<Op, 
             sealed = seal::seal(&store.root_key, &bound_to(kind, object), text.as_bytes())
                 .map_err(|error| Problem::internal(&error.to_string()))?;
         }
-        stored::put(key, &plain, sealed.into())
+        record::put(key, &plain, sealed.into())
     };
     if put.value.len() + put.sealed.len() > OBJECT_BYTES_MAX {
         return Err(Problem::too_large("the object", OBJECT_BYTES_MAX));
@@ -139,12 +140,12 @@ fn with_metadata<'a>(path: &[&'a str]) -> Vec<&'a str> {
 
 /// The identity of an object, which its encrypted fields are bound to.
 pub(crate) fn bound_to(kind: &Kind, object: &Value) -> Vec<u8> {
-    let metadata = |field: &str| place::text_or_empty(object, &["metadata", field]).to_owned();
+    let metadata = |field: &str| field::text_or_empty(object, &["metadata", field]).to_owned();
     [kind.kind.to_string(), metadata("namespace"), metadata("name"), metadata("uid")].join("\0").into_bytes()
 }
 
 /// Whether two objects only differ in their resourceVersion.
 pub(crate) fn same(old: &Value, new: &Value) -> bool {
-    place::equal_except(old, new, &["metadata"])
-        && place::equal_except(&old["metadata"], &new["metadata"], &["resourceVersion"])
+    field::equal_except(old, new, &["metadata"])
+        && field::equal_except(&old["metadata"], &new["metadata"], &["resourceVersion"])
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::ReadError;
+use quilt_values::well_known::INTERNAL_GROUP;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::store::index::Index;
-use quilt_objects::well_known::INTERNAL_GROUP;
 
 /// For how long a subnet that was offered to one node is offered to no other, unless it is taken earlier.
 const OFFERED_FOR: Duration = Duration::from_secs(5);

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use quilt_objects::admission::Settings;
-use quilt_objects::place;
-use quilt_objects::system_objects::{SERVICE_ACCOUNT, cluster_objects};
-use quilt_objects::validate::{FieldError, Path};
+use quilt_objects::rules::system_objects::{SERVICE_ACCOUNT, cluster_objects};
 use quilt_proto::{ClusterId, Key, Op};
 use quilt_raft::{Replica, View};
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -83,13 +83,13 @@ fn is_pod(write: &ObjectWrite<'_>) -> bool {
 pub(super) fn stays_without_account(write: &ObjectWrite<'_>, object: &Value) -> bool {
     write.store().api_only.as_ref().is_some_and(|own| !own.runs("ServiceAccount"))
         && is_pod(write)
-        && ACCOUNT_FIELDS.iter().all(|field| place::text_or_empty(object, field).is_empty())
+        && ACCOUNT_FIELDS.iter().all(|field| field::text_or_empty(object, field).is_empty())
 }
 
 pub(super) fn remove_default_account(pod: &mut Value) {
     for field in ACCOUNT_FIELDS {
-        if place::text(pod, &field) == Some(SERVICE_ACCOUNT) {
-            place::remove(pod, &field);
+        if field::text(pod, &field) == Some(SERVICE_ACCOUNT) {
+            field::remove(pod, &field);
         }
     }
 }
@@ -98,8 +98,8 @@ pub(super) fn remove_default_account(pod: &mut Value) {
 /// privileged containers without `--allow-privileged`.
 pub(super) fn check(write: &ObjectWrite<'_>, view: &View, is_new: bool, object: &Value) -> Result<(), Problem> {
     let Some(own) = write.store().api_only.as_ref().filter(|_| write.kind.custom.is_none()) else { return Ok(()) };
-    let (namespace, name) = (write.namespace, place::text_or_empty(object, &["metadata", "name"]));
-    let account = place::text_or_empty(object, &["spec", "serviceAccountName"]);
+    let (namespace, name) = (write.namespace, field::text_or_empty(object, &["metadata", "name"]));
+    let account = field::text_or_empty(object, &["spec", "serviceAccountName"]);
     if is_new
         && is_pod(write)
         && own.runs("ServiceAccount")
@@ -116,10 +116,10 @@ pub(super) fn check(write: &ObjectWrite<'_>, view: &View, is_new: bool, object: 
 fn privileged_containers(object: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     for at in POD_SPECS {
-        let Some(spec) = place::get(object, at) else { continue };
+        let Some(spec) = field::get(object, at) else { continue };
         for list in ["containers", "initContainers", "ephemeralContainers"] {
-            for (index, container) in place::items(spec, &[list]).iter().enumerate() {
-                if place::flag(container, &["securityContext", "privileged"]) {
+            for (index, container) in field::items(spec, &[list]).iter().enumerate() {
+                if field::flag(container, &["securityContext", "privileged"]) {
                     let field = Path::new(&at.join(".")).child(list).index(index).child("securityContext.privileged");
                     errors.push(FieldError::forbidden(&field, "disallowed by cluster policy"));
                 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quilt_objects::admission::review::Unanswered;
-use quilt_objects::convert::Unconverted;
-use quilt_objects::kind::Kind;
-use quilt_objects::names;
-use quilt_objects::timestamp::Timestamp;
+use quilt_objects::codec::convert::Unconverted;
+use quilt_objects::kinds::Kind;
 use quilt_proto::{Key, Txn};
 use quilt_raft::{Replica, Stage, View};
+use quilt_values::names;
+use quilt_values::timestamp::Timestamp;
 use ring::digest::{Context, SHA256};
 use tokio::time::Instant;
 use uuid::{Builder, Uuid};

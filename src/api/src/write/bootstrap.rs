@@ -4,12 +4,13 @@
 
 use std::time::Duration;
 
-use quilt_objects::place;
-use quilt_objects::system_objects::{self, addresses};
-use quilt_objects::timestamp::Timestamp;
+use quilt_objects::codec::record::put_back;
+use quilt_objects::rules::system_objects::{self, addresses};
 use quilt_proto::{ClusterId, Compare, Key, Op};
 use quilt_raft::{Consistency, Feature, ProposeError, ReadError, Replica, View};
 use quilt_types::tenants::PodSecurityLevel;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{field, well_known};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -24,9 +25,8 @@ use crate::store::cidr::Ipv4Block;
 use crate::store::commit::{WritePlan, plan_and_commit};
 use crate::store::directory::{
     Cluster, LOAD_BALANCER_CIDR, NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS,
-    SERVICE_CIDR,
+    SERVICE_CIDR, restriction_key, stored_ids,
 };
-use crate::store::directory::{restriction_key, stored_ids};
 use crate::store::tenant_policy::{BUILT_IN_TENANT, enforcement_key};
 use crate::store::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS, SERVICES, put, put_record, tenant_range};
 use crate::write::joining::config_maps;
@@ -198,7 +198,7 @@ pub async fn cluster_objects(
     }
     let has_feature = replica.is_active(Feature::UpstreamObjects);
     if let Some(address) = system_objects::api_address(&cluster.service_cidr) {
-        let (namespace, name) = system_objects::API_SERVICE;
+        let (namespace, name) = well_known::API_SERVICE;
         if has_feature {
             let key =
                 |(group, resource): (&str, &str), name: &str| Key::new(&cluster.id, group, resource, "", name).ok();
@@ -262,8 +262,8 @@ fn plan_ca(view: &View, cluster: &str, namespace: &str, pem: &str) -> Result<Wri
     if map.text(&["data", "ca.crt"]) == pem {
         return Ok(WritePlan::Unchanged(()));
     }
-    place::set(&mut map.value, &["data", "ca.crt"], pem);
-    Ok(WritePlan::commit(vec![Compare::at(&map.key, map.revision)], vec![map.put().into()], ()))
+    field::set(&mut map.value, &["data", "ca.crt"], pem);
+    Ok(WritePlan::commit(vec![Compare::at(&map.key, map.revision)], vec![put_back(&map).into()], ()))
 }
 
 /// An object that has to exist, and the records that are created together with it.

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
-use quilt_objects::registry::registry;
-use quilt_objects::status::Status;
-use quilt_objects::system_objects::served;
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::system_objects::served;
 use quilt_proto::{Compare, Revision};
 use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::status::Status;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -17,8 +17,7 @@ use crate::access::authz::{self, Attributes};
 use crate::http::problem::Problem;
 use crate::store::commit::WritePlan;
 use crate::write::admission::{self, Part};
-use crate::write::metadata;
-use crate::write::{ObjectWrite, object_key};
+use crate::write::{ObjectWrite, metadata, object_key};
 
 /// Names that are tried for one `generateName`.
 const GENERATED_NAMES_MAX: u8 = 8;
@@ -35,17 +34,17 @@ pub fn plan(
     uid: Option<&str>,
 ) -> Result<WritePlan<Value>, Problem> {
     let mut object = wanted.clone();
-    if place::text_or_empty(wanted, &["metadata", "name"]).is_empty() {
-        let name = generate_name(write, view, place::text_or_empty(wanted, &["metadata", "generateName"]))?;
-        place::set(&mut object, &["metadata", "name"], name);
+    if field::text_or_empty(wanted, &["metadata", "name"]).is_empty() {
+        let name = generate_name(write, view, field::text_or_empty(wanted, &["metadata", "generateName"]))?;
+        field::set(&mut object, &["metadata", "name"], name);
     }
-    let name = place::text_or_empty(&object, &["metadata", "name"]).to_owned();
+    let name = field::text_or_empty(&object, &["metadata", "name"]).to_owned();
     let namespace = write.kind.is_namespaced().then(|| check_namespace(write, view, &name)).transpose()?;
     // Validation says better what is wrong with a name that cannot be in a key.
     let key = write.key(&name).or_else(|problem| admission::create(write.kind, &mut object).and(Err(problem)))?;
     let parts = key.parts();
     if (parts.group, parts.resource) == served::API_SERVICES
-        && place::get(&object, &["spec", "service"]).is_some()
+        && field::get(&object, &["spec", "service"]).is_some()
         && let Some(record) = view.get(&key)?
         && served::is_placeholder(parts.group, parts.resource, parts.name, &record.value)
     {
@@ -63,14 +62,14 @@ pub(crate) fn plan_in_place(
     view: &View,
     mut object: Value,
 ) -> Result<WritePlan<Value>, Problem> {
-    if !place::text_or_empty(&object, &["metadata", "uid"]).is_empty() {
+    if !field::text_or_empty(&object, &["metadata", "uid"]).is_empty() {
         return Err(Problem::conflict(write.kind, write.name, "uid mismatch: the object does not exist"));
     }
     // The request is authorized as an update or a patch, which is not enough for a new object.
     let creation = Attributes::object("create", write.kind, write.namespace, write.name);
     let grant = authz::check(&write.writer.authorizer, view, write.cluster, write.identity, &creation)?;
     let namespace = write.kind.is_namespaced().then(|| write.namespace.into());
-    place::set_or_remove(&mut object, &["metadata", "namespace"], namespace);
+    field::set_or_remove(&mut object, &["metadata", "namespace"], namespace);
     Ok(plan(write, view, &object, None)?.with_compares(grant.compares))
 }
 

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use quilt_objects::custom::{ca_bundle, establish};
-use quilt_objects::registry::registry;
-use quilt_objects::well_known::INTERNAL_GROUP;
-use quilt_objects::{condition, place};
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::custom::{ca_bundle, establish};
 use quilt_proto::KeyPrefix;
 use quilt_raft::{Feature, View};
+use quilt_values::well_known::INTERNAL_GROUP;
+use quilt_values::{condition, field};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -22,15 +22,15 @@ use crate::write::metadata;
 /// Establishes a definition that is about to be stored. Returns false if nothing changes, or if a controller has to
 /// decide about its names.
 pub fn establish(store: &Store, view: &View, cluster: &str, definition: &mut Value) -> Result<bool, Problem> {
-    let group = place::text_or_empty(definition, &["spec", "group"]);
+    let group = field::text_or_empty(definition, &["spec", "group"]);
     let is_decided = condition::get(definition, "Established").is_some() || metadata::is_deleting(definition);
     let is_own_group = group == INTERNAL_GROUP || registry().kinds().iter().any(|kind| kind.group == group);
     let has_valid_webhook = ca_bundle::is_valid(definition);
     if is_decided || is_own_group || !has_valid_webhook || !store.replica.is_active(Feature::CustomResources) {
         return Ok(false);
     }
-    let own = place::text_or_empty(definition, &["metadata", "name"]);
-    let wanted = Names::of(place::get(definition, &["spec", "names"]));
+    let own = field::text_or_empty(definition, &["metadata", "name"]);
+    let wanted = Names::of(field::get(definition, &["spec", "names"]));
     let prefix =
         KeyPrefix::resource(cluster, GROUP, RESOURCE).map_err(|error| Problem::internal(&error.to_string()))?;
     for (key, _) in view.revisions(&prefix)? {
@@ -40,7 +40,7 @@ pub fn establish(store: &Store, view: &View, cluster: &str, definition: &mut Val
         }
         let Some(record) = view.get(&key)? else { continue };
         let other: Outline = serde_json::from_slice(&record.value).unwrap_or_default();
-        if wanted.overlap(&Names::of(place::get(&other.status, &["acceptedNames"]))) {
+        if wanted.overlap(&Names::of(field::get(&other.status, &["acceptedNames"]))) {
             return Ok(false);
         }
     }
@@ -66,11 +66,11 @@ impl<'a> Names<'a> {
     fn of(names: Option<&'a Value>) -> Self {
         let Some(names) = names else { return Self::default() };
         let texts = |fields: [&str; 2]| {
-            let texts = fields.into_iter().filter_map(|field| place::text(names, &[field]));
+            let texts = fields.into_iter().filter_map(|field| field::text(names, &[field]));
             texts.filter(|text| !text.is_empty()).collect::<BTreeSet<_>>()
         };
         let mut resources = texts(["plural", "singular"]);
-        resources.extend(place::items(names, &["shortNames"]).iter().filter_map(Value::as_str));
+        resources.extend(field::items(names, &["shortNames"]).iter().filter_map(Value::as_str));
         Self { resources, kinds: texts(["kind", "listKind"]) }
     }
 

@@ -1,10 +1,10 @@
 //! Plans the deletion of an object: at once, with a grace period, or behind finalizers.
 
-use quilt_objects::place;
-use quilt_objects::status::Status;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Compare, Op, Revision};
 use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::status::Status;
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use crate::http::problem::Problem;
@@ -63,9 +63,9 @@ pub(crate) fn plan_with(
     };
     let mut new = old.clone();
     let finalizers = finalizers_for(options.propagation, lifecycle.dependents, &old);
-    place::set(&mut new, &["metadata", "finalizers"], finalizers.clone());
+    field::set(&mut new, &["metadata", "finalizers"], finalizers.clone());
     if finalizers.is_empty() {
-        place::remove(&mut new, &["metadata", "finalizers"]);
+        field::remove(&mut new, &["metadata", "finalizers"]);
     }
     let grace_seconds = match &deletion {
         Deletion::Graceful { grace_seconds } => *grace_seconds,
@@ -101,7 +101,7 @@ fn describe(options: &DeleteOptions) -> Value {
     let mut described = json!({"gracePeriodSeconds": options.grace_seconds, "propagationPolicy": propagation});
     for (field, value) in [("uid", &options.uid), ("resourceVersion", &options.resource_version)] {
         if let Some(value) = value {
-            place::set(&mut described, &["preconditions", field], value.as_str());
+            field::set(&mut described, &["preconditions", field], value.as_str());
         }
     }
     described
@@ -109,7 +109,7 @@ fn describe(options: &DeleteOptions) -> Value {
 
 fn check_preconditions(write: &ObjectWrite<'_>, options: &DeleteOptions, old: &Value) -> Result<(), Problem> {
     let (kind, name) = (write.kind.into(), write.name);
-    let own = |field: &str| place::text_or_empty(old, &["metadata", field]);
+    let own = |field: &str| field::text_or_empty(old, &["metadata", field]);
     if let Some(uid) = options.uid.as_deref().filter(|uid| *uid != own("uid")) {
         return Err(Status::uid_precondition(kind, name, uid, own("uid")).into());
     }
@@ -141,7 +141,7 @@ fn finalizers_for(propagation: Propagation, default: Dependents, old: &Value) ->
 
 /// The grace period that a deleted object was given, if any.
 fn running_grace(object: &Value) -> Option<u64> {
-    let seconds = place::int(object, &["metadata", "deletionGracePeriodSeconds"])?;
+    let seconds = field::int(object, &["metadata", "deletionGracePeriodSeconds"])?;
     u64::try_from(seconds).ok().filter(|seconds| *seconds > 0 && metadata::is_deleting(object))
 }
 
@@ -149,7 +149,7 @@ fn running_grace(object: &Value) -> Option<u64> {
 fn mark_deleted(write: &ObjectWrite<'_>, old: &Value, new: &mut Value, grace_seconds: u64) -> Result<(), Problem> {
     let deadline = match running_grace(old) {
         Some(running) => {
-            let before = place::text_or_empty(old, &["metadata", "deletionTimestamp"]);
+            let before = field::text_or_empty(old, &["metadata", "deletionTimestamp"]);
             let deadline = Timestamp::parse(before)
                 .ok_or_else(|| Problem::internal(&format!("the stored deletionTimestamp {before:?} is not a time")))?;
             deadline.minus_secs(running.saturating_sub(grace_seconds)).rfc3339()
@@ -160,8 +160,8 @@ fn mark_deleted(write: &ObjectWrite<'_>, old: &Value, new: &mut Value, grace_sec
             Timestamp(write.store().replica.wall_ms()).plus_secs(grace_seconds).rfc3339()
         }
     };
-    place::set(new, &["metadata", "deletionTimestamp"], deadline);
-    place::set(new, &["metadata", "deletionGracePeriodSeconds"], grace_seconds);
+    field::set(new, &["metadata", "deletionTimestamp"], deadline);
+    field::set(new, &["metadata", "deletionGracePeriodSeconds"], grace_seconds);
     Ok(())
 }
 

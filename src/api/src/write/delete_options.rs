@@ -3,9 +3,9 @@
 //! They come in the body or as query parameters, and the body wins, as in upstream. Upstream ignores all query
 //! parameters once there is a body, even `dryRun`; here they still apply where the body does not set the same option.
 
-use quilt_objects::place;
-use quilt_objects::status::{Resource, Status};
-use quilt_objects::validate::{FieldError, Path};
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::status::{Resource, Status};
 use serde_json::{Value, json};
 
 use crate::http::problem::Problem;
@@ -38,8 +38,8 @@ impl DeleteOptions {
     /// Reads a `DeleteOptions` document; null means no options.
     pub fn from_document(document: &Value) -> Result<Self, Problem> {
         let mut errors = Vec::new();
-        let policy = place::text(document, &["propagationPolicy"]);
-        let orphans = place::get(document, &["orphanDependents"]).and_then(Value::as_bool);
+        let policy = field::text(document, &["propagationPolicy"]);
+        let orphans = field::get(document, &["orphanDependents"]).and_then(Value::as_bool);
         if let (Some(policy), Some(_)) = (policy, orphans) {
             let detail = "orphanDependents and deletionPropagation cannot be both set";
             errors.push(FieldError::invalid(&Path::new("propagationPolicy"), &policy.into(), detail));
@@ -55,7 +55,7 @@ impl DeleteOptions {
                 Propagation::Unset
             }
         };
-        let dry_run = place::items(document, &["dryRun"]);
+        let dry_run = field::items(document, &["dryRun"]);
         if dry_run.iter().any(|value| value != "All") {
             errors.push(FieldError::not_supported(&Path::new("dryRun"), &json!(dry_run), &["All"]));
         }
@@ -64,11 +64,11 @@ impl DeleteOptions {
             return Err(Status::invalid(options, "", &errors).into());
         }
         let precondition = |field: &str| {
-            place::text(document, &["preconditions", field]).filter(|text| !text.is_empty()).map(str::to_owned)
+            field::text(document, &["preconditions", field]).filter(|text| !text.is_empty()).map(str::to_owned)
         };
         Ok(Self {
             // A negative grace period means one second, as in upstream.
-            grace_seconds: place::int(document, &["gracePeriodSeconds"]).map(|seconds| seconds.try_into().unwrap_or(1)),
+            grace_seconds: field::int(document, &["gracePeriodSeconds"]).map(|seconds| seconds.try_into().unwrap_or(1)),
             propagation,
             uid: precondition("uid"),
             resource_version: precondition("resourceVersion"),
@@ -99,31 +99,31 @@ impl DeleteOptions {
 
 /// Adds the options of the query that the document does not set.
 pub(crate) fn add_query(document: &mut Value, query: &Query, preconditions: &[&str]) -> Result<(), Problem> {
-    let absent = |document: &Value, path: &[&str]| place::get(document, path).is_none();
+    let absent = |document: &Value, path: &[&str]| field::get(document, path).is_none();
     if absent(document, &["gracePeriodSeconds"])
         && let Some(seconds) = query.integer("gracePeriodSeconds")?
     {
-        place::set(document, &["gracePeriodSeconds"], seconds);
+        field::set(document, &["gracePeriodSeconds"], seconds);
     }
     if absent(document, &["propagationPolicy"]) && absent(document, &["orphanDependents"]) {
         if let Some(policy) = query.get("propagationPolicy") {
-            place::set(document, &["propagationPolicy"], policy);
+            field::set(document, &["propagationPolicy"], policy);
         }
         if query.get("orphanDependents").is_some() {
-            place::set(document, &["orphanDependents"], query.flag("orphanDependents")?);
+            field::set(document, &["orphanDependents"], query.flag("orphanDependents")?);
         }
     }
     for &field in preconditions {
         if absent(document, &["preconditions", field])
             && let Some(text) = query.get(field)
         {
-            place::set(document, &["preconditions", field], text);
+            field::set(document, &["preconditions", field], text);
         }
     }
     let dry_run: Vec<Value> = query.all("dryRun").filter(|value| !value.is_empty()).map(Value::from).collect();
     if !dry_run.is_empty() {
-        let sent = place::items(document, &["dryRun"]).to_vec();
-        place::set(document, &["dryRun"], [sent, dry_run].concat());
+        let sent = field::items(document, &["dryRun"]).to_vec();
+        field::set(document, &["dryRun"], [sent, dry_run].concat());
     }
     Ok(())
 }

@@ -2,10 +2,10 @@
 //!
 //! Defaults and allocated values that the manifest does not name are not changes, although they are stored.
 
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
-use quilt_objects::well_known::{LAST_APPLIED, UPDATED_AT};
+use quilt_objects::kinds::Kind;
 use quilt_types::manifests::FieldChange;
+use quilt_values::field;
+use quilt_values::well_known::{LAST_APPLIED, UPDATED_AT};
 use serde_json::{Map, Value};
 
 use crate::store::records;
@@ -223,11 +223,11 @@ fn cut(value: &Value) -> Value {
 pub fn only_renames_string_data(kind: &Kind, old: &Value, new: &Value) -> bool {
     let renamed = |secret: &Value| {
         let mut secret = secret.clone();
-        place::remove(&mut secret, &["metadata", "resourceVersion"]);
-        for entry in place::items_mut(&mut secret, &["metadata", "managedFields"]) {
-            place::remove(entry, &["time"]);
-            if let Some(Value::Object(keys)) = place::remove(entry, &["fieldsV1", "f:stringData"])
-                && let Some(data) = place::ensure_map(entry, &["fieldsV1", "f:data"])
+        field::remove(&mut secret, &["metadata", "resourceVersion"]);
+        for entry in field::items_mut(&mut secret, &["metadata", "managedFields"]) {
+            field::remove(entry, &["time"]);
+            if let Some(Value::Object(keys)) = field::remove(entry, &["fieldsV1", "f:stringData"])
+                && let Some(data) = field::ensure_map(entry, &["fieldsV1", "f:data"])
             {
                 data.extend(keys);
             }
@@ -239,7 +239,7 @@ pub fn only_renames_string_data(kind: &Kind, old: &Value, new: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quilt_objects::registry::registry;
+    use quilt_objects::kinds::registry::registry;
     use serde_json::json;
 
     use super::*;

@@ -1,7 +1,7 @@
 //! Records in `metadata.managedFields` who owns the fields that a write changes.
 
 use quilt_objects::apply::{self, Writer};
-use quilt_objects::kind::Kind;
+use quilt_objects::kinds::Kind;
 use serde_json::Value;
 
 use crate::write::admission::Part;

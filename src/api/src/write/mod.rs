@@ -28,10 +28,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use quilt_objects::admission::review::Reviewer;
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
+use quilt_objects::kinds::Kind;
 use quilt_proto::{Compare, Key};
 use quilt_raft::{Feature, View};
+use quilt_values::field;
 use serde_json::Value;
 
 use self::admission::configured::Configured;
@@ -47,10 +47,9 @@ use crate::access::identity::Identity;
 use crate::access::limits::Watches;
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
-use crate::store::Store;
 use crate::store::directory::Cluster;
 use crate::store::index::Indexes;
-use crate::store::records;
+use crate::store::{Store, records};
 use crate::write::admission::Part;
 use crate::write::field_manager::FieldManager;
 use crate::write::lifecycle::AllocationContext;
@@ -160,7 +159,7 @@ impl<'a> ObjectWrite<'a> {
         let Some(manager) = self.field_manager else { return };
         // The records of a Secret name the keys of its data. As long as they are stored as plain text, only an apply
         // starts them.
-        let has_records = old.is_some_and(|old| place::get(old, &["metadata", "managedFields"]).is_some());
+        let has_records = old.is_some_and(|old| field::get(old, &["metadata", "managedFields"]).is_some());
         if has_records
             || self.store().replica.is_active(Feature::SealedFieldManagers)
             || records::sensitive(self.kind).is_empty()

@@ -1,9 +1,9 @@
 //! The one way in which every write changes an existing object: plan a new version from the stored one.
 
-use quilt_objects::place;
-use quilt_objects::status::Status;
 use quilt_proto::{Key, Record};
 use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::status::Status;
 use serde_json::Value;
 
 use crate::http::problem::Problem;
@@ -41,7 +41,7 @@ pub(super) fn plan_stored(
 
 /// Checks the uid and the resourceVersion in the new version, if any, against the stored object.
 fn check_preconditions(write: &ObjectWrite<'_>, old: &Value, new: &Value) -> Result<(), Problem> {
-    let text = |object: &Value, field: &str| place::text_or_empty(object, &["metadata", field]).to_owned();
+    let text = |object: &Value, field: &str| field::text_or_empty(object, &["metadata", field]).to_owned();
     let (uid, own_uid) = (text(new, "uid"), text(old, "uid"));
     if !uid.is_empty() && uid != own_uid {
         return Err(Status::uid_precondition(write.kind.into(), write.name, &uid, &own_uid).into());
@@ -62,7 +62,7 @@ fn check_preconditions(write: &ObjectWrite<'_>, old: &Value, new: &Value) -> Res
 pub(crate) fn with_revision(outcome: WriteOutcome<Value>) -> Value {
     let mut object = outcome.answer;
     if let Some(first) = outcome.first {
-        place::set(&mut object, &["metadata", "resourceVersion"], first.to_string());
+        field::set(&mut object, &["metadata", "resourceVersion"], first.to_string());
     }
     object
 }

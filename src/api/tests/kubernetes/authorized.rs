@@ -6,9 +6,9 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use http::Method;
-use quilt_objects::kind::{Kind, Verb};
-use quilt_objects::registry::registry;
-use quilt_objects::stored;
+use quilt_objects::codec::record;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, Verb};
 use quilt_proto::{Key, Revision, Txn};
 use quilt_raft::{Consistency, View};
 use serde_json::{Value, json};
@@ -71,7 +71,7 @@ impl Permission {
             if !self.namespace.is_empty() {
                 value["metadata"]["namespace"] = json!(self.namespace);
             }
-            stored::put(&key, &value, Bytes::new()).into()
+            record::put(&key, &value, Bytes::new()).into()
         };
         let txn = Txn::new(vec![], vec![put(kind, &role), put(bindings, &binding)]);
         plane.replica.propose(txn, LONG).await.expect("stored");

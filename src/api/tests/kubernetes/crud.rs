@@ -1,8 +1,8 @@
 //! Create, read, update and delete objects of every kind.
 
 use http::Method;
-use quilt_objects::kind::{Kind, Verb};
-use quilt_objects::registry::registry;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, Verb};
 use serde_json::{Value, json};
 
 use crate::support::{ADMIN, CONFIG_MAPS, DEPLOYMENTS, OTHER, PODS, Plane, TENANT, config_map, deployment, pod};

@@ -3,8 +3,8 @@
 use axum::body::Body;
 use http::Method;
 use http_body_util::BodyExt as _;
-use quilt_objects::registry::registry;
-use quilt_objects::{decode, protobuf};
+use quilt_objects::codec::{decode, protobuf};
+use quilt_objects::kinds::registry::registry;
 use serde_json::{Value, json};
 
 use crate::custom::DATABASES;

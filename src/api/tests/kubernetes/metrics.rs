@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use http::Method;
 use quilt_api::{Api, ApiOptions, RootKey};
-use quilt_objects::system_objects::cluster_objects;
+use quilt_objects::rules::system_objects::cluster_objects;
 use quilt_proto::leader_service::{HeartbeatsReply, HeartbeatsRequest};
 use quilt_proto::usage::{ContainerUsage, Measured, NodeUsage, PodUsage, ReportedUsage, UsageReply, UsageRequest};
 use serde_json::{Value, json};

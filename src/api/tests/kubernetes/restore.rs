@@ -7,9 +7,9 @@ mod property;
 
 use std::collections::BTreeMap;
 
-use quilt_objects::place;
 use quilt_raft::Feature;
 use quilt_types::restore::{Action, Restore, State};
+use quilt_values::field;
 use serde_json::{Value, json};
 
 use crate::custom::{APPLY, MERGE};
@@ -47,7 +47,7 @@ fn lines(report: &Restore) -> Vec<String> {
 #[track_caller]
 fn assert_refused(response: TestResponse, status: u16, text: &str) {
     let body = response.expect(status);
-    assert!(place::text_or_empty(&body, &["message"]).contains(text), "{body}");
+    assert!(field::text_or_empty(&body, &["message"]).contains(text), "{body}");
 }
 
 fn service(name: &str, address: &str) -> Value {
@@ -91,14 +91,14 @@ impl Plane {
         let mut objects = Objects::new();
         for (group, plural) in COLLECTIONS.into_iter().rev() {
             let mut list = self.get(&format!("{root}{group}/{plural}")).await.expect(200);
-            for object in place::items_mut(&mut list, &["items"]) {
-                place::remove(object, &["status"]);
-                place::remove(object, &["metadata", "annotations", "quilt.sh/updated-at"]);
+            for object in field::items_mut(&mut list, &["items"]) {
+                field::remove(object, &["status"]);
+                field::remove(object, &["metadata", "annotations", "quilt.sh/updated-at"]);
                 for field in ["creationTimestamp", "generation", "managedFields", "resourceVersion"] {
-                    place::remove(object, &["metadata", field]);
+                    field::remove(object, &["metadata", field]);
                 }
                 let [namespace, name, deleted] = ["namespace", "name", "deletionTimestamp"]
-                    .map(|field| place::text_or_empty(object, &["metadata", field]));
+                    .map(|field| field::text_or_empty(object, &["metadata", field]));
                 if deleted.is_empty()
                     && (namespace.is_empty() || objects.contains_key(&format!("namespaces//{namespace}")))
                 {
@@ -128,8 +128,8 @@ impl Plane {
         for (group, plural) in &COLLECTIONS[..if is_complete { 7 } else { 2 }] {
             let collection = format!("{group}/namespaces/{name}/{plural}");
             self.remove(&collection).await;
-            for held in place::items(&self.get(&collection).await.expect(200), &["items"]) {
-                let held = format!("{collection}/{}", place::text_or_empty(held, &["metadata", "name"]));
+            for held in field::items(&self.get(&collection).await.expect(200), &["items"]) {
+                let held = format!("{collection}/{}", field::text_or_empty(held, &["metadata", "name"]));
                 self.patch(&held, MERGE, &json!({"metadata": {"finalizers": null}})).await.expect(200);
             }
         }
@@ -226,7 +226,7 @@ async fn an_export_becomes_a_clone_or_a_copy() {
 async fn no_write_stores_the_key_that_serde_json_reserves() {
     let plane = Plane::restoring().await;
     let revisions = "/apis/apps/v1/namespaces/default/controllerrevisions";
-    let data = json!({"x": [{quilt_objects::decode::RESERVED_KEY: "[1]"}]});
+    let data = json!({"x": [{quilt_values::document::RESERVED_KEY: "[1]"}]});
     let object = json!({"apiVersion": "apps/v1", "kind": "ControllerRevision", "metadata": {"name": "a"}, "revision": 1, "data": data});
     assert_refused(plane.post(revisions, &object).await, 400, "is reserved");
     assert_refused(plane.patch(&format!("{revisions}/a?fieldManager=m"), APPLY, &object).await, 400, "is reserved");

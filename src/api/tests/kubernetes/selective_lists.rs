@@ -7,11 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use quilt_api::store::candidates::records_read;
 use quilt_api::{Api, ApiOptions, RootKey, Server};
-use quilt_objects::select::{FieldSelector, LabelSelector};
-use quilt_objects::stored;
+use quilt_objects::codec::record;
+use quilt_objects::views::select::FieldSelector;
 use quilt_proto::{ClusterId, Key, Op, Revision, Txn};
 use quilt_raft::{Consistency, Decision};
 use quilt_test_support::Rng;
+use quilt_values::label_selector::LabelSelector;
 use serde_json::{Value, json};
 
 use crate::custom::{DATABASES, DEFINITIONS, MERGE};
@@ -34,7 +35,7 @@ async fn commit(plane: &Plane, ops: Vec<Op>) -> Revision {
 fn put(cluster: &str, group: &str, resource: &str, object: &Value) -> Op {
     let part = |name: &str| object["metadata"][name].as_str().expect("text");
     let key = Key::new(cluster, group, resource, part("namespace"), part("name")).expect("a key");
-    stored::put(&key, object, Bytes::new()).into()
+    record::put(&key, object, Bytes::new()).into()
 }
 
 fn query(labels: &str, fields: &str) -> String {

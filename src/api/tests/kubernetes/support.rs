@@ -11,8 +11,8 @@ use quilt_api::authn::Digest;
 use quilt_api::authn::credential::{admin_key_record, api_key_record};
 use quilt_api::directory::Cluster;
 use quilt_api::{Api, ApiOptions, RootKey, Server};
-use quilt_objects::stored;
-use quilt_objects::system_objects::cluster_objects;
+use quilt_objects::codec::record;
+use quilt_objects::rules::system_objects::cluster_objects;
 use quilt_proto::{Key, Op, ReplicaId, Txn};
 use quilt_raft::{Decision, Options, Parts, Replica};
 use serde_json::{Value, json};
@@ -85,7 +85,7 @@ fn default_roles(cluster: &str) -> impl Iterator<Item = Op> {
     let roles = cluster_objects().iter().filter(move |object| names.contains(&object.name));
     roles.map(move |object| {
         let key = Key::new(cluster, object.group, object.resource, "", object.name).expect("a key");
-        stored::put(&key, &object.create(&json!({"name": object.name})), Bytes::new()).into()
+        record::put(&key, &object.create(&json!({"name": object.name})), Bytes::new()).into()
     })
 }
 

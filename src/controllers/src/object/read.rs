@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use quilt_objects::admission::priority::Class;
-use quilt_objects::place;
-use quilt_objects::summary::{Meta, RawMeta, Summary};
 use quilt_proto::{Key, Revision};
+use quilt_values::field;
+use quilt_values::summary::{Meta, RawMeta, Summary};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -61,9 +61,9 @@ impl Object {
             ("storage.k8s.io", "volumeattachments") => {
                 let spec = document(raw.spec)?;
                 Facts::Attachment(Box::new(AttachmentFacts {
-                    node: place::text_or_empty(&spec, &["nodeName"]).to_owned(),
-                    volume: place::text_or_empty(&spec, &["source", "persistentVolumeName"]).to_owned(),
-                    is_attached: place::flag(&document(raw.status)?, &["attached"]),
+                    node: field::text_or_empty(&spec, &["nodeName"]).to_owned(),
+                    volume: field::text_or_empty(&spec, &["source", "persistentVolumeName"]).to_owned(),
+                    is_attached: field::flag(&document(raw.status)?, &["attached"]),
                 }))
             }
             (definition::GROUP, definition::RESOURCE) => {
@@ -124,17 +124,17 @@ fn document(part: Option<&RawValue>) -> Result<Value, serde_json::Error> {
 }
 
 fn volume_facts(key: &Key, spec: &Value) -> VolumeFacts {
-    let text = |holder: &Value, field: &str| place::text_or_empty(holder, &[field]).to_owned();
+    let text = |holder: &Value, field: &str| field::text_or_empty(holder, &[field]).to_owned();
     let claim = |claim: &Value| {
         Key::new(key.parts().cluster, "", "persistentvolumeclaims", &text(claim, "namespace"), &text(claim, "name"))
             .ok()
     };
     let is_for_many = |mode: &Value| matches!(mode.as_str(), Some("ReadWriteMany" | "ReadOnlyMany"));
     VolumeFacts {
-        claim: place::get(spec, &["claimRef"]).and_then(claim),
-        claim_uid: place::text_or_empty(spec, &["claimRef", "uid"]).to_owned(),
-        csi: place::get(spec, &["csi"]).map(|csi| (text(csi, "driver"), text(csi, "volumeHandle"))),
-        is_shared: place::items(spec, &["accessModes"]).iter().any(is_for_many),
+        claim: field::get(spec, &["claimRef"]).and_then(claim),
+        claim_uid: field::text_or_empty(spec, &["claimRef", "uid"]).to_owned(),
+        csi: field::get(spec, &["csi"]).map(|csi| (text(csi, "driver"), text(csi, "volumeHandle"))),
+        is_shared: field::items(spec, &["accessModes"]).iter().any(is_for_many),
     }
 }
 
@@ -151,10 +151,11 @@ fn service_facts(raw: &Raw<'_>) -> Result<ServiceFacts, serde_json::Error> {
 
 #[cfg(test)]
 mod tests {
+    use quilt_values::timestamp::Timestamp;
+    use serde_json::json;
+
     use super::*;
     use crate::object::Phase;
-    use quilt_objects::timestamp::Timestamp;
-    use serde_json::json;
 
     /// The cached fields of a Pod are read from its stored bytes; nulls and unknown fields do no harm.
     #[test]

@@ -4,10 +4,12 @@
 
 use std::net::Ipv4Addr;
 
-use quilt_objects::system_objects::addresses::{self, DEFAULT_RANGE, IP_ADDRESSES, RANGE_FINALIZER, SERVICE_CIDRS};
-use quilt_objects::well_known::INTERNAL_GROUP;
-use quilt_objects::{condition, place};
+use quilt_objects::rules::system_objects::addresses::{
+    self, DEFAULT_RANGE, IP_ADDRESSES, RANGE_FINALIZER, SERVICE_CIDRS,
+};
 use quilt_proto::{Key, KeyPrefix, Revision};
+use quilt_values::well_known::INTERNAL_GROUP;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use crate::deletion;
@@ -78,7 +80,7 @@ impl Range {
     }
 
     fn of(object: &Value) -> Option<Self> {
-        place::items(object, &["spec", "cidrs"]).iter().find_map(|cidr| Self::parse(cidr.as_str()?))
+        field::items(object, &["spec", "cidrs"]).iter().find_map(|cidr| Self::parse(cidr.as_str()?))
     }
 
     const fn contains(self, ip: Ipv4Addr) -> bool {
@@ -88,13 +90,13 @@ impl Range {
 
 fn protect_range(plan: &mut Plan, view: &View<'_>, key: &Key, context: &ReconcileContext) -> Result<(), LoadError> {
     let Some(mut range) = view.load(key)? else { return Ok(()) };
-    let is_kept = place::items(&range.value, &["metadata", "finalizers"]).iter().any(|own| own == RANGE_FINALIZER);
+    let is_kept = field::items(&range.value, &["metadata", "finalizers"]).iter().any(|own| own == RANGE_FINALIZER);
     let (status, reason, message) = if !range.is_terminating() {
         if is_kept && condition::is_true(&range.value, "Ready") {
             return Ok(());
         }
         if !is_kept {
-            place::push(&mut range.value, &["metadata", "finalizers"], RANGE_FINALIZER);
+            field::push(&mut range.value, &["metadata", "finalizers"], RANGE_FINALIZER);
         }
         ("True", "", "Kubernetes Service CIDR is ready")
     } else if !is_kept {

@@ -2,10 +2,11 @@
 
 use std::collections::HashSet;
 
-use quilt_objects::select::LabelSelector;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{apply, place};
+use quilt_objects::apply;
 use quilt_proto::{Key, KeyPrefix};
+use quilt_values::field;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
 use crate::object::{Facts, Labels};
@@ -24,7 +25,7 @@ const BYTES_MAX: usize = 768 << 10;
 
 /// The selectors of an `aggregationRule`. Invalid ones match nothing.
 pub(crate) fn selectors(rule: &Value) -> Vec<LabelSelector> {
-    let selectors = place::items(rule, &["clusterRoleSelectors"]).iter();
+    let selectors = field::items(rule, &["clusterRoleSelectors"]).iter();
     selectors.filter_map(|selector| LabelSelector::from_object(Some(selector)).ok()).collect()
 }
 
@@ -53,8 +54,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
     };
     // Earlier releases have left the rules to whoever had applied the role.
     let is_unowned = !rules.is_empty() && apply::lacks_owner_of_rules(&loaded.value);
-    if is_unowned || place::items(&loaded.value, &["rules"]) != rules {
-        place::set(&mut loaded.value, &["rules"], rules);
+    if is_unowned || field::items(&loaded.value, &["rules"]) != rules {
+        field::set(&mut loaded.value, &["rules"], rules);
         apply::own_rules(&mut loaded.value, &now.rfc3339());
         plan.update(loaded);
     }
@@ -78,7 +79,7 @@ fn gather(view: &View<'_>, key: &Key, selectors: &[LabelSelector]) -> Result<Opt
                     if bytes > BYTES_MAX {
                         return Ok(None);
                     }
-                    rules.extend_from_slice(place::items(&role.value, &["rules"]));
+                    rules.extend_from_slice(field::items(&role.value, &["rules"]));
                 }
             }
         }

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::volumes::attachment_name;
-use quilt_objects::well_known::LOCAL_VOLUMES;
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
+use quilt_values::volumes::attachment_name;
+use quilt_values::well_known::LOCAL_VOLUMES;
 use serde_json::{Value, json};
 
 use crate::deletion::delete_object;
@@ -16,7 +16,7 @@ use crate::plan::{EventType, Plan};
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Node, annotation: its kubelet leaves attaching to this controller.
-pub(crate) const MANAGED: &str = quilt_objects::summary::ATTACH_MANAGED;
+pub(crate) const MANAGED: &str = quilt_values::summary::ATTACH_MANAGED;
 const GROUP: &str = "storage.k8s.io";
 const ATTACHED: [&str; 2] = ["status", "volumesAttached"];
 /// What the names of CSI volumes begin with in a node's status.
@@ -86,7 +86,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             continue;
         }
         let is_listed = |node: &StoredObject| {
-            let mut listed = place::items(&node.value, &ATTACHED).iter().filter_map(|it| place::text(it, &["name"]));
+            let mut listed = field::items(&node.value, &ATTACHED).iter().filter_map(|it| field::text(it, &["name"]));
             listed.any(|name| name == volume.name_in_status())
         };
         if let Some(pod) = user.filter(|_| facts.is_attached && !node.as_ref().is_some_and(is_listed)) {
@@ -125,7 +125,7 @@ fn wanted_volumes<'a>(view: &View<'a>, node: &str) -> Result<BTreeMap<String, (&
             if !attaches.contains_key(volume.driver) {
                 let driver = view.cluster.key(GROUP, "csidrivers", "", volume.driver);
                 let driver = driver.map_or(Ok(None), |key| view.load(&key))?;
-                let is_required = driver.is_none_or(|driver| place::flag(&driver.value, &["spec", "attachRequired"]));
+                let is_required = driver.is_none_or(|driver| field::flag(&driver.value, &["spec", "attachRequired"]));
                 attaches.insert(volume.driver, is_required);
             }
             if attaches.get(volume.driver) == Some(&true) {
@@ -146,7 +146,7 @@ fn is_mounted(
 ) -> bool {
     let Some(node) = node else { return false };
     let Some(facts) = view.cluster.get(&node.key).and_then(|node| node.node()) else { return false };
-    let in_use = place::items(&node.value, &["status", "volumesInUse"]);
+    let in_use = field::items(&node.value, &["status", "volumesInUse"]);
     if facts.out_of_service || !in_use.contains(&volume.name_in_status().into()) {
         return false;
     }
@@ -184,7 +184,7 @@ fn attach(
         plan.update(unchanged);
     }
     let mut metadata = context.new_metadata("", name);
-    place::remove(&mut metadata, &["namespace"]);
+    field::remove(&mut metadata, &["namespace"]);
     let spec = json!({"attacher": volume.driver, "nodeName": node, "source": {"persistentVolumeName": volume_name}});
     plan.create(key, json!({"metadata": metadata, "spec": spec, "status": {"attached": false}}));
     Ok(())
@@ -192,12 +192,12 @@ fn attach(
 
 /// Leaves the volumes of other plugins. A volume is detached only in a plan that has seen the node as it is.
 fn report_attached(plan: &mut Plan, mut node: StoredObject, attached: BTreeSet<String>) {
-    let before = place::items(&node.value, &ATTACHED);
-    let others = before.iter().filter(|volume| !place::text_or_empty(volume, &["name"]).starts_with(PLUGIN)).cloned();
+    let before = field::items(&node.value, &ATTACHED);
+    let others = before.iter().filter(|volume| !field::text_or_empty(volume, &["name"]).starts_with(PLUGIN)).cloned();
     let after: Vec<Value> =
         others.chain(attached.into_iter().map(|name| json!({"name": name, "devicePath": ""}))).collect();
     if after != before {
-        place::set_or_remove(&mut node.value, &ATTACHED, (!after.is_empty()).then(|| after.into()));
+        field::set_or_remove(&mut node.value, &ATTACHED, (!after.is_empty()).then(|| after.into()));
         plan.update(node);
     } else if !plan.writes.is_empty() {
         plan.rely_on(&node.key, node.revision);

@@ -9,15 +9,15 @@ mod proposal;
 use std::sync::Arc;
 
 use quilt_objects::apply::{self, Writer};
-use quilt_objects::custom;
-use quilt_objects::hooks::scale;
-use quilt_objects::kind::{Kind, split_api_version};
-use quilt_objects::registry::registry;
-use quilt_objects::select::LabelSelector;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::validate::Rules;
-use quilt_objects::{condition, place};
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, split_api_version};
+use quilt_objects::rules::custom;
+use quilt_objects::rules::hooks::scale;
+use quilt_objects::rules::validate::Rules;
 use quilt_proto::Key;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::stored::StoredObject;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use self::limits::Range;
@@ -40,7 +40,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         return Ok(plan);
     }
     let Some(mut scaler) = view.load_if_current(object)? else { return Ok(plan) };
-    let spec = place::get(&scaler.value, &["spec"]).cloned().unwrap_or_default();
+    let spec = field::get(&scaler.value, &["spec"]).cloned().unwrap_or_default();
     let wait = view.scaling.wait_ms(key, &spec.to_string(), INTERVAL_MS, context.cluster_ms);
     let mut next = context.now;
     next.0 += wait.unwrap_or(INTERVAL_MS);
@@ -97,10 +97,10 @@ impl Scaler<'_> {
         let found = "the HPA controller was able to get the target's current scale";
         self.set("AbleToScale", true, "SucceededGetScale", found);
         let now_ms = self.context.cluster_ms;
-        let current = place::int(&target.scale, &["spec", "replicas"]).unwrap_or_default();
+        let current = field::int(&target.scale, &["spec", "replicas"]).unwrap_or_default();
         let history = view.scaling.of(key, current, now_ms);
-        let least = place::int(spec, &["minReplicas"]).unwrap_or(1);
-        let most = place::int(spec, &["maxReplicas"]).unwrap_or(least);
+        let least = field::int(spec, &["minReplicas"]).unwrap_or(1);
+        let most = field::int(spec, &["maxReplicas"]).unwrap_or(least);
         let mut statuses = Vec::new();
         let (desired, reason) = if current == 0 && least != 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
@@ -115,7 +115,7 @@ impl Scaler<'_> {
                 self.report(current, None, statuses);
                 return Ok(());
             };
-            let observed = place::int(&target.scale, &["status", "replicas"]).unwrap_or_default();
+            let observed = field::int(&target.scale, &["status", "replicas"]).unwrap_or_default();
             let subject = Subject { view, namespace, selector: &selector, replicas: current, observed };
             let Some(mut recommendation) = recommend(&subject, spec, self.context)? else {
                 self.is_waiting = true;
@@ -140,7 +140,7 @@ impl Scaler<'_> {
             self.set("ScalingActive", true, "ValidMetricFound", &message);
             view.scaling.recommend(key, *recommended, now_ms);
             let range = Range { current, least, most };
-            let decision = limits::limit(*recommended, range, place::get(spec, &["behavior"]), &history, now_ms);
+            let decision = limits::limit(*recommended, range, field::get(spec, &["behavior"]), &history, now_ms);
             for (kind, (status, reason, message)) in
                 [("AbleToScale", decision.able_to_scale), ("ScalingLimited", decision.limited)]
             {
@@ -155,7 +155,7 @@ impl Scaler<'_> {
             view.scaling.plan(key, current, desired, now_ms);
             let message = format!("the HPA controller was able to update the target scale to {desired}");
             self.set("AbleToScale", true, "SucceededRescale", &message);
-            place::set(&mut self.value, &["status", "lastScaleTime"], self.context.now);
+            field::set(&mut self.value, &["status", "lastScaleTime"], self.context.now);
             self.record(EventType::Normal, "SuccessfulRescale", format!("New size: {desired}; reason: {reason}"));
         }
         self.report(current, Some(desired), statuses);
@@ -164,7 +164,7 @@ impl Scaler<'_> {
 
     /// The selector of the target's Pods.
     fn selector(&mut self, scale: &Value) -> Option<LabelSelector> {
-        let text = place::text_or_empty(scale, &["status", "selector"]);
+        let text = field::text_or_empty(scale, &["status", "selector"]);
         let (error, message) = match LabelSelector::parse(text) {
             Ok(selector) if !selector.is_everything() => return Some(selector),
             Ok(_) => ("selector is required".to_owned(), "the HPA target's scale is missing a selector".to_owned()),
@@ -197,8 +197,8 @@ impl Scaler<'_> {
         if scale::write(&kind, &mut object.value, &json!({"spec": {"replicas": replicas}})).is_err() {
             return;
         }
-        if let Some(generation) = place::int(&old, &["metadata", "generation"]) {
-            place::set(&mut object.value, &["metadata", "generation"], generation + 1);
+        if let Some(generation) = field::int(&old, &["metadata", "generation"]) {
+            field::set(&mut object.value, &["metadata", "generation"], generation + 1);
         }
         let now = self.context.now.rfc3339();
         let writer = Writer { manager: "kube-controller-manager", subresource: "scale", now: &now };
@@ -208,12 +208,12 @@ impl Scaler<'_> {
 
     /// Writes the status. Without a decision, the desired replicas are those of the last one.
     fn report(&mut self, current: i64, desired: Option<i64>, metrics: Vec<Value>) {
-        let known = place::int(&self.value, &["status", "desiredReplicas"]).unwrap_or_default();
+        let known = field::int(&self.value, &["status", "desiredReplicas"]).unwrap_or_default();
         let current = Some(current).filter(|current| *current != 0).map(Value::from);
-        place::set_or_remove(&mut self.value, &["status", "currentReplicas"], current);
-        place::set(&mut self.value, &["status", "desiredReplicas"], desired.unwrap_or(known));
+        field::set_or_remove(&mut self.value, &["status", "currentReplicas"], current);
+        field::set(&mut self.value, &["status", "desiredReplicas"], desired.unwrap_or(known));
         let metrics = (!metrics.is_empty()).then(|| Value::from(metrics));
-        place::set_or_remove(&mut self.value, &["status", "currentMetrics"], metrics);
+        field::set_or_remove(&mut self.value, &["status", "currentMetrics"], metrics);
     }
 
     fn set(&mut self, kind: &str, status: bool, reason: &str, message: &str) {
@@ -236,7 +236,7 @@ impl Scaler<'_> {
 
 /// Finds `spec.scaleTargetRef`. The inner error is for the user.
 fn find_target(view: &View<'_>, namespace: &str, spec: &Value) -> Result<Result<Target, String>, LoadError> {
-    let text = |field: &str| place::text_or_empty(spec, &["scaleTargetRef", field]);
+    let text = |field: &str| field::text_or_empty(spec, &["scaleTargetRef", field]);
     let (api_version, name, target) = (text("apiVersion"), text("kind"), text("name"));
     let (group, version) = split_api_version(api_version);
     let unknown = || Ok(Err(format!("no matches for kind \"{name}\" in group \"{group}\"")));

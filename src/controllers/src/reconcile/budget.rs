@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use quilt_objects::int_or_string::{self, Rounding};
-use quilt_objects::select::LabelSelector;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{condition, place};
 use quilt_proto::Key;
+use quilt_values::int_or_string::{self, Rounding};
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{condition, field};
 use serde_json::{Map, Value, json};
 
 use crate::object::{Object, Owner, label_selector};
@@ -99,11 +99,11 @@ impl Tally for Covered {
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(mut budget) = view.load(key)? else { return Ok(plan) };
-    if place::get(&budget.value, &["metadata", "deletionTimestamp"]).is_some() {
+    if field::get(&budget.value, &["metadata", "deletionTimestamp"]).is_some() {
         return Ok(plan);
     }
     // Without a selector a budget covers nothing.
-    let selector = label_selector(place::get(&budget.value, &["spec", "selector"]));
+    let selector = label_selector(field::get(&budget.value, &["spec", "selector"]));
     let covered = Covered::take(view, key, selector.unwrap_or_else(LabelSelector::nothing));
     let (evicted, evicted_ready) = being_evicted(&mut plan, view, &budget, &covered, context.now);
     let healthy = i64::try_from(covered.ready.saturating_sub(evicted_ready)).unwrap_or(i64::MAX);
@@ -113,7 +113,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
 
     let mut changed = budget.value.clone();
-    let generation = place::int(&changed, &["metadata", "generation"]).unwrap_or_default();
+    let generation = field::int(&changed, &["metadata", "generation"]).unwrap_or_default();
     for (name, value) in [
         ("currentHealthy", healthy),
         ("desiredHealthy", desired),
@@ -121,9 +121,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         ("expectedPods", expected),
         ("observedGeneration", generation),
     ] {
-        place::set(&mut changed, &["status", name], value);
+        field::set(&mut changed, &["status", name], value);
     }
-    place::set_or_remove(&mut changed, &["status", "disruptedPods"], (!evicted.is_empty()).then(|| evicted.into()));
+    field::set_or_remove(&mut changed, &["status", "disruptedPods"], (!evicted.is_empty()).then(|| evicted.into()));
     let (status, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
     let condition = json!({
         "type": "DisruptionAllowed", "status": status, "reason": reason, "message": "",
@@ -146,7 +146,7 @@ fn being_evicted(
     now: Timestamp,
 ) -> (Map<String, Value>, usize) {
     let (mut evicted, mut ready) = (Map::new(), 0);
-    for (name, since) in place::map(&budget.value, &["status", "disruptedPods"]).into_iter().flatten() {
+    for (name, since) in field::map(&budget.value, &["status", "disruptedPods"]).into_iter().flatten() {
         let until = since.as_str().and_then(Timestamp::parse).map(|since| since.plus_secs(EVICTION_TIMEOUT_SECS));
         let Some(until) = until.filter(|until| *until > now) else { continue };
         let pod = view.cluster.key("", "pods", budget.key.parts().namespace, name);
@@ -161,7 +161,7 @@ fn being_evicted(
 
 /// How many Pods there should be, and how many of them have to be healthy.
 fn expected_and_desired(view: &View<'_>, budget: &StoredObject, covered: &Covered) -> Result<(i64, i64), LoadError> {
-    let bound = |name: &str| place::get(&budget.value, &["spec", name]);
+    let bound = |name: &str| field::get(&budget.value, &["spec", name]);
     let count = i64::try_from(covered.pods).unwrap_or(i64::MAX);
     if let Some(most) = bound("maxUnavailable") {
         let expected = expected_pods(view, &budget.key, covered)?;
@@ -212,8 +212,8 @@ fn replicas_of(
         return Ok(Some(found));
     }
     let Some(loaded) = view.load(&key)? else { return Ok(None) };
-    let replicas = place::int(&loaded.value, &["spec", "replicas"]);
+    let replicas = field::int(&loaded.value, &["spec", "replicas"]);
     Ok(replicas
-        .filter(|_| place::text_or_empty(&loaded.value, &["metadata", "uid"]) == owner.uid)
+        .filter(|_| field::text_or_empty(&loaded.value, &["metadata", "uid"]) == owner.uid)
         .map(|count| (owner.uid.clone(), count)))
 }

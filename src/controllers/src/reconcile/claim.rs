@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::volumes::{
+use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
+use quilt_values::volumes::{
     self, BIND_COMPLETED, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Claim, Class, SELECTED_NODE, VOLUME_PROTECTION, Volume,
 };
-use quilt_objects::well_known::{AGENT, HOSTNAME, LOCAL_VOLUMES};
-use quilt_proto::Key;
+use quilt_values::well_known::{AGENT, HOSTNAME, LOCAL_VOLUMES};
 use serde_json::{Value, json};
 
 use super::volume::{PROVISIONED_BY, set_phase};
@@ -62,7 +62,7 @@ fn is_in_use(view: &View<'_>, claim: &StoredObject) -> Result<bool, LoadError> {
     for pod in users(view, &claim.key) {
         let may_wait = pod.deletion.is_some() && claim.controller().is_some_and(|owner| owner.uid == pod.uid);
         let has_stopped =
-            |pod: StoredObject| place::int(&pod.value, &["metadata", "deletionGracePeriodSeconds"]) == Some(0);
+            |pod: StoredObject| field::int(&pod.value, &["metadata", "deletionGracePeriodSeconds"]) == Some(0);
         if !may_wait || !view.load(&pod.key)?.is_none_or(has_stopped) {
             return Ok(true);
         }
@@ -71,7 +71,7 @@ fn is_in_use(view: &View<'_>, claim: &StoredObject) -> Result<bool, LoadError> {
 }
 
 pub(super) fn has_finalizer(object: &Value, name: &str) -> bool {
-    place::items(object, &["metadata", "finalizers"]).iter().any(|finalizer| finalizer.as_str() == Some(name))
+    field::items(object, &["metadata", "finalizers"]).iter().any(|finalizer| finalizer.as_str() == Some(name))
 }
 
 /// Changes one claim, which its caller writes.
@@ -89,7 +89,7 @@ impl<'a> Binder<'a> {
     }
 
     fn annotate(&mut self, name: &str, value: &str) {
-        place::set(&mut self.claim.value, &["metadata", "annotations", name], value);
+        field::set(&mut self.claim.value, &["metadata", "annotations", name], value);
     }
 
     fn load(&self, group: &str, resource: &str, name: &str) -> Result<Option<StoredObject>, LoadError> {
@@ -108,7 +108,7 @@ impl<'a> Binder<'a> {
         }
         let class = volumes::default_class(classes);
         if let Some(class) = &class {
-            place::set(&mut self.claim.value, &["spec", "storageClassName"], class.name());
+            field::set(&mut self.claim.value, &["spec", "storageClassName"], class.name());
         }
         Ok(class)
     }
@@ -192,17 +192,17 @@ impl<'a> Binder<'a> {
         let claim = &mut self.claim.value;
         for (object, finalizer) in [(&mut *volume, VOLUME_PROTECTION), (&mut *claim, CLAIM_PROTECTION)] {
             if !has_finalizer(object, finalizer) {
-                place::push(object, &["metadata", "finalizers"], finalizer);
+                field::push(object, &["metadata", "finalizers"], finalizer);
             }
         }
-        place::set(claim, &["spec", "volumeName"], place::text_or_empty(volume, &["metadata", "name"]));
-        place::set(claim, &["status", "phase"], "Bound");
+        field::set(claim, &["spec", "volumeName"], field::text_or_empty(volume, &["metadata", "name"]));
+        field::set(claim, &["status", "phase"], "Bound");
         for (field, source) in [
             ("accessModes", "accessModes"),
             ("capacity", "capacity"),
             ("currentVolumeAttributesClassName", "volumeAttributesClassName"),
         ] {
-            place::set_or_remove(claim, &["status", field], place::get(volume, &["spec", source]).cloned());
+            field::set_or_remove(claim, &["status", field], field::get(volume, &["spec", source]).cloned());
         }
     }
 
@@ -230,11 +230,11 @@ impl<'a> Binder<'a> {
 
     /// Creates a volume for a directory of a node.
     fn provision(&mut self, wanted: &Claim, class: &StoredObject, node: &str) {
-        let modes = place::items(&self.claim.value, &["spec", "accessModes"]).to_vec();
+        let modes = field::items(&self.claim.value, &["spec", "accessModes"]).to_vec();
         let agent = self.view.cluster.node(node).filter(|node| node.labels.contains_key(AGENT));
         let selector = &self.claim.value["spec"]["selector"];
-        let selects = place::map(selector, &["matchLabels"]).is_some_and(|labels| !labels.is_empty())
-            || !place::items(selector, &["matchExpressions"]).is_empty();
+        let selects = field::map(selector, &["matchLabels"]).is_some_and(|labels| !labels.is_empty())
+            || !field::items(selector, &["matchExpressions"]).is_empty();
         let usable = if self.claim.text(&["spec", "volumeMode"]) == "Block" {
             Err("only volume mode Filesystem is supported")
         } else if !modes.iter().all(|mode| matches!(mode.as_str(), Some("ReadWriteOnce" | "ReadWriteOncePod"))) {
@@ -250,7 +250,7 @@ impl<'a> Binder<'a> {
             Ok(node) => node,
             Err(reason) => {
                 if self.view.cluster.node(node).is_none() {
-                    place::remove(&mut self.claim.value, &["metadata", "annotations", SELECTED_NODE]);
+                    field::remove(&mut self.claim.value, &["metadata", "annotations", SELECTED_NODE]);
                 }
                 let message = format!("failed to provision volume with StorageClass \"{}\": {reason}", class.name());
                 return self.report(EventType::Warning, "ProvisioningFailed", message);
@@ -261,23 +261,23 @@ impl<'a> Binder<'a> {
         let host = node.labels.get(HOSTNAME).map_or_else(|| node.name(), String::as_str);
         let on_node = json!({"key": HOSTNAME, "operator": "In", "values": [host]});
         let mut metadata = self.context.new_metadata("", &name);
-        place::remove(&mut metadata, &["namespace"]);
-        place::set(&mut metadata, &["annotations", PROVISIONED_BY], LOCAL_VOLUMES);
+        field::remove(&mut metadata, &["namespace"]);
+        field::set(&mut metadata, &["annotations", PROVISIONED_BY], LOCAL_VOLUMES);
         let policy =
-            place::text(&class.value, &["reclaimPolicy"]).filter(|policy| !policy.is_empty()).unwrap_or("Delete");
+            field::text(&class.value, &["reclaimPolicy"]).filter(|policy| !policy.is_empty()).unwrap_or("Delete");
         let mut volume = json!({
             "metadata": metadata,
             "spec": {
-                "accessModes": modes, "capacity": {"storage": place::get(&self.claim.value, &REQUEST)},
+                "accessModes": modes, "capacity": {"storage": field::get(&self.claim.value, &REQUEST)},
                 "volumeMode": "Filesystem", "persistentVolumeReclaimPolicy": policy, "storageClassName": class.name(),
                 "csi": {"driver": LOCAL_VOLUMES, "volumeHandle": name, "volumeAttributes": {"node": node.name()}},
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
             },
         });
-        place::set_or_remove(
+        field::set_or_remove(
             &mut volume,
             &["spec", "mountOptions"],
-            place::get(&class.value, &["mountOptions"]).cloned(),
+            field::get(&class.value, &["mountOptions"]).cloned(),
         );
         self.bind(wanted, &mut volume);
         self.annotate(SELECTED_NODE, node.name());
@@ -292,7 +292,7 @@ impl<'a> Binder<'a> {
         }
         let name = self.claim.text(&["spec", "volumeName"]);
         let Some(mut volume) = self.load("", "persistentvolumes", name)? else {
-            place::set(&mut self.claim.value, &["status"], json!({"phase": "Lost"}));
+            field::set(&mut self.claim.value, &["status"], json!({"phase": "Lost"}));
             let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
             self.report(EventType::Warning, "ClaimLost", message);
             return Ok(());
@@ -304,9 +304,9 @@ impl<'a> Binder<'a> {
         }
         if volume.text(&["spec", "csi", "driver"]) == LOCAL_VOLUMES {
             // Nothing limits the size of a directory.
-            let size = place::get(&self.claim.value, &REQUEST).cloned();
-            place::set_or_remove(&mut volume.value, &capacity, size.clone());
-            place::set_or_remove(&mut self.claim.value, &["status", "capacity", "storage"], size);
+            let size = field::get(&self.claim.value, &REQUEST).cloned();
+            field::set_or_remove(&mut volume.value, &capacity, size.clone());
+            field::set_or_remove(&mut self.claim.value, &["status", "capacity", "storage"], size);
             self.plan.update(volume);
             self.report(EventType::Normal, "VolumeResizeSuccessful", "Resize volume succeeded");
         } else {

@@ -5,12 +5,13 @@
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
-use quilt_objects::registry::registry;
-use quilt_objects::schedule::Schedule;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{condition, hooks, place};
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::hooks;
 use quilt_proto::Key;
+use quilt_values::schedule::Schedule;
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::job::is_finished;
@@ -54,8 +55,8 @@ fn jobs_of(view: &View<'_>, cron: &Object) -> Result<Vec<StoredObject>, LoadErro
             && job.controller().is_some_and(|owner| owner.uid == cron.uid)
         {
             let Some(mut job) = view.load_if_current(job)? else { continue };
-            place::remove(&mut job.value, &["spec"]);
-            place::remove(&mut job.value, &["metadata", "managedFields"]);
+            field::remove(&mut job.value, &["spec"]);
+            field::remove(&mut job.value, &["metadata", "managedFields"]);
             jobs.push(job);
         }
     }
@@ -68,12 +69,12 @@ fn record(plan: &mut Plan, cron: &Value, kind: EventType, reason: &'static str, 
 
 /// Removes Jobs that have finished or do not exist from the active ones, and notes the last success.
 fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObject]) -> Result<(), LoadError> {
-    let mut active = place::items(cron, &ACTIVE).to_vec();
+    let mut active = field::items(cron, &ACTIVE).to_vec();
     let by_uid: HashMap<&str, &StoredObject> = jobs.iter().map(|job| (job.uid(), job)).collect();
     let (mut gone, mut uids_by_name) = (HashSet::new(), HashMap::new());
     for entry in &active {
-        let uid = place::text_or_empty(entry, &["uid"]);
-        let name = place::text_or_empty(entry, &["name"]);
+        let uid = field::text_or_empty(entry, &["uid"]);
+        let name = field::text_or_empty(entry, &["name"]);
         match by_uid.get(uid) {
             Some(job) if is_finished(&job.value) => {
                 let outcome = if condition::is_true(&job.value, "Complete") { "Complete" } else { "Failed" };
@@ -82,7 +83,7 @@ fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObj
             }
             Some(_) => continue,
             None => {
-                let namespace = place::text_or_empty(cron, &["metadata", "namespace"]);
+                let namespace = field::text_or_empty(cron, &["metadata", "namespace"]);
                 let key = view.cluster.key("batch", "jobs", namespace, name);
                 if let Some(key) = key.filter(|_| !uids_by_name.contains_key(name)) {
                     uids_by_name.insert(name, view.load(&key)?.map(|job| job.uid().to_owned()));
@@ -95,13 +96,13 @@ fn observe(plan: &mut Plan, view: &View<'_>, cron: &mut Value, jobs: &[StoredObj
         }
         gone.insert(uid.to_owned());
     }
-    active.retain(|entry| !gone.contains(place::text_or_empty(entry, &["uid"])));
-    place::set_or_remove(cron, &ACTIVE, (!active.is_empty()).then(|| json!(active)));
-    let time = |object: &Value, field| place::text(object, &["status", field]).and_then(Timestamp::parse);
+    active.retain(|entry| !gone.contains(field::text_or_empty(entry, &["uid"])));
+    field::set_or_remove(cron, &ACTIVE, (!active.is_empty()).then(|| json!(active)));
+    let time = |object: &Value, field| field::text(object, &["status", field]).and_then(Timestamp::parse);
     let successes = jobs.iter().filter(|job| condition::is_true(&job.value, "Complete"));
     let last = successes.filter_map(|job| time(&job.value, "completionTime")).max();
     if let Some(last) = last.filter(|last| time(cron, "lastSuccessfulTime").is_none_or(|known| *last > known)) {
-        place::set(cron, &["status", "lastSuccessfulTime"], last);
+        field::set(cron, &["status", "lastSuccessfulTime"], last);
     }
     Ok(())
 }
@@ -115,11 +116,11 @@ fn delete_old(
     now: Timestamp,
 ) -> Result<(), LoadError> {
     jobs.sort_by_cached_key(|job| {
-        let started = place::text(&job.value, &["status", "startTime"]).and_then(Timestamp::parse);
+        let started = field::text(&job.value, &["status", "startTime"]).and_then(Timestamp::parse);
         Reverse((started.unwrap_or(Timestamp(u64::MAX)), job.key.clone()))
     });
     for (outcome, limit) in [("Complete", "successfulJobsHistoryLimit"), ("Failed", "failedJobsHistoryLimit")] {
-        let Some(limit) = place::int(cron, &["spec", limit]).and_then(|limit| usize::try_from(limit).ok()) else {
+        let Some(limit) = field::int(cron, &["spec", limit]).and_then(|limit| usize::try_from(limit).ok()) else {
             continue;
         };
         let finished = jobs.iter().filter(|job| condition::is_true(&job.value, outcome));
@@ -127,7 +128,7 @@ fn delete_old(
             if plan.is_full() {
                 return Ok(());
             }
-            if place::get(&job.value, &["metadata", "deletionTimestamp"]).is_none() {
+            if field::get(&job.value, &["metadata", "deletionTimestamp"]).is_none() {
                 delete(plan, view, cron, job, now)?;
             }
         }
@@ -153,11 +154,11 @@ fn start_due(
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
     let now = context.now;
-    if place::flag(cron, &["spec", "suspend"]) || view.cluster.is_terminating(object.namespace()) {
+    if field::flag(cron, &["spec", "suspend"]) || view.cluster.is_terminating(object.namespace()) {
         return Ok(());
     }
-    let text = place::text_or_empty(cron, &["spec", "schedule"]);
-    let schedule = match Schedule::parse(text, place::text(cron, &["spec", "timeZone"])) {
+    let text = field::text_or_empty(cron, &["spec", "schedule"]);
+    let schedule = match Schedule::parse(text, field::text(cron, &["spec", "timeZone"])) {
         Ok(schedule) => schedule,
         Err(error) => {
             let message = format!("unparseable schedule: {text:?} : {error}");
@@ -168,13 +169,13 @@ fn start_due(
     if let Some(next) = schedule.next(now) {
         plan.requeue(next);
     }
-    let last = place::text(cron, &["status", "lastScheduleTime"]).and_then(Timestamp::parse);
-    let deadline = place::int(cron, &["spec", "startingDeadlineSeconds"]).and_then(|secs| u64::try_from(secs).ok());
+    let last = field::text(cron, &["status", "lastScheduleTime"]).and_then(Timestamp::parse);
+    let deadline = field::int(cron, &["spec", "startingDeadlineSeconds"]).and_then(|secs| u64::try_from(secs).ok());
     let since = last.unwrap_or(object.created);
     let since = deadline.map_or(since, |deadline| since.max(now.minus_secs(deadline)));
     let Some(due) = schedule.latest(since, now) else { return Ok(()) };
-    let policy = place::text_or_empty(cron, &["spec", "concurrencyPolicy"]).to_owned();
-    if policy == "Forbid" && !place::items(cron, &ACTIVE).is_empty() {
+    let policy = field::text_or_empty(cron, &["spec", "concurrencyPolicy"]).to_owned();
+    if policy == "Forbid" && !field::items(cron, &ACTIVE).is_empty() {
         let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
         record(plan, cron, EventType::Normal, "JobAlreadyActive", message.to_owned());
         return Ok(());
@@ -189,14 +190,14 @@ fn start_due(
     if view.load(&key)?.is_none() {
         if policy == "Replace" {
             let active: HashSet<&str> =
-                place::items(cron, &ACTIVE).iter().filter_map(|entry| place::text(entry, &["uid"])).collect();
+                field::items(cron, &ACTIVE).iter().filter_map(|entry| field::text(entry, &["uid"])).collect();
             for job in unfinished.into_iter().filter(|job| active.contains(job.uid())) {
                 delete(plan, view, cron, &job, now)?;
             }
-            place::remove(cron, &ACTIVE);
+            field::remove(cron, &ACTIVE);
         }
         let job = job(cron, object, &name, &schedule.format(due), context);
-        let of = |field| place::text_or_empty(&job, &["metadata", field]);
+        let of = |field| field::text_or_empty(&job, &["metadata", field]);
         let entry = json!({
             "apiVersion": "batch/v1", "kind": "Job", "namespace": object.namespace(), "name": name, "uid": of("uid"),
         });
@@ -205,22 +206,22 @@ fn start_due(
         if !plan.admit(view, key, job, now, report)? {
             return Ok(());
         }
-        place::push(cron, &ACTIVE, entry);
+        field::push(cron, &ACTIVE, entry);
     }
-    place::set(cron, &["status", "lastScheduleTime"], due);
+    field::set(cron, &["status", "lastScheduleTime"], due);
     Ok(())
 }
 
 /// The Job for one time, as the API would make it from the template.
 fn job(cron: &Value, object: &Object, name: &str, scheduled_at: &str, context: &mut ReconcileContext) -> Value {
-    let template = place::get(cron, &["spec", "jobTemplate"]).unwrap_or(&Value::Null);
+    let template = field::get(cron, &["spec", "jobTemplate"]).unwrap_or(&Value::Null);
     let mut metadata = context.new_metadata(object.namespace(), name);
     for field in ["labels", "annotations"] {
-        place::keep(&mut metadata, place::get(template, &["metadata"]).unwrap_or(&Value::Null), &[field]);
+        field::keep(&mut metadata, field::get(template, &["metadata"]).unwrap_or(&Value::Null), &[field]);
     }
-    place::set(&mut metadata, &["annotations", SCHEDULED_AT], scheduled_at);
-    place::set(&mut metadata, &["ownerReferences"], json!([controller_reference("batch/v1", "CronJob", cron)]));
-    let spec = place::get(template, &["spec"]).cloned().unwrap_or_default();
+    field::set(&mut metadata, &["annotations", SCHEDULED_AT], scheduled_at);
+    field::set(&mut metadata, &["ownerReferences"], json!([controller_reference("batch/v1", "CronJob", cron)]));
+    let spec = field::get(template, &["spec"]).cloned().unwrap_or_default();
     let mut job = json!({ "metadata": metadata, "spec": spec });
     if let Some(kind) = registry().stored("batch", "jobs") {
         hooks::complete(kind, &mut job);

@@ -2,10 +2,10 @@
 //!
 //! The API creates no objects of a definition that is being deleted, so once none is left, there will be no new ones.
 
-use quilt_objects::kind::split_api_version;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{condition, place};
+use quilt_objects::kinds::split_api_version;
 use quilt_proto::{Key, KeyPrefix};
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::definition::is_built_in;
@@ -52,7 +52,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         plan.more = true;
     }
     let reported = condition::get(&definition.outline, "Terminating");
-    if reported.is_none_or(|reported| place::text_or_empty(reported, &["reason"]) != IN_PROGRESS.1)
+    if reported.is_none_or(|reported| field::text_or_empty(reported, &["reason"]) != IN_PROGRESS.1)
         && let Some(mut loaded) = view.load_if_current(object)?
     {
         report(&mut loaded.value, IN_PROGRESS, context.now);

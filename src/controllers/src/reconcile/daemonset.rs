@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quilt_objects::int_or_string::{Rounding, resolve};
-use quilt_objects::node_rules::NodeRules;
-use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::well_known::{TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::int_or_string::{Rounding, resolve};
+use quilt_values::node_rules::NodeRules;
+use quilt_values::stored::StoredObject;
+use quilt_values::well_known::{TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
 use serde_json::{Value, json};
 
 use crate::admission::Report;
@@ -84,7 +84,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut live: BTreeSet<String> = pods.iter().filter_map(|pod| pod.labels.get(REVISION_HASH).cloned()).collect();
     live.insert(hash.clone());
 
-    let rules = NodeRules::of(place::get(&template, &["spec"]).unwrap_or(&Value::Null));
+    let rules = NodeRules::of(field::get(&template, &["spec"]).unwrap_or(&Value::Null));
     let sites = sites(&mut plan, view, &set, pods, (&rules, hash.as_str()), context);
     let mut status = status(&set.value, &sites, history.collisions);
     let mut reconciler = Reconciler { view, set: &set, owner: &owner, reference, template, plan: &mut plan };
@@ -97,16 +97,16 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 /// The template with what all Pods of a DaemonSet have.
 fn pod_template(template: &Value, hash: &str) -> Value {
     let mut template = template.clone();
-    place::set(&mut template, &["metadata", "labels", REVISION_HASH], hash);
-    let on_host = place::flag(&template, &["spec", "hostNetwork"]);
+    field::set(&mut template, &["metadata", "labels", REVISION_HASH], hash);
+    let on_host = field::flag(&template, &["spec", "hostNetwork"]);
     let tolerations = ["spec", "tolerations"];
     for (key, effect) in TOLERATED.into_iter().chain(on_host.then_some(TOLERATED_ON_HOST_NETWORK)) {
         let toleration = json!({ "key": key, "operator": "Exists", "effect": effect });
         // One with a time limit is replaced.
         let is_same =
             |known: &Value| ["key", "operator", "effect"].iter().all(|part| known[*part] == toleration[*part]);
-        place::retain(&mut template, &tolerations, |known| !is_same(known));
-        place::push(&mut template, &tolerations, toleration);
+        field::retain(&mut template, &tolerations, |known| !is_same(known));
+        field::push(&mut template, &tolerations, toleration);
     }
     template
 }
@@ -120,7 +120,7 @@ fn sites(
     (rules, hash): (&NodeRules, &str),
     context: &ReconcileContext,
 ) -> Vec<Site> {
-    let min_ready_secs = place::int(&set.value, &["spec", "minReadySeconds"]).unwrap_or_default();
+    let min_ready_secs = field::int(&set.value, &["spec", "minReadySeconds"]).unwrap_or_default();
     let min_ready_secs = u64::try_from(min_ready_secs).unwrap_or_default();
     let mut sites: BTreeMap<String, Site> = BTreeMap::new();
     for node in view.cluster.resource("", "nodes", "").filter(|node| node.deletion.is_none()) {
@@ -169,7 +169,7 @@ struct Reconciler<'a, 'v> {
 
 impl Reconciler<'_, '_> {
     fn run(&mut self, mut sites: Vec<Site>, context: &mut ReconcileContext) -> Result<(), LoadError> {
-        let strategy = |field: &str| place::get(&self.set.value, &["spec", "updateStrategy", field]);
+        let strategy = |field: &str| field::get(&self.set.value, &["spec", "updateStrategy", field]);
         let on_delete = strategy("type").is_some_and(|kind| kind == "OnDelete");
         let wanted = i64::try_from(sites.iter().filter(|site| site.is_wanted).count()).unwrap_or(i64::MAX);
         let bound = |field: &str| {
@@ -295,7 +295,7 @@ impl Reconciler<'_, '_> {
         let named = json!({ "key": "metadata.name", "operator": "In", "values": [node] });
         let required = json!({ "nodeSelectorTerms": [{ "matchFields": [named] }] });
         let affinity = ["spec", "affinity", "nodeAffinity", "requiredDuringSchedulingIgnoredDuringExecution"];
-        place::set(&mut pod, &affinity, required);
+        field::set(&mut pod, &affinity, required);
         self.plan.admit(self.view, key, pod, context.now, Report::pod(&self.reference, &name))?;
         Ok(())
     }
@@ -320,9 +320,9 @@ fn status(set: &Value, sites: &[Site], collisions: i64) -> Value {
         ("collisionCount", usize::try_from(collisions).unwrap_or_default()),
     ];
     for (name, count) in counts {
-        place::set_or_remove(&mut status, &[name], (count > 0).then(|| json!(count)));
+        field::set_or_remove(&mut status, &[name], (count > 0).then(|| json!(count)));
     }
-    place::set_or_remove(&mut status, &["observedGeneration"], place::get(set, &["metadata", "generation"]).cloned());
-    place::keep(&mut status, place::get(set, &["status"]).unwrap_or(&Value::Null), &["conditions"]);
+    field::set_or_remove(&mut status, &["observedGeneration"], field::get(set, &["metadata", "generation"]).cloned());
+    field::keep(&mut status, field::get(set, &["status"]).unwrap_or(&Value::Null), &["conditions"]);
     status
 }

@@ -6,12 +6,12 @@
 
 use std::collections::HashMap;
 
-use quilt_objects::custom::approval::{self, Approval};
-use quilt_objects::custom::establish;
-use quilt_objects::registry::registry;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{condition, custom, place};
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::custom::approval::{self, Approval};
+use quilt_objects::rules::custom::{self, establish};
 use quilt_proto::Key;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{condition, field, well_known};
 use serde_json::{Value, json};
 
 use crate::definition::{Definition, FINALIZER, Names};
@@ -20,7 +20,7 @@ use crate::plan::Plan;
 use crate::view::{LoadError, ReconcileContext, View};
 
 /// Group of the control plane's own records, which no definition may expose.
-const INTERNAL: &str = quilt_objects::well_known::INTERNAL_GROUP;
+const INTERNAL: &str = well_known::INTERNAL_GROUP;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -56,9 +56,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         if !is_checked {
             check_schema(&mut outline, &loaded.value, definition.generation, context.now);
         }
-        place::set_or_remove(&mut loaded.value, &["status"], outline.get_mut("status").map(Value::take));
+        field::set_or_remove(&mut loaded.value, &["status"], outline.get_mut("status").map(Value::take));
         if !is_kept {
-            place::push(&mut loaded.value, &["metadata", "finalizers"], FINALIZER);
+            field::push(&mut loaded.value, &["metadata", "finalizers"], FINALIZER);
         }
         plan.update(loaded);
     }
@@ -165,11 +165,11 @@ fn describe(
     now: Timestamp,
 ) -> Value {
     let mut outline = definition.outline.clone();
-    place::set(&mut outline, &["status", "acceptedNames"], json!(accepted));
+    field::set(&mut outline, &["status", "acceptedNames"], json!(accepted));
     if let Some(version) = definition.storage_version() {
-        let stored = place::items(&outline, &["status", "storedVersions"]);
+        let stored = field::items(&outline, &["status", "storedVersions"]);
         if !stored.iter().any(|stored| stored.as_str() == Some(version)) {
-            place::push(&mut outline, &["status", "storedVersions"], version);
+            field::push(&mut outline, &["status", "storedVersions"], version);
         }
     }
     let mut set = |kind: &str, (status, reason, message): (&str, &str, &str)| {
@@ -189,7 +189,7 @@ fn describe(
         set("Established", establish::ESTABLISHED);
     }
     if approval::is_needed(&definition.group) {
-        let annotation = object.annotation(approval::ANNOTATION).unwrap_or_default();
+        let annotation = object.annotation(well_known::API_APPROVAL).unwrap_or_default();
         let (status, reason, message) = approval(annotation);
         set("KubernetesAPIApprovalPolicyConformant", (status, reason, &message));
     }
@@ -221,7 +221,7 @@ const NON_STRUCTURAL: &str = "NonStructuralSchema";
 fn is_schema_checked(definition: &Definition) -> bool {
     condition::get(&definition.outline, "Established").is_some()
         && condition::get(&definition.outline, NON_STRUCTURAL)
-            .is_none_or(|known| place::int(known, &["observedGeneration"]) == Some(definition.generation))
+            .is_none_or(|known| field::int(known, &["observedGeneration"]) == Some(definition.generation))
 }
 
 fn check_schema(outline: &mut Value, definition: &Value, generation: i64, now: Timestamp) {

@@ -8,12 +8,12 @@ mod revisions;
 mod scaling;
 mod status;
 
-use quilt_objects::hooks::default_host_ports;
-use quilt_objects::int_or_string::RollingBounds;
-use quilt_objects::place;
-use quilt_objects::select::LabelSelector;
-use quilt_objects::stored::StoredObject;
+use quilt_objects::rules::hooks::default_host_ports;
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::int_or_string::RollingBounds;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::stored::StoredObject;
 use serde_json::Value;
 
 use self::status::progress_deadline;
@@ -43,11 +43,11 @@ struct Set {
 
 impl Set {
     fn replicas(&self) -> i64 {
-        place::int(&self.loaded.value, &["spec", "replicas"]).unwrap_or(1)
+        field::int(&self.loaded.value, &["spec", "replicas"]).unwrap_or(1)
     }
 
     fn available(&self) -> i64 {
-        place::int(&self.loaded.value, &["status", "availableReplicas"]).unwrap_or_default().min(self.replicas())
+        field::int(&self.loaded.value, &["status", "availableReplicas"]).unwrap_or_default().min(self.replicas())
     }
 
     /// The number of Pods that exist or may still be created.
@@ -56,7 +56,7 @@ impl Set {
     }
 
     fn name(&self) -> String {
-        place::text_or_empty(&self.loaded.value, &["metadata", "name"]).to_owned()
+        field::text_or_empty(&self.loaded.value, &["metadata", "name"]).to_owned()
     }
 
     fn revision(&self) -> i64 {
@@ -64,12 +64,12 @@ impl Set {
     }
 
     fn count(&self, field: &str) -> i64 {
-        place::int(&self.loaded.value, &["status", field]).unwrap_or_default()
+        field::int(&self.loaded.value, &["status", field]).unwrap_or_default()
     }
 }
 
 fn annotation<'a>(object: &'a Value, name: &str) -> &'a str {
-    place::map(object, &["metadata", "annotations"])
+    field::map(object, &["metadata", "annotations"])
         .and_then(|annotations| annotations.get(name)?.as_str())
         .unwrap_or_default()
 }
@@ -83,9 +83,9 @@ struct Desired {
 
 impl Desired {
     fn of(deployment: &Value) -> Self {
-        let replicas = place::int(deployment, &["spec", "replicas"]).unwrap_or(1).max(0);
-        let recreate = place::text_or_empty(deployment, &["spec", "strategy", "type"]) == "Recreate";
-        let bound = |name: &str| place::get(deployment, &["spec", "strategy", "rollingUpdate", name]);
+        let replicas = field::int(deployment, &["spec", "replicas"]).unwrap_or(1).max(0);
+        let recreate = field::text_or_empty(deployment, &["spec", "strategy", "type"]) == "Recreate";
+        let bound = |name: &str| field::get(deployment, &["spec", "strategy", "rollingUpdate", name]);
         // Recreate has no bounds: the Deployment is available when all of its Pods are.
         let bounds = if recreate {
             RollingBounds::default()
@@ -108,7 +108,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(plan) };
     let Some(deployment) = view.load_if_current(object)? else { return Ok(plan) };
-    let Some(selector) = label_selector(place::get(&deployment.value, &["spec", "selector"])) else {
+    let Some(selector) = label_selector(field::get(&deployment.value, &["spec", "selector"])) else {
         return Ok(plan);
     };
     let Some(sets) = claim(view, key, &deployment, &selector)? else { return Ok(plan) };
@@ -136,7 +136,7 @@ fn claim(
     deployment: &StoredObject,
     selector: &LabelSelector,
 ) -> Result<Option<Vec<Set>>, LoadError> {
-    let uid = place::text_or_empty(&deployment.value, &["metadata", "uid"]);
+    let uid = field::text_or_empty(&deployment.value, &["metadata", "uid"]);
     let owner = pods::controller_reference("apps/v1", "Deployment", &deployment.value);
     let mut cached: Vec<&Object> = Vec::new();
     for object in view.cluster.resource("apps", "replicasets", key.parts().namespace) {
@@ -153,7 +153,7 @@ fn claim(
         let Some(mut loaded) = view.load_if_current(object)? else { return Ok(None) };
         let adopted = object.controller().is_none();
         if adopted {
-            place::push(&mut loaded.value, &["metadata", "ownerReferences"], owner.clone());
+            field::push(&mut loaded.value, &["metadata", "ownerReferences"], owner.clone());
         }
         let active = replicaset::active_pods(view, object);
         let has_wanted_template = comparable_template(&loaded.value) == wanted;
@@ -171,9 +171,9 @@ fn claim(
 
 /// The template of a set or a Deployment, without what differs between the two.
 fn comparable_template(object: &Value) -> Value {
-    let mut template = place::get(object, &["spec", "template"]).cloned().unwrap_or_default();
-    place::remove(&mut template, &["metadata", "labels", HASH]);
-    if let Some(spec) = place::get_mut(&mut template, &["spec"]) {
+    let mut template = field::get(object, &["spec", "template"]).cloned().unwrap_or_default();
+    field::remove(&mut template, &["metadata", "labels", HASH]);
+    if let Some(spec) = field::get_mut(&mut template, &["spec"]) {
         default_host_ports(spec);
     }
     template
@@ -191,7 +191,7 @@ struct Rollout<'a> {
 
 impl Rollout<'_> {
     fn run(&mut self, view: &View<'_>, context: &mut ReconcileContext) {
-        let paused = place::flag(&self.deployment.value, &["spec", "paused"]);
+        let paused = field::flag(&self.deployment.value, &["spec", "paused"]);
         if paused || self.was_scaled() {
             self.number_new_set();
             self.scale();
@@ -232,7 +232,7 @@ impl Rollout<'_> {
     /// Whether Pods of older templates have not ended, including those that are being deleted.
     fn old_pods_remain(&self, view: &View<'_>) -> bool {
         self.old_sets().into_iter().any(|old| {
-            let uid = place::text_or_empty(&self.sets[old].loaded.value, &["metadata", "uid"]);
+            let uid = field::text_or_empty(&self.sets[old].loaded.value, &["metadata", "uid"]);
             view.cluster.pods_of(uid).any(|pod| pod.pod().is_some_and(|facts| facts.phase < Phase::Succeeded))
         })
     }
@@ -240,7 +240,7 @@ impl Rollout<'_> {
     fn annotate(&mut self, index: usize, name: &str, value: &str) {
         let set = &mut self.sets[index];
         if annotation(&set.loaded.value, name) != value {
-            place::set(&mut set.loaded.value, &["metadata", "annotations", name], value);
+            field::set(&mut set.loaded.value, &["metadata", "annotations", name], value);
             set.changed = true;
         }
     }
@@ -258,8 +258,8 @@ impl Rollout<'_> {
     fn finish(self, context: &ReconcileContext) {
         let status = self.status(context);
         let Self { before, mut deployment, sets, new, plan, .. } = self;
-        place::set(&mut deployment.value, &["status"], status);
-        if let Some(deadline) = place::int(&deployment.value, &["spec", "progressDeadlineSeconds"])
+        field::set(&mut deployment.value, &["status"], status);
+        if let Some(deadline) = field::int(&deployment.value, &["spec", "progressDeadlineSeconds"])
             && let Some(due) = progress_deadline(&deployment.value, deadline)
         {
             plan.requeue(due);

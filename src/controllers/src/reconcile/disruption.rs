@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
 
 use crate::object::{Facts, Object, Ready};
 use crate::plan::Plan;
@@ -27,15 +27,15 @@ struct Budget {
 impl Budget {
     /// Disruptions left; 0 while the status is about an earlier spec.
     fn allowed(&self) -> i64 {
-        let number = |path: &[&str]| place::int(&self.loaded.value, path).unwrap_or_default();
+        let number = |path: &[&str]| field::int(&self.loaded.value, path).unwrap_or_default();
         let is_current = number(&["status", "observedGeneration"]) >= number(&["metadata", "generation"]);
         if is_current { number(&["status", "disruptionsAllowed"]) } else { 0 }
     }
 
     fn spend(&mut self, pod: &str, now: Timestamp) {
         let left = self.allowed() - 1;
-        place::set(&mut self.loaded.value, &["status", "disruptionsAllowed"], left);
-        place::set(&mut self.loaded.value, &["status", "disruptedPods", pod], now.rfc3339());
+        field::set(&mut self.loaded.value, &["status", "disruptionsAllowed"], left);
+        field::set(&mut self.loaded.value, &["status", "disruptedPods", pod], now.rfc3339());
         self.is_changed = true;
     }
 }

@@ -5,19 +5,18 @@ mod members;
 
 use std::sync::Arc;
 
-use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
 use serde_json::{Value, json};
 
 use self::members::{Member, Members};
 use super::mirroring;
 use super::slices::{self, Group, Slices, Unchanged};
-use crate::deletion;
 use crate::object::map_selector;
 use crate::plan::Plan;
-use crate::pods;
 use crate::view::{LoadError, ReconcileContext, View};
+use crate::{deletion, pods};
 
 const SLICE_MAX: usize = 100;
 const MANAGER: &str = "endpointslice-controller.k8s.io";
@@ -35,12 +34,12 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
         return Ok(plan);
     };
-    if place::get(&service.value, &["metadata", "deletionTimestamp"]).is_some()
-        || place::text_or_empty(&service.value, &["spec", "type"]) == "ExternalName"
+    if field::get(&service.value, &["metadata", "deletionTimestamp"]).is_some()
+        || field::text_or_empty(&service.value, &["spec", "type"]) == "ExternalName"
     {
         return Ok(plan);
     }
-    if let Some(selector) = map_selector(place::get(&service.value, &["spec", "selector"])) {
+    if let Some(selector) = map_selector(field::get(&service.value, &["spec", "selector"])) {
         let mut members = Members::update(kept, view, &service, selector)?;
         // The slices first: large Endpoints alone fill a plan.
         write_slices(&mut plan, view, &service, &mut members, context)?;
@@ -60,20 +59,20 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 fn resolve(ports: &[Value], pod: Option<&Value>) -> Value {
     let mut resolved = Vec::new();
     for port in ports {
-        let protocol = match place::text_or_empty(port, &["protocol"]) {
+        let protocol = match field::text_or_empty(port, &["protocol"]) {
             "" => "TCP",
             protocol => protocol,
         };
         let target = match port.get("targetPort") {
             Some(Value::String(name)) => pod.and_then(|pod| container_port(pod, name, protocol)),
             Some(Value::Number(number)) if number.as_i64() != Some(0) => number.as_i64(),
-            _ => place::int(port, &["port"]),
+            _ => field::int(port, &["port"]),
         };
         let Some(target) = target else { continue };
         let mut out = json!({ "port": target, "protocol": protocol });
         for name in ["name", "appProtocol"] {
             if let Some(value) = port.get(name).filter(|value| !value.is_null()) {
-                place::set(&mut out, &[name], value.clone());
+                field::set(&mut out, &[name], value.clone());
             }
         }
         resolved.push(out);
@@ -82,21 +81,21 @@ fn resolve(ports: &[Value], pod: Option<&Value>) -> Value {
 }
 
 fn container_port(pod: &Value, name: &str, protocol: &str) -> Option<i64> {
-    let sidecars = place::items(pod, &["spec", "initContainers"]);
-    let sidecars = sidecars.iter().filter(|container| place::text_or_empty(container, &["restartPolicy"]) == "Always");
-    place::items(pod, &["spec", "containers"]).iter().chain(sidecars).find_map(|container| {
-        let port = place::items(container, &["ports"]).iter().find(|port| {
-            let of = place::text_or_empty(port, &["protocol"]);
-            place::text_or_empty(port, &["name"]) == name && (of.is_empty() || of == protocol)
+    let sidecars = field::items(pod, &["spec", "initContainers"]);
+    let sidecars = sidecars.iter().filter(|container| field::text_or_empty(container, &["restartPolicy"]) == "Always");
+    field::items(pod, &["spec", "containers"]).iter().chain(sidecars).find_map(|container| {
+        let port = field::items(container, &["ports"]).iter().find(|port| {
+            let of = field::text_or_empty(port, &["protocol"]);
+            field::text_or_empty(port, &["name"]) == name && (of.is_empty() || of == protocol)
         })?;
-        place::int(port, &["containerPort"])
+        field::int(port, &["containerPort"])
     })
 }
 
 /// Labels of the Service, which its Endpoints and slices have too.
 fn labels(service: &Value) -> serde_json::Map<String, Value> {
-    let mut labels = place::map(service, &["metadata", "labels"]).cloned().unwrap_or_default();
-    if place::text_or_empty(service, &["spec", "clusterIP"]) == "None" {
+    let mut labels = field::map(service, &["metadata", "labels"]).cloned().unwrap_or_default();
+    if field::text_or_empty(service, &["spec", "clusterIP"]) == "None" {
         labels.insert(HEADLESS.into(), "".into());
     } else {
         labels.remove(HEADLESS);

@@ -1,8 +1,8 @@
 //! The claims of `ephemeral` volumes. Each belongs to its Pod, and so goes with it.
 
-use quilt_objects::place;
-use quilt_objects::volumes::ephemeral_claim_name;
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::volumes::ephemeral_claim_name;
 use serde_json::json;
 
 use crate::admission::Report;
@@ -19,9 +19,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(object) = object else { return Ok(plan) };
     let Some(pod) = view.load_if_current(object)? else { return Ok(plan) };
     let (namespace, reference) = (pod.namespace(), object.reference());
-    for volume in place::items(&pod.value, &["spec", "volumes"]) {
-        let Some(template) = place::get(volume, &["ephemeral", "volumeClaimTemplate"]) else { continue };
-        let volume = place::text_or_empty(volume, &["name"]);
+    for volume in field::items(&pod.value, &["spec", "volumes"]) {
+        let Some(template) = field::get(volume, &["ephemeral", "volumeClaimTemplate"]) else { continue };
+        let volume = field::text_or_empty(volume, &["name"]);
         let name = ephemeral_claim_name(pod.name(), volume);
         let Some(claim_key) = view.cluster.key("", "persistentvolumeclaims", namespace, &name) else { continue };
         let refused = format!("ephemeral volume {volume}: ");
@@ -37,9 +37,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
         let mut claim = json!({"metadata": context.new_metadata(namespace, &name), "status": {"phase": "Pending"}});
         for path in [&["metadata", "labels"][..], &["metadata", "annotations"], &["spec"]] {
-            place::keep(&mut claim, template, path);
+            field::keep(&mut claim, template, path);
         }
-        place::push(&mut claim, &["metadata", "ownerReferences"], controller_reference("v1", "Pod", &pod.value));
+        field::push(&mut claim, &["metadata", "ownerReferences"], controller_reference("v1", "Pod", &pod.value));
         let report = Report { owner: &reference, created: format!("Created claim: {name}"), refused: &refused };
         plan.admit(view, claim_key, claim, context.now, report)?;
     }

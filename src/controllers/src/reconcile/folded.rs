@@ -1,7 +1,7 @@
 //! [`Folded`]: the large parts of an object as text. A controller may hold all objects of one owner at once, and parsed they
 //! take up to a hundred times their size.
 
-use quilt_objects::{decode, place};
+use quilt_values::{document, field};
 use serde_json::Value;
 
 type Path = &'static [&'static str];
@@ -15,16 +15,16 @@ impl Folded {
     /// Removes the managed fields and the parts at `paths` from the object.
     pub(super) fn take(object: &mut Value, paths: &[Path]) -> Self {
         let paths = paths.iter().copied().chain([MANAGED_FIELDS]);
-        Self(paths.filter_map(|path| Some((path, place::remove(object, path)?.to_string()))).collect())
+        Self(paths.filter_map(|path| Some((path, field::remove(object, path)?.to_string()))).collect())
     }
 
     /// Puts them back.
     pub(super) fn restore(&self, object: &mut Value) {
         for (path, text) in &self.0 {
-            place::set(
+            field::set(
                 object,
                 path,
-                decode::parse_large(text.as_bytes()).expect("the text was made from a parsed value"),
+                document::parse_large(text.as_bytes()).expect("the text was made from a parsed value"),
             );
         }
     }
@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn the_parts_are_taken_and_restored() {
-        let whole = json!({"metadata": {"name": "a", "managedFields": [{}]}, "spec": {"template": {"a": [1, null], decode::RESERVED_KEY: 1}}});
+        let whole = json!({"metadata": {"name": "a", "managedFields": [{}]}, "spec": {"template": {"a": [1, null], document::RESERVED_KEY: 1}}});
         let mut object = whole.clone();
         let folded = Folded::take(&mut object, &[&["spec", "template"], &["absent"]]);
         assert_eq!(object, json!({"metadata": {"name": "a"}, "spec": {}}));

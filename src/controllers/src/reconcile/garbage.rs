@@ -7,11 +7,11 @@
 
 use std::collections::{HashMap, HashSet};
 
-use quilt_objects::kind::api_version;
-use quilt_objects::place;
-use quilt_objects::registry::registry;
-use quilt_objects::stored::StoredObject;
+use quilt_objects::kinds::api_version;
+use quilt_objects::kinds::registry::registry;
 use quilt_proto::{Key, Revision};
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
 use serde_json::Value;
 
 use crate::definition::Definition;
@@ -62,7 +62,7 @@ fn orphan(plan: &mut Plan, view: &View<'_>, owner: &Object) -> Result<(), LoadEr
             plan.more = true;
             return Ok(());
         };
-        remove_owners(&mut loaded.value, |reference| place::text_or_empty(reference, &["uid"]) == owner.uid);
+        remove_owners(&mut loaded.value, |reference| field::text_or_empty(reference, &["uid"]) == owner.uid);
         plan.update(loaded);
     }
     if let Some(loaded) = view.load_if_current(owner)? {
@@ -112,11 +112,11 @@ fn delete_with_dependents(
     }
     if view.cluster.owned_by(&dependent.uid).any(|of| waits_for_dependents(of)) {
         // Objects that own each other would wait for each other forever.
-        for reference in place::items_mut(&mut loaded.value, &["metadata", "ownerReferences"]) {
-            place::set(reference, &["blockOwnerDeletion"], false);
+        for reference in field::items_mut(&mut loaded.value, &["metadata", "ownerReferences"]) {
+            field::set(reference, &["blockOwnerDeletion"], false);
         }
     }
-    place::push(&mut loaded.value, &["metadata", "finalizers"], FOREGROUND);
+    field::push(&mut loaded.value, &["metadata", "finalizers"], FOREGROUND);
     delete_object(plan, view, loaded, context.now)
 }
 
@@ -153,7 +153,7 @@ pub(super) fn follow_owners(
     if owners.exists {
         let useless: HashSet<&str> =
             owners.missing.iter().chain(&owners.waiting).map(|owner| owner.uid.as_str()).collect();
-        remove_owners(&mut loaded.value, |reference| useless.contains(place::text_or_empty(reference, &["uid"])));
+        remove_owners(&mut loaded.value, |reference| useless.contains(field::text_or_empty(reference, &["uid"])));
         plan.update(loaded);
         return Ok(());
     }
@@ -226,7 +226,7 @@ struct StoredOwner {
 
 impl StoredOwner {
     fn of(object: &StoredObject) -> Self {
-        let finalizers = place::items(&object.value, &["metadata", "finalizers"]);
+        let finalizers = field::items(&object.value, &["metadata", "finalizers"]);
         let is_waiting = object.is_terminating() && finalizers.iter().any(|held| held == FOREGROUND);
         Self { uid: object.uid().to_owned(), revision: object.revision, is_waiting }
     }
@@ -256,7 +256,7 @@ fn is_in_another_namespace(view: &View<'_>, object: &Object, owner: &Owner) -> R
     }
     for namespace in view.cluster.resource("", "namespaces", "").take(NAMESPACES_MAX) {
         let Some(key) = view.cluster.key(parts.group, parts.resource, namespace.name(), parts.name) else { continue };
-        if view.load(&key)?.is_some_and(|found| place::text_or_empty(&found.value, &["metadata", "uid"]) == owner.uid) {
+        if view.load(&key)?.is_some_and(|found| field::text_or_empty(&found.value, &["metadata", "uid"]) == owner.uid) {
             return Ok(true);
         }
     }
@@ -279,7 +279,7 @@ fn report_invalid(plan: &mut Plan, view: &View<'_>, object: &Object, owner: &Own
 fn reference(view: &View<'_>, object: &Object) -> Option<ObjectReference> {
     let parts = object.key.parts();
     if let Some(kind) = registry().stored(parts.group, parts.resource) {
-        return Some(ObjectReference::object(kind, parts.namespace, parts.name, &object.uid));
+        return Some(kind.refer_to(parts.namespace, parts.name, &object.uid));
     }
     let definition = view.cluster.definition(parts.group, parts.resource)?.definition()?;
     Some(ObjectReference {
@@ -292,5 +292,5 @@ fn reference(view: &View<'_>, object: &Object) -> Option<ObjectReference> {
 }
 
 fn remove_owners(object: &mut Value, which: impl Fn(&Value) -> bool) {
-    place::retain(object, &["metadata", "ownerReferences"], |reference| !which(reference));
+    field::retain(object, &["metadata", "ownerReferences"], |reference| !which(reference));
 }

@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use quilt_objects::stored::StoredObject;
-use quilt_objects::system_objects::{API_PORT, API_SERVICE};
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::well_known::INTERNAL_GROUP;
-use quilt_objects::{condition, place};
+use quilt_objects::rules::system_objects::API_PORT;
 use quilt_proto::Key;
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::well_known::{API_SERVICE, INTERNAL_GROUP};
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use crate::object::{NodeNetwork, Object, Port, Ready};
@@ -85,7 +85,7 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
         if carriers.is_empty() {
             condition::remove(&mut service.value, CONDITION);
             if !is_foreign {
-                place::remove(&mut service.value, &INGRESS);
+                field::remove(&mut service.value, &INGRESS);
             }
         } else if is_foreign {
             if condition::get(&service.value, CONDITION).is_some() {
@@ -115,28 +115,28 @@ pub fn reconcile(view: &View<'_>, context: &ReconcileContext) -> Result<Plan, Lo
 }
 
 fn ports_of(service: &Value) -> BTreeSet<Port> {
-    place::items(service, &["spec", "ports"]).iter().filter_map(|port| Port::read(port, "port")).collect()
+    field::items(service, &["spec", "ports"]).iter().filter_map(|port| Port::read(port, "port")).collect()
 }
 
 fn ingress_addresses(service: &Value) -> impl Iterator<Item = &str> {
-    place::items(service, &INGRESS).iter().map(|entry| place::text_or_empty(entry, &["ip"]))
+    field::items(service, &INGRESS).iter().map(|entry| field::text_or_empty(entry, &["ip"]))
 }
 
 /// Whether the last reconcile gave it the ports that it wants now.
 fn has_its_ports(service: &Value) -> bool {
-    let Some(entry) = place::items(service, &INGRESS).first() else {
+    let Some(entry) = field::items(service, &INGRESS).first() else {
         return condition::get(service, CONDITION).is_some_and(|condition| condition["reason"] == NO_NODE);
     };
-    let held = place::items(entry, &["ports"]).iter().filter_map(|port| Port::read(port, "port")).collect();
+    let held = field::items(entry, &["ports"]).iter().filter_map(|port| Port::read(port, "port")).collect();
     ports_of(service).is_subset(&held)
 }
 
 /// The record of the address that the API has given a Service before the cluster had such nodes. Nothing answers there.
 fn placeholder(view: &View<'_>, service: &StoredObject) -> Result<Option<Key>, LoadError> {
-    let ([entry], None) = (place::items(&service.value, &INGRESS), condition::get(&service.value, CONDITION)) else {
+    let ([entry], None) = (field::items(&service.value, &INGRESS), condition::get(&service.value, CONDITION)) else {
         return Ok(None);
     };
-    let address = place::text_or_empty(entry, &["ip"]);
+    let address = field::text_or_empty(entry, &["ip"]);
     let Some(key) = view.cluster.key(INTERNAL_GROUP, "loadbalancerips", "", address) else { return Ok(None) };
     let holder = view.source.record(&key)?.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
     Ok((holder == Some(json!({"namespace": service.namespace(), "name": service.name()}))).then_some(key))
@@ -144,7 +144,7 @@ fn placeholder(view: &View<'_>, service: &StoredObject) -> Result<Option<Key>, L
 
 fn has_foreign_address(service: &Value) -> bool {
     let own = condition::get(service, CONDITION).filter(|condition| condition["reason"] == ASSIGNED);
-    let message = own.map_or("", |condition| place::text_or_empty(condition, &["message"]));
+    let message = own.map_or("", |condition| field::text_or_empty(condition, &["message"]));
     let written: BTreeSet<&str> = message.split([' ', ',']).filter(|word| !word.is_empty()).collect();
     ingress_addresses(service).any(|address| !written.contains(address))
 }
@@ -155,7 +155,7 @@ fn check_ports(
     holders: &BTreeMap<Port, String>,
 ) -> Result<(), (&'static str, String)> {
     let is_own_node_port = |number: u16| {
-        place::items(service, &["spec", "ports"])
+        field::items(service, &["spec", "ports"])
             .iter()
             .any(|port| port["port"] == number && port["nodePort"] == number)
     };
@@ -207,7 +207,7 @@ fn choose_addresses(
 /// `None` if every node will do.
 fn nodes_with_endpoints<'a>(view: &View<'a>, object: &Object, service: &Value) -> Option<BTreeSet<&'a str>> {
     let facts = object.service().filter(|facts| facts.balancer.is_some_and(|balancer| balancer.is_local))?;
-    let publishes_all = place::flag(service, &["spec", "publishNotReadyAddresses"]);
+    let publishes_all = field::flag(service, &["spec", "publishNotReadyAddresses"]);
     let pods = view.cluster.pods_matching(object.namespace(), facts.selector.as_ref()?).into_iter();
     let serving = pods.filter(|pod| pod.is_active_pod() && (publishes_all || view.is_ready(pod)));
     Some(serving.filter_map(|pod| Some(pod.pod()?.node.as_str())).collect())
@@ -216,11 +216,11 @@ fn nodes_with_endpoints<'a>(view: &View<'a>, object: &Object, service: &Value) -
 /// Whether something else answers at this port of the node.
 fn uses_port(view: &View<'_>, carrier: &Carrier<'_>, port: &Port, api: &Value) -> bool {
     let is_own = |entry: &Value| {
-        place::text_or_empty(entry, &["ip"]).parse().is_ok_and(|ip| carrier.network.addresses.contains(&ip))
+        field::text_or_empty(entry, &["ip"]).parse().is_ok_and(|ip| carrier.network.addresses.contains(&ip))
     };
-    let serves_api = place::items(api, &["subsets"]).iter().any(|subset| {
-        place::items(subset, &["ports"]).iter().any(|own| Port::read(own, "port").as_ref() == Some(port))
-            && place::items(subset, &["addresses"]).iter().any(is_own)
+    let serves_api = field::items(api, &["subsets"]).iter().any(|subset| {
+        field::items(subset, &["ports"]).iter().any(|own| Port::read(own, "port").as_ref() == Some(port))
+            && field::items(subset, &["addresses"]).iter().any(is_own)
     });
     let mut pods = view.cluster.on_node(carrier.node.name()).filter(|pod| pod.is_active_pod());
     serves_api
@@ -241,7 +241,7 @@ fn write_status(plan: &mut Plan, service: &mut Value, ports: &BTreeSet<Port>, ou
     let addresses = match outcome {
         Ok(addresses) => addresses,
         Err((reason, message)) => {
-            place::remove(service, &INGRESS);
+            field::remove(service, &INGRESS);
             if set_condition(service, reason, &message, now) {
                 plan.record_event(reference, EventType::Warning, "SyncLoadBalancerFailed", message);
             }
@@ -251,10 +251,10 @@ fn write_status(plan: &mut Plan, service: &mut Value, ports: &BTreeSet<Port>, ou
     // Nodes take an address only for the ports that are listed with it, so never for one that is not checked yet.
     let ports: Vec<Value> = ports.iter().map(|port| json!({"port": port.number, "protocol": port.protocol})).collect();
     let ingress = addresses.iter().map(|address| json!({"ip": address, "ipMode": "VIP", "ports": ports}));
-    place::set(service, &INGRESS, ingress.collect::<Vec<_>>());
+    field::set(service, &INGRESS, ingress.collect::<Vec<_>>());
     let message = format!("Served at {}", addresses.iter().map(Ipv4Addr::to_string).collect::<Vec<_>>().join(", "));
     if !condition::is_true(service, CONDITION) {
-        if !place::text_or_empty(service, &["spec", "loadBalancerIP"]).is_empty() {
+        if !field::text_or_empty(service, &["spec", "loadBalancerIP"]).is_empty() {
             let ignored = "spec.loadBalancerIP has no effect; use spec.externalIPs for another address".to_owned();
             plan.record_event(reference.clone(), EventType::Warning, "LoadBalancerIPIgnored", ignored);
         }

@@ -1,6 +1,6 @@
 //! Each served version of a group of custom resources has an APIService.
 
-use quilt_objects::system_objects::served::{AUTOMANAGED, custom_api_service};
+use quilt_objects::rules::system_objects::served::{AUTOMANAGED, custom_api_service};
 use quilt_proto::Key;
 
 use crate::plan::Plan;

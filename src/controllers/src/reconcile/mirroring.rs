@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use quilt_objects::place;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::well_known::LAST_APPLIED;
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::well_known::LAST_APPLIED;
 use serde_json::{Value, json};
 
 use super::slices::{self, Group, Slices};
-use crate::deletion;
 use crate::plan::{EventType, ObjectReference, Plan};
-use crate::pods;
 use crate::view::{LoadError, ReconcileContext, View};
+use crate::{deletion, pods};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 /// Label of Endpoints that are not mirrored.
@@ -34,9 +33,9 @@ pub(super) fn mirror(
 ) -> Result<(), LoadError> {
     // The slices of deleted Endpoints are deleted as their dependents.
     let Some(endpoints) = view.load(key)?.filter(|_| view.settings.endpoint_mirroring) else { return Ok(()) };
-    let metadata = |field: &str| place::map(&endpoints.value, &["metadata", field]).cloned().unwrap_or_default();
+    let metadata = |field: &str| field::map(&endpoints.value, &["metadata", field]).cloned().unwrap_or_default();
     let (labels, mut annotations) = (metadata("labels"), metadata("annotations"));
-    let is_deleted = place::get(&endpoints.value, &["metadata", "deletionTimestamp"]).is_some();
+    let is_deleted = field::get(&endpoints.value, &["metadata", "deletionTimestamp"]).is_some();
     if is_deleted || annotations.contains_key(LEADER) || labels.get(SKIP).is_some_and(|skip| skip == "true") {
         return remove(plan, view, endpoints.uid(), context.now);
     }
@@ -96,15 +95,15 @@ impl Mirrored {
         let mut mirrored = Self::default();
         // One slice has one type of address and one list of ports.
         let mut groups: BTreeMap<(&'static str, String), (Value, Vec<Value>)> = BTreeMap::new();
-        for subset in place::items(endpoints, &["subsets"]) {
-            let ports = place::get(subset, &["ports"]).cloned().unwrap_or_else(|| json!([]));
+        for subset in field::items(endpoints, &["subsets"]) {
+            let ports = field::get(subset, &["ports"]).cloned().unwrap_or_else(|| json!([]));
             let group = ports.to_string();
             let addresses = [("addresses", true), ("notReadyAddresses", false)]
                 .into_iter()
-                .flat_map(|(list, is_ready)| place::items(subset, &[list]).iter().map(move |one| (one, is_ready)));
+                .flat_map(|(list, is_ready)| field::items(subset, &[list]).iter().map(move |one| (one, is_ready)));
             let mut added = 0;
             for (address, is_ready) in addresses {
-                let Ok(ip) = place::text_or_empty(address, &["ip"]).parse::<IpAddr>() else {
+                let Ok(ip) = field::text_or_empty(address, &["ip"]).parse::<IpAddr>() else {
                     mirrored.invalid += 1;
                     continue;
                 };
@@ -126,10 +125,10 @@ impl Mirrored {
 }
 
 fn endpoint(address: &Value, is_ready: bool) -> Value {
-    let ip = place::text_or_empty(address, &["ip"]);
+    let ip = field::text_or_empty(address, &["ip"]);
     let mut endpoint = json!({ "addresses": [ip], "conditions": { "ready": is_ready } });
     for field in ["targetRef", "nodeName", "hostname"] {
-        place::keep(&mut endpoint, address, &[field]);
+        field::keep(&mut endpoint, address, &[field]);
     }
     endpoint
 }

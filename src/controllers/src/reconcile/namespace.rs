@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quilt_objects::kind::Scope;
-use quilt_objects::registry::registry;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{condition, place};
+use quilt_objects::kinds::Scope;
+use quilt_objects::kinds::registry::registry;
 use quilt_proto::{Key, KeyPrefix};
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use crate::deletion::{delete_object, delete_pod, remove};
@@ -25,11 +25,11 @@ const REPORT_SECS: u64 = 10;
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
     let Some(mut namespace) = view.load(key)? else { return Ok(plan) };
-    if place::get(&namespace.value, &["metadata", "deletionTimestamp"]).is_none() {
+    if field::get(&namespace.value, &["metadata", "deletionTimestamp"]).is_none() {
         return Ok(plan);
     }
-    if place::text_or_empty(&namespace.value, &["status", "phase"]) != "Terminating" {
-        place::set(&mut namespace.value, &["status", "phase"], "Terminating");
+    if field::text_or_empty(&namespace.value, &["status", "phase"]) != "Terminating" {
+        field::set(&mut namespace.value, &["status", "phase"], "Terminating");
         plan.update(namespace);
         plan.more = true;
         return Ok(plan);
@@ -60,11 +60,11 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         }
         return Ok(plan);
     }
-    let held = place::items(&namespace.value, &["spec", "finalizers"]).len();
-    place::retain(&mut namespace.value, &["spec", "finalizers"], |finalizer| finalizer.as_str() != Some(FINALIZER));
-    let left = place::items(&namespace.value, &["spec", "finalizers"]).len();
+    let held = field::items(&namespace.value, &["spec", "finalizers"]).len();
+    field::retain(&mut namespace.value, &["spec", "finalizers"], |finalizer| finalizer.as_str() != Some(FINALIZER));
+    let left = field::items(&namespace.value, &["spec", "finalizers"]).len();
     changed |= left != held;
-    if left == 0 && place::items(&namespace.value, &["metadata", "finalizers"]).is_empty() {
+    if left == 0 && field::items(&namespace.value, &["metadata", "finalizers"]).is_empty() {
         remove(&mut plan, view.cluster, &namespace);
     } else if changed {
         plan.update(namespace);
@@ -137,7 +137,7 @@ impl Content {
                 }
                 match parse(place, record) {
                     Ok(loaded) => {
-                        let finalizers = place::items(&loaded.value, &["metadata", "finalizers"]).iter();
+                        let finalizers = field::items(&loaded.value, &["metadata", "finalizers"]).iter();
                         self.count(group, resource, finalizers.filter_map(Value::as_str));
                         delete_object(plan, view, loaded, now)?;
                     }

@@ -2,8 +2,9 @@
 //! namespace `default` also has the Service of the API. As long as `kube-system` exists, so do the default roles and the
 //! other objects that every cluster has. Deleted ones are created again, and a changed CA is repaired.
 
-use quilt_objects::{place, system_objects};
+use quilt_objects::rules::system_objects;
 use quilt_proto::Key;
+use quilt_values::{field, well_known};
 use serde_json::{Value, json};
 
 use crate::plan::{Plan, Write};
@@ -12,7 +13,7 @@ use crate::view::{LoadError, ReconcileContext, View, parse};
 /// Namespaces to copy the CA from if the control plane does not know it; the first one that has it is used.
 const HAVE_CA: [&str; 3] = ["kube-system", "default", "kube-public"];
 /// Group of the control plane's own records.
-const INTERNAL: &str = quilt_objects::well_known::INTERNAL_GROUP;
+const INTERNAL: &str = well_known::INTERNAL_GROUP;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
@@ -31,7 +32,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         plan.create(place, map);
     }
     repair_ca(&mut plan, view, name)?;
-    if name == system_objects::API_SERVICE.0 {
+    if name == well_known::API_SERVICE.0 {
         create_api_service(&mut plan, view, context)?;
         super::addresses::create_default_range(&mut plan, view, context)?;
     }
@@ -56,10 +57,10 @@ fn repair_ca(plan: &mut Plan, view: &View<'_>, namespace: &str) -> Result<(), Lo
     let Some((key, pem)) = key.zip(view.source.root_ca()) else { return Ok(()) };
     let data = json!({"ca.crt": &*pem});
     let Some(mut map) = view.load(&key)?.filter(|map| map.value.get("data") != Some(&data)) else { return Ok(()) };
-    place::set(&mut map.value, &["data"], data);
+    field::set(&mut map.value, &["data"], data);
     // Its key may have moved there, and no key may be in both.
-    place::remove(&mut map.value, &["binaryData"]);
-    place::remove(&mut map.value, &["immutable"]);
+    field::remove(&mut map.value, &["binaryData"]);
+    field::remove(&mut map.value, &["immutable"]);
     plan.update(map);
     Ok(())
 }
@@ -103,7 +104,7 @@ fn create_cluster_objects(plan: &mut Plan, view: &View<'_>, context: &mut Reconc
 }
 
 fn create_api_service(plan: &mut Plan, view: &View<'_>, context: &mut ReconcileContext) -> Result<(), LoadError> {
-    let (namespace, name) = system_objects::API_SERVICE;
+    let (namespace, name) = well_known::API_SERVICE;
     let Some(address) = view.settings.api_address else { return Ok(()) };
     let Some(place) = missing(view, "services", namespace, name)? else { return Ok(()) };
     let Some(claim) = view.cluster.key(INTERNAL, "serviceips", "", &address.to_string()) else { return Ok(()) };

@@ -3,11 +3,11 @@
 //!
 //! Pods of Workloads are left to the Workload's controller.
 
-use quilt_objects::disruption::Disruption;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::well_known::{TAINT_DRAINING, TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
-use quilt_objects::{condition, place};
 use quilt_proto::Key;
+use quilt_values::disruption::Disruption;
+use quilt_values::stored::StoredObject;
+use quilt_values::well_known::{TAINT_DRAINING, TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE};
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use crate::deletion::disrupt_pod;
@@ -54,7 +54,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
 /// Sets the conditions to Unknown if the last heartbeat is too old or if there was none.
 fn check_heartbeat(plan: &mut Plan, view: &View<'_>, node: &mut StoredObject, context: &ReconcileContext) {
-    let name = place::text_or_empty(&node.value, &["metadata", "name"]).to_owned();
+    let name = field::text_or_empty(&node.value, &["metadata", "name"]).to_owned();
     let Some(silence_ms) = view.heartbeats.silence_ms(view.cluster.id(), &name, context.cluster_ms) else { return };
     let timeout_ms = view.settings.node_timeout_secs * 1000;
     if silence_ms < timeout_ms {
@@ -67,8 +67,8 @@ fn check_heartbeat(plan: &mut Plan, view: &View<'_>, node: &mut StoredObject, co
     }
     let seconds = silence_ms / 1000;
     // The other conditions are as old as the last heartbeat.
-    let stale = place::items(&node.value, &["status", "conditions"]).iter().filter_map(|condition| {
-        let kind = place::text(condition, &["type"])?;
+    let stale = field::items(&node.value, &["status", "conditions"]).iter().filter_map(|condition| {
+        let kind = field::text(condition, &["type"])?;
         REPORTED_CONDITIONS.contains(&kind).then(|| kind.to_owned())
     });
     for kind in stale.chain(["Ready".to_owned()]).collect::<Vec<_>>() {
@@ -96,7 +96,7 @@ fn check_heartbeat(plan: &mut Plan, view: &View<'_>, node: &mut StoredObject, co
 
 fn readiness(node: &Value) -> Ready {
     let condition = condition::get(node, "Ready");
-    match condition.map(|ready| (place::text_or_empty(ready, &["status"]), place::text_or_empty(ready, &["reason"]))) {
+    match condition.map(|ready| (field::text_or_empty(ready, &["status"]), field::text_or_empty(ready, &["reason"]))) {
         Some(("True", _)) => Ready::Yes,
         Some(("False", "NodeRegistered")) => Ready::Registered,
         Some(("False", _)) => Ready::No,
@@ -116,22 +116,22 @@ fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, settings: Settings,
     };
     wanted.extend(unavailable.map(|key| (key, "NoSchedule")));
     wanted.extend(unavailable.filter(|_| evicts).map(|key| (key, taint::EFFECT)));
-    let cordoned = place::flag(node, &["spec", "unschedulable"]);
+    let cordoned = field::flag(node, &["spec", "unschedulable"]);
     if cordoned {
         wanted.push((TAINT_UNSCHEDULABLE, "NoSchedule"));
     }
     let is_true = |kind| condition::get(node, kind).is_some_and(|found| found["status"] == "True");
     wanted.extend(pressure.iter().filter(|(kind, _)| is_true(kind)).map(|(_, taint)| (*taint, "NoSchedule")));
-    let before = place::items(node, &["spec", "taints"]).to_vec();
+    let before = field::items(node, &["spec", "taints"]).to_vec();
     let mut taints = before.clone();
     // When a node changes between unreachable and not ready, the grace period is not started again.
     let unavailable_since = before.iter().find_map(|taint| {
-        let unavailable = [TAINT_NOT_READY, TAINT_UNREACHABLE].contains(&place::text_or_empty(taint, &["key"]));
-        (unavailable && place::text_or_empty(taint, &["effect"]) == "NoExecute")
-            .then(|| place::text_or_empty(taint, &["timeAdded"]).to_owned())
+        let unavailable = [TAINT_NOT_READY, TAINT_UNREACHABLE].contains(&field::text_or_empty(taint, &["key"]));
+        (unavailable && field::text_or_empty(taint, &["effect"]) == "NoExecute")
+            .then(|| field::text_or_empty(taint, &["timeAdded"]).to_owned())
     });
     taints.retain(|taint| {
-        let (key, effect) = (place::text_or_empty(taint, &["key"]), place::text_or_empty(taint, &["effect"]));
+        let (key, effect) = (field::text_or_empty(taint, &["key"]), field::text_or_empty(taint, &["effect"]));
         let ours = [TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE].contains(&key)
             || pressure.iter().any(|(_, taint)| *taint == key);
         // Uncordoning through the Kubernetes API ends draining.
@@ -140,7 +140,7 @@ fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, settings: Settings,
     });
     for (key, effect) in wanted {
         let there = taints.iter().any(|taint| {
-            place::text_or_empty(taint, &["key"]) == key && place::text_or_empty(taint, &["effect"]) == effect
+            field::text_or_empty(taint, &["key"]) == key && field::text_or_empty(taint, &["effect"]) == effect
         });
         if !there {
             let since = unavailable_since.clone().filter(|since| effect == "NoExecute" && !since.is_empty());
@@ -149,16 +149,16 @@ fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, settings: Settings,
         }
     }
     if settings.taint_eviction {
-        let evicting = taints.iter_mut().filter(|taint| place::text_or_empty(taint, &["effect"]) == taint::EFFECT);
-        for taint in evicting.filter(|taint| place::get(taint, &["timeAdded"]).is_none()) {
-            place::set(taint, &["timeAdded"], context.now.rfc3339());
+        let evicting = taints.iter_mut().filter(|taint| field::text_or_empty(taint, &["effect"]) == taint::EFFECT);
+        for taint in evicting.filter(|taint| field::get(taint, &["timeAdded"]).is_none()) {
+            field::set(taint, &["timeAdded"], context.now.rfc3339());
         }
     }
     if taints != before {
-        place::set_or_remove(node, &["spec", "taints"], (!taints.is_empty()).then(|| taints.into()));
-        let generation = place::int(node, &["metadata", "generation"]);
+        field::set_or_remove(node, &["spec", "taints"], (!taints.is_empty()).then(|| taints.into()));
+        let generation = field::int(node, &["metadata", "generation"]);
         if let Some(generation) = generation {
-            place::set(node, &["metadata", "generation"], generation + 1);
+            field::set(node, &["metadata", "generation"], generation + 1);
         }
     }
 }

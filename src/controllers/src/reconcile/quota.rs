@@ -5,11 +5,11 @@ mod pods;
 
 use quilt_objects::admission::Resource;
 use quilt_objects::admission::quota::{self, Count};
-use quilt_objects::amounts::Amounts;
-use quilt_objects::place;
-use quilt_objects::registry::registry;
-use quilt_objects::timestamp::Timestamp;
+use quilt_objects::kinds::registry::registry;
 use quilt_proto::{Key, KeyPrefix};
+use quilt_values::amounts::Amounts;
+use quilt_values::field;
+use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
 use crate::plan::Plan;
@@ -26,7 +26,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
         return Ok(plan);
     };
     let mut count = Count::new(&stored.value);
-    let (spec, mut of_pods) = (place::at(&stored.value, &["spec"]), Amounts::default());
+    let (spec, mut of_pods) = (field::at(&stored.value, &["spec"]), Amounts::default());
     for (group, plural) in quota::users(spec) {
         let resource = Resource::new(&group, &plural);
         if resource == pods::PODS {
@@ -37,12 +37,12 @@ pub fn reconcile(view: &View<'_>, key: &Key, now: Timestamp) -> Result<Plan, Loa
     }
     let mut status = count.status();
     for (name, amount) in of_pods.iter() {
-        if let Some(used) = place::get_mut(&mut status, &["used", name]) {
+        if let Some(used) = field::get_mut(&mut status, &["used", name]) {
             *used = amount.to_string().into();
         }
     }
     if stored.value.get("status") != Some(&status) {
-        place::set(&mut stored.value, &["status"], status);
+        field::set(&mut stored.value, &["status"], status);
         plan.update(stored);
     }
     plan.requeue(now.plus_secs(AGAIN_SECS));

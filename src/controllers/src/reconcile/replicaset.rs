@@ -6,11 +6,11 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use quilt_objects::place;
-use quilt_objects::select::LabelSelector;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::well_known::POD_DELETION_COST;
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::well_known::POD_DELETION_COST;
 use serde_json::{Value, json};
 
 use self::counts::Counts;
@@ -29,8 +29,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(plan) };
     let Some(mut set) = view.load_if_current(object)? else { return Ok(plan) };
-    let uid = place::text_or_empty(&set.value, &["metadata", "uid"]).to_owned();
-    let selector = place::get(&set.value, &["spec", "selector"]);
+    let uid = field::text_or_empty(&set.value, &["metadata", "uid"]).to_owned();
+    let selector = field::get(&set.value, &["spec", "selector"]);
     let (api_version, kind, selector) = match key.parts().group {
         "apps" => ("apps/v1", "ReplicaSet", label_selector(selector)),
         _ if !view.settings.replication_controllers => return Ok(plan),
@@ -40,7 +40,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let owner = pods::controller_reference(api_version, kind, &set.value);
     let reference = ObjectReference::of(api_version, kind, &set.value);
 
-    let desired = usize::try_from(place::int(&set.value, &["spec", "replicas"]).unwrap_or(1)).unwrap_or_default();
+    let desired = usize::try_from(field::int(&set.value, &["spec", "replicas"]).unwrap_or(1)).unwrap_or_default();
     let counts = Counts::take(view, object, &set.value, &selector);
     // The Pods themselves are only needed to adopt, release or delete some.
     let (mut active, mut with_adopted) = (Vec::new(), None);
@@ -61,7 +61,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         let message = "Back-off creating pods: the last ones have failed, and their status has the reason";
         plan.record_event(reference, EventType::Warning, "BackOff", message.to_owned());
     } else if present < desired && !view.cluster.is_terminating(key.parts().namespace) {
-        let template = place::get(&set.value, &["spec", "template"]).cloned().unwrap_or_default();
+        let template = field::get(&set.value, &["spec", "template"]).cloned().unwrap_or_default();
         let parts = key.parts();
         for _ in present..desired {
             if plan.is_full() {
@@ -97,7 +97,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             plan.rely_on(key, set.revision);
         }
     } else {
-        place::set(&mut set.value, &["status"], status);
+        field::set(&mut set.value, &["status"], status);
         plan.update(set);
     }
     Ok(plan)
@@ -105,16 +105,16 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
 
 /// Says in the status why Pods are missing. The message names one of them, and stays while others are refused.
 pub(super) fn note_refusal(status: &mut Value, refusal: Option<&str>, now: Timestamp) {
-    let is_known = |condition: &Value| place::text(condition, &["type"]) == Some(REPLICA_FAILURE);
+    let is_known = |condition: &Value| field::text(condition, &["type"]) == Some(REPLICA_FAILURE);
     let Some(message) = refusal else {
-        return place::retain(status, &["conditions"], |condition| !is_known(condition));
+        return field::retain(status, &["conditions"], |condition| !is_known(condition));
     };
-    if !place::items(status, &["conditions"]).iter().any(is_known) {
+    if !field::items(status, &["conditions"]).iter().any(is_known) {
         let condition = json!({
             "type": REPLICA_FAILURE, "status": "True", "reason": "FailedCreate", "message": message,
             "lastTransitionTime": now,
         });
-        place::push(status, &["conditions"], condition);
+        field::push(status, &["conditions"], condition);
     }
 }
 
@@ -149,7 +149,7 @@ pub(super) fn claim(
             && let Some(mut loaded) = view.load_if_current(pod)?
         {
             let owners = ["metadata", "ownerReferences"];
-            place::retain(&mut loaded.value, &owners, |owner| place::text_or_empty(owner, &["uid"]) != uid);
+            field::retain(&mut loaded.value, &owners, |owner| field::text_or_empty(owner, &["uid"]) != uid);
             plan.update(loaded);
         }
     }
@@ -160,7 +160,7 @@ pub(super) fn claim(
             && !plan.is_full()
             && let Some(mut loaded) = view.load_if_current(pod)?
         {
-            place::push(&mut loaded.value, &["metadata", "ownerReferences"], owner.clone());
+            field::push(&mut loaded.value, &["metadata", "ownerReferences"], owner.clone());
             plan.update(loaded);
             claimed.push(Arc::clone(pod));
         }

@@ -2,10 +2,10 @@
 
 use std::cell::OnceCell;
 
-use quilt_objects::place;
-use quilt_objects::select::LabelSelector;
-use quilt_objects::stored::StoredObject;
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::stored::StoredObject;
 use serde_json::{Value, json};
 
 use super::folded::Folded;
@@ -57,7 +57,7 @@ impl Revision {
     }
 
     fn number(&self) -> i64 {
-        place::int(&self.object.value, &["revision"]).unwrap_or_default()
+        field::int(&self.object.value, &["revision"]).unwrap_or_default()
     }
 }
 
@@ -88,9 +88,9 @@ impl History {
             }
             let Some(mut loaded) = view.load_if_current(object)? else { return Ok(None) };
             if !is_own {
-                place::push(&mut loaded.value, &["metadata", "ownerReferences"], reference.clone());
+                field::push(&mut loaded.value, &["metadata", "ownerReferences"], reference.clone());
             }
-            let has_wanted_template = template_of(&loaded.value, &owner.key) == *place::at(&owner.value, &TEMPLATE);
+            let has_wanted_template = template_of(&loaded.value, &owner.key) == *field::at(&owner.value, &TEMPLATE);
             let folded = Folded::take(&mut loaded.value, &[&["data"]]);
             let change = if is_own { Change::None } else { Change::Updated };
             revisions.push(Revision {
@@ -103,7 +103,7 @@ impl History {
             });
         }
         revisions.sort_by(|a, b| (a.number(), a.name()).cmp(&(b.number(), b.name())));
-        let collisions = place::int(&owner.value, &["status", "collisionCount"]).unwrap_or_default();
+        let collisions = field::int(&owner.value, &["status", "collisionCount"]).unwrap_or_default();
         Ok(Some(Self { revisions, collisions }))
     }
 
@@ -117,13 +117,13 @@ impl History {
         hash_label: &str,
         context: &mut ReconcileContext,
     ) {
-        let template = place::get(&owner.value, &TEMPLATE).cloned().unwrap_or_default();
+        let template = field::get(&owner.value, &TEMPLATE).cloned().unwrap_or_default();
         let number = self.revisions.last().map_or(0, Revision::number).saturating_add(1);
         if let Some(index) = self.revisions.iter().rposition(|revision| revision.has_wanted_template) {
             if index + 1 < self.revisions.len() {
                 let mut revision = self.revisions.remove(index);
                 if revision.number() != number {
-                    place::set(&mut revision.object.value, &["revision"], number);
+                    field::set(&mut revision.object.value, &["revision"], number);
                     revision.change = Change::Updated;
                 }
                 self.revisions.push(revision);
@@ -131,17 +131,17 @@ impl History {
             return;
         }
         let mut replacing = template.clone();
-        place::set(&mut replacing, &["$patch"], "replace");
+        field::set(&mut replacing, &["$patch"], "replace");
         // `kubectl rollout undo` sends this as a patch.
         let data = json!({ "spec": { "template": replacing } });
         let Some((hash, key)) = self.free_name(view, owner, &data) else { return };
         let mut metadata = context.new_metadata(owner.namespace(), key.parts().name);
-        let mut labels = place::map(&template, &["metadata", "labels"]).cloned().unwrap_or_default();
+        let mut labels = field::map(&template, &["metadata", "labels"]).cloned().unwrap_or_default();
         labels.insert(hash_label.to_owned(), hash.into());
-        place::set(&mut metadata, &["labels"], labels);
-        let annotations = place::get(&owner.value, &["metadata", "annotations"]).cloned();
-        place::set_or_remove(&mut metadata, &["annotations"], annotations);
-        place::set(&mut metadata, &["ownerReferences"], json!([reference]));
+        field::set(&mut metadata, &["labels"], labels);
+        let annotations = field::get(&owner.value, &["metadata", "annotations"]).cloned();
+        field::set_or_remove(&mut metadata, &["annotations"], annotations);
+        field::set(&mut metadata, &["ownerReferences"], json!([reference]));
         let value = json!({ "metadata": metadata, "data": data, "revision": number });
         self.revisions.push(Revision {
             object: StoredObject::new(key, value),
@@ -205,9 +205,9 @@ fn is_orphan(object: &Object, selector: &LabelSelector) -> bool {
 
 /// The Pod template of a revision, as the owner at `owner` would have it today.
 fn template_of(revision: &Value, owner: &Key) -> Value {
-    let mut template = place::get(revision, &["data", "spec", "template"]).cloned().unwrap_or_default();
-    place::remove(&mut template, &["$patch"]);
+    let mut template = field::get(revision, &["data", "spec", "template"]).cloned().unwrap_or_default();
+    field::remove(&mut template, &["$patch"]);
     let mut with_defaults = json!({ "spec": { "template": template } });
     complete(owner, &mut with_defaults);
-    place::remove(&mut with_defaults, &TEMPLATE).unwrap_or_default()
+    field::remove(&mut with_defaults, &TEMPLATE).unwrap_or_default()
 }

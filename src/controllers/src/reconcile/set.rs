@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
 use serde_json::Value;
 
 use crate::object::{Object, label_selector};
@@ -44,7 +44,7 @@ impl Set {
             return Ok(None);
         };
         let Some(loaded) = view.load_if_current(object)? else { return Ok(None) };
-        let Some(selector) = label_selector(place::get(&loaded.value, &["spec", "selector"])) else {
+        let Some(selector) = label_selector(field::get(&loaded.value, &["spec", "selector"])) else {
             return Ok(None);
         };
         let owner = pods::controller_reference("apps/v1", kind, &loaded.value);
@@ -69,10 +69,10 @@ pub(super) fn finish(
     status: Value,
     is_live: impl Fn(&Revision) -> bool,
 ) {
-    let limit = place::int(&set.value, &["spec", "revisionHistoryLimit"]).unwrap_or(10);
+    let limit = field::int(&set.value, &["spec", "revisionHistoryLimit"]).unwrap_or(10);
     history.write(plan, limit, is_live);
     if set.value.get("status") != Some(&status) || plan.creates_objects() {
-        place::set(&mut set.value, &["status"], status);
+        field::set(&mut set.value, &["status"], status);
         plan.update(set);
     } else if !plan.writes.is_empty() {
         plan.rely_on(&set.key, set.revision);

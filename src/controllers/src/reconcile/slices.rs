@@ -3,10 +3,10 @@
 
 use std::collections::HashMap;
 
-use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::well_known::{MANAGED_BY, SERVICE_NAME};
 use quilt_proto::{Key, Revision};
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
+use quilt_values::well_known::{MANAGED_BY, SERVICE_NAME};
 use serde_json::{Map, Value, json};
 
 use crate::deletion;
@@ -105,8 +105,8 @@ impl Slices<'_> {
             },
             "addressType": slice.address_type,
         });
-        place::set(&mut value, &["endpoints"], slice.endpoints);
-        place::set(&mut value, &["ports"], slice.ports);
+        field::set(&mut value, &["endpoints"], slice.endpoints);
+        field::set(&mut value, &["ports"], slice.ports);
         self.annotate(&mut value);
         plan.create(key, value);
     }
@@ -114,15 +114,15 @@ impl Slices<'_> {
     /// Returns whether that changes anything.
     fn update(&self, known: &mut StoredObject, slice: Group) -> bool {
         let metadata = known.value.get("metadata").cloned();
-        if place::items(&known.value, &["endpoints"]) != slice.endpoints
+        if field::items(&known.value, &["endpoints"]) != slice.endpoints
             || known.value.get("ports") != Some(&slice.ports)
         {
-            place::set(&mut known.value, &["endpoints"], slice.endpoints);
-            place::set(&mut known.value, &["ports"], slice.ports);
-            let generation = place::int(&known.value, &["metadata", "generation"]).unwrap_or_default();
-            place::set(&mut known.value, &["metadata", "generation"], generation + 1);
+            field::set(&mut known.value, &["endpoints"], slice.endpoints);
+            field::set(&mut known.value, &["ports"], slice.ports);
+            let generation = field::int(&known.value, &["metadata", "generation"]).unwrap_or_default();
+            field::set(&mut known.value, &["metadata", "generation"], generation + 1);
         }
-        place::set(&mut known.value, &["metadata", "labels"], self.labels.clone());
+        field::set(&mut known.value, &["metadata", "labels"], self.labels.clone());
         self.annotate(&mut known.value);
         known.value.get("metadata") != metadata.as_ref()
     }
@@ -130,7 +130,7 @@ impl Slices<'_> {
     fn annotate(&self, slice: &mut Value) {
         if let Some(annotations) = &self.annotations {
             let annotations = (!annotations.is_empty()).then(|| annotations.clone().into());
-            place::set_or_remove(slice, &["metadata", "annotations"], annotations);
+            field::set_or_remove(slice, &["metadata", "annotations"], annotations);
         }
     }
 }
@@ -156,8 +156,8 @@ impl Group {
 
 /// What distinguishes an endpoint from the others, whatever its conditions are.
 fn identity(endpoint: &Value) -> (&str, &str) {
-    let address = place::items(endpoint, &["addresses"]).first().and_then(Value::as_str);
-    (address.unwrap_or_default(), place::text_or_empty(endpoint, &["targetRef", "name"]))
+    let address = field::items(endpoint, &["addresses"]).first().and_then(Value::as_str);
+    (address.unwrap_or_default(), field::text_or_empty(endpoint, &["targetRef", "name"]))
 }
 
 /// Leaves endpoints where they are. Returns what stays in each slice, and the endpoints of each group that are in none.
@@ -170,7 +170,7 @@ fn leave_in_place(existing: &[StoredObject], groups: &[Group], capacity: usize) 
             if slice.group.is_some() || !group.fits(known) || known.value.get("ports") != Some(&group.ports) {
                 continue;
             }
-            let endpoints = place::items(&known.value, &["endpoints"]).iter();
+            let endpoints = field::items(&known.value, &["endpoints"]).iter();
             slice.members = endpoints.filter_map(|endpoint| left.remove(&identity(endpoint))).take(capacity).collect();
             slice.group = (!slice.members.is_empty()).then_some(number);
         }
@@ -224,6 +224,6 @@ pub(super) fn load<'a>(
 /// Clients rely on every port of a slice having a name, even an empty one.
 fn name_ports(ports: &mut Value) {
     for port in ports.as_array_mut().into_iter().flatten().filter(|port| port.get("name").is_none()) {
-        place::set(port, &["name"], "");
+        field::set(port, &["name"], "");
     }
 }

@@ -8,12 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use quilt_objects::int_or_string::RollingBounds;
-use quilt_objects::names;
-use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Key;
+use quilt_values::int_or_string::RollingBounds;
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{field, names};
 use serde_json::{Value, json};
 
 use crate::admission::Report;
@@ -51,17 +50,17 @@ struct Desired {
 
 impl Desired {
     fn of(set: &Value) -> Self {
-        let count = |path: &[&str]| place::int(set, path).unwrap_or_default().max(0);
-        let replicas = place::int(set, &["spec", "replicas"]).unwrap_or(1).max(0);
+        let count = |path: &[&str]| field::int(set, path).unwrap_or_default().max(0);
+        let replicas = field::int(set, &["spec", "replicas"]).unwrap_or(1).max(0);
         let start = count(&["spec", "ordinals", "start"]);
         let end = start.saturating_add(replicas);
         let rolling = ["spec", "updateStrategy", "rollingUpdate"];
-        let max_unavailable = place::get(set, &rolling).and_then(|rolling| rolling.get("maxUnavailable"));
+        let max_unavailable = field::get(set, &rolling).and_then(|rolling| rolling.get("maxUnavailable"));
         Self {
             ordinals: start..end,
             partition: start.saturating_add(count(&["spec", "updateStrategy", "rollingUpdate", "partition"])).min(end),
-            on_delete: place::text_or_empty(set, &["spec", "updateStrategy", "type"]) == "OnDelete",
-            ordered: place::text_or_empty(set, &["spec", "podManagementPolicy"]) != "Parallel",
+            on_delete: field::text_or_empty(set, &["spec", "updateStrategy", "type"]) == "OnDelete",
+            ordered: field::text_or_empty(set, &["spec", "podManagementPolicy"]) != "Parallel",
             max_unavailable: RollingBounds::new(None, max_unavailable, replicas).max_unavailable,
             min_ready_secs: u64::try_from(count(&["spec", "minReadySeconds"])).unwrap_or_default(),
         }
@@ -312,13 +311,13 @@ impl Reconciler<'_, '_> {
         let revision = if keeps_current { self.current } else { self.newest };
         let mut template = revision.template().clone();
         for (label, value) in identity(&name, ordinal) {
-            place::set(&mut template, &["metadata", "labels", label], value);
+            field::set(&mut template, &["metadata", "labels", label], value);
         }
-        place::set(&mut template, &["metadata", "labels", REVISION], revision.name());
-        place::set(&mut template, &["spec", "hostname"], name.as_str());
+        field::set(&mut template, &["metadata", "labels", REVISION], revision.name());
+        field::set(&mut template, &["spec", "hostname"], name.as_str());
         let service = self.set.text(&["spec", "serviceName"]);
         if !service.is_empty() {
-            place::set(&mut template, &["spec", "subdomain"], service);
+            field::set(&mut template, &["spec", "subdomain"], service);
         }
         self.claims.mount(&mut template, ordinal);
         let pod = pods::from_template(&template, namespace, &name, self.owner, context);
@@ -337,7 +336,7 @@ impl Reconciler<'_, '_> {
         }
         if let Some(mut loaded) = self.view.load_if_current(pod)? {
             for (label, value) in labels {
-                place::set(&mut loaded.value, &["metadata", "labels", label], value);
+                field::set(&mut loaded.value, &["metadata", "labels", label], value);
             }
             self.plan.update(loaded);
         }
@@ -371,9 +370,9 @@ fn status(
         "currentRevision": current.name(), "updateRevision": newest.name(), "collisionCount": collisions,
     });
     for (name, count) in [("readyReplicas", ready), ("currentReplicas", of(current)), ("updatedReplicas", updated)] {
-        place::set_or_remove(&mut status, &[name], (count > 0).then(|| json!(count)));
+        field::set_or_remove(&mut status, &[name], (count > 0).then(|| json!(count)));
     }
-    place::set_or_remove(&mut status, &["observedGeneration"], place::get(set, &["metadata", "generation"]).cloned());
-    place::keep(&mut status, place::get(set, &["status"]).unwrap_or(&Value::Null), &["conditions"]);
+    field::set_or_remove(&mut status, &["observedGeneration"], field::get(set, &["metadata", "generation"]).cloned());
+    field::keep(&mut status, field::get(set, &["status"]).unwrap_or(&Value::Null), &["conditions"]);
     status
 }

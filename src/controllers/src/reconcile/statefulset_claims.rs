@@ -3,9 +3,9 @@
 
 use std::collections::HashSet;
 
-use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
 use serde_json::{Value, json};
 
 use crate::admission::Report;
@@ -34,7 +34,7 @@ impl<'a, 'v> Claims<'a, 'v> {
         reference: &'a ObjectReference,
     ) -> Self {
         let mut names = HashSet::new();
-        let templates = place::items(&set.value, &["spec", "volumeClaimTemplates"]).iter();
+        let templates = field::items(&set.value, &["spec", "volumeClaimTemplates"]).iter();
         let templates = templates.filter(|template| names.insert(template_name(template))).collect();
         Self { view, set, owner, reference, templates }
     }
@@ -67,8 +67,8 @@ impl<'a, 'v> Claims<'a, 'v> {
                 missing.push((template, key));
                 continue;
             };
-            let is_of_earlier_pod = place::items(&claim.value, &OWNERS).iter().any(|owner| {
-                let text = |field| place::text_or_empty(owner, &[field]);
+            let is_of_earlier_pod = field::items(&claim.value, &OWNERS).iter().any(|owner| {
+                let text = |field| field::text_or_empty(owner, &[field]);
                 text("kind") == "Pod" && text("name") == pod && !self.has_pod(text("uid"), pod)
             });
             if claim.is_terminating() || is_of_earlier_pod {
@@ -96,18 +96,18 @@ impl<'a, 'v> Claims<'a, 'v> {
 
     fn new_claim(&self, template: &Value, name: &str, context: &mut ReconcileContext) -> Value {
         let mut metadata = context.new_metadata(self.set.namespace(), name);
-        let mut labels = place::map(template, &["metadata", "labels"]).cloned().unwrap_or_default();
-        let selected = place::map(&self.set.value, &["spec", "selector", "matchLabels"]).cloned();
+        let mut labels = field::map(template, &["metadata", "labels"]).cloned().unwrap_or_default();
+        let selected = field::map(&self.set.value, &["spec", "selector", "matchLabels"]).cloned();
         labels.extend(selected.unwrap_or_default());
-        place::set(&mut metadata, &["labels"], labels);
-        if let Some(annotations) = place::get(template, &["metadata", "annotations"]) {
-            place::set(&mut metadata, &["annotations"], annotations.clone());
+        field::set(&mut metadata, &["labels"], labels);
+        if let Some(annotations) = field::get(template, &["metadata", "annotations"]) {
+            field::set(&mut metadata, &["annotations"], annotations.clone());
         }
         if self.is_deleted_with("whenDeleted") {
-            place::set(&mut metadata, &["ownerReferences"], json!([self.owner]));
+            field::set(&mut metadata, &["ownerReferences"], json!([self.owner]));
         }
         json!({
-            "metadata": metadata, "spec": place::get(template, &["spec"]).cloned().unwrap_or_default(),
+            "metadata": metadata, "spec": field::get(template, &["spec"]).cloned().unwrap_or_default(),
             "status": { "phase": "Pending" },
         })
     }
@@ -124,9 +124,9 @@ impl<'a, 'v> Claims<'a, 'v> {
             return;
         }
         let names: HashSet<&Value> = claims.iter().map(|claim| &claim["name"]).collect();
-        place::retain(template, &VOLUMES, |volume| !names.contains(&volume["name"]));
+        field::retain(template, &VOLUMES, |volume| !names.contains(&volume["name"]));
         for claim in claims {
-            place::push(template, &VOLUMES, claim);
+            field::push(template, &VOLUMES, claim);
         }
     }
 
@@ -154,16 +154,16 @@ impl<'a, 'v> Claims<'a, 'v> {
                 break;
             }
             let Some(mut claim) = self.view.load(&key)? else { continue };
-            place::retain(&mut claim.value, &OWNERS, |owner| !is_ours(place::text_or_empty(owner, &["uid"])));
+            field::retain(&mut claim.value, &OWNERS, |owner| !is_ours(field::text_or_empty(owner, &["uid"])));
             if by_set {
-                place::push(&mut claim.value, &OWNERS, self.owner.clone());
+                field::push(&mut claim.value, &OWNERS, self.owner.clone());
             }
             if by_pod {
                 let owner = json!({
                     "apiVersion": "v1", "kind": "Pod", "name": pod.name(), "uid": pod.uid,
                     "controller": true, "blockOwnerDeletion": true,
                 });
-                place::push(&mut claim.value, &OWNERS, owner);
+                field::push(&mut claim.value, &OWNERS, owner);
             }
             plan.update(claim);
         }
@@ -172,5 +172,5 @@ impl<'a, 'v> Claims<'a, 'v> {
 }
 
 fn template_name(template: &Value) -> &str {
-    place::text_or_empty(template, &["metadata", "name"])
+    field::text_or_empty(template, &["metadata", "name"])
 }

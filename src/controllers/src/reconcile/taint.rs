@@ -4,9 +4,9 @@
 //! so a new leader waits no longer than the old one. Only for the taints of a node that is not ready it starts again:
 //! the node may have tried to report while there was no leader.
 
-use quilt_objects::disruption::Disruption;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::well_known::{AGENT, TAINT_NOT_READY, TAINT_UNREACHABLE};
+use quilt_values::disruption::Disruption;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::well_known::{AGENT, TAINT_NOT_READY, TAINT_UNREACHABLE};
 
 use crate::deletion::disrupt_pod;
 use crate::object::{NodeFacts, Object, PodFacts, Ready, Taint};

@@ -4,12 +4,12 @@
 //! A Pod of a StatefulSet is not removed from a node that exists but is silent: it may still run there, and its
 //! successor would have the same name and claims. The taint `node.kubernetes.io/out-of-service` says that it does not.
 
-use quilt_objects::disruption::Disruption;
-use quilt_objects::kind::split_api_version;
-use quilt_objects::place;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::well_known::{AGENT, POD_AGENT};
+use quilt_objects::kinds::split_api_version;
 use quilt_proto::Key;
+use quilt_values::disruption::Disruption;
+use quilt_values::field;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::well_known::{AGENT, POD_AGENT};
 
 use super::{job, taint};
 use crate::deletion::{mark_deleted, remove_finalizer};
@@ -114,7 +114,7 @@ fn end(
     }
     let Some(mut loaded) = view.load_if_current(pod)? else { return Ok(false) };
     if !has_ended {
-        place::set(&mut loaded.value, &["status", "phase"], "Failed");
+        field::set(&mut loaded.value, &["status", "phase"], "Failed");
         if let Some(disruption) = disruption {
             disruption.record(&mut loaded.value, &now.rfc3339());
         }

@@ -1,12 +1,12 @@
 //! PersistentVolumes: their phase, and what happens once their claim is gone. For a directory that its class has deleted
 //! then, a Pod on its node removes it.
 
-use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::volumes::{ATTRIBUTES_PROTECTION, BOUND_BY_CONTROLLER, VOLUME_PROTECTION};
-use quilt_objects::well_known::{LOCAL_VOLUMES, NO_IMAGE};
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::volumes::{ATTRIBUTES_PROTECTION, BOUND_BY_CONTROLLER, VOLUME_PROTECTION};
+use quilt_values::well_known::{LOCAL_VOLUMES, NO_IMAGE};
 use serde_json::{Value, json};
 
 use super::claim::has_finalizer;
@@ -40,9 +40,9 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         Relation::Free | Relation::Reserved => "Available",
         Relation::Bound => "Bound",
         Relation::Unwanted if volume.annotation(PROVISIONED_BY).is_none() => {
-            let is_ours = place::remove(&mut volume.value, &["metadata", "annotations", BOUND_BY_CONTROLLER]).is_some();
+            let is_ours = field::remove(&mut volume.value, &["metadata", "annotations", BOUND_BY_CONTROLLER]).is_some();
             let reference: &[&str] = if is_ours { &["spec", "claimRef"] } else { &["spec", "claimRef", "uid"] };
-            place::remove(&mut volume.value, reference);
+            field::remove(&mut volume.value, reference);
             plan.update(volume);
             return Ok(plan);
         }
@@ -80,10 +80,10 @@ pub fn release_attributes_class(view: &View<'_>, key: &Key) -> Result<Plan, Load
 
 /// Returns whether it had another phase.
 pub(super) fn set_phase(view: &View<'_>, volume: &mut Value, phase: &str, now: Timestamp) -> bool {
-    let is_changed = place::text(volume, &["status", "phase"]) != Some(phase);
-    place::set(volume, &["status", "phase"], phase);
+    let is_changed = field::text(volume, &["status", "phase"]) != Some(phase);
+    field::set(volume, &["status", "phase"], phase);
     if is_changed && view.settings.storage_protocol {
-        place::set(volume, &["status", "lastPhaseTransitionTime"], now.rfc3339());
+        field::set(volume, &["status", "lastPhaseTransitionTime"], now.rfc3339());
     }
     is_changed
 }

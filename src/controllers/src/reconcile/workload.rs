@@ -8,14 +8,13 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use quilt_objects::hooks::default_tolerations;
-use quilt_objects::names;
-use quilt_objects::place;
-use quilt_objects::rebalance::{moves_left, set_moves_left};
-use quilt_objects::well_known::{
+use quilt_objects::rules::hooks::default_tolerations;
+use quilt_proto::Key;
+use quilt_values::well_known::{
     self, GPU, GPU_IDS, LABELS, MESSAGE, NO_IMAGE, PLACEMENT_ID, REPLACES, REPLICA_INDEX, SPEC_HASH, SPREAD, WORKLOAD,
 };
-use quilt_proto::Key;
+use quilt_values::workload_rebalance::{moves_left, set_moves_left};
+use quilt_values::{field, names};
 use serde_json::{Value, json};
 
 use crate::admission::Report;
@@ -31,8 +30,8 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key).filter(|object| object.deletion.is_none()) else { return Ok(plan) };
     let Some(mut workload) = view.load_if_current(object)? else { return Ok(plan) };
-    let uid = place::text_or_empty(&workload.value, &["metadata", "uid"]).to_owned();
-    let replicas = place::int(&workload.value, &["spec", "replicas"]).unwrap_or_default().max(0);
+    let uid = field::text_or_empty(&workload.value, &["metadata", "uid"]).to_owned();
+    let replicas = field::int(&workload.value, &["spec", "replicas"]).unwrap_or_default().max(0);
     let moves_left = moves_left(&workload.value);
     let mut reconciler = SlotReconciler {
         view,
@@ -51,7 +50,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
             reconciler.by_placement.entry(placement).or_default().push(Arc::clone(pod));
         }
     }
-    let mut slots: BTreeMap<i64, Slot> = place::items(&workload.value, &["status", "slots"])
+    let mut slots: BTreeMap<i64, Slot> = field::items(&workload.value, &["status", "slots"])
         .iter()
         .filter_map(Slot::read)
         .map(|slot| (slot.index, slot))
@@ -94,7 +93,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         // A status has all slots, so a large workload must not be written again for each Pod that starts.
         let counts = same_but_counts(workload.value.get("status"), &status);
         plan.can_wait = counts && moves == moves_left && plan.writes.is_empty();
-        place::set(&mut workload.value, &["status"], status);
+        field::set(&mut workload.value, &["status"], status);
         if moves != moves_left {
             set_moves_left(&mut workload.value, moves);
         }
@@ -123,9 +122,9 @@ struct Slot {
 impl Slot {
     fn read(value: &Value) -> Option<Self> {
         Some(Self {
-            index: place::int(value, &["index"])?,
-            placement_id: place::text_or_empty(value, &["placementId"]).to_owned(),
-            pod_name: place::text_or_empty(value, &["podName"]).to_owned(),
+            index: field::int(value, &["index"])?,
+            placement_id: field::text_or_empty(value, &["placementId"]).to_owned(),
+            pod_name: field::text_or_empty(value, &["podName"]).to_owned(),
         })
     }
 
@@ -137,7 +136,7 @@ impl Slot {
 /// Hash of what Pods are created from: the spec without `replicas`.
 fn spec_hash(workload: &Value) -> String {
     let mut spec = workload.get("spec").cloned().unwrap_or_default();
-    place::remove(&mut spec, &["replicas"]);
+    field::remove(&mut spec, &["replicas"]);
     pods::hash_of(&spec, None)
 }
 
@@ -316,8 +315,8 @@ impl SlotReconciler<'_, '_> {
         if self.plan.refusal.is_some() {
             return Ok(None);
         }
-        let namespace = place::text_or_empty(self.workload, &["metadata", "namespace"]);
-        let base = place::text_or_empty(self.workload, &["metadata", "name"]);
+        let namespace = field::text_or_empty(self.workload, &["metadata", "namespace"]);
+        let base = field::text_or_empty(self.workload, &["metadata", "name"]);
         let base = &base[..base.floor_char_boundary(57)];
         let name = format!("{}-{}", base.trim_end_matches(['-', '.']), context.entropy.suffix());
         let Some(key) = self.view.cluster.key("", "pods", namespace, &name) else { return Ok(None) };
@@ -330,12 +329,12 @@ impl SlotReconciler<'_, '_> {
             (SPEC_HASH, self.hash.as_str()),
         ];
         for (annotation, value) in own.iter().chain(annotations) {
-            place::set(&mut template, &["metadata", "annotations", *annotation], *value);
+            field::set(&mut template, &["metadata", "annotations", *annotation], *value);
         }
-        if let Some(spec) = place::get_mut(&mut template, &["spec"]) {
+        if let Some(spec) = field::get_mut(&mut template, &["spec"]) {
             default_tolerations(spec, self.view.settings.placement_grace_secs);
             // Workloads have no use for the Kubernetes API.
-            place::set(spec, &["automountServiceAccountToken"], false);
+            field::set(spec, &["automountServiceAccountToken"], false);
         }
         let pod = pods::from_template(&template, namespace, &name, &owner, context);
         let report = Report::pod(&self.reference, &name);
@@ -355,7 +354,7 @@ fn has_started(pod: &Object) -> bool {
 /// The Pod template of a Workload: one container `main`.
 fn template(workload: &Value) -> Value {
     let spec = workload.get("spec").cloned().unwrap_or_default();
-    let image = place::text_or_empty(&spec, &["image"]);
+    let image = field::text_or_empty(&spec, &["image"]);
     let mut container = json!({
         "name": "main",
         "image": if image.is_empty() { NO_IMAGE } else { image },
@@ -365,44 +364,44 @@ fn template(workload: &Value) -> Value {
         "resources": {},
     });
     // Without a command, the image's own one runs.
-    let command = place::items(&spec, &["command"]);
+    let command = field::items(&spec, &["command"]);
     if !command.is_empty() {
-        place::set(&mut container, &["command"], command.to_vec());
+        field::set(&mut container, &["command"], command.to_vec());
     }
-    if let Some(environment) = place::map(&spec, &["environment"]).filter(|environment| !environment.is_empty()) {
+    if let Some(environment) = field::map(&spec, &["environment"]).filter(|environment| !environment.is_empty()) {
         let env: Vec<Value> = environment.iter().map(|(name, value)| json!({ "name": name, "value": value })).collect();
-        place::set(&mut container, &["env"], env);
+        field::set(&mut container, &["env"], env);
     }
     let mut limits = serde_json::Map::new();
-    if let Some(mebibytes) = place::int(&spec, &["memory_limit_mb"]) {
+    if let Some(mebibytes) = field::int(&spec, &["memory_limit_mb"]) {
         limits.insert("memory".into(), format!("{mebibytes}Mi").into());
     }
     if let Some(percent) = spec.get("cpu_limit_percent").and_then(Value::as_f64) {
         // 100 % is one CPU, so 0.1 % is one milli-CPU. Validation has checked that it is positive and finite.
         limits.insert("cpu".into(), format!("{:.0}m", (percent * 10.0).ceil()).into());
     }
-    let gpus = place::int(&spec, &["gpu_count"]).unwrap_or_default();
+    let gpus = field::int(&spec, &["gpu_count"]).unwrap_or_default();
     if gpus > 0 {
         limits.insert(GPU.into(), gpus.to_string().into());
     }
     if !limits.is_empty() {
-        place::set(&mut container, &["resources", "limits"], limits.clone());
-        place::set(&mut container, &["resources", "requests"], limits);
+        field::set(&mut container, &["resources", "limits"], limits.clone());
+        field::set(&mut container, &["resources", "requests"], limits);
     }
     let mut labels = serde_json::Map::new();
     let mut others = serde_json::Map::new();
-    for (name, value) in place::map(&spec, &["labels"]).into_iter().flatten() {
+    for (name, value) in field::map(&spec, &["labels"]).into_iter().flatten() {
         let text = value.as_str().unwrap_or_default();
         let valid = names::qualified_name(name).is_empty() && names::label_value(text).is_empty();
         let place = if valid && !name.starts_with(well_known::PREFIX) { &mut labels } else { &mut others };
         place.insert(name.clone(), value.clone());
     }
-    labels.insert(WORKLOAD.into(), place::text_or_empty(workload, &["metadata", "uid"]).into());
+    labels.insert(WORKLOAD.into(), field::text_or_empty(workload, &["metadata", "uid"]).into());
     let mut annotations = serde_json::Map::new();
     if !others.is_empty() {
         annotations.insert(LABELS.into(), Value::Object(others).to_string().into());
     }
-    let gpu_ids: Vec<&str> = place::items(&spec, &["gpu_ids"]).iter().filter_map(Value::as_str).collect();
+    let gpu_ids: Vec<&str> = field::items(&spec, &["gpu_ids"]).iter().filter_map(Value::as_str).collect();
     if !gpu_ids.is_empty() {
         annotations.insert(GPU_IDS.into(), gpu_ids.join(",").into());
     }
@@ -431,8 +430,8 @@ fn status(workload: &Value, slots: &BTreeMap<i64, Slot>, live: &HashMap<String, 
         "replicas": slots.len(), "pending": pending, "assigned": assigned, "running": running, "failed": failed,
         "slots": slots.values().map(Slot::write).collect::<Vec<_>>(),
     });
-    let generation = place::get(workload, &["metadata", "generation"]).cloned().unwrap_or_else(|| json!(1));
-    place::set(&mut status, &["observed_generation"], generation);
-    place::keep(&mut status, place::get(workload, &["status"]).unwrap_or(&Value::Null), &["conditions"]);
+    let generation = field::get(workload, &["metadata", "generation"]).cloned().unwrap_or_else(|| json!(1));
+    field::set(&mut status, &["observed_generation"], generation);
+    field::keep(&mut status, field::get(workload, &["status"]).unwrap_or(&Value::Null), &["conditions"]);
     status
 }

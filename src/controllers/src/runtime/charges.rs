@@ -61,7 +61,7 @@ fn is_quota(key: &Key) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quilt_objects::stored::StoredObject;
+    use quilt_values::stored::StoredObject;
     use serde_json::json;
 
     use super::*;

@@ -18,18 +18,18 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::ready;
-use quilt_objects::event::{PendingEvent, WAITING_MAX};
 use quilt_proto::leader_service::{Done, EventsRequest, HeartbeatsRequest, ReconcileRequest};
 use quilt_proto::usage::UsageRequest;
 use quilt_raft::{ClusterMemory, ClusterRunners, Consistency, LeaderId, NotRunning, Replica};
+use quilt_values::event::{PendingEvent, WAITING_MAX};
 
 pub use metrics::{Counter, Metrics};
 use quilt_objects::admission::review::Reviewer;
-use runner::{Runner, Shared};
 
 use crate::adapters::MetricReader;
 use crate::heartbeats::Heartbeats;
 use crate::reconcile::Controller;
+use runner::{Runner, Shared};
 
 /// How long a caller waits for the run it requested. The run is finished in any case.
 const RUN_DEADLINE: Duration = Duration::from_secs(3);

@@ -9,16 +9,16 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quilt_objects::admission::pod_security::Level;
 use quilt_objects::admission::review::{Reviews, Unanswered};
-use quilt_objects::event::Recorder;
-use quilt_objects::registry::registry;
-use quilt_objects::system_objects;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::validate::Rules;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::system_objects;
+use quilt_objects::rules::validate::Rules;
 use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
 use quilt_raft::{
     ClusterRunner, Consistency, DISK_RESERVE, Decision, EventStream, Feature, LeaderId, Limit, ProposeError, Replica,
     RunnerError, RunnerInbox,
 };
+use quilt_values::event::Recorder;
+use quilt_values::timestamp::Timestamp;
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -27,7 +27,7 @@ use crate::brake::Brake;
 use crate::entropy::Entropy;
 use crate::heartbeats::Heartbeats;
 use crate::object::Object;
-use crate::plan::{EventType, ObjectReference, PendingEvent, Plan};
+use crate::plan::{EventType, PendingEvent, Plan};
 use crate::reconcile::Controller;
 use crate::route::{Work, is_cached, is_followed, is_ignored, is_plain, work_of, work_of_uncached};
 use crate::runtime::charges::Charges;
@@ -431,7 +431,7 @@ impl Runner {
             let parts = work.1.parts();
             if let Some((kind, object)) = registry().stored(parts.group, parts.resource).zip(self.cluster.get(&work.1))
             {
-                let regarding = ObjectReference::object(kind, parts.namespace, parts.name, &object.uid);
+                let regarding = kind.refer_to(parts.namespace, parts.name, &object.uid);
                 let event = PendingEvent { regarding, kind: EventType::Warning, reason, message: pause.why.clone() };
                 self.refusal_recorder.add(work.0.component(&event), event);
             }

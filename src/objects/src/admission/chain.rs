@@ -3,6 +3,10 @@
 
 use std::borrow::Cow;
 
+use quilt_values::field;
+use quilt_values::status::Status;
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
 use super::pod_security::{self, Level, Policy};
@@ -11,12 +15,11 @@ use super::quota::{self, Effect};
 use super::review::{Phase, Reviews, Unanswered};
 use super::unowned::Unowned;
 use super::{Resource, limits, plugins, pod, usage};
-use crate::kind::Kind;
-use crate::status::Status;
-use crate::stored::StoredObject;
-use crate::timestamp::Timestamp;
-use crate::validate::{self, Rules};
-use crate::{apply, go_form, hooks, place};
+use crate::apply;
+use crate::codec::go_form;
+use crate::kinds::Kind;
+use crate::rules::hooks;
+use crate::rules::validate::{self, Rules};
 
 const CERTIFICATE: [&str; 2] = ["status", "certificate"];
 
@@ -61,7 +64,7 @@ pub fn admit<H: Host>(host: &mut H, request: &Request<'_>, object: &mut Value) -
     }
 
     // Check.
-    let certificate = place::get(object, &CERTIFICATE).cloned();
+    let certificate = field::get(object, &CERTIFICATE).cloned();
     host.check(object)?;
     super::resize::check_node(host, request, object)?;
     check_limits(request, &ranges, object)?;
@@ -103,7 +106,7 @@ pub struct Request<'a> {
 
 impl Request<'_> {
     pub(super) fn forbid(&self, object: &Value, why: &str) -> Status {
-        Status::forbidden(self.kind.into(), place::text_or_empty(object, &["metadata", "name"]), why)
+        Status::forbidden(self.kind.into(), field::text_or_empty(object, &["metadata", "name"]), why)
     }
 }
 
@@ -263,7 +266,7 @@ fn complete(kind: &Kind, object: &mut Value, rules: Rules) {
 
 fn complete_new(kind: &Kind, object: &mut Value, rules: Rules) -> Result<(), Status> {
     if kind.custom.as_ref().is_some_and(|version| version.is_terminating) {
-        let name = place::text_or_empty(object, &["metadata", "name"]);
+        let name = field::text_or_empty(object, &["metadata", "name"]);
         let why = "create not allowed while custom resource definition is terminating";
         return Err(Status::forbidden(kind.into(), name, why));
     }
@@ -302,7 +305,7 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
         if rules >= Rules::LEVEL_2 {
             go_form::keep_template(kind, object, &mut old, stored);
         }
-        let status = (part == Part::Whole).then(|| place::get(object, &["status"]).cloned()).flatten();
+        let status = (part == Part::Whole).then(|| field::get(object, &["status"]).cloned()).flatten();
         let prepared = match part {
             Part::EphemeralContainers => hooks::UpdatedPart::EphemeralContainers,
             Part::Resize => hooks::UpdatedPart::Resize,
@@ -314,10 +317,10 @@ fn set_defaults(request: &Request<'_>, object: &mut Value) -> Result<Option<Valu
         }
         hooks::prepare_for_update(kind, object, &old, prepared);
         if let Some(status) = status {
-            place::set(object, &["status"], status);
+            field::set(object, &["status"], status);
         }
     }
-    place::keep(object, &old, &["metadata", "resourceVersion"]);
+    field::keep(object, &old, &["metadata", "resourceVersion"]);
     Ok(Some(old))
 }
 
@@ -327,7 +330,7 @@ fn limit_ranges<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Res
     let is_affected = match request.old {
         None => limits::apply_to(resource),
         Some(_) if request.part == Part::Resize => true,
-        Some(old) => limits::apply_to_changes(resource) && place::get(old, &["spec"]) != place::get(object, &["spec"]),
+        Some(old) => limits::apply_to_changes(resource) && field::get(old, &["spec"]) != field::get(object, &["spec"]),
     };
     if is_affected && request.settings.quotas {
         host.list(Resource::new("", "limitranges"), request.namespace)
@@ -351,11 +354,11 @@ fn mutate<H: Host>(
 
 /// The host signs an approved request at once, and differently in each plan. Upstream does that in a later write.
 fn before_signing(object: &Value, certificate: Option<Value>) -> Cow<'_, Value> {
-    if place::get(object, &CERTIFICATE) == certificate.as_ref() {
+    if field::get(object, &CERTIFICATE) == certificate.as_ref() {
         return Cow::Borrowed(object);
     }
     let mut unsigned = object.clone();
-    place::set_or_remove(&mut unsigned, &CERTIFICATE, certificate);
+    field::set_or_remove(&mut unsigned, &CERTIFICATE, certificate);
     Cow::Owned(unsigned)
 }
 
@@ -380,7 +383,7 @@ fn ask_reviewer<H: Host>(
 fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Value) -> Result<bool, H::Error> {
     let Some(mut changed) = ask_reviewer(host, Phase::Mutate, request, object)? else { return Ok(false) };
     for field in hooks::OWN_METADATA {
-        place::keep(&mut changed, object, &["metadata", field]);
+        field::keep(&mut changed, object, &["metadata", field]);
     }
     *object = changed;
     set_defaults(request, object)?;
@@ -389,8 +392,11 @@ fn mutate_by_reviewer<H: Host>(host: &H, request: &Request<'_>, object: &mut Val
 
 /// Returns the warnings about a valid object.
 fn validate(kind: &Kind, part: Part, old: Option<&Value>, object: &Value, rules: Rules) -> Result<Vec<String>, Status> {
-    if crate::decode::has_reserved_key(object) {
-        return Err(Status::bad_request(format!("the key {:?} is reserved: use another", crate::decode::RESERVED_KEY)));
+    if quilt_values::document::has_reserved_key(object) {
+        return Err(Status::bad_request(format!(
+            "the key {:?} is reserved: use another",
+            quilt_values::document::RESERVED_KEY
+        )));
     }
     let strip = |object| {
         if kind.custom.is_some() {
@@ -414,8 +420,8 @@ fn validate(kind: &Kind, part: Part, old: Option<&Value>, object: &Value, rules:
         return Ok(findings.warnings);
     }
     // Events of both groups are one kind to Kubernetes.
-    let resource = crate::status::Resource { group: &kind.storage_group, ..kind.into() };
-    Err(Status::invalid(resource, place::text_or_empty(object, &["metadata", "name"]), &findings.errors))
+    let resource = quilt_values::status::Resource { group: &kind.storage_group, ..kind.into() };
+    Err(Status::invalid(resource, field::text_or_empty(object, &["metadata", "name"]), &findings.errors))
 }
 
 fn check_limits(request: &Request<'_>, ranges: &[StoredObject], object: &Value) -> Result<(), Status> {

@@ -17,8 +17,9 @@ pub use self::matching::Criteria;
 pub use self::policy::{Binding, Parameters, Policy};
 pub use self::request::{AdmissionRequest, Author};
 pub use self::webhook::{Failure, Webhook};
+use quilt_values::field;
+
 use super::review::{Action, Phase};
-use crate::place;
 
 /// The API group of webhook configurations, policies and bindings.
 pub const GROUP: &str = "admissionregistration.k8s.io";
@@ -38,7 +39,7 @@ impl Remarks {
     /// A policy says the same for each of its bindings and parameters, so further warnings are dropped.
     fn warn(&mut self, warning: std::fmt::Arguments<'_>) {
         if self.warnings.len() < Self::COUNT_MAX {
-            self.warnings.push(crate::shorten::shortened(&warning, Self::WARNING_BYTES_MAX));
+            self.warnings.push(quilt_values::shorten::shortened(&warning, Self::WARNING_BYTES_MAX));
         }
     }
 
@@ -73,7 +74,7 @@ impl Configuration {
             _ => return,
         };
         let webhooks = |object: &Value| -> Arc<[Webhook]> {
-            place::items(object, &["webhooks"]).iter().map(|webhook| Webhook::read(phase, name, webhook)).collect()
+            field::items(object, &["webhooks"]).iter().map(|webhook| Webhook::read(phase, name, webhook)).collect()
         };
         match resource {
             "webhookconfigurations" => replace(&mut stage.webhooks, name, object.map(webhooks)),
@@ -141,17 +142,17 @@ fn replace<T>(map: &mut BTreeMap<String, T>, name: &str, value: Option<T>) {
 
 /// The texts in the list `field`.
 fn texts(object: &Value, field: &str) -> Vec<String> {
-    place::items(object, &[field]).iter().filter_map(Value::as_str).map(str::to_owned).collect()
+    field::items(object, &[field]).iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 /// Whether an error of this webhook or policy refuses the request.
 fn fails_closed(spec: &Value) -> bool {
-    place::text(spec, &["failurePolicy"]) != Some("Ignore")
+    field::text(spec, &["failurePolicy"]) != Some("Ignore")
 }
 
 /// Whether this webhook or policy runs once more if a later one changes the object.
 fn is_reinvoked(spec: &Value) -> bool {
-    place::text(spec, &["reinvocationPolicy"]) == Some("IfNeeded")
+    field::text(spec, &["reinvocationPolicy"]) == Some("IfNeeded")
 }
 
 #[cfg(test)]

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use quilt_values::amounts::{Amounts, List};
+use quilt_values::document::MAX_BODY_BYTES;
+use quilt_values::field;
+use quilt_values::quantity::Quantity;
 use serde_json::Value;
 
 use super::Resource;
-use crate::amounts::{Amounts, List};
-use crate::decode::MAX_BODY_BYTES;
-use crate::hooks::initial_pod_status;
-use crate::place;
-use crate::quantity::Quantity;
+use crate::rules::hooks::initial_pod_status;
 
 /// Says in a Pod which amounts are defaults.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
@@ -37,7 +37,7 @@ pub fn set_defaults<'a>(ranges: impl IntoIterator<Item = &'a Value>, pod: &mut V
     }
     if completed {
         let status = initial_pod_status(pod);
-        place::set(pod, &["status"], status);
+        field::set(pod, &["status"], status);
     }
     completed
 }
@@ -51,18 +51,18 @@ fn complete(range: &Value, pod: &mut Value, bytes: &mut usize) -> bool {
     }
     let mut notes = Vec::new();
     for (list, title) in [("containers", "container"), ("initContainers", "init container")] {
-        for container in place::items_mut(pod, &["spec", list]) {
+        for container in field::items_mut(pod, &["spec", list]) {
             if *bytes > MAX_BODY_BYTES / 2 {
                 break;
             }
-            let name = place::text_or_empty(container, &["name"]).to_owned();
+            let name = field::text_or_empty(container, &["name"]).to_owned();
             for (field, defaults, what) in [("requests", &requests, "request"), ("limits", &limits, "limit")] {
                 let path = ["resources", field];
                 let known = Amounts::read(container, &path);
                 let missing = defaults.filtered(|resource, _| !known.has(resource));
                 for (resource, amount) in missing.iter() {
                     *bytes += resource.len() + r#""":"0","#.len();
-                    place::set(container, &["resources", field, resource], amount.to_string());
+                    field::set(container, &["resources", field, resource], amount.to_string());
                 }
                 if !missing.is_empty() {
                     let names: Vec<&str> = missing.iter().map(|(name, _)| name).collect();
@@ -73,7 +73,7 @@ fn complete(range: &Value, pod: &mut Value, bytes: &mut usize) -> bool {
     }
     if !notes.is_empty() {
         let note = format!("LimitRanger plugin set: {}", notes.join("; "));
-        place::set(pod, &["metadata", "annotations", ANNOTATION], note);
+        field::set(pod, &["metadata", "annotations", ANNOTATION], note);
     }
     !notes.is_empty()
 }
@@ -84,9 +84,9 @@ fn complete(range: &Value, pod: &mut Value, bytes: &mut usize) -> bool {
 /// What is out of bounds, in the words of Kubernetes.
 pub fn check(range: &Value, resource: Resource<'_>, object: &Value) -> Result<(), String> {
     let mut errors = BTreeSet::new();
-    let Some(spec) = place::get(object, &["spec"]) else { return Ok(()) };
+    let Some(spec) = field::get(object, &["spec"]) else { return Ok(()) };
     if resource.is("pods") {
-        let containers = ["containers", "initContainers"].into_iter().flat_map(|list| place::items(spec, &[list]));
+        let containers = ["containers", "initContainers"].into_iter().flat_map(|list| field::items(spec, &[list]));
         for limit in items(range, "Container") {
             for container in containers.clone() {
                 let (requests, limits) = (List::Requests.of(container), List::Limits.of(container));
@@ -121,7 +121,7 @@ pub fn check(range: &Value, resource: Resource<'_>, object: &Value) -> Result<()
 }
 
 fn items<'a>(range: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-    place::items(range, &["spec", "limits"]).iter().filter(move |limit| place::text(limit, &["type"]) == Some(kind))
+    field::items(range, &["spec", "limits"]).iter().filter(move |limit| field::text(limit, &["type"]) == Some(kind))
 }
 
 fn bounds(limit: &Value, kind: &str, requests: &Amounts, limits: &Amounts, errors: &mut BTreeSet<String>) {

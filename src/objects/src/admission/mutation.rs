@@ -1,12 +1,13 @@
 //! [`Mutation`]: one change that a `MutatingAdmissionPolicy` makes to an object.
 
+use quilt_values::{document, field};
 use serde_json::Value;
 
-use crate::cel::policy::{Compiled, Environment, Inputs, Output, POLICY_BUDGET};
-use crate::decode::{self, FieldValidation};
-use crate::kind::Kind;
-use crate::patch::{self, PatchError};
-use crate::{apply, place};
+use crate::apply;
+use crate::apply::patch::{self, PatchError};
+use crate::codec::decode::{self, FieldValidation};
+use crate::kinds::Kind;
+use crate::rules::cel::policy::{Compiled, Environment, Inputs, Output, POLICY_BUDGET};
 
 #[derive(Debug)]
 pub struct Mutation {
@@ -20,13 +21,13 @@ impl Mutation {
     /// # Errors
     /// Its expression is invalid.
     pub fn compile(environment: &Environment, mutation: &Value) -> Result<Self, String> {
-        let is_json_patch = place::text(mutation, &["patchType"]) == Some("JSONPatch");
+        let is_json_patch = field::text(mutation, &["patchType"]) == Some("JSONPatch");
         let (field, output) = if is_json_patch {
             ("jsonPatch", Output::JsonPatch)
         } else {
             ("applyConfiguration", Output::ApplyConfiguration)
         };
-        let expression = environment.compile(place::text_or_empty(mutation, &[field, "expression"]), output)?;
+        let expression = environment.compile(field::text_or_empty(mutation, &[field, "expression"]), output)?;
         Ok(Self { is_json_patch, expression })
     }
 
@@ -54,8 +55,8 @@ impl Mutation {
 
 /// Each of many mutations and webhooks could add to an object what a whole body has.
 pub(super) fn check_size(object: &Value) -> Result<(), String> {
-    if place::size(object) > decode::MAX_BODY_BYTES {
-        return Err(format!("the changed object exceeds {} bytes", decode::MAX_BODY_BYTES));
+    if field::size(object) > document::MAX_BODY_BYTES {
+        return Err(format!("the changed object exceeds {} bytes", document::MAX_BODY_BYTES));
     }
     Ok(())
 }
@@ -65,8 +66,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cel::policy::{AccessCheck, Decision};
-    use crate::registry::registry;
+    use crate::kinds::registry::registry;
+    use crate::rules::cel::policy::{AccessCheck, Decision};
 
     fn mutate(patch_type: &str, expression: &str) -> Result<Value, String> {
         let environment = Environment::new(false, true);

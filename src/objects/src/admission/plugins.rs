@@ -3,15 +3,15 @@
 
 use std::collections::HashSet;
 
+use quilt_values::amounts::Amounts;
+use quilt_values::field;
+use quilt_values::volumes::{self, ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
+use quilt_values::well_known::{AGENT, TAINT_NOT_READY};
 use serde_json::{Value, json};
 
 use super::Resource;
 use super::chain::{Host, Part, Request};
-use crate::amounts::Amounts;
-use crate::place;
-use crate::validate::Rules;
-use crate::volumes::{self, ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
-use crate::well_known::{AGENT, TAINT_NOT_READY};
+use crate::rules::validate::Rules;
 
 const STORAGE_CLASSES: Resource<'_> = Resource::new("storage.k8s.io", "storageclasses");
 
@@ -27,13 +27,13 @@ pub(super) fn mutate<H: Host>(host: &H, request: &Request<'_>, object: &mut Valu
             if volumes::class_name(object).is_none()
                 && let Some(class) = volumes::default_class(host.list(STORAGE_CLASSES, "")?)
             {
-                place::set(object, &["spec", "storageClassName"], class.name());
+                field::set(object, &["spec", "storageClassName"], class.name());
             }
             add_once(object, &["metadata", "finalizers"], CLAIM_PROTECTION.into());
             complete_data_sources(object, false);
         }
         ("", "persistentvolumeclaims", Some(old)) if request.part == Part::Main => {
-            complete_data_sources(object, place::get(old, &["spec", "dataSource"]).is_some());
+            complete_data_sources(object, field::get(old, &["spec", "dataSource"]).is_some());
         }
         ("", "persistentvolumes", old) => {
             if old.is_none() {
@@ -58,7 +58,7 @@ pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, claim: &Value) -> 
     let Some(old) = request.old.filter(|old| is_checked && size(claim) > size(old)) else { return Ok(()) };
     let name = volumes::class_name(claim).filter(|name| !name.is_empty() && Some(*name) == volumes::class_name(old));
     let class = name.map(|name| host.get(STORAGE_CLASSES, "", name)).transpose()?.flatten();
-    if class.is_some_and(|class| place::flag(&class.value, &["allowVolumeExpansion"])) {
+    if class.is_some_and(|class| field::flag(&class.value, &["allowVolumeExpansion"])) {
         return Ok(());
     }
     let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must \
@@ -68,25 +68,25 @@ pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, claim: &Value) -> 
 
 /// This is no default, since nobody owns the field that it sets.
 fn complete_data_sources(claim: &mut Value, had_source: bool) {
-    if let Some(spec) = place::get_mut(claim, &["spec"]) {
+    if let Some(spec) = field::get_mut(claim, &["spec"]) {
         volumes::complete_data_sources(spec, had_source);
     }
 }
 
 fn add_once(object: &mut Value, list: &[&str], item: Value) {
-    if !place::items(object, list).contains(&item) {
-        place::push(object, list, item);
+    if !field::items(object, list).contains(&item) {
+        field::push(object, list, item);
     }
 }
 
 /// No Pod goes to a node before its conditions were looked at. The registration of an agent sets its taints itself.
 fn taint_new_node(node: &mut Value) {
     let is_not_ready = |taint: &Value| {
-        place::text(taint, &["key"]) == Some(TAINT_NOT_READY) && place::text(taint, &["effect"]) == Some("NoSchedule")
+        field::text(taint, &["key"]) == Some(TAINT_NOT_READY) && field::text(taint, &["effect"]) == Some("NoSchedule")
     };
-    let is_of_agent = place::get(node, &["metadata", "labels", AGENT]).is_some();
-    if !is_of_agent && !place::items(node, &["spec", "taints"]).iter().any(is_not_ready) {
-        place::push(node, &["spec", "taints"], json!({"key": TAINT_NOT_READY, "effect": "NoSchedule"}));
+    let is_of_agent = field::get(node, &["metadata", "labels", AGENT]).is_some();
+    if !is_of_agent && !field::items(node, &["spec", "taints"]).iter().any(is_not_ready) {
+        field::push(node, &["spec", "taints"], json!({"key": TAINT_NOT_READY, "effect": "NoSchedule"}));
     }
 }
 
@@ -95,24 +95,24 @@ fn set_phase_time(request: &Request<'_>, volume: &mut Value) {
     const TIME: [&str; 2] = ["status", "lastPhaseTransitionTime"];
     const PHASE: [&str; 2] = ["status", "phase"];
     let old = request.old.unwrap_or(&Value::Null);
-    let time = place::get(volume, &TIME);
-    if time.is_some() && time != place::get(old, &TIME) {
+    let time = field::get(volume, &TIME);
+    if time.is_some() && time != field::get(old, &TIME) {
         return;
     }
-    if place::get(volume, &PHASE) == place::get(old, &PHASE) {
-        place::keep(volume, old, &TIME);
+    if field::get(volume, &PHASE) == field::get(old, &PHASE) {
+        field::keep(volume, old, &TIME);
     } else {
-        place::set(volume, &TIME, request.now.rfc3339());
+        field::set(volume, &TIME, request.now.rfc3339());
     }
 }
 
 fn set_ingress_class<H: Host>(host: &H, ingress: &mut Value) -> Result<(), H::Error> {
     const CLASS: [&str; 2] = ["spec", "ingressClassName"];
-    let annotation = place::get(ingress, &["metadata", "annotations", "kubernetes.io/ingress.class"]);
-    if annotation.is_none() && place::get(ingress, &CLASS).is_none() {
+    let annotation = field::get(ingress, &["metadata", "annotations", "kubernetes.io/ingress.class"]);
+    if annotation.is_none() && field::get(ingress, &CLASS).is_none() {
         let classes = host.list(Resource::new("networking.k8s.io", "ingressclasses"), "")?;
         if let Some(class) = volumes::newest_marked(classes, &["ingressclass.kubernetes.io/is-default-class"]) {
-            place::set(ingress, &CLASS, class.name());
+            field::set(ingress, &CLASS, class.name());
         }
     }
     Ok(())
@@ -122,7 +122,7 @@ fn set_ingress_class<H: Host>(host: &H, ingress: &mut Value) -> Result<(), H::Er
 fn join_runtime_class<H: Host>(host: &H, pod: &mut Value) -> Result<Result<(), String>, H::Error> {
     const OVERHEAD: [&str; 2] = ["spec", "overhead"];
     const FIXED: [&str; 2] = ["overhead", "podFixed"];
-    let class = match place::text(pod, &["spec", "runtimeClassName"]).filter(|name| !name.is_empty()) {
+    let class = match field::text(pod, &["spec", "runtimeClassName"]).filter(|name| !name.is_empty()) {
         None => Value::Null,
         Some(name) => match host.get(Resource::new("node.k8s.io", "runtimeclasses"), "", name)? {
             Some(class) => class.value,
@@ -137,22 +137,22 @@ fn join_runtime_class<H: Host>(host: &H, pod: &mut Value) -> Result<Result<(), S
             "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead".into()
         }));
     }
-    if let Some(fixed) = place::get(&class, &FIXED) {
-        place::set(pod, &OVERHEAD, fixed.clone());
+    if let Some(fixed) = field::get(&class, &FIXED) {
+        field::set(pod, &OVERHEAD, fixed.clone());
     }
-    for (key, value) in place::map(&class, &["scheduling", "nodeSelector"]).into_iter().flatten() {
+    for (key, value) in field::map(&class, &["scheduling", "nodeSelector"]).into_iter().flatten() {
         let value = value.as_str().unwrap_or_default();
-        if let Some(own) = place::text(pod, &["spec", "nodeSelector", key]).filter(|own| *own != value) {
+        if let Some(own) = field::text(pod, &["spec", "nodeSelector", key]).filter(|own| *own != value) {
             let wanted = format!("runtimeClass.scheduling.nodeSelector[{key}] = {value}");
             return Ok(Err(format!("conflict: {wanted}; pod.spec.nodeSelector[{key}] = {own}")));
         }
-        place::set(pod, &["spec", "nodeSelector", key], value);
+        field::set(pod, &["spec", "nodeSelector", key], value);
     }
-    let mut known: HashSet<&Value> = place::items(pod, &["spec", "tolerations"]).iter().collect();
-    let tolerations = place::items(&class, &["scheduling", "tolerations"]).iter();
+    let mut known: HashSet<&Value> = field::items(pod, &["spec", "tolerations"]).iter().collect();
+    let tolerations = field::items(&class, &["scheduling", "tolerations"]).iter();
     let missing: Vec<Value> = tolerations.filter(|toleration| known.insert(toleration)).cloned().collect();
     for toleration in missing {
-        place::push(pod, &["spec", "tolerations"], toleration);
+        field::push(pod, &["spec", "tolerations"], toleration);
     }
     Ok(Ok(()))
 }

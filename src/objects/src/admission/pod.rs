@@ -1,17 +1,17 @@
 //! What a new Pod gets from its cluster: its service account, its priority, and tolerations of unavailable nodes.
 
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::status::Status;
+use quilt_values::well_known::MIRROR;
+use quilt_values::{field, names};
 use serde_json::Value;
 
 use super::Resource;
 use super::chain::{Host, Request};
 use super::priority::{self, Class};
-use crate::hooks::{default_tolerations, join_service_account};
-use crate::kind::Kind;
-use crate::status::Status;
-use crate::system_objects::SERVICE_ACCOUNT;
-use crate::validate::{FieldError, Path};
-use crate::well_known::MIRROR;
-use crate::{names, place};
+use crate::kinds::Kind;
+use crate::rules::hooks::{default_tolerations, join_service_account};
+use crate::rules::system_objects::SERVICE_ACCOUNT;
 
 /// Does nothing to other objects, and to Pods that exist.
 pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value) -> Result<(), H::Error> {
@@ -32,9 +32,9 @@ pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value
         priority::set(pod, find, default)?.map_err(|why| request.forbid(pod, &why))?;
     }
     // A kubelet runs a static Pod from its own file, and may refer to nothing in the copy that it shows here.
-    let is_mirror = place::get(pod, &["metadata", "annotations", MIRROR]).is_some();
-    let suffix = names::suffix_of(place::text_or_empty(pod, &["metadata", "uid"]));
-    if let Some(spec) = place::get_mut(pod, &["spec"]) {
+    let is_mirror = field::get(pod, &["metadata", "annotations", MIRROR]).is_some();
+    let suffix = names::suffix_of(field::text_or_empty(pod, &["metadata", "uid"]));
+    if let Some(spec) = field::get_mut(pod, &["spec"]) {
         if let Some(secs) = settings.toleration_secs {
             default_tolerations(spec, secs);
         }
@@ -47,7 +47,7 @@ pub(super) fn complete<H: Host>(host: &H, request: &Request<'_>, pod: &mut Value
 
 /// The default account is not required: a controller creates it, maybe later than the first Pod.
 fn service_account<H: Host>(host: &H, request: &Request<'_>, pod: &Value) -> Result<Option<Value>, H::Error> {
-    let (namespace, name) = (request.namespace, place::text_or_empty(pod, &["spec", "serviceAccountName"]));
+    let (namespace, name) = (request.namespace, field::text_or_empty(pod, &["spec", "serviceAccountName"]));
     let account = host.get(Resource::new("", "serviceaccounts"), namespace, name)?;
     let is_checked = request.settings.pod_checks && request.settings.service_account_tokens;
     if account.is_some() || name.is_empty() || name == SERVICE_ACCOUNT || !is_checked {
@@ -59,6 +59,6 @@ fn service_account<H: Host>(host: &H, request: &Request<'_>, pod: &Value) -> Res
 
 /// Only a running Pod can get ephemeral containers.
 pub(super) fn validate_new(kind: &Kind, pod: &Value) -> Option<FieldError> {
-    (Resource::from(kind).is("pods") && !place::items(pod, &["spec", "ephemeralContainers"]).is_empty())
+    (Resource::from(kind).is("pods") && !field::items(pod, &["spec", "ephemeralContainers"]).is_empty())
         .then(|| FieldError::forbidden(&Path::new("spec").child("ephemeralContainers"), "cannot be set on create"))
 }

@@ -10,11 +10,13 @@ use serde_json::{Value, json};
 use self::checks::{APP_ARMOR, violations, with_app_armor_fields};
 use self::policy::Standard;
 pub use self::policy::{Level, PREFIX, Policy};
+use quilt_values::field;
+use quilt_values::status::Status;
+
 use super::Resource;
 use super::chain::{Author, Host, Part, Request};
-use crate::hooks::CONTAINER_LISTS;
-use crate::status::Status;
-use crate::{place, pod_spec};
+use crate::kinds::pod_spec;
+use crate::rules::hooks::CONTAINER_LISTS;
 
 /// So many existing Pods are checked when a namespace begins to enforce more.
 const EXISTING_PODS_MAX: usize = 3_000;
@@ -38,7 +40,7 @@ pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, object: &Value) ->
             check_template(host, request, floor, &json!({"spec": {"containers": [{"name": "main"}]}}))
         }
         _ => {
-            let template = pod_spec::path(request.kind).and_then(|path| place::get(object, path.split_last()?.1));
+            let template = pod_spec::path(request.kind).and_then(|path| field::get(object, path.split_last()?.1));
             template.map_or(Ok(()), |template| check_template(host, request, floor, template))
         }
     }
@@ -46,7 +48,7 @@ pub(super) fn check<H: Host>(host: &H, request: &Request<'_>, object: &Value) ->
 
 /// Whether a Pod of a controller is the one that removes a volume's directory. No user has a say in its spec.
 fn is_volume_cleaner(pod: &Value) -> bool {
-    matches!(place::items(pod, &["metadata", "ownerReferences"]), [owner] if owner["kind"] == "PersistentVolume")
+    matches!(field::items(pod, &["metadata", "ownerReferences"]), [owner] if owner["kind"] == "PersistentVolume")
 }
 
 fn check_pod<H: Host>(host: &H, request: &Request<'_>, floor: Standard, pod: &Value) -> Result<(), H::Error> {
@@ -71,9 +73,9 @@ fn check_pod<H: Host>(host: &H, request: &Request<'_>, floor: Standard, pod: &Va
 /// What an update of a Pod can change about its processes: the images, one for each container, and AppArmor's annotations.
 fn what_runs(pod: &Value) -> impl Iterator<Item = (&str, &Value)> {
     let images = CONTAINER_LISTS.into_iter().flat_map(move |list| {
-        place::items(pod, &["spec", list]).iter().map(move |container| (list, &container["image"]))
+        field::items(pod, &["spec", list]).iter().map(move |container| (list, &container["image"]))
     });
-    let annotations = place::map(pod, &["metadata", "annotations"]).into_iter().flatten();
+    let annotations = field::map(pod, &["metadata", "annotations"]).into_iter().flatten();
     images.chain(annotations.map(|(key, value)| (key.as_str(), value)).filter(|(key, _)| key.starts_with(APP_ARMOR)))
 }
 
@@ -119,8 +121,8 @@ fn describe_stricter(label: Standard, floor: Standard, pod: &Value) -> Option<St
 /// A claim for a directory of the node would give a Pod what `hostPath` gives.
 fn check_volume(request: &Request<'_>, floor: Standard, volume: &Value) -> Result<(), Status> {
     let is_new = |source: &&str| {
-        let path = place::get(volume, &["spec", source, "path"]);
-        path.is_some() && request.old.is_none_or(|old| place::get(old, &["spec", source, "path"]) != path)
+        let path = field::get(volume, &["spec", source, "path"]);
+        path.is_some() && request.old.is_none_or(|old| field::get(old, &["spec", source, "path"]) != path)
     };
     let Some(source) = ["hostPath", "local"].into_iter().find(is_new).filter(|_| floor.level != Level::Privileged)
     else {
@@ -131,14 +133,14 @@ fn check_volume(request: &Request<'_>, floor: Standard, volume: &Value) -> Resul
 }
 
 fn check_namespace<H: Host>(host: &H, request: &Request<'_>, floor: Standard, new: &Value) -> Result<(), H::Error> {
-    let read = |namespace: &Value| Policy::read(|label| place::text(namespace, &["metadata", "labels", label]));
+    let read = |namespace: &Value| Policy::read(|label| field::text(namespace, &["metadata", "labels", label]));
     let (policy, before) = (read(new), request.old.map(read).unwrap_or_default());
-    let name = place::text_or_empty(new, &["metadata", "name"]);
+    let name = field::text_or_empty(new, &["metadata", "name"]);
     // Earlier releases have stored any value.
     if policy.errors.iter().any(|error| !before.errors.contains(error)) {
         return Err(Status::invalid(request.kind.into(), name, &policy.errors).into());
     }
-    let label = |namespace| place::get(namespace, &["metadata", "labels", "pod-security.kubernetes.io/enforce"]);
+    let label = |namespace| field::get(namespace, &["metadata", "labels", "pod-security.kubernetes.io/enforce"]);
     if policy.enforce.level < floor.level && label(new).is_some() && label(new) != request.old.and_then(label) {
         host.warn(format!("namespace {name:?} still enforces PodSecurity \"{floor}\": {BY_OPERATOR}"));
     }

@@ -1,10 +1,10 @@
 //! Priority classes: what a new Pod gets from its class.
 
+use quilt_values::field;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::place;
-use crate::system_objects::PRIORITY_CLASSES;
+use crate::rules::system_objects::PRIORITY_CLASSES;
 
 /// The preemption policy of Pods and classes that have no other.
 pub const PREEMPTS: &str = "PreemptLowerPriority";
@@ -39,7 +39,7 @@ pub fn set<E>(
     find: impl FnOnce(&str) -> Result<Option<Class>, E>,
     default: impl FnOnce() -> Result<Option<Class>, E>,
 ) -> Result<Result<(), String>, E> {
-    let name = place::text_or_empty(pod, &["spec", "priorityClassName"]).to_owned();
+    let name = field::text_or_empty(pod, &["spec", "priorityClassName"]).to_owned();
     let class = if name.is_empty() {
         default()?.unwrap_or_default()
     } else if let Some((_, value)) = PRIORITY_CLASSES.iter().find(|(system, _)| *system == name) {
@@ -52,24 +52,24 @@ pub fn set<E>(
         }
     };
     let policy = class.preemption_policy.as_deref().unwrap_or(PREEMPTS);
-    if let Some(sent) = place::int(pod, &["spec", "priority"]).filter(|sent| *sent != class.value) {
+    if let Some(sent) = field::int(pod, &["spec", "priority"]).filter(|sent| *sent != class.value) {
         return Ok(Err(format!(
             "the integer value of priority ({sent}) must not be provided in pod spec; priority admission controller \
              computed {} from the given PriorityClass name",
             class.value
         )));
     }
-    if let Some(sent) = place::text(pod, &["spec", "preemptionPolicy"]).filter(|sent| *sent != policy) {
+    if let Some(sent) = field::text(pod, &["spec", "preemptionPolicy"]).filter(|sent| *sent != policy) {
         return Ok(Err(format!(
             "the string value of PreemptionPolicy ({sent}) must not be provided in pod spec; priority admission \
              controller computed {policy} from the given PriorityClass name"
         )));
     }
-    if let Some(spec) = place::get_mut(pod, &["spec"]) {
-        place::fill(spec, "priority", class.value);
-        place::fill(spec, "preemptionPolicy", policy);
+    if let Some(spec) = field::get_mut(pod, &["spec"]) {
+        field::fill(spec, "priority", class.value);
+        field::fill(spec, "preemptionPolicy", policy);
         if !class.name.is_empty() {
-            place::fill_text(spec, "priorityClassName", &class.name);
+            field::fill_text(spec, "priorityClassName", &class.name);
         }
     }
     Ok(Ok(()))

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 
+use quilt_values::amounts::{Amounts, List};
+use quilt_values::field;
+use quilt_values::quantity::Quantity;
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use super::usage::{self, user_of};
 use super::{Resource, scopes};
-use crate::amounts::{Amounts, List};
-use crate::place;
-use crate::quantity::Quantity;
-use crate::timestamp::Timestamp;
 
 const HARD: [&str; 2] = ["status", "hard"];
 const USED: [&str; 2] = ["status", "used"];
@@ -37,11 +37,11 @@ pub fn charge(
     new: &Value,
     now: Timestamp,
 ) -> Result<Effect, String> {
-    let spec = place::get(quota, &["spec"]).unwrap_or(&Value::Null);
+    let spec = field::get(quota, &["spec"]).unwrap_or(&Value::Null);
     if !scopes::select(spec, resource, new) {
         return Ok(Effect::Nothing);
     }
-    let name = place::text_or_empty(quota, &["metadata", "name"]);
+    let name = field::text_or_empty(quota, &["metadata", "name"]);
     let is_own = |name: &str| user_of(name) == resource;
     let hard = Amounts::read(quota, &HARD).filtered(|name, _| is_own(name));
     let is_counted = Amounts::read(spec, &["hard"]).iter().all(|(name, _)| !is_own(name) || hard.has(name));
@@ -79,7 +79,7 @@ pub fn charge(
         return Err(format!("exceeded quota: {name}, requested: {requested}, used: {used}, limited: {limited}"));
     }
     for (name, amount) in sum.iter() {
-        place::set(quota, &["status", "used", name], amount.to_string());
+        field::set(quota, &["status", "used", name], amount.to_string());
     }
     Ok(Effect::Write)
 }
@@ -87,15 +87,15 @@ pub fn charge(
 /// If a quota limits CPU or memory, every container has to say how much it needs. Returns what is missing, and where.
 fn missing_amounts(hard: &Amounts, pod: &Value) -> Option<String> {
     const REQUIRED: [&str; 6] = ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
-    if place::get(pod, &["spec", "resources"]).is_some_and(|resources| *resources != json!({})) {
+    if field::get(pod, &["spec", "resources"]).is_some_and(|resources| *resources != json!({})) {
         return None;
     }
     let containers: Vec<(&str, Amounts)> = ["containers", "initContainers"]
         .into_iter()
-        .flat_map(|list| place::items(pod, &["spec", list]))
+        .flat_map(|list| field::items(pod, &["spec", list]))
         .map(|container| {
             let amounts = usage::of_lists(&List::Requests.of(container), &List::Limits.of(container));
-            (place::text_or_empty(container, &["name"]), amounts)
+            (field::text_or_empty(container, &["name"]), amounts)
         })
         .collect();
     let missing = REQUIRED.into_iter().filter(|name| hard.has(name)).filter_map(|name| {
@@ -118,7 +118,7 @@ pub struct Count<'a> {
 impl<'a> Count<'a> {
     #[must_use]
     pub fn new(quota: &'a Value) -> Self {
-        let spec = place::get(quota, &["spec"]).unwrap_or(&Value::Null);
+        let spec = field::get(quota, &["spec"]).unwrap_or(&Value::Null);
         let hard = Amounts::read(spec, &["hard"]);
         let mut used = Amounts::default();
         hard.iter().for_each(|(name, _)| used.set(name, Quantity::ZERO));
@@ -156,7 +156,7 @@ impl<'a> Count<'a> {
 /// The kinds whose objects a quota with this spec limits.
 #[must_use]
 pub fn users(spec: &Value) -> BTreeSet<(String, String)> {
-    let names = place::map(spec, &["hard"]).into_iter().flatten().map(|(name, _)| user_of(name));
+    let names = field::map(spec, &["hard"]).into_iter().flatten().map(|(name, _)| user_of(name));
     names.map(|resource| (resource.group.to_owned(), resource.plural.to_owned())).collect()
 }
 

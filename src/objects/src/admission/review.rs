@@ -8,12 +8,12 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use quilt_values::field;
+use quilt_values::status::Status;
 use serde_json::Value;
 
 use super::chain::{Part, Request};
-use crate::kind::Kind;
-use crate::place;
-use crate::status::Status;
+use crate::kinds::Kind;
 
 /// Rounds of questions for one request. More are needed only while others keep changing what it writes.
 const ROUNDS_MAX: usize = 16;
@@ -201,7 +201,7 @@ impl Reviews {
         let Request { kind, namespace, part, old, is_dry_run, .. } = *request;
         let creation = Action { operation: Operation::Create, kind, subresource: "" };
         let action = old.map_or(creation, |old| self.update(kind, part, old, object));
-        let name = place::text_or_empty(object, &["metadata", "name"]);
+        let name = field::text_or_empty(object, &["metadata", "name"]);
         Subject { action, namespace, name, old, options: None, is_dry_run }
     }
 
@@ -273,7 +273,7 @@ impl Reviews {
 
 /// Annotations may go with a status. Upstream's controller of Deployments writes their revision in this way.
 fn changes_only_status(kind: &Kind, old: &Value, new: &Value) -> bool {
-    let is_same = |path: &[&str]| place::get(old, path) == place::get(new, path);
+    let is_same = |path: &[&str]| field::get(old, path) == field::get(new, path);
     let mut fields = [old, new].into_iter().filter_map(Value::as_object).flat_map(|object| object.keys());
     fields.all(|field| field == "status" || field == "metadata" || is_same(&[field]))
         && ["labels", "finalizers", "ownerReferences"].into_iter().all(|field| is_same(&["metadata", field]))

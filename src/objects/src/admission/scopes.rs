@@ -1,13 +1,11 @@
 //! Which objects a quota is for: those that are in all of its scopes.
 
+use quilt_values::amounts::quality_of_service;
+use quilt_values::field;
 use serde_json::Value;
 
 use super::Resource;
-use crate::hooks::quality_of_service;
-use crate::place;
-
-pub(crate) const PRIORITY_CLASS: &str = "PriorityClass";
-pub(crate) const VOLUME_ATTRIBUTES_CLASS: &str = "VolumeAttributesClass";
+use crate::rules::validate::policy::{PRIORITY_CLASS, VOLUME_ATTRIBUTES_CLASS};
 
 /// One condition of a quota's spec.
 #[derive(Clone, Copy, Debug)]
@@ -19,13 +17,13 @@ pub(crate) struct Scope<'a> {
 
 /// All scopes of a quota: its `scopes`, and the expressions of its `scopeSelector`.
 pub(crate) fn of_quota(spec: &Value) -> impl Iterator<Item = Scope<'_>> {
-    let named = place::items(spec, &["scopes"]).iter().filter_map(Value::as_str);
+    let named = field::items(spec, &["scopes"]).iter().filter_map(Value::as_str);
     let named = named.map(|name| Scope { name, operator: "Exists", values: &[] });
-    let expressions = place::items(spec, &["scopeSelector", "matchExpressions"]).iter();
+    let expressions = field::items(spec, &["scopeSelector", "matchExpressions"]).iter();
     named.chain(expressions.map(|expression| Scope {
-        name: place::text_or_empty(expression, &["scopeName"]),
-        operator: place::text_or_empty(expression, &["operator"]),
-        values: place::items(expression, &["values"]),
+        name: field::text_or_empty(expression, &["scopeName"]),
+        operator: field::text_or_empty(expression, &["operator"]),
+        values: field::items(expression, &["values"]),
     }))
 }
 
@@ -43,14 +41,14 @@ impl Scope<'_> {
         if !resource.is("pods") {
             return false;
         }
-        let has_deadline = place::int(object, &["spec", "activeDeadlineSeconds"]).is_some_and(|seconds| seconds >= 0);
+        let has_deadline = field::int(object, &["spec", "activeDeadlineSeconds"]).is_some_and(|seconds| seconds >= 0);
         match self.name {
             "Terminating" => has_deadline,
             "NotTerminating" => !has_deadline,
             "BestEffort" => quality_of_service(object) == "BestEffort",
             "NotBestEffort" => quality_of_service(object) != "BestEffort",
             PRIORITY_CLASS => {
-                let class = place::text(object, &["spec", "priorityClassName"]).filter(|class| !class.is_empty());
+                let class = field::text(object, &["spec", "priorityClassName"]).filter(|class| !class.is_empty());
                 self.any_value(class.as_slice())
             }
             "CrossNamespacePodAffinity" => crosses_namespaces(object),
@@ -77,21 +75,21 @@ fn volume_attributes_classes(claim: &Value) -> Vec<&str> {
         &["status", "currentVolumeAttributesClassName"],
         &["status", "modifyVolumeStatus", "targetVolumeAttributesClassName"],
     ];
-    let names = PLACES.iter().filter_map(|path| place::text(claim, path));
+    let names = PLACES.iter().filter_map(|path| field::text(claim, path));
     names.filter(|name| !name.is_empty()).collect()
 }
 
 /// Whether a Pod has affinity rules about Pods of other namespaces.
 fn crosses_namespaces(pod: &Value) -> bool {
     let crosses = |term: &Value| {
-        !place::items(term, &["namespaces"]).is_empty() || place::get(term, &["namespaceSelector"]).is_some()
+        !field::items(term, &["namespaces"]).is_empty() || field::get(term, &["namespaceSelector"]).is_some()
     };
     ["podAffinity", "podAntiAffinity"].into_iter().any(|rule| {
-        let terms = |list| place::items(pod, &["spec", "affinity", rule, list]);
+        let terms = |list| field::items(pod, &["spec", "affinity", rule, list]);
         terms("requiredDuringSchedulingIgnoredDuringExecution").iter().any(crosses)
             || terms("preferredDuringSchedulingIgnoredDuringExecution")
                 .iter()
-                .filter_map(|preferred| place::get(preferred, &["podAffinityTerm"]))
+                .filter_map(|preferred| field::get(preferred, &["podAffinityTerm"]))
                 .any(crosses)
     })
 }

@@ -1,10 +1,10 @@
 //! [`Unowned`]: fields of a new object that look like defaults, but that upstream sets after it has recorded the owners.
 
+use quilt_values::field;
 use serde_json::Value;
 
-use crate::hooks::JOB_LABELS;
-use crate::kind::Kind;
-use crate::place;
+use crate::kinds::Kind;
+use crate::rules::hooks::JOB_LABELS;
 
 /// Group, plural, and fields of the spec.
 const FIELDS: [(&str, &str, &[&str]); 5] = [
@@ -24,7 +24,7 @@ impl Unowned {
         let found = FIELDS.iter().find(|(group, plural, _)| kind.plural == *plural && kind.group == *group);
         let Some((_, plural, fields)) = found else { return Self::default() };
         let mut paths: Vec<_> = fields.iter().map(|field| vec!["spec", *field]).collect();
-        let is_sent = |path: &Vec<&str>| place::get(sent, path).is_some();
+        let is_sent = |path: &Vec<&str>| field::get(sent, path).is_some();
         // Each name of a service account is a default of the other.
         if *plural == "pods" && paths.iter().any(is_sent) {
             paths.clear();
@@ -45,10 +45,10 @@ impl Unowned {
 
     /// Calls `record` while the object lacks them.
     pub(super) fn hide(&self, object: &mut Value, record: impl FnOnce(&mut Value)) {
-        let hidden: Vec<_> = self.0.iter().filter_map(|path| Some((path, place::remove(object, path)?))).collect();
+        let hidden: Vec<_> = self.0.iter().filter_map(|path| Some((path, field::remove(object, path)?))).collect();
         record(object);
         for (path, value) in hidden {
-            place::set(object, path, value);
+            field::set(object, path, value);
         }
     }
 }

@@ -1,14 +1,13 @@
 //! What one object uses of the resources that a quota can limit.
 
+use quilt_values::amounts::{Amounts, List};
+use quilt_values::quantity::{Format, Quantity};
+use quilt_values::timestamp::Timestamp;
+use quilt_values::well_known::REPLACES;
+use quilt_values::{field, phase};
 use serde_json::Value;
 
 use super::Resource;
-use crate::amounts::{Amounts, List};
-use crate::phase;
-use crate::place;
-use crate::quantity::{Format, Quantity};
-use crate::timestamp::Timestamp;
-use crate::well_known::REPLACES;
 
 /// Between the name of a storage class and what is limited for it.
 const OF_STORAGE_CLASS: &str = ".storageclass.storage.k8s.io/";
@@ -78,27 +77,27 @@ pub fn of(resource: Resource<'_>, object: &Value, now: Timestamp) -> Amounts {
 /// A Pod that is to take the place of another one of its Workload. It is charged once it has a node, when the other one is
 /// deleted. Otherwise a Workload that uses all of its quota could not leave a broken node.
 fn is_waiting_replacement(pod: &Value) -> bool {
-    place::get(pod, &["metadata", "annotations", REPLACES]).is_some()
-        && place::text_or_empty(pod, &["spec", "nodeName"]).is_empty()
+    field::get(pod, &["metadata", "annotations", REPLACES]).is_some()
+        && field::text_or_empty(pod, &["spec", "nodeName"]).is_empty()
 }
 
 /// Whether a Pod still holds what it has requested. One whose node does not report its end loses it some time after it
 /// should have ended.
 fn holds_resources(pod: &Value, now: Timestamp) -> bool {
-    let has_ended = phase::terminal(place::text_or_empty(pod, &["status", "phase"])).is_some();
+    let has_ended = phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some();
     !has_ended && released_at(pod).is_none_or(|released| now <= released)
 }
 
 /// When a Pod that is being deleted stops to count, whatever its node reports.
 #[must_use]
 pub fn released_at(pod: &Value) -> Option<Timestamp> {
-    let deletion = place::text(pod, &["metadata", "deletionTimestamp"]).and_then(Timestamp::parse)?;
-    let grace = place::int(pod, &["metadata", "deletionGracePeriodSeconds"])?;
+    let deletion = field::text(pod, &["metadata", "deletionTimestamp"]).and_then(Timestamp::parse)?;
+    let grace = field::int(pod, &["metadata", "deletionGracePeriodSeconds"])?;
     Some(deletion.plus_secs(u64::try_from(grace).unwrap_or_default()))
 }
 
 fn of_pod(pod: &Value) -> Amounts {
-    let Some(spec) = place::get(pod, &["spec"]) else { return Amounts::default() };
+    let Some(spec) = field::get(pod, &["spec"]) else { return Amounts::default() };
     of_lists(&List::Requests.with_overhead(spec), &List::Limits.with_overhead(spec))
 }
 
@@ -123,12 +122,12 @@ fn is_compute(name: &str) -> bool {
 }
 
 fn of_service(service: &Value) -> Amounts {
-    let ports = place::items(service, &["spec", "ports"]);
-    let is_balanced = place::text(service, &["spec", "type"]) == Some("LoadBalancer");
-    let allocates = place::get(service, &["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool);
-    let node_ports = match place::text(service, &["spec", "type"]) {
+    let ports = field::items(service, &["spec", "ports"]);
+    let is_balanced = field::text(service, &["spec", "type"]) == Some("LoadBalancer");
+    let allocates = field::get(service, &["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool);
+    let node_ports = match field::text(service, &["spec", "type"]) {
         Some("LoadBalancer") if allocates == Some(false) => {
-            ports.iter().filter(|port| place::int(port, &["nodePort"]).unwrap_or(0) != 0).count()
+            ports.iter().filter(|port| field::int(port, &["nodePort"]).unwrap_or(0) != 0).count()
         }
         Some("NodePort" | "LoadBalancer") => ports.len(),
         _ => 0,
@@ -145,7 +144,7 @@ fn of_claim(claim: &Value) -> Amounts {
     let one = Quantity::whole(1, Format::DecimalSi);
     let mut usage = Amounts::default();
     usage.set(CLAIMS, one);
-    let requested = List::Requests.of(place::get(claim, &["spec"]).unwrap_or(&Value::Null)).get("storage");
+    let requested = List::Requests.of(field::get(claim, &["spec"]).unwrap_or(&Value::Null)).get("storage");
     let allocated = Amounts::read(claim, &["status", "allocatedResources"]).get("storage");
     // Whole bytes only.
     let size = requested.map(|requested| allocated.map_or(requested, |allocated| requested.max(allocated)));
@@ -164,8 +163,8 @@ fn of_claim(claim: &Value) -> Amounts {
 
 fn storage_class(claim: &Value) -> Option<&str> {
     const ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
-    let class = place::text(claim, &["metadata", "annotations", ANNOTATION]);
-    class.or_else(|| place::text(claim, &["spec", "storageClassName"])).filter(|class| !class.is_empty())
+    let class = field::text(claim, &["metadata", "annotations", ANNOTATION]);
+    class.or_else(|| field::text(claim, &["spec", "storageClassName"])).filter(|class| !class.is_empty())
 }
 
 #[cfg(test)]
@@ -202,7 +201,7 @@ mod tests {
         check(pods, &pod, all);
         let with = |path: &[&str], value: Value| {
             let mut pod = pod.clone();
-            place::set(&mut pod, path, value);
+            field::set(&mut pod, path, value);
             pod
         };
         check(pods, &with(&["status"], json!({"phase": "Succeeded"})), "count/pods=1");
@@ -211,7 +210,7 @@ mod tests {
         check(pods, &with(&["metadata"], deleted("2026-01-08T09:59:29Z")), "count/pods=1");
         let mut replacement = with(&["metadata", "annotations"], json!({REPLACES: "u"}));
         check(pods, &replacement, "");
-        place::set(&mut replacement, &["spec", "nodeName"], "n");
+        field::set(&mut replacement, &["spec", "nodeName"], "n");
         check(pods, &replacement, all);
     }
 

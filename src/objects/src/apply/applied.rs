@@ -1,10 +1,11 @@
 //! Decoding of an applied configuration.
 
+use quilt_values::document::{DecodeError, Parsed};
 use serde_json::{Map, Value};
 
 use super::topology::Type;
-use crate::decode::{self, DecodeError, Decoded, FieldValidation, Parsed};
-use crate::kind::Target;
+use crate::codec::decode::{self, Decoded, FieldValidation};
+use crate::kinds::Target;
 
 /// Decodes a configuration to apply. Unlike other request bodies, it keeps nulls and zero values: they set a field like
 /// any other value, so their manager owns it.

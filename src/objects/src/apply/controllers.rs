@@ -4,14 +4,14 @@
 //! their owner is known. In other objects controllers own the status, and its record changes only when fields are added
 //! to the status or removed.
 
+use quilt_values::field;
 use serde_json::Value;
 
 use super::fields::FieldSet;
 use super::managers::{Manager, Managers, Operation, Record};
 use super::step::Step;
 use super::topology::Type;
-use crate::kind::Kind;
-use crate::place;
+use crate::kinds::Kind;
 
 /// The name that clients know from upstream.
 pub(super) const CONTROLLERS: &str = "kube-controller-manager";
@@ -24,26 +24,26 @@ const DEPLOYMENT: &str = "deployment.kubernetes.io/";
 
 /// Whether a controller created the object. Other objects without records are from before ownership was recorded.
 pub(super) fn is_controlled(object: &Value) -> bool {
-    place::items(object, &["metadata", "ownerReferences"]).iter().any(|owner| place::flag(owner, &["controller"]))
+    field::items(object, &["metadata", "ownerReferences"]).iter().any(|owner| field::flag(owner, &["controller"]))
 }
 
 /// Records the controllers as the owner of the whole status after one of them has written it. Objects without records
 /// get none. Neither do those of the core group, since agents write the status of Nodes and Pods.
 pub fn own_status(kind: &Kind, object: &mut Value) {
-    let entries = place::items(object, &["metadata", "managedFields"]);
+    let entries = field::items(object, &["metadata", "managedFields"]);
     if entries.is_empty() || kind.group.is_empty() {
         return;
     }
     let mut fields = FieldSet::default();
-    if let Some(status) = place::get(object, &["status"]) {
+    if let Some(status) = field::get(object, &["status"]) {
         fields.put(Step::Field("status".to_owned()), Type::root(kind.node()).member("status").owned(status));
     }
-    for key in place::map(object, &["metadata", "annotations"]).into_iter().flat_map(serde_json::Map::keys) {
+    for key in field::map(object, &["metadata", "annotations"]).into_iter().flat_map(serde_json::Map::keys) {
         if key.starts_with(DEPLOYMENT) {
             fields.insert(&["metadata", "annotations", key]);
         }
     }
-    let text = |entry, field| place::text_or_empty(entry, &[field]);
+    let text = |entry, field| field::text_or_empty(entry, &[field]);
     let own = entries.iter().find(|entry| {
         text(entry, "manager") == CONTROLLERS
             && text(entry, "subresource") == "status"
@@ -87,7 +87,7 @@ pub fn own_rules(role: &mut Value, now: &str) {
 /// Whether a role has records, but none of [`own_rules`].
 #[must_use]
 pub fn lacks_owner_of_rules(role: &Value) -> bool {
-    let entries = place::items(role, &["metadata", "managedFields"]);
-    let is_own = |entry| place::text(entry, &["manager"]) == Some(AGGREGATION);
+    let entries = field::items(role, &["metadata", "managedFields"]);
+    let is_own = |entry| field::text(entry, &["manager"]) == Some(AGGREGATION);
     !entries.is_empty() && !entries.iter().any(is_own) && Managers::read(role).is_ok()
 }

@@ -1,5 +1,6 @@
 //! The part of an object that some of its managers own.
 
+use quilt_values::field;
 use serde_json::Value;
 
 use super::fields::FieldSet;
@@ -7,8 +8,7 @@ use super::managers::{Manager, Managers};
 use super::step::Step;
 use super::supersede::as_stored;
 use super::topology::{Topology, Type};
-use crate::kind::Kind;
-use crate::place;
+use crate::kinds::Kind;
 
 /// `object` with its name, its type, and only the fields of these managers. `None` if its records do not tell: it has
 /// none, or they name the fields of another version.
@@ -17,7 +17,7 @@ pub fn extract(kind: &Kind, object: &Value, is_wanted: impl Fn(&Manager) -> bool
     let version = kind.api_version();
     let mut fields = FieldSet::default();
     for record in managers.records.into_iter().filter(|record| is_wanted(&record.manager)) {
-        if record.manager.api_version != version || place::text_or_empty(object, &["apiVersion"]) != version {
+        if record.manager.api_version != version || field::text_or_empty(object, &["apiVersion"]) != version {
             return None;
         }
         fields.add(&as_stored(kind, record.fields));
@@ -58,7 +58,7 @@ impl Type<'_> {
             && self.step(topology, &extracted) != Ok(step)
         {
             for key in keys {
-                place::keep(&mut extracted, item, &[&**key]);
+                field::keep(&mut extracted, item, &[&**key]);
             }
         }
         Some(extracted)

@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use quilt_values::document::MAX_DEPTH;
+use quilt_values::shorten::shortened;
 use serde_json::{Map, Value};
 use thiserror::Error;
 
 use super::step::Step;
-use crate::decode::MAX_DEPTH;
-use crate::shorten::shortened;
 
 /// The path of each field repeats what is above it.
 const ABOVE_BYTES_MAX: usize = 400;

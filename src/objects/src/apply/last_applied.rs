@@ -3,15 +3,15 @@
 //! When kubectl applies on the server side, it takes over the fields in this annotation, and the annotation is kept up
 //! to date. So users can switch between client-side and server-side apply.
 
+use quilt_values::field;
+use quilt_values::well_known::LAST_APPLIED;
 use serde_json::Value;
 
 use super::applied;
 use super::fields::FieldSet;
 use super::topology::Type;
-use crate::decode::FieldValidation;
-use crate::kind::Kind;
-use crate::place;
-use crate::well_known::LAST_APPLIED;
+use crate::codec::decode::FieldValidation;
+use crate::kinds::Kind;
 
 /// The manager of `kubectl apply --server-side`, the only one for which the annotation counts.
 pub(super) const KUBECTL: &str = "kubectl";
@@ -26,8 +26,8 @@ pub(super) fn unchanged_fields(kind: &Kind, live: &Value) -> FieldSet {
 
 /// The content of the annotation, if it is an object of this version.
 pub(super) fn configuration(kind: &Kind, live: &Value) -> Option<Value> {
-    let document: Value = serde_json::from_str(place::text(live, &["metadata", "annotations", LAST_APPLIED])?).ok()?;
-    if place::text_or_empty(&document, &["apiVersion"]) != kind.api_version() {
+    let document: Value = serde_json::from_str(field::text(live, &["metadata", "annotations", LAST_APPLIED])?).ok()?;
+    if field::text_or_empty(&document, &["apiVersion"]) != kind.api_version() {
         return None;
     }
     applied::decode(kind, document, FieldValidation::Ignore).ok().map(|decoded| decoded.object)
@@ -45,15 +45,15 @@ pub(super) fn unchanged_in(kind: &Kind, configuration: &Value, live: &Value) -> 
 
 /// Replaces the annotation of `object`, if it has one, with the configuration that was just applied.
 pub(super) fn refresh(object: &mut Value, applied: &Value) {
-    if place::text_or_empty(object, &["metadata", "annotations", LAST_APPLIED]).is_empty() {
+    if field::text_or_empty(object, &["metadata", "annotations", LAST_APPLIED]).is_empty() {
         return;
     }
     let mut applied = applied.clone();
-    place::remove(&mut applied, &["metadata", "annotations", LAST_APPLIED]);
-    place::set(object, &["metadata", "annotations", LAST_APPLIED], format!("{applied}\n"));
-    let annotations = place::map(object, &["metadata", "annotations"]);
+    field::remove(&mut applied, &["metadata", "annotations", LAST_APPLIED]);
+    field::set(object, &["metadata", "annotations", LAST_APPLIED], format!("{applied}\n"));
+    let annotations = field::map(object, &["metadata", "annotations"]);
     let bytes = |(key, value): (&String, &Value)| key.len() + value.as_str().map_or(0, str::len);
     if annotations.into_iter().flatten().map(bytes).sum::<usize>() > MAX_ANNOTATION_BYTES {
-        place::remove(object, &["metadata", "annotations", LAST_APPLIED]);
+        field::remove(object, &["metadata", "annotations", LAST_APPLIED]);
     }
 }

@@ -4,10 +4,10 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use quilt_values::field;
 use serde_json::{Map, Value, json};
 
 use super::fields::{FieldSet, Malformed};
-use crate::place;
 
 /// Maximum number of records of updates. Beyond it, the oldest of each version are merged, as upstream.
 const MAX_UPDATING: usize = 10;
@@ -71,8 +71,8 @@ impl Managers {
     /// Reads the records of an object.
     pub(super) fn read(object: &Value) -> Result<Self, Malformed> {
         let mut managers = Self::default();
-        for entry in place::items(object, &["metadata", "managedFields"]) {
-            let text = |name: &str| place::text_or_empty(entry, &[name]).to_owned();
+        for entry in field::items(object, &["metadata", "managedFields"]) {
+            let text = |name: &str| field::text_or_empty(entry, &[name]).to_owned();
             let operation = match &*text("operation") {
                 "Apply" => Operation::Apply,
                 "Update" => Operation::Update,
@@ -97,9 +97,9 @@ impl Managers {
     /// Writes the records into the object, or removes the field if there are no records.
     pub(super) fn write(&self, object: &mut Value) {
         if self.records.is_empty() {
-            place::remove(object, &["metadata", "managedFields"]);
+            field::remove(object, &["metadata", "managedFields"]);
         } else {
-            place::set(object, &["metadata", "managedFields"], self.to_value());
+            field::set(object, &["metadata", "managedFields"], self.to_value());
         }
     }
 
@@ -120,7 +120,7 @@ impl Managers {
             });
             for (key, text) in [("time", &record.time), ("subresource", &record.manager.subresource)] {
                 if !text.is_empty() {
-                    place::set(&mut entry, &[key], text.as_str());
+                    field::set(&mut entry, &[key], text.as_str());
                 }
             }
             entry

@@ -3,6 +3,8 @@
 //! An ordinary apply keeps it while anybody else owns it, such as the tool that has created the object. So the records
 //! are changed before the apply.
 
+use quilt_values::field;
+use quilt_values::well_known::LAST_APPLIED;
 use serde_json::Value;
 
 use super::fields::FieldSet;
@@ -10,10 +12,9 @@ use super::managers::{Manager, Managers, Operation, Record};
 use super::step::Step;
 use super::topology::Type;
 use super::{drop_identity, last_applied};
-use crate::kind::Kind;
-use crate::schema::Shape;
-use crate::well_known::LAST_APPLIED;
-use crate::{hooks, place, pod_spec};
+use crate::kinds::schema::Shape;
+use crate::kinds::{Kind, pod_spec};
+use crate::rules::hooks;
 
 /// Makes `writer` the only owner of what its last manifest had and `applied` lacks, so that the apply removes it.
 pub(super) fn prepare(kind: &Kind, live: &Value, applied: &Value, writer: &Manager, managers: &mut Managers) {
@@ -44,7 +45,7 @@ fn applied_by_kubectl(kind: &Kind, live: &Value, managers: &Managers) -> FieldSe
     let mut fields = FieldSet::default();
     if let Some(mut configuration) = last_applied::configuration(kind, live) {
         hooks::merge_string_data(kind, &mut configuration);
-        place::remove(&mut configuration, &["status"]);
+        field::remove(&mut configuration, &["status"]);
         fields = last_applied::unchanged_in(kind, &configuration, live);
         // It would keep the values that are removed, also those of a Secret.
         fields.insert(&["metadata", "annotations", LAST_APPLIED]);
@@ -81,7 +82,7 @@ fn add_leftovers(kind: &Kind, applied: &Value, last: &mut FieldSet) {
     }
     for strategy in ["strategy", "updateStrategy"] {
         if kind.group == "apps"
-            && matches!(place::text(applied, &["spec", strategy, "type"]), Some("Recreate" | "OnDelete"))
+            && matches!(field::text(applied, &["spec", strategy, "type"]), Some("Recreate" | "OnDelete"))
         {
             last.insert(&["spec", strategy, "rollingUpdate"]);
         }

@@ -10,8 +10,8 @@ mod random;
 use serde_json::{Value, json};
 
 use super::{ApplyError, Force, Writer, apply, track};
-use crate::kind::Kind;
-use crate::registry::registry;
+use crate::kinds::Kind;
+use crate::kinds::registry::registry;
 
 fn deployments() -> &'static Kind {
     registry().resource("apps", "v1", "deployments").expect("served")

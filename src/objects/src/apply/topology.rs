@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 
 use super::fields::FieldSet;
 use super::step::Step;
-use crate::schema::{Field, ListType, Node, Shape, Text};
+use crate::kinds::schema::{Field, ListType, Node, Shape, Text};
 
 /// The type of a value, with the field that holds it.
 #[derive(Clone, Copy)]
@@ -135,7 +135,9 @@ impl<'a> Type<'a> {
                 _ => None,
             };
             // Each item gets a copy, also one that the request has left empty.
-            let is_short = |default: &&Value| key.len() + crate::place::size(default) <= crate::decode::PATH_BYTES_MAX;
+            let is_short = |default: &&Value| {
+                key.len() + quilt_values::field::size(default) <= quilt_values::document::PATH_BYTES_MAX
+            };
             map.get(&**key).or_else(|| default().filter(is_short)).map(|value| (&**key, value))
         });
         match Step::item(found) {

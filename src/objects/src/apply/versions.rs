@@ -4,10 +4,10 @@ use std::borrow::Cow;
 
 use serde_json::Value;
 
-use crate::convert;
-use crate::kind::{Kind, split_api_version};
-use crate::registry::registry;
-use crate::schema::Node;
+use crate::codec::convert;
+use crate::kinds::registry::registry;
+use crate::kinds::schema::Node;
+use crate::kinds::{Kind, split_api_version};
 
 /// The versions in which an object can be written.
 pub(super) trait Versions {

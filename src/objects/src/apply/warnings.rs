@@ -2,11 +2,11 @@
 
 use std::collections::{HashMap, HashSet};
 
+use quilt_values::field;
 use serde_json::Value;
 
-use crate::hooks::CONTAINER_LISTS;
-use crate::kind::Kind;
-use crate::place;
+use crate::kinds::Kind;
+use crate::rules::hooks::CONTAINER_LISTS;
 
 /// Maximum number of warnings for one object.
 const MAX_WARNINGS: usize = 20;
@@ -33,14 +33,14 @@ pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut ports: HashMap<(i64, &str), Vec<(String, &Value)>> = HashMap::new();
     for list in CONTAINER_LISTS {
-        let containers = place::get(object, at).map(|spec| place::items(spec, &[list])).unwrap_or_default();
+        let containers = field::get(object, at).map(|spec| field::items(spec, &[list])).unwrap_or_default();
         for (index, container) in containers.iter().enumerate() {
             let path = format!("{}.{list}[{index}]", at.join("."));
             variables(container, &path, &mut warnings);
-            for (index, port) in place::items(container, &["ports"]).iter().enumerate() {
+            for (index, port) in field::items(container, &["ports"]).iter().enumerate() {
                 let path = format!("{path}.ports[{index}]");
-                let protocol = place::text(port, &["protocol"]).unwrap_or("TCP");
-                let same = ports.entry((place::int(port, &["containerPort"]).unwrap_or(0), protocol)).or_default();
+                let protocol = field::text(port, &["protocol"]).unwrap_or("TCP");
+                let same = ports.entry((field::int(port, &["containerPort"]).unwrap_or(0), protocol)).or_default();
                 for (other, definition) in &*same {
                     if let Some(problem) = clash(port, definition) {
                         warnings.push(format!("{path}: {problem} port definition with {other}"));
@@ -58,9 +58,9 @@ pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
 
 fn variables(container: &Value, path: &str, warnings: &mut Vec<String>) {
     let mut seen = HashSet::new();
-    for (index, variable) in place::items(container, &["env"]).iter().enumerate() {
-        let name = place::text_or_empty(variable, &["name"]);
-        let value = place::text_or_empty(variable, &["value"]);
+    for (index, variable) in field::items(container, &["env"]).iter().enumerate() {
+        let name = field::text_or_empty(variable, &["name"]);
+        let value = field::text_or_empty(variable, &["value"]);
         let reference = format!("$({name})");
         // `X=$(X)-more` builds on the earlier value.
         let extends = variable.get("valueFrom").is_none() && value != reference && value.contains(&reference);
@@ -74,7 +74,7 @@ fn variables(container: &Value, path: &str, warnings: &mut Vec<String>) {
 
 /// How two definitions of the same container port conflict.
 fn clash(one: &Value, other: &Value) -> Option<&'static str> {
-    let host = |port| (place::text_or_empty(port, &["hostIP"]), place::int(port, &["hostPort"]).unwrap_or(0));
+    let host = |port| (field::text_or_empty(port, &["hostIP"]), field::int(port, &["hostPort"]).unwrap_or(0));
     let ((ip, port), (other_ip, other_port)) = (host(one), host(other));
     if (ip, port) == (other_ip, other_port) {
         Some("duplicate")

@@ -12,11 +12,11 @@ use quilt_api::store::commit::WritePlan;
 use quilt_api::store::directory::{self, Entry};
 use quilt_api::store::{SECRETS, contains};
 use quilt_api::write::admission::Part;
-use quilt_objects::place;
-use quilt_objects::well_known::SERVICE_ACCOUNT_TOKEN;
 use quilt_proto::{Compare, Op};
 use quilt_raft::{Feature, View};
 use quilt_types::keys::{TokenKey, TokenKeys};
+use quilt_values::field;
+use quilt_values::well_known::SERVICE_ACCOUNT_TOKEN;
 use serde_json::Value;
 
 use crate::call::Call;
@@ -92,9 +92,9 @@ pub(crate) async fn retire(call: &Call<'_>, cluster: &str, key: &str) -> Result<
         let authorized = Authorized { identity: Identity::control_plane(), cluster: entry.cluster.clone() };
         let target = Target::new(call, authorized, SECRETS.kind(), secret.namespace(), secret.name());
         let renew = |secret: &mut Value| {
-            if is_signed_by(key, place::text_or_empty(secret, &TOKEN)) {
+            if is_signed_by(key, field::text_or_empty(secret, &TOKEN)) {
                 // Every write of such a Secret fills in what is missing.
-                place::remove(secret, &TOKEN);
+                field::remove(secret, &TOKEN);
             }
             Ok(())
         };

@@ -14,11 +14,11 @@ use quilt_api::store::{
     self, DAEMON_SETS, DEPLOYMENTS, Head, JOBS, Owner, PODS, REPLICA_SETS, ResourceKind, STATEFUL_SETS, StoredObject,
     WORKLOADS,
 };
-use quilt_objects::canonical::Prefix;
-use quilt_objects::{place, well_known};
 use quilt_proto::{Key, Revision};
 use quilt_raft::{ReadError, View};
 use quilt_types::workloads::Placement;
+use quilt_values::canonical::Prefix;
+use quilt_values::{field, well_known};
 use serde_json::json;
 
 use super::materials::Materials;
@@ -101,7 +101,7 @@ pub(super) fn find(
 
 /// The key and the uid of the Workload that is the only owner of a Pod.
 pub(super) fn sole_workload(pod: &StoredObject) -> Option<(Key, String)> {
-    let is_alone = place::items(&pod.value, &["metadata", "ownerReferences"]).len() == 1;
+    let is_alone = field::items(&pod.value, &["metadata", "ownerReferences"]).len() == 1;
     let owner = pod.controller().filter(|owner| is_alone && is_of(*owner, WORKLOADS))?;
     Some((WORKLOADS.key(pod.key.cluster(), pod.namespace(), owner.name)?, owner.uid.to_owned()))
 }
@@ -238,7 +238,7 @@ fn source_of(resource: ResourceKind, object: StoredObject) -> Source {
 fn render_owner(resource: ResourceKind, owner: Option<StoredObject>) -> (Option<RenderedWorkload>, u64) {
     let mut hasher = DefaultHasher::new();
     let rendered = owner.map(|owner| {
-        place::get(&owner.value, &["metadata", "ownerReferences"]).hash(&mut hasher);
+        field::get(&owner.value, &["metadata", "ownerReferences"]).hash(&mut hasher);
         let cluster = owner.key.cluster().to_owned();
         let rendered = RenderedWorkload::of(&source_of(resource, owner), &cluster);
         rendered.relevant.hash(&mut hasher);

@@ -4,9 +4,9 @@
 use quilt_api::http::problem::Problem;
 use quilt_api::store::leader::request_leader;
 use quilt_api::store::{NAMESPACES, PODS};
-use quilt_objects::event::PendingEvent;
 use quilt_proto::leader_service::{EventsRequest, PodEvent};
 use quilt_types::agents::{Event, Events};
+use quilt_values::event::PendingEvent;
 use serde_json::{Map, Value, json};
 
 use crate::call::Call;

@@ -12,24 +12,23 @@ use quilt_api::store::NODES;
 use quilt_api::store::commit::WritePlan;
 use quilt_api::store::leader::request_leader;
 use quilt_api::write::admission::Part;
-use quilt_objects::event::{DUPLICATE_NODE, NETWORK_UNAVAILABLE};
-use quilt_objects::{condition, place, well_known};
 use quilt_proto::leader_service::{EventsRequest, NodeName, PodEvent};
 use quilt_raft::{Feature, View};
 use quilt_types::agents::Heartbeat;
 use quilt_types::restart;
+use quilt_values::event::{DUPLICATE_NODE, NETWORK_UNAVAILABLE};
+use quilt_values::{condition, field, well_known};
 use serde_json::{Map, Value};
 
-use crate::Quilt;
 use crate::agent::usage;
 use crate::call::Call;
-use crate::fields;
 use crate::heartbeats::{Beat, Outcome};
 use crate::node_report::labels::{Reach, refuse_label};
 use crate::node_report::{NodeReport, apply_network_problem, apply_state, hosts, note_heartbeat, parse_state};
 use crate::objects::Target;
 use crate::path::Route;
 use crate::reply::Reply;
+use crate::{Quilt, fields};
 
 const PROBLEM_CHARACTERS_MAX: usize = 1_024;
 
@@ -96,9 +95,9 @@ pub(crate) async fn heartbeat(
         apply_network_problem(network_problem.as_deref(), node, &now);
         report.apply(node, reach, &now);
         if let Some(ca) = ca {
-            place::set(node, &["metadata", "annotations", well_known::CA_SHA256], ca);
+            field::set(node, &["metadata", "annotations", well_known::CA_SHA256], ca);
         }
-        place::set_or_remove(node, &["metadata", "annotations", restart::ANNOTATION], restart_of(call.headers));
+        field::set_or_remove(node, &["metadata", "annotations", restart::ANNOTATION], restart_of(call.headers));
         apply_state(state, node, &now);
         if *node != before {
             // A new leader, which has received no heartbeats yet, sees by this that the agent is alive.
@@ -149,14 +148,14 @@ fn list_warnings(before: &Value, after: &Value) -> Vec<PodEvent> {
     const COPIED: &str = "A second host has a copy of this node's data directory, and is refused. If that host is the copy, \
         run quiltd agent reset there, and join it as a new node.";
     let [refused, problem] = [
-        [before, after].map(|node| place::text(node, &["metadata", "annotations", well_known::REFUSED_HOSTS])),
+        [before, after].map(|node| field::text(node, &["metadata", "annotations", well_known::REFUSED_HOSTS])),
         [before, after].map(|node| {
             let broken = condition::get(node, NETWORK_UNAVAILABLE).filter(|known| known["status"] == "True");
             broken.and_then(|broken| broken["message"].as_str())
         }),
     ]
     .map(|[old, new]| new.filter(|_| old != new));
-    let [name, uid] = ["name", "uid"].map(|field| place::text_or_empty(after, &["metadata", field]));
+    let [name, uid] = ["name", "uid"].map(|field| field::text_or_empty(after, &["metadata", field]));
     let warnings = [(DUPLICATE_NODE, refused.map(|_| COPIED)), (NETWORK_UNAVAILABLE, problem)];
     let event = |(reason, message): (&str, Option<&str>)| {
         let (name, uid, reason, message) = (name.into(), uid.into(), reason.into(), message?.into());

@@ -10,10 +10,10 @@ use quilt_api::store::cache::Cache;
 use quilt_api::store::index::Indexes;
 use quilt_api::store::pods_by_node::{OnNode, PodsByNode, PodsVersion};
 use quilt_api::store::{self, StoredObject};
-use quilt_objects::materials::{Referred, references};
 use quilt_proto::{Key, KeyPrefix, Revision};
 use quilt_raft::{ReadError, View};
 use quilt_types::agents::{ObjectRevision, ObjectRevisions, PlacedPod};
+use quilt_values::references::{Referred, references};
 
 use super::assignments::{is_orphan, rank, sole_workload};
 use super::materials::key_of;

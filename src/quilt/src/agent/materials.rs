@@ -13,12 +13,12 @@ use quilt_api::RootKey;
 use quilt_api::access::authn::issuer::Issuer;
 use quilt_api::http::problem::Problem;
 use quilt_api::store::{self, SECRETS, StoredObject, seal};
-use quilt_objects::materials::{self, BYTES_MAX, Contents, Login, Referred, Resolved, Source, TooLarge};
-use quilt_objects::volumes::{BoundVolume, Location};
 use quilt_proto::{Key, Record};
 use quilt_raft::View;
 use quilt_types::agents::{ClaimLocation, Materials as Sent, RegistryLogin};
 use quilt_types::field;
+use quilt_values::references::{self, BYTES_MAX, Contents, Login, Referred, Resolved, Source, TooLarge};
+use quilt_values::volumes::{BoundVolume, Location};
 use serde_json::{Value, json};
 
 use super::tokens::needs_tokens;
@@ -110,7 +110,7 @@ impl<'a> Materials<'a> {
             "a Pod cannot start: {error}"
         );
         // It is as if no object existed.
-        self.render(pod, materials::resolve(&pod.value, usize::MAX, |_, _| None).unwrap_or_default(), Some(error))
+        self.render(pod, references::resolve(&pod.value, usize::MAX, |_, _| None).unwrap_or_default(), Some(error))
     }
 
     fn render(&mut self, pod: &StoredObject, resolved: Resolved, error: Option<String>) -> Result<Vec<Bytes>, Problem> {
@@ -154,7 +154,7 @@ impl<'a> Materials<'a> {
         let mut failure = None;
         let find =
             |kind, name: &str| self.find(kind, pod.namespace(), name).map_err(|error| failure = Some(error)).ok()?;
-        let resolved = materials::resolve(&pod.value, limit, find);
+        let resolved = references::resolve(&pod.value, limit, find);
         failure.map_or(Ok(resolved), Err)
     }
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use quilt_api::http::problem::Problem;
 use quilt_api::store::SECRETS;
-use quilt_objects::canonical::Prefix;
-use quilt_objects::registry::registry;
+use quilt_objects::kinds::registry::registry;
 use quilt_proto::Key;
 use quilt_raft::{Consistency, View};
 use quilt_types::agents::OBJECTS_MAX;
+use quilt_values::canonical::Prefix;
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -18,26 +18,25 @@ use quilt_api::store::directory::{Cluster, Entry};
 use quilt_api::store::subnets::{subnet_name, subnet_record};
 use quilt_api::store::{NODES, StoredObject, put_expiring_record, put_record, record};
 use quilt_api::write::lifecycle::nodes::name_record;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{place, well_known};
 use quilt_proto::{Compare, Key, Op};
 use quilt_raft::{Feature, Replica, View};
 use quilt_types::agents::{self, Registered};
 use quilt_types::nodes::{NetworkSettings, NodeState};
 use quilt_types::service::ErrorDetails;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{field, well_known};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use crate::Quilt;
 use crate::call::{Call, OwnedCall};
 use crate::fields::{self, clip, in_range, of_length};
 use crate::naming::{is_object_name, slug};
 use crate::node_report::NodeReport;
 use crate::node_report::labels::{Reach, refuse_label};
 use crate::objects::Target;
-use crate::refuse;
 use crate::reply::Reply;
 use crate::view::node as view_of;
+use crate::{Quilt, refuse};
 
 /// A valid request body.
 struct Body {
@@ -179,8 +178,8 @@ fn plan(
     let name_key = key(internal(cluster, "nodenames", &body.name))?;
     let held = record(view, &name_key)?;
     if let Some((held, revision)) = &held {
-        let node = NODES.get(view, cluster, "", place::text_or_empty(held, &["node"]))?;
-        if node.is_some_and(|node| node.uid() == place::text_or_empty(held, &["node_id"]) && !node.is_terminating()) {
+        let node = NODES.get(view, cluster, "", field::text_or_empty(held, &["node"]))?;
+        if node.is_some_and(|node| node.uid() == field::text_or_empty(held, &["node_id"]) && !node.is_terminating()) {
             return Err(taken());
         }
         // The Node was deleted without this record, so the name is free.

@@ -6,16 +6,15 @@ use quilt_api::access::authn::service_account_issuer::{TTL_SECS_MAX, TokenIssuer
 use quilt_api::http::problem::Problem;
 use quilt_api::store::SERVICE_ACCOUNTS;
 use quilt_api::store::commit::WritePlan;
-use quilt_objects::place;
 use quilt_raft::{Feature, View};
 use quilt_types::agents::{PodToken, PodTokens};
+use quilt_values::field;
 use serde_json::Value;
 
 use super::assignments::{BoundPod, find};
-use crate::Quilt;
 use crate::call::Call;
-use crate::refuse;
 use crate::reply::Reply;
+use crate::{Quilt, refuse};
 
 /// Shortest validity, and the default.
 const TTL_SECS_MIN: u64 = 600;
@@ -74,17 +73,17 @@ struct Wanted<'a> {
 
 impl<'a> Wanted<'a> {
     fn of(pod: &'a Value) -> impl Iterator<Item = Self> {
-        place::items(pod, &["spec", "volumes"]).iter().flat_map(|volume| {
-            let sources = place::items(volume, &["projected", "sources"]).iter();
-            sources.filter_map(|source| place::get(source, &["serviceAccountToken"])).map(move |token| Self {
-                volume: place::text_or_empty(volume, &["name"]),
-                path: place::text_or_empty(token, &["path"]),
-                audience: place::text(token, &["audience"])
+        field::items(pod, &["spec", "volumes"]).iter().flat_map(|volume| {
+            let sources = field::items(volume, &["projected", "sources"]).iter();
+            sources.filter_map(|source| field::get(source, &["serviceAccountToken"])).map(move |token| Self {
+                volume: field::text_or_empty(volume, &["name"]),
+                path: field::text_or_empty(token, &["path"]),
+                audience: field::text(token, &["audience"])
                     .filter(|audience| !audience.is_empty())
                     .map(str::to_owned)
                     .into_iter()
                     .collect(),
-                ttl_secs: place::int(token, &["expirationSeconds"])
+                ttl_secs: field::int(token, &["expirationSeconds"])
                     .map_or(TTL_SECS, i64::unsigned_abs)
                     .clamp(TTL_SECS_MIN, TTL_SECS_MAX),
             })

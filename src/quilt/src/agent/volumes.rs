@@ -6,11 +6,11 @@ use quilt_api::store::commit::WritePlan;
 use quilt_api::store::{self, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, StoredObject};
 use quilt_api::write::admission::Part;
 use quilt_api::write::delete::DeleteOptions;
-use quilt_objects::place;
-use quilt_objects::volumes::{BoundVolume, CREATED, Location};
 use quilt_proto::{Compare, Revision};
 use quilt_raft::{ReadError, View};
 use quilt_types::agents::{VolumeCreation, VolumeDirectory};
+use quilt_values::field;
+use quilt_values::volumes::{BoundVolume, CREATED, Location};
 use serde_json::{Map, Value};
 
 use crate::call::{Agent, Call};
@@ -70,7 +70,7 @@ pub(crate) async fn record_creation(
             return Ok(WritePlan::Unchanged(directory));
         }
         let annotate = |volume: &mut Value| {
-            place::set(volume, &["metadata", "annotations", CREATED], mark.as_str());
+            field::set(volume, &["metadata", "annotations", CREATED], mark.as_str());
             Ok(())
         };
         let plan = Target::new(call, agent.authorized(), PERSISTENT_VOLUMES.kind(), "", name).update(

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use quilt_api::kubernetes;
 use quilt_objects::apply;
-use quilt_objects::decode::FieldValidation;
-use quilt_objects::kind::{Kind, Verb, split_api_version};
-use quilt_objects::manifest::Document;
-use quilt_objects::registry::registry;
-use quilt_objects::{hooks, place, unsupported};
+use quilt_objects::codec::decode::FieldValidation;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, Verb, split_api_version};
+use quilt_objects::rules::{hooks, unsupported};
+use quilt_values::field;
+use quilt_values::manifest::Document;
 use serde_json::Value;
 
 use super::issue::{Issue, Subject};
@@ -28,7 +29,7 @@ pub(super) fn has_definitions(documents: &[Document]) -> bool {
 
 /// The object as messages name it.
 pub(super) fn subject(document: &Document) -> Subject {
-    let text = |path: &[&str]| place::text_or_empty(&document.parsed.value, path).to_owned();
+    let text = |path: &[&str]| field::text_or_empty(&document.parsed.value, path).to_owned();
     Subject {
         line: document.line,
         kind: text(&["kind"]),
@@ -50,7 +51,7 @@ pub(super) fn missing_name(subject: &Subject, object: &Value) -> Option<Issue> {
         return None;
     }
     let issue = subject.issue("INVALID_FIELD", "metadata.name", "a name is required");
-    let is_generated = place::get(object, &["metadata", "generateName"]).is_some();
+    let is_generated = field::get(object, &["metadata", "generateName"]).is_some();
     Some(if is_generated { issue.hint("with generateName every apply would create another object") } else { issue })
 }
 
@@ -101,13 +102,13 @@ const SET_BY_SERVER: [&str; 8] = [
 pub(super) fn decode(kind: &Kind, subject: &Subject, document: &Document) -> Result<(Value, Vec<Issue>), Issue> {
     let mut parsed = document.parsed.clone();
     for field in SET_BY_SERVER {
-        place::remove(&mut parsed.value, &["metadata", field]);
+        field::remove(&mut parsed.value, &["metadata", field]);
     }
     if kind.subresource("status").is_some() {
-        place::remove(&mut parsed.value, &["status"]);
+        field::remove(&mut parsed.value, &["status"]);
     }
     if !kind.is_namespaced() {
-        place::remove(&mut parsed.value, &["metadata", "namespace"]);
+        field::remove(&mut parsed.value, &["metadata", "namespace"]);
     }
     let mut decoded =
         apply::decode(kind, parsed, FieldValidation::Warn).map_err(|error| subject.undecodable(&error))?;

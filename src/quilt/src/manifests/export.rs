@@ -4,16 +4,18 @@ use quilt_api::store::records;
 use quilt_api::write::field_changes::MASK;
 use quilt_api::write::field_manager::QUILT;
 use quilt_objects::apply::{self, BEFORE_FIRST_APPLY, Manager};
-use quilt_objects::custom::establish::FINALIZER;
-use quilt_objects::hooks::JOB_LABELS;
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
-use quilt_objects::system_objects::{
-    API_SERVICE, EXTENSION_AUTHENTICATION, JOIN_CONFIG_MAPS, ROOT_CA, SERVICE_ACCOUNT, SYSTEM_NAMESPACES,
+use quilt_objects::kinds::Kind;
+use quilt_objects::rules::custom::establish::FINALIZER;
+use quilt_objects::rules::hooks::JOB_LABELS;
+use quilt_objects::rules::system_objects::{
+    EXTENSION_AUTHENTICATION, JOIN_CONFIG_MAPS, ROOT_CA, SERVICE_ACCOUNT, SYSTEM_NAMESPACES,
 };
-use quilt_objects::volumes::{ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
-use quilt_objects::well_known::{APPLICATION, LAST_APPLIED, PREFIX, SERVICE_ACCOUNT_TOKEN, SERVICE_ACCOUNT_UID};
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::volumes::{ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
+use quilt_values::well_known::{
+    API_SERVICE, APPLICATION, LAST_APPLIED, PREFIX, SERVICE_ACCOUNT_TOKEN, SERVICE_ACCOUNT_UID,
+};
 use serde_json::{Value, json};
 
 use super::stored;
@@ -56,7 +58,7 @@ const LOCAL: [(&str, &[&str]); 5] = [
 /// Whether the other cluster gets this object without the export. `portable` is what the export would have of it.
 pub(super) fn is_left_out(key: &Key, object: &Value, portable: &Value) -> bool {
     let is_unchanged = || {
-        let count = |path: &[&str]| place::map(portable, path).map_or(0, serde_json::Map::len);
+        let count = |path: &[&str]| field::map(portable, path).map_or(0, serde_json::Map::len);
         // Its type and metadata; its name, namespace and labels; the label of the application.
         let metadata = 2 + usize::from(!key.parts().namespace.is_empty());
         (count(&[]), count(&["metadata"]), count(&["metadata", "labels"])) == (3, metadata, 1)
@@ -76,7 +78,7 @@ pub(super) fn is_left_out(key: &Key, object: &Value, portable: &Value) -> bool {
         ("", "services") if (parts.namespace, parts.name) == API_SERVICE => true,
         // An operator has made it, and has copied the label from its owner.
         _ => {
-            !place::items(object, &["metadata", "ownerReferences"]).is_empty()
+            !field::items(object, &["metadata", "ownerReferences"]).is_empty()
                 && !stored::is_applied(object)
                 && object["type"] != SERVICE_ACCOUNT_TOKEN
         }
@@ -94,23 +96,23 @@ pub(super) fn portable(kind: &Kind, stored: &Value) -> Value {
     let mut portable = apply::extract(kind, stored, is_user).unwrap_or_else(|| stored.clone());
     let object = &mut portable;
     if kind.subresource("status").is_some() {
-        place::remove(object, &["status"]);
+        field::remove(object, &["status"]);
     }
     let allocated = ALLOCATED.iter().filter(|(name, path)| *name == kind.kind && !asked_for.has(path));
     for (_, path) in allocated.chain(&LOCAL).filter(|(name, _)| *name == kind.kind && kind.group.is_empty()) {
-        place::remove(object, path);
+        field::remove(object, path);
     }
     match (&*kind.group, &*kind.kind) {
         ("", "Service") => service(object, &asked_for),
         ("", "Secret") if stored["type"] == SERVICE_ACCOUNT_TOKEN => {
             for key in ["ca.crt", "namespace", "token"] {
-                place::remove(object, &["data", key]);
+                field::remove(object, &["data", key]);
             }
             remove_if_empty(object, &["data"]);
         }
         ("batch", "Job") => job(object),
         ("rbac.authorization.k8s.io", "ClusterRole") if !stored["aggregationRule"].is_null() => {
-            place::remove(object, &["rules"]);
+            field::remove(object, &["rules"]);
         }
         _ => {}
     }
@@ -122,12 +124,12 @@ pub(super) fn portable(kind: &Kind, stored: &Value) -> Value {
 }
 
 fn metadata(object: &mut Value) {
-    if let Some(metadata) = place::get_mut(object, &["metadata"]).and_then(Value::as_object_mut) {
+    if let Some(metadata) = field::get_mut(object, &["metadata"]).and_then(Value::as_object_mut) {
         metadata.retain(|field, _| METADATA.contains(&field.as_str()));
     }
-    place::retain(object, &["metadata", "finalizers"], |own| !FINALIZERS.iter().any(|finalizer| own == finalizer));
+    field::retain(object, &["metadata", "finalizers"], |own| !FINALIZERS.iter().any(|finalizer| own == finalizer));
     for part in ["labels", "annotations", "finalizers"] {
-        if let Some(map) = place::get_mut(object, &["metadata", part]).and_then(Value::as_object_mut) {
+        if let Some(map) = field::get_mut(object, &["metadata", part]).and_then(Value::as_object_mut) {
             map.retain(|key, _| {
                 key == APPLICATION || !(key.starts_with(PREFIX) || key.starts_with(DEPLOYMENT) || key == LAST_APPLIED)
             });
@@ -137,35 +139,35 @@ fn metadata(object: &mut Value) {
 }
 
 fn remove_if_empty(object: &mut Value, path: &[&str]) {
-    if place::get(object, path).is_some_and(|value| *value == json!({}) || *value == json!([])) {
-        place::remove(object, path);
+    if field::get(object, path).is_some_and(|value| *value == json!({}) || *value == json!([])) {
+        field::remove(object, path);
     }
 }
 
 /// Removes addresses and ports, unless somebody asked for exactly these.
 fn service(object: &mut Value, asked_for: &Owned<'_>) {
-    let is_headless = place::text(object, &["spec", "clusterIP"]) == Some("None");
+    let is_headless = field::text(object, &["spec", "clusterIP"]) == Some("None");
     let asks = ["clusterIP", "clusterIPs"].iter().any(|field| asked_for.has(&["spec", field]));
     if !is_headless && !asks {
-        place::remove(object, &["spec", "clusterIP"]);
-        place::remove(object, &["spec", "clusterIPs"]);
+        field::remove(object, &["spec", "clusterIP"]);
+        field::remove(object, &["spec", "clusterIPs"]);
     }
-    for port in place::items_mut(object, &["spec", "ports"]) {
-        let key = json!({"port": port["port"], "protocol": place::text(port, &["protocol"]).unwrap_or("TCP")});
+    for port in field::items_mut(object, &["spec", "ports"]) {
+        let key = json!({"port": port["port"], "protocol": field::text(port, &["protocol"]).unwrap_or("TCP")});
         if !asked_for.has_steps(&["f:spec", "f:ports", &format!("k:{key}"), "f:nodePort"]) {
-            place::remove(port, &["nodePort"]);
+            field::remove(port, &["nodePort"]);
         }
     }
 }
 
 fn job(object: &mut Value) {
-    if place::flag(object, &["spec", "manualSelector"]) {
+    if field::flag(object, &["spec", "manualSelector"]) {
         return;
     }
-    place::remove(object, &["spec", "selector"]);
+    field::remove(object, &["spec", "selector"]);
     for label in JOB_LABELS {
-        place::remove(object, &["spec", "template", "metadata", "labels", label]);
-        place::remove(object, &["metadata", "labels", label]);
+        field::remove(object, &["spec", "template", "metadata", "labels", label]);
+        field::remove(object, &["metadata", "labels", label]);
     }
 }
 
@@ -174,7 +176,7 @@ struct Owned<'a>(Vec<&'a Value>);
 
 impl<'a> Owned<'a> {
     fn of(object: &'a Value) -> Self {
-        let entries = place::items(object, &["metadata", "managedFields"]).iter();
+        let entries = field::items(object, &["metadata", "managedFields"]).iter();
         let entries = entries.filter(|entry| {
             entry["manager"] != BEFORE_FIRST_APPLY && entry["manager"] != QUILT.name && entry["subresource"].is_null()
         });
@@ -187,14 +189,14 @@ impl<'a> Owned<'a> {
 
     /// The same for a path as the records write it.
     fn has_steps(&self, steps: &[&str]) -> bool {
-        self.0.iter().any(|fields| place::get(fields, steps).is_some())
+        self.0.iter().any(|fields| field::get(fields, steps).is_some())
     }
 }
 
 /// Replaces secret values.
 pub(super) fn mask(kind: &Kind, object: &mut Value) {
     for field in records::sensitive(kind) {
-        if let Some(values) = place::get_mut(object, &[field]).and_then(Value::as_object_mut) {
+        if let Some(values) = field::get_mut(object, &[field]).and_then(Value::as_object_mut) {
             values.values_mut().for_each(|value| *value = MASK.into());
         }
     }
@@ -202,7 +204,7 @@ pub(super) fn mask(kind: &Kind, object: &mut Value) {
 
 #[cfg(test)]
 mod tests {
-    use quilt_objects::registry::registry;
+    use quilt_objects::kinds::registry::registry;
 
     use super::*;
 

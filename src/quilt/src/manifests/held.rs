@@ -9,10 +9,10 @@ use quilt_api::http::problem::Problem;
 use quilt_api::store::cluster_kinds::{GROUP, RESOURCE};
 use quilt_api::store::{NAMESPACES, contains, parse_record, visit};
 use quilt_objects::admission::Resource;
-use quilt_objects::system_objects::{ROOT_CA, SERVICE_ACCOUNT};
-use quilt_objects::well_known::{APPLICATION, INTERNAL_GROUP};
+use quilt_objects::rules::system_objects::{ROOT_CA, SERVICE_ACCOUNT};
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::View;
+use quilt_values::well_known::{APPLICATION, INTERNAL_GROUP};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 

@@ -1,9 +1,9 @@
 //! [`Issue`]: a warning or an error about one object of a manifest.
 
 use quilt_api::http::problem::Problem;
-use quilt_objects::decode::DecodeError;
-use quilt_objects::status::Reason;
 use quilt_types::manifests::{self, ManifestObject};
+use quilt_values::document::DecodeError;
+use quilt_values::status::Reason;
 
 use crate::fields::clip;
 
@@ -179,7 +179,7 @@ mod tests {
         assert_eq!(issue.field_path, "spec.dnsPolicy");
         let plain = Subject { name: "b".into(), ..subject }.issue("X", "", "no");
         assert_eq!(plain.message, "ConfigMap a/b on line 3: no");
-        let rule = quilt_objects::names::dns1035_label("1").join("");
+        let rule = quilt_values::names::dns1035_label("1").join("");
         assert!(reword(&rule).starts_with("it must consist of lower-case letters, digits or '-'"), "{rule}");
     }
 }

@@ -17,14 +17,15 @@ use std::sync::Arc;
 
 use quilt_api::http::problem::{Code, Problem};
 use quilt_api::http::query::Query;
-use quilt_objects::manifest::{self, Document, ManifestError};
-use quilt_objects::names;
-use quilt_objects::registry::{KUBERNETES_VERSION, registry};
+use quilt_objects::kinds::registry::registry;
 use quilt_raft::Feature;
 use quilt_types::manifests::{
     AppliedManifest, Manifest, ManifestKind, ManifestLimits, ManifestSchema, UncheckedManifest,
 };
 use quilt_types::service::ErrorDetails;
+use quilt_values::manifest::{self, Document, ManifestError};
+use quilt_values::names;
+use quilt_values::well_known::KUBERNETES_VERSION;
 use serde_json::{Map, Value};
 
 use self::document::{has_definitions, is_applied};
@@ -32,9 +33,8 @@ use self::issue::reword;
 use self::plan::Settings;
 use super::call::Call;
 use super::fields::{self, clip};
-use super::projection;
-use super::refuse;
 use super::reply::Reply;
+use super::{projection, refuse};
 
 /// The application of a request that names none.
 const DEFAULT: &str = "default";

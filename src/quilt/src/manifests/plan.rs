@@ -13,27 +13,23 @@ use quilt_api::http::problem::{Code, Problem};
 use quilt_api::http::query::DryRun;
 use quilt_api::store::cluster_kinds::{self, CustomKind, kinds_of_group};
 use quilt_api::store::commit::{Change, Compares, WritePlan, op_bytes};
-use quilt_api::store::records;
-use quilt_api::store::{NAMESPACES, StoredObject};
+use quilt_api::store::{NAMESPACES, StoredObject, records};
 use quilt_api::write::admission::Part;
-use quilt_api::write::apply;
 use quilt_api::write::conversion::Hook;
 use quilt_api::write::delete::{self, DeleteOptions};
 use quilt_api::write::field_changes::{changes, only_renames_string_data};
 use quilt_api::write::field_manager::FieldManager;
-use quilt_api::write::metadata;
-use quilt_api::write::webhook;
-use quilt_api::write::{Attempts, ObjectWrite, definitions, object_key};
+use quilt_api::write::{Attempts, ObjectWrite, apply, definitions, metadata, object_key, webhook};
 use quilt_objects::apply::Force;
-use quilt_objects::kind::{Kind, split_api_version};
-use quilt_objects::manifest::Document;
-use quilt_objects::place;
-use quilt_objects::status::Reason;
-use quilt_objects::well_known::APPLICATION;
+use quilt_objects::kinds::{Kind, split_api_version};
 use quilt_proto::{Compare, Key, Op};
 use quilt_raft::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX, View};
 use quilt_types::manifests::Action;
 use quilt_types::service::ErrorDetails;
+use quilt_values::field;
+use quilt_values::manifest::Document;
+use quilt_values::status::Reason;
+use quilt_values::well_known::APPLICATION;
 use serde_json::Value;
 
 use super::document::{built_in, decode, effects, missing_name, missing_type, rank, subject, unknown_kind};
@@ -95,7 +91,7 @@ pub(super) fn plan(
         missing_namespaces: BTreeSet::new(),
         report: Report::default(),
     };
-    let kind = |document: &Document| place::text_or_empty(&document.parsed.value, &["kind"]).to_owned();
+    let kind = |document: &Document| field::text_or_empty(&document.parsed.value, &["kind"]).to_owned();
     let mut order: Vec<(usize, usize)> =
         documents.iter().enumerate().map(|(index, document)| (rank(&kind(document)), index)).collect();
     order.sort_unstable();
@@ -172,7 +168,7 @@ impl Planner<'_> {
         let object = &document.parsed.value;
         let mut subject = subject(document);
         let cluster = &self.authorized.cluster.id;
-        let api_version = place::text_or_empty(object, &["apiVersion"]);
+        let api_version = field::text_or_empty(object, &["apiVersion"]);
         if let Some(issue) = missing_type(&subject, api_version) {
             self.report.errors.push(issue);
             return Ok(None);
@@ -253,7 +249,7 @@ impl Planner<'_> {
     /// Plans one object.
     fn apply(&mut self, target: &Target<'_>) -> Result<(), Problem> {
         let Target { index, document, subject, key } = target;
-        let api_version = place::text_or_empty(&document.parsed.value, &["apiVersion"]);
+        let api_version = field::text_or_empty(&document.parsed.value, &["apiVersion"]);
         // Pruning may have changed the definition since the kind was found.
         let Some((kind, definition)) = self.kind(api_version, &subject.kind)? else {
             self.report.errors.push(unknown_kind(subject, api_version));
@@ -266,9 +262,9 @@ impl Planner<'_> {
                 return Ok(());
             }
         };
-        place::set(&mut wanted, &["metadata", "labels", APPLICATION], self.settings.application.as_str());
+        field::set(&mut wanted, &["metadata", "labels", APPLICATION], self.settings.application.as_str());
         if kind.is_namespaced() {
-            place::set(&mut wanted, &["metadata", "namespace"], subject.namespace.as_str());
+            field::set(&mut wanted, &["metadata", "namespace"], subject.namespace.as_str());
             if !self.has_namespace(subject)? {
                 return Ok(());
             }
@@ -386,10 +382,10 @@ impl Planner<'_> {
         }
         let mut members = held::members(self.api, &self.view, &self.authorized.cluster.id)?;
         for Target { key, document, .. } in targets {
-            let owners = place::items(&document.parsed.value, &["metadata", "ownerReferences"]).iter();
+            let owners = field::items(&document.parsed.value, &["metadata", "ownerReferences"]).iter();
             let member = members.entry(key.clone()).or_default();
             member.worth = Worth::Applied;
-            member.owners.extend(owners.filter_map(|owner| place::text(owner, &["uid"])).map(str::to_owned));
+            member.owners.extend(owners.filter_map(|owner| field::text(owner, &["uid"])).map(str::to_owned));
         }
         let held = held::held(&members, surplus.iter().map(|(object, ..)| &object.key).collect());
         for (object, kind, allowed) in &surplus {

@@ -89,7 +89,7 @@ mod tests {
         let mut report = Report::default();
         let change =
             FieldChange { path: "data.a".into(), from: "a".repeat(1_000).into(), to: "b".repeat(1_000).into() };
-        for index in 0..quilt_objects::manifest::OBJECTS_MAX {
+        for index in 0..quilt_values::manifest::OBJECTS_MAX {
             let api_version = format!("{}/v1", "g".repeat(200));
             report.add(index, Action::Update, &api_version, &subject, vec![change.clone(); 3]);
             report.warnings.push(subject.issue("X", &"p".repeat(2_000), &"m".repeat(2_000)));

@@ -5,18 +5,16 @@ use quilt_api::access::authn::Role;
 use quilt_api::access::authz::{self, Attributes};
 use quilt_api::http::problem::{Code, Problem};
 use quilt_api::http::query::{DryRun, Query};
-use quilt_api::store::StoredObject;
-use quilt_api::store::records;
-use quilt_api::write::ObjectWrite;
+use quilt_api::store::{StoredObject, records};
 use quilt_api::write::delete::{self, DeleteOptions};
-use quilt_api::write::field_manager;
-use quilt_objects::kind::Kind;
-use quilt_objects::manifest::{self, Format};
-use quilt_objects::place;
-use quilt_objects::timestamp::Timestamp;
+use quilt_api::write::{ObjectWrite, field_manager};
+use quilt_objects::kinds::Kind;
 use quilt_raft::View;
 use quilt_types::manifests::{self, Export, ExportedManifest, ManifestObject, ResourceDetail, Resources};
 use quilt_types::service::ErrorDetails;
+use quilt_values::field;
+use quilt_values::manifest::{self, Format};
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Map, Value};
 
 use super::document::rank;
@@ -50,9 +48,9 @@ impl Resource {
     /// As a list shows it.
     fn row(&self) -> manifests::Resource {
         let namespace = Some(self.stored.namespace().to_owned()).filter(|_| self.kind.is_namespaced());
-        let records = place::items(&self.object, &["metadata", "managedFields"]).iter();
-        let written = records.filter(|record| place::text_or_empty(record, &["subresource"]).is_empty());
-        let times = written.filter_map(|record| Timestamp::parse(place::text_or_empty(record, &["time"])));
+        let records = field::items(&self.object, &["metadata", "managedFields"]).iter();
+        let written = records.filter(|record| field::text_or_empty(record, &["subresource"]).is_empty());
+        let times = written.filter_map(|record| Timestamp::parse(field::text_or_empty(record, &["time"])));
         let created_at = self.stored.created_at();
         let updated_at = times.map(Timestamp::unix_secs).max().unwrap_or(created_at).max(created_at);
         let (api_version, kind) = (self.kind.api_version(), self.kind.kind.to_string());
@@ -137,7 +135,7 @@ pub(super) async fn get(call: &Call<'_>, query: &Query, id: &str) -> Result<Repl
 
 /// The spec of an object, or everything that users write in it if it has none.
 fn content(object: &Value) -> Value {
-    let with_spec = place::get(object, &["spec"]).cloned();
+    let with_spec = field::get(object, &["spec"]).cloned();
     with_spec.unwrap_or_else(|| {
         let fields = object.as_object().into_iter().flatten();
         let own = fields.filter(|(name, _)| !["apiVersion", "kind", "metadata", "status"].contains(&name.as_str()));

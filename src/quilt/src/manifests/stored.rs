@@ -8,12 +8,12 @@ use quilt_api::Api;
 use quilt_api::http::problem::Problem;
 use quilt_api::store::cluster_kinds::kinds_of_group;
 use quilt_api::store::{ENDPOINTS, StoredObject, contains, parse, records, visit};
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
-use quilt_objects::registry::registry;
-use quilt_objects::well_known::{APPLICATION, INTERNAL_GROUP};
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
 use quilt_proto::{Key, KeyPrefix};
 use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::well_known::{APPLICATION, INTERNAL_GROUP};
 use serde_json::Value;
 
 /// Owner of the fields that manifests set.
@@ -22,14 +22,14 @@ pub(super) const MANAGER: &str = "quilt-apply";
 /// Whether a manifest has put the object into its application. Operators also copy the label to what they create.
 pub(super) fn is_applied(object: &Value) -> bool {
     let label = format!("f:{APPLICATION}");
-    place::items(object, &["metadata", "managedFields"]).iter().any(|record| {
-        record["manager"] == MANAGER && place::get(record, &["fieldsV1", "f:metadata", "f:labels", &label]).is_some()
+    field::items(object, &["metadata", "managedFields"]).iter().any(|record| {
+        record["manager"] == MANAGER && field::get(record, &["fieldsV1", "f:metadata", "f:labels", &label]).is_some()
     })
 }
 
 /// The application of an object.
 pub(super) fn application(object: &Value) -> Option<&str> {
-    place::text(object, &["metadata", "labels", APPLICATION])
+    field::text(object, &["metadata", "labels", APPLICATION])
 }
 
 /// All objects of applications in a cluster that `wanted` accepts, in the order of their keys. Only what identifies
@@ -64,7 +64,7 @@ fn outline(object: &StoredObject) -> StoredObject {
     for field in ["name", "namespace", "uid", "creationTimestamp"] {
         let text = object.text(&["metadata", field]);
         if !text.is_empty() {
-            place::set(&mut value, &["metadata", field], text);
+            field::set(&mut value, &["metadata", field], text);
         }
     }
     StoredObject::new(object.key.clone(), value)
@@ -76,7 +76,7 @@ fn is_derived(object: &StoredObject) -> bool {
     let parts = object.key.parts();
     let is_endpoints = parts.resource == ENDPOINTS.resource && parts.group == ENDPOINTS.group;
     (object.controller().is_some() && !is_applied(&object.value))
-        || (is_endpoints && place::items(&object.value, &["metadata", "managedFields"]).is_empty())
+        || (is_endpoints && field::items(&object.value, &["metadata", "managedFields"]).is_empty())
 }
 
 /// Finds the kinds of stored objects. Those of one kind usually follow each other.

@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use quilt_api::http::problem::Problem;
 use quilt_api::store::cluster_kinds;
-use quilt_api::write::admission;
-use quilt_api::write::metadata;
+use quilt_api::write::{admission, metadata};
 use quilt_objects::apply::{self, Force, Writer};
-use quilt_objects::custom;
-use quilt_objects::kind::{Kind, split_api_version};
-use quilt_objects::manifest::Document;
-use quilt_objects::place;
+use quilt_objects::kinds::{Kind, split_api_version};
+use quilt_objects::rules::custom;
 use quilt_types::manifests;
+use quilt_values::field;
+use quilt_values::manifest::Document;
 
 use super::document::{built_in, decode, effects, missing_name, missing_type, rank, subject, unknown_kind};
 use super::issue::{Issue, Subject};
@@ -40,12 +39,12 @@ pub(super) fn validate(
     let mut validation = Validation::default();
     let mut resources = Vec::new();
     let mut order: Vec<usize> = (0..documents.len()).collect();
-    order.sort_by_key(|index| rank(place::text_or_empty(&documents[*index].parsed.value, &["kind"])));
+    order.sort_by_key(|index| rank(field::text_or_empty(&documents[*index].parsed.value, &["kind"])));
     for index in order {
         let document = &documents[index];
         let mut subject = subject(document);
         let kind = validation.check(document, &mut subject, namespace, now)?;
-        let api_version = place::text_or_empty(&document.parsed.value, &["apiVersion"]);
+        let api_version = field::text_or_empty(&document.parsed.value, &["apiVersion"]);
         let mut shown = subject.render(api_version);
         shown.namespace.take_if(|_| kind.is_some_and(|kind| !kind.is_namespaced()));
         resources.push((index, shown));
@@ -73,7 +72,7 @@ impl Validation {
         now: &str,
     ) -> Result<Option<Arc<Kind>>, Problem> {
         let value = &document.parsed.value;
-        let api_version = place::text_or_empty(value, &["apiVersion"]);
+        let api_version = field::text_or_empty(value, &["apiVersion"]);
         if let Some(issue) = missing_type(subject, api_version) {
             self.errors.push(issue);
             return Ok(None);
@@ -120,7 +119,7 @@ impl Validation {
             }
         };
         if kind.is_namespaced() {
-            place::set(&mut object, &["metadata", "namespace"], subject.namespace.as_str());
+            field::set(&mut object, &["metadata", "namespace"], subject.namespace.as_str());
         }
         metadata::set_identity(&mut object, "00000000-0000-0000-0000-000000000000", now);
         if let Err(problem) = admission::create(&kind, &mut object) {

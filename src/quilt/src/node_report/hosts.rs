@@ -4,9 +4,9 @@
 //! still alive. A heartbeat does not prove that, since it may have waited in a replica that hung. An answer to a refusal does.
 
 use quilt_api::http::problem::{Code, Problem};
-use quilt_objects::place;
-use quilt_objects::well_known::{HOSTS, REFUSED_HOSTS};
 use quilt_types::agents::HostClaim;
+use quilt_values::field;
+use quilt_values::well_known::{HOSTS, REFUSED_HOSTS};
 use serde_json::Value;
 
 use crate::fields::clip;
@@ -17,7 +17,7 @@ const HOSTS_MAX: usize = 32;
 const ID_BYTES_MAX: usize = 32;
 
 fn read_ids<'a>(node: &'a Value, annotation: &str) -> Vec<&'a str> {
-    place::text_or_empty(node, &["metadata", "annotations", annotation]).split_whitespace().collect()
+    field::text_or_empty(node, &["metadata", "annotations", annotation]).split_whitespace().collect()
 }
 
 /// Makes the host the current one of the Node.
@@ -46,7 +46,7 @@ pub(crate) fn claim_node(node: &mut Value, host: &HostClaim) -> Result<(), Probl
     }
     let [hosts, refused] = [hosts, refused].map(|ids| ids[ids.len().saturating_sub(HOSTS_MAX)..].join(" "));
     for (annotation, ids) in [(HOSTS, hosts), (REFUSED_HOSTS, refused)] {
-        place::set_or_remove(node, &["metadata", "annotations", annotation], (!ids.is_empty()).then(|| ids.into()));
+        field::set_or_remove(node, &["metadata", "annotations", annotation], (!ids.is_empty()).then(|| ids.into()));
     }
     Ok(())
 }

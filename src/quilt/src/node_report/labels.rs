@@ -5,9 +5,9 @@
 
 use quilt_api::http::problem::{Code, Problem};
 use quilt_api::write::lifecycle::nodes::is_restricted_label;
-use quilt_objects::{names, place, well_known};
 use quilt_types::Strings;
 use quilt_types::service::ErrorDetails;
+use quilt_values::{field, names, well_known};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -24,12 +24,12 @@ pub(crate) enum Reach {
 }
 
 fn accepted_before<T: DeserializeOwned + Default>(node: &Value, annotation: &str) -> T {
-    let text = place::text(node, &["metadata", "annotations", annotation]);
+    let text = field::text(node, &["metadata", "annotations", annotation]);
     text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
 fn label<'a>(node: &'a Value, name: &str) -> Option<&'a str> {
-    place::text(node, &["metadata", "labels", name])
+    field::text(node, &["metadata", "labels", name])
 }
 
 /// Whether a reported label becomes a label of the Node: it must be valid, and not one that the control plane sets.
@@ -66,24 +66,24 @@ pub(super) fn apply_labels(sent: &Strings, node: &mut Value, reach: Reach) {
     let removed: Vec<&String> =
         changed.map(|(name, _)| name).filter(|name| is_label(name, "") && is_own(name)).collect();
     for name in removed {
-        place::remove(node, &["metadata", "labels", name]);
+        field::remove(node, &["metadata", "labels", name]);
     }
     for (name, value) in
         accepted.iter().filter(|(name, value)| before.get(*name) != Some(value) && is_label(name, value))
     {
-        place::set(node, &["metadata", "labels", name], value.as_str());
+        field::set(node, &["metadata", "labels", name], value.as_str());
     }
-    place::set(node, &["metadata", "annotations", well_known::LABELS], json!(accepted).to_string());
+    field::set(node, &["metadata", "annotations", well_known::LABELS], json!(accepted).to_string());
 }
 
 pub(super) fn apply_taints(sent: &[Value], node: &mut Value, reach: Reach) {
     let before: Vec<Value> = accepted_before(node, well_known::REPORTED_TAINTS);
     let same = |one: &Value, two: &Value| one["key"] == two["key"] && one["effect"] == two["effect"];
     let equal = |one: &Value, two: &Value| {
-        same(one, two) && place::text_or_empty(one, &["value"]) == place::text_or_empty(two, &["value"])
+        same(one, two) && field::text_or_empty(one, &["value"]) == field::text_or_empty(two, &["value"])
     };
     let is_own = |taint: &Value| reach == Reach::All || before.iter().any(|own| equal(own, taint));
-    let mut all = place::items(node, &["spec", "taints"]).to_vec();
+    let mut all = field::items(node, &["spec", "taints"]).to_vec();
     let is_free = |taint: &Value| all.iter().all(|other| !same(other, taint) || is_own(other));
     let accepted: Vec<&Value> = sent.iter().filter(|taint| before.contains(taint) || is_free(taint)).collect();
     let added: Vec<&Value> = accepted.iter().copied().filter(|taint| !before.contains(taint)).collect();
@@ -92,9 +92,9 @@ pub(super) fn apply_taints(sent: &[Value], node: &mut Value, reach: Reach) {
     if !changed.is_empty() {
         all.retain(|taint| !(is_own(taint) && changed.iter().any(|other| same(other, taint))));
         all.extend(added.into_iter().cloned());
-        place::set(node, &["spec", "taints"], all);
+        field::set(node, &["spec", "taints"], all);
     }
-    place::set(node, &["metadata", "annotations", well_known::REPORTED_TAINTS], json!(accepted).to_string());
+    field::set(node, &["metadata", "annotations", well_known::REPORTED_TAINTS], json!(accepted).to_string());
 }
 
 #[cfg(test)]
@@ -122,8 +122,8 @@ mod tests {
                 let mut node = json!({});
                 report(&mut node, first);
                 assert_eq!(label(&node, "tier"), first);
-                place::set(&mut node, &["metadata", "labels", "tier"], "owner");
-                place::set(&mut node, &["spec", "taints"], json!([taint("owner")]));
+                field::set(&mut node, &["metadata", "labels", "tier"], "owner");
+                field::set(&mut node, &["spec", "taints"], json!([taint("owner")]));
                 for value in [sequence % 4, sequence / 4 % 4, sequence / 16].map(|index| values[index]) {
                     report(&mut node, value);
                     assert_eq!(label(&node, "tier"), Some("owner"), "{first:?} {sequence}");
@@ -151,7 +151,7 @@ mod tests {
         assert_eq!((restricted(&sent, &node), restricted(&other, &node)), (None, Some(PCI)));
         apply_labels(&sent, &mut node, Reach::Own);
         assert_eq!(label(&node, PCI), Some("true"));
-        place::remove(&mut node, &["metadata", "labels", PCI]);
+        field::remove(&mut node, &["metadata", "labels", PCI]);
         apply_labels(&strings(json!({PCI: "true"})), &mut node, Reach::Own);
         assert_eq!(label(&node, PCI), None);
     }

@@ -4,9 +4,9 @@
 //! with another runtime loses what only the former one had.
 
 use quilt_api::http::problem::Problem;
-use quilt_objects::{condition, place, well_known};
 use quilt_types::agents::{NodeNetwork, Pressure, SystemInfo};
 use quilt_types::nodes::NetworkSettings;
+use quilt_values::{condition, field, well_known};
 use serde_json::{Value, json};
 
 use crate::fields::{clip, in_range, of_length};
@@ -83,10 +83,10 @@ impl SystemReport {
     pub(super) fn apply(&self, node: &mut Value, now: &str) {
         if let Some(software) = &self.software {
             for (_, field, text) in software_fields(software) {
-                place::set(node, &["status", "nodeInfo", field], text);
+                field::set(node, &["status", "nodeInfo", field], text);
             }
-            let architecture = place::text_or_empty(node, &["metadata", "labels", well_known::ARCH]).to_owned();
-            place::set(node, &["status", "nodeInfo", "architecture"], architecture);
+            let architecture = field::text_or_empty(node, &["metadata", "labels", well_known::ARCH]).to_owned();
+            field::set(node, &["status", "nodeInfo", "architecture"], architecture);
         }
         for (pressure, kind, [if_true, if_false]) in CONDITIONS {
             let (status, (reason, message)) = match &self.pressure {
@@ -107,17 +107,17 @@ impl SystemReport {
         }
         let annotation = |name| ["metadata", "annotations", name];
         if let Some(network) = &self.network {
-            let known = serde_json::from_str(place::text_or_empty(node, &annotation(well_known::ALLOCATION)));
+            let known = serde_json::from_str(field::text_or_empty(node, &annotation(well_known::ALLOCATION)));
             let settings = NetworkSettings {
                 bridge_name: network.bridge_name.clone(),
                 dns_port: network.dns_port.unsigned_abs(),
                 egress_limit_mbit: network.egress_limit_mbit.unsigned_abs(),
                 ..known.unwrap_or_default()
             };
-            place::set(node, &annotation(well_known::ALLOCATION), json!(settings).to_string());
-            place::set(node, &annotation(well_known::POD_NETWORK), "true");
+            field::set(node, &annotation(well_known::ALLOCATION), json!(settings).to_string());
+            field::set(node, &annotation(well_known::POD_NETWORK), "true");
         } else if self.software.is_some() {
-            place::remove(node, &annotation(well_known::POD_NETWORK));
+            field::remove(node, &annotation(well_known::POD_NETWORK));
         }
     }
 }
@@ -134,14 +134,14 @@ mod tests {
         SystemReport { software: software(), pressure: Some(Vec::new()), network }.apply(&mut node, "t1");
         SystemReport { pressure: Some(vec![Pressure::Disk]), ..SystemReport::default() }.apply(&mut node, "t2");
         SystemReport::default().apply(&mut node, "t3");
-        let conditions = place::items(&node, &["status", "conditions"]).iter();
+        let conditions = field::items(&node, &["status", "conditions"]).iter();
         assert_eq!(
             conditions.map(|it| json!([it["type"], it["status"], it["lastTransitionTime"]])).collect::<Value>(),
             json!([["MemoryPressure", "False", "t1"], ["DiskPressure", "True", "t2"], ["PIDPressure", "False", "t1"]])
         );
         assert_eq!(node["status"]["nodeInfo"]["osImage"], "Debian");
         assert_eq!(node["metadata"]["annotations"][well_known::POD_NETWORK], "true");
-        let settings = place::text_or_empty(&node, &["metadata", "annotations", well_known::ALLOCATION]);
+        let settings = field::text_or_empty(&node, &["metadata", "annotations", well_known::ALLOCATION]);
         assert_eq!(
             serde_json::from_str::<Value>(settings).unwrap(),
             json!({"bridge_name": "pods0", "dns_port": 53, "egress_limit_mbit": 50, "allocated_at": 7})

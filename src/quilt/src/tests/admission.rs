@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use quilt_api::store::{CONFIG_MAPS, NODES, ResourceKind, WORKLOADS};
 use quilt_api::{Api, ApiOptions, RootKey, Server};
 use quilt_objects::admission::review::{Action, Answer, Phase, Question, Reviewer};
-use quilt_objects::place;
-use quilt_objects::status::{Reason, Status};
+use quilt_values::field;
+use quilt_values::status::{Reason, Status};
 use serde_json::{Value, json};
 
 use super::Plane;
@@ -24,7 +24,7 @@ struct Stamper {
 }
 
 fn stamp(object: &Value) -> String {
-    ["name", "uid"].map(|field| place::text_or_empty(object, &["metadata", field])).join(" ")
+    ["name", "uid"].map(|field| field::text_or_empty(object, &["metadata", field])).join(" ")
 }
 
 impl Reviewer for Stamper {
@@ -36,7 +36,7 @@ impl Reviewer for Stamper {
         self.rounds.lock().push(questions.len());
         let answer = |question: &Question| {
             let mut object = question.object.clone();
-            place::set(&mut object, &["metadata", "annotations", "seen"], stamp(&question.object));
+            field::set(&mut object, &["metadata", "annotations", "seen"], stamp(&question.object));
             match question.phase {
                 Phase::Mutate => Ok(Some(object)),
                 Phase::Check if object["metadata"]["name"] == "bad" => Err(Status::new(Reason::Forbidden, "it is bad")),

@@ -1,27 +1,23 @@
 //! How a kubelet joins a tenant's cluster: what it reads without a credential, its certificates, and its subnet.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Request;
 use http_body_util::BodyExt;
-use quilt_objects::system_objects::JOINING_NODES;
+use quilt_api::store::NODES;
+use quilt_api::write::joining::Checker;
+use quilt_api::{Api, ApiOptions, RootKey, Server};
+use quilt_objects::rules::system_objects::JOINING_NODES;
 use quilt_proto::{Op, ReplicaId, Txn};
 use quilt_raft::{Options, Parts, Replica};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::tests::{Answer, LONG, Plane};
-use quilt_api::Api;
-use quilt_api::ApiOptions;
-use quilt_api::RootKey;
-use quilt_api::Server;
-use quilt_api::store::NODES;
-use quilt_api::write::joining::Checker;
-use serde_json::json;
-use std::sync::Arc;
 
 const INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
 const TOKENS: &str = "/api/v1/namespaces/kube-system/secrets";

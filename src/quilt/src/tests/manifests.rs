@@ -286,7 +286,7 @@ async fn custom_objects_come_with_their_definition() {
         .await;
     assert_eq!(conflict["summary"]["created"], 2, "the object belongs to the first definition: {conflict}");
     let (_, second) = world.kubernetes(&world.cluster, &definition.replace("databases", "dbs")).await;
-    assert!(!quilt_objects::condition::is_true(&second, "Established"), "{second}");
+    assert!(!quilt_values::condition::is_true(&second, "Established"), "{second}");
 }
 
 /// Only the webhook of its definition can store an object that comes in another version. This one may not be called.

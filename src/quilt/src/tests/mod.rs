@@ -36,19 +36,17 @@ use axum::body::Body;
 use http::{HeaderMap, Request};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
-use quilt_api::RootKey;
-use quilt_api::Server;
 use quilt_api::access::authn::secret::{Secret, SecretKind, fresh_id};
 use quilt_api::access::limits::Settings;
 use quilt_api::store::{NODES, PODS, StoredObject, WORKLOADS, put};
 use quilt_api::write::bootstrap::{ControlPlane, control_plane};
-use quilt_api::{Api, ApiOptions};
-use quilt_objects::timestamp::Timestamp;
+use quilt_api::{Api, ApiOptions, RootKey, Server};
 use quilt_proto::leader_service::{
     Done, HeartbeatsReply, HeartbeatsRequest, NodeName, ReconcileRequest, SpreadReply, SpreadRequest,
 };
 use quilt_proto::{Compare, ReplicaId, Txn};
 use quilt_raft::{Consistency, Replica, View};
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use super::Quilt;

@@ -9,8 +9,8 @@ use http_body_util::BodyExt;
 use quilt_api::store::{
     ENDPOINT_SLICES, NETWORK_POLICIES, NODES, PODS, ResourceKind, SERVICES, StoredObject, parsed_objects,
 };
-use quilt_objects::well_known::POD_NETWORK;
 use quilt_proto::{Op, Txn};
+use quilt_values::well_known::POD_NETWORK;
 use serde_json::{Value, json};
 
 use super::{Answer, Joined, LONG, Plane};

@@ -7,7 +7,7 @@ use axum::body::Body;
 use http::Request;
 use quilt_api::access::roster::agents_without;
 use quilt_api::store::{NODES, PODS};
-use quilt_objects::timestamp::Timestamp;
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use super::{Plane, registration};

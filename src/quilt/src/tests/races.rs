@@ -13,15 +13,14 @@ use quilt_api::store::commit::WritePlan;
 use quilt_api::store::records::OBJECT_BYTES_MAX;
 use quilt_api::store::{NODES, PODS, WORKLOADS, put};
 use quilt_api::write::Attempts;
-use quilt_objects::canonical;
 use quilt_proto::leader_service::{SpreadReply, SpreadRequest};
 use quilt_proto::{Compare, Txn};
 use quilt_raft::{Consistency, ProposeError};
+use quilt_values::canonical;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{LONG, Plane};
-
 use crate::call::Call;
 use crate::refuse;
 

@@ -1,8 +1,8 @@
 //! Renders Node objects.
 
 use quilt_api::store::StoredObject;
-use quilt_objects::{condition, place, well_known};
 use quilt_types::nodes::{Allocation, Node, NodeState, Taint};
+use quilt_values::{condition, field, well_known};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -25,16 +25,16 @@ pub(crate) fn is_draining(node: &Value) -> bool {
 }
 
 fn is_cordoned(node: &Value) -> bool {
-    place::flag(node, &["spec", "unschedulable"])
+    field::flag(node, &["spec", "unschedulable"])
 }
 
 fn taints(node: &Value) -> impl Iterator<Item = &Value> {
-    place::items(node, &["spec", "taints"]).iter()
+    field::items(node, &["spec", "taints"]).iter()
 }
 
 /// The text of an address of `kind`.
 pub(crate) fn address<'a>(node: &'a Value, kind: &str) -> Option<&'a str> {
-    let addresses = place::items(node, &["status", "addresses"]);
+    let addresses = field::items(node, &["status", "addresses"]);
     addresses.iter().find(|address| address["type"] == kind)?["address"].as_str()
 }
 
@@ -54,7 +54,7 @@ fn json_annotation<T: DeserializeOwned>(node: &StoredObject, name: &str) -> Opti
 
 /// Taints that the control plane sets. They are not shown, because `state` has the same information.
 fn is_own_taint(taint: &Value) -> bool {
-    let key = place::text_or_empty(taint, &["key"]);
+    let key = field::text_or_empty(taint, &["key"]);
     key.starts_with(well_known::PREFIX) || key.starts_with("node.kubernetes.io/")
 }
 

@@ -2,9 +2,9 @@
 
 use quilt_api::http::problem::Problem;
 use quilt_api::store::StoredObject;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{condition, phase, place, well_known};
 use quilt_types::workloads::PlacementState;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{condition, field, phase, well_known};
 use serde_json::{Map, Value, json};
 
 use crate::refuse;
@@ -31,12 +31,12 @@ const fn reason_of(state: PlacementState) -> &'static str {
 
 /// The state of a Pod.
 pub(crate) fn state_of(pod: &Value) -> PlacementState {
-    if place::text_or_empty(pod, &["spec", "nodeName"]).is_empty() {
+    if field::text_or_empty(pod, &["spec", "nodeName"]).is_empty() {
         return PlacementState::Pending;
     }
     let reported = condition::get(pod, well_known::PLACEMENT_STATE);
     let reported = reported.and_then(|condition| {
-        PlacementState::parse(&place::text_or_empty(condition, &["reason"]).to_ascii_lowercase())
+        PlacementState::parse(&field::text_or_empty(condition, &["reason"]).to_ascii_lowercase())
     });
     match (state_of_status(&pod["status"]), reported) {
         (derived, Some(reported)) if derived.is_before_running() && reported.is_before_running() => reported,
@@ -45,17 +45,17 @@ pub(crate) fn state_of(pod: &Value) -> PlacementState {
 }
 
 fn state_of_status(status: &Value) -> PlacementState {
-    match place::text_or_empty(status, &["phase"]) {
+    match field::text_or_empty(status, &["phase"]) {
         "Succeeded" => return PlacementState::Stopped,
         "Failed" => return PlacementState::Failed,
         _ => {}
     }
-    let containers: Vec<&Value> = place::items(status, &["containerStatuses"]).iter().collect();
+    let containers: Vec<&Value> = field::items(status, &["containerStatuses"]).iter().collect();
     let code = |container: &Value| {
-        place::get(container, &["state", "terminated"]).map(|end| end["exitCode"].as_i64().unwrap_or(1))
+        field::get(container, &["state", "terminated"]).map(|end| end["exitCode"].as_i64().unwrap_or(1))
     };
     let waits = |container: &Value| {
-        place::get(container, &["state", "waiting"]).map(|wait| place::text_or_empty(wait, &["reason"]).to_owned())
+        field::get(container, &["state", "waiting"]).map(|wait| field::text_or_empty(wait, &["reason"]).to_owned())
     };
     let failing = |container: &&Value| {
         code(container).is_some_and(|code| code != 0)
@@ -64,7 +64,7 @@ fn state_of_status(status: &Value) -> PlacementState {
     if containers.iter().any(failing) {
         return PlacementState::Failed;
     }
-    if place::text_or_empty(status, &["phase"]) == "Running" {
+    if field::text_or_empty(status, &["phase"]) == "Running" {
         if !containers.is_empty() && containers.iter().all(|container| code(container) == Some(0)) {
             return PlacementState::Stopped;
         }
@@ -82,17 +82,17 @@ fn state_of_status(status: &Value) -> PlacementState {
 /// The message of the last report, or else why the placement was moved or is waiting.
 pub(crate) fn message(pod: &Value) -> Option<String> {
     let status = &pod["status"];
-    let containers = place::items(status, &["containerStatuses"]).iter();
+    let containers = field::items(status, &["containerStatuses"]).iter();
     let of_containers = containers
         .flat_map(|container| {
-            ["waiting", "terminated"].map(|state| place::text_or_empty(container, &["state", state, "message"]))
+            ["waiting", "terminated"].map(|state| field::text_or_empty(container, &["state", state, "message"]))
         })
         .find(|message| !message.is_empty());
-    let own = Some(place::text_or_empty(status, &["message"])).filter(|message| !message.is_empty());
+    let own = Some(field::text_or_empty(status, &["message"])).filter(|message| !message.is_empty());
     if let Some(reported) = own.or(of_containers) {
         return Some(reported.to_owned());
     }
-    let moved = place::text(pod, &["metadata", "annotations", well_known::MESSAGE]);
+    let moved = field::text(pod, &["metadata", "annotations", well_known::MESSAGE]);
     let found: Vec<&str> = [moved, unscheduled(pod)].into_iter().flatten().filter(|text| !text.is_empty()).collect();
     (!found.is_empty()).then(|| found.join("; "))
 }
@@ -100,29 +100,29 @@ pub(crate) fn message(pod: &Value) -> Option<String> {
 /// Why the Pod cannot be scheduled.
 fn unscheduled(pod: &Value) -> Option<&str> {
     let scheduled = condition::get(pod, "PodScheduled")?;
-    (scheduled["status"] == "False").then(|| place::text_or_empty(scheduled, &["message"]))
+    (scheduled["status"] == "False").then(|| field::text_or_empty(scheduled, &["message"]))
 }
 
 /// Id of the first container.
 pub(crate) fn container_id(pod: &Value) -> Option<&str> {
-    let containers = place::items(pod, &["status", "containerStatuses"]);
-    containers.iter().map(|container| place::text_or_empty(container, &["containerID"])).find(|id| !id.is_empty())
+    let containers = field::items(pod, &["status", "containerStatuses"]);
+    containers.iter().map(|container| field::text_or_empty(container, &["containerID"])).find(|id| !id.is_empty())
 }
 
 /// Ids of the GPUs that were assigned to a bound Pod.
 pub(crate) fn gpu_ids(pod: &Value) -> Vec<String> {
-    let ids = place::text(pod, &["metadata", "annotations", well_known::GPU_IDS]).unwrap_or_default();
+    let ids = field::text(pod, &["metadata", "annotations", well_known::GPU_IDS]).unwrap_or_default();
     ids.split(',').filter(|id| !id.is_empty()).map(str::to_owned).collect()
 }
 
 /// Unix seconds of the last visible change of the placement.
 pub(crate) fn updated_at(pod: &StoredObject) -> u64 {
-    let conditions = place::items(&pod.value, &["status", "conditions"]).iter();
-    let containers = place::items(&pod.value, &["status", "containerStatuses"]).iter();
-    let times = conditions.map(|condition| place::text_or_empty(condition, &["lastTransitionTime"])).chain(
+    let conditions = field::items(&pod.value, &["status", "conditions"]).iter();
+    let containers = field::items(&pod.value, &["status", "containerStatuses"]).iter();
+    let times = conditions.map(|condition| field::text_or_empty(condition, &["lastTransitionTime"])).chain(
         containers.flat_map(|container| {
             [["running", "startedAt"], ["terminated", "finishedAt"]]
-                .map(|[state, time]| place::text_or_empty(container, &["state", state, time]))
+                .map(|[state, time]| field::text_or_empty(container, &["state", state, time]))
         }),
     );
     let times = times.filter_map(Timestamp::parse).map(Timestamp::unix_secs);
@@ -202,7 +202,7 @@ impl Report<'_> {
 
     /// Applies the report to the Pod. Once a Pod has succeeded or failed, its phase does not change any more.
     pub(crate) fn apply(&self, pod: &mut Value, now: &str) {
-        let ended = phase::terminal(place::text_or_empty(pod, &["status", "phase"]));
+        let ended = phase::terminal(field::text_or_empty(pod, &["status", "phase"]));
         match self.pod_status {
             Some(status) if status.get("phase").is_some_and(Value::is_string) => self.take(pod, status),
             Some(status) => {
@@ -212,20 +212,20 @@ impl Report<'_> {
             None => self.make(pod, now),
         }
         if let Some(phase) = ended {
-            place::set(pod, &["status", "phase"], phase);
+            field::set(pod, &["status", "phase"], phase);
         }
         match self.message {
             // An empty message removes the old one.
             None => {}
-            Some("") => drop(place::remove(pod, &["status", "message"])),
-            Some(message) => place::set(pod, &["status", "message"], message),
+            Some("") => drop(field::remove(pod, &["status", "message"])),
+            Some(message) => field::set(pod, &["status", "message"], message),
         }
         if let Some(id) = self.container_id {
-            let container = place::items(pod, &["spec", "containers"]).first().cloned().unwrap_or_default();
-            if let Some(statuses) = place::ensure_items(pod, &["status", "containerStatuses"]) {
+            let container = field::items(pod, &["spec", "containers"]).first().cloned().unwrap_or_default();
+            if let Some(statuses) = field::ensure_items(pod, &["status", "containerStatuses"]) {
                 if statuses.is_empty() {
-                    statuses.push(json!({"name": place::text_or_empty(&container, &["name"]),
-                        "image": place::text_or_empty(&container, &["image"]), "imageID": "", "ready": false,
+                    statuses.push(json!({"name": field::text_or_empty(&container, &["name"]),
+                        "image": field::text_or_empty(&container, &["image"]), "imageID": "", "ready": false,
                         "restartCount": 0, "state": {"waiting": {"reason": "ContainerCreating"}}}));
                 }
                 statuses[0]["containerID"] = json!(id);
@@ -246,7 +246,7 @@ impl Report<'_> {
     fn take(&self, pod: &mut Value, reported: &Map<String, Value>) {
         for field in STATUS_FIELDS {
             if let Some(value) = reported.get(field).filter(|value| !value.is_null()) {
-                place::set(pod, &["status", field], value.clone());
+                field::set(pod, &["status", field], value.clone());
             }
         }
         // Conditions of other writers stay: PodScheduled is the scheduler's.
@@ -259,7 +259,7 @@ impl Report<'_> {
 
     /// Derives a status from `state`, for agents that do not report one.
     fn make(&self, pod: &mut Value, now: &str) {
-        let restarts = matches!(place::text_or_empty(pod, &["spec", "restartPolicy"]), "" | "Always");
+        let restarts = matches!(field::text_or_empty(pod, &["spec", "restartPolicy"]), "" | "Always");
         let (phase, ready) = match self.state {
             PlacementState::Running => ("Running", true),
             PlacementState::Stopped if !restarts => ("Succeeded", false),
@@ -268,8 +268,8 @@ impl Report<'_> {
             _ => ("Pending", false),
         };
         let message = self.message.unwrap_or_default();
-        let started = place::items(pod, &["status", "containerStatuses"]).first();
-        let started = started.and_then(|status| place::text(status, &["state", "running", "startedAt"]));
+        let started = field::items(pod, &["status", "containerStatuses"]).first();
+        let started = started.and_then(|status| field::text(status, &["state", "running", "startedAt"]));
         let started = started.unwrap_or(now).to_owned();
         let state = match self.state {
             PlacementState::Pending => json!({"waiting": {"reason": "AgentWaiting", "message": message}}),
@@ -287,13 +287,13 @@ impl Report<'_> {
                 json!({"terminated": {"exitCode": 1, "reason": "Error", "message": message, "startedAt": started, "finishedAt": now}})
             }
         };
-        let containers: Vec<Value> = place::items(pod, &["spec", "containers"]).to_vec();
-        let old: Vec<Value> = place::items(pod, &["status", "containerStatuses"]).to_vec();
+        let containers: Vec<Value> = field::items(pod, &["spec", "containers"]).to_vec();
+        let old: Vec<Value> = field::items(pod, &["status", "containerStatuses"]).to_vec();
         let statuses: Vec<Value> = containers
             .iter()
             .map(|container| {
                 let old = old.iter().find(|old| old["name"] == container["name"]);
-                let mut status = json!({"name": container["name"], "image": place::text_or_empty(container, &["image"]), "imageID": "",
+                let mut status = json!({"name": container["name"], "image": field::text_or_empty(container, &["image"]), "imageID": "",
                     "ready": ready, "started": ready,
                     "restartCount": old.and_then(|old| old["restartCount"].as_u64()).unwrap_or(0), "state": state});
                 if let Some(id) = old.and_then(|old| old.get("containerID")) {
@@ -310,10 +310,10 @@ impl Report<'_> {
             Some(json!({"type": "Initialized", "status": "True", "lastTransitionTime": now}))
         };
         let conditions = initialized.into_iter().chain([transition("Ready"), transition("ContainersReady")]);
-        place::set(pod, &["status", "phase"], phase);
-        place::set(pod, &["status", "containerStatuses"], statuses);
-        if !self.state.is_before_running() && place::get(pod, &["status", "startTime"]).is_none() {
-            place::set(pod, &["status", "startTime"], now);
+        field::set(pod, &["status", "phase"], phase);
+        field::set(pod, &["status", "containerStatuses"], statuses);
+        if !self.state.is_before_running() && field::get(pod, &["status", "startTime"]).is_none() {
+            field::set(pod, &["status", "startTime"], now);
         }
         for condition in conditions {
             condition::set(pod, condition);

@@ -1,8 +1,8 @@
 //! Renders workloads: Workload objects, and other Kubernetes objects that own Pods.
 
 use quilt_api::store::{Owner, StoredObject};
-use quilt_objects::{condition, place, well_known};
 use quilt_types::workloads::{PlacementState, Workload, WorkloadSource, WorkloadSpec, WorkloadStatus};
+use quilt_values::{condition, field, well_known};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -63,14 +63,14 @@ impl Source {
 
     /// The desired number of replicas.
     pub(crate) fn replicas(&self) -> u64 {
-        let at = |object: &StoredObject, part: &str, field: &str| place::get(&object.value, &[part, field])?.as_u64();
+        let at = |object: &StoredObject, part: &str, field: &str| field::get(&object.value, &[part, field])?.as_u64();
         match self {
             Self::Own(object) => at(object, "spec", "replicas").unwrap_or(0),
             Self::Projected { kind, object, .. } => match kind.as_str() {
                 "Pod" => 1,
                 "DaemonSet" => at(object, "status", "desiredNumberScheduled").unwrap_or(0),
                 // It wants no Pods once it has finished, or while it is suspended.
-                "Job" if is_finished(&object.value) || place::flag(&object.value, &["spec", "suspend"]) => 0,
+                "Job" if is_finished(&object.value) || field::flag(&object.value, &["spec", "suspend"]) => 0,
                 "Job" => at(object, "spec", "parallelism").unwrap_or(1),
                 _ => at(object, "spec", "replicas").unwrap_or(1),
             },
@@ -100,7 +100,7 @@ impl Source {
     pub(crate) fn render_as_stored(&self, cluster: &str) -> Workload {
         let replicas = self.replicas();
         let counted = |object: &StoredObject, field: &str| {
-            place::get(&object.value, &["status", field]).and_then(Value::as_u64).unwrap_or(0)
+            field::get(&object.value, &["status", field]).and_then(Value::as_u64).unwrap_or(0)
         };
         let [pending, assigned, running, failed] = match self {
             Self::Own(object) => ["pending", "assigned", "running", "failed"].map(|field| counted(object, field)),
@@ -121,7 +121,7 @@ impl Source {
             let updated_at =
                 object.annotation(well_known::UPDATED_AT).and_then(|text| text.parse().ok()).unwrap_or(created_at);
             (
-                place::get(&object.value, &["metadata", "generation"]).and_then(Value::as_u64).unwrap_or(1),
+                field::get(&object.value, &["metadata", "generation"]).and_then(Value::as_u64).unwrap_or(1),
                 created_at,
                 updated_at,
             )
@@ -132,14 +132,14 @@ impl Source {
         };
         let (spec, source, (generation, created_at, updated_at)) = match self {
             Self::Own(object) => {
-                let observed = place::get(&object.value, &["status", "observed_generation"]).and_then(Value::as_u64);
+                let observed = field::get(&object.value, &["status", "observed_generation"]).and_then(Value::as_u64);
                 status.observed_generation = observed.unwrap_or(0);
                 // The schema of the kind has the same types.
                 (WorkloadSpec::deserialize(&object.value["spec"]).unwrap_or_default(), None, common(object))
             }
             Self::Projected { api_version, kind, object } => {
                 let facts = common(object);
-                let observed = place::get(&object.value, &["status", "observedGeneration"]).and_then(Value::as_u64);
+                let observed = field::get(&object.value, &["status", "observedGeneration"]).and_then(Value::as_u64);
                 status.observed_generation = observed.unwrap_or(facts.0);
                 let source = source([api_version, kind, object.namespace(), object.name()]);
                 (projected_spec(kind, object, replicas), source, facts)
@@ -162,10 +162,10 @@ fn is_finished(job: &Value) -> bool {
 /// Derives the spec of a workload from the Pod template of a Kubernetes object and its first container.
 fn projected_spec(kind: &str, object: &StoredObject, replicas: u64) -> WorkloadSpec {
     let template = if kind == "Pod" { &object.value } else { &object.value["spec"]["template"] };
-    let container = place::items(template, &["spec", "containers"]).first().unwrap_or(&Value::Null);
-    let words = ["command", "args"].into_iter().flat_map(|field| place::items(container, &[field]));
-    let environment = place::items(container, &["env"]).iter().filter_map(|variable| {
-        Some((place::text_or_empty(variable, &["name"]).to_owned(), variable["value"].as_str()?.to_owned()))
+    let container = field::items(template, &["spec", "containers"]).first().unwrap_or(&Value::Null);
+    let words = ["command", "args"].into_iter().flat_map(|field| field::items(container, &[field]));
+    let environment = field::items(container, &["env"]).iter().filter_map(|variable| {
+        Some((field::text_or_empty(variable, &["name"]).to_owned(), variable["value"].as_str()?.to_owned()))
     });
     let image = container["image"].as_str().filter(|image| !image.is_empty() && *image != well_known::NO_IMAGE);
     WorkloadSpec {

@@ -1,6 +1,6 @@
 //! [`Progress`]: which step of a backup is due, and when backups count as stopped. It reads no clock.
 
-use quilt_objects::table::duration_text;
+use quilt_objects::views::table::duration_text;
 use quilt_types::backups::{BackupStatus, Outcome, Schedule, StoredBackup};
 
 use super::catalog::DAY_SECONDS;

@@ -169,7 +169,7 @@ pub(crate) fn whole_seconds(duration: Duration) -> i64 {
 
 /// Parses a duration with its unit. A bare number is in seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let time = quilt_objects::duration::parse_timeout(text).ok_or("expected a duration such as 500ms, 5s or 2m")?;
+    let time = quilt_values::duration::parse_timeout(text).ok_or("expected a duration such as 500ms, 5s or 2m")?;
     if time.is_zero() { Err("expected a duration greater than zero".into()) } else { Ok(time) }
 }
 

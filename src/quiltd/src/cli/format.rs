@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::io::IsTerminal;
 
-use quilt_objects::jsonpath::JsonPath;
-use quilt_objects::manifest::yaml;
+use quilt_values::jsonpath::JsonPath;
+use quilt_values::manifest::yaml;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -176,7 +176,8 @@ pub(crate) fn resource(api_version: &str, kind: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quilt_objects::decode;
+
+    use quilt_values::document;
 
     use super::*;
 
@@ -227,7 +228,7 @@ mod tests {
             "<<",
         ];
         let document = json!({"texts": texts, "yes": true, "0x10": 1.5, "none": null, "empty": {}, "list": [[], [1]]});
-        let read = decode::yaml(yaml::document(&document).as_bytes()).expect("read");
+        let read = document::yaml(yaml::document(&document).as_bytes()).expect("read");
         assert_eq!(read.value, document);
     }
 }

@@ -129,7 +129,7 @@ pub(crate) fn now() -> i64 {
 
 /// How long ago a time in unix seconds was, as kubectl writes it.
 pub(crate) fn age(at: u64, now: i64) -> String {
-    quilt_objects::table::duration_text(now.saturating_sub_unsigned(at))
+    quilt_objects::views::table::duration_text(now.saturating_sub_unsigned(at))
 }
 
 /// A time in unix seconds; `None` if it is out of range.

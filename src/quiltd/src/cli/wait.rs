@@ -3,11 +3,10 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use quilt_objects::place;
-use quilt_objects::well_known;
 use quilt_types::Verbatim;
 use quilt_types::nodes::Node;
 use quilt_types::workloads::{Placement, PlacementState, Workload, WorkloadStatus};
+use quilt_values::{field, well_known};
 use serde_json::Value;
 
 use crate::cli::follow::Follower;
@@ -103,7 +102,7 @@ async fn follow_workload(cluster: &TenantCluster, id: &str, generation: u64) -> 
 fn are_replaced(pods: &[Value]) -> bool {
     let live = || pods.iter().filter(|pod| pod["deletionTimestamp"].is_null());
     let uids: HashSet<&str> = live().filter_map(|pod| pod["uid"].as_str()).collect();
-    let annotations = |name: &'static str| live().filter_map(move |pod| place::text(pod, &["annotations", name]));
+    let annotations = |name: &'static str| live().filter_map(move |pod| field::text(pod, &["annotations", name]));
     let specs: HashSet<&str> = annotations(well_known::SPEC_HASH).collect();
     specs.len() > 1 || annotations(well_known::REPLACES).any(|uid| uids.contains(uid))
 }
@@ -142,7 +141,7 @@ pub(crate) async fn wait_drained(
         let name = &node.name;
         // A node that is gone has no containers.
         let Some(object) = objects.iter().find(|object| object["uid"] == node.id) else { continue };
-        let (host, mut left) = (place::text_or_empty(object, &["name"]), Vec::new());
+        let (host, mut left) = (field::text_or_empty(object, &["name"]), Vec::new());
         let waiting = follow_pods(cluster, host, &mut left);
         let Ok(result) = tokio::time::timeout_at(end, waiting).await else {
             let failure = Failure::TimedOut(format!(
@@ -183,10 +182,10 @@ fn running(pods: &[Value]) -> Vec<String> {
     // A DaemonSet would create its Pod on the same node again.
     let stays = |pod: &Value| {
         let is_of_node = |owner: &Value| ["DaemonSet", "Node"].iter().any(|kind| owner["kind"] == *kind);
-        let mut owners = place::items(pod, &["metadata", "ownerReferences"]).iter();
+        let mut owners = field::items(pod, &["metadata", "ownerReferences"]).iter();
         owners.any(|owner| owner["controller"] == true && is_of_node(owner))
     };
-    let name = |pod: &Value| place::text_or_empty(pod, &["metadata", "name"]).to_owned();
+    let name = |pod: &Value| field::text_or_empty(pod, &["metadata", "name"]).to_owned();
     pods.iter().filter(|pod| !has_ended(pod) && !stays(pod)).map(name).collect()
 }
 
@@ -195,7 +194,7 @@ fn counted(pods: usize) -> String {
 }
 
 fn seconds(time: Duration) -> String {
-    quilt_objects::table::duration_text(i64::try_from(time.as_secs()).unwrap_or(i64::MAX))
+    quilt_objects::views::table::duration_text(i64::try_from(time.as_secs()).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use quilt_api::directory::SERVICE_CIDR;
-use quilt_objects::system_objects::api_address;
+use quilt_objects::rules::system_objects::api_address;
 
 use crate::host::specified;
 use crate::identity;

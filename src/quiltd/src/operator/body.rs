@@ -7,8 +7,8 @@ use axum::extract::{FromRequest, Request};
 use axum::http::HeaderMap;
 use quilt_api::authn::Digest;
 use quilt_api::roster::{Roster, RosterError};
-use quilt_objects::decode;
 use quilt_raft::Consistency;
+use quilt_values::document;
 use serde::de::DeserializeOwned;
 
 use super::refusal::Refusal;
@@ -54,7 +54,7 @@ async fn check_token(headers: &HeaderMap, operator: &Operator) -> Result<(), Ref
 pub(super) async fn receive<T: DeserializeOwned>(body: Body, operator: &Operator) -> Result<T, Refusal> {
     let bytes = operator.api.read_body(body, BYTES_MAX).await?;
     let text: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
-    let document = decode::parse_unique(text).map_err(|error| invalid(&error))?;
+    let document = document::parse_unique(text).map_err(|error| invalid(&error))?;
     serde_json::from_value(document).map_err(|error| invalid(&error))
 }
 

@@ -2,12 +2,12 @@
 //! may expect an effect, and a later release may suddenly have one.
 
 use quilt_objects::admission::pod_security::Policy;
-use quilt_objects::place;
-use quilt_objects::registry::registry;
-use quilt_objects::system_objects::is_cluster_object;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::system_objects::is_cluster_object;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::{Feature, Limit, ReadError, Replica, View};
 use quilt_types::status::{Inactive, InactiveKind};
+use quilt_values::field;
 use serde_json::Value;
 
 /// Group and plural of a kind, and the feature that implements it; `None` if this release has none.
@@ -95,7 +95,7 @@ fn expects_effect(key: &Key, record: &Record) -> bool {
         return !is_cluster_object(parts.group, parts.resource, parts.name);
     }
     let namespace: Value = serde_json::from_slice(&record.value).unwrap_or_default();
-    Policy::read(|label| place::text(&namespace, &["metadata", "labels", label])).has_effect()
+    Policy::read(|label| field::text(&namespace, &["metadata", "labels", label])).has_effect()
 }
 
 /// Visits records until `visit` returns false. Returns whether it has visited all.

@@ -1,6 +1,6 @@
 //! Cordoned nodes take only Pods that tolerate `node.kubernetes.io/unschedulable`.
 
-use quilt_objects::well_known::TAINT_UNSCHEDULABLE;
+use quilt_values::well_known::TAINT_UNSCHEDULABLE;
 
 use super::Candidate;
 

@@ -1,6 +1,6 @@
 //! The node must have room for one more Pod, and enough free CPU, memory and other resources for its requests.
 
-use quilt_objects::well_known::GPU;
+use quilt_values::well_known::GPU;
 
 use super::Candidate;
 use crate::resources::PODS;

@@ -1,6 +1,6 @@
 //! Each device belongs to one Pod: the requested number, or the devices requested by id, must be free.
 
-use quilt_objects::well_known::GPU;
+use quilt_values::well_known::GPU;
 
 use super::Candidate;
 use crate::node::Node;

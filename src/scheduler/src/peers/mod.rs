@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use foldhash::HashMap;
-use quilt_objects::select::LabelSelector;
+use quilt_values::label_selector::LabelSelector;
 
 use crate::node::Node;
 use crate::pod::Pod;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use quilt_objects::place;
-use quilt_objects::select::LabelSelector;
 use quilt_proto::{Key, Record, Revision};
+use quilt_values::field;
+use quilt_values::label_selector::LabelSelector;
 use serde_json::Value;
 
 use crate::pod::Pod;
@@ -23,11 +23,11 @@ pub struct Budget {
 impl Budget {
     fn read(record: &Record) -> Result<Self, serde_json::Error> {
         let value: Value = serde_json::from_slice(&record.value)?;
-        let number = |path: &[&str]| place::int(&value, path).unwrap_or_default();
+        let number = |path: &[&str]| field::int(&value, path).unwrap_or_default();
         // Until the status is about the present spec, nothing is known to be allowed.
         let is_current = number(&["status", "observedGeneration"]) >= number(&["metadata", "generation"]);
-        let disrupted = place::map(&value, &["status", "disruptedPods"]);
-        let selector = LabelSelector::from_object(place::get(&value, &["spec", "selector"]));
+        let disrupted = field::map(&value, &["status", "disruptedPods"]);
+        let selector = LabelSelector::from_object(field::get(&value, &["spec", "selector"]));
         Ok(Self {
             revision: Revision::new(record.mod_revision),
             // Validation does not let in any other.

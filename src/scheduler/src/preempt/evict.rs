@@ -1,9 +1,9 @@
 //! Evictions as one transaction with the nomination of the Pod for which they are made. A scheduler that finds the
 //! nomination waits for them, so nothing is evicted twice for one Pod, whatever stops in between.
 
-use quilt_objects::disruption::Disruption;
-use quilt_objects::place;
-use quilt_objects::timestamp::Timestamp;
+use quilt_values::disruption::Disruption;
+use quilt_values::field;
+use quilt_values::timestamp::Timestamp;
 
 use crate::bind::{Basis, Batch, Read, end_gracefully, load, unschedulable};
 use crate::pod::Pod;
@@ -28,7 +28,7 @@ impl Batch {
         let Some(mut nominated) = load(pod) else { return false };
         let victims: Option<Vec<_>> = eviction.victims.iter().map(load).collect();
         let Some(victims) = victims else { return false };
-        place::set(&mut nominated.value, &NOMINATED, eviction.node.as_str());
+        field::set(&mut nominated.value, &NOMINATED, eviction.node.as_str());
         unschedulable(&mut nominated.value, message, now);
         let mut changed = vec![nominated];
         for mut victim in victims {
@@ -38,7 +38,7 @@ impl Batch {
         }
         // Those that have changed meanwhile keep their nomination, which then only delays them.
         for mut displaced in eviction.displaced.iter().filter_map(load) {
-            place::remove(&mut displaced.value, &NOMINATED);
+            field::remove(&mut displaced.value, &NOMINATED);
             changed.push(displaced);
         }
         for object in &changed {
@@ -47,8 +47,8 @@ impl Batch {
         }
         for (key, _) in eviction.victims.iter().flat_map(|victim| budgets.covering(victim)) {
             let Some(budget) = self.shared(key, read) else { continue };
-            let allowed = place::int(&budget.value, &["status", "disruptionsAllowed"]).unwrap_or_default();
-            place::set(&mut budget.value, &["status", "disruptionsAllowed"], (allowed - 1).max(0));
+            let allowed = field::int(&budget.value, &["status", "disruptionsAllowed"]).unwrap_or_default();
+            field::set(&mut budget.value, &["status", "disruptionsAllowed"], (allowed - 1).max(0));
         }
         true
     }

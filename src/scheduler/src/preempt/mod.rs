@@ -6,8 +6,8 @@ pub mod evict;
 
 use std::cmp::Reverse;
 
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Revision;
+use quilt_values::timestamp::Timestamp;
 
 use crate::decide::refuse;
 use crate::node::Node;

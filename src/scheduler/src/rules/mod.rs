@@ -7,8 +7,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Deref;
 use std::sync::Arc;
 
-use quilt_objects::node_rules::{Term, Toleration};
-use quilt_objects::select::LabelSelector;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::node_rules::{Term, Toleration};
 
 use crate::node::Node;
 

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quilt_objects::node_rules::{Term, Toleration};
-use quilt_objects::select::LabelSelector;
-use quilt_objects::select::label::{Requirement, Test};
+use quilt_values::label_selector::{LabelSelector, Requirement, Test};
+use quilt_values::node_rules::{Term, Toleration};
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -4,9 +4,9 @@
 //! Until then the snapshot shows the Pod on its node, so that no other Pod takes its room or breaks its rules. The Pod
 //! sleeps in the queue, and is decided again whenever something changes. A new leader finds the node from the claims.
 
-use quilt_objects::place;
-use quilt_objects::volumes::{self, Claim, SELECTED_NODE};
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::volumes::{self, Claim, SELECTED_NODE};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -42,7 +42,7 @@ impl Runner {
         let object = &mut batch.shared(&key, read)?.value;
         match choice.volume {
             Some(_) => volumes::reserve(object, &claim.reference),
-            None => place::set(object, &["metadata", "annotations", SELECTED_NODE], node),
+            None => field::set(object, &["metadata", "annotations", SELECTED_NODE], node),
         }
         self.snapshot.put_storage(&key, Some(&*object));
         Some(key)

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quilt_objects::event::{EventType, ObjectReference, PendingEvent, Recorder};
 use quilt_proto::{Event, Key, KeyPrefix, Record, Revision};
 use quilt_raft::{
     ClusterRunner, Consistency, EventStream, Feature, LeaderId, ProposeError, Replica, RunnerError, RunnerInbox,
 };
+use quilt_values::event::{EventType, ObjectReference, PendingEvent, Recorder};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;

@@ -1,10 +1,10 @@
 //! One turn of the scheduler: it decides some Pods, one on what the other leaves, and writes the decisions in batches.
 
-use quilt_objects::event::EventType;
-use quilt_objects::place;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Compare, Key, Txn};
 use quilt_raft::{Consistency, Feature, ProposeError, RunnerError, View};
+use quilt_values::event::EventType;
+use quilt_values::field;
+use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -338,11 +338,11 @@ impl Runner {
             let Some(mut object) = load(&read, key, pod.revision) else { continue };
             let is_news = unschedulable(&mut object.value, &message, now);
             if is_stranded {
-                place::remove(&mut object.value, &["status", "nominatedNodeName"]);
+                field::remove(&mut object.value, &["status", "nominatedNodeName"]);
             }
             if is_news || is_stranded {
                 compares.push(Compare::at(key, pod.revision));
-                let put = object.put();
+                let put = object.put_built_in();
                 bytes += put.value.len();
                 ops.push(put.into());
                 reasons.push((key.clone(), message.clone()));

@@ -15,8 +15,8 @@ mod volumes;
 
 use std::collections::BTreeMap;
 
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Key, Record, Revision, compare, op};
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use crate::bind::{Batch, Binding, unschedulable};
@@ -375,7 +375,7 @@ fn a_pod_is_replaced_in_one_transaction() {
         .iter()
         .filter_map(|op| match op.kind.as_ref()? {
             op::Kind::Put(put) => {
-                let value = quilt_objects::canonical::Canonical { bytes: put.value.clone(), splice_at: put.splice_at };
+                let value = quilt_values::canonical::Canonical { bytes: put.value.clone(), splice_at: put.splice_at };
                 let value = serde_json::from_slice(&value.splice(7)).expect("json");
                 if put.key == *new_key.bytes() {
                     assert_eq!(put.tags, [bytes::Bytes::from_static(b"n=b")]);

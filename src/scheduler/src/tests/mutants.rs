@@ -1,10 +1,10 @@
 //! Planted bugs: bindings that are committed without one of their compares. They are caught by what must hold of Pods and nodes at
 //! every revision.
 
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Key, KeyPrefix, Op, ReplicaId, Txn};
 use quilt_raft::{Consistency, Decision as Committed, Limit, Replica, View};
 use quilt_test_support::Rng;
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use super::rows::{DEADLINE, key, put};

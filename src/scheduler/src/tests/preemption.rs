@@ -1,7 +1,7 @@
 //! Which Pods are evicted for others.
 
-use quilt_objects::place;
 use quilt_proto::Key;
+use quilt_values::field;
 use serde_json::{Value, json};
 
 use super::{NOW, chosen, cluster, node, pod, pod_key, pod_value, put, record};
@@ -137,7 +137,7 @@ fn an_eviction_is_made_once_and_its_room_is_kept() {
         let priority = if parts.name == "p" { 10 } else { 1 };
         let of_pod = || pod_value(parts.name, &wanting("2", priority));
         let mut value = if parts.resource == "pods" { of_pod() } else { budget.clone() };
-        place::set(&mut value, &["metadata", "name"], parts.name);
+        field::set(&mut value, &["metadata", "name"], parts.name);
         Some(record(&value, 100))
     };
     let mut batch = Batch::default();
@@ -153,7 +153,7 @@ fn an_eviction_is_made_once_and_its_room_is_kept() {
     assert_eq!((txn.compares.len(), txn.ops.len()), (3, 3), "both Pods and the budget");
     let written = |index: usize| -> Value {
         let Some(quilt_proto::op::Kind::Put(put)) = &txn.ops[index].kind else { panic!("a put") };
-        let value = quilt_objects::canonical::Canonical { bytes: put.value.clone(), splice_at: put.splice_at };
+        let value = quilt_values::canonical::Canonical { bytes: put.value.clone(), splice_at: put.splice_at };
         serde_json::from_slice(&value.splice(101)).expect("json")
     };
     let (nominated, victim, budget) = (written(0), written(1), written(2));

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quilt_objects::stored;
 use quilt_proto::{Key, Op};
+use quilt_values::stored;
 use serde_json::{Value, json};
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);
@@ -19,5 +19,5 @@ pub(super) fn put(key: &Key, mut value: Value) -> Op {
     value["metadata"]["name"] = json!(key.parts().name);
     value["metadata"]["namespace"] = json!(key.parts().namespace);
     value["metadata"]["uid"] = json!(format!("uid-{}", key.parts().name));
-    stored::put(key, &value, Bytes::new()).into()
+    stored::put_built_in(key, &value, Bytes::new()).into()
 }

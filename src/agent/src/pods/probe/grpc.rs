@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
-use quilt_objects::registry::KUBERNETES_VERSION;
+use quilt_values::well_known::KUBERNETES_VERSION;
 use tokio::time::{Instant, timeout_at};
 use tonic::client::Grpc;
 use tonic::transport::Endpoint;

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use quilt_objects::registry::KUBERNETES_VERSION;
+use quilt_values::well_known::KUBERNETES_VERSION;
 use reqwest::header::{ACCEPT, CONNECTION, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use reqwest::redirect::{self, Attempt, Policy};
 use tokio::time::timeout;

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt, err, ready};
-use quilt_objects::well_known::NO_IMAGE;
 use quilt_streams::Streams;
+use quilt_values::well_known::NO_IMAGE;
 use tokio::net::TcpStream;
 
 use crate::pod::{Container, Pod};

@@ -16,7 +16,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, syml
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use quilt_objects::materials::TooLarge;
+use quilt_values::references::TooLarge;
 use rustix::fs::FileType;
 use serde::Deserialize;
 

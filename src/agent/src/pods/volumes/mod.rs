@@ -22,10 +22,10 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use quilt_objects::amounts::List;
-use quilt_objects::materials::BYTES_MAX;
-use quilt_objects::quantity::Quantity;
-use quilt_objects::well_known::LOCAL_VOLUMES;
+use quilt_values::amounts::List;
+use quilt_values::quantity::Quantity;
+use quilt_values::references::BYTES_MAX;
+use quilt_values::well_known::LOCAL_VOLUMES;
 
 use crate::durable;
 use crate::materials::{Claimed, Materials};

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use quilt_objects::quantity::Quantity;
+use quilt_values::quantity::Quantity;
 use tokio::process::Command;
 
 use crate::runtime::cri::api;

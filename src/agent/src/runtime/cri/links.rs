@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use quilt_objects::system_objects::API_SERVICE;
 use quilt_types::network::{ClusterNetwork, Protocol, ServicePort};
+use quilt_values::well_known::API_SERVICE;
 
 use crate::runtime::Environment;
 

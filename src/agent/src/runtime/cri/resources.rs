@@ -1,8 +1,8 @@
 //! Translates requests and limits into the settings of cgroups, with a kubelet's formulas.
 
-use quilt_objects::amounts::{Amounts, List};
-use quilt_objects::hooks::initial_pod_status;
-use quilt_objects::quantity::Quantity;
+use quilt_values::amounts::quality_of_service;
+use quilt_values::amounts::{Amounts, List};
+use quilt_values::quantity::Quantity;
 use serde_json::Value;
 
 use crate::pod::{Container, Pod};
@@ -78,7 +78,7 @@ pub(super) fn of_container(pod: &Pod, container: &Container, memory_bytes: i64) 
 
 /// The kernel kills BestEffort pods first and Guaranteed ones last. In between, it starts with the smallest requests.
 fn oom_score(pod: &Pod, request_bytes: i64, memory_bytes: i64) -> i64 {
-    match initial_pod_status(&pod.object)["qosClass"].as_str().unwrap_or_default() {
+    match quality_of_service(&pod.object) {
         _ if pod.spec.priority >= NODE_CRITICAL_PRIORITY => GUARANTEED_OOM_SCORE,
         "Guaranteed" => GUARANTEED_OOM_SCORE,
         "BestEffort" => 1000,

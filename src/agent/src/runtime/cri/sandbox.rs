@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use futures::future::{BoxFuture, FutureExt, pending};
-use quilt_objects::unsupported::is_set;
 use quilt_types::network::ClusterNetwork;
+use quilt_values::field::is_set;
 use rustix::process::Pid;
 use serde_json::Value;
 use tokio::net::TcpStream;

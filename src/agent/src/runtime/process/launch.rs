@@ -8,7 +8,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use quilt_objects::well_known::NO_IMAGE;
+use quilt_values::well_known::NO_IMAGE;
 use tokio::process::Command;
 
 use crate::durable;

@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use quilt_objects::decode;
-use quilt_objects::kind::Kind;
-use quilt_objects::registry::registry;
+use quilt_objects::codec::decode;
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
+use quilt_values::document;
 use serde_json::{Map, Value, json};
 
 use super::policy::{Action, Decision, Level, Stage};
@@ -131,14 +132,15 @@ impl Content {
                 let others = subresources.filter_map(|it| registry().target(&it.group, &it.version, &it.kind));
                 let api_version = kind.api_version();
                 let lists = [(api_version.as_str(), &*kind.list_kind), ("meta.k8s.io/v1", "PartialObjectMetadataList")];
-                let lists =
-                    lists.into_iter().filter_map(|(version, kind)| quilt_objects::protobuf::target(version, kind));
+                let lists = lists
+                    .into_iter()
+                    .filter_map(|(version, kind)| quilt_objects::codec::protobuf::target(version, kind));
                 let mut targets = [kind.target(), registry().delete_options()].into_iter().chain(others).chain(lists);
                 let decoded = targets.find_map(|target| decode::protobuf(registry(), target, bytes).ok());
                 decoded.map(|decoded| decoded.object)
             }
             Self::Encoded(bytes) => {
-                let parsed = decode::parse_long(bytes).or_else(|_| decode::yaml(bytes));
+                let parsed = document::parse_long(bytes).or_else(|_| document::yaml(bytes));
                 parsed.ok().map(|parsed| parsed.value)
             }
         }

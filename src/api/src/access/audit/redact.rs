@@ -4,9 +4,9 @@
 //! other bodies, fields that carry credentials and texts that look like one are hidden, and so is a Secret that was sent
 //! to the wrong path or is part of another object.
 
-use quilt_objects::kind::Kind;
-use quilt_objects::schema::Shape;
-use quilt_objects::well_known::LAST_APPLIED;
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::schema::Shape;
+use quilt_values::well_known::LAST_APPLIED;
 use serde_json::{Map, Value, json};
 
 use crate::store::records;
@@ -209,7 +209,7 @@ pub(super) fn looks_secret(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quilt_objects::registry::registry;
+    use quilt_objects::kinds::registry::registry;
 
     use super::*;
 

@@ -14,9 +14,9 @@ use bytes::Bytes;
 use http::header::USER_AGENT;
 use http::{Request, Response};
 use parking_lot::Mutex;
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
+use quilt_objects::kinds::Kind;
 use quilt_raft::Replica;
+use quilt_values::field;
 use serde_json::{Map, Value};
 
 use super::event::{Content, DECISION, Event, FORBID, Line, REASON, SentObject, User};
@@ -193,7 +193,7 @@ impl Trail {
     /// Records that the body is an object of the expected kind, and which one.
     pub(crate) fn decoded(&self, object: &Value) {
         if let Some(entry) = &self.0 {
-            let text = |field| place::text_or_empty(object, &["metadata", field]).to_owned();
+            let text = |field| field::text_or_empty(object, &["metadata", field]).to_owned();
             let sent = SentObject { name: text("name"), uid: text("uid"), resource_version: text("resourceVersion") };
             entry.found.lock().sent = Some(sent);
         }

@@ -5,20 +5,18 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_objects::place;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Compare, Revision};
 use quilt_raft::{ReadError, View};
+use quilt_values::field;
+use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
 use super::bound::{self, Bound};
 use super::credential::{Authenticated, Principal, active_tenant_of};
 use super::secret::Digest;
 use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, Scope};
-use crate::store::SECRETS;
-use crate::store::Store;
-use crate::store::records;
 use crate::store::seal::RootKey;
+use crate::store::{SECRETS, Store, records};
 
 pub(crate) const NAMESPACE: &str = "kube-system";
 /// The name of a token's Secret, before the id of the token.
@@ -59,11 +57,11 @@ impl StoredToken {
     /// `None` if `secret` is not the token with this id, is being deleted, or has an expiration that cannot be read.
     pub(crate) fn read(id: &str, secret: &Value) -> Option<Self> {
         let data = |name: &str| {
-            let bytes = STANDARD.decode(place::text(secret, &["data", name])?).ok()?;
+            let bytes = STANDARD.decode(field::text(secret, &["data", name])?).ok()?;
             String::from_utf8(bytes).ok()
         };
-        let is_token = place::text(secret, &["type"]) == Some(TYPE)
-            && place::get(secret, &["metadata", "deletionTimestamp"]).is_none();
+        let is_token = field::text(secret, &["type"]) == Some(TYPE)
+            && field::get(secret, &["metadata", "deletionTimestamp"]).is_none();
         Some(Self {
             id: data("token-id").filter(|own| is_token && own == id)?,
             secret: data("token-secret").filter(|own| is_one(&format!("{id}.{own}")))?,

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quilt_objects::place;
 use quilt_proto::{Compare, Revision};
 use quilt_raft::{Feature, ReadError, Replica, View};
+use quilt_values::field;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -52,7 +52,7 @@ impl Bound {
     }
 
     pub(super) fn of_secret(secret: &Value) -> Option<Arc<Self>> {
-        Some(Arc::new(serde_json::from_str(place::text(secret, &ANNOTATION)?).unwrap_or_default()))
+        Some(Arc::new(serde_json::from_str(field::text(secret, &ANNOTATION)?).unwrap_or_default()))
     }
 
     pub(crate) fn to_uri(&self) -> String {
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(Bound::of_uri("urn:quilt:bound:?").map(|bound| bound.expires_at), Some(0));
         let mut secret = json!({});
         assert_eq!(Bound::of_secret(&secret), None);
-        place::set(&mut secret, &ANNOTATION, "{");
+        field::set(&mut secret, &ANNOTATION, "{");
         assert_eq!(Bound::of_secret(&secret).map(|bound| bound.expires_at), Some(0));
     }
 }

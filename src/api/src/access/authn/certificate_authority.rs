@@ -9,9 +9,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_objects::place;
 use quilt_proto::{Compare, Key, KeyPrefix, Op};
 use quilt_raft::{ReadError, View};
+use quilt_values::field;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SerialNumber,
 };
@@ -21,8 +21,7 @@ use x509_parser::x509::X509Name;
 
 use super::secret::fresh_id;
 use super::token::{INTERNAL_GROUP, internal};
-use crate::store::seal::RootKey;
-use crate::store::seal::{self, SealError};
+use crate::store::seal::{self, RootKey, SealError};
 use crate::store::{cached_record, corrupt, put_expiring_record, put_record, record, visit};
 
 /// Resource of the authorities.
@@ -79,7 +78,7 @@ impl AuthorityName {
     pub(super) fn find(&self, view: &View) -> Result<Option<TrustedAuthority>, ReadError> {
         let Some(key) = internal(&self.cluster, AUTHORITIES, &self.id) else { return Ok(None) };
         let Some((stored, revision)) = cached_record(view, &key)? else { return Ok(None) };
-        let certificate = STANDARD.decode(place::text_or_empty(&stored, &["certificate"])).unwrap_or_default();
+        let certificate = STANDARD.decode(field::text_or_empty(&stored, &["certificate"])).unwrap_or_default();
         Ok(Some(TrustedAuthority { certificate: certificate.into(), unchanged: Compare::at(&key, revision) }))
     }
 }
@@ -100,7 +99,7 @@ pub(crate) fn certificates(view: &View, cluster: &str) -> Result<Vec<Certificate
     if let Ok(prefix) = KeyPrefix::resource(cluster, INTERNAL_GROUP, AUTHORITIES) {
         visit(view, &prefix, |key, record| {
             let stored: Value = serde_json::from_slice(&record.value).map_err(|error| corrupt(key, &error))?;
-            let certificate = STANDARD.decode(place::text_or_empty(&stored, &["certificate"])).unwrap_or_default();
+            let certificate = STANDARD.decode(field::text_or_empty(&stored, &["certificate"])).unwrap_or_default();
             found.push(certificate.into());
             Ok(ControlFlow::Continue(()))
         })?;
@@ -152,11 +151,11 @@ impl ClientAuthority {
         if current["expires_at"].as_u64().unwrap_or(0) < now_secs + REPLACED_SECS_BEFORE {
             return Self::create(root, cluster, now_secs, &in_use, unchanged);
         }
-        let id = place::text_or_empty(&current, &["id"]);
+        let id = field::text_or_empty(&current, &["id"]);
         let corrupt = || AuthorityError::Stored(id.to_owned());
         let stored_at = key(cluster, AUTHORITIES, id)?;
         let (stored, revision) = record(view, &stored_at)?.ok_or_else(corrupt)?;
-        let bytes = |field| STANDARD.decode(place::text_or_empty(&stored, &[field])).map_err(|_| corrupt());
+        let bytes = |field| STANDARD.decode(field::text_or_empty(&stored, &[field])).map_err(|_| corrupt());
         let private = seal::open(root, &bound_to(cluster, id), &bytes("sealed_key")?)?;
         Ok(Self {
             certificate: bytes("certificate")?.into(),

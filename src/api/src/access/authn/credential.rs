@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use http::HeaderMap;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{Compare, Key, Revision};
 use quilt_raft::{ReadError, View};
 use quilt_types::Object;
+use quilt_values::timestamp::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -25,9 +25,7 @@ use super::secret::Digest;
 use super::service_account::ServiceAccountToken;
 use super::tenant_token::PresentedToken;
 use crate::access::identity::{Identity, PeerCertificate};
-use crate::store::directory;
-use crate::store::parse_record;
-use crate::store::tenant_range;
+use crate::store::{directory, parse_record, tenant_range};
 
 /// Header of a tenant's API key.
 pub const API_KEY_HEADER: &str = "x-api-key";

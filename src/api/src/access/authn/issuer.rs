@@ -8,19 +8,17 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_objects::well_known::INTERNAL_GROUP;
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Revision};
 use quilt_raft::{ReadError, View};
+use quilt_values::well_known::INTERNAL_GROUP;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::jwt::{SigningError, SigningKey};
 use super::secret::fresh_id;
 use crate::http::problem::Problem;
-use crate::store::TENANT_RANGE_GROUP;
-use crate::store::seal::RootKey;
-use crate::store::seal::{self, SealError};
-use crate::store::{parse_record, put_record, read_oldest_first, typed_record};
+use crate::store::seal::{self, RootKey, SealError};
+use crate::store::{TENANT_RANGE_GROUP, parse_record, put_record, read_oldest_first, typed_record};
 
 /// Resource of the records that name the key in use.
 pub(super) const ISSUERS: &str = "issuers";

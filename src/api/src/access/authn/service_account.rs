@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use parking_lot::Mutex;
-use quilt_objects::phase;
-use quilt_objects::well_known::SERVICE_ACCOUNT_TOKEN_ID;
 use quilt_proto::compare::Condition;
 use quilt_proto::{Compare, Key, Record, Revision};
 use quilt_raft::{ReadError, View};
+use quilt_values::phase;
+use quilt_values::well_known::SERVICE_ACCOUNT_TOKEN_ID;
 use serde_json::Value;
 
 use super::bound::{self, Bound};

@@ -4,7 +4,7 @@
 //! Secrets have the older form of claims and no expiry. Both also have a claim of this control plane: the cluster that
 //! they belong to, and when they expire in cluster time.
 
-use quilt_objects::system_objects::API_ISSUER;
+use quilt_objects::rules::system_objects::API_ISSUER;
 use quilt_proto::ClusterId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -16,7 +16,7 @@ use super::issuer::{ISSUERS, SIGNING_KEYS};
 use super::secret::Digest;
 use crate::store::TENANT_RANGE_GROUP;
 
-pub use quilt_objects::well_known::INTERNAL_GROUP;
+pub use quilt_values::well_known::INTERNAL_GROUP;
 
 pub const JOIN_TOKEN_HEADER: &str = "x-quilt-join-token";
 pub const NODE_TOKEN_HEADER: &str = "x-quilt-node-token";

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use quilt_objects::system_objects::is_controller_account;
+use quilt_objects::rules::system_objects::is_controller_account;
 use quilt_raft::View;
 
-use super::Authorizer;
-use super::{Attributes, check};
+use super::{Attributes, Authorizer, check};
 use crate::access::identity::{
     ANONYMOUS, AUTHENTICATED, Identity, IdentityKind, Scope, UNAUTHENTICATED, service_account_groups,
 };

@@ -12,10 +12,10 @@ pub(crate) mod roles;
 pub(crate) mod rule;
 
 use http::Method;
-use quilt_objects::kind::Kind;
-use quilt_objects::select::FieldSelector;
-use quilt_objects::status::{Attempt, Resource, Status};
+use quilt_objects::kinds::Kind;
+use quilt_objects::views::select::FieldSelector;
 use quilt_raft::{ReadError, View};
+use quilt_values::status::{Attempt, Resource, Status};
 
 use crate::access::identity::{Identity, IdentityKind, MASTERS, TENANT_ADMINS};
 use crate::http::problem::Problem;

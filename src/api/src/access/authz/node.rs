@@ -1,12 +1,11 @@
 //! What kubelets may do: users `system:node:NAME` in the group `system:nodes`. Everything that is not listed here needs a
 //! role, as for any other user.
 
-use quilt_objects::place;
 use quilt_raft::{ReadError, View};
+use quilt_values::field;
 
-use super::Authorizer;
 use super::node_pods::Referred;
-use super::{Attributes, read_index};
+use super::{Attributes, Authorizer, read_index};
 use crate::access::identity::{Identity, NODE_USER, NODES};
 use crate::store::directory::Cluster;
 use crate::store::{ResourceKind, record};
@@ -158,5 +157,5 @@ fn text(
     let kind = ResourceKind { group, resource, api_version: "", kind: "" };
     let Some(key) = kind.key(&cluster.id, namespace, name) else { return Ok(String::new()) };
     let found = record(view, &key)?;
-    Ok(found.map(|(object, _)| place::text_or_empty(&object, &["spec", field]).to_owned()).unwrap_or_default())
+    Ok(found.map(|(object, _)| field::text_or_empty(&object, &["spec", field]).to_owned()).unwrap_or_default())
 }

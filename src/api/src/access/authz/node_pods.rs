@@ -3,10 +3,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use quilt_objects::place;
-use quilt_objects::well_known::MIRROR;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::ReadError;
+use quilt_values::field;
+use quilt_values::well_known::MIRROR;
 use serde_json::Value;
 
 use crate::store::index::Index;
@@ -81,7 +81,7 @@ impl Index for NodePods {
         }
         let Some(record) = record else { return Ok(()) };
         let pod: Value = serde_json::from_slice(&record.value).map_err(|error| corrupt(&key, &error))?;
-        let node = place::text_or_empty(&pod, &["spec", "nodeName"]);
+        let node = field::text_or_empty(&pod, &["spec", "nodeName"]);
         if !node.is_empty() {
             let found: Sorted = references(&pod).into_iter().collect();
             if found != self.recent {
@@ -99,24 +99,24 @@ impl Index for NodePods {
 /// What a Pod refers to. A mirror Pod refers to nothing: its kubelet writes it, and could name whatever it wants to read.
 pub(crate) fn references(pod: &Value) -> References {
     let mut found = References::new();
-    if place::get(pod, &["metadata", "annotations", MIRROR]).is_some() {
+    if field::get(pod, &["metadata", "annotations", MIRROR]).is_some() {
         return found;
     }
-    if let Some(account) = place::text(pod, &["spec", "serviceAccountName"]) {
+    if let Some(account) = field::text(pod, &["spec", "serviceAccountName"]) {
         found.insert((Referred::ServiceAccount, account.to_owned()));
     }
-    let name = place::text_or_empty(pod, &["metadata", "name"]);
-    for volume in place::items(pod, &["spec", "volumes"]).iter().filter(|it| place::get(it, &["ephemeral"]).is_some()) {
-        let claim = format!("{name}-{}", place::text_or_empty(volume, &["name"]));
+    let name = field::text_or_empty(pod, &["metadata", "name"]);
+    for volume in field::items(pod, &["spec", "volumes"]).iter().filter(|it| field::get(it, &["ephemeral"]).is_some()) {
+        let claim = format!("{name}-{}", field::text_or_empty(volume, &["name"]));
         found.insert((Referred::PersistentVolumeClaim, claim));
     }
     // The kubelet itself writes the rest of the status.
-    for claim in place::items(pod, &CLAIM_STATUSES) {
-        if let Some(name) = place::text(claim, &["resourceClaimName"]) {
+    for claim in field::items(pod, &CLAIM_STATUSES) {
+        if let Some(name) = field::text(claim, &["resourceClaimName"]) {
             found.insert((Referred::ResourceClaim, name.to_owned()));
         }
     }
-    if let Some(spec) = place::get(pod, &["spec"]) {
+    if let Some(spec) = field::get(pod, &["spec"]) {
         visit(spec, &mut found);
     }
     found
@@ -136,13 +136,13 @@ fn visit(value: &Value, found: &mut References) {
         }
     };
     for (field, value) in fields {
-        let named = place::text(value, &["name"]);
+        let named = field::text(value, &["name"]);
         match field.as_str() {
             "secretRef" | "secretKeyRef" | "nodePublishSecretRef" | "secret" => add(Referred::Secret, named),
             "secretName" => add(Referred::Secret, value.as_str()),
             "imagePullSecrets" => {
-                for secret in place::items(value, &[]) {
-                    add(Referred::Secret, place::text(secret, &["name"]));
+                for secret in field::items(value, &[]) {
+                    add(Referred::Secret, field::text(secret, &["name"]));
                 }
             }
             "configMapRef" | "configMapKeyRef" | "configMap" => add(Referred::ConfigMap, named),

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
-use quilt_objects::place;
 use quilt_proto::{Compare, Key, KeyPrefix, Record, Revision};
 use quilt_raft::ReadError;
+use quilt_values::field;
 use serde_json::Value;
 
 use super::rule::Rule;
@@ -57,7 +57,7 @@ enum Subject {
 impl Subject {
     /// `None` for kinds that nobody has. `namespace` is that of the binding.
     fn read(subject: &Value, namespace: &str) -> Option<Self> {
-        let text = |field: &str| place::text_or_empty(subject, &[field]);
+        let text = |field: &str| field::text_or_empty(subject, &[field]);
         let name = text("name").to_owned();
         match text("kind") {
             "User" => Some(Self::User(name)),
@@ -156,15 +156,15 @@ impl Index for Roles {
 impl Binding {
     fn read(key: Key, revision: Revision, binding: &Value) -> Self {
         let parts = key.parts();
-        let name = place::text_or_empty(binding, &["roleRef", "name"]);
-        let role = match place::text_or_empty(binding, &["roleRef", "kind"]) {
+        let name = field::text_or_empty(binding, &["roleRef", "name"]);
+        let role = match field::text_or_empty(binding, &["roleRef", "kind"]) {
             "ClusterRole" => Key::new(parts.cluster, GROUP, "clusterroles", "", name).ok(),
             "Role" if !parts.namespace.is_empty() => {
                 Key::new(parts.cluster, GROUP, "roles", parts.namespace, name).ok()
             }
             _ => None,
         };
-        let subjects = place::items(binding, &["subjects"]).iter();
+        let subjects = field::items(binding, &["subjects"]).iter();
         let subjects = subjects.filter_map(|subject| Subject::read(subject, parts.namespace)).collect();
         Self { revision, role, subjects, key }
     }

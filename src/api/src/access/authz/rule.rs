@@ -1,6 +1,6 @@
 //! [`Rule`]: what one rule of a Role or ClusterRole allows.
 
-use quilt_objects::place;
+use quilt_values::field;
 use serde_json::{Map, Value, json};
 
 use super::Attributes;
@@ -55,12 +55,12 @@ impl Rule {
 
     /// The `rules` of a role.
     pub(crate) fn of_role(role: &Value) -> Vec<Self> {
-        place::items(role, &["rules"]).iter().map(Self::read).collect()
+        field::items(role, &["rules"]).iter().map(Self::read).collect()
     }
 
     fn read(rule: &Value) -> Self {
         let texts = |field: &str| {
-            let items = place::items(rule, &[field]).iter();
+            let items = field::items(rule, &[field]).iter();
             items.filter_map(Value::as_str).map(str::to_owned).collect()
         };
         Self {

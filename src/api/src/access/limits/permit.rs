@@ -6,9 +6,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use futures::StreamExt;
 use http::Response;
-use quilt_objects::status::Status;
-use quilt_objects::system_objects::JOINING_NODES;
+use quilt_objects::rules::system_objects::JOINING_NODES;
 use quilt_raft::Stage;
+use quilt_values::status::Status;
 
 use super::Limits;
 use super::class::Class;

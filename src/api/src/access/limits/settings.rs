@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quilt_objects::system_objects::JOINING_NODES;
+use quilt_objects::rules::system_objects::JOINING_NODES;
 use quilt_proto::Key;
 use quilt_raft::{ReadError, View};
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use http::{HeaderName, HeaderValue, Response};
-use quilt_objects::status::Status;
+use quilt_values::status::Status;
 
 use super::share::{Balance, Limit};
 use crate::http::headers::{mark_unique, warn};

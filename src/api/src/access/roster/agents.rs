@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use quilt_objects::well_known;
 use quilt_proto::KeyPrefix;
 use quilt_raft::{ReadError, View};
+use quilt_values::well_known;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Roster;
-use crate::store::TENANT_RANGE_GROUP;
-use crate::store::{corrupt, visit};
+use crate::store::{TENANT_RANGE_GROUP, corrupt, visit};
 
 /// Agents that are named.
 const NAMED_MAX: usize = 100;

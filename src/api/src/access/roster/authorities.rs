@@ -4,19 +4,16 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_objects::place;
 use quilt_proto::{Compare, Key, Revision};
 use quilt_raft::View;
+use quilt_values::field;
 use serde_json::{Value, json};
 
 use super::{Roster, RosterError};
 use crate::access::authn::certificate_authority;
 use crate::store::commit::WritePlan;
-use crate::store::directory;
-use crate::store::put_record;
-use crate::store::seal::RootKey;
-use crate::store::seal::{self, SealError};
-use crate::store::tenant_range;
+use crate::store::seal::{self, RootKey, SealError};
+use crate::store::{directory, put_record, tenant_range};
 
 pub(super) const RESOURCE: &str = "authorities";
 const SERVING: &str = "serving";
@@ -173,7 +170,7 @@ impl Roster {
         let pair = |name: &str| -> Result<Option<PemPair>, RosterError> {
             let Some(record) = stored(view, name)? else { return Ok(None) };
             let plain = seal::open(root, name.as_bytes(), &sealed_key(&record)?).map_err(unusable)?;
-            let certificate = place::text_or_empty(&record, &["certificate"]).to_owned();
+            let certificate = field::text_or_empty(&record, &["certificate"]).to_owned();
             Ok(Some(PemPair { certificate, key: String::from_utf8(plain).map_err(unusable)? }))
         };
         Ok(pair(SERVING)?.zip(pair(PEER)?).map(|(serving, peer)| Authorities { serving, peer }))
@@ -185,7 +182,7 @@ fn stored(view: &View, name: &str) -> Result<Option<Value>, RosterError> {
 }
 
 fn sealed_key(record: &Value) -> Result<Vec<u8>, RosterError> {
-    STANDARD.decode(place::text_or_empty(record, &["sealed_key"])).map_err(unusable)
+    STANDARD.decode(field::text_or_empty(record, &["sealed_key"])).map_err(unusable)
 }
 
 /// The record of a CA, with its private key encrypted.

@@ -2,10 +2,11 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_objects::stored::StoredObject;
-use quilt_objects::well_known::INTERNAL_GROUP;
+use quilt_objects::codec::record::put_back;
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Record, Revision};
 use quilt_raft::{Consistency, Limit, View};
+use quilt_values::stored::StoredObject;
+use quilt_values::well_known::INTERNAL_GROUP;
 use serde_json::json;
 
 use super::{Roster, RosterError, authorities};
@@ -120,7 +121,7 @@ fn reseal_record(
         Sealed::Secret if record.sealed.is_empty() => Ok(None),
         Sealed::Secret => {
             let new = seal::reseal(root, &records::bound_to(SECRETS.kind(), &stored.value), &record.sealed)?;
-            Ok(new.map(|new| StoredObject { sealed: new.into(), ..stored }.put().into()))
+            Ok(new.map(|new| put_back(&StoredObject { sealed: new.into(), ..stored }).into()))
         }
         Sealed::Field(pointer, bound_to) => {
             let Some(field) = stored.value.pointer_mut(pointer).filter(|field| !field.is_null()) else {

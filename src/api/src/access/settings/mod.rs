@@ -5,7 +5,7 @@ mod files;
 
 use std::fmt;
 
-use quilt_objects::decode::{self, DecodeError, YamlStep, yaml_line};
+use quilt_values::document::{self, DecodeError, YamlStep, yaml_line};
 use serde_json::Value;
 
 pub use files::{FileError, Files};
@@ -52,14 +52,14 @@ impl Settings {
     /// When `body` is not one YAML or JSON document, or has a field twice.
     pub fn parse(body: &[u8]) -> Result<Self, SettingsError> {
         let whole = |line, problem| SettingsError { line, field: String::new(), problem };
-        let parsed = decode::yaml(body).map_err(|error| match error {
+        let parsed = document::yaml(body).map_err(|error| match error {
             DecodeError::Yaml { line, column, problem } => {
                 whole(Some(line), format!("invalid YAML at column {column}: {problem}"))
             }
             DecodeError::NoDocument => whole(None, "the file is empty".to_owned()),
             other => whole(None, other.to_string()),
         })?;
-        let text = decode::utf8(body).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
+        let text = document::utf8(body).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
         if let Some(field) = parsed.duplicates.first() {
             return Err(whole(None, format!("the field {field} appears twice")));
         }

@@ -2,8 +2,8 @@
 
 use axum::body::Body;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
-use quilt_objects::status::{Cause, Reason, Status};
 use quilt_types::service::{ErrorBody, ErrorDetails};
+use quilt_values::status::{Cause, Reason, Status};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -266,8 +266,8 @@ fn details_of(cause: &Cause) -> Option<ErrorDetails> {
 
 #[cfg(test)]
 mod tests {
-    use quilt_objects::registry::registry;
-    use quilt_objects::validate::{FieldError, Path};
+    use quilt_objects::kinds::registry::registry;
+    use quilt_values::field_error::{FieldError, Path};
 
     use super::*;
     use crate::http::problem::Problem;

@@ -7,13 +7,13 @@ use axum::body::Body;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use quilt_objects::admission::review::Unanswered;
-use quilt_objects::convert::Unconverted;
-use quilt_objects::decode::TOO_MANY_VALUES;
-use quilt_objects::kind::Kind;
-use quilt_objects::status::{Reason, Resource, Status};
-use quilt_objects::validate::{FieldError, Path};
+use quilt_objects::codec::convert::Unconverted;
+use quilt_objects::kinds::Kind;
 use quilt_raft::{DISK_RESERVE, DISK_RESERVE_BYTES, OverBudget, ProposeError, ReadError};
 use quilt_types::service::ErrorDetails;
+use quilt_values::document::TOO_MANY_VALUES;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::status::{Reason, Resource, Status};
 
 use crate::http::request_body::BodyError;
 

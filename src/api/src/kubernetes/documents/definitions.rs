@@ -7,11 +7,11 @@ use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use quilt_objects::custom::Versions;
-use quilt_objects::custom::kind::{is_established, kinds};
-use quilt_objects::discovery::Catalogue;
-use quilt_objects::kind::Kind;
-use quilt_objects::registry::registry;
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::crd::Versions;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::custom::kind::{is_established, kinds};
+use quilt_objects::views::discovery::Catalogue;
 use quilt_proto::{Key, KeyPrefix, Revision};
 use quilt_raft::{Feature, View};
 use serde::de::IgnoredAny;
@@ -164,7 +164,7 @@ mod tests {
         let (bare, whole) = (served(&bare), served(&definition));
         let shown = |kinds: &[Arc<Kind>]| {
             let catalogue = Catalogue::from(registry()).with(kinds.iter().map(|kind| &**kind));
-            quilt_objects::discovery::resources(&catalogue, "example.com", "v1").expect("served")
+            quilt_objects::views::discovery::resources(&catalogue, "example.com", "v1").expect("served")
         };
         assert_eq!(shown(&bare), shown(&whole));
         assert!(whole[0].custom.as_ref().expect("custom").schema.properties.contains_key("spec"));

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use http::Response;
-use quilt_objects::discovery;
-use quilt_objects::extensions::{Extension, add_to_aggregated, add_to_groups};
+use quilt_objects::views::api_services::{Extension, add_to_aggregated, add_to_groups};
+use quilt_objects::views::discovery;
 use serde_json::Value;
 
 use super::{AGGREGATED, Subject, pack, plain, respond_document};

@@ -17,11 +17,11 @@ use http::header::{
     CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, EXPIRES, IF_NONE_MATCH, LOCATION, VARY,
 };
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use quilt_objects::discovery::Catalogue;
-use quilt_objects::kind::{Kind, api_version};
-use quilt_objects::openapi::Format;
-use quilt_objects::registry::{KUBERNETES_VERSION, registry};
-use quilt_objects::{discovery, openapi};
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, api_version};
+use quilt_objects::views::discovery::{self, Catalogue};
+use quilt_objects::views::openapi::{self, Format};
+use quilt_values::well_known::KUBERNETES_VERSION;
 use ring::digest::{Context, SHA256};
 use serde_json::{Value, json};
 
@@ -235,7 +235,7 @@ pub(crate) fn version(api: &Api) -> Result<Response<Body>, Problem> {
         "buildDate": "1970-01-01T00:00:00Z",
         "goVersion": "",
         "compiler": "rustc",
-        "platform": format!("{}/{}", std::env::consts::OS, quilt_objects::well_known::architecture()),
+        "platform": format!("{}/{}", std::env::consts::OS, quilt_values::well_known::architecture()),
     });
     respond_value(StatusCode::OK, Encoding::Json, &value)
 }

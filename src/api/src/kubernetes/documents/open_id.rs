@@ -3,7 +3,7 @@
 use axum::body::Body;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderValue, Response, StatusCode};
-use quilt_objects::system_objects::API_ISSUER;
+use quilt_objects::rules::system_objects::API_ISSUER;
 use quilt_raft::Feature;
 use serde_json::{Value, json};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quilt_objects::kind::{Kind, Verb};
-use quilt_objects::registry::registry;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, Verb};
 use quilt_proto::{Key, KeyPrefix, Revision};
 use quilt_raft::View;
 

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
-use quilt_objects::registry::registry;
-use quilt_objects::well_known::INTERNAL_GROUP;
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
 use quilt_proto::state::Change;
 use quilt_proto::{Key, Revision};
 use quilt_raft::{HistoryRows, ReadError, View};
 use quilt_types::history::{Action, History, HistoryQuery, ObjectChange};
+use quilt_values::field;
+use quilt_values::well_known::INTERNAL_GROUP;
 use serde_json::Value;
 
 use super::kinds::find_former_kind;
@@ -217,7 +217,7 @@ impl<'a> Reader<'a> {
             time: is_known.then(|| format_time(change.wall_ms)),
             user: is_known.then(|| if change.user.is_empty() { CONTROL_PLANE.to_owned() } else { change.user }),
             action,
-            api_version: place::text_or_empty(object, &["apiVersion"]).to_owned(),
+            api_version: field::text_or_empty(object, &["apiVersion"]).to_owned(),
             kind,
             resource,
             namespace: parts.namespace.to_owned(),
@@ -234,7 +234,7 @@ impl<'a> Reader<'a> {
         let Some(defined) = self.view.at(at)?.revision_of(&key)? else { return Ok(None) };
         if !self.custom_kinds.contains_key(&defined) {
             let definition = self.read_object(None, &key, at)?.unwrap_or_default();
-            self.custom_kinds.insert(defined, place::text_or_empty(&definition, &["spec", "names", "kind"]).to_owned());
+            self.custom_kinds.insert(defined, field::text_or_empty(&definition, &["spec", "names", "kind"]).to_owned());
         }
         Ok(self.custom_kinds.get(&defined).cloned())
     }

@@ -1,9 +1,9 @@
 //! Finds the revision that a cluster had at a point in time.
 
-use quilt_objects::duration::parse_timeout;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Revision;
 use quilt_raft::{ReadError, View};
+use quilt_values::duration::parse_timeout;
+use quilt_values::timestamp::Timestamp;
 
 use crate::http::problem::Problem;
 

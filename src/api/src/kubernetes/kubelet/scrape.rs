@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::{Request, StatusCode};
-use quilt_objects::well_known;
 use quilt_proto::ClusterId;
 use quilt_proto::leader_service::HeartbeatsRequest;
 use quilt_proto::usage::ReportedUsage;
 use quilt_raft::ReadError;
+use quilt_values::well_known;
 use serde::Deserialize;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -26,8 +26,7 @@ use super::{KubeletEndpoint, unreachable};
 use crate::access::authn::certificate_authority::certificates;
 use crate::http::problem::Problem;
 use crate::kubernetes::context::Api;
-use crate::store::directory;
-use crate::store::{Head, NODES, PAGE, PODS, contains, corrupt};
+use crate::store::{Head, NODES, PAGE, PODS, contains, corrupt, directory};
 
 /// How long a kubelet may take for its whole response, and how long before it counts as slow.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,12 +2,12 @@
 
 use std::net::Ipv4Addr;
 
-use quilt_objects::kind::Kind;
-use quilt_objects::volumes::{BIND_COMPLETED, BOUND_BY_CONTROLLER, CREATED, SELECTED_NODE};
-use quilt_objects::well_known::{APPLICATION, PREFIX, UPDATED_AT};
-use quilt_objects::{condition, phase, place};
+use quilt_objects::kinds::Kind;
 use quilt_proto::Key;
 use quilt_raft::View;
+use quilt_values::volumes::{BIND_COMPLETED, BOUND_BY_CONTROLLER, CREATED, SELECTED_NODE};
+use quilt_values::well_known::{APPLICATION, PREFIX, UPDATED_AT};
+use quilt_values::{condition, field, phase};
 use serde_json::Value;
 
 use super::rules::{self, CLAIMS, JOBS, NAMESPACES, PODS, SERVICES, UID, VOLUMES, resource_of};
@@ -41,10 +41,10 @@ pub(super) fn has_status(kind: &Kind) -> bool {
 pub(super) fn content(kind: &Kind, object: &Value) -> Value {
     let mut content = object.clone();
     if has_status(kind) {
-        place::remove(&mut content, &["status"]);
+        field::remove(&mut content, &["status"]);
     }
     for field in OWN_METADATA {
-        place::remove(&mut content, &["metadata", field]);
+        field::remove(&mut content, &["metadata", field]);
     }
     keep_annotations(&mut content, &Value::Null, &COUNTERS);
     content
@@ -52,23 +52,23 @@ pub(super) fn content(kind: &Kind, object: &Value) -> Value {
 
 fn keep_annotations(object: &mut Value, current: &Value, names: &[&str]) {
     for name in names {
-        place::keep(object, current, &["metadata", "annotations", name]);
+        field::keep(object, current, &["metadata", "annotations", name]);
     }
-    if place::map(object, &["metadata", "annotations"]).is_some_and(serde_json::Map::is_empty) {
-        place::remove(object, &["metadata", "annotations"]);
+    if field::map(object, &["metadata", "annotations"]).is_some_and(serde_json::Map::is_empty) {
+        field::remove(object, &["metadata", "annotations"]);
     }
 }
 
 /// Takes from the current version what controllers have decided since.
 pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
     let has_address =
-        |service: &Value| place::text_or_empty(service, &["spec", "clusterIP"]).parse::<Ipv4Addr>().is_ok();
+        |service: &Value| field::text_or_empty(service, &["spec", "clusterIP"]).parse::<Ipv4Addr>().is_ok();
     let kept: &[&[&str]] = match resource_of(key) {
         NAMESPACES => &[&["spec"]],
         SERVICES if has_address(object) && has_address(current) => &[&["spec", "clusterIP"], &["spec", "clusterIPs"]],
         CLAIMS => &[&["spec", "volumeName"], &["spec", "storageClassName"]],
         // With an earlier policy it might be deleted at once.
-        VOLUMES if place::text(current, &["status", "phase"]) == Some("Released") => {
+        VOLUMES if field::text(current, &["status", "phase"]) == Some("Released") => {
             &[&["spec", "claimRef"], &["spec", "persistentVolumeReclaimPolicy"]]
         }
         VOLUMES => &[&["spec", "claimRef"]],
@@ -76,40 +76,40 @@ pub(super) fn to_existing(key: &Key, object: &mut Value, current: &Value) {
             keep_placement(object, current);
             &[&["spec", "nodeName"], &["spec", "schedulingGates"]]
         }
-        (RBAC, _) if place::get(object, &["aggregationRule"]).is_some() => &[&["rules"]],
+        (RBAC, _) if field::get(object, &["aggregationRule"]).is_some() => &[&["rules"]],
         _ => &[],
     };
     for path in kept {
-        place::keep(object, current, path);
+        field::keep(object, current, path);
     }
     for field in ["finalizers", "resourceVersion", "uid"] {
-        place::keep(object, current, &["metadata", field]);
+        field::keep(object, current, &["metadata", field]);
     }
     keep_annotations(object, current, &BINDING);
     keep_annotations(object, current, &COUNTERS);
     // Without this record, a directory that is lost would be created again, empty.
-    if place::get(current, &["metadata", "annotations", CREATED]).is_some() {
+    if field::get(current, &["metadata", "annotations", CREATED]).is_some() {
         keep_annotations(object, current, &[CREATED]);
     }
 }
 
 fn keep_placement(pod: &mut Value, current: &Value) {
     for part in ["labels", "annotations"] {
-        let names = [&*pod, current].into_iter().filter_map(|pod| place::map(pod, &["metadata", part])).flatten();
+        let names = [&*pod, current].into_iter().filter_map(|pod| field::map(pod, &["metadata", part])).flatten();
         let names = names.map(|(name, _)| name.clone()).filter(|name| name.starts_with(PREFIX) && name != APPLICATION);
         for name in Vec::from_iter(names) {
-            place::keep(pod, current, &["metadata", part, &name]);
+            field::keep(pod, current, &["metadata", part, &name]);
         }
     }
     for field in ["ephemeralContainers", "priority", "preemptionPolicy"] {
-        place::keep(pod, current, &["spec", field]);
+        field::keep(pod, current, &["spec", field]);
     }
 }
 
 /// Why an object that is gone is not created again.
 pub(super) fn reason_to_skip(key: &Key, object: &Value, is_absent: bool) -> Option<&'static str> {
     match resource_of(key) {
-        PODS if phase::terminal(place::text_or_empty(object, &["status", "phase"])).is_some() => {
+        PODS if phase::terminal(field::text_or_empty(object, &["status", "phase"])).is_some() => {
             Some("it had ended, and would run again")
         }
         VOLUMES if is_absent && goes_with_claim(object) => Some("its storage is deleted with its claim"),
@@ -118,7 +118,7 @@ pub(super) fn reason_to_skip(key: &Key, object: &Value, is_absent: bool) -> Opti
 }
 
 fn goes_with_claim(volume: &Value) -> bool {
-    rules::is_provisioned(volume) && place::text(volume, &["spec", "persistentVolumeReclaimPolicy"]) == Some("Delete")
+    rules::is_provisioned(volume) && field::text(volume, &["spec", "persistentVolumeReclaimPolicy"]) == Some("Delete")
 }
 
 /// Prepares an object for its creation, in place of `current` if there is one. Only a status that it keeps is left in it, and only
@@ -130,35 +130,35 @@ pub(super) fn to_new(
     object: &mut Value,
     current: Option<&Value>,
 ) -> Result<Option<&'static str>, Problem> {
-    let same = current.filter(|current| place::get(current, &UID) == place::get(object, &UID));
+    let same = current.filter(|current| field::get(current, &UID) == field::get(object, &UID));
     let is_finished = |job: &Value| condition::is_true(job, "Complete") || condition::is_true(job, "Failed");
     if let Some(same) = same {
         let is_storage = matches!(resource_of(key), CLAIMS | VOLUMES);
         if is_storage {
             to_existing(key, object, same);
-            place::retain(object, &["metadata", "finalizers"], |name| name != "orphan" && name != "foregroundDeletion");
+            field::retain(object, &["metadata", "finalizers"], |name| name != "orphan" && name != "foregroundDeletion");
         }
         if is_storage || resource_of(key) == JOBS && is_finished(same) {
-            place::keep(object, same, &["status"]);
+            field::keep(object, same, &["status"]);
         }
     }
     let (keeps_status, note) = match resource_of(key) {
         JOBS if is_finished(object) => (true, None),
         JOBS => (false, Some("it had not finished, and starts from the beginning")),
-        SERVICES if place::items(object, &["status", "loadBalancer", "ingress"]).is_empty() => (false, None),
+        SERVICES if field::items(object, &["status", "loadBalancer", "ingress"]).is_empty() => (false, None),
         SERVICES if has_free_balancer(view, cluster, object)? => (true, None),
         SERVICES => (false, Some("the address of its load balancer is assigned anew")),
         PODS => {
             keep_placement(object, &Value::Null);
             let is_pinned = |fields: &Value| {
                 fields.get("subresource").is_none()
-                    && place::get(fields, &["fieldsV1", "f:spec", "f:nodeName"]).is_some()
+                    && field::get(fields, &["fieldsV1", "f:spec", "f:nodeName"]).is_some()
             };
-            if !place::items(object, &["metadata", "managedFields"]).iter().any(is_pinned) {
-                place::remove(object, &["spec", "nodeName"]);
+            if !field::items(object, &["metadata", "managedFields"]).iter().any(is_pinned) {
+                field::remove(object, &["spec", "nodeName"]);
             }
             // A node never starts a Pod again that it has stopped.
-            place::remove(object, &UID);
+            field::remove(object, &UID);
             (false, Some("it starts anew, with another uid"))
         }
         CLAIMS | VOLUMES if same.is_some() => (true, None),
@@ -166,7 +166,7 @@ pub(super) fn to_new(
         _ => (false, None),
     };
     if has_status(kind) && !keeps_status {
-        place::remove(object, &["status"]);
+        field::remove(object, &["status"]);
     }
     Ok(note)
 }
@@ -176,17 +176,17 @@ fn bind_claim(view: &View, key: &Key, claim: &mut Value) -> Result<(bool, Option
     let named = rules::volume_of(key, claim);
     let volume = named.as_ref().map(|volume| record(view, volume)).transpose()?.flatten();
     if let Some((volume, _)) = volume.filter(|(volume, _)| !metadata::is_deleting(volume) && !goes_with_claim(volume)) {
-        match place::text(&volume, &["spec", "claimRef", "uid"]) {
+        match field::text(&volume, &["spec", "claimRef", "uid"]) {
             None => return Ok((false, None)),
-            holder if holder == place::text(claim, &UID) => return Ok((true, None)),
+            holder if holder == field::text(claim, &UID) => return Ok((true, None)),
             Some(_) => {}
         }
     }
     // Provisioners name storage after the uid. The old storage may be in deletion, or belong to the original of a clone.
-    place::remove(claim, &UID);
-    let was_bound = place::text(claim, &["status", "phase"]) == Some("Bound");
+    field::remove(claim, &UID);
+    let was_bound = field::text(claim, &["status", "phase"]) == Some("Bound");
     if was_bound {
-        place::remove(claim, &["spec", "volumeName"]);
+        field::remove(claim, &["spec", "volumeName"]);
     }
     keep_annotations(claim, &Value::Null, &BINDING);
     Ok((false, was_bound.then_some("its volume is gone: it gets another one, without the data")))
@@ -194,8 +194,8 @@ fn bind_claim(view: &View, key: &Key, claim: &mut Value) -> Result<(bool, Option
 
 /// Whether the load balancer of a Service has an address of the cluster's pool that no Service holds.
 pub(super) fn has_free_balancer(view: &View, cluster: &Cluster, service: &Value) -> Result<bool, Problem> {
-    let [ingress] = place::items(service, &["status", "loadBalancer", "ingress"]) else { return Ok(false) };
-    let address = place::text_or_empty(ingress, &["ip"]);
+    let [ingress] = field::items(service, &["status", "loadBalancer", "ingress"]) else { return Ok(false) };
+    let address = field::text_or_empty(ingress, &["ip"]);
     let pool = Ipv4Block::parse(&cluster.load_balancer_cidr).ok().zip(address.parse::<Ipv4Addr>().ok());
     match internal(&cluster.id, "loadbalancerips", address) {
         Some(key) if pool.is_some_and(|(pool, address)| pool.contains(address)) => {
@@ -223,17 +223,17 @@ pub(super) fn with_free_addresses<T>(
 fn drop_address(service: &mut Value, problem: &Problem) -> Option<String> {
     let cause = problem.status().details.as_ref()?.causes.first()?;
     if cause.message.contains("failed to allocate IP") {
-        let listed = place::remove(service, &["spec", "clusterIPs"]);
-        let address = place::remove(service, &["spec", "clusterIP"]).or_else(|| listed?.get(0).cloned())?;
+        let listed = field::remove(service, &["spec", "clusterIPs"]);
+        let address = field::remove(service, &["spec", "clusterIP"]).or_else(|| listed?.get(0).cloned())?;
         return Some(format!("address {} is not free: it gets another one", address.as_str()?));
     }
     let port = match cause.field.strip_prefix("spec.ports[").and_then(|rest| rest.strip_suffix("].nodePort")) {
         _ if !cause.message.contains("provided port") => None,
-        Some(at) => place::remove(
-            place::items_mut(service, &["spec", "ports"]).get_mut(at.parse::<usize>().ok()?)?,
+        Some(at) => field::remove(
+            field::items_mut(service, &["spec", "ports"]).get_mut(at.parse::<usize>().ok()?)?,
             &["nodePort"],
         ),
-        None => place::remove(service, &["spec", "healthCheckNodePort"]),
+        None => field::remove(service, &["spec", "healthCheckNodePort"]),
     };
     Some(format!("node port {} is not free: it gets another one", port?))
 }

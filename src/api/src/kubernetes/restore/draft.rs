@@ -4,14 +4,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use quilt_objects::admission::{quota, scopes, usage};
-use quilt_objects::amounts::Amounts;
-use quilt_objects::kind::{Kind, split_api_version};
-use quilt_objects::place;
-use quilt_objects::quantity::Quantity;
-use quilt_objects::registry::registry;
+use quilt_objects::codec::record::put_back;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, split_api_version};
 use quilt_proto::state::op;
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Revision, Txn};
 use quilt_raft::{TXN_BYTES_MAX, TXN_COMPARES_MAX, TXN_OPS_MAX, View};
+use quilt_values::amounts::Amounts;
+use quilt_values::field;
+use quilt_values::quantity::Quantity;
 use serde_json::Value;
 
 use super::rules::{self, DEFINITIONS, resource_of};
@@ -86,7 +87,7 @@ impl Draft {
     /// The kind of an object that is about to be written: in its version, or else in one that is served.
     pub(super) fn kind(&mut self, key: &Key, object: &Value) -> Result<CustomKind, Problem> {
         let (group, plural) = resource_of(key);
-        let (_, version) = split_api_version(place::text_or_empty(object, &["apiVersion"]));
+        let (_, version) = split_api_version(field::text_or_empty(object, &["apiVersion"]));
         if (group, plural) == DEFINITIONS {
             self.kinds.remove(key.parts().name.split_once('.').unwrap_or_default().1);
         }
@@ -117,7 +118,7 @@ impl Draft {
             let effect = quota::charge(&mut quota.value, write.kind.into(), old, &new, write.attempts.now());
             if effect.map_err(|why| Problem::forbidden(write.kind, write.name, &why))? == quota::Effect::Write {
                 claims.compares.push(Compare::at(&quota.key, quota.revision));
-                claims.ops.push(quota.put().into());
+                claims.ops.push(put_back(&quota).into());
             }
         }
         self.rely_on(&key)?;
@@ -156,9 +157,9 @@ impl Draft {
             for (name, amount) in freed.iter() {
                 let left =
                     used.get(name).filter(|used| *used > amount).map_or(Quantity::ZERO, |used| used.minus(amount));
-                place::set(&mut quota.value, &["status", "used", name], left.to_string());
+                field::set(&mut quota.value, &["status", "used", name], left.to_string());
             }
-            self.add(vec![Compare::at(&quota.key, quota.revision)], vec![quota.put().into()])?;
+            self.add(vec![Compare::at(&quota.key, quota.revision)], vec![put_back(&quota).into()])?;
         }
         Ok(())
     }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quilt_objects::admission::dynamic;
-use quilt_objects::place;
 use quilt_proto::{Compare, Key, Op, Revision, Txn};
 use quilt_raft::{Consistency, Feature, TXN_OPS_MAX, View};
 use quilt_types::restore::{Action, State};
+use quilt_values::field;
 
 use super::draft::Draft;
 use super::rules::{self, CLAIMS, DEFINITIONS, SERVICES, UID, resource_of};
@@ -175,12 +175,12 @@ fn plan_step(
             return Err(conflict("it was written during the restore"));
         }
         (None, _) if seen.is_some() && !is_endangered => return Err(conflict("it was deleted during the restore")),
-        (Some(live), Some(Action::Delete)) => return draft.delete(&write, place::text_or_empty(live, &UID)),
+        (Some(live), Some(Action::Delete)) => return draft.delete(&write, field::text_or_empty(live, &UID)),
         (Some(live), Some(Action::Update)) => {
             adapt::to_existing(&key, &mut object, live);
             // An update of a definition adds to the stored versions in its status.
             if adapt::has_status(&kind) && resource_of(&key) != DEFINITIONS {
-                place::keep(&mut object, live, &["status"]);
+                field::keep(&mut object, live, &["status"]);
             }
             Some(live)
         }
@@ -191,11 +191,11 @@ fn plan_step(
             } else if resource_of(&key) == CLAIMS && action != Some(Action::Create) {
                 // It has gone since the plan, and its volume may have gone with it.
                 notes.extend(adapt::to_new(&draft.view, cluster, (&key, &kind), &mut object, None)?.map(str::to_owned));
-                place::fill(&mut object["metadata"], "uid", fresh_id());
-                place::fill(&mut object, "status", serde_json::json!({"phase": "Pending"}));
+                field::fill(&mut object["metadata"], "uid", fresh_id());
+                field::fill(&mut object, "status", serde_json::json!({"phase": "Pending"}));
             }
             if resource_of(&key) == SERVICES && !adapt::has_free_balancer(&draft.view, cluster, &object)? {
-                place::remove(&mut object, &["status", "loadBalancer", "ingress"]);
+                field::remove(&mut object, &["status", "loadBalancer", "ingress"]);
             }
             None
         }

@@ -16,10 +16,10 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use http::{Method, Response, StatusCode};
-use quilt_objects::place;
-use quilt_objects::status::{Reason, Status};
 use quilt_raft::{Feature, View};
 use quilt_types::restore::{Action, Counts, Export, Restore, RestoreRequest, State};
+use quilt_values::field;
+use quilt_values::status::{Reason, Status};
 use serde_json::json;
 
 pub use self::finish::{Finisher, run};
@@ -169,7 +169,7 @@ fn read_export(
     }
     let notes = selection.notes();
     let items = selection.into_ordered().into_iter().map(|(_, mut object)| {
-        place::remove(&mut object, &["metadata", "resourceVersion"]);
+        field::remove(&mut object, &["metadata", "resourceVersion"]);
         object
     });
     Ok(Export {

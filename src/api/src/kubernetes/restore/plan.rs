@@ -4,13 +4,15 @@ use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use quilt_objects::decode::{self, FieldValidation, Parsed};
-use quilt_objects::kind::Kind;
-use quilt_objects::well_known::INTERNAL_GROUP;
-use quilt_objects::{convert, place};
+use quilt_objects::codec::convert;
+use quilt_objects::codec::decode::{self, FieldValidation};
+use quilt_objects::kinds::Kind;
 use quilt_proto::{Compare, Key, KeyPrefix};
 use quilt_raft::View;
 use quilt_types::restore::{Action, PlannedChange, Restore};
+use quilt_values::document::Parsed;
+use quilt_values::field;
+use quilt_values::well_known::INTERNAL_GROUP;
 use ring::hmac;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -236,7 +238,7 @@ impl Planner<'_> {
     fn prune(&mut self, write: &ObjectWrite<'_>, key: &Key, current: Value) -> Result<(), Problem> {
         if self.task.prune {
             self.allow("delete", write)?;
-            self.plan.draft.delete(write, place::text_or_empty(&current, &UID))?;
+            self.plan.draft.delete(write, field::text_or_empty(&current, &UID))?;
             self.notes.extend(rules::has_contents(key).then(|| "what it contains may be deleted with it".to_owned()));
             let version = fingerprint(write.kind, &current);
             self.digest(key, "delete", &version);
@@ -252,7 +254,7 @@ impl Planner<'_> {
         self.digest(key, "source", &object.to_string());
         let current = self.plan.draft.get(key, kind)?;
         let live = current.as_ref().filter(|current| !metadata::is_deleting(current));
-        let owners = place::items(&object, &OWNERS).iter().filter_map(|owner| self.task.source.owner_key(key, owner));
+        let owners = field::items(&object, &OWNERS).iter().filter_map(|owner| self.task.source.owner_key(key, owner));
         let owner_returns = owners.into_iter().any(|owner| self.created.contains(&owner));
         // Controllers may be deleting it right now.
         let is_endangered = owner_returns || rules::parents(key).any(|parent| self.created.contains(&parent));
@@ -283,7 +285,7 @@ impl Planner<'_> {
             self.digest(key, what, version.as_deref().unwrap_or_default());
         }
         self.report(action, kind, key, live.map(|live| (live, &new)));
-        let has_owners = live.is_some_and(|live| !place::items(live, &OWNERS).is_empty());
+        let has_owners = live.is_some_and(|live| !field::items(live, &OWNERS).is_empty());
         self.plan.steps.push(Step::new(key, Some(action), version, new, is_endangered || has_owners));
         Ok(())
     }
@@ -312,7 +314,7 @@ impl Planner<'_> {
     /// Refers to the owners that have the same names now. Returns one of them if all are gone.
     fn follow_owners(&self, key: &Key, object: &mut Value) -> Result<Option<Key>, Problem> {
         let (view, mut missing, mut has_owner) = (&self.plan.draft.view, None, false);
-        for reference in place::items_mut(object, &OWNERS) {
+        for reference in field::items_mut(object, &OWNERS) {
             if let Some(owner) = self.task.source.owner_key(key, reference) {
                 if is_gone(view, &owner)? {
                     if !self.unplanned.contains(&owner) {
@@ -320,7 +322,7 @@ impl Planner<'_> {
                         continue;
                     }
                 } else if let Some(record) = view.get(&owner)? {
-                    place::set(reference, &["uid"], Head::read(&owner, &record)?.uid);
+                    field::set(reference, &["uid"], Head::read(&owner, &record)?.uid);
                 }
             }
             has_owner = true;
@@ -372,7 +374,7 @@ impl Planner<'_> {
     }
 
     fn decode(&mut self, kind: &Kind, mut value: Value) -> Result<Value, Problem> {
-        if place::text_or_empty(&value, &["apiVersion"]) != kind.api_version() {
+        if field::text_or_empty(&value, &["apiVersion"]) != kind.api_version() {
             convert::to_served(kind, &mut value)?;
         }
         let decoded = decode::parsed(kind.target(), Parsed { value, ..Parsed::default() }, FieldValidation::Warn)?;
@@ -402,24 +404,24 @@ impl Planner<'_> {
             let guard = review_deletion(write, &self.plan.draft.view, current, || json!({"gracePeriodSeconds": 0}))?;
             self.plan.draft.add(guard.into_iter().collect(), Vec::new())?;
             self.plan.draft.remove(write, current)?;
-            self.uids.remove(place::text_or_empty(current, &UID));
+            self.uids.remove(field::text_or_empty(current, &UID));
         }
-        let uid = place::text_or_empty(&object, &UID);
+        let uid = field::text_or_empty(&object, &UID);
         if !(Uuid::try_parse(uid).is_ok_and(|parsed| parsed.to_string() == uid) && self.uids.insert(uid.to_owned())) {
-            place::remove(&mut object, &UID);
+            field::remove(&mut object, &UID);
         }
         let draft = &mut self.plan.draft;
         self.notes.extend(
             adapt::to_new(&draft.view, write.cluster, (key, write.kind), &mut object, current)?.map(str::to_owned),
         );
-        let create = |object: &Value| create::plan(write, &draft.view, object, place::text(object, &UID));
+        let create = |object: &Value| create::plan(write, &draft.view, object, field::text(object, &UID));
         if let WritePlan::Commit(change) = adapt::with_free_addresses(key, &mut object, &mut self.notes, create)? {
             draft.add(change.compares, change.ops)?;
-            let status = place::get(&object, &["status"]).filter(|_| adapt::has_status(write.kind));
+            let status = field::get(&object, &["status"]).filter(|_| adapt::has_status(write.kind));
             if status.is_some() || resource_of(key) == DEFINITIONS {
                 let mut new = change.answer.clone();
                 if let Some(status) = status {
-                    place::set(&mut new, &["status"], status.clone());
+                    field::set(&mut new, &["status"], status.clone());
                 } else {
                     definitions::establish(write.store(), &draft.view, &write.cluster.id, &mut new)?;
                 }

@@ -1,15 +1,14 @@
 //! Which objects a restore is about, and what each of them needs.
 
-use quilt_objects::place;
-use quilt_objects::registry::registry;
-use quilt_objects::system_objects::addresses::{DEFAULT_RANGE, IP_ADDRESSES, SERVICE_CIDRS};
-use quilt_objects::system_objects::served::{API_SERVICES, AUTOMANAGED};
-use quilt_objects::system_objects::{
-    API_SERVICE, CLUSTER_INFO, EXTENSION_AUTHENTICATION, KUBEADM_CONFIG, KUBELET_CONFIG, ROOT_CA, SERVICE_ACCOUNT,
-    cluster_objects,
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::system_objects::addresses::{DEFAULT_RANGE, IP_ADDRESSES, SERVICE_CIDRS};
+use quilt_objects::rules::system_objects::served::{API_SERVICES, AUTOMANAGED};
+use quilt_objects::rules::system_objects::{
+    CLUSTER_INFO, EXTENSION_AUTHENTICATION, KUBEADM_CONFIG, KUBELET_CONFIG, ROOT_CA, SERVICE_ACCOUNT, cluster_objects,
 };
-use quilt_objects::well_known::{INTERNAL_GROUP, MIRROR, SERVICE_ACCOUNT_TOKEN, SERVICE_NAME};
 use quilt_proto::Key;
+use quilt_values::field;
+use quilt_values::well_known::{API_SERVICE, INTERNAL_GROUP, MIRROR, SERVICE_ACCOUNT_TOKEN, SERVICE_NAME};
 use serde_json::Value;
 
 use crate::access::authn::bootstrap_token;
@@ -76,17 +75,17 @@ pub(super) fn is_custom((group, plural): Resource<'_>) -> bool {
 }
 
 pub(super) fn controller(object: &Value) -> Option<&Value> {
-    place::items(object, &OWNERS).iter().find(|owner| place::flag(owner, &["controller"]))
+    field::items(object, &OWNERS).iter().find(|owner| field::flag(owner, &["controller"]))
 }
 
 /// Whether it is a credential, or the cluster makes it by itself.
 pub(super) fn is_left_out(key: &Key, object: &Value) -> bool {
     let (namespace, name) = (key.parts().namespace, key.parts().name);
-    let label = |name| place::text_or_empty(object, &["metadata", "labels", name]);
+    let label = |name| field::text_or_empty(object, &["metadata", "labels", name]);
     match resource_of(key) {
-        PODS => controller(object).is_some() || place::get(object, &["metadata", "annotations", MIRROR]).is_some(),
+        PODS => controller(object).is_some() || field::get(object, &["metadata", "annotations", MIRROR]).is_some(),
         ("", "secrets") => {
-            matches!(place::text(object, &["type"]), Some(SERVICE_ACCOUNT_TOKEN | bootstrap_token::TYPE))
+            matches!(field::text(object, &["type"]), Some(SERVICE_ACCOUNT_TOKEN | bootstrap_token::TYPE))
         }
         ("", "configmaps") => {
             name == ROOT_CA || [CLUSTER_INFO, KUBEADM_CONFIG, EXTENSION_AUTHENTICATION].contains(&(namespace, name))
@@ -96,7 +95,7 @@ pub(super) fn is_left_out(key: &Key, object: &Value) -> bool {
             controller(object).is_some() || (namespace, label(SERVICE_NAME)) == API_SERVICE
         }
         SERVICE_CIDRS => name == DEFAULT_RANGE,
-        API_SERVICES => !label(AUTOMANAGED).is_empty() && place::get(object, &["spec", "service"]).is_none(),
+        API_SERVICES => !label(AUTOMANAGED).is_empty() && field::get(object, &["spec", "service"]).is_none(),
         _ => false,
     }
 }
@@ -108,7 +107,7 @@ pub(super) fn is_derived(key: &Key, object: &Value) -> bool {
 }
 
 pub(super) fn is_provisioned(volume: &Value) -> bool {
-    place::get(volume, &["metadata", "annotations", "pv.kubernetes.io/provisioned-by"]).is_some()
+    field::get(volume, &["metadata", "annotations", "pv.kubernetes.io/provisioned-by"]).is_some()
 }
 
 pub(super) fn is_default_account(key: &Key) -> bool {
@@ -147,13 +146,13 @@ pub(super) fn parents(key: &Key) -> impl Iterator<Item = Key> + use<> {
 }
 
 pub(super) fn volume_of(key: &Key, object: &Value) -> Option<Key> {
-    let name = place::text(object, &["spec", "volumeName"]).filter(|_| resource_of(key) == CLAIMS)?;
+    let name = field::text(object, &["spec", "volumeName"]).filter(|_| resource_of(key) == CLAIMS)?;
     sibling(key, VOLUMES, "", name)
 }
 
 /// The object that is looked up when this one is admitted.
 pub(super) fn prerequisite(key: &Key, object: &Value) -> Option<Key> {
-    let (namespace, text) = (key.parts().namespace, |path: &[&str]| place::text_or_empty(object, path));
+    let (namespace, text) = (key.parts().namespace, |path: &[&str]| field::text_or_empty(object, path));
     match resource_of(key) {
         PODS => sibling(key, ACCOUNTS, namespace, text(&["spec", "serviceAccountName"])),
         (RBAC, _) if text(&["roleRef", "kind"]) == "Role" => {

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use quilt_objects::place;
 use quilt_proto::{Key, Revision};
 use quilt_raft::View;
+use quilt_values::field;
 use serde_json::Value;
 
 use super::rules::{self, NAMESPACES, OWNERS, PODS, Resource, resource_of};
@@ -204,7 +204,7 @@ impl<'a> Selection<'a> {
         let mut dependents: HashMap<Key, Vec<&Key>> = HashMap::new();
         for key in keys.iter().filter(|key| namespaces.contains("") || namespaces.contains(key.parts().namespace)) {
             let Some((object, _)) = self.source.restorable(key)? else { continue };
-            let owners = place::items(&object, &OWNERS).iter().filter_map(|owner| self.source.owner_key(key, owner));
+            let owners = field::items(&object, &OWNERS).iter().filter_map(|owner| self.source.owner_key(key, owner));
             owners.chain(rules::parents(key)).for_each(|owner| dependents.entry(owner).or_default().push(key));
         }
         while let Some(owner) = open.pop() {
@@ -245,7 +245,7 @@ impl<'a> Selection<'a> {
         let positions: HashMap<&Key, usize> = objects.iter().map(|(key, _)| key).zip(0..).collect();
         let (mut waits, mut followers) = (vec![0_usize; objects.len()], vec![Vec::new(); objects.len()]);
         for (at, (key, object)) in objects.iter().enumerate() {
-            let owners = place::items(object, &OWNERS).iter().filter_map(|owner| self.source.owner_key(key, owner));
+            let owners = field::items(object, &OWNERS).iter().filter_map(|owner| self.source.owner_key(key, owner));
             let earlier = owners.chain(rules::parents(key)).chain(rules::prerequisite(key, object));
             for before in earlier.filter_map(|key| positions.get(&key).copied()) {
                 waits[at] += 1;
@@ -270,5 +270,5 @@ impl<'a> Selection<'a> {
 
 /// Whether a controller would make another such object, unless this one is in the transaction of its owner or Namespace.
 pub(super) fn follows_at_once(key: &Key, object: &Value) -> bool {
-    rules::is_default_account(key) || !place::items(object, &OWNERS).is_empty()
+    rules::is_default_account(key) || !field::items(object, &OWNERS).is_empty()
 }

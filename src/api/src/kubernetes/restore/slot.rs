@@ -3,8 +3,8 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use quilt_objects::decode::parsed_bytes_max;
-use quilt_objects::status::Status;
+use quilt_values::document::parsed_bytes_max;
+use quilt_values::status::Status;
 
 use crate::access::limits::{OpenWatch, Watches};
 use crate::http::problem::Problem;

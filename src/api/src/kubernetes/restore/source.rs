@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 
-use quilt_objects::kind::{Verb, split_api_version};
-use quilt_objects::registry::registry;
-use quilt_objects::{canonical, decode, place};
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Verb, split_api_version};
 use quilt_proto::{Key, KeyPrefix, Record, Revision};
 use quilt_raft::View;
+use quilt_values::{canonical, document, field};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -96,10 +96,10 @@ impl Source {
         let source = Self { cluster: cluster.to_owned(), definitions, objects: Objects::Sent(BTreeMap::new()) };
         let mut by_key = BTreeMap::new();
         visit_sent(objects, |text, object| {
-            let name = place::text_or_empty(&object, &["metadata", "name"]);
-            let namespace = place::text(&object, &["metadata", "namespace"]).filter(|name| !name.is_empty());
+            let name = field::text_or_empty(&object, &["metadata", "name"]);
+            let namespace = field::text(&object, &["metadata", "namespace"]).filter(|name| !name.is_empty());
             let Some(key) = source.key_of(&object, namespace.unwrap_or("default"), name) else {
-                let [version, kind] = ["apiVersion", "kind"].map(|field| place::text_or_empty(&object, &[field]));
+                let [version, kind] = ["apiVersion", "kind"].map(|field| field::text_or_empty(&object, &[field]));
                 return Err(format!(
                     "cannot store \"{name:.253}\" as kind \"{kind:.64}\" of \"{version:.253}\"; a custom resource needs its \
                      definition, in the cluster or among the objects"
@@ -133,8 +133,8 @@ impl Source {
 
     /// The key of an object with the `apiVersion` and `kind` of `typed`.
     fn key_of(&self, typed: &Value, namespace: &str, name: &str) -> Option<Key> {
-        let (group, version) = split_api_version(place::text(typed, &["apiVersion"])?);
-        let kind = place::text(typed, &["kind"])?;
+        let (group, version) = split_api_version(field::text(typed, &["apiVersion"])?);
+        let kind = field::text(typed, &["kind"])?;
         let (group, plural, is_namespaced) = match registry().kind(group, version, kind) {
             Some(kind) => {
                 kind.allows(Verb::Watch).then(|| (&*kind.storage_group, &*kind.plural, kind.is_namespaced()))?
@@ -148,7 +148,7 @@ impl Source {
     }
 
     pub(super) fn owner_key(&self, dependent: &Key, reference: &Value) -> Option<Key> {
-        self.key_of(reference, dependent.parts().namespace, place::text(reference, &["name"])?)
+        self.key_of(reference, dependent.parts().namespace, field::text(reference, &["name"])?)
     }
 
     /// Group and plural of the custom resource that `typed` names, and whether it has namespaces.
@@ -207,7 +207,7 @@ impl Source {
             return Ok(None);
         };
         let (plain, sealed) = (&record.value, record.sealed.len());
-        let size = Size { stored: plain.len() + sealed, sent: 0, parsed: decode::parsed_bytes(plain) + sealed };
+        let size = Size { stored: plain.len() + sealed, sent: 0, parsed: document::parsed_bytes(plain) + sealed };
         Ok(Some((parse(root, key, kind, &record)?, size)))
     }
 
@@ -223,7 +223,7 @@ impl Source {
         if resource_of(key) == ("", "endpoints")
             && let Some(service) = store::SERVICES.key(&self.cluster, key.parts().namespace, key.parts().name)
             && let Some((service, _)) = self.get(&service)?
-            && place::map(&service, &["spec", "selector"]).is_some_and(|selector| !selector.is_empty())
+            && field::map(&service, &["spec", "selector"]).is_some_and(|selector| !selector.is_empty())
         {
             return Ok(None);
         }
@@ -245,12 +245,12 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
         fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<(), A::Error> {
             for index in 0_usize.. {
                 let Some(text) = items.next_element::<&RawValue>()? else { break };
-                let parsed = if decode::parsed_bytes(text.get().as_bytes()) > decode::OBJECT_PARSED_BYTES_MAX {
+                let parsed = if document::parsed_bytes(text.get().as_bytes()) > document::OBJECT_PARSED_BYTES_MAX {
                     Err("the object has too many values".to_owned())
                 } else {
-                    decode::parse_large(text.get().as_bytes()).map_err(|error| error.to_string())
+                    document::parse_large(text.get().as_bytes()).map_err(|error| error.to_string())
                 };
-                let visited = parsed.and_then(|object| match place::text_or_empty(&object, &["metadata", "name"]) {
+                let visited = parsed.and_then(|object| match field::text_or_empty(&object, &["metadata", "name"]) {
                     "" => Err("expected an object with apiVersion, kind and metadata.name".to_owned()),
                     _ => self.0(text, object),
                 });
@@ -273,10 +273,10 @@ fn visit_sent(list: &RawValue, each: impl FnMut(&RawValue, Value) -> Result<(), 
 /// An object that [`visit_sent`] has accepted, in the namespace of its key.
 fn parse_sent(key: &Key, text: &RawValue) -> Result<(Value, Size), Problem> {
     let text = text.get().as_bytes();
-    let mut object = decode::parse_large(text).map_err(|error| error.status())?;
+    let mut object = document::parse_large(text).map_err(|error| error.status())?;
     let namespace = Some(key.parts().namespace).filter(|name| !name.is_empty());
-    place::set_or_remove(&mut object, &["metadata", "namespace"], namespace.map(Value::from));
-    Ok((object, Size { stored: 0, sent: text.len(), parsed: decode::parsed_bytes(text) }))
+    field::set_or_remove(&mut object, &["metadata", "namespace"], namespace.map(Value::from));
+    Ok((object, Size { stored: 0, sent: text.len(), parsed: document::parsed_bytes(text) }))
 }
 
 /// An object in the version in which it is stored, so that no webhook is needed.

@@ -8,12 +8,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use flate2::Compression;
 use flate2::read::{DeflateDecoder, DeflateEncoder};
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
-use quilt_objects::well_known::INTERNAL_GROUP;
+use quilt_objects::kinds::Kind;
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Txn};
 use quilt_raft::View;
 use quilt_types::restore::{Action, Restore};
+use quilt_values::field;
+use quilt_values::well_known::INTERNAL_GROUP;
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
@@ -72,7 +72,7 @@ impl Step {
 
 /// Changes when a user changes the object, but not with its status.
 pub(super) fn fingerprint(kind: &Kind, object: &Value) -> String {
-    let text = format!("{}{}", place::text_or_empty(object, &UID), adapt::content(kind, object));
+    let text = format!("{}{}", field::text_or_empty(object, &UID), adapt::content(kind, object));
     hex::encode(digest(&SHA256, text.as_bytes()))
 }
 

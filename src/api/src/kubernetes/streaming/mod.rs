@@ -14,9 +14,9 @@ use http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use quilt_objects::admission::review::Operation;
-use quilt_objects::place;
-use quilt_objects::status::Status;
 use quilt_streams::{Wanted, spdy, websocket};
+use quilt_values::field;
+use quilt_values::status::Status;
 use reqwest::Url;
 use serde_json::{Value, json};
 
@@ -25,10 +25,9 @@ use crate::access::limits::OpenWatch;
 use crate::http::problem::Problem;
 use crate::http::query::{DryRun, ReadAt};
 use crate::kubernetes::kubelet::KubeletEndpoint;
-use crate::kubernetes::permission;
-use crate::kubernetes::pod_location;
 use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::streaming::bridge::Bridge;
+use crate::kubernetes::{permission, pod_location};
 
 /// Open connections of one tenant, and of all of them, on this replica.
 const OF_TENANT_MAX: u32 = 256;
@@ -126,15 +125,15 @@ fn options(request: &KubeRequest, subresource: &str) -> Result<Value, Problem> {
     let mut options = json!({"kind": kind, "apiVersion": "v1"});
     if subresource == "portforward" {
         let ports = request.query.all("ports").flat_map(|ports| ports.split(','));
-        ports.filter_map(|port| port.parse::<u16>().ok()).for_each(|port| place::push(&mut options, &["ports"], port));
+        ports.filter_map(|port| port.parse::<u16>().ok()).for_each(|port| field::push(&mut options, &["ports"], port));
         return Ok(options);
     }
     for flag in ["stdin", "stdout", "stderr", "tty"] {
-        place::set_or_remove(&mut options, &[flag], request.query.flag(flag)?.then_some(Value::Bool(true)));
+        field::set_or_remove(&mut options, &[flag], request.query.flag(flag)?.then_some(Value::Bool(true)));
     }
-    place::set_or_remove(&mut options, &["container"], request.query.get("container").map(Value::from));
+    field::set_or_remove(&mut options, &["container"], request.query.get("container").map(Value::from));
     if subresource == "exec" {
-        place::set(&mut options, &["command"], request.query.all("command").collect::<Vec<_>>());
+        field::set(&mut options, &["command"], request.query.all("command").collect::<Vec<_>>());
     }
     Ok(options)
 }
@@ -167,7 +166,7 @@ fn wanted(request: &KubeRequest) -> Result<Wanted, Problem> {
 /// Path and query of the request to the node, as kubelets know them. With the uid, no other Pod of the same name can be
 /// meant, whatever node the Node object leads to.
 fn target(request: &KubeRequest, subresource: &str, wanted: Option<Wanted>, pod: &Value) -> Result<String, Problem> {
-    let place = format!("{}/{}/{}", request.namespace, request.name, place::text_or_empty(pod, &["metadata", "uid"]));
+    let place = format!("{}/{}/{}", request.namespace, request.name, field::text_or_empty(pod, &["metadata", "uid"]));
     let mut query: Vec<(&str, String)> = Vec::new();
     let path = if let Some(Wanted { stdin, stdout, stderr, terminal }) = wanted {
         let container = pod_location::container(request, pod)?;

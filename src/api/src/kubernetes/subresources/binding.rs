@@ -6,22 +6,20 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use quilt_objects::admission::review::Operation;
-use quilt_objects::kind::Target;
-use quilt_objects::registry::registry;
-use quilt_objects::status::Status;
-use quilt_objects::validate::{FieldError, Path};
-use quilt_objects::{condition, place};
+use quilt_objects::kinds::Target;
+use quilt_objects::kinds::registry::registry;
 use quilt_raft::Feature;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::status::Status;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use crate::http::problem::Problem;
 use crate::kubernetes::body;
 use crate::kubernetes::render::respond_value;
 use crate::kubernetes::request::KubeRequest;
-use crate::write;
-use crate::write::ObjectWrite;
 use crate::write::admission::Part;
-use crate::write::metadata;
+use crate::write::{self, ObjectWrite, metadata};
 
 fn target() -> Target<'static> {
     registry().target("", "v1", "Binding").expect("the kinds table has Binding: a test checks it")
@@ -37,7 +35,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let dry_run = request.query.dry_run()?;
     let binding = body::decode(request, &bytes, target())?.object;
     let mut request = request.clone();
-    let named = place::text_or_empty(&binding, &["metadata", "name"]);
+    let named = field::text_or_empty(&binding, &["metadata", "name"]);
     if request.name.is_empty() {
         named.clone_into(&mut request.name);
     } else if !named.is_empty() && named != request.name {
@@ -47,9 +45,9 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         )));
     }
     let binding = request.review(Operation::Create, dry_run, binding).await?;
-    let node = place::text_or_empty(&binding, &["target", "name"]).to_owned();
+    let node = field::text_or_empty(&binding, &["target", "name"]).to_owned();
     let mut errors = Vec::new();
-    if let Some(kind) = place::text(&binding, &["target", "kind"]).filter(|kind| *kind != "Node")
+    if let Some(kind) = field::text(&binding, &["target", "kind"]).filter(|kind| *kind != "Node")
         && request.api.replica.is_active(Feature::UpstreamRules)
     {
         errors.push(FieldError::not_supported(&Path::new("target.kind"), &kind.into(), &["Node", "<empty>"]));
@@ -73,8 +71,8 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
 
 fn bind(write: &ObjectWrite<'_>, pod: &Value, binding: &Value, node: &str, now: &str) -> Result<Value, Problem> {
     let (kind, name) = (write.kind, write.name);
-    let uid = place::text_or_empty(binding, &["metadata", "uid"]);
-    let own = place::text_or_empty(pod, &["metadata", "uid"]);
+    let uid = field::text_or_empty(binding, &["metadata", "uid"]);
+    let own = field::text_or_empty(pod, &["metadata", "uid"]);
     if !uid.is_empty() && uid != own {
         return Err(Status::uid_precondition(kind.into(), name, uid, own).into());
     }
@@ -82,20 +80,20 @@ fn bind(write: &ObjectWrite<'_>, pod: &Value, binding: &Value, node: &str, now: 
         let why = format!("pod {name} is being deleted, cannot be assigned to a host");
         return Err(Problem::conflict(kind, name, &why));
     }
-    let bound = place::text_or_empty(pod, &["spec", "nodeName"]);
+    let bound = field::text_or_empty(pod, &["spec", "nodeName"]);
     if !bound.is_empty() {
         let why = format!("pod {name} is already assigned to node {bound:?}");
         return Err(Problem::conflict(kind, name, &why));
     }
-    if !place::items(pod, &["spec", "schedulingGates"]).is_empty() {
+    if !field::items(pod, &["spec", "schedulingGates"]).is_empty() {
         let why = format!("pod {name} has non-empty .spec.schedulingGates");
         return Err(Problem::conflict(kind, name, &why));
     }
     let mut new = pod.clone();
-    place::set(&mut new, &["spec", "nodeName"], node);
+    field::set(&mut new, &["spec", "nodeName"], node);
     for part in ["labels", "annotations"] {
-        for (key, value) in place::map(binding, &["metadata", part]).into_iter().flatten() {
-            place::set(&mut new, &["metadata", part, key], value.clone());
+        for (key, value) in field::map(binding, &["metadata", part]).into_iter().flatten() {
+            field::set(&mut new, &["metadata", part, key], value.clone());
         }
     }
     condition::set(

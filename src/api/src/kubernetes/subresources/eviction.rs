@@ -4,14 +4,14 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use quilt_objects::admission::review::Operation;
-use quilt_objects::disruption::Disruption;
-use quilt_objects::kind::{Kind, Target};
-use quilt_objects::registry::registry;
-use quilt_objects::select::LabelSelector;
-use quilt_objects::status::Status;
-use quilt_objects::{condition, phase, place};
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, Target};
 use quilt_proto::{Compare, KeyPrefix, Op, Revision};
 use quilt_raft::View;
+use quilt_values::disruption::Disruption;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::status::Status;
+use quilt_values::{condition, field, phase};
 use serde_json::Value;
 
 use crate::http::negotiate::Encoding;
@@ -20,12 +20,10 @@ use crate::http::query::DryRun;
 use crate::kubernetes::body;
 use crate::kubernetes::render::respond_value;
 use crate::kubernetes::request::KubeRequest;
-use crate::store::PAGE;
 use crate::store::commit::WritePlan;
-use crate::store::records;
-use crate::write::ObjectWrite;
+use crate::store::{PAGE, records};
 use crate::write::delete::{self, DeleteOptions};
-use crate::write::metadata;
+use crate::write::{ObjectWrite, metadata};
 
 /// `Retry-After` of a refused eviction. Clients wait this long several times before they tell their user anything, and
 /// budgets are updated within milliseconds here.
@@ -43,11 +41,11 @@ fn budgets() -> &'static Kind {
 /// The options of the deletion in an Eviction.
 pub(crate) fn parse_options(request: &KubeRequest, bytes: &Bytes) -> Result<DeleteOptions, Problem> {
     let eviction = body::decode(request, bytes, target())?.object;
-    let named = place::text_or_empty(&eviction, &["metadata", "name"]);
+    let named = field::text_or_empty(&eviction, &["metadata", "name"]);
     if !named.is_empty() && named != request.name {
         return Err(Problem::bad_request(format!("name in URL does not match name in Eviction object: {named:?}")));
     }
-    let document = place::get(&eviction, &["deleteOptions"]).cloned().unwrap_or_default();
+    let document = field::get(&eviction, &["deleteOptions"]).cloned().unwrap_or_default();
     DeleteOptions::from_document(&document)
 }
 
@@ -55,7 +53,7 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let options = parse_options(request, &bytes)?;
     let dry_run = if request.query.dry_run()? == DryRun::All { DryRun::All } else { options.dry_run() };
     let eviction = request.review(Operation::Create, dry_run, body::decode(request, &bytes, target())?.object).await?;
-    let options = DeleteOptions::from_document(place::get(&eviction, &["deleteOptions"]).unwrap_or(&Value::Null))?;
+    let options = DeleteOptions::from_document(field::get(&eviction, &["deleteOptions"]).unwrap_or(&Value::Null))?;
     let now = request.api.store.now();
     request
         .write(dry_run, |write, view| {
@@ -77,7 +75,7 @@ fn spend_budget(write: &ObjectWrite<'_>, view: &View, now: &str) -> Result<Optio
     let root_key = &write.store().root_key;
     let Some(record) = view.get(&write.key(write.name)?)? else { return Ok(None) };
     let pod = records::parse(root_key, write.kind, &record)?;
-    let phase = place::text_or_empty(&pod, &["status", "phase"]);
+    let phase = field::text_or_empty(&pod, &["status", "phase"]);
     if matches!(phase, "Pending" | "") || phase::terminal(phase).is_some() || metadata::is_deleting(&pod) {
         return Ok(None);
     }
@@ -90,9 +88,9 @@ fn spend_budget(write: &ObjectWrite<'_>, view: &View, now: &str) -> Result<Optio
         let page = view.scan(&prefix, after.as_ref(), PAGE)?;
         for (key, record) in &page.records {
             let budget = records::parse(root_key, kind, record)?;
-            let selector = LabelSelector::from_object(place::get(&budget, &["spec", "selector"]))
+            let selector = LabelSelector::from_object(field::get(&budget, &["spec", "selector"]))
                 .map_err(|error| Problem::internal(&error.to_string()))?;
-            if place::get(&budget, &["spec", "selector"]).is_some() && selector.matches_object(&pod) {
+            if field::get(&budget, &["spec", "selector"]).is_some() && selector.matches_object(&pod) {
                 covering.push((key.clone(), record.mod_revision, budget));
             }
         }
@@ -113,22 +111,22 @@ fn spend_budget(write: &ObjectWrite<'_>, view: &View, now: &str) -> Result<Optio
     if !condition::is_true(&pod, "Ready") && allows_unready(&budget) {
         return Ok(None);
     }
-    let allowed = place::int(&budget, &["status", "disruptionsAllowed"]).unwrap_or(0);
-    let seen = place::int(&budget, &["status", "observedGeneration"]).unwrap_or(0);
-    let generation = place::int(&budget, &["metadata", "generation"]).unwrap_or(0);
+    let allowed = field::int(&budget, &["status", "disruptionsAllowed"]).unwrap_or(0);
+    let seen = field::int(&budget, &["status", "observedGeneration"]).unwrap_or(0);
+    let generation = field::int(&budget, &["metadata", "generation"]).unwrap_or(0);
     if allowed <= 0 || seen < generation {
-        let name = place::text_or_empty(&budget, &["metadata", "name"]);
+        let name = field::text_or_empty(&budget, &["metadata", "name"]);
         return Err(Status::disruption_budget(name, RETRY_SECONDS).into());
     }
-    place::set(&mut budget, &["status", "disruptionsAllowed"], allowed - 1);
-    place::set(&mut budget, &["status", "disruptedPods", write.name], now);
+    field::set(&mut budget, &["status", "disruptionsAllowed"], allowed - 1);
+    field::set(&mut budget, &["status", "disruptedPods", write.name], now);
     Ok(Some((Compare::at(&key, Revision::new(revision)), records::put(write.store(), kind, &key, &budget)?)))
 }
 
 /// Whether a Pod that is not ready can be evicted without taking from the budget.
 fn allows_unready(budget: &Value) -> bool {
-    let count = |name: &str| place::int(budget, &["status", name]).unwrap_or(0);
-    match place::text_or_empty(budget, &["spec", "unhealthyPodEvictionPolicy"]) {
+    let count = |name: &str| field::int(budget, &["status", name]).unwrap_or(0);
+    match field::text_or_empty(budget, &["spec", "unhealthyPodEvictionPolicy"]) {
         "AlwaysAllow" => true,
         _ => count("desiredHealthy") > 0 && count("currentHealthy") >= count("desiredHealthy"),
     }

@@ -3,7 +3,7 @@
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
-use quilt_objects::place;
+use quilt_values::field;
 use serde_json::Value;
 
 use crate::http::negotiate::{Shapes, accept};
@@ -22,11 +22,11 @@ pub(crate) async fn update(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let with_finalizers = |old: &Value| {
         let mut new = old.clone();
         for field in ["uid", "resourceVersion"] {
-            if place::get(&decoded.object, &["metadata", field]).is_some() {
-                place::keep(&mut new, &decoded.object, &["metadata", field]);
+            if field::get(&decoded.object, &["metadata", field]).is_some() {
+                field::keep(&mut new, &decoded.object, &["metadata", field]);
             }
         }
-        place::keep(&mut new, &decoded.object, &["spec", "finalizers"]);
+        field::keep(&mut new, &decoded.object, &["spec", "finalizers"]);
         Ok(new)
     };
     let outcome = request

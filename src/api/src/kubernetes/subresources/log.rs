@@ -4,13 +4,12 @@ use axum::body::Body;
 use futures::StreamExt;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
-use quilt_objects::place;
+use quilt_values::field;
 
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
-use crate::kubernetes::permission;
-use crate::kubernetes::pod_location;
 use crate::kubernetes::request::KubeRequest;
+use crate::kubernetes::{permission, pod_location};
 
 /// Query parameters that are forwarded to the node.
 const FLAGS: [&str; 3] = ["follow", "previous", "timestamps"];
@@ -24,7 +23,7 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     let node = pod_location::node(request, &view, &pod)?;
     // A node ignores parameters that it does not know. Ours have the Pod only if it has this uid: the Node may be one that
     // a user has made, with the address of another cluster's node.
-    let uid = place::text_or_empty(&pod, &["metadata", "uid"]);
+    let uid = field::text_or_empty(&pod, &["metadata", "uid"]);
     let path = format!("/containerLogs/{}/{}/{container}?uid={uid}{query}", request.namespace, request.name);
     let (parts, body) = node.send(&request.api, Request::get(path)).await?.into_parts();
     if parts.status == StatusCode::OK {

@@ -5,24 +5,23 @@ use std::collections::BTreeMap;
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
-use quilt_objects::status::{Resource, Status};
-use quilt_objects::validate::{self, FieldError, Path, Rules};
+use quilt_objects::kinds::Kind;
+use quilt_objects::rules::validate::{self, Rules};
 use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::status::{Resource, Status};
 use serde_json::{Map, Value, json};
 
 use crate::access::Authorized;
-use crate::access::authz::kubelet_rights;
-use crate::access::authz::{self, Attributes};
+use crate::access::authz::{self, Attributes, kubelet_rights};
 use crate::access::identity::{Identity, IdentityKind, Scope};
 use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
-use crate::kubernetes::body;
-use crate::kubernetes::field_manager;
 use crate::kubernetes::render::respond_value;
 use crate::kubernetes::request::KubeRequest;
+use crate::kubernetes::{body, field_manager};
 use crate::write::admission::Part;
 
 /// Computes the status of a review.
@@ -60,11 +59,11 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
     let status = reviewer(&Question { request, view: &view, authorized: &authorized, review: &review })?;
     field_manager::of(request)?.track(&request.kind, Part::Main, None, &mut review, &request.api.store.now());
-    place::set(&mut review, &["status"], status);
+    field::set(&mut review, &["status"], status);
     if request.kind.is_namespaced() {
-        place::set(&mut review, &["metadata", "namespace"], request.namespace.as_str());
-    } else if place::get(&review, &["metadata"]).is_none() {
-        place::set(&mut review, &["metadata"], json!({}));
+        field::set(&mut review, &["metadata", "namespace"], request.namespace.as_str());
+    } else if field::get(&review, &["metadata"]).is_none() {
+        field::set(&mut review, &["metadata"], json!({}));
     }
     respond_value(StatusCode::CREATED, Encoding::Json, &review)
 }
@@ -88,8 +87,8 @@ fn subject_access(question: &Question<'_>) -> Result<Value, Problem> {
 }
 
 fn local_subject_access(question: &Question<'_>) -> Result<Value, Problem> {
-    let attributes = place::get(question.review, &["spec", "resourceAttributes"]);
-    let namespace = attributes.map(|attributes| place::text_or_empty(attributes, &["namespace"]));
+    let attributes = field::get(question.review, &["spec", "resourceAttributes"]);
+    let namespace = attributes.map(|attributes| field::text_or_empty(attributes, &["namespace"]));
     question.check(namespace.filter(|namespace| *namespace != question.request.namespace).map(|namespace| {
         let path = Path::new("spec.resourceAttributes.namespace");
         FieldError::invalid(&path, &json!(namespace), "must match metadata.namespace")
@@ -126,7 +125,7 @@ fn self_user(question: &Question<'_>) -> Result<Value, Problem> {
 
 impl Question<'_> {
     fn text(&self, path: &[&str]) -> &str {
-        place::text_or_empty(self.review, path)
+        field::text_or_empty(self.review, path)
     }
 
     fn check(&self, further: Option<FieldError>) -> Result<(), Problem> {
@@ -146,12 +145,12 @@ impl Question<'_> {
         let tenant = user.strip_prefix("quilt:tenant:").map(str::to_owned);
         let kind = if tenant.is_some() { IdentityKind::Tenant } else { IdentityKind::User };
         let scope = tenant.map_or_else(|| Scope::Cluster(self.authorized.cluster.id.clone()), Scope::Tenant);
-        let extra = place::map(self.review, &["spec", "extra"]).into_iter().flatten();
+        let extra = field::map(self.review, &["spec", "extra"]).into_iter().flatten();
         let extra = extra.map(|(key, values)| (key.clone(), texts(values.as_array().map_or(&[][..], Vec::as_slice))));
         Identity {
             user,
             uid: self.text(&["spec", "uid"]).to_owned(),
-            groups: texts(place::items(self.review, &["spec", "groups"])),
+            groups: texts(field::items(self.review, &["spec", "groups"])),
             extra: extra.collect::<BTreeMap<_, _>>(),
             scope,
             kind,
@@ -162,7 +161,7 @@ impl Question<'_> {
 
     /// The request that the review asks about.
     fn attributes(&self) -> Attributes {
-        if place::get(self.review, &["spec", "nonResourceAttributes"]).is_some() {
+        if field::get(self.review, &["spec", "nonResourceAttributes"]).is_some() {
             let attribute = |field: &str| self.text(&["spec", "nonResourceAttributes", field]);
             Attributes::path(attribute("verb"), attribute("path"))
         } else {

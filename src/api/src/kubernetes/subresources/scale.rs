@@ -4,12 +4,12 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use quilt_objects::apply;
-use quilt_objects::decode::{self, Decoded};
-use quilt_objects::hooks::scale;
-use quilt_objects::kind::Target;
-use quilt_objects::place;
-use quilt_objects::registry::registry;
-use quilt_objects::table;
+use quilt_objects::codec::decode::Decoded;
+use quilt_objects::kinds::Target;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::hooks::scale;
+use quilt_objects::views::table;
+use quilt_values::{document, field};
 use serde_json::{Value, json};
 
 use crate::http::negotiate::{Form, PatchType, Shape, Shapes, accept, patch_type};
@@ -62,14 +62,14 @@ pub(crate) async fn patch(request: &KubeRequest, bytes: Bytes) -> Result<Respons
 async fn apply(request: &KubeRequest, bytes: &Bytes) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All)?;
     let dry_run = request.query.dry_run()?;
-    let document = decode::yaml(bytes)?;
+    let document = document::yaml(bytes)?;
     let Decoded { object: sent, warnings } = apply::decode(target(), document, request.query.field_validation()?)?;
-    if !place::text_or_empty(&sent, &["metadata", "name"]).is_empty() {
+    if !field::text_or_empty(&sent, &["metadata", "name"]).is_empty() {
         check_place(request, &sent)?;
     }
     let force = patch::force(request)?;
     let mut wanted = json!({"apiVersion": request.kind.api_version(), "kind": request.kind.kind, "metadata": {}});
-    if place::get(&sent, &["spec", "replicas"]).is_some() {
+    if field::get(&sent, &["spec", "replicas"]).is_some() {
         scale::write(&request.kind, &mut wanted, &sent)?;
     }
     let outcome = request
@@ -110,7 +110,7 @@ async fn change(
         let mut new = old.clone();
         // The preconditions in the Scale apply to the object.
         for field in ["uid", "resourceVersion"] {
-            place::keep(&mut new, &wanted, &["metadata", field]);
+            field::keep(&mut new, &wanted, &["metadata", field]);
         }
         scale::write(&request.kind, &mut new, &wanted)?;
         Ok(new)

@@ -4,13 +4,13 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use quilt_objects::admission::review::Operation;
-use quilt_objects::kind::Target;
-use quilt_objects::place;
-use quilt_objects::registry::registry;
-use quilt_objects::status::{Resource, Status};
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::validate::{FieldError, Path};
+use quilt_objects::kinds::Target;
+use quilt_objects::kinds::registry::registry;
 use quilt_raft::{Feature, View};
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::status::{Resource, Status};
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use crate::access::authn::Bound;
@@ -40,22 +40,22 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
     let sent = body::decode(request, &bytes, target())?.object;
     let mut review = request.review(Operation::Create, request.query.dry_run()?, sent).await?;
     for (field, own) in [("name", &request.name), ("namespace", &request.namespace)] {
-        let sent = place::text_or_empty(&review, &["metadata", field]);
+        let sent = field::text_or_empty(&review, &["metadata", field]);
         if !sent.is_empty() && sent != own {
             let why =
                 format!("the {field} of the token request ({sent}) does not match the {field} on the URL ({own})");
             return Err(Problem::bad_request(why));
         }
     }
-    let audiences = place::items(&review, &["spec", "audiences"]);
+    let audiences = field::items(&review, &["spec", "audiences"]);
     let audiences: Vec<String> = audiences.iter().filter_map(Value::as_str).map(str::to_owned).collect();
-    let asked = place::int(&review, &["spec", "expirationSeconds"]).unwrap_or(TTL_SECS);
+    let asked = field::int(&review, &["spec", "expirationSeconds"]).unwrap_or(TTL_SECS);
     let errors = check(asked, &audiences);
     if !errors.is_empty() {
         let resource = Resource { group: GROUP, plural: "tokenrequests", kind: "TokenRequest" };
         return Err(Status::invalid(resource, "", &errors).into());
     }
-    let bound_to = place::get(&review, &["spec", "boundObjectRef"]).cloned();
+    let bound_to = field::get(&review, &["spec", "boundObjectRef"]).cloned();
     request.api.store.has_feature(Feature::ServiceAccountTokens).await;
     let plan = |view: &View, bound: Option<&Bound>| {
         let (cluster, kind) = (request.cluster.id.as_str(), &request.kind);
@@ -85,15 +85,15 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         trail.annotate("authentication.kubernetes.io/issued-credential-id", &issued.credential_id());
     }
     let now_ms = request.api.replica.wall_ms();
-    place::set(&mut review, &["apiVersion"], "authentication.k8s.io/v1");
-    place::set(&mut review, &["kind"], "TokenRequest");
-    place::set(&mut review, &["metadata", "name"], request.name.as_str());
-    place::set(&mut review, &["metadata", "namespace"], request.namespace.as_str());
-    place::set(&mut review, &["metadata", "creationTimestamp"], Timestamp(now_ms).rfc3339());
-    place::set(&mut review, &["spec", "audiences"], audiences);
-    place::set(&mut review, &["spec", "expirationSeconds"], ttl_secs);
+    field::set(&mut review, &["apiVersion"], "authentication.k8s.io/v1");
+    field::set(&mut review, &["kind"], "TokenRequest");
+    field::set(&mut review, &["metadata", "name"], request.name.as_str());
+    field::set(&mut review, &["metadata", "namespace"], request.namespace.as_str());
+    field::set(&mut review, &["metadata", "creationTimestamp"], Timestamp(now_ms).rfc3339());
+    field::set(&mut review, &["spec", "audiences"], audiences);
+    field::set(&mut review, &["spec", "expirationSeconds"], ttl_secs);
     let expires_at = Timestamp(now_ms + ttl_secs * 1000).rfc3339();
-    place::set(&mut review, &["status"], json!({"token": token, "expirationTimestamp": expires_at}));
+    field::set(&mut review, &["status"], json!({"token": token, "expirationTimestamp": expires_at}));
     let mut response = respond_value(StatusCode::CREATED, Encoding::Json, &review)?;
     if asked.unsigned_abs() > ttl_secs {
         warn(&mut response, &[format!("requested expiration of {asked} seconds shortened to {ttl_secs} seconds")]);
@@ -121,7 +121,7 @@ fn check(ttl_secs: i64, audiences: &[String]) -> Vec<FieldError> {
 
 /// Binds a token of `account` to an object.
 fn bind(view: &View, cluster: &str, account: &StoredObject, reference: &Value) -> Result<Binding, Problem> {
-    let text = |field: &str| place::text_or_empty(reference, &[field]);
+    let text = |field: &str| field::text_or_empty(reference, &[field]);
     let (api_version, name) = (text("apiVersion"), text("name"));
     let (resource, namespace) = match text("kind") {
         "Pod" if api_version == "v1" => (PODS, account.namespace()),

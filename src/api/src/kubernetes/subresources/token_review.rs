@@ -3,10 +3,10 @@
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
+use quilt_objects::kinds::Kind;
 use quilt_raft::{Consistency, View};
 use quilt_types::nodes::{AccessDecision, AccessReview};
+use quilt_values::field;
 use serde_json::{Value, json};
 
 use crate::access;
@@ -20,11 +20,10 @@ use crate::access::identity::Identity;
 use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
-use crate::kubernetes::body;
 use crate::kubernetes::context::Api;
-use crate::kubernetes::field_manager;
 use crate::kubernetes::render::respond_value;
 use crate::kubernetes::request::KubeRequest;
+use crate::kubernetes::{body, field_manager};
 use crate::store::directory::Cluster;
 use crate::write::admission::Part;
 
@@ -34,11 +33,11 @@ pub(crate) fn is_token_review(kind: &Kind) -> bool {
 
 pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
     let mut review = body::decode(request, &bytes, request.kind.target())?.object;
-    let token = place::text_or_empty(&review, &["spec", "token"]);
+    let token = field::text_or_empty(&review, &["spec", "token"]);
     if token.is_empty() {
         return Err(Problem::bad_request("token is required for TokenReview in authentication"));
     }
-    let audiences = place::items(&review, &["spec", "audiences"]);
+    let audiences = field::items(&review, &["spec", "audiences"]);
     let audiences: Vec<String> = audiences.iter().filter_map(Value::as_str).map(str::to_owned).collect();
     let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
     let token = Presented::new(&request.api, &authorized.cluster, token).await;
@@ -53,9 +52,9 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         None => json!({"user": {}, "error": "invalid bearer token"}),
     };
     field_manager::of(request)?.track(&request.kind, Part::Main, None, &mut review, &request.api.store.now());
-    place::set(&mut review, &["status"], status);
-    if place::get(&review, &["metadata"]).is_none() {
-        place::set(&mut review, &["metadata"], json!({}));
+    field::set(&mut review, &["status"], status);
+    if field::get(&review, &["metadata"]).is_none() {
+        field::set(&mut review, &["metadata"], json!({}));
     }
     respond_value(StatusCode::CREATED, Encoding::Json, &review)
 }

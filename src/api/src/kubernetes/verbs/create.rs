@@ -3,8 +3,8 @@
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
-use quilt_objects::place;
-use quilt_objects::validate::{FieldError, Path};
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
 use serde_json::Value;
 
 use crate::http::negotiate::{Shapes, accept};
@@ -28,22 +28,22 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
 
 /// Checks the namespace and the name in the body against the path.
 fn check_place(request: &KubeRequest, object: &mut Value) -> Result<(), Problem> {
-    let namespace = place::text_or_empty(object, &["metadata", "namespace"]);
+    let namespace = field::text_or_empty(object, &["metadata", "namespace"]);
     if request.kind.is_namespaced() && !namespace.is_empty() && namespace != request.namespace {
         let message = "the namespace of the provided object does not match the namespace sent on the request";
         return Err(Problem::bad_request(message));
     }
     if request.kind.is_namespaced() {
-        place::set(object, &["metadata", "namespace"], request.namespace.as_str());
+        field::set(object, &["metadata", "namespace"], request.namespace.as_str());
     } else {
-        place::remove(object, &["metadata", "namespace"]);
+        field::remove(object, &["metadata", "namespace"]);
     }
-    let name = place::text_or_empty(object, &["metadata", "name"]).to_owned();
-    if name.is_empty() && place::text_or_empty(object, &["metadata", "generateName"]).is_empty() {
+    let name = field::text_or_empty(object, &["metadata", "name"]).to_owned();
+    if name.is_empty() && field::text_or_empty(object, &["metadata", "generateName"]).is_empty() {
         let missing = FieldError::required(&Path::new("metadata.name"), "name or generateName is required");
         return Err(Problem::invalid(&request.kind, "", &[missing]));
     }
-    if !place::text_or_empty(object, &["metadata", "resourceVersion"]).is_empty() {
+    if !field::text_or_empty(object, &["metadata", "resourceVersion"]).is_empty() {
         return Err(Problem::bad_request("resourceVersion should not be set on objects to be created"));
     }
     Ok(())

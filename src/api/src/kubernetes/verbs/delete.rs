@@ -4,8 +4,8 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use http::{Response, StatusCode};
-use quilt_objects::place;
-use quilt_objects::status::{Details, Status};
+use quilt_values::field;
+use quilt_values::status::{Details, Status};
 use serde_json::{Value, json};
 
 use crate::http::negotiate::{Form, Shapes, accept, names_a_type};
@@ -17,9 +17,8 @@ use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::selection::Selection;
 use crate::kubernetes::verbs::list;
 use crate::kubernetes::verbs::update::respond_with_object;
-use crate::store::PAGE;
 use crate::store::commit::WriteOutcome;
-use crate::store::records;
+use crate::store::{PAGE, records};
 use crate::write::delete::{DeleteOptions, Deleted, plan};
 use crate::write::delete_options::add_query;
 use crate::write::lifecycle;
@@ -55,7 +54,7 @@ pub(crate) async fn delete(request: &KubeRequest, bytes: Bytes) -> Result<Respon
 fn deleted(request: &KubeRequest, form: Form, object: &Value) -> Result<Response<Body>, Problem> {
     let removed_kind = lifecycle::of(&request.kind).removed_kind;
     let kind = if removed_kind.is_empty() { &*request.kind.plural } else { removed_kind };
-    let uid = place::text_or_empty(object, &["metadata", "uid"]);
+    let uid = field::text_or_empty(object, &["metadata", "uid"]);
     let status = Status::deleted((&*request.kind).into(), kind, &request.name, uid);
     respond_value(StatusCode::OK, form.encoding, &status)
 }

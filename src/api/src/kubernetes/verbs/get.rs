@@ -3,7 +3,7 @@
 use axum::body::Body;
 use bytes::BytesMut;
 use http::{HeaderValue, Response, StatusCode, header};
-use quilt_objects::system_objects::served;
+use quilt_objects::rules::system_objects::served;
 use quilt_proto::{Key, Record};
 
 use crate::http::negotiate::{Shapes, accept};

@@ -9,9 +9,9 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
-use quilt_objects::status::Status;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::{Limit, ReadError, View};
+use quilt_values::status::Status;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
-use quilt_objects::apply::{self, Force};
-use quilt_objects::decode::{self, DecodeError, Decoded, FieldValidation};
-use quilt_objects::kind::{Origin, Target};
-use quilt_objects::validate::{FieldError, Path};
-use quilt_objects::{patch, place};
+use quilt_objects::apply::{self, Force, patch};
+use quilt_objects::codec::decode::{self, Decoded, FieldValidation};
+use quilt_objects::kinds::{Origin, Target};
 use quilt_raft::Feature;
+use quilt_values::document::{self, DecodeError};
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
 use serde_json::Value;
 
 use crate::http::negotiate::{PatchType, Shapes, accept, patch_type};
@@ -75,7 +76,7 @@ pub(crate) async fn patch(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
         write::update::plan(write, view, part, &|old| {
             let decoded = patch.apply(old, request.kind.target(), validation)?;
             check_name(request, &decoded.object)?;
-            let uid = |object| place::text(object, &["metadata", "uid"]);
+            let uid = |object| field::text(object, &["metadata", "uid"]);
             if let Some(other) = uid(&decoded.object).filter(|new| Some(*new) != uid(old)) {
                 let error = FieldError::invalid(&Path::new("metadata.uid"), &other.into(), "field is immutable");
                 return Err(Problem::invalid(&request.kind, &request.name, &[error]));
@@ -94,8 +95,8 @@ pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
     let dry_run = request.query.dry_run()?;
     let decoded = decode_applied(request, &bytes)?;
     let mut wanted = decoded.object;
-    if place::text_or_empty(&wanted, &["metadata", "name"]).is_empty() {
-        place::set(&mut wanted, &["metadata", "name"], request.name.as_str());
+    if field::text_or_empty(&wanted, &["metadata", "name"]).is_empty() {
+        field::set(&mut wanted, &["metadata", "name"], request.name.as_str());
     }
     update::check_place(request, &wanted)?;
     let force = force(request)?;
@@ -111,12 +112,12 @@ pub(crate) async fn apply(request: &KubeRequest, bytes: Bytes, part: Part) -> Re
 }
 
 fn decode_applied(request: &KubeRequest, bytes: &[u8]) -> Result<Decoded, Problem> {
-    let (document, validation) = (decode::yaml(bytes)?, request.query.field_validation()?);
+    let (document, validation) = (document::yaml(bytes)?, request.query.field_validation()?);
     // A body without unknown or duplicate fields is decoded only once.
     if let Ok(decoded) = apply::decode(&*request.kind, document, FieldValidation::Strict) {
         return Ok(decoded);
     }
-    let document = decode::yaml(bytes)?;
+    let document = document::yaml(bytes)?;
     if request.api.replica.is_active(Feature::UpstreamRules) {
         refuse_undeclared(request, &document.value)?;
     }
@@ -145,7 +146,7 @@ pub(crate) fn force(request: &KubeRequest) -> Result<Force, Problem> {
 
 /// A patch cannot rename an object.
 fn check_name(request: &KubeRequest, object: &Value) -> Result<(), Problem> {
-    let name = place::text_or_empty(object, &["metadata", "name"]);
+    let name = field::text_or_empty(object, &["metadata", "name"]);
     if name != request.name {
         return Err(Problem::bad_request(format!(
             "the name of the object ({name}) does not match the name on the URL ({})",

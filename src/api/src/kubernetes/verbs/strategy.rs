@@ -1,6 +1,6 @@
 //! How a PUT differs by kind in Kubernetes.
 
-use quilt_objects::kind::{Kind, Origin};
+use quilt_objects::kinds::{Kind, Origin};
 
 /// A PUT creates an object that does not exist.
 const CREATED_BY_UPDATE: [&str; 10] = [

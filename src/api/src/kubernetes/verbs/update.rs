@@ -4,21 +4,20 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use quilt_objects::apply;
-use quilt_objects::place;
-use quilt_objects::status::{Resource, Status};
-use quilt_objects::unsupported;
-use quilt_objects::validate::{FieldError, Path};
+use quilt_objects::rules::unsupported;
 use quilt_raft::{Feature, View};
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::status::{Resource, Status};
 use serde_json::Value;
 
 use crate::http::negotiate::{Form, Shapes, accept};
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
-use crate::kubernetes::anonymous;
-use crate::kubernetes::body;
 use crate::kubernetes::render::{Renderer, include, respond_value, warn};
 use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::verbs::strategy;
+use crate::kubernetes::{anonymous, body};
 use crate::store::commit::{WriteOutcome, WritePlan};
 use crate::write::admission::Part;
 use crate::write::update::{plan, with_revision};
@@ -45,7 +44,7 @@ pub(crate) async fn update(request: &KubeRequest, bytes: Bytes, part: Part) -> R
 }
 
 fn require_version(request: &KubeRequest, object: &Value) -> Result<(), Problem> {
-    let has_version = !matches!(place::text_or_empty(object, &["metadata", "resourceVersion"]), "" | "0");
+    let has_version = !matches!(field::text_or_empty(object, &["metadata", "resourceVersion"]), "" | "0");
     if has_version || !strategy::needs_version(&request.kind) || !request.api.replica.is_active(Feature::UpstreamRules)
     {
         return Ok(());
@@ -78,7 +77,7 @@ pub(super) async fn write_object(
 
 /// Checks the name and the namespace in the body against the path. The namespace of a cluster-scoped object is ignored.
 pub(crate) fn check_place(request: &KubeRequest, object: &Value) -> Result<(), Problem> {
-    let name = place::text_or_empty(object, &["metadata", "name"]);
+    let name = field::text_or_empty(object, &["metadata", "name"]);
     if name != request.name {
         let message = if name.is_empty() {
             format!("the name of the object ({} based on URL) was undeterminable: name must be provided", request.name)
@@ -87,7 +86,7 @@ pub(crate) fn check_place(request: &KubeRequest, object: &Value) -> Result<(), P
         };
         return Err(Problem::bad_request(message));
     }
-    let namespace = place::text_or_empty(object, &["metadata", "namespace"]);
+    let namespace = field::text_or_empty(object, &["metadata", "namespace"]);
     if request.kind.is_namespaced() && !namespace.is_empty() && namespace != request.namespace {
         let message = format!(
             "the namespace of the object ({namespace}) does not match the namespace on the URL ({})",

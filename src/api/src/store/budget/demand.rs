@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quilt_objects::well_known::INTERNAL_GROUP;
 use quilt_proto::{Key, Put, Record, Txn, compare, op};
+use quilt_values::well_known::INTERNAL_GROUP;
 
 use super::ledger::{Amounts, Ledger, listed_cluster, tenant_of_record};
 use super::rules::Reserve;

@@ -8,7 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
-use quilt_objects::registry::registry;
+use quilt_objects::kinds::registry::registry;
 use quilt_proto::Key;
 
 use super::Budgets;

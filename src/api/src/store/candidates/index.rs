@@ -6,7 +6,7 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::RwLock;
-use quilt_objects::select::stored::{Attribute, Found, Term};
+use quilt_objects::views::select::stored::{Attribute, Found, Term};
 use quilt_proto::{Key, KeyPrefix, Record, Revision};
 use quilt_raft::{ReadError, View};
 

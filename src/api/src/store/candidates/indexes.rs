@@ -84,7 +84,7 @@ impl AttributeIndexes {
 
 #[cfg(test)]
 mod tests {
-    use quilt_objects::select::stored::{Attribute, Term};
+    use quilt_objects::views::select::stored::{Attribute, Term};
     use quilt_proto::{ClusterId, ReplicaId};
     use quilt_raft::Replica;
 

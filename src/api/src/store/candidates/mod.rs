@@ -11,7 +11,7 @@ mod postings;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_objects::select::stored::Term;
+use quilt_objects::views::select::stored::Term;
 use quilt_proto::{Key, KeyPrefix};
 use quilt_raft::{Limit, Page, ReadError, View};
 

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use quilt_objects::admission::dynamic::{Configuration, GROUP};
-use quilt_objects::well_known::INTERNAL_GROUP;
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Record, Revision};
 use quilt_raft::{Feature, ReadError, View};
+use quilt_values::well_known::INTERNAL_GROUP;
 
 use crate::store;
 use crate::store::index::Index;

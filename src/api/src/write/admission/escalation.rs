@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quilt_objects::place;
-use quilt_objects::status::{Resource, Status};
-use quilt_objects::system_objects::is_controller_account;
+use quilt_objects::rules::system_objects::is_controller_account;
 use quilt_proto::{Compare, Key};
 use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::status::{Resource, Status};
 use serde_json::Value;
 
 use crate::access::authz::roles::Held;
@@ -44,7 +44,7 @@ pub(crate) fn admit(
     if is_unlimited(write.identity, write.cluster) || old.is_some_and(|old| grants_the_same(old, new)) {
         return Ok(Claims::default());
     }
-    let writer = Writer { write, view, name: place::text_or_empty(new, &["metadata", "name"]) };
+    let writer = Writer { write, view, name: field::text_or_empty(new, &["metadata", "name"]) };
     let compares = match &*write.kind.plural {
         "roles" | "clusterroles" => writer.role(old, new)?,
         _ => writer.binding(new)?,
@@ -60,7 +60,7 @@ pub(crate) fn admit_account(
     old: Option<&Value>,
     new: &mut Value,
 ) -> Result<Claims, Problem> {
-    let is_bound = is_controller_account(write.namespace, place::text_or_empty(new, &["metadata", "name"]));
+    let is_bound = is_controller_account(write.namespace, field::text_or_empty(new, &["metadata", "name"]));
     if old.is_some() || !is_bound || write.identity.user == "system:kube-controller-manager" {
         return Ok(Claims::default());
     }
@@ -73,7 +73,7 @@ fn grants_the_same(old: &Value, new: &Value) -> bool {
     let rest = |object: &Value| {
         let mut object = object.clone();
         for field in ["ownerReferences", "finalizers", "managedFields", "resourceVersion"] {
-            place::remove(&mut object, &["metadata", field]);
+            field::remove(&mut object, &["metadata", field]);
         }
         object
     };
@@ -106,7 +106,7 @@ impl Writer<'_> {
         }
         let mut compares = self.has_all(&Rule::of_role(new))?;
         // An aggregation can gather any rule later.
-        let aggregates = |role: &Value| place::get(role, &["aggregationRule"]).is_some();
+        let aggregates = |role: &Value| field::get(role, &["aggregationRule"]).is_some();
         if aggregates(new) || old.is_some_and(aggregates) {
             match self.compare(&Rule::everything())? {
                 Comparison::Covered(more) => compares.extend(more),
@@ -118,8 +118,8 @@ impl Writer<'_> {
 
     fn binding(&self, new: &Value) -> Result<Vec<Compare>, Problem> {
         let ObjectWrite { cluster, namespace, .. } = *self.write;
-        let role = place::text_or_empty(new, &["roleRef", "name"]);
-        let is_role = place::text(new, &["roleRef", "kind"]) == Some("Role");
+        let role = field::text_or_empty(new, &["roleRef", "name"]);
+        let is_role = field::text(new, &["roleRef", "kind"]) == Some("Role");
         let (resource, of) = if is_role { ("roles", namespace) } else { ("clusterroles", "") };
         let bind = Attributes {
             verb: "bind".into(),

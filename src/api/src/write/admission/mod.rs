@@ -11,19 +11,20 @@ pub mod reviews;
 pub(crate) mod turns;
 
 pub use quilt_objects::admission::Part;
-use quilt_objects::admission::dynamic;
 use quilt_objects::admission::pod_security::{self, Level, Policy};
 use quilt_objects::admission::priority::Class;
 use quilt_objects::admission::review::Reviews;
-use quilt_objects::admission::{self as chain, Author, Host, Outcome, Request, Resource, Settings};
-use quilt_objects::hooks::default_service_account;
-use quilt_objects::kind::Kind;
-use quilt_objects::status::Status;
-use quilt_objects::validate::Rules;
-use quilt_objects::{apply, place};
+use quilt_objects::admission::{Author, Host, Outcome, Request, Resource, Settings, dynamic};
+use quilt_objects::codec::record::put_back;
+use quilt_objects::kinds::Kind;
+use quilt_objects::rules::hooks::default_service_account;
+use quilt_objects::rules::validate::Rules;
+use quilt_objects::{admission as chain, apply};
 use quilt_proto::{Compare, Key, KeyPrefix, Op, Record, Revision};
 use quilt_raft::{Feature, Limit, View};
 use quilt_types::tenants::PodSecurityLevel;
+use quilt_values::field;
+use quilt_values::status::Status;
 use serde_json::Value;
 
 pub use self::reviewer::reviewer_of_controller;
@@ -99,7 +100,7 @@ pub(super) fn plan(
     ops.extend(host.claims.ops);
     // Two writers that charge the same quota cannot both succeed at once, whichever replicas they use.
     compares.extend(charged.iter().map(|quota| Compare::at(&quota.key, quota.revision)));
-    ops.extend(charged.iter().map(|quota| Op::from(quota.put())));
+    ops.extend(charged.iter().map(|quota| Op::from(put_back(quota))));
     compares.extend(scrutiny.guard);
     if write.kind.group == dynamic::GROUP {
         if replica.is_active(Feature::AdmissionWebhooks) {
@@ -179,7 +180,7 @@ impl Host for ApiHost<'_> {
         let has_labels = |record: &Record| store::contains(&record.value, pod_security::PREFIX.as_bytes());
         let Some(record) = self.view.get_cached(&key)?.filter(has_labels) else { return Ok(Policy::default()) };
         let namespace = store::parse(&key, &record)?.value;
-        Ok(Policy::read(|label| place::text(&namespace, &["metadata", "labels", label])))
+        Ok(Policy::read(|label| field::text(&namespace, &["metadata", "labels", label])))
     }
 
     fn warn(&self, warning: String) {
@@ -204,7 +205,7 @@ impl Host for ApiHost<'_> {
         self.write.track(self.part, self.old(), object);
         // Validation compares it with the stored Pod, which has got the default too.
         if self.has_no_account
-            && let Some(spec) = place::get_mut(object, &["spec"])
+            && let Some(spec) = field::get_mut(object, &["spec"])
         {
             default_service_account(spec);
         }
@@ -229,7 +230,7 @@ impl Host for ApiHost<'_> {
         let (lifecycle, context) = (lifecycle::of(self.write.kind), self.write.allocation(self.view));
         if metadata::is_deleting(object)
             && metadata::finalizers(object).is_empty()
-            && place::int(object, &["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0) == 0
+            && field::int(object, &["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0) == 0
             && (lifecycle.is_removable)(object)
         {
             self.claims = (lifecycle.allocate)(&context, self.old(), None)?;

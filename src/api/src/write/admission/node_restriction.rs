@@ -1,9 +1,9 @@
 //! Which fields kubelets may write. Everything that is not listed here stays as it is, whatever else the API accepts.
 
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
-use quilt_objects::well_known::MIRROR;
+use quilt_objects::kinds::Kind;
 use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::well_known::MIRROR;
 use serde_json::Value;
 
 use crate::access::authz::node::{LEASES, node_of};
@@ -68,12 +68,12 @@ pub(crate) fn restrict(
     new: &Value,
 ) -> Result<(), Problem> {
     let Some(node) = node_of(identity) else { return Ok(()) };
-    let name = place::text_or_empty(new, &["metadata", "name"]);
+    let name = field::text_or_empty(new, &["metadata", "name"]);
     check(node, kind, part, old, new).map_err(|why| Problem::forbidden(kind, name, &why))
 }
 
 fn check(node: &str, kind: &Kind, part: Part, old: Option<&Value>, new: &Value) -> Result<(), String> {
-    let text = |path: &[&str]| place::text_or_empty(new, path);
+    let text = |path: &[&str]| field::text_or_empty(new, path);
     let is_own = text(&["metadata", "name"]) == node;
     match (&*kind.group, &*kind.plural) {
         ("", "nodes") if !is_own => {
@@ -83,7 +83,7 @@ fn check(node: &str, kind: &Kind, part: Part, old: Option<&Value>, new: &Value) 
         ("", "pods") if old.is_none() => return check_mirror(node, new),
         // It could name any claim that it wants to read.
         ("", "pods")
-            if old.is_some_and(|old| place::items(old, &CLAIM_STATUSES) != place::items(new, &CLAIM_STATUSES)) =>
+            if old.is_some_and(|old| field::items(old, &CLAIM_STATUSES) != field::items(new, &CLAIM_STATUSES)) =>
         {
             return Err(format!("node {node:?} cannot update resource claim statuses"));
         }
@@ -100,7 +100,7 @@ fn check(node: &str, kind: &Kind, part: Part, old: Option<&Value>, new: &Value) 
     let writable = WRITABLE.iter().find(|entry| entry.resource == kind.plural && entry.group == kind.group);
     let (Some(writable), Some(old)) = (writable, old) else {
         // A kubelet cannot make others responsible for its objects: their deletion would delete them.
-        let owners = place::items(new, &["metadata", "ownerReferences"]);
+        let owners = field::items(new, &["metadata", "ownerReferences"]);
         let is_new_node = old.is_none() && kind.group.is_empty() && kind.plural == "nodes";
         return if is_new_node && !owners.is_empty() {
             Err(format!("node {node:?} is not allowed to set metadata.ownerReferences"))
@@ -111,8 +111,8 @@ fn check(node: &str, kind: &Kind, part: Part, old: Option<&Value>, new: &Value) 
     let fields = if part == Part::Main { writable.main } else { writable.status };
     let (mut before, mut after) = (old.clone(), new.clone());
     for field in fields.iter().chain(&KEPT_BY_API) {
-        place::remove(&mut before, field);
-        place::remove(&mut after, field);
+        field::remove(&mut before, field);
+        field::remove(&mut after, field);
     }
     match difference(&before, &after) {
         Some(field) => Err(format!("node {node:?} is not allowed to modify {field}")),
@@ -125,12 +125,12 @@ fn difference(before: &Value, after: &Value) -> Option<String> {
     let fields =
         |value: &Value| value.as_object().map(|map| map.keys().cloned().collect::<Vec<_>>()).unwrap_or_default();
     for part in fields(before).into_iter().chain(fields(after)) {
-        let (old, new) = (place::get(before, &[&part]), place::get(after, &[&part]));
+        let (old, new) = (field::get(before, &[&part]), field::get(after, &[&part]));
         if old == new {
             continue;
         }
         let (old, new) = (old.unwrap_or(&Value::Null), new.unwrap_or(&Value::Null));
-        let differs = |field: &String| place::get(old, &[field]) != place::get(new, &[field]);
+        let differs = |field: &String| field::get(old, &[field]) != field::get(new, &[field]);
         let field = fields(old).into_iter().chain(fields(new)).find(differs);
         match field {
             Some(field) => return Some(format!("{part}.{field}")),
@@ -145,7 +145,7 @@ fn difference(before: &Value, after: &Value) -> Option<String> {
 /// Kubelets may not set the labels by which operators keep Pods away from nodes.
 fn check_labels(node: &str, old: Option<&Value>, new: &Value) -> Result<(), String> {
     let labels = |object: Option<&Value>| {
-        object.and_then(|object| place::map(object, &["metadata", "labels"])).cloned().unwrap_or_default()
+        object.and_then(|object| field::map(object, &["metadata", "labels"])).cloned().unwrap_or_default()
     };
     let (before, after) = (labels(old), labels(Some(new)));
     let changed =
@@ -175,10 +175,10 @@ fn is_in_domain(label: &str, parent: &str) -> bool {
 /// The only Pods that a kubelet creates are copies of those that it runs without the API. They refer to nothing.
 fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
     let mut pod = pod.clone();
-    if place::remove(&mut pod, &["metadata", "annotations", MIRROR]).is_none() {
+    if field::remove(&mut pod, &["metadata", "annotations", MIRROR]).is_none() {
         return Err(format!("pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"));
     }
-    if place::text_or_empty(&pod, &["spec", "nodeName"]) != node {
+    if field::text_or_empty(&pod, &["spec", "nodeName"]) != node {
         return Err(format!("node {node:?} can only create pods with spec.nodeName set to itself"));
     }
     // Every Pod has the default service account.
@@ -195,14 +195,14 @@ const DEFAULT_ACCOUNT: (Referred, &str) = (Referred::ServiceAccount, "default");
 pub(crate) fn check_token(write: &ObjectWrite<'_>, view: &View, bound_to: Option<&Value>) -> Result<(), Problem> {
     let Some(node) = node_of(write.identity) else { return Ok(()) };
     let refuse = |why: &str| Err(Problem::forbidden(write.kind, write.name, &format!("node requested token {why}")));
-    let Some(reference) = bound_to.filter(|reference| place::text(reference, &["kind"]) == Some("Pod")) else {
+    let Some(reference) = bound_to.filter(|reference| field::text(reference, &["kind"]) == Some("Pod")) else {
         return refuse("not bound to a pod");
     };
-    let uid = place::text_or_empty(reference, &["uid"]);
+    let uid = field::text_or_empty(reference, &["uid"]);
     if uid.is_empty() {
         return refuse("with a pod binding without a uid");
     }
-    let name = place::text_or_empty(reference, &["name"]);
+    let name = field::text_or_empty(reference, &["name"]);
     match PODS.get(view, &write.cluster.id, write.namespace, name)? {
         Some(pod) if pod.uid() == uid && pod.text(&["spec", "nodeName"]) == node => Ok(()),
         _ => refuse("bound to a pod scheduled on a different node"),

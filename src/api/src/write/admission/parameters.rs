@@ -1,12 +1,12 @@
 //! A policy can show its parameters in a message. So whoever names objects as parameters must be allowed to read them.
 
 use quilt_objects::admission::dynamic::GROUP;
-use quilt_objects::kind::split_api_version;
-use quilt_objects::place;
-use quilt_objects::registry::registry;
-use quilt_objects::validate::{FieldError, Path};
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::split_api_version;
 use quilt_proto::{Compare, Key};
 use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
 use serde_json::Value;
 
 use crate::access::authz::Attributes;
@@ -26,24 +26,24 @@ pub(super) fn check_access(
     old: Option<&Value>,
     new: &Value,
 ) -> Result<Vec<Compare>, Problem> {
-    let is_kept = |path: &[&str; 2]| old.is_some_and(|old| place::get(old, path) == place::get(new, path));
+    let is_kept = |path: &[&str; 2]| old.is_some_and(|old| field::get(old, path) == field::get(new, path));
     if [KIND, REFERENCE, POLICY].iter().all(is_kept) {
         return Ok(Vec::new());
     }
     let user = &write.identity.user;
-    let (field, attributes, why) = if let Some(kind) = place::get(new, &KIND) {
-        let [name, version] = ["kind", "apiVersion"].map(|field| place::text_or_empty(kind, &[field]));
+    let (field, attributes, why) = if let Some(kind) = field::get(new, &KIND) {
+        let [name, version] = ["kind", "apiVersion"].map(|field| field::text_or_empty(kind, &[field]));
         let objects = format!("all objects of the referenced paramKind (kind={name}, apiVersion={version})");
         ("paramKind", reading(write, view, kind)?, format!("user {user} must have \"get\" permission on {objects}"))
-    } else if let Some(reference) = place::get(new, &REFERENCE) {
+    } else if let Some(reference) = field::get(new, &REFERENCE) {
         let policies = write.kind.plural.replace("policybindings", "policies");
-        let key = Key::new(&write.cluster.id, GROUP, &policies, "", place::text_or_empty(new, &POLICY)).ok();
+        let key = Key::new(&write.cluster.id, GROUP, &policies, "", field::text_or_empty(new, &POLICY)).ok();
         let policy = match key {
             Some(key) => view.get(&key)?.map(|record| store::parse(&key, &record)).transpose()?,
             None => None,
         };
-        let kind = policy.as_ref().and_then(|policy| place::get(&policy.value, &KIND)).unwrap_or(&Value::Null);
-        let [namespace, name] = ["namespace", "name"].map(|field| place::text_or_empty(reference, &[field]).to_owned());
+        let kind = policy.as_ref().and_then(|policy| field::get(&policy.value, &KIND)).unwrap_or(&Value::Null);
+        let [namespace, name] = ["namespace", "name"].map(|field| field::text_or_empty(reference, &[field]).to_owned());
         let why = format!("user {user} does not have \"get\" permission on the object referenced by paramRef");
         ("paramRef", Attributes { namespace, name, ..reading(write, view, kind)? }, why)
     } else {
@@ -51,14 +51,14 @@ pub(super) fn check_access(
     };
     write.also_allows(view, &attributes)?.ok_or_else(|| {
         let error = FieldError::forbidden(&Path::new("spec").child(field), &why);
-        Problem::invalid(write.kind, place::text_or_empty(new, &["metadata", "name"]), &[error])
+        Problem::invalid(write.kind, field::text_or_empty(new, &["metadata", "name"]), &[error])
     })
 }
 
 /// To read all objects of a `paramKind`; or all objects at all, as long as that is not known.
 fn reading(write: &ObjectWrite<'_>, view: &View, param_kind: &Value) -> Result<Attributes, Problem> {
-    let (group, version) = split_api_version(place::text_or_empty(param_kind, &["apiVersion"]));
-    let name = place::text_or_empty(param_kind, &["kind"]);
+    let (group, version) = split_api_version(field::text_or_empty(param_kind, &["apiVersion"]));
+    let name = field::text_or_empty(param_kind, &["kind"]);
     let custom = kinds_of_group(write.store(), view, &write.cluster.id, group)?;
     let custom = custom.iter().map(|(kind, _)| &**kind).find(|kind| kind.kind == name);
     Ok(match registry().kind(group, version, name).or(custom) {

@@ -1,9 +1,9 @@
 //! Fields that only the control plane may write: `quilt.sh/*` labels and annotations of Nodes, Pods and Pod templates,
 //! and `Workload.status`. Even cluster admins may not change them.
 
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
-use quilt_objects::well_known::{APPLICATION, GPU_IDS, PREFIX, REPLICA_INDEX};
+use quilt_objects::kinds::Kind;
+use quilt_values::field;
+use quilt_values::well_known::{APPLICATION, GPU_IDS, PREFIX, REPLICA_INDEX};
 use serde_json::Value;
 
 use crate::access::identity::{Identity, IdentityKind};
@@ -40,11 +40,11 @@ pub(crate) fn forget_placement(identity: &Identity, kind: &Kind, new: &mut Value
         return;
     }
     for name in [REPLICA_INDEX, GPU_IDS] {
-        place::remove(new, &["metadata", "annotations", name]);
+        field::remove(new, &["metadata", "annotations", name]);
     }
     let annotations = ["metadata", "annotations"];
-    if place::map(new, &annotations).is_some_and(Map::is_empty) {
-        place::remove(new, &annotations);
+    if field::map(new, &annotations).is_some_and(Map::is_empty) {
+        field::remove(new, &annotations);
     }
 }
 
@@ -60,20 +60,20 @@ pub(crate) fn check(identity: &Identity, kind: &Kind, old: Option<&Value>, new: 
     let empty = Value::Null;
     let is_new = old.is_none();
     let old = old.unwrap_or(&empty);
-    let name = place::text_or_empty(new, &["metadata", "name"]);
+    let name = field::text_or_empty(new, &["metadata", "name"]);
     let refuse =
         |field: String| Err(Problem::forbidden(kind, name, &format!("{field} is written by the control plane only")));
     for path in reserved.fields {
         // Creating an object resets its status anyway.
         let is_reset = is_new && path.first() == Some(&"status");
-        if !is_reset && place::get(old, path) != place::get(new, path) {
+        if !is_reset && field::get(old, path) != field::get(new, path) {
             return refuse(path.join("."));
         }
     }
     for path in reserved.metadata {
         for part in ["labels", "annotations"] {
             let path: Vec<&str> = path.iter().copied().chain([part]).collect();
-            if let Some(key) = changed(place::map(old, &path), place::map(new, &path)) {
+            if let Some(key) = changed(field::map(old, &path), field::map(new, &path)) {
                 return refuse(format!("{}[{key}]", path.join(".")));
             }
         }

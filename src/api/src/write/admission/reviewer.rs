@@ -14,13 +14,14 @@ use quilt_objects::admission::dynamic::{
     AdmissionRequest, Author, Binding, Configuration, Criteria, Failure, Parameters, Policy, Remarks, Webhook,
 };
 use quilt_objects::admission::review::{Action, Answer, Phase, Question, Reviewer};
-use quilt_objects::cel::policy::{AccessCheck, Decision};
-use quilt_objects::kind::{Kind, split_api_version};
-use quilt_objects::registry::registry;
-use quilt_objects::status::Status;
-use quilt_objects::{convert, decode, place};
+use quilt_objects::codec::convert;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, split_api_version};
+use quilt_objects::rules::cel::policy::{AccessCheck, Decision};
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::{Consistency, ReadError, View};
+use quilt_values::status::Status;
+use quilt_values::{document, field};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -91,8 +92,8 @@ fn service_account(cluster: &str, namespace: &str, name: &str) -> Identity {
 
 fn user_info(Identity { user, uid, groups, extra, .. }: &Identity) -> Value {
     let mut info = json!({"username": user, "groups": groups});
-    place::set_or_remove(&mut info, &["uid"], (!uid.is_empty()).then(|| json!(uid)));
-    place::set_or_remove(&mut info, &["extra"], (!extra.is_empty()).then(|| json!(extra)));
+    field::set_or_remove(&mut info, &["uid"], (!uid.is_empty()).then(|| json!(uid)));
+    field::set_or_remove(&mut info, &["extra"], (!extra.is_empty()).then(|| json!(extra)));
     info
 }
 
@@ -367,7 +368,7 @@ impl ClusterReviewer {
         let (mut parsed, mut bytes) = (Vec::<Value>::new(), 0);
         for (_, record) in &found {
             // Most bindings have one parameter, which is not measured.
-            bytes += parsed.last().map_or(0, |last| decode::parsed_bytes(last.to_string().as_bytes()));
+            bytes += parsed.last().map_or(0, |last| document::parsed_bytes(last.to_string().as_bytes()));
             if bytes > PARSED_PARAMETER_BYTES_MAX {
                 return Err(Problem::too_large("the parsed form of the parameters", PARSED_PARAMETER_BYTES_MAX));
             }
@@ -423,7 +424,7 @@ impl ClusterReviewer {
     /// Converts an object of the resource `from`. A custom one that is deleted may still be in any version.
     async fn convert(&self, object: &mut Value, from: &Kind, to: &Arc<Kind>) -> Result<(), Status> {
         let wanted = to.api_version();
-        if place::text(object, &["apiVersion"]).is_none_or(|present| present == wanted) {
+        if field::text(object, &["apiVersion"]).is_none_or(|present| present == wanted) {
             return Ok(());
         }
         if to.has_webhook() {

@@ -5,9 +5,9 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use quilt_objects::admission::dynamic::Configuration;
 use quilt_objects::admission::review::{Action, Operation, Reviewer, Reviews, Subject, Unanswered};
-use quilt_objects::status::Status;
 use quilt_proto::Compare;
 use quilt_raft::View;
+use quilt_values::status::Status;
 use serde_json::{Value, json};
 
 use super::configured;

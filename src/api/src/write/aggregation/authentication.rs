@@ -1,9 +1,9 @@
 //! The ConfigMap from which the servers of APIServices learn whose certificates and headers to trust.
 
-use quilt_objects::place;
-use quilt_objects::system_objects::EXTENSION_AUTHENTICATION;
+use quilt_objects::rules::system_objects::EXTENSION_AUTHENTICATION;
 use quilt_proto::Compare;
 use quilt_raft::View;
+use quilt_values::field;
 use serde_json::json;
 
 use super::front_proxy::{CLIENT, EXTRA, GROUP, UID, USER, authorities_pem};
@@ -38,7 +38,7 @@ pub(super) fn plan(store: &Store, view: &View, cluster: &str) -> Result<WritePla
         ("requestheader-group-headers", list(GROUP)),
         ("requestheader-extra-headers-prefix", list(EXTRA)),
     ] {
-        place::set(&mut map, &["data", field], text);
+        field::set(&mut map, &["data", field], text);
     }
     let unchanged = match stored {
         Some(stored) if records::same(&stored.value, &map) => return Ok(WritePlan::Unchanged(())),

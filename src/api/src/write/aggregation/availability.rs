@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use quilt_objects::{condition, extensions, place};
+use quilt_objects::views::api_services;
 use quilt_proto::{Compare, KeyPrefix, Op, Revision};
 use quilt_raft::{Consistency, Feature, View};
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
@@ -245,11 +246,11 @@ async fn probe(writer: &Writer, service: &ApiService) -> Result<Value, Unavailab
     if !status.is_success() {
         return Err(failed(format!("bad status from {url}: {}", status.as_u16())));
     }
-    let resources = Some(extensions::resources(&list));
+    let resources = Some(api_services::resources(&list));
     let resources = resources.filter(|all| list.is_object() && all.to_string().len() <= RESOURCES_BYTES_MAX);
     let index = timeout(PROBE_TIMEOUT, service.get(writer, "/openapi/v3")).await;
     let index = index.ok().and_then(Result::ok).map(|(_, index)| index).unwrap_or_default();
-    let document = place::text(&index, &["paths", path.trim_start_matches('/'), "serverRelativeURL"]);
+    let document = field::text(&index, &["paths", path.trim_start_matches('/'), "serverRelativeURL"]);
     let hash = document.map(|url| hex::encode_upper(ring::digest::digest(&ring::digest::SHA256, url.as_bytes())));
     Ok(json!({"resources": resources, "hash": hash}))
 }

@@ -10,11 +10,11 @@ use http::header::{ACCEPT, HOST};
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
-use quilt_objects::custom::ca_bundle;
-use quilt_objects::extensions::{Extension, METRICS};
-use quilt_objects::{condition, place};
+use quilt_objects::rules::custom::ca_bundle;
+use quilt_objects::views::api_services::{Extension, METRICS};
 use quilt_proto::Key;
 use quilt_raft::{Feature, ReadError, Replica, View};
+use quilt_values::{condition, field};
 use serde_json::Value;
 
 pub use self::availability::run;
@@ -55,10 +55,10 @@ pub(crate) fn is_open(replica: &Replica, group: &str, version: &str) -> bool {
 
 impl ApiService {
     fn of(replica: &Replica, cluster: &str, stored: StoredObject) -> Option<Self> {
-        let spec = place::get(&stored.value, &["spec"])?;
-        let service = place::get(spec, &["service"]).filter(|service| service.is_object())?;
-        let text = |field| place::text_or_empty(service, &[field]).to_owned();
-        let port = place::int(service, &["port"]).and_then(|port| port.try_into().ok()).unwrap_or(HTTPS);
+        let spec = field::get(&stored.value, &["spec"])?;
+        let service = field::get(spec, &["service"]).filter(|service| service.is_object())?;
+        let text = |field| field::text_or_empty(service, &[field]).to_owned();
+        let port = field::int(service, &["port"]).and_then(|port| port.try_into().ok()).unwrap_or(HTTPS);
         let service = ServicePort { namespace: text("namespace"), name: text("name"), port };
         let extension = Extension::of(spec);
         let Extension { group, version, .. } = &extension;
@@ -121,7 +121,7 @@ impl ApiService {
         mut request: Request<Bytes>,
     ) -> Result<Response<Incoming>, String> {
         let authorities = match self.stored.text(&["spec", "caBundle"]) {
-            _ if place::flag(&self.stored.value, &["spec", "insecureSkipTLSVerify"]) => None,
+            _ if field::flag(&self.stored.value, &["spec", "insecureSkipTLSVerify"]) => None,
             "" => return Err("spec.caBundle is required: no other authorities are trusted".to_owned()),
             bundle => Some(ca_bundle::certificates(bundle)?),
         };
@@ -142,11 +142,11 @@ impl ApiService {
         let (parts, body) = self.send(writer, &Identity::control_plane(), request).await?.into_parts();
         let body = Limited::new(body, DOCUMENT_BYTES_MAX).collect().await;
         let body = body.map_err(|error| format!("reading the response failed: {error}"))?.to_bytes();
-        if quilt_objects::decode::parsed_bytes(&body) > PARSED_BYTES_MAX {
+        if quilt_values::document::parsed_bytes(&body) > PARSED_BYTES_MAX {
             return Err(format!("the response has too many values: it would take more than {PARSED_BYTES_MAX} bytes"));
         }
         let parsers = writer.store.parsers.place(Some(self.cluster.as_str()), body.len());
-        let document = parsers.run(async move { quilt_objects::decode::parse_large(&body).ok() }).await;
+        let document = parsers.run(async move { quilt_values::document::parse_large(&body).ok() }).await;
         Ok((parts.status, document.flatten().unwrap_or_default()))
     }
 }

@@ -8,10 +8,10 @@ mod signing_request;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_objects::validate::{FieldError, Path};
-use quilt_objects::{condition, place};
 use quilt_proto::Compare;
 use quilt_raft::{Feature, View};
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::{condition, field};
 use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose, SanType};
 use serde_json::{Value, json};
 
@@ -72,11 +72,11 @@ fn own_signer(write: &ObjectWrite<'_>, request: &Value) -> Option<Signer> {
 fn submit(write: &ObjectWrite<'_>, view: &View, request: &mut Value) -> Result<Claims, Problem> {
     let identity = write.identity;
     let optional = |value: Value| Some(value).filter(|value| *value != json!({}) && *value != json!(""));
-    place::set(request, &["spec", "username"], identity.user.as_str());
-    place::set_or_remove(request, &["spec", "uid"], optional(json!(identity.uid)));
-    place::set(request, &["spec", "groups"], json!(identity.groups));
-    place::set_or_remove(request, &["spec", "extra"], optional(json!(identity.extra)));
-    let name = place::text_or_empty(request, &["metadata", "name"]).to_owned();
+    field::set(request, &["spec", "username"], identity.user.as_str());
+    field::set_or_remove(request, &["spec", "uid"], optional(json!(identity.uid)));
+    field::set(request, &["spec", "groups"], json!(identity.groups));
+    field::set_or_remove(request, &["spec", "extra"], optional(json!(identity.extra)));
+    let name = field::text_or_empty(request, &["metadata", "name"]).to_owned();
     let parsed = parse(request);
     let errors = errors(request, parsed.as_ref().err().copied());
     let (Ok(parsed), true) = (parsed, errors.is_empty()) else {
@@ -100,9 +100,9 @@ fn submit(write: &ObjectWrite<'_>, view: &View, request: &mut Value) -> Result<C
 fn decide(write: &ObjectWrite<'_>, view: &View, part: Part, old: &Value, new: &mut Value) -> Result<Claims, Problem> {
     let is_approval = part == Part::Approval;
     if is_approval {
-        place::keep(new, old, &CERTIFICATE);
+        field::keep(new, old, &CERTIFICATE);
     }
-    if place::get(old, &["status"]) == place::get(new, &["status"]) && !is_approval {
+    if field::get(old, &["status"]) == field::get(new, &["status"]) && !is_approval {
         return Ok(Claims::default());
     }
     let verb = if is_approval { "approve" } else { "sign" };
@@ -115,7 +115,7 @@ fn decide(write: &ObjectWrite<'_>, view: &View, part: Part, old: &Value, new: &m
         return Err(Problem::invalid(write.kind, write.name, &errors));
     }
     set_times(&write.attempts.now().rfc3339(), old, new);
-    let is_signed = place::get(new, &CERTIFICATE).is_some() || condition::get(new, FAILED).is_some();
+    let is_signed = field::get(new, &CERTIFICATE).is_some() || condition::get(new, FAILED).is_some();
     let is_ready = !is_signed && condition::get(new, APPROVED).is_some();
     let mut claims = match (own_signer(write, new), parse(new)) {
         (Some(signer), Ok(parsed)) if is_ready => sign(write, view, signer, &parsed, new)?,
@@ -133,7 +133,7 @@ fn sign(
     parsed: &SigningRequest,
     request: &mut Value,
 ) -> Result<Claims, Problem> {
-    let usages: Vec<&str> = place::items(request, &["spec", "usages"]).iter().filter_map(Value::as_str).collect();
+    let usages: Vec<&str> = field::items(request, &["spec", "usages"]).iter().filter_map(Value::as_str).collect();
     let checked = signer.check(parsed, &usages).and_then(|()| check_own_names(write, parsed));
     let public_key = parsed.public_key.as_ref().ok_or("the key or the signature of the request is not supported");
     let public_key = match checked.and_then(|()| public_key.map_err(str::to_owned)) {
@@ -148,10 +148,10 @@ fn sign(
         return Ok(Claims::default());
     }
     let now_secs = write.store().replica.wall_ms() / 1000;
-    let wanted = place::int(request, &["spec", "expirationSeconds"]).and_then(|secs| u64::try_from(secs).ok());
+    let wanted = field::int(request, &["spec", "expirationSeconds"]).and_then(|secs| u64::try_from(secs).ok());
     // A node that has joined stays, and a serving certificate grants nothing.
     let is_joining = signer == Signer::KubeletClient
-        && place::text_or_empty(request, &["spec", "username"]).starts_with(bootstrap_token::USER_PREFIX);
+        && field::text_or_empty(request, &["spec", "username"]).starts_with(bootstrap_token::USER_PREFIX);
     let bound = write.identity.inherited_bound(&write.store().replica);
     let bound = bound.filter(|_| !is_joining && signer != Signer::KubeletServing);
     let left = bound.map_or(CERTIFICATE_SECS_MAX, |bound| bound.expires_at.saturating_sub(now_secs));
@@ -171,7 +171,7 @@ fn sign(
     }
     let authority = ClientAuthority::of(view, &write.store().root_key, &write.cluster.id, now_secs)?;
     let certificate = authority.issue(&params, &parsed.subject, public_key)?;
-    place::set(request, &CERTIFICATE, STANDARD.encode(pem("CERTIFICATE", &certificate)));
+    field::set(request, &CERTIFICATE, STANDARD.encode(pem("CERTIFICATE", &certificate)));
     Ok(Claims { compares: authority.compares, ops: authority.ops })
 }
 
@@ -194,11 +194,11 @@ impl From<AuthorityError> for Problem {
 }
 
 fn signer_name(request: &Value) -> &str {
-    place::text_or_empty(request, &["spec", "signerName"])
+    field::text_or_empty(request, &["spec", "signerName"])
 }
 
 fn parse(request: &Value) -> Result<SigningRequest, &'static str> {
-    let pem = STANDARD.decode(place::text_or_empty(request, &["spec", "request"]));
+    let pem = STANDARD.decode(field::text_or_empty(request, &["spec", "request"]));
     SigningRequest::parse(&pem.map_err(|_| "it is not base64")?)
 }
 
@@ -211,7 +211,7 @@ fn automatic_approval(
     parsed: &SigningRequest,
     request: &Value,
 ) -> Result<Option<(&'static str, Vec<Compare>)>, Problem> {
-    let usages: Vec<&str> = place::items(request, &["spec", "usages"]).iter().filter_map(Value::as_str).collect();
+    let usages: Vec<&str> = field::items(request, &["spec", "usages"]).iter().filter_map(Value::as_str).collect();
     if signer == Signer::Client || signer.check(parsed, &usages).is_err() {
         return Ok(None);
     }
@@ -238,9 +238,9 @@ fn automatic_approval(
 fn is_for_own_node(write: &ObjectWrite<'_>, view: &View, parsed: &SigningRequest) -> Result<Option<Compare>, Problem> {
     let Some(name) = node_of(write.identity).filter(|_| parsed.user == write.identity.user) else { return Ok(None) };
     let Some(node) = NODES.get(view, &write.cluster.id, "", name)? else { return Ok(None) };
-    let addresses = place::items(&node.value, &["status", "addresses"]);
+    let addresses = field::items(&node.value, &["status", "addresses"]);
     let is_own = |wanted: &SanType| {
-        addresses.iter().map(|own| place::text_or_empty(own, &["address"])).any(|own| match wanted {
+        addresses.iter().map(|own| field::text_or_empty(own, &["address"])).any(|own| match wanted {
             SanType::IpAddress(address) => own.parse() == Ok(*address),
             SanType::DnsName(host) => own.eq_ignore_ascii_case(host.as_str()),
             _ => false,
@@ -277,10 +277,10 @@ fn errors(request: &Value, unparsed: Option<&str>) -> Vec<FieldError> {
     let at = Path::new("spec");
     let mut errors = Vec::new();
     if let Some(why) = unparsed {
-        let sent = place::get(request, &["spec", "request"]).unwrap_or(&Value::Null);
+        let sent = field::get(request, &["spec", "request"]).unwrap_or(&Value::Null);
         errors.push(FieldError::invalid(&at.child("request"), sent, why));
     }
-    let usages = place::items(request, &["spec", "usages"]);
+    let usages = field::items(request, &["spec", "usages"]);
     if usages.is_empty() {
         errors.push(FieldError::required(&at.child("usages"), ""));
     }
@@ -300,7 +300,7 @@ fn errors(request: &Value, unparsed: Option<&str>) -> Vec<FieldError> {
         let why = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
         errors.push(FieldError::invalid(&at.child("signerName"), &signer.into(), why));
     }
-    if let Some(secs) = place::int(request, &["spec", "expirationSeconds"]).filter(|secs| *secs < EXPIRATION_SECS_MIN) {
+    if let Some(secs) = field::int(request, &["spec", "expirationSeconds"]).filter(|secs| *secs < EXPIRATION_SECS_MIN) {
         let why = "may not specify a duration less than 600 seconds (10 minutes)";
         errors.push(FieldError::invalid(&at.child("expirationSeconds"), &secs.into(), why));
     }
@@ -319,10 +319,10 @@ fn status_errors(is_approval: bool, old: &Value, new: &Value) -> Vec<FieldError>
         };
         errors.push(FieldError::forbidden(&at, &format!("updates may not {change} a condition of type {kind:?}")));
     }
-    let conditions = place::items(new, &CONDITIONS);
+    let conditions = field::items(new, &CONDITIONS);
     for (index, condition) in conditions.iter().enumerate() {
-        let (kind, at) = (place::text_or_empty(condition, &["type"]), at.index(index));
-        let status = place::text_or_empty(condition, &["status"]);
+        let (kind, at) = (field::text_or_empty(condition, &["type"]), at.index(index));
+        let status = field::text_or_empty(condition, &["status"]);
         if kind.is_empty() {
             errors.push(FieldError::required(&at.child("type"), ""));
         } else if [APPROVED, DENIED, FAILED].contains(&kind) && status != "True" {
@@ -333,7 +333,7 @@ fn status_errors(is_approval: bool, old: &Value, new: &Value) -> Vec<FieldError>
             errors.push(FieldError::invalid(&Path::new("status.conditions"), &kind.into(), why));
         }
     }
-    let certificate = |object| place::text_or_empty(object, &CERTIFICATE).to_owned();
+    let certificate = |object| field::text_or_empty(object, &CERTIFICATE).to_owned();
     let (before, after) = (certificate(old), certificate(new));
     if !before.is_empty() && before != after {
         let why = "updates may not modify existing certificate content";
@@ -352,13 +352,13 @@ fn is_certificate(base64: &str) -> bool {
 
 /// Sets the times that the client left out.
 fn set_times(now: &str, old: &Value, new: &mut Value) {
-    for condition in place::items_mut(new, &CONDITIONS) {
-        place::fill(condition, "lastUpdateTime", now);
-        if place::get(condition, &["lastTransitionTime"]).is_none() {
-            let known = condition::get(old, place::text_or_empty(condition, &["type"]));
+    for condition in field::items_mut(new, &CONDITIONS) {
+        field::fill(condition, "lastUpdateTime", now);
+        if field::get(condition, &["lastTransitionTime"]).is_none() {
+            let known = condition::get(old, field::text_or_empty(condition, &["type"]));
             let known = known.filter(|known| known["status"] == condition["status"]);
-            let since = known.and_then(|known| place::text(known, &["lastTransitionTime"])).unwrap_or(now);
-            place::set(condition, &["lastTransitionTime"], since);
+            let since = known.and_then(|known| field::text(known, &["lastTransitionTime"])).unwrap_or(now);
+            field::set(condition, &["lastTransitionTime"], since);
         }
     }
 }
@@ -369,5 +369,5 @@ fn add_condition(write: &ObjectWrite<'_>, request: &mut Value, kind: &str, reaso
         "type": kind, "status": "True", "reason": reason, "message": message,
         "lastUpdateTime": now, "lastTransitionTime": now,
     });
-    place::push(request, &CONDITIONS, condition);
+    field::push(request, &CONDITIONS, condition);
 }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_objects::convert;
-use quilt_objects::custom::review::Review;
-use quilt_objects::custom::{Conversion, Version};
-use quilt_objects::kind::Kind;
-use quilt_objects::{canonical, place};
+use quilt_objects::codec::convert;
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::crd::{Conversion, Version};
+use quilt_objects::rules::custom::review::Review;
 use quilt_proto::{Event, Key, Record, Revision};
+use quilt_values::{canonical, field};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -17,9 +17,8 @@ use crate::access::authn::secret::fresh_id;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
 use crate::store::cluster_kinds::DefinitionVersion;
-use crate::write::Writer;
-use crate::write::object_key;
 use crate::write::webhook::{self, Slot, Target};
+use crate::write::{Writer, object_key};
 
 /// Most objects, and about as many bytes, that a webhook gets at once.
 const BATCH_OBJECTS: usize = 500;
@@ -132,7 +131,7 @@ impl Hook {
                 continue;
             }
             let corrupt = |error| Problem::internal(&format!("stored object {key:?} is corrupt: {error}"));
-            let mut object = canonical::parse(&self.kind, &record.value).map_err(corrupt)?;
+            let mut object = self.kind.parse_stored(&record.value).map_err(corrupt)?;
             if convert::is_for_webhook(&self.kind, &object, to) {
                 convert::as_stored(&self.kind, &mut object);
                 missing.push((pair, object));
@@ -158,7 +157,7 @@ impl Hook {
     pub(super) fn known(&self, object: &Value, to: &str) -> Option<Value> {
         let (key, revision) = self.place_of(object)?;
         let content = self.writer.conversions.0.get(&self.id(&key, revision, to))?;
-        canonical::parse(&self.kind, &content.value).ok()
+        self.kind.parse_stored(&content.value).ok()
     }
 
     /// Adds what the webhook made of a stored object to the cache.
@@ -170,7 +169,7 @@ impl Hook {
 
     /// Key and revision of a stored object.
     fn place_of(&self, object: &Value) -> Option<(Key, u64)> {
-        let text = |field| place::text_or_empty(object, &["metadata", field]);
+        let text = |field| field::text_or_empty(object, &["metadata", field]);
         let key = object_key(&self.cluster, &self.kind, text("namespace"), text("name")).ok()?;
         Some((key, text("resourceVersion").parse().ok()?))
     }
@@ -220,7 +219,7 @@ impl Hook {
         let Conversion::Webhook { client_config, review_versions } = &self.version.conversion else {
             return Ok(objects);
         };
-        let versions = objects.iter().map(|object| place::text_or_empty(object, &["apiVersion"]));
+        let versions = objects.iter().map(|object| field::text_or_empty(object, &["apiVersion"]));
         if let Some(unknown) = versions.into_iter().find(|from| self.kind.versions.get(from).is_none()) {
             return Err(Problem::webhook(format!("request to convert CR from an invalid group/version: {unknown}")));
         }

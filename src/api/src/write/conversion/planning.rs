@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quilt_objects::custom::review::restore_metadata;
-use quilt_objects::custom::{Converter, Purpose};
-use quilt_objects::kind::Kind;
-use quilt_objects::place;
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::crd::{Converter, Purpose};
+use quilt_objects::rules::custom::review::restore_metadata;
+use quilt_values::field;
 use ring::digest::{Context, SHA256};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -144,7 +144,7 @@ fn identify(object: &Value, to: &str) -> Id {
         add(name, &value.to_string());
     }
     for name in ["labels", "annotations"] {
-        add(name, &place::get(object, &["metadata", name]).map(Value::to_string).unwrap_or_default());
+        add(name, &field::get(object, &["metadata", name]).map(Value::to_string).unwrap_or_default());
     }
     let mut id = Id::default();
     id.copy_from_slice(digest.finish().as_ref());

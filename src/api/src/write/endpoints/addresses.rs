@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use quilt_objects::well_known::SERVICE_NAME;
+use quilt_values::well_known::SERVICE_NAME;
 use serde_json::{Value, json};
 
 use super::{MANAGED_BY, NAMESPACE, SERVICE};

@@ -14,10 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
-use quilt_objects::{place, well_known};
 use quilt_proto::{Compare, Key, KeyPrefix, Op, ReplicaId};
-use quilt_raft::Replica;
-use quilt_raft::{Consistency, Leadership, ReadError, View};
+use quilt_raft::{Consistency, Leadership, ReadError, Replica, View};
+use quilt_values::{field, well_known};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -25,14 +24,12 @@ use self::addresses::ApiAddresses;
 use crate::http::problem::Problem;
 use crate::store::commit::WritePlan;
 use crate::store::directory::{self, Cluster};
-use crate::store::{ENDPOINT_SLICES, ResourceKind, SERVICES, contains, put_record, record, visit};
-use crate::store::{TENANT_RANGE_GROUP, tenant_range};
-use crate::write::Attempts;
-use crate::write::ObjectWrite;
-use crate::write::Writer;
+use crate::store::{
+    ENDPOINT_SLICES, ResourceKind, SERVICES, TENANT_RANGE_GROUP, contains, put_record, record, tenant_range, visit,
+};
 use crate::write::admission::Part;
 use crate::write::delete::{self, DeleteOptions};
-use crate::write::{create, update};
+use crate::write::{Attempts, ObjectWrite, Writer, create, update};
 
 const SERVICE: &str = "kubernetes";
 const NAMESPACE: &str = "default";
@@ -84,7 +81,7 @@ pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
 pub fn add_replicas_header(replica: &Replica, headers: &mut HeaderMap) {
     let mut addresses = BTreeMap::new();
     let read = each_record(&replica.own_view(), |key, record| {
-        addresses.insert(key.parts().name.to_owned(), place::text_or_empty(record, &["address"]).to_owned());
+        addresses.insert(key.parts().name.to_owned(), field::text_or_empty(record, &["address"]).to_owned());
     });
     let ids = replica.status().members.into_iter().map(|member| member.id.0.to_string());
     let entries: Vec<String> = ids.map(|id| format!("{id}={}", addresses.remove(&id).unwrap_or_default())).collect();
@@ -239,7 +236,7 @@ async fn publish_in(
     let stale = slices
         .into_iter()
         .filter(|slice| slice.namespace() == NAMESPACE)
-        .filter(|slice| place::text(&slice.value, &["metadata", "labels", MANAGED_BY.0]) == Some(MANAGED_BY.1))
+        .filter(|slice| field::text(&slice.value, &["metadata", "labels", MANAGED_BY.0]) == Some(MANAGED_BY.1))
         .filter(|slice| {
             !objects.iter().any(|(resource, name, _)| *resource == ENDPOINT_SLICES && name == slice.name())
         });
@@ -267,7 +264,7 @@ pub(crate) fn initial_objects(view: &View) -> Result<Vec<(ResourceKind, String, 
 fn recorded_addresses(view: &View, filter: impl Fn(&str) -> bool) -> Result<ApiAddresses, ReadError> {
     let mut addresses = ApiAddresses::default();
     each_record(view, |key, record| {
-        if let Ok(address) = place::text_or_empty(record, &["address"]).parse::<SocketAddr>()
+        if let Ok(address) = field::text_or_empty(record, &["address"]).parse::<SocketAddr>()
             && filter(key.parts().name)
         {
             addresses.add(address);
@@ -292,8 +289,8 @@ fn with_wanted(old: &Value, wanted: &Value) -> Value {
     for (field, value) in wanted.as_object().into_iter().flatten().filter(|(field, _)| *field != "metadata") {
         new[field] = value.clone();
     }
-    for (label, value) in place::map(wanted, &["metadata", "labels"]).into_iter().flatten() {
-        place::set(&mut new, &["metadata", "labels", label], value.clone());
+    for (label, value) in field::map(wanted, &["metadata", "labels"]).into_iter().flatten() {
+        field::set(&mut new, &["metadata", "labels", label], value.clone());
     }
     new
 }
@@ -333,9 +330,8 @@ mod tests {
     use crate::access::authn::Digest;
     use crate::access::limits::Settings;
     use crate::http::offload::Parsers;
-    use crate::store::ENDPOINTS;
-    use crate::store::Store;
     use crate::store::seal::RootKey;
+    use crate::store::{ENDPOINTS, Store};
     use crate::write::ServingCa;
     use crate::write::bootstrap::{ControlPlane, control_plane};
 

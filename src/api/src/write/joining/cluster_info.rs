@@ -3,17 +3,16 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use quilt_objects::place;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::{ClusterId, KeyPrefix};
 use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::timestamp::Timestamp;
 use ring::hmac;
 use serde_json::Value;
 
 use crate::access::authn::bootstrap_token::{NAME_PREFIX, NAMESPACE, StoredToken};
 use crate::http::problem::Problem;
-use crate::store::records;
-use crate::store::{PAGE, SECRETS};
+use crate::store::{PAGE, SECRETS, records};
 use crate::write::Writer;
 
 /// Where `quiltd proxy` listens on each node.
@@ -45,11 +44,11 @@ pub(crate) fn renew(
     tokens: &[StoredToken],
     now: Timestamp,
 ) {
-    if place::text(map, &KUBECONFIG).is_none_or(|text| text.contains(&server(cluster, PROXY))) {
-        place::set(map, &KUBECONFIG, kubeconfig(cluster, address, ca_pem));
+    if field::text(map, &KUBECONFIG).is_none_or(|text| text.contains(&server(cluster, PROXY))) {
+        field::set(map, &KUBECONFIG, kubeconfig(cluster, address, ca_pem));
     }
-    let content = place::text_or_empty(map, &KUBECONFIG).to_owned();
-    let Some(data) = place::ensure_map(map, &["data"]) else { return };
+    let content = field::text_or_empty(map, &KUBECONFIG).to_owned();
+    let Some(data) = field::ensure_map(map, &["data"]) else { return };
     data.retain(|key, _| !key.starts_with(SIGNATURE));
     for token in tokens.iter().filter(|token| token.signs && !token.has_expired(now)) {
         data.insert(format!("{SIGNATURE}{}", token.id), signature(&token.id, &token.secret, &content).into());
@@ -57,7 +56,7 @@ pub(crate) fn renew(
 }
 
 pub(crate) fn is_signed(map: &Value) -> bool {
-    place::map(map, &["data"]).is_some_and(|data| data.keys().any(|key| key.starts_with(SIGNATURE)))
+    field::map(map, &["data"]).is_some_and(|data| data.keys().any(|key| key.starts_with(SIGNATURE)))
 }
 
 /// A JSON Web Signature without its content. kubeadm compares the text, so the header has to be exactly this.

@@ -1,7 +1,7 @@
 //! The ConfigMaps that `kubeadm join` reads, as a cluster gets them. Administrators may change them afterwards.
 
-use quilt_objects::registry::KUBERNETES_VERSION;
-use quilt_objects::system_objects::{CLUSTER_INFO, KUBEADM_CONFIG, KUBELET_CONFIG, dns_address};
+use quilt_objects::rules::system_objects::{CLUSTER_INFO, KUBEADM_CONFIG, KUBELET_CONFIG, dns_address};
+use quilt_values::well_known::KUBERNETES_VERSION;
 use serde_json::{Value, json};
 
 use super::cluster_info::{PROXY, kubeconfig};

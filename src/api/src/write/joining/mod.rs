@@ -11,10 +11,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_objects::system_objects::CLUSTER_INFO;
-use quilt_objects::timestamp::Timestamp;
+use quilt_objects::rules::system_objects::CLUSTER_INFO;
 use quilt_proto::{Compare, KeyPrefix, Revision};
 use quilt_raft::{Consistency, Feature, View};
+use quilt_values::timestamp::Timestamp;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -23,13 +23,10 @@ use crate::access::authn::secret::fresh_id;
 use crate::http::problem::Problem;
 use crate::store::commit::WritePlan;
 use crate::store::directory::{self, Cluster};
-use crate::store::records;
 use crate::store::subnets::Subnets;
-use crate::store::{CONFIG_MAPS, SECRETS, put};
-use crate::write::Attempts;
-use crate::write::ObjectWrite;
-use crate::write::Writer;
+use crate::store::{CONFIG_MAPS, SECRETS, put, records};
 use crate::write::delete::{self, DeleteOptions};
+use crate::write::{Attempts, ObjectWrite, Writer};
 
 /// A check of a cluster in which nothing has changed reads nothing from the store.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -4,9 +4,9 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use quilt_objects::place;
 use quilt_proto::{Compare, Op, Revision};
 use quilt_raft::View;
+use quilt_values::field;
 use serde_json::Value;
 
 use super::WRITE_DEADLINE;
@@ -15,12 +15,9 @@ use crate::store::commit::WritePlan;
 use crate::store::directory::Cluster;
 use crate::store::subnets::Subnets;
 use crate::store::{Head, NODES, contains, corrupt, visit};
-use crate::write::Attempts;
-use crate::write::ObjectWrite;
-use crate::write::Writer;
 use crate::write::admission::Part;
 use crate::write::lifecycle::pod_cidr;
-use crate::write::update;
+use crate::write::{Attempts, ObjectWrite, Writer, update};
 
 /// Deletes the records of subnets whose Node does not exist.
 pub(super) async fn release_unused(writer: &Arc<Writer>, view: &View, cluster: &Cluster) -> Result<(), Problem> {
@@ -28,7 +25,7 @@ pub(super) async fn release_unused(writer: &Arc<Writer>, view: &View, cluster: &
     let mut unused = Vec::new();
     visit(view, &prefix, |key, record| {
         let holder: Value = serde_json::from_slice(&record.value).map_err(|error| corrupt(key, &error))?;
-        let Some(node) = NODES.key(&cluster.id, "", place::text_or_empty(&holder, &["node"])) else {
+        let Some(node) = NODES.key(&cluster.id, "", field::text_or_empty(&holder, &["node"])) else {
             return Ok(ControlFlow::Continue(()));
         };
         let head = view.get(&node)?.map(|stored| Head::read(&node, &stored)).transpose()?;

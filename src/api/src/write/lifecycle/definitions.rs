@@ -1,8 +1,8 @@
 //! Definitions of custom resources. A controller deletes the objects of a definition first, so clients cannot remove
 //! its finalizer before the definition is deleted.
 
-use quilt_objects::custom::establish::FINALIZER;
-use quilt_objects::{condition, place};
+use quilt_objects::rules::custom::establish::FINALIZER;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::{AllocationContext, Claims, Deletion};
@@ -22,7 +22,7 @@ pub(super) fn deletion(definition: &Value, _grace_seconds: Option<u64>) -> Resul
     if metadata::is_deleting(definition) {
         return Ok(Deletion::Marked(json!({})));
     }
-    let mut outline = json!({"status": {"conditions": place::items(definition, &["status", "conditions"])}});
+    let mut outline = json!({"status": {"conditions": field::items(definition, &["status", "conditions"])}});
     let pending = json!({
         "type": "Terminating", "status": "True", "reason": "InstanceDeletionPending",
         "message": "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon",
@@ -45,7 +45,7 @@ pub(super) fn allocate(
 
 fn keep_finalizer(old: &Value, new: &mut Value) {
     if has_finalizer(old) && !has_finalizer(new) && !metadata::is_deleting(old) {
-        place::push(new, &["metadata", "finalizers"], FINALIZER);
+        field::push(new, &["metadata", "finalizers"], FINALIZER);
     }
 }
 

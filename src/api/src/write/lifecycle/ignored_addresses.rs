@@ -1,8 +1,8 @@
 //! Warns about addresses in Services, Endpoints and EndpointSlices that the Pod network of agents leaves out. Earlier
 //! releases accept them, and nodes of kubelets may use some of them.
 
-use quilt_objects::place;
 use quilt_raft::View;
+use quilt_values::field;
 use serde_json::Value;
 
 use super::Claims;
@@ -33,17 +33,17 @@ pub(super) fn admit(
 
 /// About the first such address. Each of the three kinds has only some of these fields.
 fn warning(object: &Value) -> Option<String> {
-    let of_service = place::items(object, &["spec", "externalIPs"]).iter();
-    let subsets = place::items(object, &["subsets"]).iter();
-    let of_endpoints = subsets.flat_map(|subset| place::items(subset, &["addresses"])).map(|address| &address["ip"]);
-    let of_slice = place::items(object, &["endpoints"]).iter().map(|endpoint| &endpoint["addresses"][0]);
+    let of_service = field::items(object, &["spec", "externalIPs"]).iter();
+    let subsets = field::items(object, &["subsets"]).iter();
+    let of_endpoints = subsets.flat_map(|subset| field::items(subset, &["addresses"])).map(|address| &address["ip"]);
+    let of_slice = field::items(object, &["endpoints"]).iter().map(|endpoint| &endpoint["addresses"][0]);
     let mut addresses = of_service.chain(of_endpoints).chain(of_slice).filter_map(Value::as_str);
     if let Some(address) = addresses.find(|address| routable(address).is_none()) {
         return Some(format!(
             "address {address:?} has no effect on nodes of agents: it must be IPv4, and not loopback, link-local or multicast"
         ));
     }
-    let mut ranges = place::items(object, &["spec", "loadBalancerSourceRanges"]).iter().filter_map(Value::as_str);
+    let mut ranges = field::items(object, &["spec", "loadBalancerSourceRanges"]).iter().filter_map(Value::as_str);
     let range = ranges.find(|range| Ipv4Block::parse_leniently(range).is_none())?;
     Some(format!(
         "source range {range:?} has no effect on nodes of agents: it must be an IPv4 CIDR, such as 10.0.0.0/8"

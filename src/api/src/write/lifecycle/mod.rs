@@ -15,7 +15,7 @@ mod secrets;
 pub(crate) mod services;
 pub(crate) mod workloads;
 
-use quilt_objects::kind::Kind;
+use quilt_objects::kinds::Kind;
 use quilt_proto::{Compare, Op};
 use quilt_raft::View;
 use serde_json::Value;
@@ -23,10 +23,8 @@ use serde_json::Value;
 use crate::access::authz;
 use crate::http::problem::Problem;
 use crate::store::directory::Cluster;
-use crate::write::ObjectWrite;
-use crate::write::Writer;
 use crate::write::admission::{Part, escalation};
-use crate::write::certificates;
+use crate::write::{ObjectWrite, Writer, certificates};
 
 pub(crate) struct Lifecycle {
     group: &'static str,

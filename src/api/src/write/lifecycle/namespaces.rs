@@ -1,8 +1,8 @@
 //! Namespaces are deleted by marking them as Terminating. They are removed once a controller has emptied them.
 
-use quilt_objects::place;
-use quilt_objects::status::{Resource, Status};
-use quilt_objects::system_objects::SYSTEM_NAMESPACES;
+use quilt_objects::rules::system_objects::SYSTEM_NAMESPACES;
+use quilt_values::field;
+use quilt_values::status::{Resource, Status};
 use serde_json::{Value, json};
 
 use super::Deletion;
@@ -11,7 +11,7 @@ use crate::http::problem::Problem;
 const RESOURCE: Resource<'_> = Resource { group: "", plural: "namespaces", kind: "Namespace" };
 
 pub(super) fn deletion(namespace: &Value, _grace_seconds: Option<u64>) -> Result<Deletion, Problem> {
-    let name = place::text_or_empty(namespace, &["metadata", "name"]);
+    let name = field::text_or_empty(namespace, &["metadata", "name"]);
     if SYSTEM_NAMESPACES.contains(&name) {
         return Err(Status::forbidden(RESOURCE, name, "this namespace may not be deleted").into());
     }
@@ -23,5 +23,5 @@ pub(super) fn deletion(namespace: &Value, _grace_seconds: Option<u64>) -> Result
 
 /// `spec.finalizers` keep the Namespace until it is empty.
 pub(super) fn is_removable(namespace: &Value) -> bool {
-    place::items(namespace, &["spec", "finalizers"]).is_empty()
+    field::items(namespace, &["spec", "finalizers"]).is_empty()
 }

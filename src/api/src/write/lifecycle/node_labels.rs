@@ -1,9 +1,9 @@
 //! Keeps a kubelet from changing or removing labels that others have set on its Node. A record beside the Node has the
 //! labels that the kubelet has set itself; `managedFields` cannot tell, because clients write them.
 
-use quilt_objects::place;
 use quilt_proto::{Key, Op};
 use quilt_raft::{Feature, View};
+use quilt_values::field;
 use serde_json::{Map, Value, json};
 
 use super::{AllocationContext, Claims};
@@ -15,12 +15,12 @@ use crate::write::ObjectWrite;
 use crate::write::admission::node_restriction::is_kubelet_label;
 
 fn key(cluster: &str, node: &Value) -> Option<Key> {
-    internal(cluster, "kubeletlabels", place::text_or_empty(node, &["metadata", "uid"]))
+    internal(cluster, "kubeletlabels", field::text_or_empty(node, &["metadata", "uid"]))
 }
 
 /// Kubelets set their well-known labels again whenever they start, and do not register if that is refused.
 fn custom_labels(node: &Value) -> Map<String, Value> {
-    let labels = place::map(node, &["metadata", "labels"]).into_iter().flatten();
+    let labels = field::map(node, &["metadata", "labels"]).into_iter().flatten();
     labels.filter(|(name, _)| !is_kubelet_label(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 

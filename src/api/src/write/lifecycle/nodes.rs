@@ -2,10 +2,10 @@
 //! in the same transaction, whether the Kubernetes API or the Quilt API does it. Uncordoning a Node also ends its
 //! draining.
 
-use quilt_objects::place;
-use quilt_objects::well_known::{NAME, TAINT_DRAINING};
 use quilt_proto::{Compare, Op};
 use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::well_known::{NAME, TAINT_DRAINING};
 use serde_json::{Value, json};
 
 use super::{AllocationContext, Claims, node_labels, pod_cidr};
@@ -57,7 +57,7 @@ pub(super) fn allocate(
 /// Token, name and subnet become free when the Node is marked as deleted, even if a finalizer keeps it for longer.
 pub(super) fn release(context: &AllocationContext<'_>, node: &Value) -> Result<Claims, Problem> {
     let cluster = &context.cluster.id;
-    let name = place::text_or_empty(node, &["metadata", "annotations", NAME]);
+    let name = field::text_or_empty(node, &["metadata", "annotations", NAME]);
     let Some(name_key) = internal(cluster, "nodenames", name).filter(|_| !name.is_empty()) else {
         return Ok(Claims::default()); // no agent registered this node
     };
@@ -66,7 +66,7 @@ pub(super) fn release(context: &AllocationContext<'_>, node: &Value) -> Result<C
         return Ok(Claims::default());
     }
     let others = [("nodetokens", "token"), ("subnets", "subnet")].into_iter().filter_map(|(resource, field)| {
-        let name = place::text(&held, &[field]).filter(|name| !name.is_empty())?;
+        let name = field::text(&held, &[field]).filter(|name| !name.is_empty())?;
         internal(cluster, resource, name)
     });
     let ops = std::iter::once(Op::delete(&name_key)).chain(others.map(|key| Op::delete(&key))).collect();
@@ -75,18 +75,18 @@ pub(super) fn release(context: &AllocationContext<'_>, node: &Value) -> Result<C
 
 /// A schedulable node is not draining. The taint must not remain, or cordoning it later would drain it again.
 fn end_draining(node: &mut Value) {
-    if place::flag(node, &["spec", "unschedulable"]) {
+    if field::flag(node, &["spec", "unschedulable"]) {
         return;
     }
-    let taints = place::items(node, &["spec", "taints"]);
+    let taints = field::items(node, &["spec", "taints"]);
     let kept: Vec<Value> = taints.iter().filter(|taint| taint["key"] != TAINT_DRAINING).cloned().collect();
     if kept.len() == taints.len() {
         return;
     }
     if kept.is_empty() {
-        place::remove(node, &["spec", "taints"]);
+        field::remove(node, &["spec", "taints"]);
     } else {
-        place::set(node, &["spec", "taints"], kept);
+        field::set(node, &["spec", "taints"], kept);
     }
 }
 

@@ -1,11 +1,11 @@
 //! The subnet of a Node that no agent has registered, such as a kubelet's. It is taken from the same records as those of
 //! agents, in the transaction that writes `spec.podCIDR`, and released in the one that removes the Node.
 
-use quilt_objects::place;
-use quilt_objects::validate::{FieldError, Path};
-use quilt_objects::well_known::AGENT;
 use quilt_proto::{Compare, Key, Op};
 use quilt_raft::{Feature, View};
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::well_known::AGENT;
 use serde_json::{Value, json};
 
 use super::{AllocationContext, Claims};
@@ -17,21 +17,20 @@ use crate::store::cidr::Ipv4Block;
 use crate::store::directory::Cluster;
 use crate::store::subnets::{subnet_name, subnet_record};
 use crate::store::{NODES, agent_networks, put_record, record};
-use crate::write::ObjectWrite;
 use crate::write::admission::Part;
-use crate::write::metadata;
+use crate::write::{ObjectWrite, metadata};
 
 const ONE: [&str; 2] = ["spec", "podCIDR"];
 const ALL: [&str; 2] = ["spec", "podCIDRs"];
 
 pub(super) fn is_of_agent(node: &Value) -> bool {
-    place::get(node, &["metadata", "labels", AGENT]).is_some()
+    field::get(node, &["metadata", "labels", AGENT]).is_some()
 }
 
 /// The subnet that a Node names in either field; of two, that of IPv4.
 fn named(node: &Value) -> Option<&str> {
-    let one = place::text(node, &ONE).filter(|text| !text.is_empty());
-    let all = one.into_iter().chain(place::items(node, &ALL).iter().filter_map(Value::as_str));
+    let one = field::text(node, &ONE).filter(|text| !text.is_empty());
+    let all = one.into_iter().chain(field::items(node, &ALL).iter().filter_map(Value::as_str));
     all.min_by_key(|subnet| subnet.contains(':'))
 }
 
@@ -71,7 +70,7 @@ pub(super) fn admit(
         }
         None => "spec.podCIDR cannot be set while a replica of an earlier release is a member".to_owned(),
     };
-    Err(Problem::forbidden(write.kind, place::text_or_empty(new, &["metadata", "name"]), &why))
+    Err(Problem::forbidden(write.kind, field::text_or_empty(new, &["metadata", "name"]), &why))
 }
 
 /// Gives a Node without a subnet the one that it asks for, or else a free one. If none is free, it stays without.
@@ -84,7 +83,7 @@ pub(super) fn allocate(
     if old.and_then(named).is_some() || is_of_agent(node) || !writer.store.replica.is_active(Feature::KubeletSubnets) {
         return Ok(Claims::default());
     }
-    let name = place::text_or_empty(node, &["metadata", "name"]).to_owned();
+    let name = field::text_or_empty(node, &["metadata", "name"]).to_owned();
     let range = range(cluster)?;
     let index = if let Some(wanted) = named(node) {
         if is_foreign(cluster, wanted)? { None } else { Some(check_wanted(context, node, wanted)?) }
@@ -102,10 +101,10 @@ pub(super) fn allocate(
         return Ok(Claims::default());
     };
     if named(node).is_none() {
-        place::set(node, &ONE, subnet.to_string());
-        place::set(node, &ALL, json!([subnet.to_string()]));
+        field::set(node, &ONE, subnet.to_string());
+        field::set(node, &ALL, json!([subnet.to_string()]));
     }
-    let (key, holder) = (key(cluster, index)?, subnet_record(&name, place::text_or_empty(node, &["metadata", "uid"])));
+    let (key, holder) = (key(cluster, index)?, subnet_record(&name, field::text_or_empty(node, &["metadata", "uid"])));
     Ok(Claims { compares: vec![Compare::absent(&key)], ops: vec![put_record(&key, &holder)] })
 }
 
@@ -114,7 +113,7 @@ fn check_wanted(context: &AllocationContext<'_>, node: &Value, wanted: &str) -> 
     let cluster = context.cluster;
     let invalid = |why: &str| {
         let errors = [FieldError::invalid(&Path::new("spec.podCIDR"), &wanted.into(), why)];
-        Problem::invalid(NODES.kind(), place::text_or_empty(node, &["metadata", "name"]), &errors)
+        Problem::invalid(NODES.kind(), field::text_or_empty(node, &["metadata", "name"]), &errors)
     };
     let Some(index) = index_of(cluster, wanted)? else {
         let Cluster { node_cidr_prefix, pod_cidr, .. } = cluster;

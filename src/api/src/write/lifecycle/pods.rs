@@ -1,6 +1,6 @@
 //! Pods: a bound one is deleted with a grace period.
 
-use quilt_objects::{phase, place};
+use quilt_values::{field, phase};
 use serde_json::Value;
 
 use super::Deletion;
@@ -10,10 +10,10 @@ const DEFAULT_GRACE_SECONDS: u64 = 30;
 
 /// A Pod that is not bound or has ended is removed at once. Otherwise its node gets time to stop it.
 pub(super) fn deletion(pod: &Value, requested: Option<u64>) -> Result<Deletion, Problem> {
-    let own = place::int(pod, &["spec", "terminationGracePeriodSeconds"]).and_then(|own| u64::try_from(own).ok());
+    let own = field::int(pod, &["spec", "terminationGracePeriodSeconds"]).and_then(|own| u64::try_from(own).ok());
     let grace_seconds = requested.or(own).unwrap_or(DEFAULT_GRACE_SECONDS);
-    let bound = !place::text_or_empty(pod, &["spec", "nodeName"]).is_empty();
-    let ended = phase::terminal(place::text_or_empty(pod, &["status", "phase"])).is_some();
+    let bound = !field::text_or_empty(pod, &["spec", "nodeName"]).is_empty();
+    let ended = phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some();
     Ok(if bound && !ended && grace_seconds > 0 { Deletion::Graceful { grace_seconds } } else { Deletion::Now })
 }
 

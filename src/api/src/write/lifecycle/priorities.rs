@@ -1,8 +1,8 @@
 //! Priority classes: only one can be the default, and those of the system stay.
 
 use quilt_objects::admission::priority::Class;
-use quilt_objects::place;
 use quilt_raft::{Feature, View};
+use quilt_values::field;
 use serde_json::Value;
 
 use super::{AllocationContext, Claims};
@@ -15,15 +15,15 @@ pub(super) fn allocate(
     old: Option<&Value>,
     new: Option<&mut Value>,
 ) -> Result<Claims, Problem> {
-    let deleted = old.filter(|_| new.is_none()).map(|old| place::text_or_empty(old, &["metadata", "name"]));
+    let deleted = old.filter(|_| new.is_none()).map(|old| field::text_or_empty(old, &["metadata", "name"]));
     if let Some(name @ ("system-node-critical" | "system-cluster-critical")) = deleted
         && context.writer.store.replica.is_active(Feature::UpstreamRules)
     {
         let why = "this is a system priority class and cannot be deleted";
         return Err(Problem::forbidden(PRIORITY_CLASSES.kind(), name, why));
     }
-    if let Some(class) = new.filter(|class| context.pod_admission && place::flag(class, &["globalDefault"])) {
-        let name = place::text_or_empty(class, &["metadata", "name"]);
+    if let Some(class) = new.filter(|class| context.pod_admission && field::flag(class, &["globalDefault"])) {
+        let name = field::text_or_empty(class, &["metadata", "name"]);
         if let Some(other) = defaults(context.view, &context.cluster.id)?
             .into_iter()
             .find(|other| other.global_default && other.name != name)

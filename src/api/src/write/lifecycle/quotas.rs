@@ -1,8 +1,9 @@
 //! Quotas: a new one rewrites its Namespace. Every transaction that creates an object requires an unchanged Namespace, so
 //! none can be planned without the quota and committed after it was counted.
 
-use quilt_objects::place;
+use quilt_objects::codec::record::put_back;
 use quilt_proto::Op;
+use quilt_values::field;
 use serde_json::Value;
 
 use super::{AllocationContext, Claims};
@@ -16,9 +17,9 @@ pub(super) fn allocate(
 ) -> Result<Claims, Problem> {
     let mut claims = Claims::default();
     if let (None, Some(quota)) = (old, new) {
-        let namespace = place::text_or_empty(quota, &["metadata", "namespace"]);
+        let namespace = field::text_or_empty(quota, &["metadata", "namespace"]);
         let namespace = NAMESPACES.get(context.view, &context.cluster.id, "", namespace)?;
-        claims.ops.extend(namespace.map(|namespace| Op::from(namespace.put())));
+        claims.ops.extend(namespace.map(|namespace| Op::from(put_back(&namespace))));
     }
     Ok(claims)
 }

@@ -5,12 +5,12 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_objects::place;
-use quilt_objects::system_objects::ROOT_CA;
-use quilt_objects::well_known::{
+use quilt_objects::rules::system_objects::ROOT_CA;
+use quilt_raft::{ReadError, View};
+use quilt_values::field;
+use quilt_values::well_known::{
     SERVICE_ACCOUNT_NAME, SERVICE_ACCOUNT_TOKEN, SERVICE_ACCOUNT_TOKEN_ID, SERVICE_ACCOUNT_UID,
 };
-use quilt_raft::{ReadError, View};
 use serde_json::{Value, json};
 
 use super::{AllocationContext, Claims};
@@ -40,16 +40,16 @@ pub(super) fn admit(
 ) -> Result<Claims, Problem> {
     let Some(own) = write.identity.inherited_bound(&write.store().replica) else { return Ok(Claims::default()) };
     let old = old.unwrap_or(&Value::Null);
-    let differs = |key: &&str| place::get(old, &["data", key]) != place::get(new, &["data", key]);
-    let is_new = match place::text(new, &["type"]) {
-        Some(SERVICE_ACCOUNT_TOKEN) => place::text_or_empty(new, &TOKEN).is_empty(),
+    let differs = |key: &&str| field::get(old, &["data", key]) != field::get(new, &["data", key]);
+    let is_new = match field::text(new, &["type"]) {
+        Some(SERVICE_ACCOUNT_TOKEN) => field::text_or_empty(new, &TOKEN).is_empty(),
         Some(bootstrap_token::TYPE) => BOOTSTRAP_KEYS.iter().any(differs),
         _ => return Ok(Claims::default()),
     };
     if is_new {
-        place::set(new, &bound::ANNOTATION, json!(own).to_string());
-    } else if place::get(old, &bound::ANNOTATION) != place::get(new, &bound::ANNOTATION) {
-        place::keep(new, old, &bound::ANNOTATION);
+        field::set(new, &bound::ANNOTATION, json!(own).to_string());
+    } else if field::get(old, &bound::ANNOTATION) != field::get(new, &bound::ANNOTATION) {
+        field::keep(new, old, &bound::ANNOTATION);
     }
     Ok(Claims::default())
 }
@@ -59,13 +59,13 @@ pub(super) fn allocate(
     old: Option<&Value>,
     new: Option<&mut Value>,
 ) -> Result<Claims, Problem> {
-    let Some(secret) = new.filter(|secret| place::text(secret, &["type"]) == Some(SERVICE_ACCOUNT_TOKEN)) else {
+    let Some(secret) = new.filter(|secret| field::text(secret, &["type"]) == Some(SERVICE_ACCOUNT_TOKEN)) else {
         return Ok(Claims::default());
     };
     if !context.service_account_tokens {
         return Ok(Claims::default());
     }
-    let text = |path: &[&str]| place::text_or_empty(secret, path).to_owned();
+    let text = |path: &[&str]| field::text_or_empty(secret, path).to_owned();
     let [namespace, name] = ["namespace", "name"].map(|field| text(&["metadata", field]));
     let account = text(&["metadata", "annotations", SERVICE_ACCOUNT_NAME]);
     let Some(account) = SERVICE_ACCOUNTS.get(context.view, &context.cluster.id, &namespace, &account)? else {
@@ -77,37 +77,37 @@ pub(super) fn allocate(
         return Err(Problem::forbidden(SECRETS.kind(), &name, &why));
     };
     if let Some(authority) = authority(context, &namespace)? {
-        place::set(secret, &["data", "ca.crt"], STANDARD.encode(authority));
+        field::set(secret, &["data", "ca.crt"], STANDARD.encode(authority));
     }
-    place::set(secret, &["data", "namespace"], STANDARD.encode(&namespace));
+    field::set(secret, &["data", "namespace"], STANDARD.encode(&namespace));
     own(secret, &account);
-    let token = place::text_or_empty(secret, &TOKEN);
+    let token = field::text_or_empty(secret, &TOKEN);
     if !token.is_empty() {
         // Only a token that was issued for this Secret has an id.
-        let issued = old.filter(|old| place::text(old, &TOKEN) == Some(token)).cloned().unwrap_or_default();
-        if place::get(secret, &TOKEN_ID) != place::get(&issued, &TOKEN_ID) {
-            place::keep(secret, &issued, &TOKEN_ID);
+        let issued = old.filter(|old| field::text(old, &TOKEN) == Some(token)).cloned().unwrap_or_default();
+        if field::get(secret, &TOKEN_ID) != field::get(&issued, &TOKEN_ID) {
+            field::keep(secret, &issued, &TOKEN_ID);
         }
         return Ok(Claims::default());
     }
     let issuer = TokenIssuer::new(&context.writer.store, context.view, &context.cluster.id)?;
     let (token, id) = issuer.issue_stored(&namespace, &name, Reference::to(&account))?;
-    place::set(secret, &TOKEN, STANDARD.encode(token));
-    place::set(secret, &TOKEN_ID, id);
+    field::set(secret, &TOKEN, STANDARD.encode(token));
+    field::set(secret, &TOKEN_ID, id);
     let (compares, ops) = issuer.claims();
     Ok(Claims { compares, ops })
 }
 
 /// Makes the service account an owner, so that garbage collection deletes the Secret after it.
 fn own(secret: &mut Value, account: &StoredObject) {
-    place::set(secret, &["metadata", "annotations", SERVICE_ACCOUNT_UID], account.uid());
-    let owners = place::items(secret, &["metadata", "ownerReferences"]);
-    if !owners.iter().any(|owner| place::text(owner, &["uid"]) == Some(account.uid())) {
+    field::set(secret, &["metadata", "annotations", SERVICE_ACCOUNT_UID], account.uid());
+    let owners = field::items(secret, &["metadata", "ownerReferences"]);
+    if !owners.iter().any(|owner| field::text(owner, &["uid"]) == Some(account.uid())) {
         let owner = json!({
             "apiVersion": SERVICE_ACCOUNTS.api_version, "kind": SERVICE_ACCOUNTS.kind, "name": account.name(),
             "uid": account.uid(),
         });
-        place::push(secret, &["metadata", "ownerReferences"], owner);
+        field::push(secret, &["metadata", "ownerReferences"], owner);
     }
 }
 

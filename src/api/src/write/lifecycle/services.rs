@@ -5,13 +5,14 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use quilt_objects::place;
-use quilt_objects::status::{Resource, Status};
-use quilt_objects::system_objects::{addresses, dns_address};
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::validate::{FieldError, Path};
+use quilt_objects::rules::system_objects::{addresses, dns_address};
 use quilt_proto::{Compare, Key, KeyPrefix, Op};
 use quilt_raft::Feature;
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::status::{Resource, Status};
+use quilt_values::timestamp::Timestamp;
+use quilt_values::well_known::INTERNAL_GROUP;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
 
@@ -20,7 +21,6 @@ use crate::access::authn::secret::fresh_id;
 use crate::http::problem::Problem;
 use crate::store::cidr::Ipv4Block;
 use crate::store::{agent_networks, list, put, put_record, record};
-use quilt_objects::well_known::INTERNAL_GROUP;
 
 const RESOURCE: Resource<'_> = Resource { group: "", plural: "services", kind: "Service" };
 /// As in upstream.
@@ -61,8 +61,8 @@ pub(super) fn allocate(
     let mut claims_out = Claims::default();
     let owner = new.as_deref().or(old).map_or(Value::Null, |service| {
         json!({
-            "namespace": place::text_or_empty(service, &["metadata", "namespace"]),
-            "name": place::text_or_empty(service, &["metadata", "name"]),
+            "namespace": field::text_or_empty(service, &["metadata", "namespace"]),
+            "name": field::text_or_empty(service, &["metadata", "name"]),
         })
     });
     let wanted = match new {
@@ -119,22 +119,22 @@ fn claims(service: &Value) -> BTreeSet<Claim> {
             out.insert(claim);
         }
     };
-    for (index, ip) in place::items(service, &["spec", "clusterIPs"]).iter().filter_map(Value::as_str).enumerate() {
+    for (index, ip) in field::items(service, &["spec", "clusterIPs"]).iter().filter_map(Value::as_str).enumerate() {
         if ip.parse::<Ipv4Addr>().is_ok() {
             add(CLUSTER_IPS, ip.into(), format!("spec.clusterIPs[{index}]"));
         }
     }
-    for (index, port) in place::items(service, &["spec", "ports"]).iter().enumerate() {
-        if let Some(port) = place::int(port, &["nodePort"]).filter(|port| *port > 0) {
+    for (index, port) in field::items(service, &["spec", "ports"]).iter().enumerate() {
+        if let Some(port) = field::int(port, &["nodePort"]).filter(|port| *port > 0) {
             add("nodeports", port.to_string(), format!("spec.ports[{index}].nodePort"));
         }
     }
-    if let Some(port) = place::int(service, &["spec", "healthCheckNodePort"]).filter(|port| *port > 0) {
+    if let Some(port) = field::int(service, &["spec", "healthCheckNodePort"]).filter(|port| *port > 0) {
         add("nodeports", port.to_string(), "spec.healthCheckNodePort".into());
     }
     if kind_of(service) == "LoadBalancer" {
-        for ingress in place::items(service, &["status", "loadBalancer", "ingress"]) {
-            if let Some(ip) = place::text(ingress, &["ip"]).filter(|ip| ip.parse::<Ipv4Addr>().is_ok()) {
+        for ingress in field::items(service, &["status", "loadBalancer", "ingress"]) {
+            if let Some(ip) = field::text(ingress, &["ip"]).filter(|ip| ip.parse::<Ipv4Addr>().is_ok()) {
                 add(BALANCERS, ip.into(), "status.loadBalancer".into());
             }
         }
@@ -143,7 +143,7 @@ fn claims(service: &Value) -> BTreeSet<Claim> {
 }
 
 fn kind_of(service: &Value) -> &str {
-    place::text(service, &["spec", "type"]).unwrap_or("ClusterIP")
+    field::text(service, &["spec", "type"]).unwrap_or("ClusterIP")
 }
 
 /// Sets the cluster IP. If it is from a further range, returns the condition that this range is not deleted meanwhile.
@@ -156,8 +156,8 @@ fn fill_cluster_ip(
         return Ok(None);
     }
     let listed =
-        place::items(service, &["spec", "clusterIPs"]).first().and_then(Value::as_str).filter(|ip| !ip.is_empty());
-    let asked = listed.unwrap_or_else(|| place::text_or_empty(service, &["spec", "clusterIP"])).to_owned();
+        field::items(service, &["spec", "clusterIPs"]).first().and_then(Value::as_str).filter(|ip| !ip.is_empty());
+    let asked = listed.unwrap_or_else(|| field::text_or_empty(service, &["spec", "clusterIP"])).to_owned();
     // Only a Service that asks for the address of the cluster's DNS gets it.
     let dns = dns_address(&context.cluster.service_cidr).map(|address| (CLUSTER_IPS, address.to_string()));
     let taken: BTreeSet<_> = dns.into_iter().collect();
@@ -201,7 +201,7 @@ fn further_ranges(context: &AllocationContext<'_>) -> Result<Vec<(Ipv4Block, Com
     let prefix = KeyPrefix::resource(&context.cluster.id, group, resource).ok().filter(|_| has_addresses(context));
     let mut ranges = Vec::new();
     for object in list(context.view, prefix, |_| true)?.iter().filter(|object| !object.is_terminating()) {
-        let cidrs = place::items(&object.value, &["spec", "cidrs"]).iter().filter_map(Value::as_str);
+        let cidrs = field::items(&object.value, &["spec", "cidrs"]).iter().filter_map(Value::as_str);
         let cidrs = cidrs.filter(|cidr| *cidr != context.cluster.service_cidr);
         let range = cidrs.filter_map(|cidr| Ipv4Block::parse(cidr).ok()).take(1);
         ranges.extend(range.map(|range| (range, Compare::at(&object.key, object.revision))));
@@ -234,16 +234,16 @@ fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut V
         fill_ports(context, service, &kind, &mut taken)?;
     }
     // Another controller is responsible for a Service with a class.
-    let is_ours = place::text_or_empty(service, &["spec", "loadBalancerClass"]).is_empty()
+    let is_ours = field::text_or_empty(service, &["spec", "loadBalancerClass"]).is_empty()
         && context.writer.store.api_only.is_none();
-    let is_pending = place::items(service, &["status", "loadBalancer", "ingress"]).is_empty();
+    let is_pending = field::items(service, &["status", "loadBalancer", "ingress"]).is_empty();
     if kind == "LoadBalancer" && is_ours && is_pending && !nodes_carry_load_balancers(context)? {
         let pool = network(&context.cluster.load_balancer_cidr)?;
         // If the pool is exhausted the address stays pending, as in a cloud: the Service works without it.
         if let Some(ip) =
             pick(context, BALANCERS, &taken, 1, pool.size().saturating_sub(2), |n| pool.address(n).to_string())?
         {
-            place::set(service, &["status", "loadBalancer", "ingress"], json!([{"ip": ip, "ipMode": "VIP"}]));
+            field::set(service, &["status", "loadBalancer", "ingress"], json!([{"ip": ip, "ipMode": "VIP"}]));
         }
     }
     for claim in claims(service).into_iter().filter(|claim| claim.pool != BALANCERS) {
@@ -262,8 +262,8 @@ fn fill(context: &AllocationContext<'_>, held: &BTreeSet<Claim>, service: &mut V
 }
 
 fn set_cluster_ip(service: &mut Value, ip: &str) {
-    place::set(service, &["spec", "clusterIPs"], json!([ip]));
-    place::set(service, &["spec", "clusterIP"], ip);
+    field::set(service, &["spec", "clusterIPs"], json!([ip]));
+    field::set(service, &["spec", "clusterIP"], ip);
 }
 
 /// Whether a controller gives load balancers the addresses of nodes.
@@ -280,7 +280,7 @@ fn fill_ports(
     taken: &mut BTreeSet<(&'static str, String)>,
 ) -> Result<(), Problem> {
     let allocates = kind == "NodePort"
-        || place::get(service, &["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool).unwrap_or(true);
+        || field::get(service, &["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool).unwrap_or(true);
     let (first, last) = (*NODE_PORTS.start(), *NODE_PORTS.end());
     let fresh = |taken: &mut BTreeSet<(&'static str, String)>| -> Result<i64, Problem> {
         let port = pick(context, "nodeports", taken, 0, last - first, |n| (first + n).to_string())?
@@ -288,8 +288,8 @@ fn fill_ports(
         taken.insert(("nodeports", port.clone()));
         port.parse::<i64>().map_err(|error| Problem::internal(&error.to_string()))
     };
-    for (index, port) in place::items(service, &["spec", "ports"]).iter().enumerate() {
-        let Some(given) = place::int(port, &["nodePort"]).filter(|given| *given != 0) else { continue };
+    for (index, port) in field::items(service, &["spec", "ports"]).iter().enumerate() {
+        let Some(given) = field::int(port, &["nodePort"]).filter(|given| *given != 0) else { continue };
         if !u32::try_from(given).is_ok_and(|given| NODE_PORTS.contains(&given)) {
             let why = format!("provided port is not in the valid range. The range of valid ports is {first}-{last}");
             return Err(refuse(service, &format!("spec.ports[{index}].nodePort"), &json!(given), &why));
@@ -299,11 +299,11 @@ fn fill_ports(
     if allocates {
         // Ports with the same number and different protocols, as for DNS, share a node port.
         let read = |port: &Value| {
-            let protocol = place::text_or_empty(port, &["protocol"]).to_owned();
-            (place::int(port, &["port"]), protocol, place::int(port, &["nodePort"]).unwrap_or(0))
+            let protocol = field::text_or_empty(port, &["protocol"]).to_owned();
+            (field::int(port, &["port"]), protocol, field::int(port, &["nodePort"]).unwrap_or(0))
         };
-        let mut known: Vec<_> = place::items(service, &["spec", "ports"]).iter().map(read).collect();
-        for (index, port) in place::items_mut(service, &["spec", "ports"]).iter_mut().enumerate() {
+        let mut known: Vec<_> = field::items(service, &["spec", "ports"]).iter().map(read).collect();
+        for (index, port) in field::items_mut(service, &["spec", "ports"]).iter_mut().enumerate() {
             let (number, protocol, own) = read(port);
             if own > 0 {
                 continue;
@@ -314,13 +314,13 @@ fn fill_ports(
                 None => fresh(taken)?,
             };
             known[index].2 = node_port;
-            place::set(port, &["nodePort"], node_port);
+            field::set(port, &["nodePort"], node_port);
         }
     }
-    let local = place::text_or_empty(service, &["spec", "externalTrafficPolicy"]) == "Local";
-    if kind == "LoadBalancer" && local && place::int(service, &["spec", "healthCheckNodePort"]).unwrap_or(0) == 0 {
+    let local = field::text_or_empty(service, &["spec", "externalTrafficPolicy"]) == "Local";
+    if kind == "LoadBalancer" && local && field::int(service, &["spec", "healthCheckNodePort"]).unwrap_or(0) == 0 {
         let number = fresh(taken)?;
-        place::set(service, &["spec", "healthCheckNodePort"], number);
+        field::set(service, &["spec", "healthCheckNodePort"], number);
     }
     Ok(())
 }
@@ -368,7 +368,7 @@ fn exhausted(why: &str) -> Problem {
 }
 
 fn refuse(service: &Value, field: &str, value: &Value, why: &str) -> Problem {
-    let name = place::text_or_empty(service, &["metadata", "name"]);
+    let name = field::text_or_empty(service, &["metadata", "name"]);
     Status::invalid(RESOURCE, name, &[FieldError::invalid(&Path::new(field), value, why)]).into()
 }
 

@@ -1,9 +1,9 @@
 //! Quilt workloads: an annotation has the time of the last change of the spec, and the status must have room for all slots.
 
-use quilt_objects::place;
-use quilt_objects::validate::{FieldError, Path};
-use quilt_objects::well_known::UPDATED_AT;
 use quilt_raft::{Feature, VALUE_BYTES_MAX};
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::well_known::UPDATED_AT;
 use serde_json::Value;
 
 use super::{AllocationContext, Claims};
@@ -26,14 +26,14 @@ pub(super) fn allocate(
         if !context.optional_command && !has_command(new) && old.is_none_or(has_command) {
             let why = "must not be empty while a replica of an earlier release is a member";
             let error = FieldError::required(&Path::new("spec").child("command"), why);
-            return Err(Problem::invalid(WORKLOADS.kind(), place::text_or_empty(new, &["metadata", "name"]), &[error]));
+            return Err(Problem::invalid(WORKLOADS.kind(), field::text_or_empty(new, &["metadata", "name"]), &[error]));
         }
         if context.writer.store.replica.is_active(Feature::TenantBudgets) {
             check_room(old, new)?;
         }
-        match old.filter(|old| place::get(old, &["spec"]) == place::get(new, &["spec"])) {
+        match old.filter(|old| field::get(old, &["spec"]) == field::get(new, &["spec"])) {
             Some(old) => keep(new, old),
-            None => place::set(new, &UPDATED_AT_PATH, (context.now_ms / 1000).to_string()),
+            None => field::set(new, &UPDATED_AT_PATH, (context.now_ms / 1000).to_string()),
         }
     }
     Ok(Claims::default())
@@ -42,8 +42,8 @@ pub(super) fn allocate(
 /// The size of the workload once all its replicas exist, and the part of each replica in that.
 fn full_size(workload: &Value) -> (usize, usize) {
     let size = |part: &str| workload.get(part).map_or(0, |part| part.to_string().len());
-    let slot = SLOT_BYTES + place::text_or_empty(workload, &["metadata", "name"]).len().min(POD_PREFIX_BYTES_MAX);
-    let replicas = usize::try_from(place::int(workload, &["spec", "replicas"]).unwrap_or(0)).unwrap_or(0);
+    let slot = SLOT_BYTES + field::text_or_empty(workload, &["metadata", "name"]).len().min(POD_PREFIX_BYTES_MAX);
+    let replicas = usize::try_from(field::int(workload, &["spec", "replicas"]).unwrap_or(0)).unwrap_or(0);
     (slot.saturating_mul(replicas).saturating_add(size("metadata") + size("spec") + MARGIN_BYTES), slot)
 }
 
@@ -54,24 +54,24 @@ fn check_room(old: Option<&Value>, new: &Value) -> Result<(), Problem> {
     if bytes <= VALUE_BYTES_MAX || old.is_some_and(is_no_worse) {
         return Ok(());
     }
-    let replicas = place::int(new, &["spec", "replicas"]).unwrap_or(0);
+    let replicas = field::int(new, &["spec", "replicas"]).unwrap_or(0);
     let most = usize::try_from(replicas).unwrap_or(0).saturating_sub((bytes - VALUE_BYTES_MAX).div_ceil(slot));
     let why = format!(
         "must be at most {most} with a spec of this size: a workload is stored with its placements, in at most \
          {VALUE_BYTES_MAX} bytes; make the spec smaller, or split the workload"
     );
     let error = FieldError::invalid(&Path::new("spec").child("replicas"), &replicas.into(), &why);
-    Err(Problem::invalid(WORKLOADS.kind(), place::text_or_empty(new, &["metadata", "name"]), &[error]))
+    Err(Problem::invalid(WORKLOADS.kind(), field::text_or_empty(new, &["metadata", "name"]), &[error]))
 }
 
 fn has_command(workload: &Value) -> bool {
-    !place::items(workload, &["spec", "command"]).is_empty()
+    !field::items(workload, &["spec", "command"]).is_empty()
 }
 
 /// Discards what the client sent as the time.
 fn keep(new: &mut Value, old: &Value) {
-    if place::get(old, &UPDATED_AT_PATH).is_some() || place::get(new, &UPDATED_AT_PATH).is_some() {
-        place::keep(new, old, &UPDATED_AT_PATH);
+    if field::get(old, &UPDATED_AT_PATH).is_some() || field::get(new, &UPDATED_AT_PATH).is_some() {
+        field::keep(new, old, &UPDATED_AT_PATH);
     }
 }
 

@@ -17,11 +17,11 @@ use http::request::Builder;
 use http::{Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use quilt_objects::place;
-use quilt_objects::status::{Reason, Status};
-use quilt_objects::well_known::{AGENT, KUBELET_CERT_SHA256};
 use quilt_proto::ClusterId;
 use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::status::{Reason, Status};
+use quilt_values::well_known::{AGENT, KUBELET_CERT_SHA256};
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, ClientConfig};
@@ -70,18 +70,18 @@ pub(crate) fn unreachable(message: String) -> Problem {
 impl KubeletEndpoint {
     /// The endpoint that a Node object of `cluster` announces.
     pub(crate) fn of(view: &View, cluster: &ClusterId, node: &Value) -> Result<Self, Problem> {
-        let name = place::text_or_empty(node, &["metadata", "name"]);
+        let name = field::text_or_empty(node, &["metadata", "name"]);
         let missing = |what: &str| unreachable(format!("node {name:?} announces no {what} of its kubelet"));
         let address = |kind: &str| {
-            place::items(node, &["status", "addresses"])
+            field::items(node, &["status", "addresses"])
                 .iter()
-                .find(|address| place::text_or_empty(address, &["type"]) == kind)
-                .and_then(|address| place::text(address, &["address"]))
+                .find(|address| field::text_or_empty(address, &["type"]) == kind)
+                .and_then(|address| field::text(address, &["address"]))
         };
         let host = ["InternalIP", "ExternalIP", "Hostname"].into_iter().find_map(address);
         let port =
-            place::int(node, &["status", "daemonEndpoints", "kubeletEndpoint", "Port"]).filter(|port| *port != 0);
-        let digest = place::text(node, &["metadata", "annotations", KUBELET_CERT_SHA256]);
+            field::int(node, &["status", "daemonEndpoints", "kubeletEndpoint", "Port"]).filter(|port| *port != 0);
+        let digest = field::text(node, &["metadata", "annotations", KUBELET_CERT_SHA256]);
         let parse = |text: &str| hex::decode(text).ok().and_then(|bytes| bytes.try_into().ok());
         let certificate = AcceptedLeaf::Node {
             sha256: digest.map(|text| parse(text).ok_or_else(|| missing("valid certificate"))).transpose()?,
@@ -99,7 +99,7 @@ impl KubeletEndpoint {
                 .filter(|port| *port > 0)
                 .ok_or_else(|| missing("port"))?,
             certificate: Arc::new(certificate),
-            is_kubelet: place::text(node, &["metadata", "labels", AGENT]) != Some("true"),
+            is_kubelet: field::text(node, &["metadata", "labels", AGENT]) != Some("true"),
             is_of_tenant,
             needs_networks: restriction.flatten().is_some(),
         })

@@ -7,9 +7,9 @@ use std::error::Error;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use quilt_objects::place;
 use quilt_proto::{ClusterId, KeyPrefix};
 use quilt_raft::{ReadError, View};
+use quilt_values::field;
 use serde_json::Value;
 
 use super::allow::{self, authority, normal};
@@ -70,8 +70,8 @@ pub(crate) struct Endpoint {
 impl Endpoint {
     /// `entry` has the `targetRef`.
     fn new(ip: &str, port: u16, entry: &Value) -> Self {
-        let is_pod = place::text_or_empty(entry, &["targetRef", "kind"]) == "Pod";
-        let pod = if is_pod { place::text_or_empty(entry, &["targetRef", "name"]) } else { "" };
+        let is_pod = field::text_or_empty(entry, &["targetRef", "kind"]) == "Pod";
+        let pod = if is_pod { field::text_or_empty(entry, &["targetRef", "name"]) } else { "" };
         Self { ip: ip.to_owned(), port, pod: pod.to_owned() }
     }
 }
@@ -181,9 +181,9 @@ impl Finder<'_> {
             return Err(refusal(&format!("is not in the Pod network {network} of the cluster")));
         }
         let pod = pod.ok_or_else(|| refusal("is not the address of a Pod"))?;
-        let of_node = node.map(|node| place::items(&node.value, &["status", "addresses"])).unwrap_or_default();
-        let is_node = of_node.iter().any(|own| place::text_or_empty(own, &["address"]) == ip);
-        if is_node || pod.text(&["status", "hostIP"]) == ip || place::flag(&pod.value, &["spec", "hostNetwork"]) {
+        let of_node = node.map(|node| field::items(&node.value, &["status", "addresses"])).unwrap_or_default();
+        let is_node = of_node.iter().any(|own| field::text_or_empty(own, &["address"]) == ip);
+        if is_node || pod.text(&["status", "hostIP"]) == ip || field::flag(&pod.value, &["spec", "hostNetwork"]) {
             return Err(refusal("is the address of a node"));
         }
         Ok(address)
@@ -193,32 +193,32 @@ impl Finder<'_> {
 impl ServicePort {
     /// The name that the port has in this Service, and so in its endpoints.
     pub(crate) fn port_name<'a>(&self, service: &'a Value) -> Option<&'a str> {
-        let is_it = |own: &&Value| place::int(own, &["port"]) == Some(i64::from(self.port)) && is_tcp(own);
-        let port = place::items(service, &["spec", "ports"]).iter().find(is_it);
-        port.map(|own| place::text_or_empty(own, &["name"]))
+        let is_it = |own: &&Value| field::int(own, &["port"]) == Some(i64::from(self.port)) && is_tcp(own);
+        let port = field::items(service, &["spec", "ports"]).iter().find(is_it);
+        port.map(|own| field::text_or_empty(own, &["name"]))
     }
 
     /// From the Endpoints of the Service, or else from its slices, which are all that some Services without a selector have.
     pub(crate) fn ready(&self, view: &View, cluster: &str, port_name: &str) -> Result<Vec<Endpoint>, ReadError> {
         let number = |group: &Value| {
-            let is_it = |port: &&Value| place::text_or_empty(port, &["name"]) == port_name && is_tcp(port);
-            u16::try_from(place::int(place::items(group, &["ports"]).iter().find(is_it)?, &["port"])?).ok()
+            let is_it = |port: &&Value| field::text_or_empty(port, &["name"]) == port_name && is_tcp(port);
+            u16::try_from(field::int(field::items(group, &["ports"]).iter().find(is_it)?, &["port"])?).ok()
         };
         let mut ready = Vec::new();
         let endpoints = ENDPOINTS.get(view, cluster, &self.namespace, &self.name)?;
-        for subset in endpoints.iter().flat_map(|endpoints| place::items(&endpoints.value, &["subsets"])) {
+        for subset in endpoints.iter().flat_map(|endpoints| field::items(&endpoints.value, &["subsets"])) {
             let Some(port) = number(subset) else { continue };
-            let addresses = place::items(subset, &["addresses"]).iter();
-            ready.extend(addresses.map(|entry| Endpoint::new(place::text_or_empty(entry, &["ip"]), port, entry)));
+            let addresses = field::items(subset, &["addresses"]).iter();
+            ready.extend(addresses.map(|entry| Endpoint::new(field::text_or_empty(entry, &["ip"]), port, entry)));
         }
         if !ready.is_empty() {
             return Ok(ready);
         }
         for slice in self.slices(view, cluster)? {
             let Some(port) = number(&slice.value) else { continue };
-            for entry in place::items(&slice.value, &["endpoints"]) {
-                let is_ready = place::get(entry, &["conditions", "ready"]) != Some(&Value::Bool(false));
-                let ip = place::items(entry, &["addresses"]).first().and_then(Value::as_str).filter(|_| is_ready);
+            for entry in field::items(&slice.value, &["endpoints"]) {
+                let is_ready = field::get(entry, &["conditions", "ready"]) != Some(&Value::Bool(false));
+                let ip = field::items(entry, &["addresses"]).first().and_then(Value::as_str).filter(|_| is_ready);
                 ready.extend(ip.map(|ip| Endpoint::new(ip, port, entry)));
             }
         }
@@ -234,17 +234,18 @@ impl ServicePort {
 }
 
 fn is_tcp(port: &Value) -> bool {
-    matches!(place::text_or_empty(port, &["protocol"]), "" | "TCP")
+    matches!(field::text_or_empty(port, &["protocol"]), "" | "TCP")
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use quilt_objects::stored;
-    use quilt_objects::well_known::AGENT;
+    use quilt_objects::codec::record;
     use quilt_proto::{Op, ReplicaId, Txn};
     use quilt_raft::{Consistency, Replica};
+
+    use quilt_values::well_known::AGENT;
     use serde_json::json;
 
     use super::*;
@@ -263,7 +264,7 @@ mod tests {
     async fn view(ip: &str, pod: &Value) -> View {
         let put = |kind: ResourceKind, namespace: &str, name: &str, value: Value| -> Op {
             let key = kind.key("c", namespace, name).expect("a key");
-            stored::put(&key, &value, bytes::Bytes::new()).into()
+            record::put(&key, &value, bytes::Bytes::new()).into()
         };
         let target = json!({"kind": "Pod", "name": "p"});
         let service = json!({"metadata": {}, "spec": {"ports": [{"port": 443, "name": "https"}]}});

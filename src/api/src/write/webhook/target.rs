@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use http::Uri;
-use quilt_objects::custom::ca_bundle;
-use quilt_objects::place;
+use quilt_objects::rules::custom::ca_bundle;
+use quilt_values::field;
 use serde_json::Value;
 
 use crate::write::reach::allow::{HTTPS, authority, normal};
@@ -22,18 +22,18 @@ pub(crate) struct Target {
 
 impl Target {
     pub(crate) fn parse(client_config: &Value) -> Result<Self, String> {
-        let (place, path) = match place::text(client_config, &["url"]) {
+        let (place, path) = match field::text(client_config, &["url"]) {
             Some(url) => parse_url(url).ok_or_else(|| format!("{url:?} is not a URL such as https://host/path"))?,
             None => {
-                let text = |key| place::text_or_empty(client_config, &["service", key]).to_owned();
-                let port = place::int(client_config, &["service", "port"]).and_then(|port| port.try_into().ok());
+                let text = |key| field::text_or_empty(client_config, &["service", key]).to_owned();
+                let port = field::int(client_config, &["service", "port"]).and_then(|port| port.try_into().ok());
                 let service =
                     ServicePort { namespace: text("namespace"), name: text("name"), port: port.unwrap_or(HTTPS) };
                 let path = text("path");
                 (Place::Service(service), format!("/{}", path.trim_start_matches('/')))
             }
         };
-        let bundle = place::text_or_empty(client_config, &["caBundle"]);
+        let bundle = field::text_or_empty(client_config, &["caBundle"]);
         if bundle.is_empty() {
             return Err("clientConfig.caBundle is required: no other authorities are trusted".to_owned());
         }

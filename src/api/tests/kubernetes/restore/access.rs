@@ -57,7 +57,7 @@ async fn roles_decide_what_is_read_and_written() {
     assert_eq!(lines(&done), ["Delete ConfigMap newer", "Update ConfigMap web", "Create Service web"]);
     assert!(done.notes[0].contains("may not list") && done.notes[0].contains("secrets"), "{:?}", done.notes);
     let history = plane.get("/quilt/history?resource=services").await.expect(200);
-    assert!(place::text_or_empty(&history["changes"][0], &["user"]).ends_with(" as ann"), "{history}");
+    assert!(field::text_or_empty(&history["changes"][0], &["user"]).ends_with(" as ann"), "{history}");
 
     let secret = json!({"at": at, "resource": "secret", "namespace": "shop", "name": "web", "dry_run": true});
     assert_refused(post(&secret).await, 403, "cannot get resource \"secrets\"");
@@ -65,7 +65,7 @@ async fn roles_decide_what_is_read_and_written() {
     assert_refused(post(&json!({"objects": [], "namespace": "shop"})).await, 403, "/quilt/restore");
     let export =
         as_ann(&plane, Method::GET, &format!("/quilt/export?namespace=shop&at={at}"), &Value::Null).await.expect(200);
-    let kinds: Vec<&Value> = place::items(&export, &["items"]).iter().map(|item| &item["kind"]).collect();
+    let kinds: Vec<&Value> = field::items(&export, &["items"]).iter().map(|item| &item["kind"]).collect();
     assert_eq!(kinds, ["Namespace", "ConfigMap", "Service"]);
 }
 
@@ -87,7 +87,7 @@ async fn rights_do_not_reach_into_an_earlier_namespace_of_the_name() {
     plane.put(&format!("{SHOP}/finalize"), &json!({"metadata": {"name": "shop"}, "spec": {}})).await.expect(200);
     let own = create(&["own"]).await;
     grant(&plane, &["*"], &["namespaces", "secrets"]).await;
-    let token = place::text_or_empty(&page, &["metadata", "continue"]);
+    let token = field::text_or_empty(&page, &["metadata", "continue"]);
     for (path, status) in [
         (format!("{secrets}?resourceVersion={earlier}&resourceVersionMatch=Exact"), 410),
         (format!("{secrets}?limit=1&continue={token}"), 410),

@@ -1,7 +1,7 @@
 //! What is special about some kinds in a restore.
 
-use quilt_objects::kind::Verb;
-use quilt_objects::registry::registry;
+use quilt_objects::kinds::Verb;
+use quilt_objects::kinds::registry::registry;
 
 use super::*;
 use crate::crud::minimal;
@@ -22,7 +22,7 @@ fn owned_by(mut object: Value, owner: &Value) -> Value {
 #[tokio::test]
 async fn every_kind_is_cloned_or_left_out() {
     let (plane, mut missing) = (Plane::restoring().await, std::collections::BTreeSet::new());
-    let is_stored = |kind: &&std::sync::Arc<quilt_objects::kind::Kind>| {
+    let is_stored = |kind: &&std::sync::Arc<quilt_objects::kinds::Kind>| {
         kind.allows(Verb::Watch) && kind.group == kind.storage_group && kind.version == kind.storage_version
     };
     for kind in registry().kinds().iter().filter(is_stored) {

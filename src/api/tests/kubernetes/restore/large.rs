@@ -103,7 +103,7 @@ async fn others_write_during_a_restore() {
     let claim = format!("{SHOP}/persistentvolumeclaims/c");
     plane.patch(&format!("{claim}/status"), MERGE, &json!({"status": {"phase": "Bound"}})).await.expect(200);
     let export = plane.get("/quilt/export?namespace=shop").await.expect(200);
-    let all = [place::items(&export, &["items"]), &objects()[..COUNT]].concat();
+    let all = [field::items(&export, &["items"]), &objects()[..COUNT]].concat();
     plane.patch(web, MERGE, &json!({"spec": {"replicas": 9}})).await.expect(200);
     plane.post(MAPS, &config_map("newer")).await.expect(201);
     for path in ["/api/v1/namespaces/shop/services/web", SHOP] {

@@ -45,10 +45,10 @@ async fn write_anything(plane: &Plane, rng: &mut Rng) {
 fn without_identity(mut objects: Objects) -> Objects {
     for object in objects.values_mut() {
         for path in [["metadata", "uid"], ["metadata", "finalizers"], ["spec", "clusterIPs"]] {
-            place::remove(object, &path);
+            field::remove(object, &path);
         }
         if object["spec"]["clusterIP"] != "None" {
-            place::remove(object, &["spec", "clusterIP"]);
+            field::remove(object, &["spec", "clusterIP"]);
         }
     }
     objects

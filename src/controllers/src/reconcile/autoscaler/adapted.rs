@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 
-use quilt_objects::kind::split_api_version;
-use quilt_objects::place;
-use quilt_objects::quantity::Quantity;
-use quilt_objects::registry::registry;
-use quilt_objects::select::LabelSelector;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::split_api_version;
+use quilt_values::field;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::quantity::Quantity;
 use serde_json::{Value, json};
 
 use super::metrics::Subject;
@@ -68,7 +68,7 @@ impl Adapted<'_, '_> {
 
     pub(super) fn object(&self) -> Proposed {
         let (Subject { view, namespace, .. }, name) = (self.subject, self.name());
-        let text = |field| place::text_or_empty(self.source, &["describedObject", field]);
+        let text = |field| field::text_or_empty(self.source, &["describedObject", field]);
         let (kind, object, (group, _)) = (text("kind"), text("name"), split_api_version(text("apiVersion")));
         let failed = |why: String| format!("unable to get metric {name}: {kind} on {namespace} {object}/{why}");
         let built_in = registry().kinds().iter().find(|known| known.group == group && known.kind == kind);
@@ -97,24 +97,24 @@ impl Adapted<'_, '_> {
     }
 
     fn name(&self) -> &str {
-        place::text_or_empty(self.source, &["metric", "name"])
+        field::text_or_empty(self.source, &["metric", "name"])
     }
 
     /// Of the metric's own labels. Empty if there is none.
     fn selector(&self) -> Result<String, String> {
-        let Some(selector) = place::get(self.source, &["metric", "selector"]) else { return Ok(String::new()) };
+        let Some(selector) = field::get(self.source, &["metric", "selector"]) else { return Ok(String::new()) };
         LabelSelector::from_object(Some(selector)).map(|parsed| parsed.to_string()).map_err(|error| error.to_string())
     }
 
     /// In thousandths.
     fn target(&self, field: &str) -> Option<i128> {
-        milli(place::get(self.source, &["target", field])?)
+        milli(field::get(self.source, &["target", field])?)
     }
 
     /// For a metric that is one value for all Pods.
     fn for_total(&self, total: i128) -> Result<(i64, Value), String> {
         let Subject { view, namespace, selector, replicas, observed } = self.subject;
-        let is_average = place::text(self.source, &["target", "type"]) == Some("AverageValue");
+        let is_average = field::text(self.source, &["target", "type"]) == Some("AverageValue");
         if let Some(target) = self.target("averageValue").filter(|_| is_average || self.target("value").is_none()) {
             let count = (*observed).max(1);
             let proposed = propose_for_total(total, target * i128::from(count), count, *observed, self.tolerance);

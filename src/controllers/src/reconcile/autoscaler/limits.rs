@@ -2,7 +2,7 @@
 
 use std::cmp::{max, min};
 
-use quilt_objects::place;
+use quilt_values::field;
 use serde_json::Value;
 
 use crate::scaling::History;
@@ -45,7 +45,7 @@ pub(super) fn limit(
     now_ms: u64,
 ) -> Decision {
     let window = |direction: &str, default| {
-        let secs = behavior.and_then(|rules| place::int(rules, &[direction, "stabilizationWindowSeconds"]));
+        let secs = behavior.and_then(|rules| field::int(rules, &[direction, "stabilizationWindowSeconds"]));
         before(now_ms, secs.unwrap_or(default))
     };
     let (stable, reason) = if recommended >= range.current {
@@ -78,7 +78,7 @@ fn in_range(
     now_ms: u64,
 ) -> (i64, (&'static str, &'static str)) {
     let Range { current, least, most } = range;
-    let rules = |direction: &str| behavior.and_then(|rules| place::get(rules, &[direction]));
+    let rules = |direction: &str| behavior.and_then(|rules| field::get(rules, &[direction]));
     if wanted > current {
         let fastest = match rules("scaleUp") {
             Some(rules) => max(fastest(rules, Direction::Up, current, history, now_ms), current),
@@ -109,14 +109,14 @@ enum Direction {
 
 /// The number of replicas that the policies permit now.
 fn fastest(rules: &Value, direction: Direction, current: i64, history: &History, now_ms: u64) -> i64 {
-    let select = place::text_or_empty(rules, &["selectPolicy"]);
+    let select = field::text_or_empty(rules, &["selectPolicy"]);
     if select == "Disabled" {
         return current;
     }
-    let permitted = place::items(rules, &["policies"]).iter().map(|policy| {
-        let number = |field: &str| place::int(policy, &[field]).unwrap_or_default();
+    let permitted = field::items(rules, &["policies"]).iter().map(|policy| {
+        let number = |field: &str| field::int(policy, &[field]).unwrap_or_default();
         let (added, removed) = history.changed_since(before(now_ms, number("periodSeconds")));
-        let (value, is_percent) = (number("value"), place::text_or_empty(policy, &["type"]) == "Percent");
+        let (value, is_percent) = (number("value"), field::text_or_empty(policy, &["type"]) == "Percent");
         match direction {
             Direction::Up => {
                 let start = current - added;

@@ -1,11 +1,11 @@
 //! Looks at the metrics of an autoscaler: which number of replicas each of them asks for.
 
-use quilt_objects::amounts::{Amounts, List};
-use quilt_objects::quantity::Quantity;
-use quilt_objects::select::LabelSelector;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{condition, place};
 use quilt_proto::usage::{Measured, PodUsage};
+use quilt_values::amounts::{Amounts, List};
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::quantity::Quantity;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::adapted::{Adapted, Unknown};
@@ -71,14 +71,14 @@ pub(super) fn recommend(
     context: &ReconcileContext,
 ) -> Result<Option<Recommendation>, LoadError> {
     let tolerance = |direction: &str| {
-        let own = place::get(spec, &["behavior", direction, "tolerance"]);
+        let own = field::get(spec, &["behavior", direction, "tolerance"]);
         own.and_then(|own| Quantity::from_value(own).ok()).map_or(TOLERANCE, Quantity::nano)
     };
     let tolerance = Tolerance { up: tolerance("scaleUp"), down: tolerance("scaleDown") };
     let (mut all, mut is_waiting) = (Recommendation::default(), false);
-    let metrics = place::items(spec, &["metrics"]);
+    let metrics = field::items(spec, &["metrics"]);
     for metric in metrics.iter().take(METRICS_MAX) {
-        let evaluated = match place::text_or_empty(metric, &["type"]) {
+        let evaluated = match field::text_or_empty(metric, &["type"]) {
             "Resource" | "ContainerResource" => Some(evaluate(subject, metric, tolerance, context)?),
             _ => ask_adapter(subject, metric, tolerance, context)?,
         };
@@ -109,15 +109,15 @@ fn evaluate(
     tolerance: Tolerance,
     context: &ReconcileContext,
 ) -> Result<Evaluated, LoadError> {
-    let (kind, field, reason) = match place::text_or_empty(metric, &["type"]) {
+    let (kind, field, reason) = match field::text_or_empty(metric, &["type"]) {
         "Resource" => ("resource", "resource", "FailedGetResourceMetric"),
         _ => ("container resource", "containerResource", "FailedGetContainerResourceMetric"),
     };
     let source = &metric[field];
-    let resource = place::text_or_empty(source, &["name"]);
-    let container = place::text(source, &["container"]);
-    let average = place::get(source, &["target", "averageValue"]).and_then(|value| Quantity::from_value(value).ok());
-    let target = match (average, place::int(source, &["target", "averageUtilization"])) {
+    let resource = field::text_or_empty(source, &["name"]);
+    let container = field::text(source, &["container"]);
+    let average = field::get(source, &["target", "averageValue"]).and_then(|value| Quantity::from_value(value).ok());
+    let target = match (average, field::int(source, &["target", "averageUtilization"])) {
         (Some(average), _) => Target::Average(i128::from(average.milli_value())),
         (None, percent) => Target::Utilization(percent.unwrap_or_default()),
     };
@@ -138,13 +138,13 @@ fn evaluate(
     let mut current = json!({"name": resource, "current": {"averageValue": average}});
     let mut name = format!("{resource} {kind}");
     if let Some(percent) = utilization {
-        place::set(&mut current, &["current", "averageUtilization"], percent);
+        field::set(&mut current, &["current", "averageUtilization"], percent);
         name.push_str(" utilization (percentage of request)");
     }
     if let Some(container) = container {
-        place::set(&mut current, &["container"], container);
+        field::set(&mut current, &["container"], container);
     }
-    let status = json!({"type": place::get(metric, &["type"]), (field): current});
+    let status = json!({"type": field::get(metric, &["type"]), (field): current});
     Ok(Ok((replicas, name, status)))
 }
 
@@ -155,7 +155,7 @@ fn ask_adapter(
     tolerance: Tolerance,
     context: &ReconcileContext,
 ) -> Result<Option<Evaluated>, LoadError> {
-    let kind = place::text_or_empty(metric, &["type"]);
+    let kind = field::text_or_empty(metric, &["type"]);
     let field = kind.to_lowercase();
     let source = &metric[&field];
     let adapted = Adapted { subject, source, tolerance, now_ms: context.cluster_ms };
@@ -169,11 +169,11 @@ fn ask_adapter(
         Ok((replicas, name, current)) => {
             let mut status = json!({"metric": source["metric"], "current": current});
             let described = source.get("describedObject").filter(|_| kind == "Object").cloned();
-            place::set_or_remove(&mut status, &["describedObject"], described);
+            field::set_or_remove(&mut status, &["describedObject"], described);
             Ok(Some(Ok((replicas, name, json!({"type": kind, (field): status})))))
         }
         Err(Unknown::Failed(message)) => {
-            let name = place::text_or_empty(source, &["metric", "name"]);
+            let name = field::text_or_empty(source, &["metric", "name"]);
             let value = if kind == "External" { format!("{name} external") } else { field };
             Ok(Some(Err(Failure { reason, message, value })))
         }
@@ -197,7 +197,7 @@ fn measure(
         let usage = view.heartbeats.usage_of_pod(view.cluster.id(), &facts.node, &pod.uid, context.cluster_ms);
         let used = usage.as_ref().and_then(|usage| used(usage, resource, container));
         has_values |= used.is_some();
-        let state = match (place::text_or_empty(&loaded.value, &["status", "phase"]), used, &usage) {
+        let state = match (field::text_or_empty(&loaded.value, &["status", "phase"]), used, &usage) {
             _ if pod.deletion.is_some() => PodState::Gone,
             ("Failed", ..) => PodState::Gone,
             ("Pending" | "", ..) => PodState::Unready,
@@ -236,17 +236,17 @@ fn used(usage: &Measured<PodUsage>, resource: &str, container: Option<&str>) -> 
 /// What a Pod requests, or `only` one of its containers, in thousandths. Without requests at the Pod level, init containers
 /// and overhead do not count, and every container needs a request of its own.
 fn request(pod: &Value, resource: &str, only: Option<&str>) -> Result<i128, String> {
-    let (spec, pod) = (&pod["spec"], place::text_or_empty(pod, &["metadata", "name"]));
+    let (spec, pod) = (&pod["spec"], field::text_or_empty(pod, &["metadata", "name"]));
     let milli = |amounts: Amounts| amounts.get(resource).map(|amount| i128::from(amount.milli_value()));
     if only.is_none() && !List::Requests.at_pod_level(spec).is_empty() {
         let missing = || format!("missing pod-level request for {resource} in Pod {pod}");
         return milli(List::Requests.with_overhead(spec)).ok_or_else(missing);
     }
-    let is_sidecar = |container: &&Value| place::text(container, &["restartPolicy"]) == Some("Always");
-    let sidecars = place::items(spec, &["initContainers"]).iter().filter(is_sidecar);
+    let is_sidecar = |container: &&Value| field::text(container, &["restartPolicy"]) == Some("Always");
+    let sidecars = field::items(spec, &["initContainers"]).iter().filter(is_sidecar);
     let mut sum = 0;
-    for container in place::items(spec, &["containers"]).iter().chain(sidecars) {
-        let name = place::text_or_empty(container, &["name"]);
+    for container in field::items(spec, &["containers"]).iter().chain(sidecars) {
+        let name = field::text_or_empty(container, &["name"]);
         if only.is_none_or(|only| only == name) {
             let missing = || format!("missing request for {resource} in container {name} of Pod {pod}");
             sum += milli(List::Requests.of(container)).ok_or_else(missing)?;
@@ -258,10 +258,10 @@ fn request(pod: &Value, resource: &str, only: Option<&str>) -> Result<i128, Stri
 /// Whether the CPU usage of a Pod is still that of its start.
 fn is_starting(pod: &Value, usage: &Measured<PodUsage>, now: Timestamp) -> bool {
     let time = |text: Option<&str>| text.and_then(Timestamp::parse);
-    let started = time(place::text(pod, &["status", "startTime"]));
+    let started = time(field::text(pod, &["status", "startTime"]));
     let (Some(started), Some(ready)) = (started, condition::get(pod, "Ready")) else { return true };
-    let since = time(place::text(ready, &["lastTransitionTime"])).unwrap_or_default();
-    let is_unready = place::text(ready, &["status"]) == Some("False");
+    let since = time(field::text(ready, &["lastTransitionTime"])).unwrap_or_default();
+    let is_unready = field::text(ready, &["status"]) == Some("False");
     if started.plus_secs(CPU_INITIALIZATION_SECS) > now {
         return is_unready || usage.at_ms < since.0.saturating_add(usage.window_ms);
     }

@@ -3,8 +3,8 @@
 
 use std::cmp::Reverse;
 
-use quilt_objects::place;
-use quilt_objects::well_known::LAST_APPLIED;
+use quilt_values::field;
+use quilt_values::well_known::LAST_APPLIED;
 use serde_json::{Value, json};
 
 use super::status::set_condition;
@@ -53,39 +53,39 @@ impl Rollout<'_> {
 
     fn copied_annotations(&self) -> serde_json::Map<String, Value> {
         let mut annotations =
-            place::map(&self.deployment.value, &["metadata", "annotations"]).cloned().unwrap_or_default();
+            field::map(&self.deployment.value, &["metadata", "annotations"]).cloned().unwrap_or_default();
         annotations.retain(|name, _| !OWN_ANNOTATIONS.contains(&name.as_str()));
         annotations
     }
 
     fn show_revision(&mut self, number: i64) {
         if annotation(&self.deployment.value, REVISION) != number.to_string() {
-            place::set(&mut self.deployment.value, &["metadata", "annotations", REVISION], number.to_string());
+            field::set(&mut self.deployment.value, &["metadata", "annotations", REVISION], number.to_string());
         }
     }
 
     pub(super) fn ensure_new_set(&mut self, view: &View<'_>, context: &mut ReconcileContext) {
         if self.new.is_some() {
             self.number_new_set();
-            let wait = place::int(&self.deployment.value, &["spec", "minReadySeconds"]).unwrap_or_default();
+            let wait = field::int(&self.deployment.value, &["spec", "minReadySeconds"]).unwrap_or_default();
             if let Some(new) = self.new
-                && place::int(&self.sets[new].loaded.value, &["spec", "minReadySeconds"]).unwrap_or_default() != wait
+                && field::int(&self.sets[new].loaded.value, &["spec", "minReadySeconds"]).unwrap_or_default() != wait
             {
-                place::set(&mut self.sets[new].loaded.value, &["spec", "minReadySeconds"], wait);
+                field::set(&mut self.sets[new].loaded.value, &["spec", "minReadySeconds"], wait);
                 self.sets[new].changed = true;
             }
             return;
         }
         let number = self.sets.iter().map(Set::revision).max().unwrap_or_default() + 1;
-        let collisions = place::int(&self.deployment.value, &["status", "collisionCount"]);
-        let template = place::get(&self.deployment.value, &["spec", "template"]).cloned().unwrap_or_default();
+        let collisions = field::int(&self.deployment.value, &["status", "collisionCount"]);
+        let template = field::get(&self.deployment.value, &["spec", "template"]).cloned().unwrap_or_default();
         let hash = pods::hash_of(&template, collisions);
         let parts = self.deployment.key.parts();
         let name = format!("{}-{hash}", &parts.name[..parts.name.floor_char_boundary(240)]);
         let Some(key) = view.cluster.key("apps", "replicasets", parts.namespace, &name) else { return };
         if view.cluster.get(&key).is_some() {
             // The set of that name has another template: the next reconcile tries another name.
-            place::set(&mut self.deployment.value, &["status", "collisionCount"], collisions.unwrap_or_default() + 1);
+            field::set(&mut self.deployment.value, &["status", "collisionCount"], collisions.unwrap_or_default() + 1);
             self.plan.more = true;
             return;
         }
@@ -117,21 +117,21 @@ impl Rollout<'_> {
         context: &mut ReconcileContext,
     ) -> Value {
         let deployment = &self.deployment.value;
-        place::set(&mut template, &["metadata", "labels", HASH], hash);
-        let mut selector = place::get(deployment, &["spec", "selector"]).cloned().unwrap_or_default();
-        place::set(&mut selector, &["matchLabels", HASH], hash);
+        field::set(&mut template, &["metadata", "labels", HASH], hash);
+        let mut selector = field::get(deployment, &["spec", "selector"]).cloned().unwrap_or_default();
+        field::set(&mut selector, &["matchLabels", HASH], hash);
         let mut annotations = self.copied_annotations();
         annotations.insert(REVISION.into(), number.to_string().into());
         annotations.insert(DESIRED.into(), self.desired.replicas.to_string().into());
         annotations.insert(MAX.into(), self.desired.max_pods().to_string().into());
-        let labels = place::get(&template, &["metadata", "labels"]).cloned().unwrap_or_default();
+        let labels = field::get(&template, &["metadata", "labels"]).cloned().unwrap_or_default();
         let mut spec = json!({ "replicas": replicas, "selector": selector, "template": template });
-        if let Some(wait) = place::int(deployment, &["spec", "minReadySeconds"]).filter(|wait| *wait > 0) {
-            place::set(&mut spec, &["minReadySeconds"], wait);
+        if let Some(wait) = field::int(deployment, &["spec", "minReadySeconds"]).filter(|wait| *wait > 0) {
+            field::set(&mut spec, &["minReadySeconds"], wait);
         }
         json!({
             "metadata": {
-                "name": name, "namespace": place::text_or_empty(deployment, &["metadata", "namespace"]),
+                "name": name, "namespace": field::text_or_empty(deployment, &["metadata", "namespace"]),
                 "uid": context.entropy.uid(), "generation": 1, "creationTimestamp": context.now.rfc3339(),
                 "labels": labels, "annotations": annotations,
                 "ownerReferences": [pods::controller_reference("apps/v1", "Deployment", deployment)],
@@ -142,7 +142,7 @@ impl Rollout<'_> {
 
     /// Deletes the oldest empty sets beyond `revisionHistoryLimit`.
     pub(super) fn prune_old_sets(&mut self) {
-        let keep = place::int(&self.deployment.value, &["spec", "revisionHistoryLimit"]).unwrap_or(10);
+        let keep = field::int(&self.deployment.value, &["spec", "revisionHistoryLimit"]).unwrap_or(10);
         let mut empty = self.old_sets();
         empty.retain(|index| {
             let set = &self.sets[*index];
@@ -150,8 +150,8 @@ impl Rollout<'_> {
                 && set.active == 0
                 && set.count("replicas") == 0
                 && !set.changed
-                && place::get(&set.loaded.value, &["metadata", "deletionTimestamp"]).is_none()
-                && place::items(&set.loaded.value, &["metadata", "finalizers"]).is_empty()
+                && field::get(&set.loaded.value, &["metadata", "deletionTimestamp"]).is_none()
+                && field::items(&set.loaded.value, &["metadata", "finalizers"]).is_empty()
         });
         empty.sort_by_key(|index| self.sets[*index].revision());
         let surplus = empty.len().saturating_sub(usize::try_from(keep).unwrap_or_default());

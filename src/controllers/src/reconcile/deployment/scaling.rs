@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use quilt_objects::place;
+use quilt_values::field;
 
 use super::{DESIRED, MAX, Rollout, Set, annotation};
 use crate::plan::EventType;
@@ -30,9 +30,9 @@ impl Rollout<'_> {
         }
         let set = &mut self.sets[index];
         set.changed = true;
-        place::set(&mut set.loaded.value, &["spec", "replicas"], replicas);
-        let generation = place::int(&set.loaded.value, &["metadata", "generation"]).unwrap_or_default();
-        place::set(&mut set.loaded.value, &["metadata", "generation"], generation + 1);
+        field::set(&mut set.loaded.value, &["spec", "replicas"], replicas);
+        let generation = field::int(&set.loaded.value, &["metadata", "generation"]).unwrap_or_default();
+        field::set(&mut set.loaded.value, &["metadata", "generation"], generation + 1);
         let direction = if replicas > before { "up" } else { "down" };
         let message = format!("Scaled {direction} replica set {} from {before} to {replicas}", set.name());
         self.plan.record_event(self.reference.clone(), EventType::Normal, "ScalingReplicaSet", message);
@@ -90,7 +90,7 @@ impl Rollout<'_> {
             return -size;
         }
         let before = annotation(&set.loaded.value, MAX).parse::<i64>().ok().filter(|before| *before > 0);
-        let before = before.or_else(|| place::int(&self.deployment.value, &["status", "replicas"])).unwrap_or_default();
+        let before = before.or_else(|| field::int(&self.deployment.value, &["status", "replicas"])).unwrap_or_default();
         let (pods, before) = (i128::from(size) * i128::from(self.desired.max_pods()), i128::from(before));
         let part = (2 * pods + before).checked_div(2 * before);
         part.and_then(|part| i64::try_from(part).ok()).map_or(0, |part| part - size)

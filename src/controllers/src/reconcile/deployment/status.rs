@@ -1,7 +1,7 @@
 //! The status of a Deployment: its counts and conditions.
 
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{condition, place};
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::{Rollout, Set};
@@ -11,9 +11,9 @@ use crate::view::ReconcileContext;
 /// When a rollout that is in progress exceeds its deadline.
 pub(super) fn progress_deadline(deployment: &Value, deadline: i64) -> Option<Timestamp> {
     let condition = condition::get(deployment, "Progressing")?;
-    let in_progress = place::text_or_empty(condition, &["status"]) == "True"
-        && place::text_or_empty(condition, &["reason"]) != "NewReplicaSetAvailable";
-    let since = Timestamp::parse(place::text_or_empty(condition, &["lastUpdateTime"]))?;
+    let in_progress = field::text_or_empty(condition, &["status"]) == "True"
+        && field::text_or_empty(condition, &["reason"]) != "NewReplicaSetAvailable";
+    let since = Timestamp::parse(field::text_or_empty(condition, &["lastUpdateTime"]))?;
     in_progress.then(|| since.plus_secs(u64::try_from(deadline).unwrap_or_default()))
 }
 
@@ -35,7 +35,7 @@ pub(super) fn set_condition(
 /// Conditions of Deployments also have the time of their last update, from which the progress deadline counts.
 fn set_update_time(deployment: &mut Value, kind: &str, now: Timestamp) {
     if let Some(condition) = condition::get_mut(deployment, kind) {
-        place::set(condition, &["lastUpdateTime"], now);
+        field::set(condition, &["lastUpdateTime"], now);
     }
 }
 
@@ -56,10 +56,10 @@ impl Rollout<'_> {
             ("unavailableReplicas", (desired - available).max(0)),
         ];
         for (name, count) in counts {
-            place::set_or_remove(&mut scratch, &["status", name], (count > 0).then(|| json!(count)));
+            field::set_or_remove(&mut scratch, &["status", name], (count > 0).then(|| json!(count)));
         }
-        let generation = place::get(&scratch, &["metadata", "generation"]).cloned();
-        place::set_or_remove(&mut scratch, &["status", "observedGeneration"], generation);
+        let generation = field::get(&scratch, &["metadata", "generation"]).cloned();
+        field::set_or_remove(&mut scratch, &["status", "observedGeneration"], generation);
         if available >= self.desired.min_available() {
             let message = "Deployment has minimum availability.";
             set_condition(&mut scratch, "Available", "True", "MinimumReplicasAvailable", message, now);
@@ -78,12 +78,12 @@ impl Rollout<'_> {
 
     fn progress(&self, scratch: &mut Value, now: Timestamp, (replicas, updated, available): (i64, i64, i64)) {
         let Some(deadline) =
-            place::int(scratch, &["spec", "progressDeadlineSeconds"]).filter(|secs| *secs < 2_147_483_647)
+            field::int(scratch, &["spec", "progressDeadlineSeconds"]).filter(|secs| *secs < 2_147_483_647)
         else {
             condition::remove(scratch, "Progressing");
             return;
         };
-        if place::flag(scratch, &["spec", "paused"]) {
+        if field::flag(scratch, &["spec", "paused"]) {
             set_condition(scratch, "Progressing", "Unknown", "DeploymentPaused", "Deployment is paused", now);
             return;
         }
@@ -94,7 +94,7 @@ impl Rollout<'_> {
             set_condition(scratch, "Progressing", "True", "NewReplicaSetAvailable", &message, now);
             return;
         }
-        let was = |field: &str| place::int(&self.before, &["status", field]).unwrap_or_default();
+        let was = |field: &str| field::int(&self.before, &["status", field]).unwrap_or_default();
         let progressed = updated > was("updatedReplicas")
             || replicas - updated < was("replicas") - was("updatedReplicas")
             || available > was("availableReplicas");

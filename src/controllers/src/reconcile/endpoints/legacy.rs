@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quilt_objects::canonical::{self, Canonical};
-use quilt_objects::place;
-use quilt_objects::stored::StoredObject;
 use quilt_proto::{Key, Record};
+use quilt_values::canonical::{self, Canonical};
+use quilt_values::field;
+use quilt_values::stored::StoredObject;
 use serde_json::{Value, json};
 
 use super::members::Member;
@@ -150,8 +150,8 @@ impl Addresses {
             (&["metadata", "labels"], (!labels.is_empty()).then(|| labels.into())),
             (&["metadata", "annotations", OVER_CAPACITY], is_truncated.then(|| "truncated".into())),
         ];
-        let is_changed = fields.iter().any(|(path, value)| place::get(endpoints, path) != value.as_ref());
-        fields.into_iter().for_each(|(path, value)| place::set_or_remove(endpoints, path, value));
+        let is_changed = fields.iter().any(|(path, value)| field::get(endpoints, path) != value.as_ref());
+        fields.into_iter().for_each(|(path, value)| field::set_or_remove(endpoints, path, value));
         is_changed
     }
 
@@ -163,7 +163,7 @@ impl Addresses {
                 Value::Array(ports) if !ports.is_empty() => json!({ "ports": ports }),
                 _ => json!({}),
             });
-            place::push(subset, &[if member.ready { "addresses" } else { "notReadyAddresses" }], member.address());
+            field::push(subset, &[if member.ready { "addresses" } else { "notReadyAddresses" }], member.address());
         }
         subsets.into_values().collect()
     }
@@ -178,5 +178,5 @@ fn read_uid(key: &Key, record: &Record) -> Result<String, LoadError> {
     }
     let head: Head =
         serde_json::from_slice(&record.value).map_err(|source| LoadError::Corrupt { key: key.clone(), source })?;
-    Ok(place::text_or_empty(&head.metadata, &["uid"]).to_owned())
+    Ok(field::text_or_empty(&head.metadata, &["uid"]).to_owned())
 }

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use quilt_objects::place;
-use quilt_objects::select::LabelSelector;
-use quilt_objects::stored::StoredObject;
 use quilt_proto::{Key, Revision};
+use quilt_values::field;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::stored::StoredObject;
 use serde_json::{Value, json};
 
 use super::legacy::Addresses;
@@ -213,14 +213,14 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn new(service: &'a StoredObject) -> Self {
-        let ports = place::items(&service.value, &["spec", "ports"]);
+        let ports = field::items(&service.value, &["spec", "ports"]);
         Self {
             service,
             ports,
             resolved: resolve(ports, None).to_string().into(),
             by_name: ports.iter().any(|port| port.get("targetPort").is_some_and(Value::is_string)),
             headless: service.text(&["spec", "clusterIP"]) == "None",
-            publish_all: place::flag(&service.value, &["spec", "publishNotReadyAddresses"]),
+            publish_all: field::flag(&service.value, &["spec", "publishNotReadyAddresses"]),
         }
     }
 
@@ -264,12 +264,12 @@ impl Member {
     fn describe(&self, mut entry: Value) -> Value {
         let parts = self.key.parts();
         let target = json!({ "kind": "Pod", "namespace": parts.namespace, "name": parts.name, "uid": self.uid });
-        place::set(&mut entry, &["targetRef"], target);
+        field::set(&mut entry, &["targetRef"], target);
         if !self.node.is_empty() {
-            place::set(&mut entry, &["nodeName"], &*self.node);
+            field::set(&mut entry, &["nodeName"], &*self.node);
         }
         if let Some(hostname) = self.hostname.as_deref() {
-            place::set(&mut entry, &["hostname"], hostname);
+            field::set(&mut entry, &["hostname"], hostname);
         }
         entry
     }
@@ -282,17 +282,17 @@ impl Member {
     pub(super) fn endpoint(&self, distribution: &str) -> Value {
         let conditions = json!({ "ready": self.ready, "serving": self.serving, "terminating": self.terminating });
         let mut endpoint = self.describe(json!({ "addresses": [self.ip] }));
-        place::set(&mut endpoint, &["conditions"], conditions);
+        field::set(&mut endpoint, &["conditions"], conditions);
         let Some(zone) = self.zone.as_deref() else { return endpoint };
         let has_hints = self.ready && matches!(distribution, "PreferClose" | "PreferSameZone" | "PreferSameNode");
         if !zone.is_empty() {
-            place::set(&mut endpoint, &["zone"], zone);
+            field::set(&mut endpoint, &["zone"], zone);
             if has_hints {
-                place::set(&mut endpoint, &["hints", "forZones"], json!([{"name": zone}]));
+                field::set(&mut endpoint, &["hints", "forZones"], json!([{"name": zone}]));
             }
         }
         if has_hints && distribution == "PreferSameNode" {
-            place::set(&mut endpoint, &["hints", "forNodes"], json!([{"name": self.node}]));
+            field::set(&mut endpoint, &["hints", "forNodes"], json!([{"name": self.node}]));
         }
         endpoint
     }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use quilt_objects::timestamp::Timestamp;
+use quilt_values::timestamp::Timestamp;
 
 use crate::object::{Object, Phase};
 

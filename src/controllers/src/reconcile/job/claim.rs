@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quilt_objects::place;
-use quilt_objects::select::LabelSelector;
+use quilt_values::field;
+use quilt_values::label_selector::LabelSelector;
 use serde_json::Value;
 
 use super::FINALIZER;
@@ -29,10 +29,10 @@ pub(super) fn claim(
             && let Some(mut loaded) = view.load_if_current(pod)?
         {
             let metadata = |field| ["metadata", field];
-            place::retain(&mut loaded.value, &metadata("ownerReferences"), |owner| {
-                place::text_or_empty(owner, &["uid"]) != object.uid
+            field::retain(&mut loaded.value, &metadata("ownerReferences"), |owner| {
+                field::text_or_empty(owner, &["uid"]) != object.uid
             });
-            place::retain(&mut loaded.value, &metadata("finalizers"), |held| held.as_str() != Some(FINALIZER));
+            field::retain(&mut loaded.value, &metadata("finalizers"), |held| held.as_str() != Some(FINALIZER));
             plan.update(loaded);
         }
     }
@@ -46,9 +46,9 @@ pub(super) fn claim(
             && let Some(mut loaded) = view.load_if_current(pod)?
         {
             let owner = pods::controller_reference("batch/v1", "Job", job);
-            place::push(&mut loaded.value, &["metadata", "ownerReferences"], owner);
+            field::push(&mut loaded.value, &["metadata", "ownerReferences"], owner);
             if !super::is_tracked(pod) {
-                place::push(&mut loaded.value, &["metadata", "finalizers"], FINALIZER);
+                field::push(&mut loaded.value, &["metadata", "finalizers"], FINALIZER);
             }
             plan.update(loaded);
         }

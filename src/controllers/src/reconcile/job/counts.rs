@@ -1,6 +1,6 @@
 //! [`Counts`]: the Pods that a Job has counted.
 
-use quilt_objects::place;
+use quilt_values::field;
 use serde_json::{Value, json};
 
 use super::ended::{End, Ended};
@@ -18,9 +18,9 @@ pub(super) struct Counts {
 
 impl Counts {
     pub(super) fn read(job: &Value, spec: &Spec) -> Self {
-        let count = |field: &str| place::int(job, &["status", field]).unwrap_or_default().max(0);
+        let count = |field: &str| field::int(job, &["status", field]).unwrap_or_default().max(0);
         let end = spec.completions.unwrap_or_default();
-        let indexes = |field: &str| Indexes::parse(place::text_or_empty(job, &["status", field]), end);
+        let indexes = |field: &str| Indexes::parse(field::text_or_empty(job, &["status", field]), end);
         Self {
             successes: count("succeeded"),
             failed: count("failed"),
@@ -52,14 +52,14 @@ impl Counts {
 
     pub(super) fn write(&self, spec: &Spec, job: &mut Value) {
         let some = |count: i64| (count > 0).then(|| json!(count));
-        place::set_or_remove(job, &["status", "succeeded"], some(self.succeeded(spec)));
-        place::set_or_remove(job, &["status", "failed"], some(self.failed));
+        field::set_or_remove(job, &["status", "succeeded"], some(self.succeeded(spec)));
+        field::set_or_remove(job, &["status", "failed"], some(self.failed));
         if spec.is_indexed {
             let completed = Some(self.completed.to_string()).filter(|text| !text.is_empty());
-            place::set_or_remove(job, &["status", "completedIndexes"], completed.map(Value::from));
+            field::set_or_remove(job, &["status", "completedIndexes"], completed.map(Value::from));
         }
         if spec.backoff_limit_per_index.is_some() {
-            place::set(job, &["status", "failedIndexes"], self.failed_indexes.to_string());
+            field::set(job, &["status", "failedIndexes"], self.failed_indexes.to_string());
         }
     }
 }

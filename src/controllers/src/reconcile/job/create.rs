@@ -1,7 +1,7 @@
 //! Creates the Pods of a Job.
 
-use quilt_objects::place;
 use quilt_proto::Key;
+use quilt_values::field;
 use serde_json::{Value, json};
 
 use super::ended::{Ended, FAILURES, IGNORED_FAILURES};
@@ -21,10 +21,10 @@ pub(super) struct Maker {
 
 impl Maker {
     pub(super) fn new(job: &Value) -> Self {
-        let mut template = place::get(job, &["spec", "template"]).cloned().unwrap_or_default();
+        let mut template = field::get(job, &["spec", "template"]).cloned().unwrap_or_default();
         let finalizers = ["metadata", "finalizers"];
-        if !place::items(&template, &finalizers).iter().any(|held| held == FINALIZER) {
-            place::push(&mut template, &finalizers, FINALIZER);
+        if !field::items(&template, &finalizers).iter().any(|held| held == FINALIZER) {
+            field::push(&mut template, &finalizers, FINALIZER);
         }
         Self { template, owner: pods::controller_reference("batch/v1", "Job", job) }
     }
@@ -49,9 +49,9 @@ impl Maker {
         }
         if counts_failures {
             let (counted, ignored) = replaced.map(Ended::failures_of_index).unwrap_or_default();
-            place::set(&mut template, &["metadata", "annotations", FAILURES], counted.to_string());
+            field::set(&mut template, &["metadata", "annotations", FAILURES], counted.to_string());
             if ignored > 0 {
-                place::set(&mut template, &["metadata", "annotations", IGNORED_FAILURES], ignored.to_string());
+                field::set(&mut template, &["metadata", "annotations", IGNORED_FAILURES], ignored.to_string());
             }
         }
         let pod = pods::from_template(&template, job.namespace(), &name, &self.owner, context);
@@ -63,16 +63,16 @@ impl Maker {
 fn add_index(template: &mut Value, job: &str, index: i64) {
     const VARIABLE: &str = "JOB_COMPLETION_INDEX";
     for place_of_index in ["labels", "annotations"] {
-        place::set(template, &["metadata", place_of_index, INDEX], index.to_string());
+        field::set(template, &["metadata", place_of_index, INDEX], index.to_string());
     }
-    place::set(template, &["spec", "hostname"], format!("{job}-{index}"));
+    field::set(template, &["spec", "hostname"], format!("{job}-{index}"));
     let field = format!("metadata.labels['{INDEX}']");
     for list in ["initContainers", "containers"] {
-        for container in place::items_mut(template, &["spec", list]) {
-            let is_it = |variable: &Value| place::text(variable, &["name"]) == Some(VARIABLE);
-            if !place::items(container, &["env"]).iter().any(is_it) {
+        for container in field::items_mut(template, &["spec", list]) {
+            let is_it = |variable: &Value| field::text(variable, &["name"]) == Some(VARIABLE);
+            if !field::items(container, &["env"]).iter().any(is_it) {
                 let source = json!({"fieldRef": {"apiVersion": "v1", "fieldPath": field}});
-                place::push(container, &["env"], json!({"name": VARIABLE, "valueFrom": source}));
+                field::push(container, &["env"], json!({"name": VARIABLE, "valueFrom": source}));
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quilt_objects::place;
+use quilt_values::field;
 use serde_json::Value;
 
 use super::policy::{self, Action};
@@ -39,7 +39,7 @@ impl Ended {
             End::Success
         } else if !spec.has_failed(pod) {
             return Ok(None);
-        } else if let Some(policy) = place::get(job, &["spec", "podFailurePolicy"]) {
+        } else if let Some(policy) = field::get(job, &["spec", "podFailurePolicy"]) {
             let Some(loaded) = view.load_if_current(pod)? else { return Ok(None) };
             End::Failure(policy::on_failure(policy, &loaded.value))
         } else {

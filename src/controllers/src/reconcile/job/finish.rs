@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use quilt_objects::stored::StoredObject;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{condition, place};
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::counts::Counts;
@@ -76,7 +76,7 @@ impl Finish {
     fn announced(job: &Value) -> Option<Self> {
         Outcome::ALL.into_iter().find_map(|outcome| {
             let known = condition::get(job, outcome.announcement())?;
-            let text = |field| place::text_or_empty(known, &[field]);
+            let text = |field| field::text_or_empty(known, &[field]);
             let reason = REASONS.into_iter().find(|reason| *reason == text("reason")).unwrap_or_default();
             (text("status") == "True").then(|| Self { outcome, reason, message: text("message").to_owned() })
         })
@@ -93,7 +93,7 @@ impl Finish {
         set(job, self.outcome.condition());
         let reference = ObjectReference::of("batch/v1", "Job", job);
         if self.outcome == Outcome::Complete {
-            place::set(job, &["status", "completionTime"], now);
+            field::set(job, &["status", "completionTime"], now);
             plan.record_event(reference, EventType::Normal, "Completed", "Job completed".to_owned());
         } else {
             plan.record_event(reference, EventType::Warning, self.reason, self.message.clone());
@@ -143,14 +143,14 @@ pub(super) fn decide(
     if failed > 0 && failed + counts.completed.len() >= completions {
         return Some(Finish::failed("FailedIndexes", "Job has failed indexes"));
     }
-    let rule = policy::on_success(place::get(job, &["spec", "successPolicy"])?, completions, &counts.completed)?;
+    let rule = policy::on_success(field::get(job, &["spec", "successPolicy"])?, completions, &counts.completed)?;
     let message = format!("Matched rules at index {rule}");
     Some(Finish { outcome: Outcome::Complete, reason: "SuccessPolicy", message })
 }
 
 /// Whether containers that are restarted in their Pods have failed too often.
 fn restarts_too_often(job: &Value, spec: &Spec, pods: &[Arc<Object>]) -> bool {
-    if place::text(job, &["spec", "template", "spec", "restartPolicy"]) != Some("OnFailure") {
+    if field::text(job, &["spec", "template", "spec", "restartPolicy"]) != Some("OnFailure") {
         return false;
     }
     let unfinished = pods.iter().filter_map(|pod| pod.pod()).filter(|facts| facts.phase < Phase::Succeeded);
@@ -160,15 +160,15 @@ fn restarts_too_often(job: &Value, spec: &Spec, pods: &[Arc<Object>]) -> bool {
 
 /// When the Job has been active for too long.
 pub(super) fn deadline(job: &Value, spec: &Spec) -> Option<Timestamp> {
-    let allowed = place::int(job, &["spec", "activeDeadlineSeconds"]).filter(|_| !spec.is_suspended)?;
-    let started = place::text(job, &["status", "startTime"]).and_then(Timestamp::parse)?;
+    let allowed = field::int(job, &["spec", "activeDeadlineSeconds"]).filter(|_| !spec.is_suspended)?;
+    let started = field::text(job, &["status", "startTime"]).and_then(Timestamp::parse)?;
     Some(started.plus_secs(u64::try_from(allowed).unwrap_or_default()))
 }
 
 /// When the Job has finished, if it has.
 pub(super) fn finished_at(job: &Value) -> Option<Timestamp> {
     Outcome::ALL.into_iter().filter(|outcome| condition::is_true(job, outcome.condition())).find_map(|outcome| {
-        let since = place::text(condition::get(job, outcome.condition())?, &["lastTransitionTime"]);
+        let since = field::text(condition::get(job, outcome.condition())?, &["lastTransitionTime"]);
         Some(since.and_then(Timestamp::parse).unwrap_or_default())
     })
 }
@@ -189,7 +189,7 @@ pub(super) fn clean_up(
             remove_finalizer(plan, view.cluster, loaded, FINALIZER);
         }
     }
-    let ttl = place::int(&job.value, &["spec", "ttlSecondsAfterFinished"]);
+    let ttl = field::int(&job.value, &["spec", "ttlSecondsAfterFinished"]);
     let Some(ttl) = ttl.and_then(|ttl| u64::try_from(ttl).ok()).filter(|_| object.deletion.is_none()) else {
         return Ok(());
     };
@@ -198,7 +198,7 @@ pub(super) fn clean_up(
         plan.requeue(due);
         return Ok(());
     }
-    place::push(&mut job.value, &["metadata", "finalizers"], "foregroundDeletion");
+    field::push(&mut job.value, &["metadata", "finalizers"], "foregroundDeletion");
     mark_deleted(&mut job.value, now, 0);
     plan.update(job);
     Ok(())

@@ -1,6 +1,6 @@
 //! The rules of `podFailurePolicy` and `successPolicy`.
 
-use quilt_objects::place;
+use quilt_values::field;
 use serde_json::Value;
 
 use super::indexes::Indexes;
@@ -17,11 +17,11 @@ pub(super) enum Action {
 
 /// Applies the first rule that matches a failed Pod.
 pub(super) fn on_failure(policy: &Value, pod: &Value) -> Action {
-    let of = |field| place::text_or_empty(pod, &["metadata", field]);
+    let of = |field| field::text_or_empty(pod, &["metadata", field]);
     let name = format!("{}/{}", of("namespace"), of("name"));
-    for (at, rule) in place::items(policy, &["rules"]).iter().enumerate() {
-        let action = place::text_or_empty(rule, &["action"]);
-        let found = match place::get(rule, &["onExitCodes"]) {
+    for (at, rule) in field::items(policy, &["rules"]).iter().enumerate() {
+        let action = field::text_or_empty(rule, &["action"]);
+        let found = match field::get(rule, &["onExitCodes"]) {
             Some(codes) => exit_code(codes, pod)
                 .map(|(container, code)| format!("Container {container} for pod {name} failed with exit code {code}")),
             None => condition(rule, pod).map(|kind| format!("Pod {name} has condition {kind}")),
@@ -39,15 +39,15 @@ pub(super) fn on_failure(policy: &Value, pod: &Value) -> Action {
 
 /// The first container whose exit code the rule names. Zero is never a failure.
 fn exit_code<'a>(rule: &Value, pod: &'a Value) -> Option<(&'a str, i64)> {
-    let container = place::text(rule, &["containerName"]);
-    let listed = place::items(rule, &["values"]);
-    let wanted = place::text(rule, &["operator"]) == Some("In");
+    let container = field::text(rule, &["containerName"]);
+    let listed = field::items(rule, &["values"]);
+    let wanted = field::text(rule, &["operator"]) == Some("In");
     let containers = ["containerStatuses", "initContainerStatuses"];
-    let statuses = containers.into_iter().flat_map(|list| place::items(pod, &["status", list]));
+    let statuses = containers.into_iter().flat_map(|list| field::items(pod, &["status", list]));
     statuses
         .filter_map(|status| {
-            let name = place::text_or_empty(status, &["name"]);
-            Some((name, place::int(status, &["state", "terminated", "exitCode"])?))
+            let name = field::text_or_empty(status, &["name"]);
+            Some((name, field::int(status, &["state", "terminated", "exitCode"])?))
         })
         .find(|(name, code)| {
             *code != 0
@@ -58,12 +58,12 @@ fn exit_code<'a>(rule: &Value, pod: &'a Value) -> Option<(&'a str, i64)> {
 
 /// The type of the Pod's first condition that the rule names.
 fn condition<'a>(rule: &Value, pod: &'a Value) -> Option<&'a str> {
-    let patterns = place::items(rule, &["onPodConditions"]);
+    let patterns = field::items(rule, &["onPodConditions"]);
     let matches = |condition: &&Value| {
-        let is_same = |pattern: &Value, field| place::text(pattern, &[field]) == place::text(condition, &[field]);
+        let is_same = |pattern: &Value, field| field::text(pattern, &[field]) == field::text(condition, &[field]);
         patterns.iter().any(|pattern| is_same(pattern, "type") && is_same(pattern, "status"))
     };
-    place::text(place::items(pod, &["status", "conditions"]).iter().find(matches)?, &["type"])
+    field::text(field::items(pod, &["status", "conditions"]).iter().find(matches)?, &["type"])
 }
 
 /// The position of the first rule that the successful indexes fulfil.
@@ -71,9 +71,9 @@ pub(super) fn on_success(policy: &Value, completions: i64, succeeded: &Indexes) 
     if succeeded.len() == 0 {
         return None;
     }
-    place::items(policy, &["rules"]).iter().position(|rule| {
-        let count = place::int(rule, &["succeededCount"]);
-        match place::text(rule, &["succeededIndexes"]) {
+    field::items(policy, &["rules"]).iter().position(|rule| {
+        let count = field::int(rule, &["succeededCount"]);
+        match field::text(rule, &["succeededIndexes"]) {
             Some(indexes) => {
                 let required = Indexes::parse(indexes, completions);
                 required.common(succeeded) >= count.unwrap_or_else(|| required.len())

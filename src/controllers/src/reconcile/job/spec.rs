@@ -1,6 +1,6 @@
 //! [`Spec`]: what a Job asks for.
 
-use quilt_objects::place;
+use quilt_values::field;
 use serde_json::Value;
 
 use crate::object::{Object, Phase};
@@ -21,8 +21,8 @@ pub(super) struct Spec {
 
 impl Spec {
     pub(super) fn read(job: &Value) -> Self {
-        let int = |field: &str| place::int(job, &["spec", field]);
-        let is_indexed = place::text(job, &["spec", "completionMode"]) == Some("Indexed");
+        let int = |field: &str| field::int(job, &["spec", field]);
+        let is_indexed = field::text(job, &["spec", "completionMode"]) == Some("Indexed");
         Self {
             parallelism: usize::try_from(int("parallelism").unwrap_or(1)).unwrap_or_default(),
             completions: int("completions"),
@@ -30,9 +30,9 @@ impl Spec {
             backoff_limit_per_index: int("backoffLimitPerIndex").filter(|_| is_indexed),
             max_failed_indexes: int("maxFailedIndexes"),
             is_indexed,
-            is_suspended: place::flag(job, &["spec", "suspend"]),
-            replaces_only_failed: place::text(job, &["spec", "podReplacementPolicy"]) == Some("Failed")
-                || place::get(job, &["spec", "podFailurePolicy"]).is_some(),
+            is_suspended: field::flag(job, &["spec", "suspend"]),
+            replaces_only_failed: field::text(job, &["spec", "podReplacementPolicy"]) == Some("Failed")
+                || field::get(job, &["spec", "podFailurePolicy"]).is_some(),
         }
     }
 

@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quilt_objects::stored::StoredObject;
-use quilt_objects::timestamp::Timestamp;
-use quilt_objects::{condition, place};
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::{condition, field};
 use serde_json::{Value, json};
 
 use super::counts::Counts;
@@ -69,8 +69,8 @@ impl<'a> JobSync<'a> {
         let now = context.now;
         let before = self.job.value.get("status").cloned();
         let is_deleted = self.object.deletion.is_some();
-        if !self.spec.is_suspended && place::get(&self.job.value, &["status", "startTime"]).is_none() {
-            place::set(&mut self.job.value, &["status", "startTime"], now);
+        if !self.spec.is_suspended && field::get(&self.job.value, &["status", "startTime"]).is_none() {
+            field::set(&mut self.job.value, &["status", "startTime"], now);
         }
         let ended = self.ended()?;
         let mut expected = self.counts.clone();
@@ -93,7 +93,7 @@ impl<'a> JobSync<'a> {
             }
         }
         self.write_status();
-        if let Some(status) = place::get_mut(&mut self.job.value, &["status"]) {
+        if let Some(status) = field::get_mut(&mut self.job.value, &["status"]) {
             note_refused_plan(status, self.view, &self.plan, now);
         }
         if let Some(finish) = &finish {
@@ -197,10 +197,10 @@ impl<'a> JobSync<'a> {
             self.active.push(Arc::clone(pod));
             return Ok(false);
         };
-        place::retain(&mut loaded.value, &["metadata", "finalizers"], |held| held.as_str() != Some(FINALIZER));
+        field::retain(&mut loaded.value, &["metadata", "finalizers"], |held| held.as_str() != Some(FINALIZER));
         let is_bound = pod.pod().is_some_and(|facts| !facts.node.is_empty());
-        if is_bound || place::get(&loaded.value, &["metadata", "finalizers"]).is_some() {
-            let grace = place::int(&loaded.value, &["spec", "terminationGracePeriodSeconds"]).unwrap_or(30);
+        if is_bound || field::get(&loaded.value, &["metadata", "finalizers"]).is_some() {
+            let grace = field::int(&loaded.value, &["spec", "terminationGracePeriodSeconds"]).unwrap_or(30);
             mark_deleted(&mut loaded.value, now, if is_bound { u64::try_from(grace).unwrap_or_default() } else { 0 });
             self.plan.update(loaded);
             self.terminating += 1;
@@ -363,7 +363,7 @@ impl<'a> JobSync<'a> {
         let (status, reason, message, event) = if self.spec.is_suspended {
             ("True", "JobSuspended", "Job suspended", "Suspended")
         } else {
-            place::set(&mut self.job.value, &["status", "startTime"], now);
+            field::set(&mut self.job.value, &["status", "startTime"], now);
             ("False", "JobResumed", "Job resumed", "Resumed")
         };
         condition::set(&mut self.job.value, finish::job_condition("Suspended", status, reason, message, now));
@@ -374,10 +374,10 @@ impl<'a> JobSync<'a> {
         let ready = self.active.iter().filter(|pod| self.view.is_ready(pod)).count();
         let active = self.active.len() + self.created;
         let job = &mut self.job.value;
-        place::set_or_remove(job, &["status", "active"], (active > 0).then(|| json!(active)));
-        place::set(job, &["status", "ready"], ready);
-        place::set(job, &["status", "terminating"], self.terminating);
-        place::set(job, &["status", "uncountedTerminatedPods"], Value::Object(serde_json::Map::new()));
+        field::set_or_remove(job, &["status", "active"], (active > 0).then(|| json!(active)));
+        field::set(job, &["status", "ready"], ready);
+        field::set(job, &["status", "terminating"], self.terminating);
+        field::set(job, &["status", "uncountedTerminatedPods"], Value::Object(serde_json::Map::new()));
         self.counts.write(&self.spec, job);
     }
 

@@ -4,10 +4,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use quilt_objects::admission::{Resource, scopes, usage};
-use quilt_objects::amounts::Amounts;
-use quilt_objects::place;
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Key;
+use quilt_values::amounts::Amounts;
+use quilt_values::field;
+use quilt_values::timestamp::Timestamp;
 use serde_json::Value;
 
 use crate::object::Object;
@@ -63,7 +63,7 @@ pub(super) fn count(
         }
         if scopes::select(spec, PODS, &pod) {
             // Each quota has a tally, so it keeps only what it limits.
-            let limited = usage::of(PODS, &pod, now).filtered(|name, _| place::get(spec, &["hard", name]).is_some());
+            let limited = usage::of(PODS, &pod, now).filtered(|name, _| field::get(spec, &["hard", name]).is_some());
             tally.insert(key, limited);
         }
     }

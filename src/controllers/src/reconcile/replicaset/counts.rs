@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quilt_objects::place;
-use quilt_objects::select::LabelSelector;
-use quilt_objects::timestamp::Timestamp;
+use quilt_values::field;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};
 
 use crate::object::{Labels, Object, Phase};
@@ -43,7 +43,7 @@ pub(super) struct Counts {
 impl Counts {
     /// Those that were kept for the set, or new ones.
     pub(super) fn take(view: &View<'_>, object: &Object, set: &Value, selector: &LabelSelector) -> Box<Self> {
-        let labels = place::map(set, &["spec", "template", "metadata", "labels"]).into_iter().flatten();
+        let labels = field::map(set, &["spec", "template", "metadata", "labels"]).into_iter().flatten();
         let template: Labels =
             labels.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
         if let Some(kept) = view.cluster.tallies.take::<Self>(&object.key)
@@ -103,7 +103,7 @@ impl Counts {
     }
 
     pub(super) fn status(&self, set: &Value, now: Timestamp, plan: &mut Plan) -> Value {
-        let wait = u64::try_from(place::int(set, &["spec", "minReadySeconds"]).unwrap_or_default()).unwrap_or_default();
+        let wait = u64::try_from(field::int(set, &["spec", "minReadySeconds"]).unwrap_or_default()).unwrap_or_default();
         let mut available = self.ready;
         let newest_first = self.ready_since.iter().rev();
         for (since, count) in newest_first.take_while(|(since, _)| wait > 0 && since.plus_secs(wait) > now) {
@@ -115,12 +115,12 @@ impl Counts {
             [("fullyLabeledReplicas", self.labelled), ("readyReplicas", self.ready), ("availableReplicas", available)];
         for (name, count) in counts {
             if count > 0 {
-                place::set(&mut status, &[name], json!(count));
+                field::set(&mut status, &[name], json!(count));
             }
         }
-        let generation = place::get(set, &["metadata", "generation"]).cloned();
-        place::set_or_remove(&mut status, &["observedGeneration"], generation);
-        place::keep(&mut status, place::at(set, &["status"]), &["conditions"]);
+        let generation = field::get(set, &["metadata", "generation"]).cloned();
+        field::set_or_remove(&mut status, &["observedGeneration"], generation);
+        field::keep(&mut status, field::at(set, &["status"]), &["conditions"]);
         status
     }
 }

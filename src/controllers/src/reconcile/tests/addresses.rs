@@ -1,8 +1,8 @@
 //! IPAddresses, ServiceCIDRs, and the zones and hints of slices.
 
-use quilt_objects::system_objects::addresses::{IP_ADDRESSES, RANGE_FINALIZER, SERVICE_CIDRS};
-use quilt_objects::well_known::INTERNAL_GROUP;
+use quilt_objects::rules::system_objects::addresses::{IP_ADDRESSES, RANGE_FINALIZER, SERVICE_CIDRS};
 use quilt_proto::Key;
+use quilt_values::well_known::INTERNAL_GROUP;
 use serde_json::{Value, json};
 
 use crate::deletion;
@@ -64,7 +64,7 @@ fn a_range_stays_while_only_it_covers_an_address() {
             world.put(&key(SERVICE_CIDRS, "wider"), json!({"spec": {"cidrs": ["10.200.0.0/16"]}}));
         } else {
             let mut stored =
-                quilt_objects::stored::StoredObject::new(service.clone(), world.get(&service).expect("stored"));
+                quilt_values::stored::StoredObject::new(service.clone(), world.get(&service).expect("stored"));
             stored.revision = world.cluster.get(&service).expect("cached").revision;
             let mut plan = Plan::nothing();
             deletion::remove(&mut plan, &world.cluster, &stored);

@@ -1,7 +1,7 @@
 //! Who owns the rules of an aggregated `ClusterRole`.
 
 use quilt_objects::apply::{Force, Writer, apply};
-use quilt_objects::registry::registry;
+use quilt_objects::kinds::registry::registry;
 use serde_json::{Value, json};
 
 use crate::world::World;

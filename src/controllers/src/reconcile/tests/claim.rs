@@ -1,8 +1,8 @@
 //! Claims, the volumes that they get, and what is left of both.
 
-use quilt_objects::volumes::{ATTRIBUTES_PROTECTION, SELECTED_NODE};
-use quilt_objects::well_known::{DEFAULT_CLASS, LOCAL_VOLUMES};
 use quilt_proto::Key;
+use quilt_values::volumes::{ATTRIBUTES_PROTECTION, SELECTED_NODE};
+use quilt_values::well_known::{DEFAULT_CLASS, LOCAL_VOLUMES};
 use serde_json::{Value, json};
 
 use crate::reconcile::Controller;

@@ -140,7 +140,7 @@ fn custom_objects_are_deleted_with_their_namespace() {
     delete(&mut world, &namespace, &[]);
     world.settle();
     let remaining =
-        quilt_objects::condition::get(&world.get(&namespace).expect("not empty"), "NamespaceContentRemaining")
+        quilt_values::condition::get(&world.get(&namespace).expect("not empty"), "NamespaceContentRemaining")
             .expect("a condition")["message"]
             .clone();
     assert_eq!(remaining, "Some resources are remaining: widgets.example.com has 1 resource instances");

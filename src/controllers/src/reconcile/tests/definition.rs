@@ -1,6 +1,6 @@
 //! Names and conditions of definitions of custom resources.
 
-use quilt_objects::custom::establish::establish;
+use quilt_objects::rules::custom::establish::establish;
 use quilt_proto::Key;
 use serde_json::{Value, json};
 
@@ -33,7 +33,7 @@ pub(super) fn names(plural: &str, kind: &str) -> Value {
 
 fn message(world: &World, key: &Key, kind: &str) -> String {
     let object = world.get(key).expect("present");
-    quilt_objects::condition::get(&object, kind).expect("a condition")["message"].as_str().expect("text").to_owned()
+    quilt_values::condition::get(&object, kind).expect("a condition")["message"].as_str().expect("text").to_owned()
 }
 
 /// The key by which a group is reconciled.
@@ -266,7 +266,7 @@ fn groups_of_kubernetes_need_an_approval() {
     let mut world = World::new();
     let key = define(&mut world, "notk8s.io", &names("widgets", "Widget"), "Cluster");
     world.settle();
-    assert!(quilt_objects::condition::get(&world.get(&key).expect("present"), KIND).is_none());
+    assert!(quilt_values::condition::get(&world.get(&key).expect("present"), KIND).is_none());
 }
 
 /// Schemas are not cached, and the total size of definitions in a plan is limited.
@@ -310,7 +310,7 @@ fn schemas_that_are_not_structural_are_reported() {
     set_schema(&mut world, 2, json!({"type": "object", "$ref": "#/definitions/x"}));
     assert_eq!(condition(&world, &key, KIND), ("Unknown".into(), "StructuralError".into()));
     set_schema(&mut world, 3, json!({"type": "object"}));
-    assert!(quilt_objects::condition::get(&world.get(&key).expect("present"), KIND).is_none());
+    assert!(quilt_values::condition::get(&world.get(&key).expect("present"), KIND).is_none());
 }
 
 #[test]
@@ -322,11 +322,11 @@ fn served_versions_have_api_services() {
     let widgets = define(&mut world, "example.com", &names("widgets", "Widget"), "Namespaced");
     let gadgets = define(&mut world, "example.com", &names("gadgets", "Gadget"), "Namespaced");
     world.change(&gadgets, |gadgets| {
-        quilt_objects::place::push(gadgets, &["spec", "versions"], json!({"name": "v2", "served": true}));
+        quilt_values::field::push(gadgets, &["spec", "versions"], json!({"name": "v2", "served": true}));
     });
     for deleted in [service("v1.example.com"), gadgets, widgets] {
         world.settle();
-        assert!(quilt_objects::condition::is_true(&world.get(&service("v1.example.com")).expect("kept"), "Available"));
+        assert!(quilt_values::condition::is_true(&world.get(&service("v1.example.com")).expect("kept"), "Available"));
         world.delete(&deleted);
     }
     world.settle();

@@ -1,7 +1,7 @@
 //! Deployments and `ReplicaSets`.
 
-use quilt_objects::registry::registry;
-use quilt_objects::{hooks, validate};
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::rules::{hooks, validate};
 use quilt_proto::Key;
 use serde_json::{Value, json};
 

@@ -248,7 +248,7 @@ fn a_failure_policy_decides_what_counts() {
     world.settle();
     assert_eq!(reason(&world, &key, "Failed"), "PodFailurePolicy");
     let object = world.get(&key).expect("present");
-    let message = quilt_objects::condition::get(&object, "Failed").expect("a condition")["message"].clone();
+    let message = quilt_values::condition::get(&object, "Failed").expect("a condition")["message"].clone();
     let name = pod.parts().name;
     let expected =
         format!("Container main for pod default/{name} failed with exit code 42 matching FailJob rule at index 1");

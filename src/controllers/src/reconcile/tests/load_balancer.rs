@@ -1,7 +1,7 @@
 //! Load balancers on the addresses of nodes.
 
-use quilt_objects::well_known::{INTERNAL_GROUP, POD_NETWORK};
 use quilt_proto::Key;
+use quilt_values::well_known::{INTERNAL_GROUP, POD_NETWORK};
 use serde_json::{Value, json};
 
 use super::{condition, status};
@@ -65,11 +65,11 @@ fn addresses_follow_the_ready_nodes() {
     assert_eq!(addresses(&mut world, &web), NONE);
     let public = carrier(&mut world, 3);
     let address = json!({"type": "ExternalIP", "address": "192.0.2.3"});
-    world.change(&public, |node| quilt_objects::place::push(node, &["status", "addresses"], address));
+    world.change(&public, |node| quilt_values::field::push(node, &["status", "addresses"], address));
     assert_eq!(addresses(&mut world, &web), ["192.0.2.3", "10.0.0.3"]);
     [first, second, public].iter().for_each(|node| world.delete(node));
     assert_eq!(addresses(&mut world, &web), NONE);
-    assert_eq!(quilt_objects::condition::get(&world.get(&web).expect("present"), CONDITION), None);
+    assert_eq!(quilt_values::condition::get(&world.get(&web).expect("present"), CONDITION), None);
 }
 
 /// One silent node is taken off the list. If all are silent, they are more likely cut off than down.

@@ -77,7 +77,7 @@ fn status(world: &World, key: &Key) -> Value {
 
 fn condition(world: &World, key: &Key, kind: &str) -> (String, String) {
     let object = world.get(key).expect("present");
-    let condition = quilt_objects::condition::get(&object, kind).expect("a condition");
+    let condition = quilt_values::condition::get(&object, kind).expect("a condition");
     (condition["status"].as_str().expect("text").into(), condition["reason"].as_str().expect("text").into())
 }
 
@@ -105,5 +105,5 @@ fn condition_of_node(world: &World, node: &Key) -> String {
 }
 
 fn condition_text(node: &Value) -> String {
-    quilt_objects::condition::get(node, "Ready").expect("a condition")["status"].as_str().expect("text").to_owned()
+    quilt_values::condition::get(node, "Ready").expect("a condition")["status"].as_str().expect("text").to_owned()
 }

@@ -169,10 +169,10 @@ fn nothing_is_forced_on_a_kubelet() {
     pass(&mut world, 100, &names[1..]);
     let (of_kubelet, of_agent) = (World::key("", "pods", "default", "n0"), World::key("", "pods", "default", "n1"));
     world.change(&World::key("", "nodes", "", "n1"), |node| {
-        node["metadata"]["annotations"] = json!({(quilt_objects::well_known::POD_AGENT): "true"});
+        node["metadata"]["annotations"] = json!({(quilt_values::well_known::POD_AGENT): "true"});
     });
     let now = world.now;
-    world.change(&of_agent, |pod| quilt_objects::stored::mark_deleted(pod, now, 30));
+    world.change(&of_agent, |pod| quilt_values::stored::mark_deleted(pod, now, 30));
     pass(&mut world, 600, &[]);
     assert!(world.get(&of_kubelet).expect("it may still run")["metadata"]["deletionTimestamp"].is_string());
     assert_eq!(world.get(&of_agent), None);

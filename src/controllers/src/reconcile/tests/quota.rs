@@ -61,7 +61,7 @@ fn a_set_fills_its_quota() {
     world.settle();
     assert_eq!(active(&world), 3);
     assert_eq!(status(&world, &quota), json!({"hard": {"pods": "5"}, "used": {"pods": "3"}}));
-    assert!(quilt_objects::condition::get(&world.get(&web).expect("present"), "ReplicaFailure").is_none());
+    assert!(quilt_values::condition::get(&world.get(&web).expect("present"), "ReplicaFailure").is_none());
 }
 
 /// Whatever sets are scaled and whichever Pods are deleted or end, there are never more Pods than the quota permits, and

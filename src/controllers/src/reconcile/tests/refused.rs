@@ -1,7 +1,7 @@
 //! What controllers do after a plan was refused as a whole, and that no plan is too large to be accepted.
 
-use quilt_objects::condition;
 use quilt_proto::Key;
+use quilt_values::condition;
 use serde_json::json;
 
 use super::daemonset::daemon_set;

@@ -1,7 +1,7 @@
 //! Endpoints of Services, and Service `default/kubernetes`.
 
-use quilt_objects::place;
 use quilt_proto::Key;
+use quilt_values::field;
 use serde_json::{Value, json};
 
 use crate::reconcile::Controller;
@@ -218,7 +218,7 @@ fn ready_pod(world: &mut World, name: &str, ip: &str) {
 
 fn slice_lengths(world: &World) -> Vec<usize> {
     let slices = world.all("discovery.k8s.io", "endpointslices");
-    let mut lengths: Vec<usize> = slices.iter().map(|(_, slice)| place::items(slice, &["endpoints"]).len()).collect();
+    let mut lengths: Vec<usize> = slices.iter().map(|(_, slice)| field::items(slice, &["endpoints"]).len()).collect();
     lengths.sort_unstable();
     lengths
 }
@@ -252,7 +252,7 @@ fn large_endpoints_pause_between_writes() {
     let (mut world, _) = large_service(150, "");
     let listed = |world: &World| {
         let endpoints = world.get(&World::key("", "endpoints", "default", "web")).expect("present");
-        (place::items(&endpoints["subsets"][0], &["addresses"]).len(), slice_lengths(world).iter().sum::<usize>())
+        (field::items(&endpoints["subsets"][0], &["addresses"]).len(), slice_lengths(world).iter().sum::<usize>())
     };
     for (number, expected) in [(1, (151, 151)), (2, (151, 152)), (3, (151, 153))] {
         ready_pod(&mut world, &format!("new-{number}"), &format!("10.2.0.{number}"));
@@ -271,7 +271,7 @@ fn endpoints_that_are_too_large_are_truncated() {
     let listed = |world: &World| {
         let endpoints = world.get(&World::key("", "endpoints", "default", "web")).expect("present");
         let annotation = endpoints["metadata"]["annotations"]["endpoints.kubernetes.io/over-capacity"].clone();
-        (place::items(&endpoints["subsets"][0], &["addresses"]).len(), annotation)
+        (field::items(&endpoints["subsets"][0], &["addresses"]).len(), annotation)
     };
     assert_eq!(listed(&world), (1_000, json!("truncated")));
     assert_eq!(slice_lengths(&world).iter().sum::<usize>(), PODS);

@@ -1,9 +1,9 @@
 //! What controllers remember of Pods changes what a reconcile costs, and not what it writes.
 
 use quilt_objects::admission::review::Reviews;
-use quilt_objects::place;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_test_support::Rng;
+use quilt_values::field;
 use serde_json::{Value, json};
 
 use super::{deployment, status};
@@ -73,7 +73,7 @@ fn disturb(world: &mut World, rng: &mut Rng, set: &Key, pods: u64) {
     let (node_key, later) = (World::key("", "nodes", "", node), world.now.plus_secs(2).rfc3339());
     let change = |world: &mut World, key: &Key, path: &[&str], value: Value| {
         if world.get(key).is_some() {
-            world.change(key, |object| place::set_or_remove(object, path, Some(value).filter(|it| !it.is_null())));
+            world.change(key, |object| field::set_or_remove(object, path, Some(value).filter(|it| !it.is_null())));
         }
     };
     let ready = json!([{"type": "Ready", "status": if coin { "True" } else { "False" }, "lastTransitionTime": later}]);
@@ -95,7 +95,7 @@ fn disturb(world: &mut World, rng: &mut Rng, set: &Key, pods: u64) {
         12 => change(world, &node_key, &["metadata", "labels", "topology.kubernetes.io/zone"], json!(coin.to_string())),
         13 if coin => world.delete(&node_key),
         13 => drop(world.node(node)),
-        14 => change_any(world, rng, SLICES, |slice| place::retain(slice, &["endpoints"], |it| it["nodeName"] != node)),
+        14 => change_any(world, rng, SLICES, |slice| field::retain(slice, &["endpoints"], |it| it["nodeName"] != node)),
         15 => {
             if let Some((slice, _)) = rng.pick(&world.all(SLICES.0, SLICES.1)) {
                 world.delete(slice);

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quilt_objects::stored::mark_deleted;
-use quilt_objects::well_known::{AGENT, POD_AGENT, TAINT_DRAINING};
 use quilt_proto::Key;
+use quilt_values::stored::mark_deleted;
+use quilt_values::well_known::{AGENT, POD_AGENT, TAINT_DRAINING};
 use serde_json::{Value, json};
 
 use super::Random;

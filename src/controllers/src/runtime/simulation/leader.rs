@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use quilt_objects::timestamp::Timestamp;
 use quilt_proto::Revision;
+use quilt_values::timestamp::Timestamp;
 use tokio::time::Instant;
 
 use super::Random;

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::*;
 use crate::admission::review::{Action, Answer, Question, Reviewer};
-use crate::registry::registry;
+use crate::kinds::registry::registry;
 
 /// The objects of one namespace, by resource.
 #[derive(Default)]
@@ -44,7 +44,7 @@ impl Host for Objects {
 
     fn list(&self, resource: Resource<'_>, namespace: &str) -> Result<Vec<StoredObject>, Stop> {
         let stored = |value: &Value| {
-            let name = place::text_or_empty(value, &["metadata", "name"]);
+            let name = field::text_or_empty(value, &["metadata", "name"]);
             StoredObject::new(Key::new("c", "", resource.plural, namespace, name).expect("a key"), value.clone())
         };
         Ok(self.0.iter().filter(|(plural, _)| *plural == resource.plural).map(|(_, value)| stored(value)).collect())
@@ -131,8 +131,8 @@ fn admit_reviewed(
 /// Adds a container in the first phase.
 fn with_container(question: &Question, container: Value) -> Option<Value> {
     let mut pod = question.object.clone();
-    place::push(&mut pod, &["spec", "containers"], container);
-    place::set(&mut pod, &["metadata", "name"], "another");
+    field::push(&mut pod, &["spec", "containers"], container);
+    field::set(&mut pod, &["metadata", "name"], "another");
     (question.phase == Phase::Mutate).then_some(pod)
 }
 
@@ -178,7 +178,7 @@ fn a_changed_object_is_reviewed_again() {
     let reviews = Reviews::new(Some(Arc::new(Answers(|_| Ok(None)))));
     let rounds = (0..100).take_while(|round| {
         let mut object = pod();
-        place::set(&mut object, &["metadata", "labels", "round"], round.to_string());
+        field::set(&mut object, &["metadata", "labels", "round"], round.to_string());
         let admitted = admit(&mut Objects::default(), &request(CLIENT, None, &reviews), &mut object);
         assert!(matches!(admitted, Err(Stop::Unanswered)) && reviews.are_incomplete());
         fetch(&reviews).is_ok()
@@ -199,12 +199,12 @@ fn every_author_gets_the_same_pod() {
     assert_eq!(of_client, spec(Author::Controller, pod()));
     assert_eq!((&of_client["priority"], &of_client["imagePullSecrets"][0]["name"]), (&json!(0), &json!("registry")));
     assert_eq!(
-        (place::items(&of_client, &["tolerations"]).len(), place::items(&of_client, &["volumes"]).len()),
+        (field::items(&of_client, &["tolerations"]).len(), field::items(&of_client, &["volumes"]).len()),
         (2, 1)
     );
     let mut mirror = pod();
-    place::set(&mut mirror, &["metadata", "annotations", crate::well_known::MIRROR], "x");
-    place::set(&mut mirror, &["spec", "nodeName"], "n");
+    field::set(&mut mirror, &["metadata", "annotations", quilt_values::well_known::MIRROR], "x");
+    field::set(&mut mirror, &["spec", "nodeName"], "n");
     let mirror = spec(CLIENT, mirror);
     assert!(mirror["volumes"].is_null() && mirror["imagePullSecrets"].is_null(), "{mirror}");
 }
@@ -213,16 +213,16 @@ fn every_author_gets_the_same_pod() {
 #[test]
 fn a_new_default_does_not_count_as_a_change() {
     let mut old = pod();
-    place::set(&mut old, &["metadata", "resourceVersion"], "7");
-    place::set(&mut old, &["spec", "nodeName"], "n");
-    place::set(&mut old, &["status", "phase"], "Running");
+    field::set(&mut old, &["metadata", "resourceVersion"], "7");
+    field::set(&mut old, &["spec", "nodeName"], "n");
+    field::set(&mut old, &["status", "phase"], "Running");
     let update =
         |new: &mut Value| admit(&mut Objects::default(), &request(CLIENT, Some(&old), &Reviews::default()), new);
     let mut new = old.clone();
-    place::set(&mut new, &["metadata", "labels"], json!({"tier": "x"}));
+    field::set(&mut new, &["metadata", "labels"], json!({"tier": "x"}));
     update(&mut new).expect("only a label changes");
     assert_eq!(new["metadata"]["labels"], json!({"tier": "x"}));
     assert_eq!(new["spec"]["enableServiceLinks"], json!(true));
-    place::set(&mut new, &["spec", "nodeName"], json!("other"));
+    field::set(&mut new, &["spec", "nodeName"], json!("other"));
     assert!(update(&mut new).is_err(), "nodeName is still immutable");
 }

@@ -1,12 +1,12 @@
 //! [`Conditions`]: the `matchConditions` of a webhook or a policy, and what all their expressions are evaluated on.
 
+use quilt_values::field;
 use serde_json::Value;
 
 use super::request::AdmissionRequest;
-use crate::cel::policy::{
+use crate::rules::cel::policy::{
     AccessCheck, CONDITIONS_BUDGET, Compiled, Decision, Environment, EvaluationError, Inputs, Output,
 };
-use crate::place;
 
 /// Answers what expressions ask of `authorizer`.
 pub type Authorize<'a> = &'a dyn Fn(&AccessCheck) -> Decision;
@@ -48,8 +48,8 @@ pub(super) struct Conditions(Vec<Program>);
 
 impl Conditions {
     pub(super) fn read(environment: &Environment, spec: &Value) -> Self {
-        let read = |one| compile(environment, place::text_or_empty(one, &["expression"]), Output::Bool);
-        Self(place::items(spec, &["matchConditions"]).iter().map(read).collect())
+        let read = |one| compile(environment, field::text_or_empty(one, &["expression"]), Output::Bool);
+        Self(field::items(spec, &["matchConditions"]).iter().map(read).collect())
     }
 
     pub(super) const fn is_empty(&self) -> bool {

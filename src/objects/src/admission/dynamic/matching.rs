@@ -1,13 +1,13 @@
 //! [`Criteria`]: the rules and selectors that say which requests a webhook, a policy or a binding is for.
 
+use quilt_values::field;
+use quilt_values::label_selector::LabelSelector;
 use serde_json::Value;
 
 use super::request::AdmissionRequest;
 use super::texts;
 use crate::admission::review::Action;
-use crate::kind::Kind;
-use crate::place;
-use crate::select::LabelSelector;
+use crate::kinds::Kind;
 
 #[derive(Debug)]
 pub struct Criteria {
@@ -40,9 +40,9 @@ impl Rule {
             versions: texts(rule, "apiVersions"),
             resources: texts(rule, "resources"),
             names: texts(rule, "resourceNames"),
-            scope: place::text_or_empty(rule, &["scope"]).to_owned(),
+            scope: field::text_or_empty(rule, &["scope"]).to_owned(),
         };
-        place::items(spec, &[field]).iter().map(read).collect()
+        field::items(spec, &[field]).iter().map(read).collect()
     }
 
     /// Whether it matches, if the group, the version and the name do.
@@ -72,13 +72,13 @@ impl Criteria {
     pub(super) fn read(spec: &Value, field: &str) -> Self {
         // An earlier release may have stored an invalid selector. It exempts nothing.
         let selector = |field| {
-            let read = place::get(spec, &[field]).and_then(|selector| LabelSelector::from_object(Some(selector)).ok());
+            let read = field::get(spec, &[field]).and_then(|selector| LabelSelector::from_object(Some(selector)).ok());
             read.unwrap_or_else(LabelSelector::everything)
         };
         Self {
             rules: Some(Rule::read_all(spec, field)),
             excluded: Rule::read_all(spec, "excludeResourceRules"),
-            is_equivalent: place::text(spec, &["matchPolicy"]) != Some("Exact"),
+            is_equivalent: field::text(spec, &["matchPolicy"]) != Some("Exact"),
             namespaces: selector("namespaceSelector"),
             objects: selector("objectSelector"),
         }

@@ -1,5 +1,8 @@
 //! [`Policy`] and [`Binding`]: admission policies of both phases.
 
+use quilt_values::field;
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::status::{Reason, Status};
 use serde_json::{Value, json};
 
 use super::conditions::{Authorize, Conditions, Context, Program, compile};
@@ -8,11 +11,8 @@ use super::request::AdmissionRequest;
 use super::{Remarks, fails_closed, is_reinvoked, texts};
 use crate::admission::mutation::Mutation;
 use crate::admission::review::Phase;
-use crate::cel::policy::{Environment, EvaluationError, Output, POLICY_BUDGET};
-use crate::kind::Kind;
-use crate::place;
-use crate::select::LabelSelector;
-use crate::status::{Reason, Status};
+use crate::kinds::Kind;
+use crate::rules::cel::policy::{Environment, EvaluationError, Output, POLICY_BUDGET};
 
 /// As upstream.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
@@ -79,11 +79,11 @@ impl Binding {
     pub(super) fn read(object: &Value) -> Self {
         let spec = object.get("spec").unwrap_or(&Value::Null);
         Self {
-            name: place::text_or_empty(object, &["metadata", "name"]).to_owned(),
-            policy: place::text_or_empty(spec, &["policyName"]).to_owned(),
+            name: field::text_or_empty(object, &["metadata", "name"]).to_owned(),
+            policy: field::text_or_empty(spec, &["policyName"]).to_owned(),
             criteria: Criteria::read(spec.get("matchResources").unwrap_or(&Value::Null), "resourceRules")
                 .or_everything(),
-            param_ref: place::get(spec, &["paramRef"]).cloned(),
+            param_ref: field::get(spec, &["paramRef"]).cloned(),
             actions: texts(spec, "validationActions"),
         }
     }
@@ -94,7 +94,7 @@ impl Binding {
     /// The reference does not fit the kind or the request.
     pub fn parameters<'a>(&'a self, kind: &Kind, namespace: &'a str) -> Result<Option<Parameters<'a>>, String> {
         let Some(reference) = &self.param_ref else { return Ok(None) };
-        let namespace = match (kind.is_namespaced(), place::text_or_empty(reference, &["namespace"]), namespace) {
+        let namespace = match (kind.is_namespaced(), field::text_or_empty(reference, &["namespace"]), namespace) {
             (false, "", _) => "",
             (false, ..) => {
                 return Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`".into());
@@ -106,15 +106,15 @@ impl Binding {
             }
             (true, "", namespace) | (true, namespace, _) => namespace,
         };
-        let selector = LabelSelector::from_object(place::get(reference, &["selector"]));
+        let selector = LabelSelector::from_object(field::get(reference, &["selector"]));
         let selector = selector.map_err(|error| error.to_string())?;
-        Ok(Some(Parameters { namespace, name: place::text_or_empty(reference, &["name"]), selector }))
+        Ok(Some(Parameters { namespace, name: field::text_or_empty(reference, &["name"]), selector }))
     }
 
     /// # Errors
     /// There are no parameters, and the binding does not allow that.
     pub fn require_parameters(&self, found: Vec<Value>) -> Result<Vec<Value>, String> {
-        let action = self.param_ref.as_ref().and_then(|reference| place::text(reference, &["parameterNotFoundAction"]));
+        let action = self.param_ref.as_ref().and_then(|reference| field::text(reference, &["parameterNotFoundAction"]));
         if found.is_empty() && action == Some("Deny") {
             return Err("no params found for policy binding with `Deny` parameterNotFoundAction".to_owned());
         }
@@ -128,11 +128,11 @@ impl Binding {
 
 impl Validation {
     fn read(environment: &Environment, spec: &Value) -> Self {
-        let text = |field| place::text_or_empty(spec, &[field]).trim();
+        let text = |field| field::text_or_empty(spec, &[field]).trim();
         let reasons = [Reason::Forbidden, Reason::Unauthorized, Reason::RequestEntityTooLarge];
         let message_expression = Some(text("messageExpression")).filter(|text| !text.is_empty());
         Self {
-            condition: compile(environment, place::text_or_empty(spec, &["expression"]), Output::Bool),
+            condition: compile(environment, field::text_or_empty(spec, &["expression"]), Output::Bool),
             message: match text("message") {
                 "" => format!("failed expression: {}", text("expression")),
                 message => message.to_owned(),
@@ -146,9 +146,9 @@ impl Validation {
 impl Policy {
     pub(super) fn read(phase: Phase, object: &Value) -> Self {
         let spec = object.get("spec").unwrap_or(&Value::Null);
-        let text = |object: &Value, field: &str| place::text_or_empty(object, &[field]).to_owned();
-        let items = |field: &str| place::items(spec, &[field]).iter();
-        let param_kind = place::get(spec, &["paramKind"]).map(|kind| (text(kind, "apiVersion"), text(kind, "kind")));
+        let text = |object: &Value, field: &str| field::text_or_empty(object, &[field]).to_owned();
+        let items = |field: &str| field::items(spec, &[field]).iter();
+        let param_kind = field::get(spec, &["paramKind"]).map(|kind| (text(kind, "apiVersion"), text(kind, "kind")));
         let mut environment = Environment::new(param_kind.is_some(), phase == Phase::Mutate);
         let flaw = items("variables").find_map(|variable| {
             let name = text(variable, "name");
@@ -158,7 +158,7 @@ impl Policy {
         let annotation =
             |one: &Value| (text(one, "key"), compile(&environment, &text(one, "valueExpression"), Output::TextOrNull));
         Self {
-            name: place::text_or_empty(object, &["metadata", "name"]).to_owned(),
+            name: field::text_or_empty(object, &["metadata", "name"]).to_owned(),
             phase,
             criteria: Criteria::read(spec.get("matchConstraints").unwrap_or(&Value::Null), "resourceRules"),
             param_kind,

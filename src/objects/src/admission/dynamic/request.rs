@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use quilt_values::status::Status;
+use quilt_values::{field, names};
 use serde_json::{Value, json};
 
 use crate::admission::Resource;
 use crate::admission::review::{Action, Operation, Phase, Question};
-use crate::hooks::{self, scale};
-use crate::kind::{Kind, Target};
-use crate::registry::registry;
-use crate::status::Status;
-use crate::{names, place, validate};
+use crate::kinds::registry::registry;
+use crate::kinds::{Kind, Target};
+use crate::rules::hooks::{self, scale};
+use crate::rules::validate;
 
 /// Who sends a request, and how.
 #[derive(Debug, Default)]
@@ -51,7 +52,7 @@ impl AdmissionRequest {
         let is_nameless = is_unborn && has_generated_name(&object);
         if is_unborn {
             for field in ["uid", "creationTimestamp", "generation"].into_iter().chain(is_nameless.then_some("name")) {
-                place::remove(&mut object, &["metadata", field]);
+                field::remove(&mut object, &["metadata", field]);
             }
         }
         Ok(Self { version: Arc::clone(&question.kind), question: Arc::new(question), author, object, old, is_nameless })
@@ -138,7 +139,7 @@ impl AdmissionRequest {
         let texts =
             [("subResource", sub), ("requestSubResource", sub), ("name", self.name()), ("namespace", namespace)];
         for (field, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
-            place::set(&mut request, &[field], text);
+            field::set(&mut request, &[field], text);
         }
         request
     }
@@ -152,17 +153,17 @@ impl AdmissionRequest {
         };
         let mut options = json!({"kind": kind, "apiVersion": "meta.k8s.io/v1"});
         for (field, value) in given.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
-            place::set(&mut options, &[field], value.clone());
+            field::set(&mut options, &[field], value.clone());
         }
         if self.question.is_dry_run {
-            place::set(&mut options, &["dryRun"], json!(["All"]));
+            field::set(&mut options, &["dryRun"], json!(["All"]));
         }
         options
     }
 
     /// A refusal of the request with the code 403.
     pub(super) fn forbid(&self, why: &str) -> Status {
-        let prefix = place::text_or_empty(&self.object, &["metadata", "generateName"]);
+        let prefix = field::text_or_empty(&self.object, &["metadata", "generateName"]);
         let name = if self.is_nameless { prefix } else { self.name() };
         Status::forbidden((&*self.question.kind).into(), name, why).decided(403, "Forbidden")
     }
@@ -172,7 +173,7 @@ impl AdmissionRequest {
     /// # Errors
     /// They have made a Scale invalid.
     pub fn into_object(self, warnings: &mut Vec<String>) -> Result<Value, Status> {
-        let name = place::text_or_empty(&self.object, &["metadata", "name"]);
+        let name = field::text_or_empty(&self.object, &["metadata", "name"]);
         if self.has_own_kind() && name != self.name() {
             warnings.push(format!("admission cannot rename an object here: the name {name:?} is not used"));
         }
@@ -188,13 +189,13 @@ impl AdmissionRequest {
 /// With only the fields that upstream's Scale has.
 fn scale_of(kind: &Kind, object: &Value) -> Result<Value, Status> {
     let mut scale = scale::before_patch(kind, object)?;
-    place::remove(&mut scale, &["status", "readyReplicas"]);
+    field::remove(&mut scale, &["status", "readyReplicas"]);
     Ok(scale)
 }
 
 /// Whether the name is of the form that `generateName` gives.
 fn has_generated_name(object: &Value) -> bool {
-    let text = |field| place::text_or_empty(object, &["metadata", field]);
+    let text = |field| field::text_or_empty(object, &["metadata", field]);
     let (name, prefix) = (text("name"), text("generateName"));
     let example = names::generate(prefix, Default::default());
     let start = example.get(..example.len().saturating_sub(names::suffix(Default::default()).len()));

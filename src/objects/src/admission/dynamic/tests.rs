@@ -2,14 +2,14 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quilt_values::status::Status;
 use serde_json::json;
 
 use super::*;
 use crate::admission::review::{Operation, Question};
-use crate::cel::policy::{AccessCheck, Decision};
-use crate::kind::{Kind, split_api_version};
-use crate::registry::registry;
-use crate::status::Status;
+use crate::kinds::registry::registry;
+use crate::kinds::{Kind, split_api_version};
+use crate::rules::cel::policy::{AccessCheck, Decision};
 
 fn kind(api_version: &str, plural: &str) -> &'static Arc<Kind> {
     let (group, version) = split_api_version(api_version);
@@ -160,15 +160,15 @@ fn mutations_see_no_generated_name() {
         let mut question = Question { phase, name: name.to_owned(), ..question("CREATE v1 pods") };
         question.object["metadata"] = json!({"name": name, "generateName": "a-", "uid": "u"});
         let request = request_of(question);
-        assert_eq!(place::text(&request.object, &["metadata", "name"]), seen);
-        assert_eq!(place::text(&request.describe(), &["name"]), seen);
+        assert_eq!(field::text(&request.object, &["metadata", "name"]), seen);
+        assert_eq!(field::text(&request.describe(), &["name"]), seen);
         assert_eq!(request.object["metadata"]["uid"].is_null(), phase == Phase::Mutate);
     }
 }
 
 /// Code, reason and message.
 fn summary(status: &Status) -> String {
-    format!("{} {} {}", status.code(), place::text_or_empty(&status.to_value(), &["reason"]), status.message)
+    format!("{} {} {}", status.code(), field::text_or_empty(&status.to_value(), &["reason"]), status.message)
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn answers_are_checked() {
         let request = request(&format!("{line} v1 configmaps"));
         let outcome = webhook.read_answer(&request, "1", body.to_string().as_bytes(), &mut remarks);
         let outcome = match webhook.conclude(outcome, (0, 0), &mut remarks) {
-            Ok(Some(object)) => place::text_or_empty(&object, &["metadata", "labels", "seen"]).to_owned(),
+            Ok(Some(object)) => field::text_or_empty(&object, &["metadata", "labels", "seen"]).to_owned(),
             Ok(None) => "unchanged".to_owned(),
             Err(status) => summary(&status),
         };

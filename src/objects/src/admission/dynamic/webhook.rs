@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quilt_values::status::{Cause, Details, Reason, Status};
+use quilt_values::{document, field};
 use serde_json::{Value, json};
 
 use super::conditions::{Authorize, Conditions, Context};
@@ -11,10 +13,9 @@ use super::matching::Criteria;
 use super::request::AdmissionRequest;
 use super::{Remarks, fails_closed, is_reinvoked, texts};
 use crate::admission::review::Phase;
-use crate::cel::policy::Environment;
-use crate::decode::{self, FieldValidation};
-use crate::status::{Cause, Details, Reason, Status};
-use crate::{patch, place};
+use crate::apply::patch;
+use crate::codec::decode::{self, FieldValidation};
+use crate::rules::cel::policy::Environment;
 
 const TIMEOUT_SECS: u64 = 10;
 const TIMEOUT_SECS_MAX: u64 = 30;
@@ -52,20 +53,20 @@ pub enum Failure {
 impl Webhook {
     pub(super) fn read(phase: Phase, configuration: &str, spec: &Value) -> Self {
         let environment = Environment::new(false, false);
-        let seconds = place::int(spec, &["timeoutSeconds"]).and_then(|seconds| u64::try_from(seconds).ok());
+        let seconds = field::int(spec, &["timeoutSeconds"]).and_then(|seconds| u64::try_from(seconds).ok());
         let mut versions = texts(spec, "admissionReviewVersions").into_iter();
         Self {
-            name: place::text_or_empty(spec, &["name"]).to_owned(),
+            name: field::text_or_empty(spec, &["name"]).to_owned(),
             configuration: configuration.to_owned(),
             phase,
             criteria: Criteria::read(spec, "rules"),
             conditions: Conditions::read(&environment, spec),
             environment,
-            client_config: place::get(spec, &["clientConfig"]).cloned().unwrap_or_default(),
+            client_config: field::get(spec, &["clientConfig"]).cloned().unwrap_or_default(),
             timeout: Duration::from_secs(seconds.unwrap_or(TIMEOUT_SECS).clamp(1, TIMEOUT_SECS_MAX)),
             is_reinvoked: is_reinvoked(spec),
             fails_closed: fails_closed(spec),
-            allows_dry_run: matches!(place::text(spec, &["sideEffects"]), Some("None" | "NoneOnDryRun")),
+            allows_dry_run: matches!(field::text(spec, &["sideEffects"]), Some("None" | "NoneOnDryRun")),
             review_version: versions.find(|version| version == "v1" || version == "v1beta1"),
         }
     }
@@ -98,11 +99,11 @@ impl Webhook {
             return Err(Failure::Call(format!("could not create admission objects: {why}")));
         };
         let mut described = request.describe();
-        place::set(&mut described, &["uid"], uid);
-        place::set(&mut described, &["object"], request.object.clone());
-        place::set(&mut described, &["oldObject"], request.old.clone());
+        field::set(&mut described, &["uid"], uid);
+        field::set(&mut described, &["object"], request.object.clone());
+        field::set(&mut described, &["oldObject"], request.old.clone());
         let mut review = json!({"kind": "AdmissionReview", "apiVersion": format!("admission.k8s.io/{version}")});
-        place::set(&mut review, &["request"], described);
+        field::set(&mut review, &["request"], described);
         Ok(review.to_string().into_bytes())
     }
 
@@ -118,24 +119,24 @@ impl Webhook {
         remarks: &mut Remarks,
     ) -> Result<Option<Value>, Failure> {
         let unreadable = |why: String| Failure::Call(format!("failed to call webhook: {why}"));
-        let review = decode::parse(body).map_err(|error| unreadable(error.to_string()))?.value;
+        let review = document::parse(body).map_err(|error| unreadable(error.to_string()))?.value;
         let response = self.check_response(&review, uid);
         let response = response.map_err(|why| Failure::Call(format!("received invalid webhook response: {why}")))?;
-        let patch = STANDARD.decode(place::text_or_empty(response, &["patch"]));
+        let patch = STANDARD.decode(field::text_or_empty(response, &["patch"]));
         let patch = patch.map_err(|error| unreadable(format!("response.patch is not base64: {error}")))?;
         remarks.warnings.extend(texts(response, "warnings").into_iter().take(REMARKS_MAX));
-        for (key, value) in place::map(response, &["auditAnnotations"]).into_iter().flatten().take(REMARKS_MAX) {
+        for (key, value) in field::map(response, &["auditAnnotations"]).into_iter().flatten().take(REMARKS_MAX) {
             if let Some(value) = value.as_str().filter(|_| key.len() <= ANNOTATION_KEY_BYTES_MAX) {
                 remarks.annotations.push((format!("{}/{key}", self.name), value.to_owned()));
             }
         }
-        if !place::flag(response, &["allowed"]) {
+        if !field::flag(response, &["allowed"]) {
             return Err(Failure::Refusal(self.denial(response.get("status").unwrap_or(&Value::Null))));
         }
         if patch.is_empty() || self.phase == Phase::Check {
             return Ok(None);
         }
-        match place::text(response, &["patchType"]) {
+        match field::text(response, &["patchType"]) {
             Some(other) if other != "JSONPatch" && self.is_strict() => {
                 Err(Failure::Call(format!("unsupported patch type {other:?}")))
             }
@@ -149,7 +150,7 @@ impl Webhook {
     }
 
     fn check_response<'a>(&self, review: &'a Value, uid: &str) -> Result<&'a Value, String> {
-        let (version, kind) = (place::text_or_empty(review, &["apiVersion"]), place::text_or_empty(review, &["kind"]));
+        let (version, kind) = (field::text_or_empty(review, &["apiVersion"]), field::text_or_empty(review, &["kind"]));
         if self.is_strict() && (version, kind) != ("admission.k8s.io/v1", "AdmissionReview") {
             let version = if version.contains('/') { version.to_owned() } else { format!("/{version}") };
             let expected = "admission.k8s.io/v1, Kind=AdmissionReview";
@@ -159,11 +160,11 @@ impl Webhook {
         if !self.is_strict() {
             return Ok(response);
         }
-        let answered = place::text_or_empty(response, &["uid"]);
+        let answered = field::text_or_empty(response, &["uid"]);
         if answered != uid {
             return Err(format!("expected response.uid={uid:?}, got {answered:?}"));
         }
-        let has = |field| !place::text_or_empty(response, &[field]).is_empty();
+        let has = |field| !field::text_or_empty(response, &[field]).is_empty();
         let wrong = match (self.phase, has("patch"), has("patchType")) {
             (Phase::Mutate, true, false) => "webhook returned response.patch but not response.patchType",
             (Phase::Mutate, false, true) => "webhook returned response.patchType but not response.patch",
@@ -176,7 +177,7 @@ impl Webhook {
 
     fn apply_patch(&self, request: &AdmissionRequest, patch: &[u8]) -> Result<Option<Value>, Failure> {
         let undecodable = |why: &str| Failure::Call(format!("received undecodable patch in webhook response: {why}"));
-        let operations = decode::parse(patch).map_err(|error| undecodable(&error.to_string()))?.value;
+        let operations = document::parse(patch).map_err(|error| undecodable(&error.to_string()))?.value;
         match &operations {
             Value::Null => return Ok(None),
             Value::Array(operations) if operations.is_empty() => return Ok(None),
@@ -198,27 +199,27 @@ impl Webhook {
 
     /// The client gets the code, the reason and the details that the webhook has chosen.
     fn denial(&self, status: &Value) -> Status {
-        let text = |object: &Value, field: &str| place::text_or_empty(object, &[field]).to_owned();
+        let text = |object: &Value, field: &str| field::text_or_empty(object, &[field]).to_owned();
         let (denied, reason) =
             (format!("admission webhook {:?} denied the request", self.name), text(status, "reason"));
         let message = match [text(status, "message"), reason.clone()].into_iter().find(|why| !why.is_empty()) {
             Some(why) => format!("{denied}: {why}"),
             None => format!("{denied} without explanation"),
         };
-        let code = place::int(status, &["code"]).and_then(|code| u16::try_from(code).ok());
+        let code = field::int(status, &["code"]).and_then(|code| u16::try_from(code).ok());
         let code = code.filter(|code| (400..1000).contains(code)).unwrap_or(400);
         let cause = |one: &Value| Cause {
             reason: text(one, "reason"),
             message: text(one, "message"),
             field: text(one, "field"),
         };
-        let details = place::get(status, &["details"]).filter(|details| details.is_object()).map(|details| Details {
+        let details = field::get(status, &["details"]).filter(|details| details.is_object()).map(|details| Details {
             name: text(details, "name"),
             group: text(details, "group"),
             kind: text(details, "kind"),
             uid: text(details, "uid"),
-            causes: place::items(details, &["causes"]).iter().map(cause).collect(),
-            retry_after_seconds: place::int(details, &["retryAfterSeconds"])
+            causes: field::items(details, &["causes"]).iter().map(cause).collect(),
+            retry_after_seconds: field::int(details, &["retryAfterSeconds"])
                 .and_then(|n| n.try_into().ok())
                 .unwrap_or(0),
         });

@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
+use quilt_values::field;
+use quilt_values::well_known::LOCAL_VOLUMES;
 use serde_json::{Value, json};
 
-use super::policy::Level::{Baseline, Restricted};
-use super::policy::{Level, Standard};
-use crate::hooks::CONTAINER_LISTS;
-use crate::place;
-use crate::well_known::LOCAL_VOLUMES;
+use super::policy::Level::{self, Baseline, Restricted};
+use super::policy::Standard;
+use crate::rules::hooks::CONTAINER_LISTS;
 
 /// What a Pod does wrong in one check.
 pub(super) struct Violation {
@@ -22,7 +22,7 @@ pub(super) fn violations(standard: Standard, pod: &Value) -> Vec<Violation> {
     if standard.level == Level::Privileged {
         return Vec::new();
     }
-    let containers = CONTAINER_LISTS.iter().flat_map(|list| place::items(pod, &["spec", list])).collect();
+    let containers = CONTAINER_LISTS.iter().flat_map(|list| field::items(pod, &["spec", list])).collect();
     let pod =
         Pod { metadata: &pod["metadata"], spec: &pod["spec"], containers, minor: standard.minor.unwrap_or(NEVER) };
     let applies = |(level, since, replaced, exemption, _): &&Check| {
@@ -36,17 +36,17 @@ pub(super) fn violations(standard: Standard, pod: &Value) -> Vec<Violation> {
 pub(super) fn with_app_armor_fields(pod: &Value) -> Cow<'_, Value> {
     const PROFILE: [&str; 2] = ["securityContext", "appArmorProfile"];
     let mut completed = Cow::Borrowed(pod);
-    let annotations = place::map(pod, &["metadata", "annotations"]).into_iter().flatten();
+    let annotations = field::map(pod, &["metadata", "annotations"]).into_iter().flatten();
     let unconfined = annotations.filter(|(_, value)| *value == "unconfined");
     let unconfined: BTreeSet<&str> = unconfined.filter_map(|(key, _)| key.strip_prefix(APP_ARMOR)).collect();
-    let is_inherited = place::text(pod, &["spec", "securityContext", "appArmorProfile", "type"]) == Some("Unconfined");
-    if unconfined.is_empty() || is_inherited || place::text(pod, &["spec", "os", "name"]) == Some("windows") {
+    let is_inherited = field::text(pod, &["spec", "securityContext", "appArmorProfile", "type"]) == Some("Unconfined");
+    if unconfined.is_empty() || is_inherited || field::text(pod, &["spec", "os", "name"]) == Some("windows") {
         return completed;
     }
     for list in CONTAINER_LISTS {
-        for container in place::items_mut(completed.to_mut(), &["spec", list]) {
-            if unconfined.contains(name(container)) && place::get(container, &PROFILE).is_none() {
-                place::set(container, &PROFILE, json!({"type": "Unconfined"}));
+        for container in field::items_mut(completed.to_mut(), &["spec", list]) {
+            if unconfined.contains(name(container)) && field::get(container, &PROFILE).is_none() {
+                field::set(container, &PROFILE, json!({"type": "Unconfined"}));
             }
         }
     }
@@ -96,7 +96,7 @@ impl Exemption {
     fn covers(self, pod: &Pod<'_>) -> bool {
         match self {
             Self::None => false,
-            Self::Windows => pod.minor >= 25 && place::text(pod.spec, &["os", "name"]) == Some("windows"),
+            Self::Windows => pod.minor >= 25 && field::text(pod.spec, &["os", "name"]) == Some("windows"),
             Self::UserNamespace => pod.minor >= 35 && pod.spec["hostUsers"] == false,
         }
     }
@@ -176,14 +176,14 @@ impl<'a> Pod<'a> {
 
     /// Who has a wrong value in this field of the security context, such as `pod and container "a"`.
     fn setters(&self, field: &str, mut is_wrong: impl FnMut(&'a Value) -> bool) -> Option<String> {
-        let mut sets = |context: &'a Value| place::get(context, &[field]).is_some_and(&mut is_wrong);
+        let mut sets = |context: &'a Value| field::get(context, &[field]).is_some_and(&mut is_wrong);
         let pod = sets(&self.spec["securityContext"]).then(|| "pod".to_owned());
         join([pod, list("container", &self.containers_with(sets))], " and ")
     }
 
     /// The containers that get this field of the security context neither from the Pod nor from themselves.
     fn lacking(&self, field: &str) -> Option<String> {
-        let is_inherited = place::get(self.spec, &["securityContext", field]).is_some();
+        let is_inherited = field::get(self.spec, &["securityContext", field]).is_some();
         list("container", &self.containers_with(|context| !is_inherited && context[field].is_null()))
     }
 
@@ -191,7 +191,7 @@ impl<'a> Pod<'a> {
     fn unconfined(&self, field: &str) -> (Option<String>, BTreeSet<&'a str>) {
         let mut types = BTreeSet::new();
         let setters = self.setters(field, |profile| {
-            let of_type = place::text_or_empty(profile, &["type"]);
+            let of_type = field::text_or_empty(profile, &["type"]);
             note(&mut types, Some(of_type).filter(|of_type| !matches!(*of_type, "RuntimeDefault" | "Localhost")))
         });
         (setters, types)
@@ -201,7 +201,7 @@ impl<'a> Pod<'a> {
     fn added_capabilities(&self, allowed: &[&str]) -> Option<String> {
         let mut added = BTreeSet::new();
         let containers = self.containers_with(|context| {
-            let names = place::items(context, &["capabilities", "add"]).iter().filter_map(Value::as_str);
+            let names = field::items(context, &["capabilities", "add"]).iter().filter_map(Value::as_str);
             note(&mut added, names.filter(|name| !allowed.contains(name)))
         });
         let containers = list("container", &containers)?;
@@ -209,17 +209,17 @@ impl<'a> Pod<'a> {
     }
 
     fn volumes_with(&self, mut is_wrong: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
-        place::items(self.spec, &["volumes"]).iter().filter(|volume| is_wrong(volume)).map(name).collect()
+        field::items(self.spec, &["volumes"]).iter().filter(|volume| is_wrong(volume)).map(name).collect()
     }
 
     fn annotations(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
-        let annotations = place::map(self.metadata, &["annotations"]).into_iter().flatten();
+        let annotations = field::map(self.metadata, &["annotations"]).into_iter().flatten();
         annotations.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default()))
     }
 }
 
 fn name(item: &Value) -> &str {
-    place::text_or_empty(item, &["name"])
+    field::text_or_empty(item, &["name"])
 }
 
 /// Adds `found` to `all`. Returns whether anything was found.
@@ -270,7 +270,7 @@ fn default_capabilities(pod: &Pod<'_>) -> Option<Violation> {
 
 fn host_namespaces(pod: &Pod<'_>) -> Option<Violation> {
     let shared = ["hostNetwork", "hostPID", "hostIPC"];
-    let shared = shared.map(|field| place::flag(pod.spec, &[field]).then(|| format!("{field}=true")));
+    let shared = shared.map(|field| field::flag(pod.spec, &[field]).then(|| format!("{field}=true")));
     Some(Violation { reason: "host namespaces", detail: join(shared, ", ")? })
 }
 
@@ -282,7 +282,7 @@ fn host_paths(pod: &Pod<'_>) -> Option<Violation> {
 fn host_ports(pod: &Pod<'_>) -> Option<Violation> {
     let mut ports = BTreeSet::new();
     let containers = pod.containers.iter().copied().filter(|container| {
-        let own = place::items(container, &["ports"]).iter().filter_map(|port| place::int(port, &["hostPort"]));
+        let own = field::items(container, &["ports"]).iter().filter_map(|port| field::int(port, &["hostPort"]));
         note(&mut ports, own.filter(|port| *port != 0).map(|port| port.to_string()))
     });
     let users = users("container", &containers.map(name).collect::<Vec<_>>())?;
@@ -300,8 +300,8 @@ fn probe_hosts(pod: &Pod<'_>) -> Option<Violation> {
     ];
     let mut hosts = BTreeSet::new();
     let containers = pod.containers.iter().copied().filter(|container| {
-        let handlers = HANDLERS.iter().filter_map(|path| place::get(container, path));
-        let own = handlers.flat_map(|at| ["httpGet", "tcpSocket"].map(|way| place::text_or_empty(at, &[way, "host"])));
+        let handlers = HANDLERS.iter().filter_map(|path| field::get(container, path));
+        let own = handlers.flat_map(|at| ["httpGet", "tcpSocket"].map(|way| field::text_or_empty(at, &[way, "host"])));
         note(&mut hosts, own.filter(|host| !host.is_empty()))
     });
     let mut containers: Vec<&str> = containers.map(name).collect();
@@ -330,7 +330,7 @@ fn proc_mount(pod: &Pod<'_>) -> Option<Violation> {
 fn se_linux(pod: &Pod<'_>) -> Option<Violation> {
     let (mut types, mut fields) = (BTreeSet::new(), BTreeSet::new());
     let setters = pod.setters("seLinuxOptions", |options| {
-        let text = |field: &str| place::text_or_empty(options, &[field]);
+        let text = |field: &str| field::text_or_empty(options, &[field]);
         let has_type = note(&mut types, Some(text("type")).filter(|of_type| !pod.allows(SE_LINUX_TYPES, of_type)));
         note(&mut fields, ["user", "role"].into_iter().filter(|field| !text(field).is_empty())) || has_type
     })?;
@@ -366,7 +366,7 @@ fn seccomp_annotations(pod: &Pod<'_>) -> Option<String> {
 }
 
 fn sysctls(pod: &Pod<'_>) -> Option<Violation> {
-    let names = place::items(pod.spec, &["securityContext", "sysctls"]).iter().map(name);
+    let names = field::items(pod.spec, &["securityContext", "sysctls"]).iter().map(name);
     let forbidden: Vec<&str> = names.filter(|name| !pod.allows(SYSCTLS, name)).collect();
     (!forbidden.is_empty()).then(|| Violation { reason: "forbidden sysctls", detail: forbidden.join(", ") })
 }
@@ -379,7 +379,7 @@ fn host_process(pod: &Pod<'_>) -> Option<Violation> {
 
 /// Kubernetes has no such check. An inline volume of our own driver can be the directory of any claim on the node.
 fn unclaimed_volumes(pod: &Pod<'_>) -> Option<Violation> {
-    let volumes = pod.volumes_with(|volume| place::text(volume, &["csi", "driver"]) == Some(LOCAL_VOLUMES));
+    let volumes = pod.volumes_with(|volume| field::text(volume, &["csi", "driver"]) == Some(LOCAL_VOLUMES));
     let detail = format!("{} must use a claim, not the driver {LOCAL_VOLUMES}", list("volume", &volumes)?);
     Some(Violation { reason: "local volumes", detail })
 }
@@ -391,7 +391,7 @@ fn privilege_escalation(pod: &Pod<'_>) -> Option<Violation> {
 }
 
 fn no_capabilities(pod: &Pod<'_>) -> Option<Violation> {
-    let drops_all = |context: &Value| place::items(context, &["capabilities", "drop"]).iter().any(|name| name == "ALL");
+    let drops_all = |context: &Value| field::items(context, &["capabilities", "drop"]).iter().any(|name| name == "ALL");
     let keeping = list("container", &pod.containers_with(|context| !drops_all(context)));
     let keeping =
         keeping.map(|containers| format!(r#"{containers} must set securityContext.capabilities.drop=["ALL"]"#));

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::validate::{FieldError, Path};
+use quilt_values::field_error::{FieldError, Path};
 
 /// Prefix of the labels, and of the annotations in the audit log.
 pub const PREFIX: &str = "pod-security.kubernetes.io/";

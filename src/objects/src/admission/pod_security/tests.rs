@@ -3,16 +3,16 @@
 use std::cell::RefCell;
 
 use quilt_proto::Key;
+use quilt_values::stored::StoredObject;
+use quilt_values::timestamp::Timestamp;
+use quilt_values::well_known::LOCAL_VOLUMES;
 
 use super::*;
 use crate::admission::Settings;
 use crate::admission::priority::Class;
 use crate::admission::review::{Reviews, Unanswered};
-use crate::hooks;
-use crate::registry::registry;
-use crate::stored::StoredObject;
-use crate::timestamp::Timestamp;
-use crate::well_known::LOCAL_VOLUMES;
+use crate::kinds::registry::registry;
+use crate::rules::hooks;
 
 fn standard(level: &str, version: &str) -> Standard {
     let labels = labels(&[("enforce", level), ("enforce-version", version)]);
@@ -93,7 +93,7 @@ impl Host for Namespace {
 
     fn list(&self, _: Resource<'_>, _: &str) -> Result<Vec<StoredObject>, Refusal> {
         let key =
-            |pod| Key::new("c", "", "pods", "n", place::text_or_empty(pod, &["metadata", "name"])).expect("a key");
+            |pod| Key::new("c", "", "pods", "n", field::text_or_empty(pod, &["metadata", "name"])).expect("a key");
         Ok(self.pods.iter().map(|pod| StoredObject::new(key(pod), pod.clone())).collect())
     }
 
@@ -136,7 +136,7 @@ impl Namespace {
                 service_account_tokens: true,
                 toleration_secs: None,
                 pod_security_floor: Some(self.floor),
-                rules: crate::validate::Rules::LATEST,
+                rules: crate::rules::validate::Rules::LATEST,
             },
             reviews: &Reviews::default(),
         };
@@ -178,7 +178,7 @@ fn templates_are_warned_about() {
     let silent = Namespace::labelled(&[("enforce", "baseline"), ("warn", "privileged")]);
     for (_, kind, path) in &pod_spec::PATHS[1..] {
         let mut object = json!({});
-        place::set(&mut object, path, pod("", true)["spec"].clone());
+        field::set(&mut object, path, pod("", true)["spec"].clone());
         assert_eq!(host.write(kind, None, &object), Ok(vec![format!("would violate {HOST_PID}")]), "{kind}");
         assert_eq!(silent.write(kind, None, &object), Ok(vec![]), "{kind}");
     }
@@ -200,7 +200,7 @@ fn an_update_is_checked_if_it_changes_what_runs() {
         (&["spec", "ephemeralContainers"][..], json!([{"name": "e", "image": "i"}]), true),
     ] {
         let mut new = old.clone();
-        place::set(&mut new, path, value);
+        field::set(&mut new, path, value);
         assert_eq!(host.write("Pod", Some(&old), &new).is_err(), is_checked, "{path:?}");
     }
 }

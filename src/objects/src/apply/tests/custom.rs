@@ -6,9 +6,10 @@ use serde_json::{Value, json};
 
 use super::{by, owned_by};
 use crate::apply::{Force, apply, track};
-use crate::convert;
-use crate::custom::{Converter, Purpose, kind};
-use crate::kind::Kind;
+use crate::codec::convert;
+use crate::kinds::Kind;
+use crate::kinds::crd::{Converter, Purpose};
+use crate::rules::custom::kind;
 
 /// The field `size` of version `v1` is `volume` in `v2`.
 #[derive(Debug)]

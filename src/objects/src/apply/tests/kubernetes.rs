@@ -1,15 +1,15 @@
 //! What clients see: owners of new objects, the switch from client-side to server-side apply, duplicate keys, zero
 //! values, versions and subresources.
 
+use quilt_values::well_known::LAST_APPLIED;
 use serde_json::{Value, json};
 
 use super::{by, deployments, owned_by, pods};
 use crate::apply::{Force, Writer, apply, decode, own_status, track, warnings};
-use crate::decode::FieldValidation;
-use crate::hooks;
-use crate::kind::Kind;
-use crate::registry::registry;
-use crate::well_known::LAST_APPLIED;
+use crate::codec::decode::FieldValidation;
+use crate::kinds::Kind;
+use crate::kinds::registry::registry;
+use crate::rules::hooks;
 
 /// A decoded configuration.
 fn config(kind: &Kind, document: Value) -> Value {
@@ -166,8 +166,8 @@ fn ownership_is_converted_between_versions() {
     });
     let mut live =
         apply(autoscalers("v1"), None, &config(autoscalers("v1"), old), by("old"), Force::Refuse).expect("created");
-    crate::convert::to_stored(autoscalers("v1"), &mut live).expect("converts");
-    crate::convert::to_served(autoscalers("v2"), &mut live).expect("converts");
+    crate::codec::convert::to_stored(autoscalers("v1"), &mut live).expect("converts");
+    crate::codec::convert::to_served(autoscalers("v2"), &mut live).expect("converts");
     let metric = |percent: i32| {
         json!([{
             "type": "Resource",

@@ -17,7 +17,7 @@ use crate::apply::managers::{Manager, Managers, Record};
 use crate::apply::owners::Change;
 use crate::apply::versions::Versions;
 use crate::apply::{Force, Operation};
-use crate::schema::{Field, ListType, Node, Shape, UnknownFields};
+use crate::kinds::schema::{Field, ListType, Node, Shape, UnknownFields};
 
 const PROGRAM: &str = include_str!("../../../oracle/main.go");
 /// Where Debian installs the sources of Go packages.

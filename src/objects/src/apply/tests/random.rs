@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use serde_json::{Map, Value, json};
 
 use crate::apply::versions::Versions;
-use crate::schema::{
+use crate::kinds::schema::{
     Field, ListType, ListWire, Node, Object, PatchStrategy, Schema, Shape, Type, TypeId, UnknownFields,
 };
 

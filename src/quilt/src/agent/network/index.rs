@@ -10,10 +10,10 @@ use quilt_api::store::index::Index;
 use quilt_api::store::{
     self, ENDPOINT_SLICES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, ResourceKind, SERVICES, StoredObject,
 };
-use quilt_objects::place;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::ReadError;
 use quilt_types::network::{NodeRoute, PodPolicy};
+use quilt_values::field;
 use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 
@@ -143,7 +143,7 @@ impl Index for Network {
         match KINDS.into_iter().find(|kind| kind.resource == parts.resource) {
             Some(NODES) => {
                 is_changed = self.nodes.set(parts.name, object.as_ref().and_then(route));
-                let zone = value.and_then(|node| place::text(node, &["metadata", "labels", ZONE]));
+                let zone = value.and_then(|node| field::text(node, &["metadata", "labels", ZONE]));
                 let before = match zone {
                     Some(zone) => self.zones.insert(parts.name.to_owned(), zone.to_owned()),
                     None => self.zones.remove(parts.name),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 
 use quilt_api::store::cidr::Ipv4Block;
-use quilt_objects::system_objects::dns_address;
+use quilt_objects::rules::system_objects::dns_address;
 use quilt_types::network::{PodPolicy, PolicyRule};
 use serde_json::Value;
 

@@ -7,10 +7,10 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use quilt_api::store::cidr::{Ipv4Block, routable};
-use quilt_objects::select::LabelSelector;
-use quilt_objects::summary::share;
-use quilt_objects::{phase, place};
 use quilt_types::network::{PolicyRule, PortRange, Protocol};
+use quilt_values::label_selector::LabelSelector;
+use quilt_values::summary::share;
+use quilt_values::{field, phase};
 use serde_json::Value;
 
 use super::ports::{NamedPort, port, protocol};
@@ -32,7 +32,7 @@ pub(super) struct Labels(Arc<[(String, String)]>);
 
 impl Labels {
     pub(super) fn read(object: &Value) -> Self {
-        let labels = place::map(object, &["metadata", "labels"]).into_iter().flatten();
+        let labels = field::map(object, &["metadata", "labels"]).into_iter().flatten();
         Self(labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect())
     }
 
@@ -59,22 +59,22 @@ pub(super) struct Pod {
 impl Pod {
     /// `None` if it has no node, or has ended: another Pod may have its address by now.
     pub(super) fn read(pod: &Value) -> Option<Self> {
-        let node = place::text(pod, &["spec", "nodeName"]).filter(|node| !node.is_empty())?;
-        if phase::terminal(place::text_or_empty(pod, &["status", "phase"])).is_some() {
+        let node = field::text(pod, &["spec", "nodeName"]).filter(|node| !node.is_empty())?;
+        if phase::terminal(field::text_or_empty(pod, &["status", "phase"])).is_some() {
             return None;
         }
-        let sidecars = place::items(pod, &["spec", "initContainers"]).iter();
+        let sidecars = field::items(pod, &["spec", "initContainers"]).iter();
         let sidecars = sidecars.filter(|container| container["restartPolicy"] == "Always");
-        let containers = place::items(pod, &["spec", "containers"]).iter().chain(sidecars);
-        let ports = containers.flat_map(|container| place::items(container, &["ports"]));
+        let containers = field::items(pod, &["spec", "containers"]).iter().chain(sidecars);
+        let ports = containers.flat_map(|container| field::items(container, &["ports"]));
         let ports = ports.filter_map(|port| NamedPort::read(port, "containerPort"));
         let mut ports: Vec<NamedPort> = ports.filter(|port| !port.name.is_empty()).collect();
         ports.sort_by(|one, other| (&one.name, one.protocol).cmp(&(&other.name, other.protocol)));
-        let host_network = place::flag(pod, &["spec", "hostNetwork"]);
-        let further = place::items(pod, &["status", "podIPs"]).iter().map(|entry| &entry["ip"]);
+        let host_network = field::flag(pod, &["spec", "hostNetwork"]);
+        let further = field::items(pod, &["status", "podIPs"]).iter().map(|entry| &entry["ip"]);
         let mut addresses = [&pod["status"]["podIP"]].into_iter().chain(further);
         Some(Self {
-            uid: place::text_or_empty(pod, &["metadata", "uid"]).to_owned(),
+            uid: field::text_or_empty(pod, &["metadata", "uid"]).to_owned(),
             node: node.to_owned(),
             host_network,
             address: addresses.find_map(|address| routable(address.as_str()?)).filter(|_| !host_network),
@@ -190,8 +190,8 @@ impl Policy {
     pub(super) fn read(namespace: &str, policy: &Value) -> Self {
         let spec = &policy["spec"];
         let direction = |name: &str, rules: &str, peers: &str| {
-            let rules = place::items(spec, &[rules]).iter().map(|rule| Rule::read(rule, peers));
-            place::items(spec, &["policyTypes"]).iter().any(|listed| listed == name).then(|| rules.collect())
+            let rules = field::items(spec, &[rules]).iter().map(|rule| Rule::read(rule, peers));
+            field::items(spec, &["policyTypes"]).iter().any(|listed| listed == name).then(|| rules.collect())
         };
         Self {
             namespace: namespace.to_owned(),
@@ -274,16 +274,16 @@ impl Policy {
 impl Rule {
     /// `field` has its peers.
     fn read(rule: &Value, field: &str) -> Self {
-        let peers = place::items(rule, &[field]);
+        let peers = field::items(rule, &[field]);
         let (mut blocks, mut selectors) = (Vec::from_iter(peers.is_empty().then_some(EVERYWHERE)), Vec::new());
         for peer in peers {
-            match (place::get(peer, &["ipBlock"]), selector(peer, "namespaceSelector"), selector(peer, "podSelector")) {
+            match (field::get(peer, &["ipBlock"]), selector(peer, "namespaceSelector"), selector(peer, "podSelector")) {
                 (Some(block), None, None) => blocks.extend(read_block(block).into_iter().flatten()),
                 (Some(_), ..) | (None, None, None) => {}
                 (None, namespaces, pods) => selectors.push(PeerSelector { namespaces, pods: pods.unwrap_or_default() }),
             }
         }
-        Self { blocks: merge(blocks), selectors, ports: Ports::read(place::items(rule, &["ports"])) }
+        Self { blocks: merge(blocks), selectors, ports: Ports::read(field::items(rule, &["ports"])) }
     }
 }
 
@@ -292,7 +292,7 @@ impl Ports {
         let mut ports = Self { all: listed.is_empty(), ..Self::default() };
         for value in listed {
             let Some(protocol) = protocol(value) else { continue };
-            let (first, last) = match (place::get(value, &["port"]), place::get(value, &["endPort"])) {
+            let (first, last) = match (field::get(value, &["port"]), field::get(value, &["endPort"])) {
                 (None, None) => (Some(0), Some(u16::MAX)),
                 (Some(Value::String(name)), None) => {
                     ports.named.push((name.clone(), protocol));
@@ -332,7 +332,7 @@ impl Ports {
 
 /// `None` if it is absent.
 fn selector(parent: &Value, field: &str) -> Option<LabelSelector> {
-    let selector = place::get(parent, &[field])?;
+    let selector = field::get(parent, &[field])?;
     Some(LabelSelector::from_object(Some(selector)).unwrap_or_else(|_| LabelSelector::nothing()))
 }
 
@@ -340,7 +340,7 @@ fn selector(parent: &Value, field: &str) -> Option<LabelSelector> {
 fn read_block(value: &Value) -> Option<Vec<Range>> {
     let read = |cidr: &Value| Ipv4Block::parse_leniently(cidr.as_str()?).map(range_of);
     let [first, last] = read(&value["cidr"])?;
-    let exceptions: Vec<Range> = place::items(value, &["except"]).iter().map(read).collect::<Option<_>>()?;
+    let exceptions: Vec<Range> = field::items(value, &["except"]).iter().map(read).collect::<Option<_>>()?;
     let (mut ranges, mut next) = (Vec::new(), Some(first));
     for [from, to] in merge(exceptions) {
         let before = from.to_bits().checked_sub(1).map(Ipv4Addr::from_bits);

@@ -1,15 +1,15 @@
 //! Ports and protocols of objects. The API does not validate all of them, so only what can be parsed is passed on.
 
-use quilt_objects::place;
 use quilt_types::network::Protocol;
+use quilt_values::field;
 use serde_json::Value;
 
 pub(super) fn port(parent: &Value, field: &str) -> Option<u16> {
-    u16::try_from(place::int(parent, &[field])?).ok().filter(|port| *port > 0)
+    u16::try_from(field::int(parent, &[field])?).ok().filter(|port| *port > 0)
 }
 
 pub(super) fn protocol(port: &Value) -> Option<Protocol> {
-    match place::text_or_empty(port, &["protocol"]) {
+    match field::text_or_empty(port, &["protocol"]) {
         "" | "TCP" => Some(Protocol::Tcp),
         "UDP" => Some(Protocol::Udp),
         "SCTP" => Some(Protocol::Sctp),
@@ -28,7 +28,7 @@ pub(super) struct NamedPort {
 impl NamedPort {
     /// `field` has its number.
     pub(super) fn read(value: &Value, field: &str) -> Option<Self> {
-        let name = place::text_or_empty(value, &["name"]).to_owned();
+        let name = field::text_or_empty(value, &["name"]).to_owned();
         Some(Self { name, protocol: protocol(value)?, number: port(value, field)? })
     }
 

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::Ipv4Addr;
 
 use quilt_api::store::cidr::{Ipv4Block, routable};
-use quilt_objects::well_known::SERVICE_NAME;
-use quilt_objects::{names, place};
 use quilt_proto::Key;
 use quilt_types::network::{Endpoint, Service, ServicePort};
+use quilt_values::well_known::SERVICE_NAME;
+use quilt_values::{field, names};
 use serde_json::Value;
 
 use super::journal::Journal;
@@ -54,7 +54,7 @@ impl Services {
 
     /// Returns whether the journal has changed.
     pub(super) fn put_slice(&mut self, key: Key, slice: Option<&Value>) -> bool {
-        let service = slice.and_then(|slice| place::text(slice, &["metadata", "labels", SERVICE_NAME]));
+        let service = slice.and_then(|slice| field::text(slice, &["metadata", "labels", SERVICE_NAME]));
         let now = service.map(|service| format!("{}/{service}", key.parts().namespace));
         let slice = slice.map(read_slice);
         // Nodes get a Service as a whole, and it is not rendered for what they do not see, such as a Pod that is not ready.
@@ -118,27 +118,27 @@ fn endpoints<'a>(service: &Service, slices: impl Iterator<Item = &'a Slice>) -> 
 }
 
 fn read_slice(slice: &Value) -> Slice {
-    let ports = place::items(slice, &["ports"]).iter().filter_map(|port| NamedPort::read(port, "port"));
-    let is_ipv4 = place::text(slice, &["addressType"]) == Some("IPv4");
-    let endpoints = place::items(slice, &["endpoints"]).iter().filter(|_| is_ipv4).filter_map(read_endpoint);
+    let ports = field::items(slice, &["ports"]).iter().filter_map(|port| NamedPort::read(port, "port"));
+    let is_ipv4 = field::text(slice, &["addressType"]) == Some("IPv4");
+    let endpoints = field::items(slice, &["endpoints"]).iter().filter(|_| is_ipv4).filter_map(read_endpoint);
     Slice { ports: ports.collect(), endpoints: endpoints.collect() }
 }
 
 fn read_endpoint(endpoint: &Value) -> Option<Endpoint> {
-    let condition = |name| place::get(endpoint, &["conditions", name]).and_then(Value::as_bool);
+    let condition = |name| field::get(endpoint, &["conditions", name]).and_then(Value::as_bool);
     let ready = condition("ready").unwrap_or(true);
     let is_draining = condition("serving").unwrap_or(true) && condition("terminating").unwrap_or(false);
-    let hostname = place::text(endpoint, &["hostname"]).filter(|name| names::dns1123_label(name).is_empty());
+    let hostname = field::text(endpoint, &["hostname"]).filter(|name| names::dns1123_label(name).is_empty());
     let hints = |list: &str| -> Vec<String> {
-        let hints = place::items(endpoint, &["hints", list]).iter().take(HINTS_MAX);
-        hints.map(|hint| place::text_or_empty(hint, &["name"]).to_owned()).collect()
+        let hints = field::items(endpoint, &["hints", list]).iter().take(HINTS_MAX);
+        hints.map(|hint| field::text_or_empty(hint, &["name"]).to_owned()).collect()
     };
     (ready || is_draining).then_some(Endpoint {
         // Further addresses are those of the same endpoint.
-        address: routable(place::items(endpoint, &["addresses"]).first()?.as_str()?)?,
+        address: routable(field::items(endpoint, &["addresses"]).first()?.as_str()?)?,
         ports: Vec::new(),
         ready,
-        node: place::text(endpoint, &["nodeName"]).map(str::to_owned),
+        node: field::text(endpoint, &["nodeName"]).map(str::to_owned),
         hostname: hostname.map(str::to_owned),
         for_zones: hints("forZones"),
         for_nodes: hints("forNodes"),
@@ -147,7 +147,7 @@ fn read_endpoint(endpoint: &Value) -> Option<Endpoint> {
 
 fn read_service(service: &Value) -> Service {
     let spec = &service["spec"];
-    let text = |field| place::text_or_empty(spec, &[field]);
+    let text = |field| field::text_or_empty(spec, &[field]);
     if text("type") == "ExternalName" {
         return Service { external_name: Some(text("externalName").to_owned()), ..Service::default() };
     }
@@ -157,18 +157,18 @@ fn read_service(service: &Value) -> Service {
     };
     let is_balanced = text("type") == "LoadBalancer";
     let external_local = text("externalTrafficPolicy") == "Local";
-    let ports: Vec<ServicePort> = place::items(spec, &["ports"]).iter().filter_map(read_port).collect();
+    let ports: Vec<ServicePort> = field::items(spec, &["ports"]).iter().filter_map(read_port).collect();
     // With `Proxy`, traffic has to pass the load balancer.
-    let ingress = place::items(service, &["status", "loadBalancer", "ingress"]).iter();
+    let ingress = field::items(service, &["status", "loadBalancer", "ingress"]).iter();
     let ingress = ingress.filter(|entry| is_balanced && entry["ipMode"] != "Proxy" && is_granted(entry, &ports));
     let load_balancer_ips = routable_addresses(ingress.map(|entry| &entry["ip"]));
-    let affinity_secs = place::int(spec, &["sessionAffinityConfig", "clientIP", "timeoutSeconds"])
+    let affinity_secs = field::int(spec, &["sessionAffinityConfig", "clientIP", "timeoutSeconds"])
         .and_then(|secs| u32::try_from(secs).ok())
         .map_or(AFFINITY_SECS_DEFAULT, |secs| secs.clamp(1, AFFINITY_SECS_MAX));
     Service {
         cluster_ip: routable(text("clusterIP")),
         external_name: None,
-        external_ips: routable_addresses(place::items(spec, &["externalIPs"]).iter()),
+        external_ips: routable_addresses(field::items(spec, &["externalIPs"]).iter()),
         load_balancer_ips,
         source_ranges: if is_balanced { source_ranges(service) } else { Vec::new() },
         internal_local: text("internalTrafficPolicy") == "Local",
@@ -184,7 +184,7 @@ fn read_service(service: &Value) -> Service {
 /// just added to the Service belongs to something else.
 fn is_granted(entry: &Value, ports: &[ServicePort]) -> bool {
     let listed: HashSet<_> =
-        place::items(entry, &["ports"]).iter().map(|it| (port(it, "port"), protocol(it))).collect();
+        field::items(entry, &["ports"]).iter().map(|it| (port(it, "port"), protocol(it))).collect();
     let is_listed = |own: &ServicePort| listed.contains(&(Some(own.port), Some(own.protocol)));
     listed.is_empty() || ports.iter().all(is_listed)
 }
@@ -199,10 +199,10 @@ fn routable_addresses<'a>(values: impl Iterator<Item = &'a Value>) -> Vec<Ipv4Ad
 
 /// A Service that has ranges, but no valid one for IPv4, admits nobody rather than everybody.
 fn source_ranges(service: &Value) -> Vec<String> {
-    let listed = place::items(service, &["spec", "loadBalancerSourceRanges"]);
+    let listed = field::items(service, &["spec", "loadBalancerSourceRanges"]);
     let mut given: Vec<&str> = listed.iter().filter_map(Value::as_str).collect();
     if given.is_empty() {
-        let annotation = place::text_or_empty(service, &["metadata", "annotations", SOURCE_RANGES]);
+        let annotation = field::text_or_empty(service, &["metadata", "annotations", SOURCE_RANGES]);
         given.extend(annotation.split(',').filter(|range| !range.trim().is_empty()));
     }
     let valid: Vec<String> =

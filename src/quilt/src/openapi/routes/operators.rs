@@ -31,8 +31,7 @@ pub(super) static GROUP: Group = Group {
             template: "/api/admin/tenants/{tenant}",
             route: |[tenant, ..]| Route::Tenant { tenant },
             operations: &[
-                patch::<TenantChange>("setTenant", "Disable or enable a tenant")
-                    .answers::<Tenant>(200),
+                patch::<TenantChange>("setTenant", "Disable or enable a tenant").answers::<Tenant>(200),
                 delete("deleteTenant", "Delete a tenant with its keys and clusters")
                     .query(&[NOW])
                     .refuses(&[Code::BuiltIn]),

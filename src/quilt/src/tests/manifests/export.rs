@@ -1,9 +1,10 @@
 //! An export has what users have asked for, and nothing that the cluster has added.
 
 use quilt_api::store::{PODS, ResourceKind, StoredObject};
-use quilt_objects::{manifest, place};
+use quilt_objects::codec::record::put_back;
 use quilt_proto::{Key, Op, Txn};
 use quilt_test_support::Rng;
+use quilt_values::{field, manifest};
 
 use super::*;
 use crate::tests::LONG;
@@ -76,7 +77,7 @@ impl World {
         let record = self.next().view().await.get(&key).expect("readable").expect("it exists");
         let mut object = StoredObject::parse(key, &record).expect("an object");
         change(&mut object.value);
-        self.next().replica.propose(Txn::new(vec![], vec![Op::from(object.put())]), LONG).await.expect("written");
+        self.next().replica.propose(Txn::new(vec![], vec![Op::from(put_back(&object))]), LONG).await.expect("written");
     }
 
     /// Binds the claim and places the Pod.
@@ -84,14 +85,14 @@ impl World {
         let key = |resource, namespace| Key::new(&self.cluster, "", resource, namespace, "books").expect("a key");
         self.control(key("persistentvolumes", ""), |volume| {
             volume["spec"]["claimRef"] = json!({"namespace": "default", "name": "books", "uid": "u"});
-            place::set(volume, &["metadata", "annotations", "pv.kubernetes.io/bound-by-controller"], "yes");
-            place::push(volume, &["metadata", "finalizers"], "kubernetes.io/pv-protection");
+            field::set(volume, &["metadata", "annotations", "pv.kubernetes.io/bound-by-controller"], "yes");
+            field::push(volume, &["metadata", "finalizers"], "kubernetes.io/pv-protection");
         })
         .await;
         self.control(key("persistentvolumeclaims", "default"), |claim| {
             claim["spec"]["volumeName"] = json!("books");
-            place::fill(&mut claim["spec"], "storageClassName", "local-path");
-            place::set(claim, &["metadata", "annotations", "volume.kubernetes.io/selected-node"], "edge");
+            field::fill(&mut claim["spec"], "storageClassName", "local-path");
+            field::set(claim, &["metadata", "annotations", "volume.kubernetes.io/selected-node"], "edge");
         })
         .await;
         self.control(self.key(PODS, "p"), |pod| pod["spec"]["nodeName"] = json!("edge")).await;
@@ -114,7 +115,7 @@ async fn an_export_is_what_was_applied() {
         world.bind().await;
         let (text, exported) = world.export(&world.cluster).await;
         for object in &mut objects {
-            place::set(object, &["metadata", "labels", "quilt.sh/application"], "shop");
+            field::set(object, &["metadata", "labels", "quilt.sh/application"], "shop");
         }
         assert_eq!(exported.len(), objects.len());
         for (exported, applied) in exported.iter().zip(sorted(objects)) {

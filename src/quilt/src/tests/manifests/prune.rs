@@ -16,7 +16,7 @@ fn object(kind: &str, namespace: &str, name: &str) -> Value {
 }
 
 fn definition() -> Value {
-    quilt_objects::manifest::read(DATABASES).expect("a manifest").remove(1).parsed.value
+    quilt_values::manifest::read(DATABASES).expect("a manifest").remove(1).parsed.value
 }
 
 /// The path of an object's collection.
@@ -43,7 +43,7 @@ impl World {
         let uid = &self.object(&path(owner)).await["metadata"]["uid"];
         let reference =
             json!({"apiVersion": owner["apiVersion"], "kind": owner["kind"], "name": text(owner, "name"), "uid": uid});
-        quilt_objects::place::push(dependent, &["metadata", "ownerReferences"], reference);
+        quilt_values::field::push(dependent, &["metadata", "ownerReferences"], reference);
     }
 
     async fn is_deleted(&self, object: &Value) -> bool {
@@ -89,7 +89,7 @@ fn consequences(objects: &[(Value, Origin)], deleted: &BTreeSet<usize>, by_owner
     // An object comes after all that it depends on.
     for (at, (object, _)) in objects.iter().enumerate() {
         let is_gone = |name: &str| gone.iter().any(|at| text(&objects[*at].0, "name") == name);
-        let owners = quilt_objects::place::items(object, &["metadata", "ownerReferences"]);
+        let owners = quilt_values::field::items(object, &["metadata", "ownerReferences"]);
         let is_orphan =
             !owners.is_empty() && owners.iter().all(|owner| is_gone(owner["name"].as_str().expect("a name")));
         let is_inside =

@@ -1,7 +1,7 @@
 //! A field that leaves a manifest leaves the object, and what others have added stays.
 
-use quilt_objects::place;
-use quilt_objects::well_known::LAST_APPLIED;
+use quilt_values::field;
+use quilt_values::well_known::LAST_APPLIED;
 
 use super::*;
 
@@ -25,7 +25,7 @@ impl World {
         let (collection, _) = path.rsplit_once('/').expect("a name");
         let mut sent = object.clone();
         if tool == "kubectl-client-side-apply" {
-            place::set(&mut sent, &["metadata", "annotations", LAST_APPLIED], object.to_string());
+            field::set(&mut sent, &["metadata", "annotations", LAST_APPLIED], object.to_string());
         }
         let (method, path) =
             if matches!(tool, "kubectl" | "quilt-apply") { ("APPLY", path) } else { ("POST", collection) };
@@ -39,7 +39,7 @@ impl World {
 
     async fn keys_of_secret(&self) -> Vec<String> {
         let secret = self.object(SECRET).await;
-        place::map(&secret, &["data"]).into_iter().flatten().map(|(key, _)| key.clone()).collect()
+        field::map(&secret, &["data"]).into_iter().flatten().map(|(key, _)| key.clone()).collect()
     }
 }
 

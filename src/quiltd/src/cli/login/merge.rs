@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
-use quilt_objects::manifest::yaml;
+use quilt_values::manifest::yaml;
 use serde_json::{Value, json};
 
 use crate::exit::{Failure, Hinted};

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use quilt_objects::decode;
-use quilt_objects::manifest::{self, Document, ManifestError};
+use quilt_values::document;
+use quilt_values::manifest::{self, Document, ManifestError};
 
 use crate::exit::{Failure, hinted};
 use crate::input;
@@ -136,7 +136,7 @@ fn located(file: &str, error: &ManifestError) -> anyhow::Error {
 /// or if it is more than YAML documents, such as a page with a manifest in it.
 fn is_plain(text: &str) -> bool {
     let is_special = |line: &str| line.starts_with('%') || line.starts_with("...");
-    !text.lines().any(is_special) && decode::yaml_documents(text.as_bytes()).is_ok()
+    !text.lines().any(is_special) && document::yaml_documents(text.as_bytes()).is_ok()
 }
 
 /// The objects as JSON, each on its line of the file.

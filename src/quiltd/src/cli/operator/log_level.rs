@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::join_all;
-use quilt_objects::table::duration_text;
+use quilt_objects::views::table::duration_text;
 use quilt_types::request_body;
 use quilt_types::support::{self, NewLogLevel};
 use reqwest::Method;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clap::builder::Resettable;
 use clap::{Arg, ArgMatches, Command, CommandFactory};
-use quilt_objects::manifest::yaml;
+use quilt_values::manifest::yaml;
 use serde_json::{Value, json};
 
 use super::service::write_shared;

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use quilt_objects::quantity::Quantity;
 use quilt_types::field;
 use quilt_types::workloads::{NewWorkload, Workload};
+use quilt_values::quantity::Quantity;
 use serde_json::{Map, Number, Value, json};
 
 use crate::exit::{Failure, hinted};

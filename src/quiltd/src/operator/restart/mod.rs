@@ -13,9 +13,9 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use quilt_api::roster::Roster;
 use quilt_api::store::directory;
-use quilt_objects::{condition, place, well_known};
 use quilt_raft::{ReadError, View};
 use quilt_types::restart::{ANNOTATION, Agent, AgentList, HEADER, RestartState};
+use quilt_values::{condition, field, well_known};
 use serde_json::Value;
 
 use super::Operator;
@@ -52,14 +52,14 @@ async fn read_agents(view: View) -> Result<Vec<Agent>, ReadError> {
     let read = tokio::task::spawn_blocking(move || {
         let mut agents = Vec::new();
         Roster::visit_nodes(&view, |cluster, node: Value| {
-            if place::text(&node, &["metadata", "labels", well_known::AGENT]) == Some("true") {
+            if field::text(&node, &["metadata", "labels", well_known::AGENT]) == Some("true") {
                 agents.push(Agent {
-                    id: place::text_or_empty(&node, &["metadata", "uid"]).to_owned(),
+                    id: field::text_or_empty(&node, &["metadata", "uid"]).to_owned(),
                     tenant: String::new(),
                     cluster: cluster.to_owned(),
-                    name: place::text_or_empty(&node, &["metadata", "name"]).to_owned(),
+                    name: field::text_or_empty(&node, &["metadata", "name"]).to_owned(),
                     is_ready: condition::get(&node, "Ready").is_some_and(|ready| ready["status"] == "True"),
-                    report: place::text(&node, &["metadata", "annotations", ANNOTATION]).map(str::to_owned),
+                    report: field::text(&node, &["metadata", "annotations", ANNOTATION]).map(str::to_owned),
                 });
             }
         })?;

@@ -8,7 +8,7 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quilt_durable as durable;
-use quilt_objects::decode::{self, DecodeError};
+use quilt_values::document::{self, DecodeError};
 use reqwest::Url;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -163,7 +163,7 @@ impl Registries {
 
     /// Paths are relative to `directory`.
     fn parse(content: &[u8], directory: &Path) -> Result<Self, String> {
-        let document = match decode::yaml(content) {
+        let document = match document::yaml(content) {
             Ok(document) => document,
             Err(DecodeError::NoDocument) => return Ok(Self::default()),
             // The description of the problem may quote a password.

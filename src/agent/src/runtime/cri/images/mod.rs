@@ -16,7 +16,7 @@ pub use store::{ImageStore, StoredImage, import};
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quilt_objects::well_known::NO_IMAGE;
+use quilt_values::well_known::NO_IMAGE;
 use tokio::time::Instant;
 use tracing::warn;
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quilt_objects::cel::{Declared, Expression, Returns, Variable};
+use quilt_objects::rules::cel::{Declared, Expression, Returns, Variable};
 use quilt_proto::ClusterId;
 
 use super::console::ConsoleClient;

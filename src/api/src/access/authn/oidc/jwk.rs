@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quilt_objects::place;
+use quilt_values::field;
 use ring::signature::{self, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde_json::Value;
 
@@ -66,7 +66,7 @@ enum Numbers {
 impl PublicKey {
     /// `None` for keys that cannot verify a token, such as those for encryption.
     pub(super) fn parse(key: &Value) -> Option<Self> {
-        let text = |field| place::text(key, &[field]);
+        let text = |field| field::text(key, &[field]);
         if text("use").is_some_and(|purpose| purpose != "sig") {
             return None;
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use quilt_objects::place;
+use quilt_values::field;
 use reqwest::Client;
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -158,13 +158,13 @@ impl Keys {
 
     async fn read(&self) -> Result<Vec<PublicKey>, String> {
         let document = self.document(&self.source.discovery_url).await?;
-        let issuer = place::text_or_empty(&document, &["issuer"]);
+        let issuer = field::text_or_empty(&document, &["issuer"]);
         if issuer != self.source.issuer {
             return Err(format!("{} is the document of the issuer {issuer:?}", self.source.discovery_url));
         }
         *self.endpoints.write() = serde_json::from_value(document.clone()).ok();
-        let set = self.document(place::text_or_empty(&document, &["jwks_uri"])).await?;
-        let keys: Vec<_> = place::items(&set, &["keys"]).iter().filter_map(PublicKey::parse).collect();
+        let set = self.document(field::text_or_empty(&document, &["jwks_uri"])).await?;
+        let keys: Vec<_> = field::items(&set, &["keys"]).iter().filter_map(PublicKey::parse).collect();
         if keys.is_empty() {
             Err("the issuer has no key for signatures that is supported".to_owned())
         } else {

@@ -9,7 +9,7 @@ mod token;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quilt_objects::cel::Expression;
+use quilt_objects::rules::cel::Expression;
 use serde_json::{Map, Value, json};
 
 use super::external::{Calls, User};

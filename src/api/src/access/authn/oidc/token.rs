@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quilt_objects::jwt::{Jwt, parse_claims};
+use quilt_values::jwt::{Jwt, parse_claims};
 use serde_json::{Map, Value};
 
 use super::EXPIRY_LEEWAY_SECS;

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quilt_objects::place;
-use quilt_objects::system_objects::API_ISSUER;
+use quilt_objects::rules::system_objects::API_ISSUER;
 use quilt_proto::ClusterId;
+use quilt_values::field;
 use reqwest::{Client, Response, StatusCode, Url};
 use serde_json::{Value, json};
 use tokio::sync::{OnceCell, Semaphore};
@@ -220,27 +220,27 @@ impl Webhook {
 
 /// The user in an answered review.
 fn user(review: &Value) -> Outcome {
-    let Some(status) = place::get(review, &["status"]).filter(|status| status.is_object()) else {
+    let Some(status) = field::get(review, &["status"]).filter(|status| status.is_object()) else {
         return Err("the response is no TokenReview with a status".to_owned());
     };
-    if !place::flag(status, &["authenticated"]) {
+    if !field::flag(status, &["authenticated"]) {
         return Ok(None);
     }
     // A service that knows no audiences names none.
-    let audiences = place::items(status, &["audiences"]);
+    let audiences = field::items(status, &["audiences"]);
     if !audiences.is_empty() && !audiences.iter().any(|audience| audience == API_ISSUER) {
         return Ok(None);
     }
-    let text = |field| place::text_or_empty(status, &["user", field]).to_owned();
+    let text = |field| field::text_or_empty(status, &["user", field]).to_owned();
     let texts = |values: &[Value]| values.iter().filter_map(Value::as_str).map(str::to_owned).collect::<Vec<_>>();
     let username = text("username");
     if username.is_empty() {
         return Err("the response has a user without a name".to_owned());
     }
-    let extra = place::map(status, &["user", "extra"]).into_iter().flatten();
+    let extra = field::map(status, &["user", "extra"]).into_iter().flatten();
     let extra: BTreeMap<_, _> =
         extra.map(|(key, values)| (key.clone(), texts(values.as_array().map_or(&[], Vec::as_slice)))).collect();
-    Ok(Some(User { username, uid: text("uid"), groups: texts(place::items(status, &["user", "groups"])), extra }))
+    Ok(Some(User { username, uid: text("uid"), groups: texts(field::items(status, &["user", "groups"])), extra }))
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quilt_objects::kind::Kind;
-use quilt_objects::table::{Definitions, IncludeObject};
+use quilt_objects::kinds::Kind;
+use quilt_objects::views::table::{Definitions, IncludeObject};
 use quilt_proto::{Event, Record};
 
 use super::mailbox::weigh;

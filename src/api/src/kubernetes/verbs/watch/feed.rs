@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quilt_objects::kind::Kind;
+use quilt_objects::kinds::Kind;
 use quilt_proto::{Event, KeyPrefix, Revision};
 use quilt_raft::{EventStream, Replica};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};

@@ -5,13 +5,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-use quilt_objects::kind::Kind;
-use quilt_objects::scan;
-use quilt_objects::select::field::Operator;
-use quilt_objects::select::label::Test;
-use quilt_objects::select::stored::{Attribute, Found};
-use quilt_objects::select::{FieldSelector, LabelSelector};
+use quilt_objects::kinds::Kind;
+use quilt_objects::views::select::FieldSelector;
+use quilt_objects::views::select::field_selector::Operator;
+use quilt_objects::views::select::stored::{Attribute, Found};
 use quilt_proto::{Event, Revision};
+use quilt_values::label_selector::{LabelSelector, Test};
+use quilt_values::scan;
 
 use super::change::{Change, Delivery, EventType};
 use super::mailbox::{Mailbox, Member};

@@ -8,11 +8,12 @@ use std::time::Duration;
 use futures::FutureExt;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use quilt_objects::kind::Kind;
-use quilt_objects::registry::registry;
-use quilt_objects::select::{FieldSelector, LabelSelector};
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::views::select::FieldSelector;
 use quilt_proto::{ClusterId, Key, KeyPrefix, Op, ReplicaId, Revision, Txn};
 use quilt_raft::{Options, Parts, Replica, WatchError};
+use quilt_values::label_selector::LabelSelector;
 use serde_json::{Value, json};
 
 use super::change::EventType;

@@ -25,8 +25,8 @@ fn admit_beside_classes(kind: &str, old: Option<&Value>, mut object: Value, rule
     let mut request =
         Request { kind: registry().kind(group, "v1", name).expect("a kind"), ..request(CLIENT, old, &reviews) };
     request.settings.rules = rules;
-    place::set(&mut object, &["metadata", "name"], "a");
-    place::set_or_remove(&mut object, &["metadata", "namespace"], request.kind.is_namespaced().then(|| "n".into()));
+    field::set(&mut object, &["metadata", "name"], "a");
+    field::set_or_remove(&mut object, &["metadata", "namespace"], request.kind.is_namespaced().then(|| "n".into()));
     match admit(&mut objects, &request, &mut object) {
         Ok(_) => Ok(object),
         Err(stop) => Err(format!("{stop:?}")),
@@ -35,14 +35,14 @@ fn admit_beside_classes(kind: &str, old: Option<&Value>, mut object: Value, rule
 
 fn claim(class: Option<&str>, size: &str) -> Value {
     let mut spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});
-    place::set_or_remove(&mut spec, &["storageClassName"], class.map(Value::from));
+    field::set_or_remove(&mut spec, &["storageClassName"], class.map(Value::from));
     json!({"metadata": {"name": "a", "namespace": "n"}, "spec": spec, "status": {"phase": "Bound"}})
 }
 
 fn pod_with(fields: &Value) -> Value {
     let mut pod = pod();
     for (field, value) in fields.as_object().expect("fields") {
-        place::set(&mut pod, &["spec", field], value.clone());
+        field::set(&mut pod, &["spec", field], value.clone());
     }
     pod
 }

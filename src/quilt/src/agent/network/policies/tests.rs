@@ -2,9 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use quilt_objects::place::{self, items};
 use quilt_test_support::Rng;
 use quilt_types::network::Protocol;
+use quilt_values::field::{self, items};
 use serde_json::json;
 
 use super::*;
@@ -36,10 +36,10 @@ struct Peer<'a> {
 
 fn selects(selector: &Value, object: &Value) -> bool {
     let label = |key: &str| &object["metadata"]["labels"][key];
-    place::map(selector, &["matchLabels"]).into_iter().flatten().all(|(key, value)| label(key) == value)
+    field::map(selector, &["matchLabels"]).into_iter().flatten().all(|(key, value)| label(key) == value)
         && items(selector, &["matchExpressions"]).iter().all(|expression| {
-            let value = label(place::text_or_empty(expression, &["key"]));
-            match place::text_or_empty(expression, &["operator"]) {
+            let value = label(field::text_or_empty(expression, &["key"]));
+            match field::text_or_empty(expression, &["operator"]) {
                 "In" => items(expression, &["values"]).contains(value),
                 "NotIn" => !items(expression, &["values"]).contains(value),
                 operator => (operator == "Exists") != value.is_null(),
@@ -226,7 +226,7 @@ fn policies_allow_what_the_model_allows() {
             let mut known = known.get(node).cloned().unwrap_or_default();
             let own = model.pods.iter().filter(|(_, pod)| pod["spec"]["nodeName"] == node && !has_ended(pod));
             for ((namespace, _), pod) in own {
-                let compiled = known.remove(place::text_or_empty(pod, &["metadata", "uid"])).expect("it is listed");
+                let compiled = known.remove(field::text_or_empty(pod, &["metadata", "uid"])).expect("it is listed");
                 for (is_egress, rules) in [(false, compiled.ingress.as_ref()), (true, compiled.egress.as_ref())] {
                     for rule in rules.into_iter().flatten() {
                         assert!(rule.peers.as_flattened().is_sorted(), "{rule:?}");

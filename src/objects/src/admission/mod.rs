@@ -1,0 +1,51 @@
+//! Admission: [the chain](admit), and the rules of its steps. Pure, so that both APIs and the controllers run the same code.
+
+mod chain;
+pub mod dynamic;
+pub mod limits;
+pub mod mutation;
+mod plugins;
+mod pod;
+pub mod pod_security;
+pub mod priority;
+pub mod quota;
+mod resize;
+pub mod review;
+pub mod scopes;
+mod unowned;
+pub mod usage;
+
+pub use self::chain::{Author, Host, Outcome, Part, Request, Settings, admit, check_alone};
+use crate::kinds::Kind;
+
+/// A kind of object, as quotas name it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Resource<'a> {
+    /// API group, empty for core.
+    pub group: &'a str,
+    /// Plural, such as `deployments`.
+    pub plural: &'a str,
+}
+
+impl<'a> Resource<'a> {
+    #[must_use]
+    pub const fn new(group: &'a str, plural: &'a str) -> Self {
+        Self { group, plural }
+    }
+
+    fn is(self, plural: &str) -> bool {
+        self.group.is_empty() && self.plural == plural
+    }
+
+    /// Whether quotas never count it. Events expire by themselves, and nobody should be unable to write them.
+    #[must_use]
+    pub fn is_exempt(self) -> bool {
+        self.plural == "events" && matches!(self.group, "" | "events.k8s.io")
+    }
+}
+
+impl<'a> From<&'a Kind> for Resource<'a> {
+    fn from(kind: &'a Kind) -> Self {
+        Self::new(&kind.group, &kind.plural)
+    }
+}

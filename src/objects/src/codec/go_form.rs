@@ -1,0 +1,121 @@
+//! Gives objects the form in which Go writes them: with every struct that is no pointer, such as `resources: {}`, with the
+//! zeros of required fields, and with amounts in whole thousandths. JSON patches and templates rely on these fields.
+//!
+//! What Go writes as `null` stays absent: agents of earlier releases would not read it.
+
+use quilt_values::field;
+use quilt_values::quantity::Quantity;
+use serde_json::{Map, Value};
+
+use crate::codec::decode::zero;
+use crate::kinds::schema::{Node, Shape};
+use crate::kinds::{Kind, Origin, pod_spec};
+
+/// Idempotent.
+pub(crate) fn fill(kind: &Kind, object: &mut Value) {
+    if kind.origin == Origin::BuiltIn && kind.group != "quilt.sh" {
+        // The amounts of devices are not lists of resources, and Kubernetes keeps an overhead as it is.
+        fill_value(kind.node(), object, !["resource.k8s.io", "node.k8s.io"].contains(&&*kind.group));
+    }
+}
+
+fn fill_value(node: Node<'_>, value: &mut Value, rounds: bool) {
+    match (node.shape(), value) {
+        (Shape::Object(object), Value::Object(map)) => {
+            for field in object.fields() {
+                let inner = node.at(field.ty);
+                if let Some(value) = map.get_mut(&*field.name) {
+                    fill_value(inner, value, rounds);
+                    continue;
+                }
+                let is_written = match inner.shape() {
+                    Shape::Object(_) | Shape::Quantity | Shape::IntOrString | Shape::Duration => true,
+                    Shape::Bool | Shape::Int32 | Shape::Int64 | Shape::String => !field.omitempty,
+                    _ => false,
+                };
+                if is_written && !field.pointer {
+                    let mut value = zero(inner);
+                    fill_value(inner, &mut value, rounds);
+                    map.insert(field.name.clone().into_owned(), value);
+                }
+            }
+        }
+        (Shape::List(element, _), Value::Array(items)) => {
+            items.iter_mut().for_each(|item| fill_value(node.at(*element), item, rounds));
+        }
+        (Shape::Map(element), Value::Object(map)) => match node.at(*element).shape() {
+            Shape::Quantity if rounds => map.values_mut().for_each(round),
+            _ => map.values_mut().for_each(|item| fill_value(node.at(*element), item, rounds)),
+        },
+        _ => {}
+    }
+}
+
+fn round(value: &mut Value) {
+    if let Some(amount) = Quantity::from_value(value).ok().filter(|amount| amount.nano() % 1_000_000 != 0) {
+        *value = Quantity::milli(amount.milli_value()).to_string().into();
+    }
+}
+
+/// The object without the empty structs of [`fill`]. Rules take a field that is present for one that is set.
+pub(crate) fn without_empty_structs(kind: &Kind, object: &Value) -> Value {
+    let mut object = object.clone();
+    strip(kind.node(), &mut object);
+    object
+}
+
+fn strip(node: Node<'_>, value: &mut Value) {
+    match (node.element(), value) {
+        (Some(element), Value::Array(items)) => items.iter_mut().for_each(|item| strip(element, item)),
+        (None, Value::Object(map)) => map.retain(|key, value| {
+            let Some((field, inner)) = node.field(key) else { return true };
+            strip(inner, value);
+            field.pointer || inner.object().is_none() || !value.as_object().is_some_and(Map::is_empty)
+        }),
+        _ => {}
+    }
+}
+
+/// The Pod template of a workload. Any change of it starts a rollout.
+pub(crate) fn template_path(kind: &Kind) -> Option<&'static [&'static str]> {
+    pod_spec::path(kind)?.split_last().map(|(_, template)| template).filter(|template| !template.is_empty())
+}
+
+/// If `new` and `old` have the same template, both get it as it is `stored`, which may be without the form.
+pub(crate) fn keep_template(kind: &Kind, new: &mut Value, old: &mut Value, stored: &Value) {
+    if let Some(path) = template_path(kind).filter(|path| field::get(new, path) == field::get(old, path)) {
+        field::keep(new, stored, path);
+        field::keep(old, stored, path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::kinds::registry::registry;
+
+    #[test]
+    fn structs_are_written_and_amounts_rounded() {
+        let kind = registry().kind("", "v1", "Pod").expect("a kind");
+        let pod = |cpu: &str| json!({"spec": {"containers": [{"name": "a"}], "securityContext": {}, "overhead": {"cpu": cpu}}});
+        let mut filled = pod("500u");
+        fill(kind, &mut filled);
+        assert_eq!((&filled["spec"]["containers"][0]["resources"], &filled["status"]), (&json!({}), &json!({})));
+        assert_eq!(without_empty_structs(kind, &filled), pod("1m"));
+    }
+
+    #[test]
+    fn an_unchanged_template_stays_as_it_is_stored() {
+        let kind = registry().kind("apps", "v1", "Deployment").expect("a kind");
+        let with =
+            |image: &str| json!({"spec": {"template": {"spec": {"containers": [{"name": "a", "image": image}]}}}});
+        for (image, is_kept) in [("old", true), ("new", false)] {
+            let (mut new, mut old) = (with(image), with("old"));
+            [&mut new, &mut old].into_iter().for_each(|object| fill(kind, object));
+            keep_template(kind, &mut new, &mut old, &with("old"));
+            assert_eq!(new["spec"]["template"] == with(image)["spec"]["template"], is_kept);
+        }
+    }
+}

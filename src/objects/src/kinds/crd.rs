@@ -1,0 +1,49 @@
+//! What the kind of a CustomResourceDefinition (CRD) has that built-in kinds do not.
+
+pub mod columns;
+mod scale;
+pub mod structural;
+mod versions;
+
+use std::any::Any;
+use std::sync::{Arc, OnceLock};
+
+use serde_json::Value;
+
+use crate::kinds::crd::columns::Column;
+use crate::kinds::crd::structural::Structural;
+
+pub use crate::kinds::crd::scale::Scale;
+pub(crate) use crate::kinds::crd::scale::WrittenPart;
+pub use crate::kinds::crd::versions::{Converter, Purpose, VersionSchema, Versions};
+
+/// One version of a definition: the part of a custom kind that built-in kinds do not have.
+#[derive(Debug)]
+pub struct Version {
+    pub schema: Arc<Structural>,
+    /// The name of the definition.
+    pub definition: String,
+    /// The columns after the name.
+    pub columns: Vec<Column>,
+    pub scale: Option<Scale>,
+    /// The warning of a deprecated version.
+    pub deprecation: Option<String>,
+    pub conversion: Conversion,
+    /// Its CEL rules, whose type belongs to a higher layer. They are compiled when the first object is checked.
+    pub(crate) rules: OnceLock<Box<dyn Any + Send + Sync>>,
+    /// The definition is being deleted, so no new objects may be created.
+    pub is_terminating: bool,
+}
+
+/// How objects are converted between the versions of their definition.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Conversion {
+    /// Only `apiVersion` changes.
+    None,
+    Webhook {
+        /// `clientConfig`: where the webhook is.
+        client_config: Value,
+        /// `conversionReviewVersions`, in the order of preference.
+        review_versions: Vec<String>,
+    },
+}

@@ -1,0 +1,59 @@
+//! Compiling one rule.
+
+use std::sync::Arc;
+
+use crate::kinds::crd::structural::Rule;
+use crate::rules::cel::declared::Declared;
+use crate::rules::cel::program::{Node, Program};
+use crate::rules::cel::types::Type;
+
+/// The number of the variable `oldSelf`.
+const OLD_SELF: usize = 1;
+/// Memory for the patterns of all rules of a schema.
+const PATTERN_BYTES_MAX: usize = 16 << 20;
+
+#[derive(Debug)]
+pub(super) struct Compiled {
+    pub(super) condition: Node,
+    /// Whether it refers to the old value, which makes it a transition rule.
+    pub(super) uses_old_self: bool,
+    /// The expression that makes the message, if any. An invalid one is reported when the definition is written, and
+    /// ignored later.
+    pub(super) message: Option<Result<Node, String>>,
+}
+
+/// Compiles a rule for values of `declared`. `None` if it is empty. `pattern_bytes` is the memory that the patterns of the
+/// schema take so far.
+pub(super) fn compile(
+    rule: &Rule,
+    declared: &Arc<Declared>,
+    pattern_bytes: &mut usize,
+) -> Option<Result<Compiled, String>> {
+    if rule.rule.trim().is_empty() {
+        return None;
+    }
+    let this = Type::of(declared);
+    let old = if rule.optional_old_self { Type::optional(this.clone()) } else { this.clone() };
+    let variables = [("self", this), ("oldSelf", old)];
+    let too_large =
+        || format!("the patterns of all rules of the schema take more than {} MiB together", PATTERN_BYTES_MAX >> 20);
+    let mut expression = |text: &str| -> Result<Program, String> {
+        if *pattern_bytes > PATTERN_BYTES_MAX {
+            return Err(too_large());
+        }
+        let program = Program::compile(text, &variables)?;
+        *pattern_bytes += program.pattern_bytes;
+        if *pattern_bytes > PATTERN_BYTES_MAX { Err(too_large()) } else { Ok(program) }
+    };
+    let program = match expression(&rule.rule) {
+        Ok(program) if matches!(program.root.ty, Type::Bool) => program,
+        Ok(_) => return Some(Err("cel expression must evaluate to a bool".into())),
+        Err(errors) => return Some(Err(format!("compilation failed: {errors}"))),
+    };
+    let message = (!rule.message_expression.is_empty()).then(|| match expression(&rule.message_expression) {
+        Ok(message) if matches!(message.root.ty, Type::Text) => Ok(message.root),
+        Ok(_) => Err("messageExpression must evaluate to a string".into()),
+        Err(errors) => Err(format!("messageExpression compilation failed: {errors}")),
+    });
+    Some(Ok(Compiled { uses_old_self: program.uses(OLD_SELF), condition: program.root, message }))
+}

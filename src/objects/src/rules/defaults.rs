@@ -1,0 +1,76 @@
+//! Declarative defaults: the values that Kubernetes' types declare for absent fields.
+//!
+//! Defaults that depend on other fields are in `hooks`, by kind. Defaults that only the OpenAPI documents have are artefacts
+//! of their generator and not in the table.
+
+use serde_json::Value;
+
+use crate::kinds::schema::{Node, Shape};
+
+/// Sets the absent fields that have a default, in every object that is present. Idempotent.
+pub fn fill(node: Node<'_>, value: &mut Value) {
+    match (node.shape(), value) {
+        (Shape::Object(object), Value::Object(map)) => {
+            for field in object.fields() {
+                let inner = node.at(field.ty);
+                if let Some(value) = map.get_mut(&*field.name).filter(|value| !value.is_null()) {
+                    fill(inner, value);
+                } else if let Some(default) = &field.default {
+                    map.insert(field.name.clone().into_owned(), default.clone());
+                }
+            }
+        }
+        (Shape::List(element, _), Value::Array(items)) => {
+            for item in items {
+                fill(node.at(*element), item);
+            }
+        }
+        (Shape::Map(element), Value::Object(map)) => {
+            for item in map.values_mut() {
+                fill(node.at(*element), item);
+            }
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::fill;
+    use crate::kinds::registry::registry;
+
+    /// A container port gets its protocol, a probe's gRPC service its empty name, an ISCSI volume its interface; nothing else appears.
+    #[test]
+    fn absent_fields_get_their_default() {
+        let pods = registry().resource("", "v1", "pods").expect("served");
+        let mut pod = json!({"spec": {
+            "containers": [{"name": "c", "ports": [{"containerPort": 80}, {"containerPort": 53, "protocol": "UDP"}],
+                "livenessProbe": {"grpc": {"port": 1}}}],
+            "volumes": [{"name": "v", "iscsi": {"lun": 1}}]
+        }});
+        fill(pods.node(), &mut pod);
+        let expected = json!({"spec": {
+            "containers": [{"name": "c", "ports": [{"containerPort": 80, "protocol": "TCP"}, {"containerPort": 53, "protocol": "UDP"}],
+                "livenessProbe": {"grpc": {"port": 1, "service": ""}}}],
+            "volumes": [{"name": "v", "iscsi": {"lun": 1, "iscsiInterface": "default"}}]
+        }});
+        assert_eq!(pod, expected);
+        fill(pods.node(), &mut pod);
+        assert_eq!(pod, expected, "filling again changes nothing");
+    }
+
+    /// A Service port gets its protocol, and a Deployment gets no zeros.
+    #[test]
+    fn fields_without_default_stay_absent() {
+        let services = registry().resource("", "v1", "services").expect("served");
+        let mut service = json!({"spec": {"ports": [{"port": 80}]}});
+        fill(services.node(), &mut service);
+        assert_eq!(service, json!({"spec": {"ports": [{"port": 80, "protocol": "TCP"}]}}));
+        let deployments = registry().resource("apps", "v1", "deployments").expect("served");
+        let mut deployment = json!({"spec": {"template": {"spec": {}}}});
+        fill(deployments.node(), &mut deployment);
+        assert_eq!(deployment, json!({"spec": {"template": {"spec": {}}}}));
+    }
+}

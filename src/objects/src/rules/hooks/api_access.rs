@@ -1,0 +1,148 @@
+//! What a new Pod gets from its service account: secrets for pulling images, and a volume by which its programs reach the
+//! API. Clients look for the token, the CA and the namespace at [`API_ACCESS_PATH`] by themselves.
+
+use std::collections::BTreeMap;
+
+use quilt_values::field;
+use serde_json::{Value, json};
+
+use crate::rules::system_objects::ROOT_CA;
+
+/// Where clients in a Pod look for their credentials.
+pub const API_ACCESS_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// The name of the volume starts with it.
+const VOLUME: &str = "kube-api-access-";
+/// As in upstream, an hour and 7 seconds: so a token whose validity nobody has chosen can be recognised.
+const TTL_SECS: i64 = 3607;
+/// Each container gets a copy of the name of the volume, before that is validated.
+const NAME_BYTES_MAX: usize = 253;
+const APPLIES_TO: [&str; 2] = ["initContainers", "containers"];
+
+/// Completes the spec of a new Pod. `account` is its service account, if that exists already, and `suffix` ends the name of
+/// the volume.
+pub fn join_service_account(spec: &mut Value, account: Option<&Value>, suffix: &str) {
+    if field::items(spec, &["imagePullSecrets"]).is_empty()
+        && let Some(secrets) = account.and_then(|account| field::get(account, &["imagePullSecrets"]))
+    {
+        field::set(spec, &["imagePullSecrets"], secrets.clone());
+    }
+    let automount = |object: &Value| field::get(object, &["automountServiceAccountToken"]).and_then(Value::as_bool);
+    if automount(spec).or_else(|| account.and_then(automount)).unwrap_or(true) {
+        mount_api_access(spec, suffix);
+    }
+}
+
+fn mount_api_access(spec: &mut Value, suffix: &str) {
+    let existing = own_volume(spec).map(|volume| field::text_or_empty(volume, &["name"]).to_owned());
+    let name = existing.clone().unwrap_or_else(|| format!("{VOLUME}{suffix}"));
+    let mut is_mounted = false;
+    for list in APPLIES_TO {
+        for container in field::items_mut(spec, &[list]) {
+            if mount(container).is_none() {
+                let own = json!({"name": name, "readOnly": true, "mountPath": API_ACCESS_PATH});
+                field::push(container, &["volumeMounts"], own);
+                is_mounted = true;
+            }
+        }
+    }
+    if is_mounted && existing.is_none() {
+        let namespace =
+            json!({"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}});
+        let sources = json!([
+            {"serviceAccountToken": {"expirationSeconds": TTL_SECS, "path": "token"}},
+            {"configMap": {"name": ROOT_CA, "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
+            {"downwardAPI": {"items": [namespace]}},
+        ]);
+        let volume = json!({"name": name, "projected": {"sources": sources, "defaultMode": 0o644}});
+        field::push(spec, &["volumes"], volume);
+    }
+}
+
+/// Keeps what a Pod got from its service account if an update omits it, such as one from the manifest of the Pod.
+pub(super) fn keep(new: &mut Value, old: &Value) {
+    if field::get(new, &["imagePullSecrets"]).is_none() {
+        field::keep(new, old, &["imagePullSecrets"]);
+    }
+    let Some(volume) = own_volume(old).filter(|_| own_volume(new).is_none()) else { return };
+    field::push(new, &["volumes"], volume.clone());
+    for list in APPLIES_TO {
+        let known = field::items(old, &[list]).iter();
+        let mut known: BTreeMap<_, _> = known.map(|before| (field::text_or_empty(before, &["name"]), before)).collect();
+        for container in field::items_mut(new, &[list]) {
+            // An update may repeat a name, and only the first gets a copy.
+            let before = known.remove(field::text_or_empty(container, &["name"]));
+            let own = before.and_then(mount).filter(|own| own["name"] == volume["name"]);
+            if let Some(own) = own
+                && mount(container).is_none()
+            {
+                field::push(container, &["volumeMounts"], own.clone());
+            }
+        }
+    }
+}
+
+fn own_volume(spec: &Value) -> Option<&Value> {
+    let mut volumes = field::items(spec, &["volumes"]).iter();
+    let is_own = |name: &str| name.starts_with(VOLUME) && name.len() <= NAME_BYTES_MAX;
+    volumes.find(|volume| is_own(field::text_or_empty(volume, &["name"])))
+}
+
+/// What a container has at [`API_ACCESS_PATH`].
+fn mount(container: &Value) -> Option<&Value> {
+    let mut mounts = field::items(container, &["volumeMounts"]).iter();
+    mounts.find(|mount| field::text(mount, &["mountPath"]) == Some(API_ACCESS_PATH))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec() -> Value {
+        let other = json!({"name": "own", "volumeMounts": [{"name": "v", "mountPath": API_ACCESS_PATH}]});
+        json!({"containers": [{"name": "main"}, other], "volumes": [{"name": "v"}]})
+    }
+
+    /// Every container gets the volume unless it has something else there. An update without it changes nothing.
+    #[test]
+    fn pods_get_the_volume() {
+        let mut joined = spec();
+        join_service_account(&mut joined, None, "abcde");
+        let mounted = json!([{"name": "kube-api-access-abcde", "readOnly": true, "mountPath": API_ACCESS_PATH}]);
+        assert_eq!(joined["containers"][0]["volumeMounts"], mounted);
+        assert_eq!(joined["containers"][1], spec()["containers"][1]);
+        assert_eq!(joined["volumes"][1]["name"], "kube-api-access-abcde");
+        let once = joined.clone();
+        join_service_account(&mut joined, None, "other");
+        assert_eq!(joined, once);
+        let mut sent = spec();
+        keep(&mut sent, &joined);
+        assert_eq!(sent, joined);
+    }
+
+    /// The Pod decides, then its service account.
+    #[test]
+    fn pods_and_accounts_can_decline() {
+        let account = json!({"automountServiceAccountToken": false, "imagePullSecrets": [{"name": "s"}]});
+        let joined = |own: Value, account: Option<&Value>| {
+            let mut spec = spec();
+            field::set(&mut spec, &["automountServiceAccountToken"], own);
+            join_service_account(&mut spec, account, "a");
+            (spec["volumes"].as_array().map(Vec::len), spec["imagePullSecrets"].clone())
+        };
+        assert_eq!(joined(Value::Null, Some(&account)), (Some(1), account["imagePullSecrets"].clone()));
+        assert_eq!(joined(json!(true), Some(&account)).0, Some(2));
+        assert_eq!(joined(json!(false), None), (Some(1), Value::Null));
+    }
+
+    #[test]
+    fn nothing_large_is_copied_to_each_container() {
+        let (long, containers) = (format!("{VOLUME}{}", "x".repeat(10_000)), vec![json!({"name": "a"}); 10]);
+        let mut spec = json!({"volumes": [{"name": long}], "containers": containers});
+        join_service_account(&mut spec, None, "s");
+        assert!(field::size(&spec) < 2 * long.len());
+        let mounts = json!([{"name": VOLUME, "mountPath": API_ACCESS_PATH, "subPath": long}]);
+        let mut new = json!({"containers": containers});
+        keep(&mut new, &json!({"volumes": [{"name": VOLUME}], "containers": [{"name": "a", "volumeMounts": mounts}]}));
+        assert_eq!(field::size(&new) / long.len(), 1);
+    }
+}

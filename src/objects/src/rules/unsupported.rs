@@ -1,0 +1,78 @@
+//! Kinds and fields that are stored and served but have no effect yet. Clients that send them get a warning, so that
+//! nothing is ignored silently. Remove the line here when implementing one.
+
+use quilt_values::field::{self, is_set};
+use serde_json::Value;
+
+use crate::kinds::{Kind, pod_spec};
+
+/// Group, kind, and what does not happen.
+const KINDS: [(&str, &str, &str); 6] = [
+    ("flowcontrol.apiserver.k8s.io", "FlowSchema", "requests are not classified"),
+    ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", "requests are not classified"),
+    ("resource.k8s.io", "DeviceClass", "no devices are allocated"),
+    ("resource.k8s.io", "ResourceClaim", "no devices are allocated"),
+    ("resource.k8s.io", "ResourceClaimTemplate", "no devices are allocated"),
+    ("resource.k8s.io", "ResourceSlice", "no devices are allocated"),
+];
+
+/// Fields of a Pod spec. A path covers every item of a list.
+const POD_FIELDS: [&[&str]; 1] = [&["resourceClaims"]];
+
+/// One warning for the kind, or one for each field that is set and has no effect.
+#[must_use]
+pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
+    if let Some((_, name, effect)) = KINDS.iter().find(|(group, name, _)| *group == kind.group && *name == kind.kind) {
+        return vec![format!("{name} has no effect here yet: {effect}")];
+    }
+    let Some(at) = pod_spec::path(kind) else { return Vec::new() };
+    let Some(spec) = field::get(object, at) else { return Vec::new() };
+    let present = POD_FIELDS.iter().filter(|path| is_set(spec, path));
+    present.map(|path| format!("{}.{} has no effect here yet", at.join("."), path.join("."))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::kinds::registry::registry;
+
+    /// Every listed kind and field exists.
+    #[test]
+    fn listed_kinds_and_fields_exist() {
+        let known =
+            |group: &str, name: &str| registry().kinds().iter().any(|kind| kind.group == group && kind.kind == name);
+        for (group, name, _) in KINDS {
+            assert!(known(group, name), "{group} {name}");
+        }
+        for (group, name, at) in pod_spec::PATHS {
+            let kind = registry().kind(group, "v1", name).expect("a kind");
+            for path in &POD_FIELDS {
+                let path = [at, path].concat().join(".");
+                assert!(kind.node().path(&path).is_some(), "{name} {path}");
+            }
+        }
+    }
+
+    /// One warning for a kind or for each field, however often it is set; none for what works.
+    #[test]
+    fn one_warning_each() {
+        let kind = |group, name| registry().kind(group, "v1", name).expect("a kind");
+        let pod = json!({"spec": {
+            "containers": [
+                {"name": "a", "lifecycle": {"postStart": {"exec": {"command": ["a"]}}}},
+                {"name": "b", "lifecycle": {"postStart": {"exec": {"command": ["b"]}}, "preStop": {"sleep": {"seconds": 1}}}}],
+            "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "a"}]}},
+            "resourceClaims": [{"name": "a"}, {"name": "b"}], "activeDeadlineSeconds": 5}});
+        let fields = ["resourceClaims"];
+        let expected = |at: &str| fields.map(|field| format!("{at}.{field} has no effect here yet"));
+        assert_eq!(warnings(kind("", "Pod"), &pod), expected("spec"));
+        let deployment = json!({"spec": {"template": pod}});
+        assert_eq!(warnings(kind("apps", "Deployment"), &deployment), expected("spec.template.spec"));
+        let class = warnings(kind("resource.k8s.io", "DeviceClass"), &json!({}));
+        assert_eq!(class, ["DeviceClass has no effect here yet: no devices are allocated"]);
+        assert!(warnings(kind("", "ConfigMap"), &pod).is_empty());
+        assert!(warnings(kind("", "Pod"), &json!({"spec": {"containers": [{"name": "a"}]}})).is_empty());
+    }
+}

@@ -1,0 +1,98 @@
+//! What may change through the subresource `resize`: the CPU and memory of containers.
+
+use quilt_values::amounts::quality_of_service;
+use quilt_values::field;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::well_known::MIRROR;
+use serde_json::Value;
+
+use super::Container;
+use super::update::UPDATE_FORBIDDEN;
+use crate::kinds::Kind;
+use crate::rules::validate::{Findings, Rules};
+
+const LISTS: [&str; 2] = ["containers", "initContainers"];
+
+/// Checks a Pod that went through [`crate::rules::hooks::prepare_for_update`].
+pub(crate) fn check(kind: &Kind, new: &Value, old: &Value, rules: Rules) -> Findings {
+    let mut findings = Findings::default();
+    let mut forbid = |at: &Path, detail: &str| findings.errors.push(FieldError::forbidden(at, detail));
+    let (at, spec, old_spec) = (Path::new("spec"), &new["spec"], &old["spec"]);
+    if field::get(old, &["metadata", "annotations", MIRROR]).is_some() {
+        forbid(&Path::new(""), "static pods cannot be resized");
+    } else if field::at(old_spec, &["os", "name"]) == "windows" {
+        forbid(&Path::new(""), "windows pods cannot be resized");
+    }
+    for list in LISTS {
+        let (now, before) = (field::items(spec, &[list]), field::items(old_spec, &[list]));
+        if now.len() != before.len() {
+            forbid(&at.child(list), &format!("{list} may not be added or removed on resize"));
+            continue;
+        }
+        for (index, _) in now.iter().zip(before).enumerate().filter(|(_, (now, before))| now["name"] != before["name"])
+        {
+            forbid(
+                &at.child(list).index(index).child("name"),
+                &format!("{list} may not be renamed or reordered on resize"),
+            );
+        }
+    }
+    if findings.errors.is_empty() {
+        findings = crate::rules::validate::check(kind, new, Some(old), rules);
+        findings.errors.retain(|error| !error.body.contains(UPDATE_FORBIDDEN));
+        check_amounts(new, old, &mut findings.errors);
+    }
+    findings
+}
+
+fn check_amounts(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
+    let (at, spec, old_spec) = (Path::new("spec"), &new["spec"], &old["spec"]);
+    if quality_of_service(new) != quality_of_service(old) {
+        let detail = "Pod QOS Class may not change as a result of resizing";
+        errors.push(FieldError::invalid(&at, &quality_of_service(old).into(), detail));
+    }
+    // A node that can resize containers reports their resources.
+    let statuses = field::items(old, &["status", "containerStatuses"]);
+    let running = statuses.iter().find(|status| field::get(status, &["state", "running"]).is_some());
+    if running.is_some_and(|status| field::get(status, &["resources"]).is_none()) {
+        errors.push(FieldError::forbidden(&at, "Pod running on node without support for resize"));
+    }
+    check_holder(
+        spec,
+        old_spec,
+        &at,
+        "pod-level resource",
+        "only cpu and memory resources are mutable at pod-level",
+        errors,
+    );
+    for (now, before) in Container::of_lists(spec, LISTS).zip(Container::of_lists(old_spec, LISTS)) {
+        let detail = match (now.list, now.value["restartPolicy"] == "Always") {
+            ("containers", _) => "only cpu and memory resources are mutable",
+            (_, true) => "only cpu and memory resources for sidecar containers are mutable",
+            (_, false) if now.value == before.value => continue,
+            (_, false) => {
+                errors.push(FieldError::forbidden(&at, "resources for non-sidecar init containers are immutable"));
+                continue;
+            }
+        };
+        check_holder(now.value, before.value, &now.path(&at), "resource", detail, errors);
+    }
+}
+
+/// Compares the `resources` of a container, or of a Pod spec.
+fn check_holder(new: &Value, old: &Value, at: &Path, word: &str, immutable: &str, errors: &mut Vec<FieldError>) {
+    let (new, old) = (&new["resources"], &old["resources"]);
+    let mut has_other_change = new["claims"] != old["claims"];
+    for group in ["requests", "limits"] {
+        let names = |resources| field::map(resources, &[group]).into_iter().flatten().map(|(name, _)| name.as_str());
+        if names(old).any(|name| field::at(new, &[group, name]).is_null()) {
+            let at = at.child("resources").child(group);
+            errors.push(FieldError::forbidden(&at, &format!("{word} {group} cannot be removed")));
+        }
+        let mut others = names(new).chain(names(old)).filter(|name| !matches!(*name, "cpu" | "memory"));
+        has_other_change |= others.any(|name| field::at(new, &[group, name]) != field::at(old, &[group, name]));
+    }
+    if has_other_change {
+        errors.push(FieldError::forbidden(&Path::new("spec"), immutable));
+    }
+}

@@ -1,0 +1,212 @@
+//! The formats and checks that tables of many kinds name.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use quilt_values::field_error::FieldError;
+use quilt_values::names;
+use quilt_values::quantity::Quantity;
+use serde_json::Value;
+
+use super::NOT_NEGATIVE;
+use super::tables::{Findings, Module, Subject};
+
+pub(super) const RULES: Module = Module {
+    tables: &[include_str!("../../../kinds/rules/shared.rules")],
+    formats: &[("ip", ip), ("cidr", cidr), ("absolute-path", absolute_path), ("condition-reason", condition_reason)],
+    checks: &[
+        ("annotations", check_annotations),
+        ("not-negative-quantity", check_not_negative),
+        ("unusual-ip", warn_of_unusual_ip),
+        ("unusual-cidr", warn_of_unusual_cidr),
+    ],
+    setters: &[],
+};
+
+/// The result of a format with one rule.
+pub(super) fn unless(is_valid: bool, detail: &str) -> Vec<String> {
+    if is_valid { Vec::new() } else { vec![detail.to_owned()] }
+}
+
+fn parse_decimal(text: &str) -> Option<u8> {
+    text.parse().ok().filter(|_| !text.starts_with('+'))
+}
+
+/// Parses an address as Kubernetes does in its older fields: leading zeros are allowed, and IPv4-mapped ones are kept.
+pub(super) fn parse_lenient_ip(text: &str) -> Option<IpAddr> {
+    let parse_v4 = |text: &str| {
+        let bytes: Vec<u8> = text.splitn(5, '.').map(parse_decimal).collect::<Option<_>>()?;
+        <[u8; 4]>::try_from(bytes).ok().map(Ipv4Addr::from)
+    };
+    match text.rsplit_once(':') {
+        None => parse_v4(text).map(IpAddr::V4),
+        Some((head, tail)) if tail.contains('.') => format!("{head}:{}", parse_v4(tail)?).parse().ok(),
+        Some(_) => text.parse().ok(),
+    }
+}
+
+/// The address as it is written, and the length of the prefix.
+pub(super) fn parse_lenient_cidr(text: &str) -> Option<(IpAddr, u8)> {
+    let (address, length) = text.split_once('/')?;
+    let (address, length) = (parse_lenient_ip(address)?, parse_decimal(length)?);
+    (length <= count_bits(address)).then_some((address, length))
+}
+
+const fn count_bits(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 32 } else { 128 }
+}
+
+/// Clears the bits after the prefix.
+pub(super) fn mask(address: IpAddr, length: u8) -> IpAddr {
+    let free = u32::from(count_bits(address).saturating_sub(length));
+    match address {
+        IpAddr::V4(address) => Ipv4Addr::from(address.to_bits() & u32::MAX.checked_shl(free).unwrap_or(0)).into(),
+        IpAddr::V6(address) => Ipv6Addr::from(address.to_bits() & u128::MAX.checked_shl(free).unwrap_or(0)).into(),
+    }
+}
+
+fn ip(text: &str) -> Vec<String> {
+    unless(parse_lenient_ip(text).is_some(), "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)")
+}
+
+fn cidr(text: &str) -> Vec<String> {
+    unless(parse_lenient_cidr(text).is_some(), "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)")
+}
+
+pub(super) fn api_version(text: &str) -> Vec<String> {
+    unless(text.matches('/').count() < 2, &format!("unexpected GroupVersion string: {text}"))
+}
+
+/// Whether a resource is one that devices or operators add, such as `example.com/gpu`.
+pub(super) fn is_extended_resource(name: &str) -> bool {
+    name.contains('/')
+        && !name.contains("kubernetes.io/")
+        && !name.starts_with("requests.")
+        && names::qualified_name(&format!("requests.{name}")).is_empty()
+}
+
+/// Resources without a domain that only quotas have, apart from [`COUNTED`] objects.
+const OF_QUOTAS: [&str; 7] = [
+    "limits.cpu",
+    "limits.ephemeral-storage",
+    "limits.memory",
+    "requests.cpu",
+    "requests.ephemeral-storage",
+    "requests.memory",
+    "requests.storage",
+];
+pub(super) const COUNTED: [&str; 9] = [
+    "configmaps",
+    "persistentvolumeclaims",
+    "pods",
+    "replicationcontrollers",
+    "resourcequotas",
+    "secrets",
+    "services",
+    "services.loadbalancers",
+    "services.nodeports",
+];
+
+fn is_of_containers(name: &str) -> bool {
+    ["cpu", "memory", "ephemeral-storage"].contains(&name) || name.starts_with("hugepages-")
+}
+
+pub(super) fn is_of_quotas(name: &str) -> bool {
+    is_of_containers(name)
+        || OF_QUOTAS.contains(&name)
+        || COUNTED.contains(&name)
+        || name.starts_with("requests.hugepages-")
+}
+
+pub(super) fn resource_name(name: &str) -> Vec<String> {
+    let details = names::qualified_name(name);
+    let is_known = name.contains('/') || name == "storage" || is_of_quotas(name);
+    if details.is_empty() { unless(is_known, "must be a standard resource type or fully qualified") } else { details }
+}
+
+pub(super) fn container_resource(name: &str) -> Vec<String> {
+    let mut details = resource_name(name);
+    details.extend(if name.contains('/') {
+        let is_valid = name.contains("kubernetes.io/") || is_extended_resource(name);
+        unless(is_valid, "doesn't follow extended resource name standard")
+    } else {
+        unless(is_of_containers(name), "must be a standard resource for containers")
+    });
+    details
+}
+
+/// What is wrong with an amount of a resource.
+pub(super) fn resource_amount(name: &str, amount: &Value) -> Vec<String> {
+    let Ok(amount) = Quantity::from_value(amount) else { return Vec::new() };
+    let is_counted = COUNTED.contains(&name) || is_extended_resource(name);
+    let mut details = unless(!amount.is_negative(), NOT_NEGATIVE);
+    details.extend(unless(!is_counted || amount.milli_value() % 1000 == 0, "must be an integer"));
+    details
+}
+
+fn absolute_path(text: &str) -> Vec<String> {
+    unless(text.starts_with('/'), "must be an absolute path")
+}
+
+fn condition_reason(text: &str) -> Vec<String> {
+    let is_valid = text.starts_with(|first: char| first.is_ascii_alphabetic())
+        && !text.ends_with([',', ':'])
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_,:".contains(&byte));
+    unless(
+        is_valid,
+        "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric \
+         characters or '_,:', and must end with an alphanumeric character or '_' (e.g. 'my_name',  or 'MY_NAME',  or \
+         'MyName',  or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for validation is \
+         '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')",
+    )
+}
+
+fn check_annotations(subject: &Subject<'_>, findings: &mut Findings) {
+    let mut bytes = 0;
+    for (key, value) in subject.value.as_object().into_iter().flatten() {
+        for detail in names::qualified_name(&key.to_lowercase()) {
+            findings.errors.push(FieldError::invalid(&subject.path(), &key.as_str().into(), &detail));
+        }
+        bytes += key.len() + value.as_str().unwrap_or_default().len();
+    }
+    if bytes > names::ANNOTATIONS_BYTES_MAX {
+        findings.errors.push(FieldError::too_long(&subject.path(), names::ANNOTATIONS_BYTES_MAX));
+    }
+}
+
+fn check_not_negative(subject: &Subject<'_>, findings: &mut Findings) {
+    if let Some(amount) = Quantity::from_value(subject.value).ok().filter(|amount| amount.is_negative()) {
+        findings.errors.push(FieldError::invalid(&subject.path(), &amount.to_string().into(), NOT_NEGATIVE));
+    }
+}
+
+const FUTURE: &str = "will be considered invalid in a future Kubernetes release";
+
+fn warn_of_unusual_ip(subject: &Subject<'_>, findings: &mut Findings) {
+    let text = subject.text();
+    let Some(usual) = parse_lenient_ip(text).map(|address| address.to_canonical()) else { return };
+    let problem = match usual {
+        _ if usual.to_string() == text => return,
+        IpAddr::V4(_) => format!("non-standard IP address {text:?} {FUTURE}: use \"{usual}\""),
+        IpAddr::V6(_) => format!("IPv6 address {text:?} should be in RFC 5952 canonical format (\"{usual}\")"),
+    };
+    findings.warnings.push(format!("{}: {problem}", subject.path()));
+}
+
+fn warn_of_unusual_cidr(subject: &Subject<'_>, findings: &mut Findings) {
+    let text = subject.text();
+    let Some((written, length)) = parse_lenient_cidr(text) else { return };
+    let address = written.to_canonical();
+    let length = length.saturating_sub(count_bits(written) - count_bits(address));
+    let network = format!("{}/{length}", mask(address, length));
+    let mut warn = |problem: String| findings.warnings.push(format!("{}: {problem}", subject.path()));
+    let is_ambiguous = mask(address, length) != address;
+    if is_ambiguous {
+        let single = format!("{address}/{}", count_bits(address));
+        warn(format!("CIDR value {text:?} is ambiguous in this context (should be {network:?} or {single:?}?)"));
+    }
+    if address.is_ipv4() && format!("{address}/{length}") != text {
+        warn(format!("non-standard CIDR value {text:?} {FUTURE}: use {network:?}"));
+    } else if !is_ambiguous && network != text {
+        warn(format!("IPv6 CIDR value {text:?} should be in RFC 5952 canonical format ({network:?})"));
+    }
+}

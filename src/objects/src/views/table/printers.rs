@@ -1,0 +1,73 @@
+//! Which columns each built-in kind has.
+
+use super::{PLAIN, Printer, apps, cluster, core, pods, settings, storage};
+use crate::kinds::Kind;
+
+/// Group, kind, columns. Kinds that are not listed have [`PLAIN`].
+pub(super) static PRINTERS: &[(&str, &str, &Printer)] = &[
+    ("", "Pod", &pods::PODS),
+    ("", "PodTemplate", &apps::POD_TEMPLATES),
+    ("", "Service", &core::SERVICES),
+    ("", "Endpoints", &core::ENDPOINTS),
+    ("", "Namespace", &core::NAMESPACES),
+    ("", "Node", &core::NODES),
+    ("", "ConfigMap", &core::CONFIG_MAPS),
+    ("", "Secret", &core::SECRETS),
+    ("", "Event", &core::EVENTS),
+    ("events.k8s.io", "Event", &core::EVENTS),
+    ("", "ServiceAccount", &core::SERVICE_ACCOUNTS),
+    ("", "PersistentVolume", &storage::PERSISTENT_VOLUMES),
+    ("", "PersistentVolumeClaim", &storage::PERSISTENT_VOLUME_CLAIMS),
+    ("", "LimitRange", &cluster::CREATED),
+    ("", "ResourceQuota", &cluster::RESOURCE_QUOTAS),
+    ("", "ReplicationController", &apps::REPLICATION_CONTROLLERS),
+    ("apps", "Deployment", &apps::DEPLOYMENTS),
+    ("apps", "ReplicaSet", &apps::REPLICA_SETS),
+    ("apps", "StatefulSet", &apps::STATEFUL_SETS),
+    ("apps", "DaemonSet", &apps::DAEMON_SETS),
+    ("apps", "ControllerRevision", &apps::CONTROLLER_REVISIONS),
+    ("batch", "Job", &apps::JOBS),
+    ("batch", "CronJob", &apps::CRON_JOBS),
+    ("discovery.k8s.io", "EndpointSlice", &core::ENDPOINT_SLICES),
+    ("networking.k8s.io", "Ingress", &core::INGRESSES),
+    ("networking.k8s.io", "IPAddress", &settings::IP_ADDRESSES),
+    ("networking.k8s.io", "IngressClass", &core::INGRESS_CLASSES),
+    ("networking.k8s.io", "NetworkPolicy", &core::NETWORK_POLICIES),
+    ("storage.k8s.io", "StorageClass", &storage::STORAGE_CLASSES),
+    ("storage.k8s.io", "CSIDriver", &storage::CSI_DRIVERS),
+    ("storage.k8s.io", "CSINode", &storage::CSI_NODES),
+    ("storage.k8s.io", "VolumeAttachment", &storage::VOLUME_ATTACHMENTS),
+    ("autoscaling", "HorizontalPodAutoscaler", &cluster::HORIZONTAL_POD_AUTOSCALERS),
+    ("flowcontrol.apiserver.k8s.io", "FlowSchema", &settings::FLOW_SCHEMAS),
+    ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", &settings::PRIORITY_LEVELS),
+    ("policy", "PodDisruptionBudget", &cluster::POD_DISRUPTION_BUDGETS),
+    ("coordination.k8s.io", "Lease", &cluster::LEASES),
+    ("scheduling.k8s.io", "PriorityClass", &cluster::PRIORITY_CLASSES),
+    ("node.k8s.io", "RuntimeClass", &cluster::RUNTIME_CLASSES),
+    ("rbac.authorization.k8s.io", "Role", &cluster::CREATED),
+    ("rbac.authorization.k8s.io", "ClusterRole", &cluster::CREATED),
+    ("rbac.authorization.k8s.io", "RoleBinding", &cluster::ROLE_BINDINGS),
+    ("rbac.authorization.k8s.io", "ClusterRoleBinding", &cluster::ROLE_BINDINGS),
+    ("admissionregistration.k8s.io", "ValidatingWebhookConfiguration", &cluster::WEBHOOK_CONFIGURATIONS),
+    ("admissionregistration.k8s.io", "MutatingWebhookConfiguration", &cluster::WEBHOOK_CONFIGURATIONS),
+    ("apiextensions.k8s.io", "CustomResourceDefinition", &cluster::CREATED),
+    ("apiregistration.k8s.io", "APIService", &cluster::API_SERVICES),
+    ("certificates.k8s.io", "CertificateSigningRequest", &cluster::SIGNING_REQUESTS),
+    ("quilt.sh", "Workload", &apps::WORKLOADS),
+    ("networking.k8s.io", "ServiceCIDR", &settings::SERVICE_CIDRS),
+    ("admissionregistration.k8s.io", "ValidatingAdmissionPolicy", &settings::VALIDATING_POLICIES),
+    ("admissionregistration.k8s.io", "MutatingAdmissionPolicy", &settings::MUTATING_POLICIES),
+    ("admissionregistration.k8s.io", "ValidatingAdmissionPolicyBinding", &settings::POLICY_BINDINGS),
+    ("admissionregistration.k8s.io", "MutatingAdmissionPolicyBinding", &settings::POLICY_BINDINGS),
+    ("resource.k8s.io", "ResourceClaim", &settings::RESOURCE_CLAIMS),
+    ("resource.k8s.io", "ResourceSlice", &settings::RESOURCE_SLICES),
+    ("storage.k8s.io", "VolumeAttributesClass", &settings::ATTRIBUTES_CLASSES),
+    ("storage.k8s.io", "CSIStorageCapacity", &cluster::CREATED),
+    ("metrics.k8s.io", "NodeMetrics", &cluster::NODE_METRICS),
+    ("metrics.k8s.io", "PodMetrics", &cluster::POD_METRICS),
+];
+
+pub(super) fn of(kind: &Kind) -> &'static Printer {
+    let own = PRINTERS.iter().find(|(group, name, _)| *group == kind.group && *name == kind.kind);
+    own.map_or(&PLAIN, |(_, _, printer)| printer)
+}

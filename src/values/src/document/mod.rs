@@ -1,0 +1,140 @@
+//! Parses JSON and YAML as people write them, within limits of size and depth, and says where an error is.
+
+mod parse;
+mod size;
+mod syntax;
+mod text;
+mod yaml;
+
+use serde_json::Value;
+use thiserror::Error;
+
+use crate::shorten::shortened;
+use crate::status::Status;
+
+pub use parse::{Parsed, RESERVED_KEY, has_reserved_key, parse, parse_large, parse_long, parse_unique};
+pub use size::{OBJECT_PARSED_BYTES_MAX, TOO_MANY_VALUES, fit_when_parsed, parsed_bytes, parsed_bytes_max};
+pub use text::utf8;
+pub(crate) use yaml::documents_up_to;
+pub use yaml::{YamlDocument, YamlStep, yaml, yaml_documents, yaml_line};
+
+/// As upstream.
+pub const MAX_BODY_BYTES: usize = 3 * 1024 * 1024;
+/// Deepest nesting of objects and lists, which limits recursion.
+pub const MAX_DEPTH: usize = 64;
+/// Most values in one body, which limits memory: see [`parsed_bytes`].
+pub const MAX_VALUES: usize = 250_000;
+/// Most unknown, and most duplicate, fields reported for one body.
+pub const MAX_FIELD_ERRORS: usize = 100;
+/// The rest of a longer path is not reported. Keys may be megabytes long.
+pub const PATH_BYTES_MAX: usize = 1024;
+
+#[derive(Debug, Error, PartialEq, Eq)]
+pub enum DecodeError {
+    #[error("the body has {bytes} bytes, the limit is {MAX_BODY_BYTES}")]
+    TooLarge { bytes: usize },
+    #[error("the body nests deeper than {MAX_DEPTH} levels")]
+    TooDeep,
+    #[error("the body holds more than {MAX_VALUES} values")]
+    TooMany,
+    #[error("the body is not valid JSON: {0}")]
+    Syntax(String),
+    #[error("the body is not valid YAML: line {line}, column {column}: {problem}")]
+    Yaml {
+        /// Counted from 1, like `column`.
+        line: usize,
+        column: usize,
+        problem: String,
+    },
+    /// A YAML body without any value.
+    #[error("the body has no object: it is empty or has only comments")]
+    NoDocument,
+    #[error("the body must be UTF-8 text, but it is {0}")]
+    Encoding(&'static str),
+    /// Not a protobuf envelope, or a broken message.
+    #[error("the body is not a valid protobuf object: {0}")]
+    Wire(String),
+    #[error("the body must be a JSON object, not {found}")]
+    NotAnObject { found: &'static str },
+    #[error("the API version in the data ({found}) does not match the expected API version ({expected})")]
+    ApiVersion { found: String, expected: String },
+    #[error("the kind in the data ({found}) does not match the expected kind ({expected})")]
+    Kind { found: String, expected: String },
+    /// A value of the wrong type or form.
+    #[error("{kind} in version {version:?} cannot be handled as a {kind}: {path}: {problem}")]
+    Field { kind: String, version: String, path: String, problem: String },
+    /// Unknown or duplicate fields under strict validation.
+    #[error("{kind} in version {version:?} cannot be handled as a {kind}: strict decoding error: {}", problems.join(", "))]
+    Strict {
+        kind: String,
+        version: String,
+        /// One per field.
+        problems: Vec<String>,
+    },
+}
+
+impl DecodeError {
+    pub fn status(&self) -> Status {
+        match self {
+            Self::TooLarge { .. } => Status::too_large(&self.to_string()),
+            _ => Status::bad_request(self.to_string()),
+        }
+    }
+}
+
+/// The path of a value, for messages. It is built on the stack during the walk.
+#[derive(Clone, Copy)]
+pub struct Place<'a> {
+    parent: Option<&'a Place<'a>>,
+    step: Step<'a>,
+}
+
+#[derive(Clone, Copy)]
+enum Step<'a> {
+    Root,
+    Key(&'a str),
+    Index(usize),
+}
+
+impl<'a> Place<'a> {
+    pub const ROOT: Place<'static> = Place { parent: None, step: Step::Root };
+
+    pub fn key(&'a self, key: &'a str) -> Place<'a> {
+        Place { parent: Some(self), step: Step::Key(key) }
+    }
+
+    pub fn index(&'a self, index: usize) -> Place<'a> {
+        Place { parent: Some(self), step: Step::Index(index) }
+    }
+
+    /// The path as unknown and duplicate fields are reported.
+    pub fn reported(&self) -> String {
+        shortened(self, PATH_BYTES_MAX)
+    }
+}
+
+impl std::fmt::Display for Place<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if let Some(parent) = self.parent {
+            parent.fmt(f)?;
+        }
+        match self.step {
+            Step::Root => Ok(()),
+            Step::Key(key) if self.parent.is_some_and(|parent| matches!(parent.step, Step::Root)) => f.write_str(key),
+            Step::Key(key) => write!(f, ".{key}"),
+            Step::Index(index) => write!(f, "[{index}]"),
+        }
+    }
+}
+
+/// The type of a value, for messages.
+pub fn name_of(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "null",
+        Value::Bool(_) => "a boolean",
+        Value::Number(_) => "a number",
+        Value::String(_) => "a string",
+        Value::Array(_) => "a list",
+        Value::Object(_) => "an object",
+    }
+}

@@ -1,0 +1,426 @@
+//! Events (kind Event) of the control plane's components. [`Recorder`] queues them: they are written with low priority, and
+//! dropped when there are too many.
+
+use std::borrow::Cow;
+use std::collections::{HashMap, VecDeque};
+
+use bytes::Bytes;
+use quilt_proto::leader_service::PodEvent;
+use quilt_proto::{Key, Op, Txn};
+use serde_json::{Value, json};
+
+use crate::timestamp::Timestamp;
+use crate::{field, stored};
+
+/// Events that may wait to be written. Later ones are dropped.
+pub const WAITING_MAX: usize = 1_000;
+/// Bytes of Events in one transaction. More important writes may have to wait for that long.
+pub const BATCH_BYTES_MAX: usize = 32 << 10;
+/// Bytes of Events that one recorder may write about a cluster at once, and per second after that: about 20 Events.
+const BURST_BYTES: u64 = 256 << 10;
+const BYTES_PER_SECOND: u64 = 16 << 10;
+/// The pause once that is used up. Without it, each Event would be a transaction of its own.
+const PAUSE_MS: u64 = 1_000;
+/// Events remembered, so that a repetition increments the count of an Event instead of creating another.
+const REMEMBERED_MAX: usize = 2_000;
+/// Longer messages are truncated.
+const MESSAGE_BYTES_MAX: usize = 1_024;
+
+/// An Event to be written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingEvent {
+    pub regarding: ObjectReference,
+    pub kind: EventType,
+    pub reason: &'static str,
+    pub message: String,
+}
+
+/// Reasons that nodes use in Events about their Pods, as kubelets do.
+const REASONS_OF_NODES: [&str; 27] = [
+    "Created",
+    "Started",
+    "Killing",
+    "BackOff",
+    "Unhealthy",
+    "Failed",
+    "FailedPostStartHook",
+    "FailedPreStopHook",
+    "DeadlineExceeded",
+    "Pulling",
+    "Pulled",
+    "ErrImageNeverPull",
+    "InspectFailed",
+    "FailedToRetrieveImagePullSecret",
+    "FailedCreatePodSandBox",
+    "FailedKillPod",
+    "SandboxChanged",
+    "NetworkNotReady",
+    "FailedMount",
+    "FailedSync",
+    "FailedValidation",
+    "ProbeWarning",
+    "Evicted",
+    "ExceededGracePeriod",
+    "DNSConfigForming",
+    "InvalidEnvironmentVariableNames",
+    // No kubelet has this one: the runtime of the node ignores a field of the Pod.
+    "Unsupported",
+];
+
+/// Reasons of the Events that a replica makes of the heartbeats of a Node.
+pub const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
+pub const DUPLICATE_NODE: &str = "DuplicateNode";
+
+impl PendingEvent {
+    /// The warning about a Node that a replica has sent to the leader. It has no namespace.
+    #[must_use]
+    pub fn about_node(event: &PodEvent) -> Option<Self> {
+        let PodEvent { message, name, namespace, reason, uid, .. } = event;
+        let reason = [NETWORK_UNAVAILABLE, DUPLICATE_NODE].into_iter().find(|known| known == reason)?;
+        let regarding = ObjectReference { kind: "Node".into(), ..ObjectReference::pod(namespace, name, uid) };
+        Some(Self { regarding, kind: EventType::Warning, reason, message: message.clone() })
+    }
+
+    /// The Event that a node reports about a Pod.
+    ///
+    /// # Errors
+    /// The name of a field that is empty, or has a value that nodes do not report.
+    pub fn of_node(event: &PodEvent) -> Result<Self, &'static str> {
+        let PodEvent { message, name, namespace, reason, r#type, uid } = event;
+        let texts = [("namespace", namespace), ("name", name), ("uid", uid), ("message", message)];
+        if let Some((field, _)) = texts.into_iter().find(|(_, text)| text.is_empty()) {
+            return Err(field);
+        }
+        Ok(Self {
+            regarding: ObjectReference::pod(namespace, name, uid),
+            kind: match r#type.as_str() {
+                "Normal" => EventType::Normal,
+                "Warning" => EventType::Warning,
+                _ => return Err("type"),
+            },
+            reason: REASONS_OF_NODES.into_iter().find(|known| known == reason).ok_or("reason")?,
+            message: message.clone(),
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EventType {
+    Normal,
+    Warning,
+}
+
+impl EventType {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Normal => "Normal",
+            Self::Warning => "Warning",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ObjectReference {
+    /// Group and version, such as `apps/v1`.
+    pub api_version: Cow<'static, str>,
+    pub kind: Cow<'static, str>,
+    /// Empty for cluster-scoped objects.
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+}
+
+impl ObjectReference {
+    #[must_use]
+    pub fn of(api_version: &'static str, kind: &'static str, value: &Value) -> Self {
+        let of = |field| field::text_or_empty(value, &["metadata", field]).to_owned();
+        Self {
+            api_version: api_version.into(),
+            kind: kind.into(),
+            namespace: of("namespace"),
+            name: of("name"),
+            uid: of("uid"),
+        }
+    }
+
+    #[must_use]
+    pub fn pod(namespace: &str, name: &str, uid: &str) -> Self {
+        let (namespace, name, uid) = (namespace.to_owned(), name.to_owned(), uid.to_owned());
+        Self { api_version: "v1".into(), kind: "Pod".into(), namespace, name, uid }
+    }
+}
+
+/// An Event that was written.
+#[derive(Clone, Debug)]
+struct Recorded {
+    key: Key,
+    uid: String,
+    first: String,
+    count: u64,
+}
+
+/// A queue of Events about the objects of one cluster.
+#[derive(Debug)]
+pub struct Recorder {
+    cluster: String,
+    /// Each with the component that reports it.
+    waiting: VecDeque<(&'static str, PendingEvent)>,
+    /// By uid, reason and message.
+    recorded: HashMap<(String, &'static str, String), Recorded>,
+    /// Bytes that may be written, as of `counted_ms`. Negative after an Event that was larger than the rest.
+    allowance: i64,
+    counted_ms: Option<u64>,
+    paused_until_ms: u64,
+    dropped: u64,
+    /// The time in the name of the last Event.
+    named_ns: u64,
+}
+
+impl Recorder {
+    #[must_use]
+    pub fn new(cluster: &str) -> Self {
+        Self {
+            cluster: cluster.to_owned(),
+            waiting: VecDeque::new(),
+            recorded: HashMap::new(),
+            allowance: i64::try_from(BURST_BYTES).unwrap_or(i64::MAX),
+            counted_ms: None,
+            paused_until_ms: 0,
+            dropped: 0,
+            named_ns: 0,
+        }
+    }
+
+    /// Queues `event`, or drops it if too many wait. `component` is the name in `reportingComponent`.
+    pub fn add(&mut self, component: &'static str, mut event: PendingEvent) {
+        if self.waiting.len() >= WAITING_MAX {
+            self.dropped = self.dropped.saturating_add(1);
+            return;
+        }
+        let end = event.message.floor_char_boundary(MESSAGE_BYTES_MAX);
+        event.message.truncate(end);
+        self.waiting.push_back((component, event));
+    }
+
+    /// Number of Events dropped so far.
+    #[must_use]
+    pub const fn dropped(&self) -> u64 {
+        self.dropped
+    }
+
+    /// When to call [`Recorder::batch`], if anything waits. All `now_ms` must be from one monotonic clock.
+    pub fn due_ms(&mut self, now_ms: u64) -> Option<u64> {
+        if self.waiting.is_empty() {
+            return None;
+        }
+        self.refill(now_ms);
+        let owed = u64::try_from(1_i64.saturating_sub(self.allowance)).unwrap_or(0);
+        Some(now_ms.saturating_add(owed.saturating_mul(1_000).div_ceil(BYTES_PER_SECOND)).max(self.paused_until_ms))
+    }
+
+    fn refill(&mut self, now_ms: u64) {
+        let earned = now_ms.saturating_sub(self.counted_ms.unwrap_or(now_ms)).saturating_mul(BYTES_PER_SECOND) / 1_000;
+        // Time that was too short to earn a byte is counted next time.
+        if earned > 0 || self.counted_ms.is_none() {
+            self.counted_ms = Some(now_ms);
+            let burst = i64::try_from(BURST_BYTES).unwrap_or(i64::MAX);
+            self.allowance = self.allowance.saturating_add_unsigned(earned).min(burst);
+        }
+    }
+
+    /// The next Events as one transaction, if any are due. `wall_ms` is the time in the Events; `draw` returns 128 random bits.
+    pub fn batch(&mut self, now_ms: u64, wall_ms: u64, draw: &mut dyn FnMut() -> u128) -> Option<Txn> {
+        if self.due_ms(now_ms)? > now_ms {
+            return None;
+        }
+        let now = Timestamp(wall_ms).rfc3339();
+        // As in Kubernetes, names end with the time in nanoseconds: kubectl shows Events of one second in their order.
+        // The random part keeps the names of two recorders apart.
+        let part_of_ms = u64::try_from(draw() % 1_000_000).unwrap_or(0);
+        self.named_ns = self.named_ns.max(wall_ms.saturating_mul(1_000_000).saturating_add(part_of_ms));
+        let (mut ops, mut bytes) = (Vec::new(), 0_usize);
+        while self.allowance > 0
+            && bytes < BATCH_BYTES_MAX
+            && let Some((component, event)) = self.waiting.pop_front()
+        {
+            let Some((op, size)) = self.record(component, &event, &now, draw) else { continue };
+            bytes = bytes.saturating_add(size);
+            self.allowance = self.allowance.saturating_sub(i64::try_from(size).unwrap_or(i64::MAX));
+            ops.push(op);
+        }
+        if self.allowance <= 0 {
+            self.paused_until_ms = now_ms.saturating_add(PAUSE_MS);
+        }
+        (!ops.is_empty()).then(|| Txn::new(Vec::new(), ops))
+    }
+
+    fn record(
+        &mut self,
+        component: &str,
+        event: &PendingEvent,
+        now: &str,
+        draw: &mut dyn FnMut() -> u128,
+    ) -> Option<(Op, usize)> {
+        let namespace = match event.regarding.namespace.as_str() {
+            "" => "default",
+            namespace => namespace,
+        };
+        if self.recorded.len() >= REMEMBERED_MAX {
+            self.recorded.clear();
+        }
+        let same = (event.regarding.uid.clone(), event.reason, event.message.clone());
+        let recorded = match self.recorded.get_mut(&same) {
+            Some(recorded) => {
+                recorded.count = recorded.count.saturating_add(1);
+                recorded.clone()
+            }
+            None => {
+                self.named_ns = self.named_ns.saturating_add(1);
+                let name = format!("{}.{:016x}", event.regarding.name, self.named_ns);
+                let key = Key::new(&self.cluster, "", "events", namespace, &name).ok()?;
+                let recorded = Recorded { key, uid: uid(draw()), first: now.to_owned(), count: 1 };
+                self.recorded.insert(same, recorded.clone());
+                recorded
+            }
+        };
+        let put =
+            stored::put_built_in(&recorded.key, &object(event, namespace, &recorded, now, component), Bytes::new());
+        let size = put.value.len();
+        Some((Op::from(put), size))
+    }
+}
+
+/// The Event as stored.
+fn object(event: &PendingEvent, namespace: &str, recorded: &Recorded, now: &str, component: &str) -> Value {
+    let regarding = &event.regarding;
+    json!({
+        "metadata": {
+            "name": recorded.key.parts().name, "namespace": namespace, "uid": recorded.uid,
+            "creationTimestamp": recorded.first,
+        },
+        "involvedObject": {
+            "apiVersion": regarding.api_version, "kind": regarding.kind, "name": regarding.name,
+            "namespace": regarding.namespace, "uid": regarding.uid,
+        },
+        "reason": event.reason, "message": event.message, "type": event.kind.name(), "count": recorded.count,
+        "firstTimestamp": recorded.first, "lastTimestamp": now, "eventTime": null,
+        "source": { "component": component }, "reportingComponent": component, "reportingInstance": "",
+    })
+}
+
+/// A version 4 UUID as text.
+fn uid(bits: u128) -> String {
+    let part = |shift: u32, mask: u128| (bits >> shift) & mask;
+    format!(
+        "{:08x}-{:04x}-4{:03x}-{:04x}-{:012x}",
+        part(96, 0xffff_ffff),
+        part(80, 0xffff),
+        part(64, 0xfff),
+        part(48, 0x3fff) | 0x8000,
+        part(0, 0xffff_ffff_ffff)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: u64 = 1_767_866_400_000;
+
+    fn pending(pod: &str, message: &str) -> PendingEvent {
+        let regarding = ObjectReference::pod("", pod, "u-1");
+        PendingEvent { regarding, kind: EventType::Warning, reason: "FailedScheduling", message: message.to_owned() }
+    }
+
+    fn values(txn: &Txn) -> Vec<Value> {
+        let values = txn.ops.iter().map(|op| match &op.kind {
+            Some(quilt_proto::op::Kind::Put(put)) => serde_json::from_slice(&put.value).expect("json"),
+            _ => panic!("an Event is put"),
+        });
+        values.collect()
+    }
+
+    /// A repetition increments the count of the same Event; another message creates another Event.
+    #[test]
+    fn repetitions_are_counted() {
+        let mut recorder = Recorder::new("c");
+        let mut bits = 0_u128;
+        let mut draw = || {
+            bits += 1;
+            bits << 64 | bits
+        };
+        for message in ["no node", "no node", "too small"] {
+            recorder.add("default-scheduler", pending("a", message));
+        }
+        assert_eq!(recorder.due_ms(5), Some(5));
+        let events = values(&recorder.batch(5, NOW, &mut draw).expect("due"));
+        assert_eq!(events.len(), 3);
+        assert_eq!(events[0]["metadata"]["name"], events[1]["metadata"]["name"]);
+        assert_eq!((&events[0]["count"], &events[1]["count"], &events[2]["count"]), (&json!(1), &json!(2), &json!(1)));
+        assert_ne!(events[0]["metadata"]["name"], events[2]["metadata"]["name"]);
+        assert_eq!(events[2]["metadata"]["namespace"], "default");
+        assert_eq!(events[2]["lastTimestamp"], "2026-01-08T10:00:00Z");
+        let uid = events[0]["metadata"]["uid"].as_str().expect("text");
+        assert_eq!((uid.len(), uid.split('-').count()), (36, 5), "{uid}");
+        assert_eq!(recorder.due_ms(5), None);
+    }
+
+    /// Names sort in the order of the Events, also if the clock is set back.
+    #[test]
+    fn names_keep_the_order() {
+        let (mut recorder, mut names) = (Recorder::new("c"), Vec::new());
+        let mut bits = u128::MAX;
+        let mut draw = || {
+            bits /= 3;
+            bits
+        };
+        for (batch, wall_ms) in [NOW, NOW, NOW + 1, NOW - 5_000].into_iter().enumerate() {
+            for event in 0..3 {
+                recorder.add("job-controller", pending("a", &format!("{batch} {event}")));
+            }
+            let events = values(&recorder.batch(5, wall_ms, &mut draw).expect("due"));
+            names.extend(events.iter().map(|event| event["metadata"]["name"].to_string()));
+        }
+        assert!(names.len() == 12 && names.is_sorted_by(|earlier, later| earlier < later), "{names:?}");
+    }
+
+    /// An Event of a node is refused if a field is empty, or has a value that nodes do not report.
+    #[test]
+    fn nodes_tell_of_pods() {
+        let event =
+            json!({"namespace": "d", "name": "p", "uid": "u", "type": "Warning", "reason": "BackOff", "message": "m"});
+        let read = |event: &Value| serde_json::from_value::<PodEvent>(event.clone()).expect("all fields are texts");
+        let pending = PendingEvent::of_node(&read(&event)).expect("valid");
+        assert_eq!(
+            (pending.regarding, pending.kind, pending.reason),
+            (ObjectReference::pod("d", "p", "u"), EventType::Warning, "BackOff")
+        );
+        for (field, value) in [("uid", ""), ("name", ""), ("type", "Bad"), ("reason", "Scheduled"), ("message", "")] {
+            let mut wrong = event.clone();
+            wrong[field] = json!(value);
+            assert_eq!(PendingEvent::of_node(&read(&wrong)), Err(field));
+        }
+    }
+
+    /// Events beyond the budget are delayed, one transaction stays small, and Events beyond the limit are dropped and counted.
+    #[test]
+    fn too_many_events_are_delayed_and_then_dropped() {
+        let mut recorder = Recorder::new("c");
+        let mut draw = || 7;
+        for at in 0..WAITING_MAX + 3 {
+            recorder.add("default-scheduler", pending(&format!("p{at}"), &"é".repeat(2_000)));
+        }
+        assert_eq!(recorder.dropped(), 3);
+        let mut written = 0;
+        while let Some(txn) = recorder.batch(5, NOW, &mut draw) {
+            let bytes: usize = values(&txn).iter().map(|value| value.to_string().len()).sum();
+            assert!(bytes < BATCH_BYTES_MAX + 2 * MESSAGE_BYTES_MAX, "{bytes}");
+            written += bytes as u64;
+        }
+        assert!((BURST_BYTES - 1..BURST_BYTES + 4_096).contains(&written), "{written}");
+        let due = recorder.due_ms(5).expect("much waits");
+        assert_eq!(due, 5 + PAUSE_MS);
+        assert!(recorder.batch(due - 1, NOW, &mut draw).is_none());
+        assert!(recorder.batch(due, NOW, &mut draw).is_some_and(|txn| txn.ops.len() > 5), "they are written together");
+    }
+}

@@ -1,0 +1,39 @@
+//! The values in Kubernetes objects, and what can be done with an object without knowing its kind: quantities, times, names,
+//! selectors, JSON and YAML documents, the stored form, and summaries of Pods and Nodes.
+//!
+//! Pure: no clock, no randomness, no async, and no IO except for reading the host's time zones.
+#![forbid(unsafe_code)]
+#![deny(clippy::float_arithmetic, clippy::cast_possible_truncation, clippy::indexing_slicing)]
+
+pub mod amounts;
+pub mod canonical;
+pub mod condition;
+pub mod disruption;
+pub mod document;
+pub mod duration;
+pub mod event;
+pub mod field;
+pub mod field_error;
+pub mod go_struct;
+pub mod int_or_string;
+pub mod jsonpath;
+pub mod jwt;
+pub mod label_selector;
+pub mod manifest;
+pub mod names;
+pub mod node_rules;
+pub mod partial;
+pub mod phase;
+pub mod quantity;
+pub mod references;
+pub mod scan;
+pub mod schedule;
+pub mod shorten;
+pub mod status;
+pub mod stored;
+pub mod summary;
+pub mod time_zone;
+pub mod timestamp;
+pub mod volumes;
+pub mod well_known;
+pub mod workload_rebalance;

@@ -1,0 +1,125 @@
+//! JSON in a manifest: documents one after the other, as tools write them, also among YAML documents.
+
+use serde_json::Value;
+
+use super::{BYTES_MAX, ManifestError};
+use crate::document::{MAX_VALUES, YamlDocument, documents_up_to, parse};
+
+/// A part of a text, and where it begins.
+type Piece<'a> = (usize, &'a str);
+
+/// Parses a text with JSON documents. `None` if it has none: then it is YAML as a whole.
+pub(super) fn documents(text: &str) -> Result<Option<Vec<YamlDocument>>, ManifestError> {
+    let Some(pieces) = pieces(text) else { return Ok(None) };
+    let (mut documents, mut values, mut bytes) = (Vec::new(), 0, 0);
+    // Lines before `counted`. A text may have hundreds of thousands of pieces, so each line is only counted once.
+    let (mut lines, mut counted) = (0, 0);
+    for (at, piece) in &pieces {
+        lines += text.get(counted..*at).unwrap_or_default().matches('\n').count();
+        counted = *at;
+        let found = match parse(piece.as_bytes()) {
+            Ok(parsed) => vec![YamlDocument { line: 1, parsed }],
+            // It is YAML, which is less strict about quotes and commas, and whose errors say more.
+            Err(_) => documents_up_to(piece.as_bytes(), BYTES_MAX).map_err(|error| {
+                let before = text.get(..*at).unwrap_or_default();
+                let column = before.chars().rev().take_while(|character| *character != '\n').count();
+                moved(error.into(), lines, column)
+            })?,
+        };
+        values += found.iter().map(|document| count(&document.parsed.value)).sum::<usize>();
+        if values > MAX_VALUES {
+            return Err(ManifestError::TooManyValues);
+        }
+        // Each piece may repeat text by aliases.
+        bytes += found.iter().map(|document| crate::field::size(&document.parsed.value)).sum::<usize>();
+        if bytes > 2 * BYTES_MAX {
+            return Err(ManifestError::TooLarge { bytes });
+        }
+        documents.extend(found.into_iter().map(|found| YamlDocument { line: found.line + lines, ..found }));
+    }
+    Ok(Some(documents))
+}
+
+/// An error in a piece that begins after so many lines, and so many characters of its own line.
+fn moved(mut error: ManifestError, lines: usize, characters: usize) -> ManifestError {
+    if let ManifestError::Syntax { line, column, .. } = &mut error {
+        *column += if *line == 1 { characters } else { 0 };
+        *line += lines;
+    }
+    error
+}
+
+/// The number of values in a document. Parsing has limited its depth.
+fn count(value: &Value) -> usize {
+    1 + match value {
+        Value::Array(items) => items.iter().map(count).sum(),
+        Value::Object(map) => map.values().map(count).sum(),
+        _ => 0,
+    }
+}
+
+/// Splits a text into its JSON documents and the YAML between them. `None` without JSON.
+fn pieces(text: &str) -> Option<Vec<Piece<'_>>> {
+    let (mut pieces, mut has_json) = (Vec::new(), false);
+    let (mut begin, mut at) = (0, 0);
+    for line in text.split_inclusive('\n').chain(["---"]) {
+        // Directives and explicit ends belong to YAML documents, which are parsed together.
+        if line.starts_with('%') || line.starts_with("...") {
+            return None;
+        }
+        if line.trim_end() == "---" {
+            let part = text.get(begin..at).unwrap_or_default();
+            match split(part) {
+                Some(found) => {
+                    has_json = true;
+                    pieces.extend(found.into_iter().map(|(place, piece)| (begin + place, piece)));
+                }
+                None => pieces.push((begin, part)),
+            }
+            begin = at + line.len();
+        }
+        at += line.len();
+    }
+    Some(pieces).filter(|_| has_json)
+}
+
+/// Splits a text into objects and arrays. `None` if it has anything else.
+fn split(text: &str) -> Option<Vec<Piece<'_>>> {
+    let mut pieces = Vec::new();
+    let mut at = 0;
+    loop {
+        let rest = text.get(at..)?;
+        let begin = at + rest.len() - rest.trim_start().len();
+        let rest = rest.trim_start();
+        if rest.is_empty() {
+            return Some(pieces).filter(|pieces| !pieces.is_empty());
+        }
+        at = begin + length(rest)?;
+        pieces.push((begin, text.get(begin..at)?));
+    }
+}
+
+/// The length of the object or array with which `text` begins. An unclosed one has the rest of the text.
+fn length(text: &str) -> Option<usize> {
+    if !text.starts_with(['{', '[']) {
+        return None;
+    }
+    let (mut depth, mut quoted, mut escaped) = (0_usize, false, false);
+    for (at, byte) in text.bytes().enumerate() {
+        match byte {
+            _ if escaped => escaped = false,
+            b'\\' if quoted => escaped = true,
+            b'"' => quoted = !quoted,
+            _ if quoted => {}
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' => {
+                depth -= 1;
+                if depth == 0 {
+                    return Some(at + 1);
+                }
+            }
+            _ => {}
+        }
+    }
+    Some(text.len())
+}

@@ -1,0 +1,375 @@
+//! [`Claim`], [`Volume`] and [`Class`]: what the scheduler and the controllers have to agree on to give a claim its volume.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+use ring::digest::{SHA256, digest};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::field;
+use crate::label_selector::LabelSelector;
+use crate::node_rules::Term;
+use crate::quantity::Quantity;
+use crate::stored::StoredObject;
+use crate::well_known::{DEFAULT_CLASS, LOCAL_VOLUMES};
+
+/// Claim, annotation: the node on which its volume has to be usable. Provisioners remove it if that is impossible.
+pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// Claim, annotation: it has been bound.
+pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+/// Claim and volume, annotation: no user has made the reference to the other.
+pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
+/// Claim and volume, annotation: the older form of `storageClassName`, which has precedence.
+pub const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+
+/// Finalizers that keep what is in use.
+pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
+pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
+pub const ATTRIBUTES_PROTECTION: &str = "kubernetes.io/vac-protection";
+
+/// What a claim asks for, and a volume offers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Storage {
+    /// Empty for none.
+    pub class: String,
+    pub bytes: i64,
+    attributes_class: String,
+    is_block: bool,
+    access_modes: Vec<String>,
+}
+
+impl Storage {
+    fn read(object: &Value, size: &[&str]) -> Self {
+        let modes = field::items(object, &["spec", "accessModes"]).iter().filter_map(Value::as_str);
+        Self {
+            class: class_name(object).unwrap_or_default().to_owned(),
+            bytes: bytes(object, size).unwrap_or_default(),
+            attributes_class: field::text_or_empty(object, &["spec", "volumeAttributesClassName"]).to_owned(),
+            is_block: field::text(object, &["spec", "volumeMode"]) == Some("Block"),
+            access_modes: modes.map(str::to_owned).collect(),
+        }
+    }
+
+    #[must_use]
+    pub fn has_mode(&self, mode: &str) -> bool {
+        self.access_modes.iter().any(|own| own == mode)
+    }
+}
+
+/// A PersistentVolumeClaim.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Claim {
+    pub reference: ClaimReference,
+    pub storage: Storage,
+    /// The volume that it has or asks for; empty for none.
+    pub volume: String,
+    pub is_bound: bool,
+    pub is_lost: bool,
+    pub is_terminating: bool,
+    /// Empty for none.
+    pub selected_node: String,
+    /// The uid of its managing controller.
+    pub owner: String,
+    selector: LabelSelector,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClaimReference {
+    pub namespace: String,
+    pub name: String,
+    /// Empty if a user has reserved a volume for whichever claim will have the name.
+    pub uid: String,
+}
+
+impl ClaimReference {
+    fn read(holder: &Value) -> Self {
+        let text = |field| field::text_or_empty(holder, &[field]).to_owned();
+        Self { namespace: text("namespace"), name: text("name"), uid: text("uid") }
+    }
+}
+
+impl Claim {
+    #[must_use]
+    pub fn read(claim: &Value) -> Self {
+        let volume = field::text_or_empty(claim, &["spec", "volumeName"]);
+        let phase = field::text_or_empty(claim, &["status", "phase"]);
+        let mut owners = field::items(claim, &["metadata", "ownerReferences"]).iter();
+        let owner = owners.find(|owner| field::flag(owner, &["controller"]));
+        let selector = field::get(claim, &["spec", "selector"]);
+        Self {
+            reference: claim.get("metadata").map(ClaimReference::read).unwrap_or_default(),
+            storage: Storage::read(claim, &["spec", "resources", "requests", "storage"]),
+            volume: volume.to_owned(),
+            is_bound: !volume.is_empty() && (phase == "Bound" || annotation(claim, BIND_COMPLETED).is_some()),
+            is_lost: phase == "Lost",
+            is_terminating: field::get(claim, &["metadata", "deletionTimestamp"]).is_some(),
+            selected_node: annotation(claim, SELECTED_NODE).unwrap_or_default().to_owned(),
+            owner: owner.and_then(|owner| field::text(owner, &["uid"])).unwrap_or_default().to_owned(),
+            selector: selector.map_or_else(LabelSelector::everything, read_selector),
+        }
+    }
+}
+
+/// Gives a claim's `dataSource` and `dataSourceRef` each other's value. Drops a source in another namespace, and one that only
+/// `dataSourceRef` may name, unless the claim `had_source` before.
+pub fn complete_data_sources(spec: &mut Value, had_source: bool) {
+    if !field::text_or_empty(spec, &["dataSourceRef", "namespace"]).is_empty() {
+        field::remove(spec, &["dataSourceRef"]);
+    }
+    if let Some(mut reference) = field::get(spec, &["dataSourceRef"]).cloned() {
+        field::remove(&mut reference, &["namespace"]);
+        field::fill(spec, "dataSource", reference);
+    } else if let Some(source) = field::remove(spec, &["dataSource"]).filter(|source| !source.is_null()) {
+        let kind = (field::text_or_empty(&source, &["apiGroup"]), field::text_or_empty(&source, &["kind"]));
+        if had_source || matches!(kind, ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")) {
+            field::set(spec, &["dataSource"], source.clone());
+            field::set(spec, &["dataSourceRef"], source);
+        }
+    }
+    for field in ["dataSource", "dataSourceRef"] {
+        if let Some(source) = field::get_mut(spec, &[field]) {
+            // Go writes it even if it is absent.
+            field::fill(source, "apiGroup", Value::Null);
+        }
+    }
+}
+
+/// A malformed one selects nothing.
+#[must_use]
+pub fn read_selector(selector: &Value) -> LabelSelector {
+    LabelSelector::from_object(Some(selector)).unwrap_or_else(|_| LabelSelector::nothing())
+}
+
+/// A PersistentVolume.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Volume {
+    pub name: String,
+    pub storage: Storage,
+    /// The claim that it is bound to or reserved for.
+    pub claim: Option<ClaimReference>,
+    /// Its CSI driver; empty for none.
+    pub driver: String,
+    /// Any of these must hold for a node, if there are any.
+    pub node_terms: Option<Vec<Term>>,
+    labels: BTreeMap<String, String>,
+    is_terminating: bool,
+}
+
+impl Volume {
+    #[must_use]
+    pub fn read(volume: &Value) -> Self {
+        let terms = field::get(volume, &["spec", "nodeAffinity", "required", "nodeSelectorTerms"]);
+        let labels = field::get(volume, &["metadata", "labels"]);
+        Self {
+            name: field::text_or_empty(volume, &["metadata", "name"]).to_owned(),
+            storage: Storage::read(volume, &["spec", "capacity", "storage"]),
+            claim: field::get(volume, &["spec", "claimRef"]).map(ClaimReference::read),
+            driver: field::text_or_empty(volume, &["spec", "csi", "driver"]).to_owned(),
+            node_terms: terms.map(|terms| Vec::deserialize(terms).unwrap_or_default()),
+            labels: labels.and_then(|labels| BTreeMap::deserialize(labels).ok()).unwrap_or_default(),
+            is_terminating: field::get(volume, &["metadata", "deletionTimestamp"]).is_some(),
+        }
+    }
+
+    #[must_use]
+    pub fn is_usable_on(&self, node: &str, labels: &BTreeMap<String, String>) -> bool {
+        self.node_terms.as_ref().is_none_or(|terms| terms.iter().any(|term| term.holds(node, labels)))
+    }
+
+    /// Whether the claim can get it, on some node.
+    #[must_use]
+    pub fn suits(&self, claim: &Claim) -> bool {
+        if self.is_terminating || !(claim.volume.is_empty() || claim.volume == self.name) {
+            return false;
+        }
+        if let Some(ClaimReference { namespace, name, uid }) = &self.claim {
+            let own = &claim.reference;
+            return *name == own.name && *namespace == own.namespace && (uid.is_empty() || *uid == own.uid);
+        }
+        let (offered, wanted) = (&self.storage, &claim.storage);
+        offered.class == wanted.class
+            && offered.attributes_class == wanted.attributes_class
+            && offered.is_block == wanted.is_block
+            && offered.bytes >= wanted.bytes
+            && wanted.access_modes.iter().all(|mode| offered.has_mode(mode))
+            && claim.selector.matches_labels(&self.labels)
+    }
+
+    /// Of the volumes that suit it, a claim gets the lowest: one that is reserved for it, or else the smallest.
+    #[must_use]
+    pub const fn rank(&self) -> (bool, i64) {
+        (self.claim.is_none(), self.storage.bytes)
+    }
+}
+
+/// Makes a volume refer to a claim.
+pub fn reserve(volume: &mut Value, claim: &ClaimReference) {
+    if field::get(volume, &["spec", "claimRef"]).is_none() {
+        field::set(volume, &["metadata", "annotations", BOUND_BY_CONTROLLER], "yes");
+    }
+    let reference = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        "namespace": claim.namespace, "name": claim.name, "uid": claim.uid,
+    });
+    field::set(volume, &["spec", "claimRef"], reference);
+}
+
+/// A StorageClass.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Class {
+    pub provisioner: String,
+    /// Its claims get no existing volume before a Pod has a node.
+    pub waits_for_consumer: bool,
+    /// In `allowedTopologies`, the values that each label may have.
+    topologies: Vec<Vec<(String, Vec<Value>)>>,
+}
+
+impl Class {
+    #[must_use]
+    pub fn read(class: &Value) -> Self {
+        let label = |label: &Value| {
+            (field::text_or_empty(label, &["key"]).to_owned(), field::items(label, &["values"]).to_vec())
+        };
+        let term = |term: &Value| field::items(term, &["matchLabelExpressions"]).iter().map(label).collect::<Vec<_>>();
+        Self {
+            provisioner: field::text_or_empty(class, &["provisioner"]).to_owned(),
+            waits_for_consumer: field::text(class, &["volumeBindingMode"]) == Some("WaitForFirstConsumer"),
+            topologies: field::items(class, &["allowedTopologies"]).iter().map(term).collect(),
+        }
+    }
+
+    /// Whether its volumes are directories of agents' nodes.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.provisioner == LOCAL_VOLUMES
+    }
+
+    /// Whether its claims get no new volume before a Pod has a node.
+    #[must_use]
+    pub fn needs_node(&self) -> bool {
+        self.waits_for_consumer || self.is_local()
+    }
+
+    /// Whether it makes volumes for a node with these labels.
+    #[must_use]
+    pub fn provisions_for(&self, labels: &BTreeMap<String, String>) -> bool {
+        let has = |(key, values): &(String, Vec<Value>)| {
+            labels.get(key).is_some_and(|value| values.iter().any(|allowed| allowed == value))
+        };
+        self.provisioner != "kubernetes.io/no-provisioner"
+            && (self.topologies.is_empty() || self.topologies.iter().any(|term| term.iter().all(has)))
+    }
+}
+
+fn annotation<'a>(object: &'a Value, name: &str) -> Option<&'a str> {
+    field::text(object, &["metadata", "annotations", name])
+}
+
+/// The quantity at `path`, rounded up.
+#[must_use]
+pub fn bytes(object: &Value, path: &[&str]) -> Option<i64> {
+    Quantity::from_value(field::get(object, path)?).ok().map(Quantity::value)
+}
+
+/// The class of a claim or volume. A claim without one gets the default class; one with the empty text does not.
+#[must_use]
+pub fn class_name(object: &Value) -> Option<&str> {
+    annotation(object, CLASS_ANNOTATION).or_else(|| field::text(object, &["spec", "storageClassName"]))
+}
+
+/// The newest of the classes that are marked as the default.
+#[must_use]
+pub fn default_class(classes: Vec<StoredObject>) -> Option<StoredObject> {
+    newest_marked(classes, &[DEFAULT_CLASS, "storageclass.beta.kubernetes.io/is-default-class"])
+}
+
+/// Of objects that are equally new, it is the first.
+pub fn newest_marked(objects: Vec<StoredObject>, marks: &[&str]) -> Option<StoredObject> {
+    let is_marked = |object: &StoredObject| marks.iter().any(|mark| object.annotation(mark) == Some("true"));
+    objects.into_iter().rev().filter(is_marked).max_by_key(StoredObject::created_at)
+}
+
+/// The name of the claim of a Pod's `ephemeral` volume.
+#[must_use]
+pub fn ephemeral_claim_name(pod: &str, volume: &str) -> String {
+    format!("{pod}-{volume}")
+}
+
+/// The name of a VolumeAttachment, by which the kubelet finds it.
+#[must_use]
+pub fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
+    let hash = digest(&SHA256, format!("{handle}{driver}{node}").as_bytes());
+    hash.as_ref().iter().fold("csi-".to_owned(), |mut name, byte| {
+        let _ = write!(name, "{byte:02x}");
+        name
+    })
+}
+
+/// Annotation of a volume of [`LOCAL_VOLUMES`]: its directory was created, and is never created again. The value is a mark
+/// that the agent has chosen.
+pub const CREATED: &str = "volumes.quilt.sh/created";
+
+/// The PersistentVolume of a bound claim, as a node mounts it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BoundVolume {
+    pub name: String,
+    pub location: Location,
+    /// With `ro` if the volume is read-only.
+    pub mount_options: Vec<String>,
+}
+
+/// Where the data of a volume is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Location {
+    /// In the directory `handle` that the agent of `node` keeps. `mark` is the value of [`CREATED`].
+    Directory { handle: String, node: String, mark: Option<String> },
+    /// In a directory of the host that must exist.
+    Local { path: String },
+    /// At a path of the host, which `kind` checks or creates.
+    HostPath { path: String, kind: String },
+    /// Somewhere that an agent cannot reach.
+    Unsupported,
+}
+
+impl BoundVolume {
+    #[must_use]
+    pub fn read(volume: &Value) -> Self {
+        let spec = field::get(volume, &["spec"]).unwrap_or(&Value::Null);
+        let text = |path: &[&str]| field::text_or_empty(spec, path).to_owned();
+        let location = if text(&["csi", "driver"]) == LOCAL_VOLUMES {
+            let mark = field::text(volume, &["metadata", "annotations", CREATED]).map(str::to_owned);
+            Location::Directory {
+                handle: text(&["csi", "volumeHandle"]),
+                node: text(&["csi", "volumeAttributes", "node"]),
+                mark,
+            }
+        } else if field::map(spec, &["local"]).is_some() {
+            Location::Local { path: text(&["local", "path"]) }
+        } else if field::map(spec, &["hostPath"]).is_some() {
+            Location::HostPath { path: text(&["hostPath", "path"]), kind: text(&["hostPath", "type"]) }
+        } else {
+            Location::Unsupported
+        };
+        let options = field::items(spec, &["mountOptions"]).iter().filter_map(Value::as_str);
+        let options = options
+            .flat_map(|options| options.split(','))
+            .chain((field::get(spec, &["csi", "readOnly"]) == Some(&Value::Bool(true))).then_some("ro"));
+        let name = field::text_or_empty(volume, &["metadata", "name"]).to_owned();
+        Self { name, location, mount_options: options.map(str::to_owned).collect() }
+    }
+
+    /// About how much memory it takes.
+    pub fn bytes(&self) -> usize {
+        let location = match &self.location {
+            Location::Directory { handle, node, mark } => {
+                handle.len() + node.len() + mark.as_ref().map_or(0, String::len)
+            }
+            Location::Local { path } | Location::HostPath { path, .. } => path.len(),
+            Location::Unsupported => 0,
+        };
+        self.name.len()
+            + location
+            + self.mount_options.iter().map(|option| size_of::<String>() + option.len()).sum::<usize>()
+    }
+}
