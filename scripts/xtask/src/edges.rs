@@ -87,7 +87,7 @@ const IMPURE: &[&str] =
 /// Directories whose modules are layers, from the top down. A module imports only those after it.
 const LAYERS: &[(&str, &str)] = &[
     ("src/objects/src/", "views admission apply rules codec kinds"),
-    ("src/api/src/", "server kubernetes write access store http"),
+    ("src/api/src/", "server history leader kubernetes write outbound control_plane access store http"),
     (
         "src/quiltd/src/",
         "cli dev assemble operator backup floating restart join listener console identity response_body header_limit audit tls http signals config log input exit kv \

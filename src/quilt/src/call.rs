@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use quilt_api::Api;
-use quilt_api::access::audit::Trail;
+use quilt_api::access::audit::PendingEvent;
 use quilt_api::access::authn::token::{self, JOIN_TOKEN_HEADER, JoinToken, NODE_TOKEN_HEADER, NodeToken};
 use quilt_api::access::authn::{AdminKey, Authenticated, Bound, PresentedKeys, Principal, Role};
 use quilt_api::access::identity::Identity;
@@ -43,7 +43,7 @@ pub(crate) struct Call<'a> {
     /// Set for requests with an idempotency key.
     pub(crate) idempotency: Option<Arc<IdempotentRequest>>,
     pub(crate) attempts: &'a Arc<Attempts>,
-    pub(crate) trail: &'a Trail,
+    pub(crate) audit_event: &'a PendingEvent,
     /// The least role that the route needs.
     pub(crate) role: Role,
 }
@@ -57,7 +57,7 @@ pub(crate) struct OwnedCall {
     stale: bool,
     idempotency: Option<Arc<IdempotentRequest>>,
     attempts: Arc<Attempts>,
-    trail: Trail,
+    audit_event: PendingEvent,
     role: Role,
 }
 
@@ -75,7 +75,7 @@ impl OwnedCall {
             stale: self.stale,
             idempotency: self.idempotency.clone(),
             attempts: &self.attempts,
-            trail: &self.trail,
+            audit_event: &self.audit_event,
             role: self.role,
         }
     }
@@ -96,7 +96,7 @@ impl Call<'_> {
             stale: self.stale,
             idempotency: self.idempotency.clone(),
             attempts: Arc::clone(self.attempts),
-            trail: self.trail.clone(),
+            audit_event: self.audit_event.clone(),
             role: self.role,
         }
     }
@@ -188,8 +188,8 @@ impl Call<'_> {
         let mut tenant = authenticated
             .and_then(|found| Tenant::of(found, named, self.replica()))
             .ok_or_else(|| unknown_key(view))?;
-        if self.trail.is_on() {
-            self.trail.sent_by(&tenant.identity());
+        if self.audit_event.is_on() {
+            self.audit_event.sent_by(&tenant.identity());
         }
         self.attempts.set_author(|| tenant.identity().author());
         if matches!(tenant.principal, Principal::Admin(_)) {
@@ -198,8 +198,8 @@ impl Call<'_> {
         } else if named.is_some_and(|id| id != tenant.id) {
             return Err(refuse::not_found("tenant"));
         }
-        tenant.must_have(self.role).inspect_err(|_| self.trail.forbidden())?;
-        self.trail.allowed(String::new);
+        tenant.must_have(self.role).inspect_err(|_| self.audit_event.forbidden())?;
+        self.audit_event.allowed(String::new);
         Ok(tenant)
     }
 
@@ -221,7 +221,7 @@ impl Call<'_> {
     pub(crate) fn admin_key(&self, view: &View) -> Result<(AdminKey, Vec<Compare>), Problem> {
         let presented = PresentedKeys::for_admin(self.headers, self.replica().cluster_time_ms());
         let (key, compares) = presented.authenticate_admin(view)?.ok_or_else(|| unknown_key(view))?;
-        check_admin_role(&key, self.role).inspect_err(|_| self.trail.forbidden())?;
+        check_admin_role(&key, self.role).inspect_err(|_| self.audit_event.forbidden())?;
         Ok((key, compares))
     }
 
@@ -245,7 +245,7 @@ impl Call<'_> {
             .map_err(dropped_is_unauthorized)?
             .filter(|stored| stored.uid() == node)
             .ok_or_else(refuse::unauthorized)?;
-        self.trail.sent_by_node(node);
+        self.audit_event.sent_by_node(node);
         self.attempts.set_author(|| format!("quilt:node:{}", token.node_name));
         Ok(Agent { entry, token, node: stored })
     }

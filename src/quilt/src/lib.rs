@@ -44,7 +44,7 @@ use bytes::Bytes;
 use http::header::DATE;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Request, Response};
-use quilt_api::access::audit::Trail;
+use quilt_api::access::audit::PendingEvent;
 use quilt_api::access::authn::PresentedKeys;
 use quilt_api::access::authn::token::CA_HEADER;
 use quilt_api::access::limits::{Permit, Standing};
@@ -184,7 +184,7 @@ impl Quilt {
         if stale && parts.method == Method::GET {
             headers.insert(STALE, HeaderValue::from_static("true"));
         }
-        Trail::of(&parts.extensions).keep(response)
+        PendingEvent::of(&parts.extensions).keep(response)
     }
 
     /// `standing` is set when the request counts against a limit.
@@ -201,10 +201,10 @@ impl Quilt {
             _ => {}
         }
         let tenant_keys = PresentedKeys::for_tenant(&parts.headers, self.api.replica.cluster_time_ms());
-        let trail = Trail::of(&parts.extensions);
+        let audit_event = PendingEvent::of(&parts.extensions);
         let in_progress = Arc::<InProgress>::default();
         let sent = Sent { in_progress: Arc::downgrade(&in_progress), ..Sent::default() };
-        let attempts = Arc::new(Attempts::of_request(&self.api.writer, trail.clone(), sent));
+        let attempts = Arc::new(Attempts::of_request(&self.api.writer, audit_event.clone(), sent));
         let mut call = Call {
             api: &self.api,
             headers: &parts.headers,
@@ -213,7 +213,7 @@ impl Quilt {
             stale: false,
             idempotency: None,
             attempts: &attempts,
-            trail: &trail,
+            audit_event: &audit_event,
             role: path.role(method.as_str()),
         };
         if !has_credential(&call, &route) {
@@ -255,7 +255,7 @@ impl Quilt {
         permit: &Permit,
         standing: &mut Standing,
     ) -> Result<Reply, Problem> {
-        let (method, trail) = (&parts.method, call.trail);
+        let (method, audit_event) = (&parts.method, call.audit_event);
         // Check the credential before reading any of the body. The tokens of most heartbeats were valid a few seconds
         // ago. Whether they still are is checked afterwards, with those of many other nodes.
         let body = if self.is_usual_heartbeat(&call, &route, parts) {
@@ -268,7 +268,7 @@ impl Quilt {
             };
             if agent::heartbeat::repeats(self, &call, &route, &body).await? {
                 if let Route::Agent { node, .. } = route {
-                    trail.sent_by_node(node);
+                    audit_event.sent_by_node(node);
                 }
                 return Ok(Reply::success());
             }
@@ -278,7 +278,7 @@ impl Quilt {
             limited::admit_node(&call, &route, method, standing).await?;
             read_object(&self.api, body).await?
         };
-        trail.received_fields(&body);
+        audit_event.received_fields(&body);
         let counted = limited::admit_body(&call, &route, &body, standing).await?;
         // The others change nothing, so they can be repeated anyway.
         let changes_state = !matches!(route, Route::Validate | Route::Diff | Route::Export);

@@ -10,7 +10,6 @@ pub(crate) mod earlier_namespace;
 pub mod identity;
 pub(crate) mod leaf;
 pub mod limits;
-pub mod roster;
 pub mod settings;
 
 use std::collections::BTreeMap;
@@ -21,7 +20,7 @@ use http::HeaderMap;
 use quilt_proto::{ClusterId, Compare};
 use quilt_raft::{Replica, View};
 
-use crate::access::audit::Trail;
+use crate::access::audit::PendingEvent;
 use crate::access::authn::bootstrap_token::BootstrapToken;
 use crate::access::authn::credential::{active_tenant, bearer};
 use crate::access::authn::logins::Method;
@@ -39,7 +38,7 @@ pub(crate) struct Credentials {
     presented: PresentedKeys,
     /// Whom the bearer token belongs to, if another service has issued or reviewed it. Or the anonymous user.
     reviewed: Option<Identity>,
-    trail: Trail,
+    audit_event: PendingEvent,
     /// The user that the client acts as.
     impersonation: Option<Arc<Impersonation>>,
 }
@@ -47,7 +46,12 @@ pub(crate) struct Credentials {
 impl Credentials {
     /// `now_ms` is cluster time. `reviewed` is resolved before the first view, because that may need the network.
     pub(crate) fn new(headers: &HeaderMap, now_ms: u64, reviewed: Option<Identity>) -> Self {
-        Self { presented: PresentedKeys::any(headers, now_ms), reviewed, trail: Trail::default(), impersonation: None }
+        Self {
+            presented: PresentedKeys::any(headers, now_ms),
+            reviewed,
+            audit_event: PendingEvent::default(),
+            impersonation: None,
+        }
     }
 
     pub(crate) fn acting_as(self, user: Option<Impersonation>) -> Self {
@@ -96,13 +100,13 @@ impl Credentials {
         Self { presented: self.presented.at(now_ms, now_secs), ..self }
     }
 
-    /// Whom they belong to is recorded in `trail`.
-    pub(crate) fn with_trail(self, trail: Trail) -> Self {
-        Self { trail, ..self }
+    /// Whom they belong to is recorded in `audit_event`.
+    pub(crate) fn with_audit_event(self, audit_event: PendingEvent) -> Self {
+        Self { audit_event, ..self }
     }
 
-    pub(crate) const fn trail(&self) -> &Trail {
-        &self.trail
+    pub(crate) const fn audit_event(&self) -> &PendingEvent {
+        &self.audit_event
     }
 
     /// Adds the client certificate of the connection. `now_secs` is wall time.
@@ -137,7 +141,7 @@ impl Credentials {
             .map(|authenticated| identity(authenticated.principal, authenticated.compares))
             .or_else(|| self.reviewed.clone());
         if let Some(identity) = &identity {
-            self.trail.sent_by(identity);
+            self.audit_event.sent_by(identity);
         }
         Ok(identity)
     }
@@ -217,7 +221,7 @@ pub(crate) fn authorize(
     // Anybody can write a token that names a cluster as its issuer, and send it next to a valid key.
     let is_named = path.named || path.id != ClusterId::built_in();
     if is_named && !identity.scope.covers(&cluster) {
-        credentials.trail.forbidden();
+        credentials.audit_event.forbidden();
         return Err(Problem::no_such_path());
     }
     // Other services, whose users have no guards but that of a console token, do not know that a tenant is disabled.
@@ -227,15 +231,15 @@ pub(crate) fn authorize(
     }
     let forbid = |problem: &Problem| {
         if problem.code() == 403 {
-            credentials.trail.forbidden();
+            credentials.audit_event.forbidden();
         }
     };
     if let Some(user) = &credentials.impersonation {
         identity = user.assume(authorizer, view, &cluster, &identity).inspect_err(forbid)?;
-        credentials.trail.impersonates(&identity);
+        credentials.audit_event.impersonates(&identity);
     }
     let grant = authz::check(authorizer, view, &cluster, &identity, attributes).inspect_err(forbid)?;
-    credentials.trail.allowed(|| grant.reason(&identity));
+    credentials.audit_event.allowed(|| grant.reason(&identity));
     identity.guards.extend(grant.compares);
     // The objects of a deleted cluster stay for a while, so only this stops its writes and ends its watches.
     if path.id != ClusterId::built_in() {

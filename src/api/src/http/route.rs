@@ -5,6 +5,8 @@ use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
 
+use crate::http::problem::Problem;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     /// `None` for root paths, which address the built-in cluster.
@@ -213,6 +215,15 @@ pub(crate) fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> 
     }
     let text = if plus_is_space && text.contains('+') { Cow::Owned(text.replace('+', " ")) } else { text.into() };
     percent_decode_str(&text).decode_utf8().ok().map(Cow::into_owned)
+}
+
+impl From<RouteError> for Problem {
+    fn from(error: RouteError) -> Self {
+        match error {
+            RouteError::NotFound => Self::no_such_path(),
+            RouteError::Encoding(_) => Self::bad_request(error.to_string()),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -12,17 +12,17 @@ use serde_json::Value;
 use crate::access::identity::Identity;
 use crate::http::problem::Problem;
 use crate::http::route::Target;
+use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::context::Api;
 use crate::kubernetes::forward::{self, answer_of, rest_of};
-use crate::kubernetes::request::KubeRequest;
-use crate::write::aggregation::{ApiService, is_open};
-use crate::write::reach::unreachable;
+use crate::outbound::aggregation::{ApiService, is_open};
+use crate::outbound::unreachable;
 
 /// How long an adapter may take to answer an autoscaler.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The APIService of a group and version, as far as this replica knows.
-pub(crate) fn find(request: &KubeRequest, group: &str, version: &str) -> Option<ApiService> {
+pub(crate) fn find(request: &ClusterRequest, group: &str, version: &str) -> Option<ApiService> {
     let replica = &request.api.replica;
     if !is_open(replica, group, version) {
         return None;
@@ -33,7 +33,7 @@ pub(crate) fn find(request: &KubeRequest, group: &str, version: &str) -> Option<
 
 /// Serves a request for a resource.
 pub(crate) async fn serve(
-    request: KubeRequest,
+    request: ClusterRequest,
     service: &ApiService,
     method: &Method,
     uri: &Uri,
@@ -49,7 +49,7 @@ pub(crate) async fn serve(
 }
 
 /// Serves the discovery or the OpenAPI document of an APIService. `None` if `target` is none of them.
-pub(crate) async fn document(request: &KubeRequest, target: &Target) -> Result<Option<Response<Body>>, Problem> {
+pub(crate) async fn document(request: &ClusterRequest, target: &Target) -> Result<Option<Response<Body>>, Problem> {
     let (group, version) = match target {
         Target::Resources { group, version } => (group.as_str(), version.as_str()),
         Target::OpenApiDocument(name) => match name.strip_prefix("apis/").and_then(|rest| rest.split_once('/')) {
@@ -78,7 +78,7 @@ pub(crate) async fn document(request: &KubeRequest, target: &Target) -> Result<O
 
 /// Sends the request in the name of `identity`, or else of its client.
 async fn pass_on(
-    request: KubeRequest,
+    request: ClusterRequest,
     service: &ApiService,
     method: &Method,
     target: &str,
@@ -92,7 +92,7 @@ async fn pass_on(
         let current = current.ok_or_else(|| unreachable("service unavailable".into()))?;
         let outgoing = forward.outgoing(target)?;
         let identity = identity.unwrap_or(&forward.authorized.identity);
-        let answer = answer_of(current.send(&forward.request.api.writer, identity, outgoing)).await?;
+        let answer = answer_of(current.send(&forward.request.api.writer.outbound, identity, outgoing)).await?;
         // A client would follow it with its credentials.
         if answer.status().is_redirection() && answer.headers().contains_key(LOCATION) {
             let text = "the backend attempted to redirect this request, which is not permitted";
@@ -100,7 +100,7 @@ async fn pass_on(
         }
         forward.respond(answer)
     };
-    forward::serve(request, method, body, answer).await
+    forward::serve(request, None, method, body, answer).await
 }
 
 impl Api {
@@ -121,7 +121,7 @@ impl Api {
             None => return Err("the server is currently unable to handle the request".to_owned()),
         };
         let path = format!("{}{path}", service.path());
-        let answer = tokio::time::timeout(METRICS_TIMEOUT, Box::pin(service.get(&self.writer, &path))).await;
+        let answer = tokio::time::timeout(METRICS_TIMEOUT, Box::pin(service.get(&self.writer.outbound, &path))).await;
         let (status, body) = answer.map_err(|_| "context deadline exceeded")??;
         match field::text(&body, &["message"]) {
             _ if status.is_success() => Ok(body),

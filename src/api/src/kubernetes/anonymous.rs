@@ -27,7 +27,7 @@ use crate::kubernetes::context::Api;
 use crate::kubernetes::render::{Renderer, include, respond_value};
 use crate::kubernetes::request::KubeRequest;
 use crate::store::records;
-use crate::write::joining::cluster_info;
+use crate::write::cluster_info;
 
 /// Whether roles may allow this request without a credential.
 pub(crate) fn may_ask(api: &Api, method: &Method, target: &Target) -> bool {

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use quilt_objects::codec::decode::{self, Decoded};
-use quilt_objects::kinds::Target;
 use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, Target};
 use quilt_values::document::{self, DecodeError};
 use serde_json::Value;
 
 use crate::http::negotiate::{BodyType, body_type};
 use crate::http::problem::Problem;
-use crate::kubernetes::request::KubeRequest;
+use crate::kubernetes::cluster_request::ClusterRequest;
 
 const MEDIA_TYPES: [&str; 3] = ["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];
 
@@ -20,7 +20,7 @@ impl From<DecodeError> for Problem {
 }
 
 /// Decodes a request's body, which must be an object of the type `target`.
-pub(crate) fn decode(request: &KubeRequest, bytes: &Bytes, target: Target<'_>) -> Result<Decoded, Problem> {
+pub(crate) fn decode(request: &ClusterRequest, bytes: &Bytes, target: Target<'_>) -> Result<Decoded, Problem> {
     let validation = request.query.field_validation()?;
     let unsupported = || Problem::unsupported_media_type(&MEDIA_TYPES);
     let decoded = match body_type(&request.headers).map_err(|_| unsupported())? {
@@ -30,20 +30,19 @@ pub(crate) fn decode(request: &KubeRequest, bytes: &Bytes, target: Target<'_>) -
         BodyType::Protobuf if target.custom.is_some() => return Err(unsupported()),
         BodyType::Protobuf => decode::protobuf(registry(), target, bytes)?,
     };
-    request.credentials.trail().decoded(&decoded.object);
+    request.credentials.audit_event().decoded(&decoded.object);
     Ok(decoded)
 }
 
 /// Decodes the body of a DELETE. Clients send `DeleteOptions` in the group and version of the deleted resource.
-pub(crate) fn delete_options(request: &KubeRequest, bytes: &Bytes) -> Result<Value, Problem> {
+pub(crate) fn delete_options(request: &ClusterRequest, kind: Option<&Kind>, bytes: &Bytes) -> Result<Value, Problem> {
     let target = registry().delete_options();
     let first = match decode(request, bytes, target) {
         Ok(decoded) => return Ok(decoded.object),
         Err(problem) => problem,
     };
-    let others = [(&*request.kind.group, &*request.kind.version), ("meta.k8s.io", "v1")];
+    let mut others = kind.map(|kind| (&*kind.group, &*kind.version)).into_iter().chain([("meta.k8s.io", "v1")]);
     others
-        .into_iter()
         .find_map(|(group, version)| decode(request, bytes, Target { group, version, ..target }).ok())
         .map(|decoded| decoded.object)
         .ok_or(first)

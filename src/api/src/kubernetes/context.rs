@@ -25,11 +25,11 @@ use crate::kubernetes::documents::Documents;
 use crate::kubernetes::health::HealthMetrics;
 use crate::kubernetes::metrics::MetricSource;
 use crate::kubernetes::verbs::watch::Feeds;
+use crate::outbound::{Reach, WebhookAllow};
 use crate::store::Store;
 use crate::store::api_only::ApiOnly;
 use crate::store::budget::Budgets;
 use crate::store::seal::RootKey;
-use crate::write::reach::{Reach, WebhookAllow};
 use crate::write::{ServingCa, Writer};
 
 #[derive(Debug)]

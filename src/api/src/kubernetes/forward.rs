@@ -10,6 +10,7 @@ use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use quilt_objects::kinds::Kind;
 use quilt_proto::Revision;
 use quilt_streams::{IDLE_TIMEOUT, relay};
 use quilt_values::status::{Reason, Status};
@@ -21,11 +22,11 @@ use crate::access::authz::IMPERSONATE;
 use crate::access::limits::{OpenWatch, Permit};
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
-use crate::kubernetes::request::KubeRequest;
+use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::streaming::without_token;
 use crate::kubernetes::{limited, permission};
-use crate::write::aggregation::REMOTE_PREFIX;
-use crate::write::reach::unreachable;
+use crate::outbound::aggregation::REMOTE_PREFIX;
+use crate::outbound::unreachable;
 
 /// Requests under way for one tenant, and for all of them, on this replica.
 const OF_TENANT_MAX: u32 = 256;
@@ -42,7 +43,7 @@ const OF_CLIENT: [&str; 6] =
 
 /// A request that is authorized and within the limits of its sender.
 pub(crate) struct Forward {
-    pub request: KubeRequest,
+    pub request: ClusterRequest,
     pub authorized: Authorized,
     at: Revision,
     method: Method,
@@ -53,13 +54,14 @@ pub(crate) struct Forward {
 /// Counts a request against the limits of its sender, and passes it to `answer`. It takes no seat in the replica's queue:
 /// a slow server would keep other clusters waiting.
 pub(crate) async fn serve<F: Future<Output = Result<Response<Body>, Problem>>>(
-    mut request: KubeRequest,
+    mut request: ClusterRequest,
+    kind: Option<&Kind>,
     method: &Method,
     mut body: Body,
     answer: impl FnOnce(Forward) -> F,
 ) -> Result<Response<Body>, Problem> {
     let replica = request.api.replica.clone();
-    let permit: Permit = match Box::pin(limited::admit(&mut request, &mut body)).await {
+    let permit: Permit = match Box::pin(limited::admit(&mut request, kind, &mut body)).await {
         Ok(permit) => permit,
         Err(refused) => return Ok(refused.response(replica.wall_ms())),
     };
@@ -71,7 +73,7 @@ pub(crate) async fn serve<F: Future<Output = Result<Response<Body>, Problem>>>(
 }
 
 /// What follows the first `count` segments of a path in its cluster, as the client has written it, with the query.
-pub(crate) fn rest_of(request: &KubeRequest, uri: &Uri, count: usize) -> String {
+pub(crate) fn rest_of(request: &ClusterRequest, uri: &Uri, count: usize) -> String {
     let mut rest = uri.path();
     for _ in 0..count + request.cluster.prefix().matches('/').count() {
         rest = rest.trim_start_matches('/').trim_start_matches(|letter| letter != '/');
@@ -80,7 +82,7 @@ pub(crate) fn rest_of(request: &KubeRequest, uri: &Uri, count: usize) -> String 
 }
 
 impl Forward {
-    async fn accept(mut request: KubeRequest, method: &Method, body: Body) -> Result<Self, Problem> {
+    async fn accept(mut request: ClusterRequest, method: &Method, body: Body) -> Result<Self, Problem> {
         let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
         let at = view.revision();
         drop(view);

@@ -102,7 +102,7 @@ pub(crate) async fn serve(
     }
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     if endpoint == Endpoint::Readyz {
-        crate::write::endpoints::add_replicas_header(&api.replica, response.headers_mut());
+        crate::store::api_addresses::add_replicas_header(&api.replica, response.headers_mut());
     }
     Ok(response)
 }

@@ -5,18 +5,19 @@ use std::sync::Arc;
 use quilt_objects::kinds::Kind;
 use quilt_objects::kinds::registry::registry;
 
+use super::cluster_request::ClusterRequest;
 use super::request::KubeRequest;
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
 use crate::http::route::ResourcePath;
 use crate::store::cluster_kinds::{find_custom, is_built_in};
 
-impl KubeRequest {
-    /// Sets the kind that `path` addresses.
+impl ClusterRequest {
+    /// The kind that `path` addresses. The request remembers its CRD.
     ///
     /// # Errors
     /// 404 if it is not served or does not have the scope that the path implies.
-    pub(crate) async fn find_kind(&mut self, path: &ResourcePath) -> Result<(), Problem> {
+    pub(crate) async fn find_kind(&mut self, path: &ResourcePath) -> Result<Arc<Kind>, Problem> {
         let found = match registry().resource(&path.group, &path.version, &path.resource) {
             Some(kind) => Some((Arc::clone(kind), None)),
             None if is_built_in(&path.group, &path.version) => None,
@@ -41,10 +42,12 @@ impl KubeRequest {
         let Some((kind, definition)) = found.filter(|(kind, _)| has_scope(kind, path)) else {
             return self.refuse(Problem::no_such_path()).await;
         };
-        (self.kind, self.definition) = (kind, definition);
-        Ok(())
+        self.definition = definition;
+        Ok(kind)
     }
+}
 
+impl KubeRequest {
     /// Looks up the kind again after its definition has changed.
     pub(crate) async fn renew_kind(&mut self) -> Result<(), Problem> {
         let part = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
@@ -57,7 +60,8 @@ impl KubeRequest {
             ..ResourcePath::default()
         };
         self.definition = None;
-        self.find_kind(&path).await
+        self.kind = self.find_kind(&path).await?;
+        Ok(())
     }
 }
 

@@ -5,8 +5,9 @@ use std::borrow::Cow;
 use axum::body::Body;
 use http::header::CONTENT_TYPE;
 use http_body::Body as _;
+use quilt_objects::kinds::Kind;
 
-use super::request::KubeRequest;
+use super::cluster_request::ClusterRequest;
 use super::subresources::{eviction, review, token_review};
 use super::verbs::delete;
 use crate::access::authz::{self, Attributes};
@@ -22,16 +23,21 @@ const FORMERLY_FREE_GROUPS: [&str; 3] = ["authentication.k8s.io", "authorization
 /// The largest Lease that is free, and the largest body that is read before it is counted.
 const SMALL_BYTES: usize = 4 << 10;
 
-/// Counts a request of the Kubernetes API. The error is the whole response.
-pub(crate) async fn admit(request: &mut KubeRequest, body: &mut Body) -> Result<Permit, Refused> {
+/// Counts a request of the Kubernetes API. `kind` is `None` if an aggregated API serves it. The error is the whole response.
+pub(crate) async fn admit(
+    request: &mut ClusterRequest,
+    kind: Option<&Kind>,
+    body: &mut Body,
+) -> Result<Permit, Refused> {
     let free = Ok(Permit::default());
-    let (limits, kind) = (&request.api.limits, &*request.kind);
+    let limits = &request.api.limits;
     // Whoever is refused a question about access stops working.
-    if !limits.apply_to(Some(request.cluster.id.as_str()))
-        || review::is_review(kind)
-        || token_review::is_token_review(kind)
-        || FORMERLY_FREE_GROUPS.contains(&&*kind.group) && !limits.bound_tenants()
-    {
+    let is_free = |kind: &Kind| {
+        review::is_review(kind)
+            || token_review::is_token_review(kind)
+            || FORMERLY_FREE_GROUPS.contains(&&*kind.group) && !limits.bound_tenants()
+    };
+    if !limits.apply_to(Some(request.cluster.id.as_str())) || kind.is_some_and(is_free) {
         return free;
     }
     let Some(mut class) = of_resource(&request.attributes) else { return free };
@@ -39,29 +45,30 @@ pub(crate) async fn admit(request: &mut KubeRequest, body: &mut Body) -> Result<
     if is_watch && request.query.flag("sendInitialEvents").unwrap_or(false) {
         class = Class::List;
     }
-    let is_lease = kind.group == COORDINATION && kind.kind == "Lease" && kind.custom.is_none();
-    let may_be_free = is_lease && matches!(class, Class::Get | Class::Write);
+    let leases = kind.filter(|kind| kind.group == COORDINATION && kind.kind == "Lease" && kind.custom.is_none());
+    let may_be_free = leases.is_some() && matches!(class, Class::Get | Class::Write);
     let writes = matches!(class, Class::Write | Class::Delete);
     // A credential that this replica does not know is checked on a newer state, and mostly refused.
     let Some(identity) = request.sender(writes || may_be_free).await?.map(Cow::into_owned) else { return free };
-    if writes && Box::pin(is_dry_run(request, class, body)).await? {
+    if writes && Box::pin(is_dry_run(request, kind, class, body)).await? {
         class = if request.attributes.verb == "deletecollection" { Class::List } else { Class::Get };
     }
     let limits = &request.api.limits;
-    if may_be_free && small_lease(request, body).is_some_and(|bytes| !writes || limits.is_free(&identity, bytes)) {
+    let small = leases.filter(|_| may_be_free).and_then(|leases| small_lease(request, leases, body));
+    if small.is_some_and(|bytes| !writes || limits.is_free(&identity, bytes)) {
         return free;
     }
     count(request, &identity, class, is_watch).await
 }
 
-async fn count(request: &KubeRequest, identity: &Identity, class: Class, is_watch: bool) -> Result<Permit, Refused> {
+async fn count(request: &ClusterRequest, identity: &Identity, class: Class, is_watch: bool) -> Result<Permit, Refused> {
     let is_by_administrator = Settings::is_ordinary(identity) && is_administrator(request, identity)?;
     let (cluster, namespace) = (request.cluster.id.as_str(), request.namespace.as_str());
     request.api.limits.admit(identity, Demand { cluster, namespace, class, is_watch, is_by_administrator }).await
 }
 
 /// Counts a request that is about many kinds, such as that for the history.
-pub(crate) async fn admit_as(request: &mut KubeRequest, class: Class) -> Result<Permit, Refused> {
+pub(crate) async fn admit_as(request: &mut ClusterRequest, class: Class) -> Result<Permit, Refused> {
     let is_limited = request.api.limits.apply_to(Some(request.cluster.id.as_str()));
     match request.sender(false).await?.filter(|_| is_limited).map(Cow::into_owned) {
         Some(identity) => count(request, &identity, class, false).await,
@@ -70,13 +77,18 @@ pub(crate) async fn admit_as(request: &mut KubeRequest, class: Class) -> Result<
 }
 
 /// The length of a body that is known to be small, if its request is authorized.
-fn small_length(request: &KubeRequest, body: &Body) -> Option<usize> {
+fn small_length(request: &ClusterRequest, body: &Body) -> Option<usize> {
     let length = usize::try_from(body.size_hint().exact()?).ok()?;
     (length <= SMALL_BYTES && request.authorized.is_some()).then_some(length)
 }
 
 /// Clients send the options of deletions and evictions in the body, which is put back.
-async fn is_dry_run(request: &mut KubeRequest, class: Class, body: &mut Body) -> Result<bool, Problem> {
+async fn is_dry_run(
+    request: &mut ClusterRequest,
+    kind: Option<&Kind>,
+    class: Class,
+    body: &mut Body,
+) -> Result<bool, Problem> {
     if request.query.dry_run().is_ok_and(|dry_run| dry_run == DryRun::All) {
         return Ok(true);
     }
@@ -85,14 +97,17 @@ async fn is_dry_run(request: &mut KubeRequest, class: Class, body: &mut Body) ->
         return Ok(false);
     }
     let bytes = request.read_body(std::mem::take(body)).await?;
-    let options =
-        if is_eviction { eviction::parse_options(request, &bytes) } else { delete::parse_options(request, &bytes) };
+    let options = if is_eviction {
+        eviction::parse_options(request, &bytes)
+    } else {
+        delete::parse_options(request, kind, &bytes)
+    };
     *body = Body::from(bytes);
     Ok(options.is_ok_and(|options| options.dry_run() == DryRun::All))
 }
 
 /// The size of a Lease that is small before the request and after it.
-fn small_lease(request: &KubeRequest, body: &Body) -> Option<usize> {
+fn small_lease(request: &ClusterRequest, leases: &Kind, body: &Body) -> Option<usize> {
     let sent = small_length(request, body)?;
     // Aliases of YAML and the operation `copy` of JSON patches make much of little.
     let media_type =
@@ -103,14 +118,15 @@ fn small_lease(request: &KubeRequest, body: &Body) -> Option<usize> {
     if request.name.is_empty() {
         return Some(sent);
     }
-    let stored = request.api.replica.own_view().get(&request.key(&request.name).ok()?).ok()?;
+    let stored =
+        request.api.replica.own_view().get(&request.key_of(leases, &request.namespace, &request.name).ok()?).ok()?;
     let stored = stored.map_or(0, |record| record.value.len());
     (stored <= SMALL_BYTES).then(|| sent.max(stored))
 }
 
 /// As `kubectl auth can-i '*' '*' --all-namespaces`, which a ClusterRoleBinding to `cluster-admin` allows. The roles are in
 /// memory, by subject.
-fn is_administrator(request: &KubeRequest, identity: &Identity) -> Result<bool, Problem> {
+fn is_administrator(request: &ClusterRequest, identity: &Identity) -> Result<bool, Problem> {
     let view = request.api.replica.own_view();
     let cluster = match &request.authorized {
         Some(authorized) => Cow::Borrowed(&authorized.cluster),

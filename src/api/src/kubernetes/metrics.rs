@@ -7,9 +7,9 @@ use prometheus_client::encoding::prometheus_text;
 use prometheus_client::registry::Registry;
 use quilt_proto::ClusterId;
 
+use super::cluster_request::ClusterRequest;
 use super::context::Api;
 use super::health;
-use super::request::KubeRequest;
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
 use crate::http::route::Target;
@@ -17,7 +17,7 @@ use crate::http::route::Target;
 /// Registers metrics. It is called for every scrape, so it may register current values as constants.
 pub(super) type MetricSource = Box<dyn Fn(&mut Registry) + Send + Sync>;
 
-pub(super) async fn serve(request: &KubeRequest, target: &Target) -> Result<Response<Body>, Problem> {
+pub(crate) async fn serve(request: &ClusterRequest, target: &Target) -> Result<Response<Body>, Problem> {
     // The metrics are about all tenants, and each decides on the roles in its own clusters.
     if request.cluster.id != ClusterId::built_in() {
         return request.refuse(Problem::no_such_path()).await;

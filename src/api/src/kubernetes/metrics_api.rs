@@ -114,7 +114,7 @@ fn source(kind: &Kind) -> ResourceKind {
 
 /// As metrics-server names it.
 fn not_found(request: &KubeRequest) -> Problem {
-    let KubeRequest { kind, namespace, name, .. } = request;
+    let (kind, namespace, name) = (&request.kind, &request.namespace, &request.name);
     let (plural, name) = if kind.is_namespaced() {
         ("podmetrics", format!("{namespace}/{name}"))
     } else {

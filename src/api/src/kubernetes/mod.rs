@@ -1,55 +1,50 @@
 //! The Kubernetes API: routes a request to the verb or document that answers it.
 
 mod aggregation;
-mod anonymous;
+pub(crate) mod anonymous;
 mod body;
+pub(crate) mod cluster_request;
 pub(crate) mod context;
 mod descriptions;
-mod documents;
+pub(crate) mod documents;
 mod field_manager;
 mod forward;
-mod health;
-mod history;
+pub(crate) mod health;
 mod kind_lookup;
-mod kubelet;
-mod limited;
-mod metrics;
+pub(crate) mod limited;
+pub(crate) mod metrics;
 mod metrics_api;
 mod node_lease;
 mod options;
 mod permission;
 mod pod_location;
-mod protobuf;
+pub(crate) mod protobuf;
 mod proxy;
-mod render;
+pub(crate) mod render;
 mod request;
-pub mod restore;
-mod scheduling;
+pub(crate) mod scheduling;
 mod selection;
-mod streaming;
+pub(crate) mod streaming;
 mod subresources;
 mod verbs;
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION};
-use http::{HeaderMap, Method, Request, Response};
+use http::header::ACCEPT;
+use http::request::Parts;
+use http::uri::Authority;
+use http::{HeaderMap, Method, Response};
 use quilt_objects::kinds::{Kind, Verb};
-use quilt_raft::Stage;
 
-use crate::access::audit::Trail;
-use crate::access::authn::logins::Method as Login;
-use crate::access::authz::{self, Attributes, Impersonation};
+use crate::access::authz::{self, Attributes};
 use crate::access::limits::Permit;
-use crate::access::{ClusterPath, Credentials};
-use crate::http::compress::{accepts_gzip, compress};
 use crate::http::problem::{Problem, Refusal};
-use crate::http::query::{DryRun, Query, ReadAt};
+use crate::http::query::{DryRun, ReadAt};
 use crate::http::request_labels::RequestLabels;
-use crate::http::route::{self, ResourcePath, RouteError, Target};
-use crate::kubernetes::context::Api;
+use crate::http::route::{ResourcePath, Target};
+use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::render::warn;
 use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::subresources::{binding, eviction, finalize, log, review, scale, token, token_review};
@@ -83,154 +78,66 @@ pub fn serves(kind: &Kind) -> bool {
     kind.allows(Verb::Get) || is_answered()
 }
 
-/// Completes `labels` as soon as it is known what the request is about.
-pub(crate) async fn serve(api: &Arc<Api>, mut request: Request<Body>, labels: &mut RequestLabels) -> Response<Body> {
-    let wants_protobuf = protobuf::negotiate(&mut request);
-    let gzip = accepts_gzip(request.headers());
-    let trail = Trail::of(request.extensions());
-    let mut login = None;
-    // The states of all verbs together are too large to be moved around.
-    let response = Box::pin(route_request(api, request, &mut login, labels)).await;
-    let response = response.unwrap_or_else(|problem| problem.response());
-    if let Some(method) = login {
-        api.logins.note(method, response.status());
+/// Discovery, OpenAPI, health and version of a cluster.
+pub(crate) async fn serve_document(
+    request: &ClusterRequest,
+    method: &Method,
+    target: Target,
+) -> Result<Response<Body>, Problem> {
+    if !matches!(*method, Method::GET | Method::HEAD) {
+        return request.refuse(Problem::method_not_allowed(None, method.as_str())).await;
     }
-    let mut response = trail.keep(response);
-    if wants_protobuf {
-        response = Box::pin(protobuf::convert(response)).await;
-    }
-    if gzip { compress(response) } else { response }
-}
-
-impl From<RouteError> for Problem {
-    fn from(error: RouteError) -> Self {
-        match error {
-            RouteError::NotFound => Self::no_such_path(),
-            RouteError::Encoding(_) => Self::bad_request(error.to_string()),
-        }
+    // Clients of aggregated discovery only show the message of an error that is plain text.
+    match document(request, target).await {
+        Err(problem) if accepts_aggregated_discovery(&request.headers) => Ok(problem.as_text()),
+        other => other,
     }
 }
 
-/// `login` is set to the kind of the credential, unless the request needs none.
-async fn route_request(
-    api: &Arc<Api>,
-    request: Request<Body>,
-    login: &mut Option<Login>,
+/// Serves a request for objects.
+pub(crate) async fn serve_resource(
+    mut request: ClusterRequest,
+    resource: ResourcePath,
+    parts: &Parts,
+    body: Body,
     labels: &mut RequestLabels,
 ) -> Result<Response<Body>, Problem> {
-    let (mut parts, body) = request.into_parts();
-    if let Some(token) = streaming::token_of_protocol(&parts.headers) {
-        parts.headers.insert(AUTHORIZATION, token);
-    }
-    let path = parts.uri.path();
-    let query = Query::parse(parts.uri.query())?;
-    let parsed = route::parse(path);
-    // Probes and the version need no credential at the root. Below `/clusters/{id}` they do, so that nobody can find
-    // out which clusters exist.
-    if let Ok(route::Route { cluster: None, target }) = &parsed {
-        labels.name_document(target);
-        match target {
-            Target::Health { endpoint, check } => {
-                return health::serve(api, *endpoint, check.as_deref(), &query).await;
-            }
-            Target::Version => return documents::version(api),
-            _ => {}
-        }
-    }
-    let reviewed = match &api.options.external {
-        Some(external) => {
-            let _stage = Stage::Webhook.enter();
-            Box::pin(external.identify(&api.store, &parts.headers)).await
-        }
-        None => None,
-    };
-    let named = parsed.as_ref().ok().and_then(|route| route.cluster.as_deref());
-    let credentials = Credentials::new(&parts.headers, api.replica.cluster_time_ms(), reviewed)
-        .or_bootstrap_token(&parts.headers, named, &api.store)
-        .or_certificate(parts.extensions.get(), api.replica.wall_ms() / 1000)
-        .with_trail(Trail::of(&parts.extensions));
-    *login = Some(credentials.method());
-    let is_anonymous = credentials.is_empty();
-    if is_anonymous && !parsed.as_ref().is_ok_and(|route| anonymous::may_ask(api, &parts.method, &route.target)) {
-        return Err(Problem::unauthorized());
-    }
-    let address = is_anonymous.then(|| anonymous::address(&parts)).flatten();
-    let credentials = if is_anonymous {
-        credentials.anonymous_in(&ClusterPath::of(named, None).id)
-    } else {
-        credentials.acting_as(Impersonation::parse(&parts.headers)?)
-    };
-    // Even an invalid path gets its 404 only after authentication.
-    let (cluster, target) = match parsed {
-        Ok(route) => (ClusterPath::of(route.cluster.as_deref(), credentials.home()), Ok(route.target)),
-        Err(error) => (ClusterPath::of(None, credentials.home()), Err(error)),
-    };
-    let deadline = query.deadline(api.options.deadline)?;
-    let mut request = KubeRequest {
-        api: Arc::clone(api),
-        cluster,
-        kind: Arc::clone(crate::write::create::namespaces()),
-        definition: None,
-        namespace: String::new(),
-        name: String::new(),
-        query,
-        headers: parts.headers,
-        wants_protobuf: parts.extensions.get::<protobuf::Wanted>().is_some(),
-        credentials,
-        attributes: Arc::new(Attributes::path(&parts.method.as_str().to_lowercase(), &route::in_cluster(path))),
-        authorized: None,
-        deadline,
-        upgrade: parts.extensions.remove(),
-        in_progress: Weak::new(),
-    };
-    let resource = match target {
-        Ok(Target::Resource(resource)) => resource,
-        Ok(target) if is_anonymous => return Box::pin(document(&request, target)).await.map_err(anonymous::hide),
-        Ok(target @ (Target::Metrics | Target::HealthMetrics)) if parts.method == Method::GET => {
-            return metrics::serve(&request, &target).await;
-        }
-        Ok(Target::History) if parts.method == Method::GET => return Box::pin(history::serve(request)).await,
-        Ok(Target::Export) if parts.method == Method::GET => return Box::pin(restore::export(request)).await,
-        Ok(Target::Scheduling) if parts.method == Method::GET => return Box::pin(scheduling::serve(request)).await,
-        Ok(Target::Restore) => return Box::pin(restore::serve(request, &parts.method, body)).await,
-        Ok(target) => {
-            if !matches!(parts.method, Method::GET | Method::HEAD) {
-                return request.refuse(Problem::method_not_allowed(None, parts.method.as_str())).await;
-            }
-            // Clients of aggregated discovery only show the message of an error that is plain text.
-            return match document(&request, target).await {
-                Err(problem) if accepts_aggregated_discovery(&request.headers) => Ok(problem.as_text()),
-                other => other,
-            };
-        }
-        Err(error) => return request.refuse(error.into()).await,
-    };
     // Whoever has no access to a resource does not find out whether it exists.
     request.attributes = Arc::new(Attributes::of(&parts.method, &resource, &request.query));
     labels.name_resource(&resource, if request.is_apply() { "apply" } else { &request.attributes.verb });
     labels.is_dry_run = !parts.method.is_safe() && request.query.dry_run().is_ok_and(|dry_run| dry_run == DryRun::All);
-    let mut service = aggregation::find(&request, &resource.group, &resource.version);
-    if service.is_none()
-        && let Err(unknown) = request.find_kind(&resource).await
-    {
-        // This replica has caught up in search of the kind.
-        service = Some(aggregation::find(&request, &resource.group, &resource.version).ok_or(unknown)?);
-    }
-    if let Some(service) = service {
-        return Box::pin(aggregation::serve(request, &service, &parts.method, &parts.uri, body)).await;
-    }
-    if is_anonymous {
-        request.namespace = resource.namespace.unwrap_or_default();
-        return Box::pin(anonymous::cluster_info(&request, address)).await.map_err(anonymous::hide);
-    }
-    if proxy::is_asked(&request, &resource) {
-        return Box::pin(proxy::serve(request, resource, &parts.method, &parts.uri, body)).await;
-    }
-    Box::pin(dispatch(request, resource, &parts.method, body)).await
+    let find_service = |request: &ClusterRequest| aggregation::find(request, &resource.group, &resource.version);
+    let service = match find_service(&request) {
+        Some(service) => service,
+        None => match request.find_kind(&resource).await {
+            Ok(kind) if proxy::is_asked(&kind, &resource) => {
+                return Box::pin(proxy::serve(request.with_kind(kind), resource, &parts.method, &parts.uri, body))
+                    .await;
+            }
+            Ok(kind) => return Box::pin(dispatch(request.with_kind(kind), resource, &parts.method, body)).await,
+            // This replica has caught up in search of the kind.
+            Err(unknown) => find_service(&request).ok_or(unknown)?,
+        },
+    };
+    Box::pin(aggregation::serve(request, &service, &parts.method, &parts.uri, body)).await
 }
 
-/// Discovery, OpenAPI, health and version of a cluster.
-async fn document(request: &KubeRequest, target: Target) -> Result<Response<Body>, Problem> {
+/// Serves what [`anonymous::may_ask`] allows without a credential.
+pub(crate) async fn serve_anonymous(
+    mut request: ClusterRequest,
+    target: Target,
+    address: Option<Authority>,
+    labels: &mut RequestLabels,
+) -> Result<Response<Body>, Problem> {
+    let Target::Resource(resource) = target else { return document(&request, target).await.map_err(anonymous::hide) };
+    request.attributes = Arc::new(Attributes::of(&Method::GET, &resource, &request.query));
+    labels.name_resource(&resource, &request.attributes.verb);
+    let kind = request.find_kind(&resource).await?;
+    request.namespace = resource.namespace.unwrap_or_default();
+    anonymous::cluster_info(&request.with_kind(kind), address).await.map_err(anonymous::hide)
+}
+
+async fn document(request: &ClusterRequest, target: Target) -> Result<Response<Body>, Problem> {
     // The documents are the same for everyone, but the cluster must be visible to the client.
     request.view(ReadAt::Any).await?;
     if let Some(response) = Box::pin(aggregation::document(request, &target)).await? {
@@ -268,14 +175,14 @@ async fn dispatch(
     mut body: Body,
 ) -> Result<Response<Body>, Problem> {
     let watches = authz::watches(method, &path, &request.query)?;
-    request.credentials.trail().about(request.cluster.id.as_str(), &request.kind);
+    request.credentials.audit_event().about(request.cluster.id.as_str(), &request.kind);
     request.namespace = path.namespace.take().unwrap_or_default();
     request.name = path.name.take().unwrap_or_default();
     let subresource = path.subresource.take().unwrap_or_default();
     let verb = authz::verb(method, !request.name.is_empty(), watches)
         .ok_or_else(|| Problem::method_not_allowed(Some(&request.kind), method.as_str()))?;
     let api = Arc::clone(&request.api);
-    let permit = match limited::admit(&mut request, &mut body).await {
+    let permit = match limited::admit(&mut request.common, Some(&request.kind), &mut body).await {
         Ok(permit) => permit,
         Err(refused) => return Ok(refused.response(api.replica.wall_ms())),
     };
@@ -314,7 +221,7 @@ async fn admitted(
         return request.refuse(Problem::method_not_allowed(Some(&request.kind), verb)).await;
     }
     let body = if reads { Bytes::new() } else { request.read_body(body).await? };
-    request.credentials.trail().received(&body);
+    request.credentials.audit_event().received(&body);
     let seat = permit.begin().await?;
     if let Some(in_progress) = request.in_progress.upgrade() {
         *in_progress.seat.lock() = seat;

@@ -4,11 +4,11 @@ use quilt_objects::codec::decode::FieldValidation;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::status::{Resource, Status};
 
-use super::request::KubeRequest;
+use super::cluster_request::ClusterRequest;
 use crate::http::problem::Problem;
 
 /// Checks `dryRun` and `fieldValidation`.
-pub(super) fn check(request: &KubeRequest, verb: &str) -> Result<(), Problem> {
+pub(super) fn check(request: &ClusterRequest, verb: &str) -> Result<(), Problem> {
     let (query, mut errors) = (&request.query, Vec::new());
     if query.dry_run().is_err() {
         errors.push(FieldError::not_supported(&Path::new("dryRun"), &query.all("dryRun").collect(), &["All"]));

@@ -14,7 +14,7 @@ use crate::access::authn::credential::bearer;
 use crate::access::authn::external;
 use crate::http::problem::Problem;
 use crate::http::query::ReadAt;
-use crate::kubernetes::request::KubeRequest;
+use crate::kubernetes::cluster_request::ClusterRequest;
 
 /// How often the permission is checked if nothing that it rests on has changed: credentials also expire.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
@@ -23,11 +23,11 @@ const SOON: Duration = Duration::from_secs(1);
 
 /// Returns the refusal once the client of `request` may not send it any more. `authorized` is what has allowed it in the
 /// state at revision `at`.
-pub(crate) async fn lost(request: KubeRequest, authorized: Authorized, mut at: Revision) -> Problem {
+pub(crate) async fn lost(request: ClusterRequest, authorized: Authorized, mut at: Revision) -> Problem {
     let text = bearer(&request.headers).filter(|_| request.credentials.is_reviewed());
     let ends_at = text.and_then(external::ends_at);
     // It waits for long, and authorization needs no headers.
-    let mut request = KubeRequest { headers: HeaderMap::new(), authorized: None, upgrade: None, ..request };
+    let mut request = ClusterRequest { headers: HeaderMap::new(), authorized: None, upgrade: None, ..request };
     let mut guards = authorized.identity.guards;
     loop {
         let pause = if is_valid_after(&request, ends_at, CHECK_EVERY) { CHECK_EVERY } else { SOON };
@@ -48,7 +48,7 @@ pub(crate) async fn lost(request: KubeRequest, authorized: Authorized, mut at: R
 
 /// Whether the credential will be valid in a while, as far as this replica knows. `ends_at` is when another service ends
 /// it, in Unix seconds.
-fn is_valid_after(request: &KubeRequest, ends_at: Option<u64>, time: Duration) -> bool {
+fn is_valid_after(request: &ClusterRequest, ends_at: Option<u64>, time: Duration) -> bool {
     let replica = &request.api.replica;
     if ends_at.is_some_and(|end| end <= replica.wall_ms() / 1000 + time.as_secs()) {
         return false;

@@ -6,8 +6,8 @@ use quilt_values::field;
 use serde_json::Value;
 
 use crate::http::problem::Problem;
-use crate::kubernetes::kubelet::{KubeletEndpoint, unreachable};
 use crate::kubernetes::request::KubeRequest;
+use crate::outbound::{KubeletEndpoint, unreachable};
 use crate::store::records;
 
 /// The Pod of the request.

@@ -20,10 +20,10 @@ const JSON_BYTES_MAX: usize = 64 << 20;
 
 /// Marks a request that is answered in protobuf.
 #[derive(Clone, Copy)]
-pub(super) struct Wanted;
+pub(crate) struct Wanted;
 
 /// Whether the request is answered in protobuf. If so, marks it, and makes it ask for the same shape as JSON.
-pub(super) fn negotiate(request: &mut Request<Body>) -> bool {
+pub(crate) fn negotiate(request: &mut Request<Body>) -> bool {
     let Some(shape) = choose_shape(request) else { return false };
     let json = match shape {
         Shape::Metadata => "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1",
@@ -50,7 +50,7 @@ fn choose_shape(request: &Request<Body>) -> Option<Shape> {
 }
 
 /// Transcodes a response that is JSON.
-pub(super) async fn convert(response: Response<Body>) -> Response<Body> {
+pub(crate) async fn convert(response: Response<Body>) -> Response<Body> {
     let is_json =
         response.headers().get(CONTENT_TYPE).is_some_and(|media| media.as_bytes().starts_with(b"application/json"));
     if !is_json {

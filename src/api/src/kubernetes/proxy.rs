@@ -1,9 +1,12 @@
 //! `proxy` of Pods, Services and nodes: passes any request on to `[scheme:]name[:port]`.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use http::header::{HOST, LOCATION};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
 use quilt_objects::admission::review::Operation;
+use quilt_objects::kinds::Kind;
 use quilt_types::nodes::NodeEndpoint;
 use quilt_values::field;
 use quilt_values::status::{Reason, Status};
@@ -14,14 +17,14 @@ use crate::http::query::DryRun;
 use crate::http::route::ResourcePath;
 use crate::kubernetes::forward::{self, Forward, answer_of, rest_of};
 use crate::kubernetes::request::KubeRequest;
+use crate::outbound::allow::{HTTPS, authority};
+use crate::outbound::{Delivery, Destination, KubeletEndpoint, Place, ServicePort, Tls, unreachable};
 use crate::store::records;
-use crate::write::reach::allow::{HTTPS, authority};
-use crate::write::reach::{Delivery, Destination, KubeletEndpoint, Place, ServicePort, Tls, unreachable};
 
 const HTTP: u16 = 80;
 
-pub(crate) fn is_asked(request: &KubeRequest, path: &ResourcePath) -> bool {
-    path.subresource.as_deref() == Some("proxy") && !path.watch && request.kind.subresource("proxy").is_some()
+pub(crate) fn is_asked(kind: &Kind, path: &ResourcePath) -> bool {
+    path.subresource.as_deref() == Some("proxy") && !path.watch && kind.subresource("proxy").is_some()
 }
 
 /// The name in the path.
@@ -51,16 +54,16 @@ pub(crate) async fn serve(
     uri: &Uri,
     body: Body,
 ) -> Result<Response<Body>, Problem> {
-    request.credentials.trail().about(request.cluster.id.as_str(), &request.kind);
+    request.credentials.audit_event().about(request.cluster.id.as_str(), &request.kind);
     request.namespace = path.namespace.unwrap_or_default();
     let text = path.name.unwrap_or_default();
     let rest = rest_of(&request, uri, if request.namespace.is_empty() { 5 } else { 7 });
     // The path up to `proxy`, as the client has written it.
     let whole = uri.path_and_query().map_or("", |whole| whole.as_str());
     let prefix = whole.strip_suffix(&rest).unwrap_or_default();
-    let (text, rest) = (text.as_str(), rest.as_str());
+    let (kind, text, rest) = (&request.kind, text.as_str(), rest.as_str());
     let answer = |forward: Forward| async move {
-        let mut response = pass_on(forward, text, prefix, rest, method).await?;
+        let mut response = pass_on(forward, kind, text, prefix, rest, method).await?;
         let location = response.headers().get(LOCATION).and_then(|location| location.to_str().ok());
         let own = location.filter(|location| location.starts_with('/') && !location.starts_with("//"));
         if let Some(Ok(location)) = own.map(|location| HeaderValue::try_from(format!("{prefix}{location}"))) {
@@ -68,27 +71,28 @@ pub(crate) async fn serve(
         }
         Ok(response)
     };
-    forward::serve(request, method, body, answer).await
+    forward::serve(request.common, Some(kind), method, body, answer).await
 }
 
 async fn pass_on(
     mut forward: Forward,
+    kind: &Arc<Kind>,
     text: &str,
     prefix: &str,
     rest: &str,
     method: &Method,
 ) -> Result<Response<Body>, Problem> {
-    let kind = forward.request.kind.clone();
     let invalid = || Problem::bad_request(format!("invalid {} request {text:?}", kind.singular));
     let named = Named::parse(text).ok_or_else(invalid)?;
     let path = rest.split('?').next().unwrap_or_default();
     forward.request.name = named.name.to_owned();
     let options = json!({"kind": format!("{}ProxyOptions", kind.kind), "apiVersion": "v1", "path": path});
-    forward.request.review(Operation::Connect, DryRun::Off, options).await?;
+    let request = forward.request.clone().with_kind(Arc::clone(kind));
+    request.review(Operation::Connect, DryRun::Off, options).await?;
     let api = forward.request.api.clone();
     let view = api.replica.own_view();
-    let record = view.get(&forward.request.key(named.name)?)?.ok_or_else(|| Problem::not_found(&kind, named.name))?;
-    let object = records::parse(&api.options.root_key, &kind, &record)?;
+    let record = view.get(&request.key(named.name)?)?.ok_or_else(|| Problem::not_found(kind, named.name))?;
+    let object = records::parse(&api.options.root_key, kind, &record)?;
     let target = if rest.starts_with('/') { rest.to_owned() } else { format!("/{rest}") };
     // Relative links of a page need the slash.
     if target != rest && method.is_safe() && forward.request.upgrade.is_none() {
@@ -107,7 +111,7 @@ async fn pass_on(
         let (parts, body) = outgoing.into_parts();
         let mut request = Request::builder().method(parts.method).uri(parts.uri);
         request.headers_mut().ok_or_else(invalid)?.extend(parts.headers);
-        return forward.respond(answer_of(node.exchange(&api.writer, request, body)).await?);
+        return forward.respond(answer_of(node.exchange(&api.writer.outbound, request, body)).await?);
     }
     drop(view);
     let namespace = forward.request.namespace.clone();
@@ -125,7 +129,7 @@ async fn pass_on(
     let tls = named.is_https.then(|| Tls { name: "localhost".to_owned(), authorities: None, identity: None });
     let destination = Destination { cluster: forward.request.cluster.id.as_str(), place: &place, tls: tls.as_ref() };
     let delivery = Delivery::of(&outgoing);
-    let answer = answer_of(destination.send(&api.writer, outgoing, delivery)).await?;
+    let answer = answer_of(destination.send(&api.writer.outbound, outgoing, delivery)).await?;
     forward.respond(answer)
 }
 

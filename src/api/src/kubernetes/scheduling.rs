@@ -8,9 +8,9 @@ use http::{Response, StatusCode};
 use quilt_proto::leader_service::{RejectionsReply, RejectionsRequest};
 use quilt_raft::AskError;
 
+use super::cluster_request::ClusterRequest;
 use super::limited;
 use super::render::respond_value;
-use super::request::KubeRequest;
 use crate::access::authz::{self, Attributes};
 use crate::access::limits::Class;
 use crate::http::negotiate::Encoding;
@@ -19,7 +19,7 @@ use crate::http::query::ReadAt;
 use crate::store::leader::{leader_failed, request_leader};
 use crate::store::{NODES, PODS, parse};
 
-pub(super) async fn serve(mut request: KubeRequest) -> Result<Response<Body>, Problem> {
+pub(crate) async fn serve(mut request: ClusterRequest) -> Result<Response<Body>, Problem> {
     request.attributes = Arc::new(Attributes::object("list", NODES.kind(), "", ""));
     let permit = match limited::admit_as(&mut request, Class::List).await {
         Ok(permit) => permit,
@@ -33,14 +33,14 @@ pub(super) async fn serve(mut request: KubeRequest) -> Result<Response<Body>, Pr
     Ok(permit.finish(response, request.api.replica.wall_ms()))
 }
 
-async fn ask_scheduler(request: &KubeRequest) -> Result<RejectionsReply, Problem> {
+async fn ask_scheduler(request: &ClusterRequest) -> Result<RejectionsReply, Problem> {
     let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
     let (kind, namespace) = (PODS.kind(), request.query.get("namespace").unwrap_or("default"));
     let missing = || Problem::bad_request("query parameter pod is missing, expected the name of a Pod");
     let name = request.query.get("pod").ok_or_else(missing)?;
     let reading = Attributes::object("get", kind, namespace, name);
     authz::check(&request.api.writer.authorizer, &view, &authorized.cluster, &authorized.identity, &reading)
-        .inspect_err(|_| request.credentials.trail().forbidden())?;
+        .inspect_err(|_| request.credentials.audit_event().forbidden())?;
     let key = request.key_of(kind, namespace, name)?;
     let record = view.get(&key)?.ok_or_else(|| Problem::not_found(kind, name))?;
     let question = RejectionsRequest {

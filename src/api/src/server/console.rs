@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::Mount;
 use super::refused_headers::refusal_of;
-use crate::access::audit::Trail;
+use crate::access::audit::PendingEvent;
 use crate::access::authn::console_token::{self, Parent};
 use crate::access::authn::credential::{TenantRecord, bearer};
 use crate::access::authn::{Authenticated, PresentedKeys, Principal, Role};
@@ -86,8 +86,11 @@ async fn commit<T>(api: &Api, plan: impl FnMut(&View) -> Result<WritePlan<T>, Pr
 
 async fn serve(api: Arc<Api>, request: Request<Body>) -> Response<Body> {
     let (parts, body) = request.into_parts();
-    let call =
-        Call { api: &api, bearer: bearer(&parts.headers).unwrap_or_default(), trail: Trail::of(&parts.extensions) };
+    let call = Call {
+        api: &api,
+        bearer: bearer(&parts.headers).unwrap_or_default(),
+        audit_event: PendingEvent::of(&parts.extensions),
+    };
     let response = match (parts.method.as_str(), parts.uri.path()) {
         ("POST", SESSION_PATH) => Box::pin(call.log_in(body)).await.map(|session| Json(session).into_response()),
         ("GET", SESSION_PATH) => call.show().await.map(|session| Json(session).into_response()),
@@ -116,7 +119,7 @@ struct Call<'a> {
     api: &'a Api,
     /// Empty if there is none.
     bearer: &'a str,
-    trail: Trail,
+    audit_event: PendingEvent,
 }
 
 impl Call<'_> {
@@ -149,8 +152,8 @@ impl Call<'_> {
     /// Records the sender for the audit log.
     fn identify(&self, sender: &Authenticated) -> Identity {
         let identity = identity(sender.principal.clone(), sender.compares.clone());
-        self.trail.sent_by(&identity);
-        self.trail.allowed(String::new);
+        self.audit_event.sent_by(&identity);
+        self.audit_event.allowed(String::new);
         identity
     }
 

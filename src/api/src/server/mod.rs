@@ -3,6 +3,7 @@
 
 mod console;
 mod refused_headers;
+mod routing;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -23,7 +24,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tower::{Service, ServiceExt};
 
 use self::refused_headers::refusal_of;
-use crate::access::audit::Trail;
+use crate::access::audit::PendingEvent;
 use crate::access::authn::logins::Method as Login;
 use crate::access::authn::secret::fresh_id;
 use crate::access::identity::PeerCertificate;
@@ -32,7 +33,6 @@ use crate::http::problem::{Abandon, Problem};
 use crate::http::request_body::{UnreadBody, discard};
 use crate::http::request_labels::RequestLabels;
 use crate::http::request_metrics::MeasuredRequest;
-use crate::kubernetes;
 use crate::kubernetes::context::Api;
 
 /// Largest header of a request, as in kube-apiserver: selectors can be long. As in HTTP/2, each field counts with its
@@ -86,7 +86,7 @@ impl Server {
         let expects_continue = request.headers().contains_key(EXPECT);
         let mut request = request.map(|body| unread.capture(body, expects_continue));
         let id = audit_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or_default();
-        let trail = Trail::begin(self.api.options.audit.as_ref(), &self.api.replica, &mut request, id);
+        let audit_event = PendingEvent::begin(self.api.options.audit.as_ref(), &self.api.replica, &mut request, id);
         let mount = self.mounts.iter().find(|mount| (mount.serves)(request.uri().path()));
         let mut measured = MeasuredRequest::begin(&self.api.requests, &request, mount.is_some(), audit_id.clone());
         let stopwatch = Some(measured.stopwatch.clone());
@@ -108,7 +108,7 @@ impl Server {
             mark_unique(&mut audit_id);
             response.headers_mut().insert(AUDIT_ID, audit_id);
         }
-        Ok(trail.answer(response))
+        Ok(audit_event.answer(response))
     }
 
     async fn respond(
@@ -131,7 +131,7 @@ impl Server {
             Err(problem) if is_kubernetes => return problem.response(),
             Err(problem) => return problem.envelope().into_response(&fresh_id()),
         };
-        let Some(mount) = mount else { return kubernetes::serve(&self.api, request, labels).await };
+        let Some(mount) = mount else { return routing::serve(&self.api, request, labels).await };
         let login = Login::of_quilt(request.headers());
         let result: Result<Response<Body>, Infallible> = mount.router.clone().oneshot(request).await;
         let Ok(response) = result;

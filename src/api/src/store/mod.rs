@@ -1,6 +1,7 @@
 //! [`Store`]: the replicated state as objects and records. Reading, sealing, indexes, and the one way to commit a change.
 
 pub(crate) mod agent_networks;
+pub(crate) mod api_addresses;
 pub mod api_only;
 pub mod budget;
 pub mod cache;

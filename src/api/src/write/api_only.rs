@@ -19,9 +19,8 @@ use crate::http::query::DryRun;
 pub use crate::store::api_only::ApiOnly;
 use crate::store::commit::{WritePlan, plan_and_commit};
 use crate::store::{CONFIG_MAPS, SERVICE_ACCOUNTS, directory};
-use crate::write::ObjectWrite;
 use crate::write::bootstrap::{self, BootstrapError, ControlPlane, NAMESPACE_NAMES};
-use crate::write::joining::config_maps;
+use crate::write::{ObjectWrite, kubeadm};
 
 /// For how long Pods tolerate an unavailable node in Kubernetes.
 const TOLERATION_SECS: u64 = 300;
@@ -56,7 +55,7 @@ fn plan_removal(view: &View) -> Result<WritePlan<()>, BootstrapError> {
     let id = ClusterId::built_in().0;
     let Some(entry) = directory::find(view, &id)? else { return Ok(WritePlan::Unchanged(())) };
     let accounts = NAMESPACE_NAMES.map(|namespace| SERVICE_ACCOUNTS.key(&id, namespace, SERVICE_ACCOUNT));
-    let maps = config_maps::initial(&entry.cluster, "").map(|((within, name), _)| CONFIG_MAPS.key(&id, within, name));
+    let maps = kubeadm::initial(&entry.cluster, "").map(|((within, name), _)| CONFIG_MAPS.key(&id, within, name));
     let classes = cluster_objects().iter().filter(|own| own.resource == "storageclasses");
     let classes = classes.map(|own| Key::new(&id, own.group, own.resource, "", own.name).ok());
     let ops = accounts.into_iter().chain(maps).chain(classes).flatten().map(|key| Op::delete(&key)).collect();

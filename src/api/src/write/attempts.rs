@@ -22,7 +22,7 @@ use super::Writer;
 use super::admission::configured;
 use super::admission::reviews::{RequestReviews, Sent};
 use super::conversion::{Hook, Planning};
-use crate::access::audit::Trail;
+use crate::access::audit::PendingEvent;
 use crate::access::limits::Working;
 use crate::http::problem::{Problem, Refusal};
 use crate::http::query::DryRun;
@@ -38,7 +38,7 @@ pub struct Attempts {
     conversions: OnceLock<Arc<Planning>>,
     /// How long the answers have taken.
     waited: Mutex<Duration>,
-    trail: Trail,
+    audit_event: PendingEvent,
     author: OnceLock<String>,
     /// What admission has said about the object that was planned last.
     warnings: Mutex<Vec<String>>,
@@ -54,16 +54,16 @@ impl Attempts {
             reviews: RequestReviews::default(),
             conversions: OnceLock::new(),
             waited: Mutex::default(),
-            trail: Trail::default(),
+            audit_event: PendingEvent::default(),
             author: OnceLock::new(),
             warnings: Mutex::default(),
         }
     }
 
-    /// The attempts of a client's request, whose audit event is `trail`. Only these pass webhooks and policies.
+    /// The attempts of a client's request, whose audit event is `audit_event`. Only these pass webhooks and policies.
     #[must_use]
-    pub fn of_request(writer: &Arc<Writer>, trail: Trail, sent: Sent) -> Self {
-        Self { trail, reviews: RequestReviews::new(sent), ..Self::new(writer) }
+    pub fn of_request(writer: &Arc<Writer>, audit_event: PendingEvent, sent: Sent) -> Self {
+        Self { audit_event, reviews: RequestReviews::new(sent), ..Self::new(writer) }
     }
 
     /// Names the user for the history, unless that is done already.
@@ -85,8 +85,8 @@ impl Attempts {
     }
 
     /// Takes the annotations of admission. Empty for writes of the control plane itself.
-    pub const fn trail(&self) -> &Trail {
-        &self.trail
+    pub const fn audit_event(&self) -> &PendingEvent {
+        &self.audit_event
     }
 
     pub(super) fn warn(&self, warning: String) {
@@ -209,7 +209,7 @@ impl Attempts {
     }
 
     /// Commits a plan of the control plane itself. `None` if its object or cluster was deleted meanwhile.
-    pub(super) async fn commit_own<T>(
+    pub(crate) async fn commit_own<T>(
         &self,
         timeout: Duration,
         plan: impl FnMut(&View) -> Result<WritePlan<T>, Problem>,

@@ -29,7 +29,7 @@ use crate::store::directory::{
 };
 use crate::store::tenant_policy::{BUILT_IN_TENANT, enforcement_key};
 use crate::store::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS, SERVICES, put, put_record, tenant_range};
-use crate::write::joining::config_maps;
+use crate::write::kubeadm;
 
 /// Namespaces every cluster has.
 pub const NAMESPACE_NAMES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
@@ -192,7 +192,7 @@ pub async fn cluster_objects(
             want(CONFIG_MAPS.key(&cluster.id, namespace, system_objects::ROOT_CA), &map, Vec::new());
         }
     }
-    for ((namespace, name), data) in config_maps::initial(cluster, serving_ca_pem) {
+    for ((namespace, name), data) in kubeadm::initial(cluster, serving_ca_pem) {
         let map = json!({"metadata": metadata(name, Some(namespace)), "data": data});
         want(CONFIG_MAPS.key(&cluster.id, namespace, name), &map, Vec::new());
     }
@@ -218,7 +218,7 @@ pub async fn cluster_objects(
         want(key, &own.create(&metadata(own.name, Some(own.namespace))), Vec::new());
     }
     let view = replica.read(Consistency::Linearizable, deadline).await?;
-    for (resource, name, mut object) in crate::write::endpoints::initial_objects(&view)? {
+    for (resource, name, mut object) in crate::store::api_addresses::initial_objects(&view)? {
         let labels = object["metadata"]["labels"].take();
         object["metadata"] = metadata(&name, Some("default"));
         object["metadata"]["labels"] = labels;

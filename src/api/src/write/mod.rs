@@ -2,27 +2,24 @@
 //! object, and who writes it. [`create`], [`update`], [`apply`] and [`delete`] plan a transaction from it.
 
 pub mod admission;
-pub mod aggregation;
 pub mod api_only;
 pub mod apply;
 mod attempts;
 pub mod bootstrap;
 pub(crate) mod certificates;
+pub(crate) mod cluster_info;
 pub mod conversion;
 pub mod create;
 pub mod definitions;
 pub mod delete;
 pub(crate) mod delete_options;
-pub mod endpoints;
 pub mod field_changes;
 pub mod field_manager;
-pub mod joining;
+pub(crate) mod kubeadm;
 pub mod lifecycle;
 pub mod metadata;
-pub(crate) mod reach;
 mod serving_ca;
 pub mod update;
-pub mod webhook;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
@@ -36,17 +33,15 @@ use serde_json::Value;
 
 use self::admission::configured::Configured;
 use self::admission::turns::Turns;
-use self::aggregation::FrontProxy;
 pub use self::attempts::Attempts;
 use self::conversion::ConversionCache;
-use self::reach::Reach;
 pub use self::serving_ca::ServingCa;
-use self::webhook::Webhooks;
 use crate::access::authz::{self, Attributes, Authorizer};
 use crate::access::identity::Identity;
 use crate::access::limits::Watches;
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
+use crate::outbound::{Outbound, Reach};
 use crate::store::directory::Cluster;
 use crate::store::index::Indexes;
 use crate::store::{Store, records};
@@ -61,11 +56,9 @@ pub struct Writer {
     /// Every namespace has it in the ConfigMap `kube-root-ca.crt`.
     pub serving_ca: ServingCa,
     /// The address of this replica's API, for the Endpoints of the Service `kubernetes`.
-    advertise: Option<SocketAddr>,
+    pub(crate) advertise: Option<SocketAddr>,
     reviewer: Option<Arc<dyn Reviewer>>,
-    reach: Reach,
-    front_proxy: FrontProxy,
-    webhooks: Webhooks,
+    pub(crate) outbound: Outbound,
     conversions: ConversionCache,
     configured: Indexes<Configured>,
     /// Requests that wait for admission webhooks, by cluster.
@@ -82,14 +75,12 @@ impl Writer {
         reviewer: Option<Arc<dyn Reviewer>>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            outbound: Outbound::new(Arc::clone(&store), reach),
             store,
             authorizer: Authorizer::default(),
             serving_ca,
             advertise,
             reviewer,
-            reach,
-            front_proxy: FrontProxy::default(),
-            webhooks: Webhooks::default(),
             conversions: ConversionCache::default(),
             configured: Indexes::default(),
             in_review: Arc::default(),

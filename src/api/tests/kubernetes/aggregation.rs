@@ -86,7 +86,7 @@ impl Setup {
         options.node_allow = vec![address.ip().into()];
         let plane = Box::pin(Plane::start_with(options)).await;
         let writer = Arc::clone(&plane.server.api().writer);
-        tasks.spawn(quilt_api::write::aggregation::run(writer, std::future::pending()));
+        tasks.spawn(quilt_api::leader::api_services::run(writer, std::future::pending()));
         Self { plane, port: address.port(), _tasks: tasks }
     }
 

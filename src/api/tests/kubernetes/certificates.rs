@@ -6,7 +6,7 @@ use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::{Method, Request};
-use quilt_api::roster::{Roster, RosterError};
+use quilt_api::control_plane::{Roster, RosterError};
 use quilt_api::{PeerCertificate, client_signing_request};
 use quilt_proto::KeyPrefix;
 use quilt_raft::{Consistency, Limit};

@@ -13,7 +13,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use quilt_api::authn::external::{ExternalFiles, ExternalLogins};
-use quilt_api::roster::{Authorities, PemPair, Roster};
+use quilt_api::control_plane::{Authorities, PemPair, Roster};
 use quilt_api::{ApiOptions, RootKey};
 use quilt_proto::{Key, Op, Txn};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use http::Request;
-use quilt_api::access::roster::agents_without;
+use quilt_api::control_plane::agents_without;
 use quilt_api::store::{NODES, PODS};
 use quilt_values::timestamp::Timestamp;
 use serde_json::{Value, json};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue};
 use quilt_api::Api;
-use quilt_api::access::audit::Trail;
+use quilt_api::access::audit::PendingEvent;
 use quilt_api::access::authn::{PresentedKeys, Role};
 use quilt_api::http::problem::{Code, Problem};
 use quilt_api::store::commit::WritePlan;
@@ -33,7 +33,7 @@ fn call<'a>(api: &'a Arc<Api>, headers: &'a HeaderMap, tenant_keys: &'a Presente
         stale: false,
         idempotency: None,
         attempts: Box::leak(Box::new(Arc::new(Attempts::new(&api.writer)))),
-        trail: Box::leak(Box::<Trail>::default()),
+        audit_event: Box::leak(Box::<PendingEvent>::default()),
         role: Role::View,
     }
 }

@@ -6,7 +6,7 @@ use axum::body::Body;
 use futures::future::join_all;
 use http::{Request, Response};
 use http_body_util::BodyExt;
-use quilt_api::access::roster::Roster;
+use quilt_api::control_plane::Roster;
 use quilt_api::store::{CONFIG_MAPS, directory, put_expiring_record, record, tenant_range};
 use quilt_api::write::bootstrap::publish_ca;
 use quilt_api::{RootKey, Server};

@@ -255,10 +255,10 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
         BOOTSTRAP_DEADLINE,
         data_dir.clone(),
     ));
-    tasks.spawn(|stop| quilt_api::endpoints::run(Arc::clone(&api.writer), stop));
-    tasks.spawn(|stop| quilt_api::joining::run(Arc::clone(&api.writer), stop));
-    tasks.spawn(|stop| quilt_api::kubernetes::restore::run(Arc::clone(&api.writer), stop));
-    tasks.spawn(|stop| quilt_api::write::aggregation::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_api::leader::endpoints::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_api::leader::joining::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_api::history::restore::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_api::leader::api_services::run(Arc::clone(&api.writer), stop));
     if let Some(external) = &options.external {
         tasks.spawn(|stop| Arc::clone(external).follow(stop));
     }

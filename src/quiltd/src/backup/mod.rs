@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use parking_lot::Mutex;
-use quilt_api::roster::{KeyMatch, Roster, RosterError};
+use quilt_api::control_plane::{KeyMatch, Roster, RosterError};
 use quilt_api::{Api, RootKey, seal};
 use quilt_raft::{Consistency, Leadership, View};
 use quilt_storage::{Home, Snapshots};

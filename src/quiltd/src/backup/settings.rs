@@ -3,7 +3,7 @@
 use anyhow::{Context, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_api::roster::{Roster, RosterError};
+use quilt_api::control_plane::{Roster, RosterError};
 use quilt_api::{RootKey, seal};
 use quilt_raft::View;
 use quilt_types::backups::{Schedule, ScheduleChange, Target};

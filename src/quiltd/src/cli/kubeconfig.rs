@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_api::roster::PemPair;
+use quilt_api::control_plane::PemPair;
 use quilt_types::operators::Endpoint;
 use reqwest::Method;
 use serde_json::{Value, json};

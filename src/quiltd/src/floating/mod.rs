@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quilt_api::Api;
-use quilt_api::roster::Roster;
+use quilt_api::control_plane::Roster;
 use quilt_proto::leader_service::LeaderRequest;
 use quilt_raft::{Consistency, Leadership};
 use quilt_types::operators::Vip;

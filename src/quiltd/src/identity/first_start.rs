@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context;
 use quilt_api::RootKey;
 use quilt_api::authn::Digest;
+use quilt_api::control_plane::{Authorities, Roster};
 use quilt_api::limits::Settings;
-use quilt_api::roster::{Authorities, Roster};
 use quilt_raft::{Leadership, Replica};
 
 use crate::identity;

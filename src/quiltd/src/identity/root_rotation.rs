@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quilt_api::roster::{Export, RootKeyRecord, Roster, Standing};
+use quilt_api::control_plane::{Export, RootKeyRecord, Roster, Standing};
 use quilt_api::seal::fingerprint;
 use quilt_api::{Api, RootKey};
 use quilt_raft::{Consistency, EventStream, Replica};

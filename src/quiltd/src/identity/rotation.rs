@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use quilt_api::bootstrap::publish_ca;
-use quilt_api::roster::{Authorities, PemPair, Roster, RosterError};
+use quilt_api::control_plane::{Authorities, PemPair, Roster, RosterError};
 use quilt_api::{RootKey, ServingCa};
 use quilt_raft::{Feature, Leadership, Replica};
 

@@ -9,18 +9,17 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use quilt_api::history::restore::export_cluster;
 use quilt_api::http::problem::Problem;
-use quilt_api::kubernetes::restore::export_cluster;
 use quilt_raft::{Feature, ReadError};
 use quilt_types::backups::{BackupClusters, BackupList, BackupQuery, Prune, Schedule, ScheduleChange};
 
 use super::Operator;
 use super::body::AdminBody;
 use super::refusal::Refusal;
-use crate::backup::confirm_root_key;
 use crate::backup::content::{Content, split_chunks};
 use crate::backup::settings::{self, Settings};
-use crate::backup::unpacked;
+use crate::backup::{confirm_root_key, unpacked};
 use crate::exit::{self, Failure};
 
 /// Chunks read ahead of a slow client.

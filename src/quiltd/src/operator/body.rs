@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::extract::{FromRequest, Request};
 use axum::http::HeaderMap;
 use quilt_api::authn::Digest;
-use quilt_api::roster::{Roster, RosterError};
+use quilt_api::control_plane::{Roster, RosterError};
 use quilt_raft::Consistency;
 use quilt_values::document;
 use serde::de::DeserializeOwned;

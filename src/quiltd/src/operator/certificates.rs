@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
-use quilt_api::roster::{AgentsWithout, Authorities, agents_without};
+use quilt_api::control_plane::{AgentsWithout, Authorities, agents_without};
 use quilt_raft::{Feature, ReadError};
 use quilt_types::operators::Revoked;
 use quilt_types::service::{SUCCESS, Success};

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::routing::{delete, get, post, put};
 use axum::{Json, Router};
-use quilt_api::roster::{Roster, SharedNames};
+use quilt_api::control_plane::{Roster, SharedNames};
 use quilt_raft::Feature;
 use quilt_types::operators::{Endpoint, NewName, NewVip, Vip};
 

@@ -7,7 +7,7 @@ use axum::routing::{delete, get, post};
 use axum::{Json, Router};
 use quilt_api::authn::Digest;
 use quilt_api::authn::credential::bearer;
-use quilt_api::roster::{Export, RootKeyRecord, Roster, RosterError};
+use quilt_api::control_plane::{Export, RootKeyRecord, Roster, RosterError};
 use quilt_api::seal;
 use quilt_raft::{Consistency, Feature};
 use quilt_types::admin_keys::{

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
-use quilt_api::roster::{Roster, Standing};
+use quilt_api::control_plane::{Roster, Standing};
 use quilt_proto::ReplicaId;
 use quilt_raft::AdminError;
 use quilt_types::operators::{ChangedReplica, NewReplica, Promotion, Transfer, Transferred};

@@ -6,7 +6,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use quilt_api::BodyError;
 use quilt_api::authn::AdminKey;
-use quilt_api::roster::RosterError;
+use quilt_api::control_plane::RosterError;
 use quilt_raft::{AdminError, ProposeError, ReadError};
 use quilt_types::service::ErrorBody;
 

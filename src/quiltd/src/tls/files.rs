@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use quilt_api::roster::PemPair;
+use quilt_api::control_plane::PemPair;
 pub(crate) use quilt_durable::rename;
 use quilt_durable::{PRIVATE, Survives};
 

@@ -5,9 +5,9 @@
 //! choice: [`Mode`].
 
 mod event;
+mod pending_event;
 mod policy;
 mod redact;
-mod trail;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 pub use self::event::Event;
 pub use self::policy::Policy;
 use self::policy::{Action, Decision};
-pub use self::trail::Trail;
+pub use crate::access::audit::pending_event::PendingEvent;
 use crate::http::problem::Problem;
 
 /// Most events in the queue, as upstream.

@@ -20,7 +20,7 @@ use serde_json::{Map, Value};
 
 use super::{Documents, served_built_in};
 use crate::http::problem::Problem;
-use crate::kubernetes::request::KubeRequest;
+use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::store::cluster_kinds::{GROUP, RESOURCE, is_built_in};
 
 /// The kinds of one cluster at one time.
@@ -39,7 +39,7 @@ pub(super) struct Definition {
 }
 
 impl ServedKinds {
-    pub(super) async fn read(request: &KubeRequest) -> Result<Self, Problem> {
+    pub(super) async fn read(request: &ClusterRequest) -> Result<Self, Problem> {
         // A client may have seen on another replica that a definition is established.
         let view = request.newest_view().await?;
         let cluster = request.cluster.id.as_str();

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{AGGREGATED, Subject, pack, plain, respond_document};
 use crate::http::negotiate::{DiscoveryForm, accept_discovery};
 use crate::http::problem::Problem;
-use crate::write::aggregation::ApiService;
+use crate::outbound::aggregation::ApiService;
 
 fn services(subject: &Subject<'_>) -> Result<Vec<ApiService>, Problem> {
     let request = subject.request;

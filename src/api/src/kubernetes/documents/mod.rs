@@ -28,10 +28,10 @@ use serde_json::{Value, json};
 use crate::http::compress::accepts_gzip;
 use crate::http::negotiate::{DiscoveryForm, Encoding, Shapes, accept, accept_discovery, accept_open_api};
 use crate::http::problem::Problem;
+use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::context::Api;
 use crate::kubernetes::descriptions::describe;
 use crate::kubernetes::render::{respond, respond_value};
-use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::{self, SUBRESOURCES};
 use cache::Cache;
 use definitions::{Definition, ServedKinds, whole_kinds};
@@ -96,12 +96,12 @@ fn join(format: Format, parts: &[OpenApiPart]) -> Document {
 
 /// The kinds that documents describe: those of the cluster of a request.
 struct Subject<'r> {
-    request: &'r KubeRequest,
+    request: &'r ClusterRequest,
     kinds: ServedKinds,
 }
 
 impl<'r> Subject<'r> {
-    async fn of(request: &'r KubeRequest) -> Result<Self, Problem> {
+    async fn of(request: &'r ClusterRequest) -> Result<Self, Problem> {
         Ok(Self { request, kinds: ServedKinds::read(request).await? })
     }
 
@@ -241,7 +241,7 @@ pub(crate) fn version(api: &Api) -> Result<Response<Body>, Problem> {
 }
 
 /// `/`.
-pub(crate) async fn paths(request: &KubeRequest) -> Result<Response<Body>, Problem> {
+pub(crate) async fn paths(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
     let subject = Subject::of(request).await?;
     let mut paths = vec!["/api".to_owned(), "/api/v1".to_owned(), "/apis".to_owned()];
     let versions = subject.kinds.catalogue().group_versions();
@@ -269,7 +269,7 @@ pub(crate) async fn paths(request: &KubeRequest) -> Result<Response<Body>, Probl
 }
 
 /// `/api`.
-pub(crate) async fn core_versions(request: &KubeRequest) -> Result<Response<Body>, Problem> {
+pub(crate) async fn core_versions(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
     let subject = Subject::of(request).await?;
     match accept_discovery(&request.headers)? {
         DiscoveryForm::Aggregated => {
@@ -281,7 +281,7 @@ pub(crate) async fn core_versions(request: &KubeRequest) -> Result<Response<Body
 }
 
 /// `/apis`.
-pub(crate) async fn groups(request: &KubeRequest) -> Result<Response<Body>, Problem> {
+pub(crate) async fn groups(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
     let subject = Subject::of(request).await?;
     if let Some(response) = extensions::groups(&subject).await? {
         return Ok(response);
@@ -296,7 +296,7 @@ pub(crate) async fn groups(request: &KubeRequest) -> Result<Response<Body>, Prob
 }
 
 /// `/apis/{group}`.
-pub(crate) async fn group(request: &KubeRequest, group: &str) -> Result<Response<Body>, Problem> {
+pub(crate) async fn group(request: &ClusterRequest, group: &str) -> Result<Response<Body>, Problem> {
     let subject = Subject::of(request).await?;
     let value = extensions::group(&subject, group)?.or_else(|| discovery::group(&subject.kinds.catalogue(), group));
     let value = value.ok_or_else(Problem::no_such_path)?;
@@ -304,14 +304,14 @@ pub(crate) async fn group(request: &KubeRequest, group: &str) -> Result<Response
 }
 
 /// `/apis/{group}/{version}`.
-pub(crate) async fn resources(request: &KubeRequest, group: &str, version: &str) -> Result<Response<Body>, Problem> {
+pub(crate) async fn resources(request: &ClusterRequest, group: &str, version: &str) -> Result<Response<Body>, Problem> {
     let subject = Subject::of(request).await?;
     let value = discovery::resources(&subject.kinds.catalogue(), group, version).ok_or_else(Problem::no_such_path)?;
     plain(request, &pack(&value)?)
 }
 
 /// `/openapi/v3`.
-pub(crate) async fn open_api_index(request: &KubeRequest) -> Result<Response<Body>, Problem> {
+pub(crate) async fn open_api_index(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
     let subject = Subject::of(request).await?;
     let mut documents = Vec::new();
     for (group, version) in subject.kinds.catalogue().group_versions() {
@@ -324,7 +324,7 @@ pub(crate) async fn open_api_index(request: &KubeRequest) -> Result<Response<Bod
 }
 
 /// `/openapi/v3/{name}`.
-pub(crate) async fn open_api(request: &KubeRequest, name: &str) -> Result<Response<Body>, Problem> {
+pub(crate) async fn open_api(request: &ClusterRequest, name: &str) -> Result<Response<Body>, Problem> {
     let subject = Subject::of(request).await?;
     let all = subject.kinds.catalogue().group_versions();
     let found = all.into_iter().find(|(group, version)| openapi::document_name(group, version) == name);
@@ -350,7 +350,7 @@ pub(crate) async fn open_api(request: &KubeRequest, name: &str) -> Result<Respon
 }
 
 /// `/openapi/v2`.
-pub(crate) async fn open_api_v2(request: &KubeRequest) -> Result<Response<Body>, Problem> {
+pub(crate) async fn open_api_v2(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
     let format = accept_open_api(&request.headers)?;
     let document = Subject::of(request).await?.open_api_v2(format).await?;
     let is_protobuf = format == Format::V2Protobuf;
@@ -366,7 +366,7 @@ fn header(text: &str) -> Result<HeaderValue, Problem> {
 }
 
 /// A JSON document, which is also served as YAML.
-fn plain(request: &KubeRequest, document: &Document) -> Result<Response<Body>, Problem> {
+fn plain(request: &ClusterRequest, document: &Document) -> Result<Response<Body>, Problem> {
     let encoding = accept(&request.headers, Shapes::ObjectOnly).map_or(Encoding::Json, |form| form.encoding);
     if encoding == Encoding::Json {
         return respond_document(request, document, encoding.media_type());
@@ -378,7 +378,7 @@ fn plain(request: &KubeRequest, document: &Document) -> Result<Response<Body>, P
 }
 
 fn respond_document(
-    request: &KubeRequest,
+    request: &ClusterRequest,
     document: &Document,
     content_type: &'static str,
 ) -> Result<Response<Body>, Problem> {

@@ -1,8 +1,11 @@
 //! OpenID Connect discovery: with these two documents other services verify the service-account tokens of a cluster.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderValue, Response, StatusCode};
+use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::system_objects::API_ISSUER;
 use quilt_raft::Feature;
 use serde_json::{Value, json};
@@ -14,15 +17,15 @@ use crate::access::authn::service_account_issuer::TokenIssuer;
 use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
 use crate::http::query::{DryRun, ReadAt};
+use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::render::respond_value;
-use crate::kubernetes::request::KubeRequest;
 
 const KEYS_PATH: &str = "/openid/v1/jwks";
 /// As in upstream, clients may keep both documents for an hour. A token with an unknown key makes them look again.
 const CACHED: &str = "public, max-age=3600";
 
 /// `/.well-known/openid-configuration`.
-pub(crate) async fn configuration(request: &KubeRequest) -> Result<Response<Body>, Problem> {
+pub(crate) async fn configuration(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
     let keys = keys(request).await?;
     let own = issuer(request.cluster.id.as_str());
     let issuer = keys.iter().find(|key| key.signs).map_or(&own, |key| &key.issuer);
@@ -42,17 +45,22 @@ pub(crate) async fn configuration(request: &KubeRequest) -> Result<Response<Body
 }
 
 /// `/openid/v1/jwks`.
-pub(crate) async fn key_set(request: &KubeRequest) -> Result<Response<Body>, Problem> {
+pub(crate) async fn key_set(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
     let keys = keys(request).await?;
     let keys: Vec<Value> = keys.iter().filter_map(|key| json_web_key(&key.id, &key.public_key)).collect();
     respond(&json!({ "keys": keys }), "application/jwk-set+json")
 }
 
-async fn keys(request: &KubeRequest) -> Result<Vec<PublicKey>, Problem> {
+async fn keys(request: &ClusterRequest) -> Result<Vec<PublicKey>, Problem> {
     let cluster = request.cluster.id.as_str();
     request.api.store.has_feature(Feature::ServiceAccountTokens).await;
     // The first key is made when someone needs it.
-    request.write(DryRun::Off, |_, view| Ok(TokenIssuer::new(&request.api.store, view, cluster)?.plan(()))).await?;
+    let accounts = registry().resource("", "v1", "serviceaccounts").expect("the kinds table has it");
+    request
+        .clone()
+        .with_kind(Arc::clone(accounts))
+        .write(DryRun::Off, |_, view| Ok(TokenIssuer::new(&request.api.store, view, cluster)?.plan(())))
+        .await?;
     let view = request.view(ReadAt::Latest).await?;
     Ok(Issuer::service_accounts(cluster).keys(&view)?)
 }

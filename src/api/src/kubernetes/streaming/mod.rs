@@ -24,10 +24,10 @@ use crate::access::authz::Attributes;
 use crate::access::limits::OpenWatch;
 use crate::http::problem::Problem;
 use crate::http::query::{DryRun, ReadAt};
-use crate::kubernetes::kubelet::KubeletEndpoint;
 use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::streaming::bridge::Bridge;
 use crate::kubernetes::{permission, pod_location};
+use crate::outbound::KubeletEndpoint;
 
 /// Open connections of one tenant, and of all of them, on this replica.
 const OF_TENANT_MAX: u32 = 256;
@@ -95,7 +95,7 @@ pub(crate) async fn connect(
             ask = ask.header(name, value);
         }
     }
-    let answer = node.send(&request.api, ask).await?;
+    let answer = node.send(&request.api.writer.outbound, ask).await?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
         return refused(&node, answer).await;
     }
@@ -106,7 +106,7 @@ pub(crate) async fn connect(
     }
     let response = own_answer.unwrap_or_else(|| switched(answer.headers()));
     // It also keeps the entry of the audit log open.
-    let lost = Box::pin(permission::lost(request, authorized, at));
+    let lost = Box::pin(permission::lost(request.common, authorized, at));
     tokio::spawn(async move {
         let _open = open;
         let both = futures::future::try_join(client, hyper::upgrade::on(answer));

@@ -28,7 +28,7 @@ fn target() -> Target<'static> {
 /// POST to the older path `bindings`, where the body names the Pod.
 pub(crate) async fn create_in_collection(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
     let pods = registry().resource("", "v1", "pods").expect("the kinds table has pods: a test checks it");
-    create(&KubeRequest { kind: Arc::clone(pods), ..request.clone() }, bytes).await
+    create(&request.common.clone().with_kind(Arc::clone(pods)), bytes).await
 }
 
 pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {

@@ -18,6 +18,7 @@ use crate::http::negotiate::Encoding;
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::kubernetes::body;
+use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::render::respond_value;
 use crate::kubernetes::request::KubeRequest;
 use crate::store::commit::WritePlan;
@@ -39,7 +40,7 @@ fn budgets() -> &'static Kind {
 }
 
 /// The options of the deletion in an Eviction.
-pub(crate) fn parse_options(request: &KubeRequest, bytes: &Bytes) -> Result<DeleteOptions, Problem> {
+pub(crate) fn parse_options(request: &ClusterRequest, bytes: &Bytes) -> Result<DeleteOptions, Problem> {
     let eviction = body::decode(request, bytes, target())?.object;
     let named = field::text_or_empty(&eviction, &["metadata", "name"]);
     if !named.is_empty() && named != request.name {

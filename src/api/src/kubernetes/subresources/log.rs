@@ -25,10 +25,10 @@ pub(crate) async fn get(request: &KubeRequest) -> Result<Response<Body>, Problem
     // a user has made, with the address of another cluster's node.
     let uid = field::text_or_empty(&pod, &["metadata", "uid"]);
     let path = format!("/containerLogs/{}/{}/{container}?uid={uid}{query}", request.namespace, request.name);
-    let (parts, body) = node.send(&request.api, Request::get(path)).await?.into_parts();
+    let (parts, body) = node.send(&request.api.writer.outbound, Request::get(path)).await?.into_parts();
     if parts.status == StatusCode::OK {
         // It may be followed for days.
-        let refused = Box::pin(permission::lost(request.clone(), authorized, view.revision()));
+        let refused = Box::pin(permission::lost(request.common.clone(), authorized, view.revision()));
         let mut response = Response::new(Body::from_stream(Body::new(body).into_data_stream().take_until(refused)));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         return Ok(response);

@@ -80,9 +80,9 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         })
         .await?;
     let (token, audiences, ttl_secs) = issued.answer;
-    let trail = request.credentials.trail();
-    if let Some(issued) = trail.is_on().then(|| ServiceAccountToken::parse(&token, 0)).flatten() {
-        trail.annotate("authentication.kubernetes.io/issued-credential-id", &issued.credential_id());
+    let audit_event = request.credentials.audit_event();
+    if let Some(issued) = audit_event.is_on().then(|| ServiceAccountToken::parse(&token, 0)).flatten() {
+        audit_event.annotate("authentication.kubernetes.io/issued-credential-id", &issued.credential_id());
     }
     let now_ms = request.api.replica.wall_ms();
     field::set(&mut review, &["apiVersion"], "authentication.k8s.io/v1");

@@ -1,9 +1,12 @@
 //! DELETE of one object and of a collection.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use http::{Response, StatusCode};
+use quilt_objects::kinds::Kind;
 use quilt_values::field;
 use quilt_values::status::{Details, Status};
 use serde_json::{Value, json};
@@ -12,6 +15,7 @@ use crate::http::negotiate::{Form, Shapes, accept, names_a_type};
 use crate::http::problem::Problem;
 use crate::http::query::{ListOptions, ReadAt};
 use crate::kubernetes::body;
+use crate::kubernetes::cluster_request::ClusterRequest;
 use crate::kubernetes::render::{Renderer, include, respond_value};
 use crate::kubernetes::request::KubeRequest;
 use crate::kubernetes::selection::Selection;
@@ -34,7 +38,7 @@ pub(crate) async fn delete(request: &KubeRequest, bytes: Bytes) -> Result<Respon
             "query parameter {selector} chooses objects of a collection and cannot limit the deletion of one object by name"
         )));
     }
-    let options = parse_options(request, &bytes)?;
+    let options = parse_options(request, Some(&request.kind), &bytes)?;
     let WriteOutcome { answer, first, last } =
         request.write(options.dry_run(), |write, view| plan(write, view, &options)).await?;
     let returns_object = request.kind.returns_deleted && names_a_type(&request.headers, Shapes::All);
@@ -64,7 +68,7 @@ fn deleted(request: &KubeRequest, form: Form, object: &Value) -> Result<Response
 pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Result<Response<Body>, Problem> {
     let form = accept(&request.headers, Shapes::All).unwrap_or(Form::JSON);
     let include_object = include(request.query.get("includeObject"))?;
-    let options = parse_options(request, &bytes)?;
+    let options = parse_options(request, Some(&request.kind), &bytes)?;
     let mut list = ListOptions::for_list(&request.query)?;
     if list.read_at == ReadAt::Any {
         // An older state may lack some of the objects.
@@ -86,7 +90,9 @@ pub(crate) async fn delete_collection(request: &KubeRequest, bytes: Bytes) -> Re
                 left -= 1;
                 let parts = key.parts();
                 let (namespace, name) = (parts.namespace.to_owned(), parts.name.to_owned());
-                matching.push(KubeRequest { namespace, name, ..request.clone() });
+                matching.push(
+                    ClusterRequest { namespace, name, ..request.common.clone() }.with_kind(Arc::clone(&request.kind)),
+                );
             }
         }
         futures::stream::iter(matching.into_iter().map(Ok::<_, Problem>))
@@ -119,8 +125,12 @@ async fn delete_if_present(request: KubeRequest, options: &DeleteOptions) -> Res
     }
 }
 
-pub(crate) fn parse_options(request: &KubeRequest, bytes: &Bytes) -> Result<DeleteOptions, Problem> {
-    let mut document = if bytes.is_empty() { json!({}) } else { body::delete_options(request, bytes)? };
+pub(crate) fn parse_options(
+    request: &ClusterRequest,
+    kind: Option<&Kind>,
+    bytes: &Bytes,
+) -> Result<DeleteOptions, Problem> {
+    let mut document = if bytes.is_empty() { json!({}) } else { body::delete_options(request, kind, bytes)? };
     // On a collection `resourceVersion` selects the state to list.
     let preconditions: &[&str] = if request.name.is_empty() { &["uid"] } else { &["uid", "resourceVersion"] };
     add_query(&mut document, &request.query, preconditions)?;

@@ -132,7 +132,7 @@ fn refuse_undeclared(request: &KubeRequest, document: &Value) -> Result<(), Prob
         return Ok(());
     };
     let field = problems.first().and_then(|problem| problem.split('"').nth(1)).unwrap_or_default();
-    let KubeRequest { namespace, name, kind, .. } = request;
+    let (kind, namespace, name) = (&request.kind, &request.namespace, &request.name);
     Err(Problem::bad_request(format!(
         "failed to create typed patch object ({namespace}/{name}; {}/{}, Kind={}): .{field}: field not declared in schema",
         kind.group, kind.version, kind.kind

@@ -117,7 +117,7 @@ pub(crate) async fn watch(request: &KubeRequest) -> Result<Response<Body>, Probl
         end,
         timer: Box::pin(tokio::time::sleep_until(end)),
         unavailable: request.api.unavailable(),
-        refused: Box::pin(permission::lost(request.clone(), authorized, from)),
+        refused: Box::pin(permission::lost(request.common.clone(), authorized, from)),
         state: StreamState::Open,
     };
     let mut response = Response::new(Body::from_stream(watcher.stream()));

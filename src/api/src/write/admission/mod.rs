@@ -188,7 +188,7 @@ impl Host for ApiHost<'_> {
     }
 
     fn annotate(&self, key: &'static str, value: &str) {
-        self.write.attempts.trail().annotate(key, value);
+        self.write.attempts.audit_event().annotate(key, value);
     }
 
     fn default_classes(&self) -> Result<Vec<Class>, Problem> {

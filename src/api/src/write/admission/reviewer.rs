@@ -26,15 +26,15 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::configured;
-use crate::access::audit::Trail;
+use crate::access::audit::PendingEvent;
 use crate::access::authn::secret::fresh_id;
 use crate::access::authz::{self, Attributes};
 use crate::access::identity::{self, AUTHENTICATED, Identity, IdentityKind, Scope};
 use crate::http::problem::Problem;
+use crate::outbound::webhook::{self, Slot, Target};
 use crate::store::cluster_kinds::{CustomKind, is_built_in, kinds_of_group};
 use crate::store::{self, directory, records};
 use crate::write::conversion::Hook;
-use crate::write::webhook::{self, Slot, Target};
 use crate::write::{ObjectWrite, Writer, object_key};
 
 /// Objects of one plan that are reviewed at the same time.
@@ -55,7 +55,7 @@ pub(super) struct ClusterReviewer {
     configuration: Arc<Configuration>,
     identity: Arc<Identity>,
     author: Arc<Author>,
-    trail: Trail,
+    audit_event: PendingEvent,
 }
 
 /// The reviewer for a controller, which appears as the service account `kube-system/{account}`. `None` if the cluster has
@@ -76,7 +76,7 @@ pub fn reviewer_of_controller(
         configuration,
         author: Arc::new(Author { user: user_info(&identity), options: Value::Null }),
         identity: Arc::new(identity),
-        trail: Trail::default(),
+        audit_event: PendingEvent::default(),
     })))
 }
 
@@ -129,7 +129,7 @@ impl ClusterReviewer {
             configuration,
             identity: Arc::new(write.identity.clone()),
             author: Arc::new(Author { user: user_info(write.identity), options }),
-            trail: write.attempts.trail().clone(),
+            audit_event: write.attempts.audit_event().clone(),
         }
     }
 
@@ -157,7 +157,7 @@ impl ClusterReviewer {
             }
         }
         for (key, values) in annotations {
-            self.trail.annotate_once(key, values.join(", "));
+            self.audit_event.annotate_once(key, values.join(", "));
         }
         Answer { verdict, warnings: remarks.warnings }
     }
@@ -278,7 +278,7 @@ impl ClusterReviewer {
         let target = target.map_err(|why| Failure::Call(format!("could not get REST client: {why}")))?;
         let target = target.with_timeout(webhook.timeout);
         let failed = |why: String| Failure::Call(format!("failed to call webhook: {why}"));
-        let slot = Slot::wait_for(&self.writer, &self.cluster, &target, until).await.map_err(failed)?;
+        let slot = Slot::wait_for(&self.writer.outbound, &self.cluster, &target, until).await.map_err(failed)?;
         let answer = Box::pin(slot.call(&target, review, until)).await.map_err(failed)?;
         webhook.read_answer(request, &uid, &answer, remarks)
     }

@@ -16,8 +16,8 @@ use super::cache::{Content, Id};
 use crate::access::authn::secret::fresh_id;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
+use crate::outbound::webhook::{self, Slot, Target};
 use crate::store::cluster_kinds::DefinitionVersion;
-use crate::write::webhook::{self, Slot, Target};
 use crate::write::{Writer, object_key};
 
 /// Most objects, and about as many bytes, that a webhook gets at once.
@@ -211,7 +211,7 @@ impl Hook {
 
     /// Waits for the permission to call the webhook. `object` is for the message.
     async fn slot(&self, object: &Value, until: Instant) -> Result<Slot<'_>, Problem> {
-        let slot = Slot::wait(&self.writer, &self.cluster, until).await;
+        let slot = Slot::wait(&self.writer.outbound, &self.cluster, until).await;
         slot.map_err(|why| Problem::webhook(failed(std::slice::from_ref(object), &why)))
     }
 

@@ -3,7 +3,7 @@
 use std::task::Poll;
 use std::time::Duration;
 
-use quilt_api::kubernetes::restore::Finisher;
+use quilt_api::history::restore::Finisher;
 use quilt_api::store::tenant_policy::{TenantPolicy, enforcement_key};
 use quilt_api::{Api, ApiOptions, RootKey};
 use quilt_proto::{Key, KeyPrefix, Op, Txn};

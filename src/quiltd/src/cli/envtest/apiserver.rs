@@ -10,7 +10,7 @@ use ipnet::Ipv4Net;
 use quilt_api::WebhookAllow;
 use quilt_api::api_only::ApiOnly;
 use quilt_api::authn::external::{ExternalFiles, ExternalLogins};
-use quilt_api::roster::PemPair;
+use quilt_api::control_plane::PemPair;
 use rustls::RootCertStore;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;

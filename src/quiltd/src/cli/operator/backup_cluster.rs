@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quilt_api::kubernetes::restore::export_cluster;
+use quilt_api::history::restore::export_cluster;
 use quilt_raft::View;
 use quilt_types::admin_keys::ExportedRootKey;
 use quilt_types::backups::{BackupClusters, BackupQuery};

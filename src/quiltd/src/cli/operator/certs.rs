@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use quilt_api::roster::AgentsWithout;
+use quilt_api::control_plane::AgentsWithout;
 use quilt_types::operators::Revoked;
 use quilt_types::status::{Certificate, Status};
 use reqwest::Method;

@@ -160,7 +160,7 @@ fn revoke_key(connection: &Connection, wanted: &str, is_dry_run: bool, confirm: 
     let key = find_key(&all, wanted)?;
     if !all.keys.iter().any(|other| other.id != key.id && other.role == AdminRole::Admin && other.expires_at.is_none())
     {
-        let error = Failure::Refused(quilt_api::roster::RosterError::LastAdminKey.to_string());
+        let error = Failure::Refused(quilt_api::control_plane::RosterError::LastAdminKey.to_string());
         return Err(hinted(error, "create another one first: quiltd operator keys create NAME"));
     }
     let own = if key.id == all.own_id { ", which this command uses" } else { "" };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use quilt_api::roster::{Roster, Standing};
+use quilt_api::control_plane::{Roster, Standing};
 use quilt_proto::{Key, ReplicaId};
 use quilt_raft::{EpochName, Feature, NewEpoch, RecoveryError};
 use quilt_storage::{Home, HomeError, Identity};

@@ -11,7 +11,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use quilt_api::roster::Roster;
+use quilt_api::control_plane::Roster;
 use quilt_api::store::directory;
 use quilt_raft::{ReadError, View};
 use quilt_types::restart::{ANNOTATION, Agent, AgentList, HEADER, RestartState};

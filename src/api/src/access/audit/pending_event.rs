@@ -1,0 +1,349 @@
+//! [`PendingEvent`]: what becomes known about one request while it is served. When the last copy is dropped, the request is over
+//! and its event is recorded, also if the client has gone or the handler has panicked.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::task::Poll;
+
+use axum::body::Body;
+use axum::extract::ConnectInfo;
+use bytes::Bytes;
+use http::header::USER_AGENT;
+use http::{Request, Response};
+use parking_lot::Mutex;
+use quilt_objects::kinds::Kind;
+use quilt_raft::Replica;
+use quilt_values::field;
+use serde_json::{Map, Value};
+
+use super::event::{Content, DECISION, Event, FORBID, Line, REASON, SentObject, User};
+use super::policy::{Action, Decision, Level, ObjectReference, Stage};
+use super::{Audit, redact};
+use crate::access;
+use crate::access::authn::{PresentedKeys, Principal};
+use crate::access::authz::{self, Attributes};
+use crate::access::identity::{Identity, NODES};
+use crate::http::observed_body::{ObservedBody, Observer, Polled};
+use crate::http::query::Query;
+use crate::http::route::{self, Route, Target};
+
+/// The longest body of a response that is recorded, and of one of which only the status is.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+const STATUS_BYTES_MAX: usize = 64 << 10;
+
+/// Webhooks and policies add none beyond this number.
+const ANNOTATIONS_MAX: usize = 64;
+
+/// Cheap to clone, and empty unless requests are audited.
+#[derive(Clone, Default)]
+pub struct PendingEvent(Option<Arc<Recording>>);
+
+impl fmt::Debug for PendingEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PendingEvent")
+    }
+}
+
+struct Recording {
+    replica: Replica,
+    audit: Arc<Audit>,
+    line: Arc<Line>,
+    /// The first one counts: a credential that is revoked meanwhile has still begun the request.
+    sender: OnceLock<(User, Decision)>,
+    found: Mutex<Found>,
+}
+
+#[derive(Clone, Default)]
+struct Found {
+    impersonated: Option<User>,
+    cluster: Option<String>,
+    kind: Option<Arc<Kind>>,
+    code: Option<u16>,
+    request: Option<Content>,
+    sent: Option<SentObject>,
+    has_secret: bool,
+    response: Option<Content>,
+    annotations: BTreeMap<Cow<'static, str>, String>,
+}
+
+impl PendingEvent {
+    /// Begins the audit_event of `request`, and puts it into the extensions.
+    pub fn begin(audit: Option<&Arc<Audit>>, replica: &Replica, request: &mut Request<Body>, audit_id: &str) -> Self {
+        let Some(audit) = audit.cloned() else { return Self(None) };
+        let source = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(peer)| peer.ip());
+        let (action, cluster) = action(request);
+        let line = Line {
+            audit_id: audit_id.to_owned(),
+            uri: request.uri().path_and_query().map_or("/", |uri| uri.as_str()).to_owned(),
+            source,
+            user_agent: request.headers().get(USER_AGENT).map(|text| String::from_utf8_lossy(text.as_bytes()).into()),
+            action,
+            cluster,
+            received_ms: replica.wall_ms(),
+        };
+        let entry = Recording {
+            replica: replica.clone(),
+            audit,
+            line: Arc::new(line),
+            sender: OnceLock::new(),
+            found: Mutex::default(),
+        };
+        let audit_event = Self(Some(Arc::new(entry)));
+        request.extensions_mut().insert(audit_event.clone());
+        // Operator routes know no identities.
+        if request.uri().path().starts_with("/api/admin/")
+            && let Ok(Some(operator)) = PresentedKeys::for_admin(request.headers(), replica.cluster_time_ms())
+                .authenticate(&replica.own_view(), |principal| matches!(principal, Principal::Admin(_)))
+        {
+            let identity = access::identity(operator.principal, Vec::new());
+            audit_event.sent_by(&identity);
+            // For the role `view`, the route decides.
+            if identity.is_in(access::identity::MASTERS) {
+                audit_event.allowed(String::new);
+            }
+        }
+        audit_event
+    }
+
+    /// The audit_event of a request that the server has begun.
+    pub fn of(extensions: &http::Extensions) -> Self {
+        extensions.get().cloned().unwrap_or_default()
+    }
+
+    pub const fn is_on(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Records who has sent the request.
+    pub fn sent_by(&self, identity: &Identity) {
+        self.sent(|| User::of(identity));
+    }
+
+    /// Records that the agent of a node has sent the request.
+    pub fn sent_by_node(&self, node: &str) {
+        self.sent(|| User::named(&format!("quilt:node:{node}"), NODES));
+        self.allowed(String::new);
+    }
+
+    fn sent(&self, user: impl FnOnce() -> User) {
+        let Some(entry) = self.0.as_ref().filter(|entry| entry.sender.get().is_none()) else { return };
+        let user = user();
+        let decision = entry.audit.decide(Some((&user.name, &user.groups)), &entry.line.action);
+        let is_recorded = decision.records(Stage::RequestReceived);
+        if entry.sender.set((user, decision)).is_ok() && is_recorded {
+            entry.record(Stage::RequestReceived, Found::default());
+        }
+    }
+
+    /// Records as whom the request is served, if that is not its sender.
+    pub(crate) fn impersonates(&self, identity: &Identity) {
+        if let Some(entry) = &self.0 {
+            entry.found.lock().impersonated = Some(User::of(identity));
+        }
+    }
+
+    /// Records the cluster, which the path need not name, and the kind of the objects in the bodies. The kind decides what
+    /// in them is secret.
+    pub fn about(&self, cluster: &str, kind: &Arc<Kind>) {
+        if let Some(entry) = &self.0 {
+            let mut found = entry.found.lock();
+            found.cluster = Some(cluster.to_owned());
+            found.kind = Some(Arc::clone(kind));
+        }
+    }
+
+    /// Adds an annotation to the event. It replaces one with the same key, since a write can be planned several times.
+    pub fn annotate(&self, key: &'static str, value: &str) {
+        if let Some(entry) = &self.0 {
+            entry.found.lock().annotations.insert(key.into(), value.to_owned());
+        }
+    }
+
+    /// Adds an annotation of a webhook or a policy. It replaces none, so that a tenant cannot forge those of the replica.
+    pub fn annotate_once(&self, key: String, value: String) {
+        if let Some(entry) = &self.0 {
+            let annotations = &mut entry.found.lock().annotations;
+            if annotations.len() < ANNOTATIONS_MAX {
+                annotations.entry(key.into()).or_insert(value);
+            }
+        }
+    }
+
+    /// Records that the request is authorized, and why.
+    pub fn allowed(&self, reason: impl FnOnce() -> String) {
+        self.decided("allow", reason);
+    }
+
+    pub fn forbidden(&self) {
+        self.decided(FORBID, String::new);
+    }
+
+    /// The last decision before the response counts: a refusal is repeated on a newer view, and a watch is checked again.
+    fn decided(&self, decision: &str, reason: impl FnOnce() -> String) {
+        let Some(entry) = self.0.as_ref().filter(|_| self.level() > Level::None) else { return };
+        let mut found = entry.found.lock();
+        if found.code.is_none() {
+            found.annotations.extend([(DECISION.into(), decision.to_owned()), (REASON.into(), reason())]);
+        }
+    }
+
+    /// Records that the body is an object of the expected kind, and which one.
+    pub(crate) fn decoded(&self, object: &Value) {
+        if let Some(entry) = &self.0 {
+            let text = |field| field::text_or_empty(object, &["metadata", field]).to_owned();
+            let sent = SentObject { name: text("name"), uid: text("uid"), resource_version: text("resourceVersion") };
+            entry.found.lock().sent = Some(sent);
+        }
+    }
+
+    fn level(&self) -> Level {
+        self.0.as_ref().and_then(|entry| entry.sender.get()).map_or(Level::None, |(_, decision)| decision.level)
+    }
+
+    /// Keeps the body of a request on the Kubernetes API, if that is to be recorded.
+    pub fn received(&self, body: &Bytes) {
+        if let Some(entry) = self.0.as_ref().filter(|_| self.level() > Level::None && !body.is_empty()) {
+            let has_secret = redact::has_secret_object(&String::from_utf8_lossy(body));
+            let mut found = entry.found.lock();
+            found.has_secret = has_secret;
+            found.request = (self.level() >= Level::Request).then(|| Content::Encoded(body.clone()));
+        }
+    }
+
+    /// As [`PendingEvent::received`], on the Quilt API.
+    pub fn received_fields(&self, body: &Map<String, Value>) {
+        if self.level() >= Level::Request && !body.is_empty() {
+            self.received(&Value::Object(body.clone()).to_string().into());
+        }
+    }
+
+    /// Keeps the body of a response while it is sent, if that is to be recorded. It must not be compressed yet.
+    pub fn keep(&self, response: Response<Body>) -> Response<Body> {
+        let Some(entry) = &self.0 else { return response };
+        // A deletion is answered with a status too.
+        let is_status = response.status().as_u16() >= 400 || entry.line.action.verb == "delete";
+        let is_recorded = self.level() == Level::RequestResponse && entry.line.action.verb != "watch";
+        if !is_status && !is_recorded {
+            return response;
+        }
+        let bytes_max = if is_recorded { RESPONSE_BYTES_MAX } else { STATUS_BYTES_MAX };
+        response.map(|body| {
+            ObservedBody::wrap(body, Copied { kept: Some(Vec::new()), bytes_max, audit_event: self.clone() })
+        })
+    }
+
+    /// Records the outcome. The audit_event ends with the body.
+    pub fn answer(self, response: Response<Body>) -> Response<Body> {
+        let Some(entry) = &self.0 else { return response };
+        entry.found.lock().code = Some(response.status().as_u16());
+        if entry.line.action.is_long_running()
+            && entry.sender.get().is_some_and(|(_, decision)| decision.records(Stage::ResponseStarted))
+        {
+            let found = entry.found.lock().clone();
+            entry.record(Stage::ResponseStarted, found);
+        }
+        response.map(|body| ObservedBody::wrap(body, Copied { kept: None, bytes_max: 0, audit_event: self }))
+    }
+}
+
+impl Recording {
+    fn record(&self, stage: Stage, found: Found) {
+        let (user, decision) = match self.sender.get() {
+            Some((user, decision)) => (Some(user.clone()), decision.clone()),
+            // Nobody knows who has sent a wrong credential.
+            None if found.code == Some(401) => (None, self.audit.decide(None, &self.line.action)),
+            None => {
+                let user = User::anonymous();
+                let decision = self.audit.decide(Some((&user.name, &user.groups)), &self.line.action);
+                (Some(user), decision)
+            }
+        };
+        if !decision.records(stage) {
+            return;
+        }
+        let Found { impersonated, cluster, kind, code, request, sent, has_secret, response, annotations } = found;
+        self.audit.record(Event {
+            line: Arc::clone(&self.line),
+            stage,
+            at_ms: self.replica.wall_ms(),
+            decision,
+            user,
+            impersonated,
+            cluster: cluster.or_else(|| self.line.cluster.clone()),
+            code,
+            kind,
+            request: request.map(Content::copied),
+            sent,
+            has_secret,
+            response,
+            annotations,
+        });
+    }
+}
+
+impl Drop for Recording {
+    fn drop(&mut self) {
+        let found = std::mem::take(self.found.get_mut());
+        self.record(Stage::ResponseComplete, found);
+    }
+}
+
+/// What a request does, and the cluster that its path names.
+fn action(request: &Request<Body>) -> (Action, Option<String>) {
+    let path = request.uri().path();
+    let method = request.method();
+    let plain = |path: &str| Action { verb: method.as_str().to_lowercase(), path: path.to_owned(), object: None };
+    let Ok(Route { cluster, target }) = route::parse(path) else { return (plain(path), None) };
+    let Target::Resource(resource) = target else {
+        // Rules such as `/healthz*` apply in every cluster.
+        let own = cluster.as_ref().and_then(|_| path.trim_start_matches('/').splitn(3, '/').nth(2));
+        return (plain(&own.map_or_else(|| path.to_owned(), |own| format!("/{own}"))), cluster);
+    };
+    let names_object = resource.name.is_some();
+    let query = Query::parse(request.uri().query()).unwrap_or_default();
+    let watches = authz::watches(method, &resource, &query).unwrap_or(false);
+    // As for roles, a Namespace is in itself, and a field selector can name an object.
+    let Attributes { namespace, name, .. } = Attributes::of(method, &resource, &query);
+    let verb = authz::verb(method, names_object, watches).map_or_else(|| method.as_str().to_lowercase(), Into::into);
+    let object = ObjectReference {
+        group: resource.group,
+        version: resource.version,
+        resource: resource.resource,
+        subresource: resource.subresource.unwrap_or_default(),
+        namespace,
+        name,
+    };
+    (Action { verb, path: path.to_owned(), object: Some(object) }, cluster)
+}
+
+/// Keeps the audit_event until a body was sent, and a copy of its content if that is recorded.
+struct Copied {
+    /// `None` if it is not recorded, or too long.
+    kept: Option<Vec<u8>>,
+    /// 0 if it is not recorded.
+    bytes_max: usize,
+    audit_event: PendingEvent,
+}
+
+impl Observer for Copied {
+    fn polled(&mut self, polled: &Polled) {
+        if let Poll::Ready(Some(Ok(frame))) = polled
+            && let Some(data) = frame.data_ref()
+        {
+            let bytes_max = self.bytes_max;
+            self.kept = self.kept.take().filter(|kept| kept.len() + data.len() <= bytes_max).map(|mut kept| {
+                kept.extend_from_slice(data);
+                kept
+            });
+        }
+    }
+
+    fn dropped(&mut self, _: &mut Body) {
+        let Some(entry) = self.audit_event.0.as_ref().filter(|_| self.bytes_max > 0) else { return };
+        let content = self.kept.take().map_or(Content::TooLong, |kept| Content::Encoded(kept.into()));
+        entry.found.lock().response = Some(content);
+    }
+}

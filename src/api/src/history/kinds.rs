@@ -1,0 +1,52 @@
+//! Finds a kind by the names that kubectl accepts.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, Verb};
+use quilt_proto::{Key, KeyPrefix, Revision};
+use quilt_raft::View;
+
+use crate::http::problem::Problem;
+use crate::kubernetes::cluster_request::ClusterRequest;
+use crate::store::cluster_kinds::{GROUP, RESOURCE, kinds_of_group};
+
+/// The stored kind that `typed` names, such as `deploy`, `Deployment` or `deployments.apps`. Built-in kinds come first.
+pub(crate) fn find_kind(request: &ClusterRequest, view: &View, typed: &str) -> Result<Arc<Kind>, Problem> {
+    if let Some(kind) = choose(registry().kinds().iter().cloned(), typed) {
+        return Ok(kind);
+    }
+    let cluster = request.cluster.id.as_str();
+    let prefix = KeyPrefix::resource(cluster, GROUP, RESOURCE).map_err(|_| Problem::no_such_path())?;
+    let definitions = view.revisions(&prefix)?;
+    let groups: BTreeSet<&str> =
+        definitions.iter().filter_map(|(key, _)| Some(key.parts().name.split_once('.')?.1)).collect();
+    for group in groups {
+        let kinds = kinds_of_group(&request.api.store, view, cluster, group)?;
+        if let Some(kind) = choose(kinds.into_iter().map(|(kind, _)| kind), typed) {
+            return Ok(kind);
+        }
+    }
+    Err(Problem::bad_request(format!("the server doesn't have a resource type \"{typed:.253}\"")))
+}
+
+/// As [`find_kind`]. The full name of a definition is found even after its deletion.
+pub(super) fn find_former_kind(request: &ClusterRequest, view: &View, typed: &str) -> Result<Arc<Kind>, Problem> {
+    find_kind(request, view, typed).or_else(|unknown| {
+        let Ok(key) = Key::new(request.cluster.id.as_str(), GROUP, RESOURCE, "", typed) else { return Err(unknown) };
+        let (deleted, _) = view.last_change(&key)?.ok_or(unknown)?;
+        find_kind(request, &view.at(Revision::new(deleted.get() - 1))?, typed)
+    })
+}
+
+fn choose(kinds: impl Iterator<Item = Arc<Kind>>, typed: &str) -> Option<Arc<Kind>> {
+    let (name, group) = typed.split_once('.').unwrap_or((typed, ""));
+    let is_named = |kind: &Arc<Kind>| {
+        let mut names = [&kind.plural, &kind.singular, &kind.kind].into_iter().chain(&kind.short_names);
+        names.any(|known| known.eq_ignore_ascii_case(name))
+            && (group.is_empty() || kind.group == group || group == format!("{}.{}", kind.version, kind.group))
+    };
+    let stored = kinds.filter(|kind| kind.allows(Verb::Watch));
+    stored.filter(is_named).min_by_key(|kind| (kind.group != kind.storage_group, kind.version != kind.storage_version))
+}

@@ -1,0 +1,211 @@
+//! [`ClusterRequest`]: one request on a Kubernetes path, whatever it is about, with the ways it reads state.
+
+use std::borrow::Cow;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use http::HeaderMap;
+use hyper::upgrade::OnUpgrade;
+use quilt_objects::kinds::Kind;
+use quilt_proto::Key;
+use quilt_raft::{Consistency, ReadError, View};
+use quilt_values::status::Status;
+
+use super::request::KubeRequest;
+use crate::access::authz::{self, Attributes};
+use crate::access::earlier_namespace::find_later_creation;
+use crate::access::identity::{Identity, IdentityKind};
+use crate::access::{Authorized, ClusterPath, Credentials, authorize};
+use crate::http::negotiate::{PatchType, patch_type};
+use crate::http::problem::{Problem, Refusal};
+use crate::http::query::{Query, ReadAt};
+use crate::kubernetes::context::Api;
+use crate::store::cluster_kinds::DefinitionVersion;
+use crate::write::admission::reviews::InProgress;
+use crate::write::object_key;
+
+const BODY_BYTES_MAX: usize = 3 << 20;
+
+/// The longest a read of a newer resourceVersion waits for this replica to catch up, and discovery for a leader.
+const CATCH_UP: Duration = Duration::from_secs(3);
+
+#[derive(Clone)]
+pub(crate) struct ClusterRequest {
+    pub(crate) api: Arc<Api>,
+    pub(crate) cluster: ClusterPath,
+    /// The CRD of the kind that the path names. `None` for built-in kinds, and for other paths.
+    pub(crate) definition: Option<DefinitionVersion>,
+    /// Empty if the path names none.
+    pub(crate) namespace: String,
+    /// Empty if the path names no object.
+    pub(crate) name: String,
+    pub(crate) query: Query,
+    pub(crate) headers: HeaderMap,
+    /// Whether the answer is sent as protobuf. The headers then ask for the JSON from which it is made.
+    pub(crate) wants_protobuf: bool,
+    pub(crate) credentials: Credentials,
+    /// What authorization decides on.
+    pub(crate) attributes: Arc<Attributes>,
+    /// Who sent the request and in which cluster, once it was authorized. A write can be planned on it, because its
+    /// transaction requires that the credential has not changed.
+    pub(crate) authorized: Option<Arc<Authorized>>,
+    /// How long the request may wait for the replicas.
+    pub(crate) deadline: Duration,
+    /// The connection, if the client asks for another protocol on it.
+    pub(crate) upgrade: Option<OnUpgrade>,
+    pub(crate) in_progress: Weak<InProgress>,
+}
+
+impl ClusterRequest {
+    /// The same request, about objects of `kind`.
+    pub(crate) const fn with_kind(self, kind: Arc<Kind>) -> KubeRequest {
+        KubeRequest { common: self, kind }
+    }
+
+    pub(crate) fn authorize(&self, view: &View) -> Result<Authorized, Problem> {
+        authorize(&self.api.writer.authorizer, view, &self.credentials, &self.cluster, &self.attributes)
+    }
+
+    /// Checks that the definition of a custom kind has not changed since the request found it.
+    pub(super) fn check_definition(&self, view: &View) -> Result<(), Problem> {
+        self.definition.as_ref().map_or(Ok(()), |definition| definition.check(view))
+    }
+
+    /// Whether the definition of a custom kind is unchanged in the latest state.
+    pub(crate) async fn has_current_kind(&self) -> Result<bool, Problem> {
+        let view = self.linearizable_view().await?;
+        Ok(self.check_definition(&view).is_ok())
+    }
+
+    /// Whether it is a server-side apply.
+    pub(crate) fn is_apply(&self) -> bool {
+        self.attributes.verb == "patch" && patch_type(&self.headers) == Ok(PatchType::Apply)
+    }
+
+    /// The key of an object of any kind in this request's cluster.
+    pub(crate) fn key_of(&self, kind: &Kind, namespace: &str, name: &str) -> Result<Key, Problem> {
+        object_key(self.cluster.id.as_str(), kind, namespace, name)
+    }
+
+    async fn stale_view(&self) -> Result<View, Problem> {
+        Ok(self.api.replica.read(Consistency::Stale, self.deadline).await?)
+    }
+
+    pub(crate) async fn linearizable_view(&self) -> Result<View, Problem> {
+        Ok(self.api.replica.read(Consistency::Linearizable, self.deadline).await?)
+    }
+
+    /// A view at `version` or newer; waits a little for this replica to get there.
+    async fn view_not_older_than(&self, version: u64) -> Result<View, Problem> {
+        let wait = self.deadline.min(CATCH_UP);
+        match self.api.replica.read(Consistency::AtLeast(version.into()), wait).await {
+            Ok(view) => Ok(view),
+            Err(ReadError::Ahead { current }) => Err(Problem::version_ahead(version, current.get())),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The latest state, or that of this replica while there is no leader.
+    pub(crate) async fn newest_view(&self) -> Result<View, Problem> {
+        match self.api.replica.read(Consistency::Linearizable, self.deadline.min(CATCH_UP)).await {
+            Ok(view) => {
+                self.authorize(&view)?;
+                Ok(view)
+            }
+            Err(ReadError::NoLeader) => self.view(ReadAt::Any).await,
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The view that a read asks for, once the request is authorized.
+    pub(crate) async fn view(&self, at: ReadAt) -> Result<View, Problem> {
+        Ok(self.authorized_view(at).await?.0)
+    }
+
+    /// As [`ClusterRequest::view`], with the authorized client. A refusal that depends on state is only returned from a
+    /// linearizable view.
+    pub(crate) async fn authorized_view(&self, at: ReadAt) -> Result<(View, Authorized), Problem> {
+        let view = match at {
+            ReadAt::Latest => self.linearizable_view().await?,
+            ReadAt::Any => self.stale_view().await?,
+            ReadAt::NotOlderThan(version) | ReadAt::Exact(version) => self.view_not_older_than(version).await?,
+        };
+        let check = |view: &View| {
+            let authorized = self.authorize(view)?;
+            // The kind is from a state of this replica, which is sufficient for a read of any state.
+            if at != ReadAt::Any {
+                self.check_definition(view)?;
+            }
+            Ok::<_, Problem>(authorized)
+        };
+        let (authorized, view) = match check(&view) {
+            Ok(authorized) => (authorized, view),
+            Err(refusal) if at == ReadAt::Latest || !refusal.rests_on_state() => return Err(refusal),
+            Err(_) => {
+                let latest = self.linearizable_view().await?;
+                (check(&latest)?, latest)
+            }
+        };
+        let ReadAt::Exact(version) = at else { return Ok((view, authorized)) };
+        // The past is read with the permissions of the present.
+        let Authorized { identity, cluster } = &authorized;
+        if let Some(created) = find_later_creation(&view, &cluster.id, &self.attributes.namespace, version.into())? {
+            let everywhere = Attributes { namespace: String::new(), ..Attributes::clone(&self.attributes) };
+            if authz::allows(&self.api.writer.authorizer, &view, cluster, identity, &everywhere)?.is_none() {
+                return Err(Status::too_old(version, created.get()).into());
+            }
+        }
+        Ok((view.at(version.into())?, authorized))
+    }
+
+    /// Who sends the request, for what does not depend on permissions. `None` if this replica does not know the
+    /// credential. A write needs its authorization anyway, so that is kept.
+    ///
+    /// Whoever acts as another user is still the sender, so that nobody gets the limits of others. Only operators count as
+    /// that user: they have no limits themselves.
+    pub(crate) async fn sender(&mut self, writes: bool) -> Result<Option<Cow<'_, Identity>>, Problem> {
+        if self.credentials.is_impersonating() {
+            let client = self.credentials.identify(&self.stale_view().await?)?;
+            if client.as_ref().is_none_or(|client| client.kind != IdentityKind::Admin) {
+                return Ok(client.map(Cow::Owned));
+            }
+        }
+        if self.authorized.is_none() && (writes || self.credentials.is_impersonating()) {
+            match self.authorized_view(ReadAt::Any).await {
+                Ok((_, authorized)) => self.authorized = Some(Arc::new(authorized)),
+                Err(refusal) if refusal.code() == 403 => {}
+                Err(refusal) => return Err(refusal),
+            }
+        }
+        match &self.authorized {
+            Some(known) => Ok(Some(Cow::Borrowed(&known.identity))),
+            None => Ok(self.credentials.identify(&self.stale_view().await?)?.map(Cow::Owned)),
+        }
+    }
+
+    /// Refuses the request with `problem`, unless it is unauthorized: then that is the error.
+    pub(crate) async fn refuse<T>(&self, problem: Problem) -> Result<T, Problem> {
+        self.view(ReadAt::Any).await?;
+        Err(problem)
+    }
+
+    /// Receives the body. Only an authorized client can make the replica spend memory on one.
+    pub(crate) async fn read_body(&mut self, body: Body) -> Result<Bytes, Problem> {
+        // The lookup of a custom kind has authorized the client already.
+        if self.authorized.is_none() {
+            self.authorized = Some(Arc::new(self.authorized_view(ReadAt::Any).await?.1));
+        }
+        Ok(self.api.read_body(body, BODY_BYTES_MAX).await?)
+    }
+
+    /// How the history names the sender, who acts as `identity`.
+    pub(crate) fn author(&self, view: &View, identity: &Identity) -> Result<String, Problem> {
+        if !self.credentials.is_impersonating() {
+            return Ok(identity.author());
+        }
+        let sender = self.credentials.identify(view)?.ok_or_else(Problem::unauthorized)?;
+        Ok(format!("{} as {}", sender.author(), identity.author()))
+    }
+}

@@ -1,0 +1,286 @@
+//! What the leader does for APIServices: it keeps their condition `Available`, and stores what their servers serve. So
+//! discovery waits for no server, and is the same on all replicas.
+//!
+//! Each cluster with such an APIService has a task of its own, so that its servers delay no other cluster.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use quilt_objects::views::api_services;
+use quilt_proto::{Compare, KeyPrefix, Op, Revision};
+use quilt_raft::{Consistency, Feature, View};
+use quilt_values::{condition, field};
+use serde_json::{Value, json};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::extension_authentication;
+use crate::access::authn::certificate_authority::AUTHORITIES;
+use crate::access::authn::token::INTERNAL_GROUP;
+use crate::control_plane::Roster;
+use crate::http::problem::Problem;
+use crate::outbound::aggregation::{API_SERVICES, ApiService, DISCOVERIES};
+use crate::store::commit::WritePlan;
+use crate::store::{CONFIG_MAPS, ENDPOINT_SLICES, ENDPOINTS, SERVICES, directory, put, put_record, record};
+use crate::write::{Attempts, Writer};
+
+/// A check of a cluster in which nothing has changed reads nothing from the store.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a server is asked, as upstream. One that has just failed is asked sooner.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Servers of one cluster that are asked at a time.
+const PROBES_MAX: usize = 8;
+const WRITE_DEADLINE: Duration = Duration::from_secs(5);
+/// The resources of a server that has more are stale in aggregated discovery.
+const RESOURCES_BYTES_MAX: usize = 1 << 20;
+
+/// Runs whenever this replica leads, until `stop` completes.
+pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
+    let writer = &writer;
+    let lead = |_| async move {
+        let mut clusters = Clusters::default();
+        loop {
+            if let Err(cause) = Box::pin(clusters.check(writer)).await {
+                tracing::debug!(%cause, "reading the clusters failed and is retried");
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    };
+    writer.store.replica.while_leading(stop, lead).await;
+}
+
+#[derive(Default)]
+struct Clusters {
+    listed: Option<Revision>,
+    by_id: HashMap<String, Checked>,
+    tasks: JoinSet<()>,
+}
+
+/// When the ConfigMap and the APIServices of a cluster were last looked at, and the task that follows the latter.
+#[derive(Default)]
+struct Checked {
+    config_map: Option<Revision>,
+    services: Option<Revision>,
+    task: Option<AbortHandle>,
+}
+
+fn has_changed(view: &View, prefixes: &[Option<KeyPrefix>], since: Option<Revision>) -> bool {
+    since.is_none_or(|since| prefixes.iter().flatten().any(|prefix| !view.is_unchanged(prefix, since)))
+}
+
+fn internal_prefix(cluster: &str, resource: &str) -> Option<KeyPrefix> {
+    KeyPrefix::resource(cluster, INTERNAL_GROUP, resource).ok()
+}
+
+/// Plans on `view` first, because finding nothing to write would cost a linearizable read. Returns whether it has written.
+async fn commit(
+    writer: &Arc<Writer>,
+    view: &View,
+    plan: impl Fn(&View) -> Result<WritePlan<()>, Problem>,
+) -> Result<bool, Problem> {
+    let is_due = matches!(plan(view)?, WritePlan::Commit(_));
+    if is_due {
+        Box::pin(Attempts::new(writer).commit_own(WRITE_DEADLINE, plan)).await?;
+    }
+    Ok(is_due)
+}
+
+impl Clusters {
+    async fn check(&mut self, writer: &Arc<Writer>) -> Result<(), Problem> {
+        writer.store.replica.activation(Feature::Aggregation).await;
+        let view = writer.store.replica.read(Consistency::Stale, WRITE_DEADLINE).await?;
+        if has_changed(&view, &[directory::prefix()], self.listed) {
+            let (all, mut known) = (directory::all(&view)?, std::mem::take(&mut self.by_id));
+            for cluster in all {
+                let checked = known.remove(&cluster.id).unwrap_or_default();
+                self.by_id.insert(cluster.id, checked);
+            }
+            known.into_values().filter_map(|gone| gone.task).for_each(|task| task.abort());
+            self.listed = Some(view.revision());
+        }
+        while self.tasks.try_join_next().is_some() {}
+        for (cluster, checked) in &mut self.by_id {
+            let services = checked.check_services(writer, &view, cluster, &mut self.tasks).await;
+            if let Err(cause) = services.and(checked.check_config_map(writer, &view, cluster).await) {
+                tracing::debug!(cluster, %cause, "updating what APIServices need failed and is retried");
+            }
+            tokio::task::consume_budget().await;
+        }
+        Ok(())
+    }
+}
+
+impl Checked {
+    async fn check_config_map(&mut self, writer: &Arc<Writer>, view: &View, cluster: &str) -> Result<(), Problem> {
+        let sources = [CONFIG_MAPS.prefix(cluster), internal_prefix(cluster, AUTHORITIES), Roster::root_key_prefix()];
+        if has_changed(view, &sources, self.config_map) {
+            let plan = |view: &View| extension_authentication::plan(&writer.store, view, cluster);
+            if commit(writer, view, plan).await? {
+                commit(writer, &writer.store.replica.own_view(), plan).await?;
+            }
+            self.config_map = Some(view.revision());
+        }
+        Ok(())
+    }
+
+    /// Starts or ends the task of the cluster, and deletes the records of APIServices that are gone.
+    async fn check_services(
+        &mut self,
+        writer: &Arc<Writer>,
+        view: &View,
+        cluster: &str,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<(), Problem> {
+        if !has_changed(view, &[API_SERVICES.prefix(cluster)], self.services) {
+            return Ok(());
+        }
+        let replica = &writer.store.replica;
+        let is_needed = !ApiService::all(replica, view, cluster)?.is_empty();
+        if let Some(task) = self.task.take_if(|_| !is_needed) {
+            task.abort();
+        } else if is_needed && self.task.is_none() {
+            self.task = Some(tasks.spawn(follow(Arc::clone(writer), cluster.to_owned())));
+        }
+        let plan = |view: &View| {
+            let Some(prefix) = internal_prefix(cluster, DISCOVERIES) else { return Ok(WritePlan::Unchanged(())) };
+            let mut unused: HashMap<_, _> = view.revisions(&prefix)?.into_iter().collect();
+            for key in ApiService::all(replica, view, cluster)?.iter().filter_map(ApiService::discovery_key) {
+                unused.remove(&key);
+            }
+            let Some((key, revision)) = unused.into_iter().next() else { return Ok(WritePlan::Unchanged(())) };
+            Ok(WritePlan::commit(vec![Compare::at(&key, revision)], vec![Op::delete(&key)], ()))
+        };
+        // One at each check.
+        if !commit(writer, view, plan).await? {
+            self.services = Some(view.revision());
+        }
+        Ok(())
+    }
+}
+
+/// The last look at an APIService.
+struct Probed {
+    /// Its uid and spec, and the endpoints of its Service. The server is asked again if they change.
+    about: String,
+    is_available: bool,
+    pause: Duration,
+    next: Instant,
+}
+
+/// Never returns.
+async fn follow(writer: Arc<Writer>, cluster: String) {
+    let prefixes = [API_SERVICES, SERVICES, ENDPOINTS, ENDPOINT_SLICES].map(|kind| kind.prefix(&cluster));
+    let (mut probed, mut since) = (HashMap::<String, Probed>::new(), None);
+    loop {
+        let view = writer.store.replica.own_view();
+        let is_due = has_changed(&view, &prefixes, since) || probed.values().any(|last| last.next <= Instant::now());
+        if is_due && let Ok(services) = ApiService::all(&writer.store.replica, &view, &cluster) {
+            let mut checks = Vec::new();
+            for service in services {
+                let last = probed.remove(service.stored.name());
+                checks.push(check(&writer, service, last));
+            }
+            since = Some(view.revision());
+            probed = futures::stream::iter(checks).buffer_unordered(PROBES_MAX).collect().await;
+        }
+        drop(view);
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// The reason and the message of a condition that is false.
+type Unavailable = (&'static str, String);
+
+async fn check(writer: &Arc<Writer>, service: ApiService, last: Option<Probed>) -> (String, Probed) {
+    tokio::task::consume_budget().await;
+    let name = service.stored.name().to_owned();
+    let endpoints = endpoints(&writer.store.replica.own_view(), &service);
+    let spec = &service.stored.value["spec"];
+    let about = format!("{} {spec} {endpoints:?}", service.stored.uid());
+    let pause = match last.filter(|last| last.about == about) {
+        Some(last) if last.next > Instant::now() && last.is_available == service.is_available() => return (name, last),
+        last => last.map_or(CHECK_INTERVAL, |last| last.pause),
+    };
+    let found = match endpoints {
+        Ok(_) => Box::pin(probe(writer, &service)).await,
+        Err(unavailable) => Err(unavailable),
+    };
+    let written = commit(writer, &writer.store.replica.own_view(), |view| plan(writer, view, &service, &found)).await;
+    let pause = if found.is_ok() && written.is_ok() { PROBE_INTERVAL } else { (pause * 2).min(PROBE_INTERVAL / 3) };
+    (name, Probed { about, is_available: found.is_ok(), pause, next: Instant::now() + pause })
+}
+
+/// The ready addresses of the Service.
+fn endpoints(view: &View, of: &ApiService) -> Result<Vec<String>, Unavailable> {
+    let ApiService { cluster, service, .. } = of;
+    let named = format!("service/{} in {:?}", service.name, service.namespace);
+    let found = SERVICES.get(view, cluster, &service.namespace, &service.name);
+    let found = found.map_err(|error| ("ServiceAccessError", format!("{named} cannot be checked due to: {error}")))?;
+    let found = found.ok_or_else(|| ("ServiceNotFound", format!("{named} is not present")))?;
+    if found.text(&["spec", "type"]) == "ExternalName" {
+        return Ok(Vec::new());
+    }
+    let port = service.port_name(&found.value);
+    let port =
+        port.ok_or_else(|| ("ServicePortError", format!("{named} is not listening on port {}", service.port)))?;
+    let unreadable = |error| ("EndpointsAccessError", format!("{named} cannot be checked due to: {error}"));
+    let ready = service.ready(view, cluster, port).map_err(unreadable)?;
+    if !ready.is_empty() {
+        return Ok(ready.into_iter().map(|endpoint| endpoint.ip).collect());
+    }
+    if service.slices(view, cluster).map_err(unreadable)?.is_empty() {
+        return Err(("EndpointsNotFound", format!("cannot find endpointslices for {named}")));
+    }
+    Err(("MissingEndpoints", format!("endpointslices for {named} have no addresses with port name {port:?}")))
+}
+
+/// What the server says about itself: see [`ApiService::discovery`].
+async fn probe(writer: &Writer, service: &ApiService) -> Result<Value, Unavailable> {
+    let path = service.path();
+    let url = format!("https://{}:{}{path}", service.host(), service.service.port);
+    let failed = |why: String| ("FailedDiscoveryCheck", format!("failing or missing response from {url}: {why}"));
+    let answer = timeout(PROBE_TIMEOUT, service.get(&writer.outbound, &path)).await;
+    let (status, list) = answer.unwrap_or_else(|_| Err("context deadline exceeded".into())).map_err(failed)?;
+    if !status.is_success() {
+        return Err(failed(format!("bad status from {url}: {}", status.as_u16())));
+    }
+    let resources = Some(api_services::resources(&list));
+    let resources = resources.filter(|all| list.is_object() && all.to_string().len() <= RESOURCES_BYTES_MAX);
+    let index = timeout(PROBE_TIMEOUT, service.get(&writer.outbound, "/openapi/v3")).await;
+    let index = index.ok().and_then(Result::ok).map(|(_, index)| index).unwrap_or_default();
+    let document = field::text(&index, &["paths", path.trim_start_matches('/'), "serverRelativeURL"]);
+    let hash = document.map(|url| hex::encode_upper(ring::digest::digest(&ring::digest::SHA256, url.as_bytes())));
+    Ok(json!({"resources": resources, "hash": hash}))
+}
+
+/// Stores the result of a check, unless the APIService has another spec by now.
+fn plan(
+    writer: &Writer,
+    view: &View,
+    checked: &ApiService,
+    found: &Result<Value, Unavailable>,
+) -> Result<WritePlan<()>, Problem> {
+    let stored = API_SERVICES.get(view, &checked.cluster, "", checked.stored.name())?;
+    let stored = stored.filter(|stored| stored.value["spec"] == checked.stored.value["spec"]);
+    let Some(mut stored) = stored else { return Ok(WritePlan::Unchanged(())) };
+    let (status, reason, message) = match found {
+        Ok(_) => ("True", "Passed", "all checks passed"),
+        Err((reason, message)) => ("False", *reason, message.as_str()),
+    };
+    let available = json!({"type": "Available", "status": status, "reason": reason, "message": message,
+        "lastTransitionTime": writer.store.now()});
+    let mut ops = Vec::new();
+    if condition::set(&mut stored.value, available) {
+        ops.push(put(&stored.key, &stored.value));
+    }
+    if let (Ok(discovery), Some(key)) = (found, checked.discovery_key())
+        && record(view, &key)?.is_none_or(|(known, _)| known != *discovery)
+    {
+        ops.push(put_record(&key, discovery));
+    }
+    let unchanged = vec![Compare::at(&stored.key, stored.revision)];
+    Ok(if ops.is_empty() { WritePlan::Unchanged(()) } else { WritePlan::commit(unchanged, ops, ()) })
+}

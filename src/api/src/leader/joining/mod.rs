@@ -1,0 +1,183 @@
+//! What kubelets need in order to join, kept up to date by the leader in every cluster: the signatures of `cluster-info`,
+//! the ConfigMaps of kubeadm, and subnets. Expired bootstrap tokens are deleted.
+//!
+//! This is no controller, because only the API can decrypt the tokens.
+
+mod subnets;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_objects::rules::system_objects::CLUSTER_INFO;
+use quilt_proto::{Compare, KeyPrefix, Revision};
+use quilt_raft::{Consistency, Feature, View};
+use quilt_values::timestamp::Timestamp;
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::access::authn::bootstrap_token::{self, NAME_PREFIX};
+use crate::access::authn::secret::fresh_id;
+use crate::http::problem::Problem;
+use crate::store::commit::WritePlan;
+use crate::store::directory::{self, Cluster};
+use crate::store::subnets::Subnets;
+use crate::store::{CONFIG_MAPS, SECRETS, put, records};
+use crate::write::delete::{self, DeleteOptions};
+use crate::write::{Attempts, ObjectWrite, Writer, cluster_info, kubeadm};
+
+/// A check of a cluster in which nothing has changed reads nothing from the store.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The least time between two checks of the subnets of a cluster, which read all its Nodes.
+const SUBNETS_INTERVAL: Duration = Duration::from_secs(30);
+const WRITE_DEADLINE: Duration = Duration::from_secs(5);
+
+/// Runs whenever this replica leads, until `stop` completes.
+pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
+    let writer = &writer;
+    let lead = |_| async move {
+        let mut checker = Checker::default();
+        loop {
+            if let Err(cause) = checker.check(writer).await {
+                tracing::debug!(%cause, "reading the clusters failed and is retried");
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    };
+    writer.store.replica.while_leading(stop, lead).await;
+}
+
+/// What the leader remembers between two checks.
+#[derive(Default)]
+pub struct Checker {
+    /// When the clusters were listed.
+    listed: Option<Revision>,
+    clusters: Vec<Cluster>,
+    checked: HashMap<String, Checked>,
+    /// The CA that was published.
+    ca_pem: Arc<str>,
+}
+
+/// The last checks of one cluster.
+#[derive(Default)]
+struct Checked {
+    tokens: Option<Revision>,
+    /// When the next token expires.
+    expiration: Option<Timestamp>,
+    subnets: Option<(Revision, Instant)>,
+}
+
+fn has_changed(view: &View, prefix: Option<KeyPrefix>, since: Option<Revision>) -> bool {
+    prefix.zip(since).is_none_or(|(prefix, since)| !view.is_unchanged(&prefix, since))
+}
+
+impl Checker {
+    /// Checks every cluster once.
+    pub async fn check(&mut self, writer: &Arc<Writer>) -> Result<(), Problem> {
+        let view = writer.store.replica.read(Consistency::Stale, WRITE_DEADLINE).await?;
+        if has_changed(&view, directory::prefix(), self.listed) {
+            self.clusters = directory::all(&view)?;
+            self.listed = Some(view.revision());
+            let mut known = std::mem::take(&mut self.checked);
+            self.checked = self.clusters.iter().filter_map(|cluster| known.remove_entry(&cluster.id)).collect();
+        }
+        let ca_pem = writer.serving_ca.get();
+        if ca_pem != self.ca_pem {
+            self.ca_pem = ca_pem;
+            self.checked.clear();
+        }
+        for cluster in &self.clusters {
+            let checked = self.checked.entry(cluster.id.clone()).or_default();
+            let tokens = Box::pin(checked.check_tokens(writer, &view, cluster, &self.ca_pem)).await;
+            let subnets = Box::pin(checked.check_subnets(writer, &view, cluster)).await;
+            if let Err(cause) = tokens.and(subnets) {
+                tracing::debug!(cluster = cluster.id, %cause, "updating what kubelets need failed and is retried");
+            }
+            tokio::task::consume_budget().await;
+        }
+        Ok(())
+    }
+}
+
+impl Checked {
+    async fn check_tokens(
+        &mut self,
+        writer: &Arc<Writer>,
+        view: &View,
+        cluster: &Cluster,
+        ca_pem: &str,
+    ) -> Result<(), Problem> {
+        let now = Timestamp(writer.store.replica.wall_ms());
+        let is_due = self.expiration.is_some_and(|at| at <= now)
+            || [SECRETS, CONFIG_MAPS].iter().any(|kind| has_changed(view, kind.prefix(&cluster.id), self.tokens));
+        if !is_due || !writer.store.replica.is_active(Feature::ClusterInfo) {
+            return Ok(());
+        }
+        // On the local view first, because finding nothing to write would cost a linearizable read.
+        let plan = |view: &View| plan_config_maps(writer, view, cluster, ca_pem, now);
+        if matches!(plan(view)?, WritePlan::Commit(_)) {
+            Attempts::new(writer).commit_own(WRITE_DEADLINE, plan).await?;
+        }
+        let tokens = cluster_info::tokens(writer, view, &cluster.id)?;
+        for token in tokens.iter().filter(|token| token.has_expired(now)) {
+            let name = format!("{NAME_PREFIX}{}", token.id);
+            let attempts = Attempts::new(writer);
+            let object = ObjectWrite::own(&attempts, cluster, SECRETS.kind(), bootstrap_token::NAMESPACE, &name);
+            let key = object.key(&name)?;
+            let expired = view.revision_of(&key)?;
+            let options = DeleteOptions::from_document(&json!({}))?;
+            let plan = |view: &View| {
+                // Its expiration may have been extended.
+                if view.revision_of(&key)? != expired {
+                    return Ok(WritePlan::Unchanged(()));
+                }
+                Ok(delete::plan(&object, view, &options)?.map(drop))
+            };
+            attempts.commit_own(WRITE_DEADLINE, plan).await?;
+        }
+        self.expiration = tokens.iter().filter_map(|token| token.expiration).filter(|at| *at > now).min();
+        self.tokens = Some(view.revision());
+        Ok(())
+    }
+
+    async fn check_subnets(&mut self, writer: &Arc<Writer>, view: &View, cluster: &Cluster) -> Result<(), Problem> {
+        let is_due = self.subnets.is_none_or(|(revision, at)| {
+            at.elapsed() >= SUBNETS_INTERVAL && has_changed(view, Subnets::prefix(&cluster.id), Some(revision))
+        });
+        if is_due && writer.store.replica.is_active(Feature::KubeletSubnets) {
+            subnets::release_unused(writer, view, cluster).await?;
+            subnets::assign_missing(writer, view, cluster).await?;
+            self.subnets = Some((view.revision(), Instant::now()));
+        }
+        Ok(())
+    }
+}
+
+/// Creates the ConfigMaps that are missing, and signs `cluster-info`.
+fn plan_config_maps(
+    writer: &Arc<Writer>,
+    view: &View,
+    cluster: &Cluster,
+    ca_pem: &str,
+    now: Timestamp,
+) -> Result<WritePlan<()>, Problem> {
+    let (mut compares, mut ops) = (Vec::new(), Vec::new());
+    for ((namespace, name), data) in kubeadm::initial(cluster, ca_pem) {
+        let Some(key) = CONFIG_MAPS.key(&cluster.id, namespace, name) else { continue };
+        let stored = CONFIG_MAPS.get(view, &cluster.id, namespace, name)?;
+        let metadata = json!({"name": name, "namespace": namespace, "uid": fresh_id(), "creationTimestamp": now});
+        let mut map =
+            stored.as_ref().map_or_else(|| json!({"metadata": metadata, "data": data}), |it| it.value.clone());
+        if (namespace, name) == CLUSTER_INFO {
+            let tokens = cluster_info::tokens(writer, view, &cluster.id)?;
+            cluster_info::renew(&mut map, &cluster.id, cluster_info::PROXY, ca_pem, &tokens, now);
+        }
+        match stored {
+            Some(stored) if records::same(&stored.value, &map) => continue,
+            Some(stored) => compares.push(Compare::at(&key, stored.revision)),
+            None => compares.push(Compare::absent(&key)),
+        }
+        ops.push(put(&key, &map));
+    }
+    Ok(if ops.is_empty() { WritePlan::Unchanged(()) } else { WritePlan::commit(compares, ops, ()) })
+}

@@ -1,0 +1,177 @@
+//! How a replica sends requests to what runs in a cluster: for webhooks, aggregated APIs and `proxy`.
+//!
+//! ```text
+//! Place ─► routes ─► Route::Agent ──► the agent of the Pod's node ─► the Pod
+//!                    Route::Address ─► an address in a network that the operator has allowed
+//!                    Route::Host ───► a host of --webhook-allow
+//! ```
+//!
+//! The control plane only connects to addresses that its operator has configured. What a tenant names is never enough.
+
+pub mod aggregation;
+pub(crate) mod allow;
+mod client_certificate;
+mod connect;
+mod idle;
+mod node;
+mod routes;
+pub mod webhook;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use ipnet::IpNet;
+use quilt_raft::Consistency;
+use rustls::client::ResolvesClientCert;
+
+use crate::outbound::aggregation::FrontProxy;
+use crate::outbound::webhook::Webhooks;
+use crate::store::Store;
+
+pub use self::allow::WebhookAllow;
+pub(crate) use self::connect::Tls;
+use self::idle::IdleConnections;
+pub(crate) use self::node::{KubeletEndpoint, unreachable};
+use self::routes::Route;
+pub(crate) use self::routes::{Place, ServicePort};
+
+/// Where clouds serve the credentials of their machines, besides the link-local addresses.
+const METADATA: [Ipv4Addr; 3] =
+    [Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(192, 0, 0, 192)];
+
+/// What the outgoing requests of one replica share.
+pub(crate) struct Outbound {
+    store: Arc<Store>,
+    reach: Reach,
+    front_proxy: FrontProxy,
+    webhooks: Webhooks,
+}
+
+impl Outbound {
+    pub(crate) fn new(store: Arc<Store>, reach: Reach) -> Self {
+        Self { store, reach, front_proxy: FrontProxy::default(), webhooks: Webhooks::default() }
+    }
+}
+
+/// Where a replica may connect to, and its connections that wait for another request.
+#[derive(Default)]
+pub(crate) struct Reach {
+    webhook_allow: Vec<WebhookAllow>,
+    node_allow: Vec<IpNet>,
+    agent_credential: Option<Arc<dyn ResolvesClientCert>>,
+    /// Whether this replica advertises a loopback address, so that all tenants and nodes are on the operator's host.
+    is_on_one_host: bool,
+    idle: Arc<IdleConnections>,
+}
+
+impl Reach {
+    pub(crate) fn new(
+        webhook_allow: Vec<WebhookAllow>,
+        node_allow: Vec<IpNet>,
+        agent_credential: Option<Arc<dyn ResolvesClientCert>>,
+        advertise: Option<SocketAddr>,
+    ) -> Self {
+        let is_on_one_host = advertise.is_some_and(|own| own.ip().is_loopback());
+        Self { webhook_allow, node_allow, agent_credential, is_on_one_host, idle: Arc::default() }
+    }
+
+    /// Whether a network of `--node-allow` has the address.
+    fn lists(&self, address: IpAddr) -> bool {
+        self.node_allow.iter().any(|network| network.contains(&address.to_canonical()))
+    }
+}
+
+/// Whether a node or a Pod can have this address.
+fn may_connect(address: IpAddr, may_be_local: bool) -> bool {
+    let address = address.to_canonical();
+    let is_special = match address {
+        IpAddr::V4(address) => {
+            address.is_link_local() || address.is_broadcast() || address.octets()[0] == 0 || METADATA.contains(&address)
+        }
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    !(address.is_unspecified() || address.is_multicast() || is_special) && (may_be_local || !address.is_loopback())
+}
+
+/// A server of a cluster.
+pub(crate) struct Destination<'a> {
+    pub cluster: &'a str,
+    pub place: &'a Place,
+    /// `None` for plain HTTP.
+    pub tls: Option<&'a Tls>,
+}
+
+/// Whether a request may arrive twice. A server can close an idle connection just when it is used again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    Repeatable,
+    Once,
+}
+
+impl Delivery {
+    pub(crate) fn of(request: &Request<Bytes>) -> Self {
+        if request.method().is_safe() { Self::Repeatable } else { Self::Once }
+    }
+}
+
+impl Destination<'_> {
+    /// Sends a request, and follows no redirect. The body of the response streams, and after a 101 the response has the
+    /// connection. The caller limits the time.
+    pub(crate) async fn send(
+        &self,
+        outbound: &Outbound,
+        request: Request<Bytes>,
+        delivery: Delivery,
+    ) -> Result<Response<Incoming>, String> {
+        let view = outbound.store.replica.read(Consistency::Stale, outbound.store.deadline).await;
+        let routes = view
+            .map_err(|error| error.to_string())
+            .and_then(|view| self.place.routes(&outbound.reach, &view, self.cluster))?;
+        let idle = &outbound.reach.idle;
+        let key = |route: &Route| idle::Key::new(self.cluster, route.to_string(), self.tls);
+        let request = request.map(Full::new);
+        let unused = routes.iter().filter(|_| delivery == Delivery::Repeatable).find_map(|route| idle.take(key(route)));
+        if let Some((key, mut sender)) = unused
+            && let Ok(response) = sender.send_request(request.clone()).await
+        {
+            idle.keep(key, sender);
+            return Ok(response);
+        }
+        let (route, mut sender) = Box::pin(connect::first(outbound, &routes, self.tls)).await?;
+        let response = sender.send_request(request).await.map_err(|error| connect::cause(&error))?;
+        idle.keep(key(route), sender);
+        Ok(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_hosts_are_nodes() {
+        let may = |text: &str, may_be_local| may_connect(text.parse().expect(text), may_be_local);
+        for host in ["10.0.0.5", "192.168.1.2", "203.0.113.9", "fd00::1", "2001:db8::1"] {
+            assert!(may(host, false), "{host}");
+        }
+        for local in ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1"] {
+            assert!(may(local, true) && !may(local, false), "{local}");
+        }
+        for never in [
+            "0.0.0.0",
+            "::",
+            "169.254.169.254",
+            "::ffff:169.254.169.254",
+            "224.0.0.1",
+            "fe80::1",
+            "ff02::1",
+            "168.63.129.16",
+        ] {
+            assert!(!may(never, true), "{never}");
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! [`KubeletEndpoint`]: the kubelet-compatible endpoint of a node, over mutual TLS. The node's certificate has to be the one
+//! whose hash the Node object announces, as agents do, or one that the cluster has issued to the kubelet of that node.
+//!
+//! Tenants can write the Nodes of their clusters, and register any address as a node. So the control plane connects only to
+//! addresses that other hosts can have, unless it runs on a single host itself, and only in the networks of
+//! `--node-allow`. Without that flag, a new control plane on several hosts connects to no node of a tenant: see
+//! [`restriction_key`]. What it asks for names the uid of a Pod, which agents of other clusters do not have.
+//! Kubelets look only at its name, but refuse the [`client_certificate`] of another cluster.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Builder;
+use http::{Response, StatusCode};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use quilt_proto::ClusterId;
+use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::status::{Reason, Status};
+use quilt_values::well_known::{AGENT, KUBELET_CERT_SHA256};
+use rustls::client::danger::ServerCertVerifier;
+use rustls::pki_types::ServerName;
+use rustls::{AlertDescription, ClientConfig};
+use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use super::{client_certificate, connect, may_connect};
+use crate::access::authn::certificate_authority::certificates;
+use crate::access::identity::NODE_USER;
+use crate::access::leaf::AcceptedLeaf;
+use crate::http::problem::Problem;
+use crate::outbound::Outbound;
+use crate::store::directory::restriction_key;
+
+/// Includes the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node may take to start its response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How a kubelet gets a certificate that the control plane accepts.
+const CERTIFICATE_HINT: &str = "a kubelet needs a serving certificate of its cluster: set `serverTLSBootstrap: true` in its \
+    configuration, and see with `kubectl get csr` whether its request is approved";
+
+#[derive(Debug)]
+pub(crate) struct KubeletEndpoint {
+    cluster: ClusterId,
+    node: String,
+    host: String,
+    port: u16,
+    certificate: Arc<AcceptedLeaf>,
+    /// Whether it is upstream's kubelet, and no agent.
+    is_kubelet: bool,
+    /// Whether a tenant can have written the address. Then errors do not say what is there.
+    is_of_tenant: bool,
+    /// Whether it is connected to only if `--node-allow` is given.
+    needs_networks: bool,
+}
+
+/// 503 without `Retry-After`. With it `kubectl` would repeat the request ten times before it shows the error, and what
+/// keeps the control plane from a node does not pass in seconds.
+pub(crate) fn unreachable(message: String) -> Problem {
+    Status::new(Reason::ServiceUnavailable, message).into()
+}
+
+impl KubeletEndpoint {
+    /// The endpoint that a Node object of `cluster` announces.
+    pub(crate) fn of(view: &View, cluster: &ClusterId, node: &Value) -> Result<Self, Problem> {
+        let name = field::text_or_empty(node, &["metadata", "name"]);
+        let missing = |what: &str| unreachable(format!("node {name:?} announces no {what} of its kubelet"));
+        let address = |kind: &str| {
+            field::items(node, &["status", "addresses"])
+                .iter()
+                .find(|address| field::text_or_empty(address, &["type"]) == kind)
+                .and_then(|address| field::text(address, &["address"]))
+        };
+        let host = ["InternalIP", "ExternalIP", "Hostname"].into_iter().find_map(address);
+        let port =
+            field::int(node, &["status", "daemonEndpoints", "kubeletEndpoint", "Port"]).filter(|port| *port != 0);
+        let digest = field::text(node, &["metadata", "annotations", KUBELET_CERT_SHA256]);
+        let parse = |text: &str| hex::decode(text).ok().and_then(|bytes| bytes.try_into().ok());
+        let certificate = AcceptedLeaf::Node {
+            sha256: digest.map(|text| parse(text).ok_or_else(|| missing("valid certificate"))).transpose()?,
+            user: format!("{NODE_USER}{name}"),
+            authorities: certificates(view, cluster.as_str())?,
+        };
+        let is_of_tenant = *cluster != ClusterId::built_in();
+        let restriction = restriction_key().filter(|_| is_of_tenant).map(|key| view.get(&key)).transpose()?;
+        Ok(Self {
+            cluster: cluster.clone(),
+            node: name.to_owned(),
+            host: host.ok_or_else(|| missing("address"))?.to_owned(),
+            port: port
+                .and_then(|port| u16::try_from(port).ok())
+                .filter(|port| *port > 0)
+                .ok_or_else(|| missing("port"))?,
+            certificate: Arc::new(certificate),
+            is_kubelet: field::text(node, &["metadata", "labels", AGENT]) != Some("true"),
+            is_of_tenant,
+            needs_networks: restriction.flatten().is_some(),
+        })
+    }
+
+    pub(crate) const fn is_kubelet(&self) -> bool {
+        self.is_kubelet
+    }
+
+    pub(crate) const fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Whether the Node names the certificate, which then need not be one of its cluster.
+    pub(crate) fn is_pinned(&self) -> bool {
+        matches!(*self.certificate, AcceptedLeaf::Node { sha256: Some(_), .. })
+    }
+
+    /// The error for a response that is no fault of the client.
+    pub(crate) fn refusal(&self, status: StatusCode, text: &str) -> Problem {
+        unreachable(self.explain(status, text))
+    }
+
+    pub(super) fn explain(&self, status: StatusCode, text: &str) -> String {
+        let hint = match status {
+            StatusCode::UNAUTHORIZED if self.is_kubelet => {
+                "; set `authentication.x509.clientCAFile` in the configuration of the kubelet to the CA of the API"
+            }
+            _ => "",
+        };
+        format!("node {:?} answered {status}: {}{hint}", self.node, text.trim())
+    }
+
+    /// Sends a request. The body of the response streams, and after a 101 the response has the connection.
+    pub(crate) async fn exchange(
+        &self,
+        outbound: &Outbound,
+        request: Builder,
+        body: Bytes,
+    ) -> Result<Response<Incoming>, String> {
+        let failed = |why: String| format!("the request to node {:?} failed: {why}", self.node);
+        if self.needs_networks && outbound.reach.node_allow.is_empty() && !outbound.reach.is_on_one_host {
+            return Err(failed(
+                "the control plane connects to nodes of this cluster only in networks that its operator has allowed: \
+                 start every replica with --node-allow CIDR"
+                    .into(),
+            ));
+        }
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect(outbound)).await;
+        let stream = connected.unwrap_or_else(|_| Err("connecting timed out".into())).map_err(|why| {
+            if !self.is_of_tenant {
+                return failed(why);
+            }
+            tracing::info!(node = %self.node, host = %self.host, port = self.port, %why, "cannot connect to a node");
+            let why = "no connection to the address and with the certificate that the Node announces";
+            failed(if self.is_kubelet { format!("{why}; {CERTIFICATE_HINT}") } else { why.to_owned() })
+        })?;
+        let mut sender = connect::speak_http(stream).await.map_err(failed)?;
+        let request = request
+            .header(http::header::HOST, format!("{}:{}", self.host, self.port))
+            .body(Full::new(body))
+            .map_err(|error| failed(error.to_string()))?;
+        tokio::time::timeout(RESPONSE_TIMEOUT, sender.send_request(request))
+            .await
+            .map_err(|_| failed("it did not respond in time".into()))?
+            .map_err(|error| failed(error.to_string()))
+    }
+
+    async fn connect(&self, outbound: &Outbound) -> Result<tokio_rustls::client::TlsStream<TcpStream>, String> {
+        let credential =
+            client_certificate::issue(outbound, self.cluster.as_str()).map_err(|error| error.to_string())?;
+        let provider = Arc::new(quilt_raft::crypto_provider());
+        let config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::clone(&self.certificate) as Arc<dyn ServerCertVerifier>)
+            .with_client_cert_resolver(credential);
+        let found =
+            tokio::net::lookup_host((self.host.as_str(), self.port)).await.map_err(|error| error.to_string())?;
+        let may_be_local = !self.is_of_tenant || outbound.reach.is_on_one_host;
+        let mut allowed: Vec<SocketAddr> = found.filter(|address| may_connect(address.ip(), may_be_local)).collect();
+        if allowed.is_empty() {
+            return Err(format!("{} is not an address of a host", self.host));
+        }
+        allowed.retain(|address| outbound.reach.node_allow.is_empty() || outbound.reach.lists(address.ip()));
+        if allowed.is_empty() {
+            return Err(format!("{} is in no network of --node-allow", self.host));
+        }
+        let stream = TcpStream::connect(allowed.as_slice()).await.map_err(|error| error.to_string())?;
+        // Keys that are typed into a terminal must not wait for each other.
+        stream.set_nodelay(true).map_err(|error| error.to_string())?;
+        let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
+        TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
+            if self.is_kubelet && is_about_certificate(&error) {
+                return format!("{error}; {CERTIFICATE_HINT}");
+            }
+            error.to_string()
+        })
+    }
+}
+
+/// Whether a handshake has failed because of the server's certificate. A kubelet that still waits for its own sends the
+/// alert for an internal error.
+fn is_about_certificate(error: &io::Error) -> bool {
+    use rustls::Error::{AlertReceived, General, InvalidCertificate};
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    matches!(cause, Some(InvalidCertificate(_) | General(_) | AlertReceived(AlertDescription::InternalError)))
+}
+
+impl KubeletEndpoint {
+    /// Sends a request without a body. The body of the response streams, and after a 101 the response has the connection.
+    pub(crate) async fn send(&self, outbound: &Outbound, request: Builder) -> Result<Response<Incoming>, Problem> {
+        self.exchange(outbound, request, Bytes::new()).await.map_err(unreachable)
+    }
+}

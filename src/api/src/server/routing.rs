@@ -1,0 +1,133 @@
+//! Finds out who sends a request on a Kubernetes path and to which cluster, and passes it to what serves that path.
+
+use std::sync::{Arc, Weak};
+
+use axum::body::Body;
+use http::header::AUTHORIZATION;
+use http::request::Parts;
+use http::{Method, Request, Response};
+use quilt_raft::Stage;
+
+use crate::access::audit::PendingEvent;
+use crate::access::authn::logins::Method as Login;
+use crate::access::authz::{Attributes, Impersonation};
+use crate::access::{ClusterPath, Credentials};
+use crate::history::{self, restore};
+use crate::http::compress::{accepts_gzip, compress};
+use crate::http::problem::Problem;
+use crate::http::query::Query;
+use crate::http::request_labels::RequestLabels;
+use crate::http::route::{self, Target};
+use crate::kubernetes::cluster_request::ClusterRequest;
+use crate::kubernetes::context::Api;
+use crate::kubernetes::{self, anonymous, documents, health, metrics, protobuf, scheduling, streaming};
+
+/// Completes `labels` as soon as it is known what the request is about.
+pub(super) async fn serve(api: &Arc<Api>, mut request: Request<Body>, labels: &mut RequestLabels) -> Response<Body> {
+    let wants_protobuf = protobuf::negotiate(&mut request);
+    let gzip = accepts_gzip(request.headers());
+    let audit_event = PendingEvent::of(request.extensions());
+    let mut login = None;
+    // The states of all verbs together are too large to be moved around.
+    let response = Box::pin(route_request(api, request, &mut login, labels)).await;
+    let response = response.unwrap_or_else(|problem| problem.response());
+    if let Some(method) = login {
+        api.logins.note(method, response.status());
+    }
+    let mut response = audit_event.keep(response);
+    if wants_protobuf {
+        response = Box::pin(protobuf::convert(response)).await;
+    }
+    if gzip { compress(response) } else { response }
+}
+
+/// `login` is set to the kind of the credential, unless the request needs none.
+async fn route_request(
+    api: &Arc<Api>,
+    request: Request<Body>,
+    login: &mut Option<Login>,
+    labels: &mut RequestLabels,
+) -> Result<Response<Body>, Problem> {
+    let (mut parts, body) = request.into_parts();
+    if let Some(token) = streaming::token_of_protocol(&parts.headers) {
+        parts.headers.insert(AUTHORIZATION, token);
+    }
+    let query = Query::parse(parts.uri.query())?;
+    let parsed = route::parse(parts.uri.path());
+    // Probes and the version need no credential at the root. Below `/clusters/{id}` they do, so that nobody can find
+    // out which clusters exist.
+    if let Ok(route::Route { cluster: None, target }) = &parsed {
+        labels.name_document(target);
+        match target {
+            Target::Health { endpoint, check } => return health::serve(api, *endpoint, check.as_deref(), &query).await,
+            Target::Version => return documents::version(api),
+            _ => {}
+        }
+    }
+    let named = parsed.as_ref().ok().and_then(|route| route.cluster.as_deref());
+    let credentials = read_credentials(api, &parts, named).await;
+    *login = Some(credentials.method());
+    if credentials.is_empty() {
+        let route = parsed.ok().filter(|route| anonymous::may_ask(api, &parts.method, &route.target));
+        let route = route.ok_or_else(Problem::unauthorized)?;
+        let (address, named) = (anonymous::address(&parts), route.cluster.as_deref());
+        let request = begin(api, &mut parts, query, named, credentials.anonymous_in(&ClusterPath::of(named, None).id))?;
+        return Box::pin(kubernetes::serve_anonymous(request, route.target, address, labels)).await;
+    }
+    let credentials = credentials.acting_as(Impersonation::parse(&parts.headers)?);
+    let request = begin(api, &mut parts, query, named, credentials)?;
+    let is_get = parts.method == Method::GET;
+    match parsed.map(|route| route.target) {
+        Ok(Target::Resource(resource)) => kubernetes::serve_resource(request, resource, &parts, body, labels).await,
+        Ok(target @ (Target::Metrics | Target::HealthMetrics)) if is_get => metrics::serve(&request, &target).await,
+        Ok(Target::History) if is_get => Box::pin(history::serve(request)).await,
+        Ok(Target::Export) if is_get => Box::pin(restore::export(request)).await,
+        Ok(Target::Scheduling) if is_get => Box::pin(scheduling::serve(request)).await,
+        Ok(Target::Restore) => Box::pin(restore::serve(request, &parts.method, body)).await,
+        Ok(target) => kubernetes::serve_document(&request, &parts.method, target).await,
+        // Even an invalid path gets its 404 only after authentication.
+        Err(error) => request.refuse(error.into()).await,
+    }
+}
+
+/// `named` is the cluster that the path names.
+async fn read_credentials(api: &Api, parts: &Parts, named: Option<&str>) -> Credentials {
+    let reviewed = match &api.options.external {
+        Some(external) => {
+            let _stage = Stage::Webhook.enter();
+            Box::pin(external.identify(&api.store, &parts.headers)).await
+        }
+        None => None,
+    };
+    Credentials::new(&parts.headers, api.replica.cluster_time_ms(), reviewed)
+        .or_bootstrap_token(&parts.headers, named, &api.store)
+        .or_certificate(parts.extensions.get(), api.replica.wall_ms() / 1000)
+        .with_audit_event(PendingEvent::of(&parts.extensions))
+}
+
+/// Takes the headers and the connection out of `parts`.
+fn begin(
+    api: &Arc<Api>,
+    parts: &mut Parts,
+    query: Query,
+    named: Option<&str>,
+    credentials: Credentials,
+) -> Result<ClusterRequest, Problem> {
+    let verb = parts.method.as_str().to_lowercase();
+    Ok(ClusterRequest {
+        api: Arc::clone(api),
+        cluster: ClusterPath::of(named, credentials.home()),
+        definition: None,
+        namespace: String::new(),
+        name: String::new(),
+        deadline: query.deadline(api.options.deadline)?,
+        query,
+        headers: std::mem::take(&mut parts.headers),
+        wants_protobuf: parts.extensions.get::<protobuf::Wanted>().is_some(),
+        credentials,
+        attributes: Arc::new(Attributes::path(&verb, &route::in_cluster(parts.uri.path()))),
+        authorized: None,
+        upgrade: parts.extensions.remove(),
+        in_progress: Weak::new(),
+    })
+}
