@@ -16,7 +16,7 @@ const SEEDS: u64 = 40;
 const REQUESTS: u64 = 150;
 
 /// The crates whose unit tests have modules named `mutants`.
-pub const CRATES: &[&str] = &["quilt-native-api", "quilt-controllers", "quilt-scheduler"];
+pub const CRATES: &[&str] = &["quilt-api", "quilt-controllers", "quilt-scheduler"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trial {

@@ -21,13 +21,16 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("quilt-values", &["quilt-proto"]),
     ("quilt-objects", &["quilt-proto", "quilt-values"]),
     ("quilt-streams", &[]),
-    ("quilt-types", &[]),
-    ("quilt-api", &["quilt-proto", "quilt-values", "quilt-objects", "quilt-streams", "quilt-types", "quilt-raft"]),
-    ("quilt-native-api", &["quilt-proto", "quilt-values", "quilt-objects", "quilt-types", "quilt-raft", "quilt-api"]),
+    ("quilt-api-types", &[]),
+    (
+        "quilt-kube-api",
+        &["quilt-proto", "quilt-values", "quilt-objects", "quilt-streams", "quilt-api-types", "quilt-raft"],
+    ),
+    ("quilt-api", &["quilt-proto", "quilt-values", "quilt-objects", "quilt-api-types", "quilt-raft", "quilt-kube-api"]),
     ("quilt-controllers", &["quilt-proto", "quilt-values", "quilt-objects", "quilt-raft"]),
     ("quilt-scheduler", &["quilt-proto", "quilt-values", "quilt-raft"]),
-    ("quilt-network", &["quilt-durable", "quilt-types"]),
-    ("quilt-agent", &["quilt-durable", "quilt-network", "quilt-values", "quilt-streams", "quilt-types"]),
+    ("quilt-network", &["quilt-durable", "quilt-api-types"]),
+    ("quilt-agent", &["quilt-durable", "quilt-network", "quilt-values", "quilt-streams", "quilt-api-types"]),
     (
         "quiltd",
         &[
@@ -38,9 +41,9 @@ const INTERNAL: &[(&str, &[&str])] = &[
             "quilt-raft",
             "quilt-values",
             "quilt-objects",
-            "quilt-types",
+            "quilt-api-types",
+            "quilt-kube-api",
             "quilt-api",
-            "quilt-native-api",
             "quilt-controllers",
             "quilt-scheduler",
             "quilt-agent",
@@ -74,20 +77,20 @@ const EXTERNAL: &[(&str, &[&str], &str)] = &[
         &["quilt-raft", "quilt-raft-simulated", "quilt-proto", "quilt-agent", "quiltd", "cluster-tests"],
         "it is for connections between replicas, the key-value API and container runtimes",
     ),
-    ("axum*", &["quilt-api", "quilt-native-api", "quiltd"], "only these serve HTTP"),
-    ("k8s-openapi", &["quilt-api", "cluster-tests", "xtask"], "the types of Kubernetes are in quilt-objects"),
+    ("axum*", &["quilt-kube-api", "quilt-api", "quiltd"], "only these serve HTTP"),
+    ("k8s-openapi", &["quilt-kube-api", "cluster-tests", "xtask"], "the types of Kubernetes are in quilt-objects"),
     ("kube", &["cluster-tests"], "it is a client for tests"),
 ];
 
 /// Crates without side effects, and external crates that have some.
-const PURE: &[&str] = &["quilt-proto", "quilt-state", "quilt-values", "quilt-objects", "quilt-types"];
+const PURE: &[&str] = &["quilt-proto", "quilt-state", "quilt-values", "quilt-objects", "quilt-api-types"];
 const IMPURE: &[&str] =
     &["tokio*", "futures*", "hyper*", "axum*", "tonic*", "reqwest", "rand*", "getrandom", "uuid", "rustix", "libc"];
 
 /// Directories whose modules are layers, from the top down. A module imports only those after it.
 const LAYERS: &[(&str, &str)] = &[
     ("src/objects/src/", "views admission apply rules codec kinds"),
-    ("src/api/src/", "server history leader kubernetes write outbound control_plane access store http"),
+    ("src/kube-api/src/", "server history leader kubernetes write outbound control_plane access store http"),
     (
         "src/quiltd/src/",
         "cli dev assemble operator backup floating restart join listener console identity response_body header_limit audit tls http signals config log input exit kv \
@@ -204,16 +207,19 @@ mod tests {
             ("lib.rs", "pub use crate::server::Server;", 0),
             ("beside.rs", "", 1),
         ] {
-            assert_eq!(check_imports(&format!("src/api/src/{file}"), text).len(), errors, "{file}: {text}");
+            assert_eq!(check_imports(&format!("src/kube-api/src/{file}"), text).len(), errors, "{file}: {text}");
         }
     }
 
     /// Tests may use any external crate, but only the allowed internal ones.
     #[test]
     fn forbidden_dependencies_are_found() {
-        assert!(check("quilt-api", &[("quilt-raft", None), ("axum", None), ("serde", None)]).is_empty());
-        assert_eq!(check("quilt-api", &[("quilt-storage", None)]), ["quilt-api must not depend on quilt-storage"]);
-        assert_eq!(check("quilt-api", &[("quilt-scheduler", Some("dev"))]).len(), 1);
+        assert!(check("quilt-kube-api", &[("quilt-raft", None), ("axum", None), ("serde", None)]).is_empty());
+        assert_eq!(
+            check("quilt-kube-api", &[("quilt-storage", None)]),
+            ["quilt-kube-api must not depend on quilt-storage"]
+        );
+        assert_eq!(check("quilt-kube-api", &[("quilt-scheduler", Some("dev"))]).len(), 1);
         assert_eq!(check("quilt-controllers", &[("openraft-rt", None)]).len(), 1);
         assert_eq!(check("quilt-state", &[("tokio", None)]).len(), 1);
         assert!(check("quilt-agent", &[("axum", Some("dev"))]).is_empty());

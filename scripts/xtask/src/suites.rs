@@ -87,7 +87,7 @@ const SUITES: &[Suite] = &[
         name: "clients",
         budget: 280,
         tests: &[(CLUSTER, "*")],
-        paths: "src/api/* src/controllers/* src/objects/* src/quilt/* src/scheduler/* src/types/* src/values/* \
+        paths: "src/kube-api/* src/controllers/* src/objects/* src/quilt-api/* src/scheduler/* src/quilt-api-types/* src/values/* \
             cluster-tests/clients/* \
             cluster-tests/compare/* cluster-tests/projects/* cluster-tests/src/compare/*",
     },

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use quilt_types::agents::PlacedPod;
+use quilt_api_types::agents::PlacedPod;
 use quilt_values::references::{self, BYTES_MAX, Referred, Source};
 use serde_json::Value;
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quilt_types::request_body;
-use quilt_types::service::ErrorBody;
+use quilt_api_types::request_body;
+use quilt_api_types::service::ErrorBody;
 use reqwest::{Client, Method, StatusCode, Url, header};
 use rustls_pki_types::CertificateDer;
 use serde::Serialize;
@@ -241,7 +241,7 @@ impl ControlPlane {
         let failure = |reason: String| Failure { may_have_applied: true, reason };
         let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let (etag, ca_sha256) = (header(header::ETAG.as_str()), header(CA_HEADER));
-        let restart = header(quilt_types::restart::HEADER);
+        let restart = header(quilt_api_types::restart::HEADER);
         let mut bytes = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| failure(root_cause(&error)))? {
             if bytes.len() + chunk.len() > RESPONSE_BYTES_MAX {

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use quilt_types::agents::{EVENTS_MAX, Event, Events};
+use quilt_api_types::agents::{EVENTS_MAX, Event, Events};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tracing::debug;

@@ -4,8 +4,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use quilt_types::agents::PlacementReport;
-use quilt_types::request_body;
+use quilt_api_types::agents::PlacementReport;
+use quilt_api_types::request_body;
 use tracing::warn;
 
 use crate::durable;

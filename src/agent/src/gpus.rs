@@ -5,7 +5,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use quilt_types::nodes::Gpu;
+use quilt_api_types::nodes::Gpu;
 use quilt_values::quantity::Quantity;
 use quilt_values::well_known::{GPU, GPU_IDS};
 

@@ -9,8 +9,8 @@ mod restart;
 
 use std::time::Duration;
 
-use quilt_types::agents::{Heartbeat, NodeReport};
-use quilt_types::nodes::NodeState;
+use quilt_api_types::agents::{Heartbeat, NodeReport};
+use quilt_api_types::nodes::NodeState;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 

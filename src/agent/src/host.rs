@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
 
-use quilt_types::Strings;
-use quilt_types::agents::SystemInfo;
+use quilt_api_types::Strings;
+use quilt_api_types::agents::SystemInfo;
 use reqwest::Url;
 use tokio::net::UdpSocket;
 

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use quilt_types::agents::{self, GpuReport, NodeNetwork, NodeReport, Registered, SystemInfo};
-use quilt_types::{Strings, request_body};
+use quilt_api_types::agents::{self, GpuReport, NodeNetwork, NodeReport, Registered, SystemInfo};
+use quilt_api_types::{Strings, request_body};
 use quilt_values::well_known;
 use serde::Deserialize;
 use serde_json::json;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
-use quilt_types::agents::RegistryLogin;
+use quilt_api_types::agents::RegistryLogin;
 use quilt_values::references::{Contents, Login, Resolved, TooLarge};
 use quilt_values::volumes::Location;
 use serde::de::{SeqAccess, Visitor};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use quilt_api_types::network::ClusterNetwork;
 use quilt_network::{HostPort, Missing, Node, Settings, Stored};
-use quilt_types::network::ClusterNetwork;
 use reqwest::Url;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

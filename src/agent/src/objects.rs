@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quilt_types::agents::{NodeObject, OBJECTS_MAX, ObjectRevision, ObjectRevisions, PlacedPod};
+use quilt_api_types::agents::{NodeObject, OBJECTS_MAX, ObjectRevision, ObjectRevisions, PlacedPod};
 use quilt_values::references::{Referred, Source};
 use serde_json::Value;
 

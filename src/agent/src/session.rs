@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quilt_types::agents::{
+use quilt_api_types::agents::{
     Events, Heartbeat, NodeObjects, ObjectRevisions, PlacementReport, PodTokens, VolumeCreation, VolumeDirectory,
     WAIT_SECS_MAX,
 };
-use quilt_types::network::ClusterNetwork;
-use quilt_types::nodes::{AccessDecision, AccessReview, Allocation};
-use quilt_types::service::Success;
+use quilt_api_types::network::ClusterNetwork;
+use quilt_api_types::nodes::{AccessDecision, AccessReview, Allocation};
+use quilt_api_types::service::Success;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
@@ -96,7 +96,7 @@ impl Session {
     ) -> Result<ApiResponse<Success>, SessionError> {
         let mut request = ApiRequest::post(self.path("/heartbeat"), body).header(CA_HEADER, ca_sha256);
         if let Some(restart) = restart {
-            request = request.header(quilt_types::restart::HEADER, restart);
+            request = request.header(quilt_api_types::restart::HEADER, restart);
         }
         self.send(request).await
     }

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_types::agents::PlacementReport;
-use quilt_types::workloads::PlacementState;
+use quilt_api_types::agents::PlacementReport;
+use quilt_api_types::workloads::PlacementState;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quilt_types::agents::PodToken;
+use quilt_api_types::agents::PodToken;
 use tokio::sync::watch;
 use tracing::{debug, warn};
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quilt_types::agents::{ContainerUsage, NodeUsage, PodUsage};
+use quilt_api_types::agents::{ContainerUsage, NodeUsage, PodUsage};
 use tokio::time::Instant;
 
 use crate::host::{cpu_time, memory_line};

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_types::network::ClusterNetwork;
+use quilt_api_types::network::ClusterNetwork;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -100,7 +100,7 @@ fn response(service: &str, node: &str, cluster: &ClusterNetwork) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quilt_types::network::{Endpoint, Service};
+    use quilt_api_types::network::{Endpoint, Service};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use ipnet::Ipv4Net;
-use quilt_types::network::{ClusterNetwork, Protocol};
+use quilt_api_types::network::{ClusterNetwork, Protocol};
 
 use crate::host::Missing;
 

@@ -12,8 +12,8 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use quilt_api_types::network::{ClusterNetwork, PodPolicy, Protocol};
 use quilt_durable as durable;
-use quilt_types::network::{ClusterNetwork, PodPolicy, Protocol};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -181,7 +181,7 @@ fn merge(cluster: &mut ClusterNetwork, delta: ClusterNetwork) -> ClusterNetwork 
 
 #[cfg(test)]
 mod tests {
-    use quilt_types::network::Service;
+    use quilt_api_types::network::Service;
 
     use super::*;
 

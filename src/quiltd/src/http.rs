@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_api::AcceptedLeaf;
-use quilt_types::service::ErrorBody;
+use quilt_api_types::service::ErrorBody;
+use quilt_kube_api::AcceptedLeaf;
 use reqwest::StatusCode;
 use rustls_pki_types::CertificateDer;
 use serde::Deserialize;

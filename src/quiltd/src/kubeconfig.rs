@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_api::control_plane::PemPair;
+use quilt_kube_api::control_plane::PemPair;
 use quilt_values::manifest::yaml;
 use serde_json::Value;
 

@@ -18,7 +18,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use quilt_api::{Abandoned, HEADER_BYTES_MAX, PeerCertificate, Server};
+use quilt_kube_api::{Abandoned, HEADER_BYTES_MAX, PeerCertificate, Server};
 use quilt_raft::Replica;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;

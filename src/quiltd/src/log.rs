@@ -22,8 +22,10 @@ const NOISY_AT_SHUTDOWN: [&str; 2] = ["openraft::raft::raft_inner", "openraft::c
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 /// The crates whose level can be set at run time.
-const PARTS: &str = "quiltd quilt_agent quilt_api quilt_controllers quilt_native_api quilt_network quilt_raft \
-                     quilt_scheduler quilt_storage quilt_streams openraft";
+const PARTS: &str = "quiltd quilt_agent quilt_api quilt_controllers quilt_kube_api quilt_native_api quilt_network \
+                     quilt_raft quilt_scheduler quilt_storage quilt_streams openraft";
+/// The names that crates had in release 0.3.0, which directives may still use, and where their code is now.
+const EARLIER_NAMES: &[(&str, &str)] = &[("quilt_api", "quilt_kube_api"), ("quilt_native_api", "quilt_api")];
 /// Other crates that log.
 const LIBRARIES: &str = "axum h2 hickory_proto hickory_server hyper_util netlink_proto object_store reqwest rustls \
                          tokio_util tonic tower tungstenite";
@@ -52,8 +54,15 @@ impl Levels {
         // Of two directives for one target, the later counts.
         let all = format!("{},{}", self.configured, self.temporary.as_ref().map_or("", |(directives, _)| directives));
         let silent = silent.iter().filter(|target| !all.contains(**target)).map(|target| format!("{target}=off"));
-        EnvFilter::new(silent.chain([all.clone()]).collect::<Vec<_>>().join(","))
+        EnvFilter::new(silent.chain(all.split(',').flat_map(add_present_names)).collect::<Vec<_>>().join(","))
     }
+}
+
+/// A directive, and the same for the crates that now have the code which it names.
+fn add_present_names(directive: &str) -> impl Iterator<Item = String> {
+    let (name, rest) = directive.split_at(directive.find([':', '=', '[']).unwrap_or(directive.len()));
+    let present = EARLIER_NAMES.iter().filter(move |(earlier, _)| *earlier == name);
+    std::iter::once(directive.to_owned()).chain(present.map(move |(_, present)| format!("{present}{rest}")))
 }
 
 /// Starts logging at `directives` (`RUST_LOG` syntax).
@@ -230,6 +239,15 @@ mod tests {
         let temporary = Some(("debug".to_owned(), Instant::now()));
         let levels = Levels { configured: "info,openraft=error".into(), temporary };
         assert_eq!(levels.build_filter(&["noisy"]).to_string(), "openraft=error,noisy=off,debug");
+    }
+
+    #[test]
+    fn crates_answer_to_their_earlier_names() {
+        let configured = "quilt_api::write=debug,quilt_native_api=warn,quilt_raft".to_owned();
+        let filter = Levels { configured, temporary: None }.build_filter(&[]).to_string();
+        for directive in ["quilt_kube_api::write=debug", "quilt_api=warn", "quilt_raft=trace"] {
+            assert!(filter.split(',').any(|found| found == directive), "{filter}");
+        }
     }
 
     /// Also for any mix of the syntax's parts: what is accepted is accepted again, unchanged.

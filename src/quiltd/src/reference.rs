@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use quilt_api::{SUBRESOURCES, serves};
 use quilt_controllers::route::acts_on;
+use quilt_kube_api::{SUBRESOURCES, serves};
 use quilt_objects::kinds::Kind;
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::kinds::schema::{Node, Shape};

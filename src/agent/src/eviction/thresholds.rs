@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quilt_types::agents::Pressure;
+use quilt_api_types::agents::Pressure;
 use quilt_values::quantity::{Format, Quantity};
 
 use crate::host::{memory_line, read_text};

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-use quilt_types::agents::{Heartbeat, HostClaim};
-use quilt_types::nodes::NodeState;
+use quilt_api_types::agents::{Heartbeat, HostClaim};
+use quilt_api_types::nodes::NodeState;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 use tracing::info;

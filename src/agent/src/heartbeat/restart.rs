@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use quilt_types::restart::{HEADER_BYTES_MAX, NO_REQUEST};
+use quilt_api_types::restart::{HEADER_BYTES_MAX, NO_REQUEST};
 use tracing::warn;
 
 use crate::durable;

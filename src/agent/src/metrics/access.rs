@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::{HeaderMap, Response, StatusCode, header};
-use quilt_types::nodes::{AccessDecision, AccessReview};
+use quilt_api_types::nodes::{AccessDecision, AccessReview};
 use ring::digest::{SHA256, digest};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;

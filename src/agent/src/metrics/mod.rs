@@ -17,7 +17,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
-use quilt_types::nodes::NodeEndpoint;
+use quilt_api_types::nodes::NodeEndpoint;
 
 use self::access::Access;
 pub use self::plain::serve_plain;

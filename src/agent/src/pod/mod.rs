@@ -5,7 +5,7 @@ pub(crate) mod security;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quilt_types::network::Protocol;
+use quilt_api_types::network::Protocol;
 use quilt_values::phase;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

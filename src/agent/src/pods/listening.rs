@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quilt_types::network::Protocol;
+use quilt_api_types::network::Protocol;
 use tokio::time::{sleep, timeout};
 
 use crate::pod::Container;

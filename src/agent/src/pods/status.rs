@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use quilt_types::workloads::PlacementState;
+use quilt_api_types::workloads::PlacementState;
 use quilt_values::condition::keep_transition_time;
 use quilt_values::phase;
 use quilt_values::well_known::FAILING_REASONS;

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use quilt_types::network::ClusterNetwork;
+use quilt_api_types::network::ClusterNetwork;
 use simple_dns::rdata::{CNAME, OPT, PTR, RData, SOA, SRV, TXT};
 use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE};
 

@@ -16,7 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_types::network::ClusterNetwork;
+use quilt_api_types::network::ClusterNetwork;
 use simple_dns::RCODE;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;

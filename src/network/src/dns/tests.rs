@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
-use quilt_types::network::{Endpoint, Service};
+use quilt_api_types::network::{Endpoint, Service};
 use serde_json::json;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, ResourceRecord, TYPE, header_buffer};

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use quilt_types::network::{ClusterNetwork, Endpoint, Protocol, Service, ServicePort};
+use quilt_api_types::network::{ClusterNetwork, Endpoint, Protocol, Service, ServicePort};
 
 use crate::layout::{Layout, parse_cidr};
 

@@ -18,7 +18,7 @@ pub(crate) use table::{DELETE_TABLE, TABLE_NAME};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 
-use quilt_types::network::{ClusterNetwork, PodPolicy, Protocol};
+use quilt_api_types::network::{ClusterNetwork, PodPolicy, Protocol};
 
 use self::services::{Claim, Frontend, Rank, Target};
 use self::table::{Object, Table};

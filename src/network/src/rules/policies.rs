@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use quilt_types::network::{ClusterNetwork, PodPolicy, PolicyRule, Protocol};
+use quilt_api_types::network::{ClusterNetwork, PodPolicy, PolicyRule, Protocol};
 
 use super::table::{Object, any_of, push_chain};
 use super::{protocol_name, standby};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use ipnet::Ipv4Net;
-use quilt_types::network::{Endpoint, Protocol, Service};
+use quilt_api_types::network::{Endpoint, Protocol, Service};
 
 use super::base::{BY_ADDRESS, BY_PORT, HAS_PORTS};
 use super::protocol_name;
@@ -255,7 +255,7 @@ fn select_endpoints(service: &Service, index: usize, accepts: impl Fn(&Endpoint)
 
 #[cfg(test)]
 mod tests {
-    use quilt_types::network::ServicePort;
+    use quilt_api_types::network::ServicePort;
 
     use super::*;
 

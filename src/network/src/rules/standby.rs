@@ -5,7 +5,7 @@
 
 use std::net::SocketAddrV4;
 
-use quilt_types::network::{ClusterNetwork, Protocol};
+use quilt_api_types::network::{ClusterNetwork, Protocol};
 
 use super::services::{Frontend, push_random};
 use super::table::Object;
@@ -16,7 +16,7 @@ pub(super) const API_SERVICE: &str = "default/kubernetes";
 
 pub(super) fn list_replicas(cluster: &ClusterNetwork) -> Vec<SocketAddrV4> {
     let replicas = cluster.services.get(API_SERVICE).into_iter().flatten().flat_map(|service| &service.endpoints);
-    let ports = |replica: &quilt_types::network::Endpoint| {
+    let ports = |replica: &quilt_api_types::network::Endpoint| {
         replica.ports.iter().flatten().map(|port| SocketAddrV4::new(replica.address, *port)).collect::<Vec<_>>()
     };
     replicas.flat_map(ports).collect()

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quilt_api::Api;
+use quilt_api_types::console::{Origins, Traffic};
+use quilt_api_types::status::About;
+use quilt_kube_api::Api;
 use quilt_raft::ClusterMemory;
-use quilt_types::console::{Origins, Traffic};
-use quilt_types::status::About;
 use serde_json::json;
 
 use crate::console::origins;

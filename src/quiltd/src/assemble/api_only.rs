@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_api::api_only::{self, ApiOnly};
-use quilt_api::authn::external::ExternalLogins;
-use quilt_api::control_plane::PemPair;
-use quilt_api::{Api, ApiOptions, RootKey, Server, WebhookAllow};
 use quilt_controllers::Controllers;
 use quilt_controllers::reconcile::Controller;
+use quilt_kube_api::api_only::{self, ApiOnly};
+use quilt_kube_api::authn::external::ExternalLogins;
+use quilt_kube_api::control_plane::PemPair;
+use quilt_kube_api::{Api, ApiOptions, RootKey, Server, WebhookAllow};
 use quilt_proto::ReplicaId;
 use quilt_raft::{ClusterMemory, Replica};
 use rustls::server::danger::ClientCertVerifier;
@@ -68,7 +68,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     let mut tasks = Tasks::default();
     let controllers = Controllers::new(replica.clone(), ClusterMemory::unlimited()).only(CONTROLLERS);
     tasks.spawn(|stop| controllers.run(stop));
-    tasks.spawn(|stop| quilt_api::leader::endpoints::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_kube_api::leader::endpoints::run(Arc::clone(&api.writer), stop));
     tasks.spawn(|stop| Arc::clone(&options.external).follow(stop));
     let services = Services {
         server: Server::new(Arc::clone(&api), Vec::new()),

@@ -18,8 +18,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_api::WebhookAllow;
-use quilt_api::authn::external::ExternalLogins;
+use quilt_kube_api::WebhookAllow;
+use quilt_kube_api::authn::external::ExternalLogins;
 use quilt_proto::ReplicaId;
 use quilt_raft::OpenError;
 use quilt_storage::{Home, HomeError};

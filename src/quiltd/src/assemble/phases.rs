@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_api::audit::Audit;
-use quilt_api::write::admission::reviewer_of_controller;
-use quilt_api::{Api, ApiOptions, Server};
 use quilt_controllers::Controllers;
+use quilt_kube_api::audit::Audit;
+use quilt_kube_api::write::admission::reviewer_of_controller;
+use quilt_kube_api::{Api, ApiOptions, Server};
 use quilt_raft::{ClusterMemory, Leadership, LevelHold, Parts, Replica, TransportOptions};
 use quilt_scheduler::Scheduler;
 use quilt_storage::{Home, Identity};
@@ -255,17 +255,17 @@ fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaId
         BOOTSTRAP_DEADLINE,
         data_dir.clone(),
     ));
-    tasks.spawn(|stop| quilt_api::leader::endpoints::run(Arc::clone(&api.writer), stop));
-    tasks.spawn(|stop| quilt_api::leader::joining::run(Arc::clone(&api.writer), stop));
-    tasks.spawn(|stop| quilt_api::history::restore::run(Arc::clone(&api.writer), stop));
-    tasks.spawn(|stop| quilt_api::leader::api_services::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_kube_api::leader::endpoints::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_kube_api::leader::joining::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_kube_api::history::restore::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_kube_api::leader::api_services::run(Arc::clone(&api.writer), stop));
     if let Some(external) = &options.external {
         tasks.spawn(|stop| Arc::clone(external).follow(stop));
     }
-    tasks.spawn(|stop| quilt_api::limits::run(Arc::clone(&api.limits), stop));
+    tasks.spawn(|stop| quilt_kube_api::limits::run(Arc::clone(&api.limits), stop));
     tasks.spawn(|stop| Arc::clone(api).scrape_kubelets(Api::SCRAPE_INTERVAL, stop));
-    tasks.spawn(|stop| quilt_api::store::candidates::delete_unused_indexes(Arc::clone(&api.store), stop));
-    tasks.spawn(|stop| quilt_native_api::sweep_clusters(Arc::clone(api), stop));
+    tasks.spawn(|stop| quilt_kube_api::store::candidates::delete_unused_indexes(Arc::clone(&api.store), stop));
+    tasks.spawn(|stop| quilt_api::sweep_clusters(Arc::clone(api), stop));
     tasks.spawn(|stop| operator::queue::run(replica.clone(), stop));
     tasks.spawn_until_stop(log_leadership(replica.clone()));
 }
@@ -292,7 +292,7 @@ fn start_services(
     home: &Home,
     workers: Workers,
 ) -> Services {
-    let mut quilt = quilt_native_api::mount(Arc::clone(api));
+    let mut quilt = quilt_api::mount(Arc::clone(api));
     let ask_agent = axum::middleware::from_fn_with_state(Arc::clone(&workers.restarts), operator::restart::ask_agent);
     quilt.router = quilt.router.layer(ask_agent);
     quilt.router = quilt.router.merge(operator::router(api, home, &identity.first_objects.admin_key_sha256, workers));

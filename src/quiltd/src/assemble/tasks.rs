@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use quilt_api::audit::Audit;
+use quilt_kube_api::audit::Audit;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 

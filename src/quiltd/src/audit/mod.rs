@@ -1,4 +1,4 @@
-//! Writes the audit log. `quilt_api::audit` decides what is recorded, and hides secrets.
+//! Writes the audit log. `quilt_kube_api::audit` decides what is recorded, and hides secrets.
 
 pub(crate) mod chain;
 mod log_file;
@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_api::audit::{Audit, Event, Mode, Next, Policy};
-use quilt_api::settings::Files;
+use quilt_kube_api::audit::{Audit, Event, Mode, Next, Policy};
+use quilt_kube_api::settings::Files;
 
 pub(crate) use self::log_file::Limits;
 use self::log_file::LogFile;

@@ -8,7 +8,7 @@ use futures::TryStreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
-use quilt_types::backups::{Credentials, StoredBackup, Target};
+use quilt_api_types::backups::{Credentials, StoredBackup, Target};
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 

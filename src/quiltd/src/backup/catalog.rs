@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
+use quilt_api_types::backups::{Schedule, StoredBackup};
 use quilt_storage::Manifest;
-use quilt_types::backups::{Schedule, StoredBackup};
 
 pub(crate) const EXTENSION: &str = ".quilt";
 pub(super) const SCHEDULED: &str = "scheduled";

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use bytes::Bytes;
-use quilt_api::RootKey;
+use quilt_kube_api::RootKey;
 use quilt_state::{Batch, Family, Step, Store, StoreError, invariant};
 use quilt_storage::{Manifest, Snapshot};
 use ring::digest::{Context, SHA256};

@@ -5,9 +5,9 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use quilt_api_types::backups::StoredBackup;
 use quilt_durable::{PRIVATE, Survives};
 use quilt_raft::DISK_RESERVE_BYTES;
-use quilt_types::backups::StoredBackup;
 use rustix::fs::{Advice, fadvise};
 
 use super::catalog;

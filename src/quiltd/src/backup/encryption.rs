@@ -11,7 +11,7 @@
 use std::io::{self, Cursor, Read, Write};
 
 use anyhow::{Context as _, anyhow, ensure};
-use quilt_api::{RootKey, seal};
+use quilt_kube_api::{RootKey, seal};
 use quilt_storage::Manifest;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_types::backups::{BackupList, Prune, StoredBackup};
+use quilt_api_types::backups::{BackupList, Prune, StoredBackup};
 
 use super::bucket::Bucket;
 use super::content::Content;

@@ -6,7 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
-use quilt_types::backups::BackupStatus;
+use quilt_api_types::backups::BackupStatus;
 
 /// `now_ms` is wall time.
 pub(crate) fn register_metrics(registry: &mut Registry, status: &BackupStatus, now_ms: u64) {

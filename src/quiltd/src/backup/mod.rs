@@ -19,11 +19,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use parking_lot::Mutex;
-use quilt_api::control_plane::{KeyMatch, Roster, RosterError};
-use quilt_api::{Api, RootKey, seal};
+use quilt_api_types::backups::{BackupList, BackupStatus, Prune, StoredBackup};
+use quilt_kube_api::control_plane::{KeyMatch, Roster, RosterError};
+use quilt_kube_api::{Api, RootKey, seal};
 use quilt_raft::{Consistency, Leadership, View};
 use quilt_storage::{Home, Snapshots};
-use quilt_types::backups::{BackupList, BackupStatus, Prune, StoredBackup};
 
 use self::job::{Job, Place};
 pub(crate) use self::metrics::register_metrics;

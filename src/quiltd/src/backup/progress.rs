@@ -1,7 +1,7 @@
 //! [`Progress`]: which step of a backup is due, and when backups count as stopped. It reads no clock.
 
+use quilt_api_types::backups::{BackupStatus, Outcome, Schedule, StoredBackup};
 use quilt_objects::views::table::duration_text;
-use quilt_types::backups::{BackupStatus, Outcome, Schedule, StoredBackup};
 
 use super::catalog::DAY_SECONDS;
 
@@ -148,7 +148,7 @@ impl Progress {
 mod tests {
     use std::ops::Range;
 
-    use quilt_types::backups::Target;
+    use quilt_api_types::backups::Target;
 
     use super::*;
 

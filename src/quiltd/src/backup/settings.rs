@@ -3,10 +3,10 @@
 use anyhow::{Context, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_api::control_plane::{Roster, RosterError};
-use quilt_api::{RootKey, seal};
+use quilt_api_types::backups::{Schedule, ScheduleChange, Target};
+use quilt_kube_api::control_plane::{Roster, RosterError};
+use quilt_kube_api::{RootKey, seal};
 use quilt_raft::View;
-use quilt_types::backups::{Schedule, ScheduleChange, Target};
 use serde::{Deserialize, Serialize};
 
 use super::bucket::{Bucket, parse_endpoint};

@@ -12,8 +12,8 @@ use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
 };
-use quilt_api::authn::external::service_tls;
-use quilt_types::backups::{Credentials, Target};
+use quilt_api_types::backups::{Credentials, Target};
+use quilt_kube_api::authn::external::service_tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

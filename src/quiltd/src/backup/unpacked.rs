@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use quilt_api_types::backups::{BackupClusters, StoredBackup};
 use quilt_raft::View;
-use quilt_types::backups::{BackupClusters, StoredBackup};
 
 use super::encryption::Encrypted;
 use super::job::{Job, Place};
@@ -19,7 +19,7 @@ const SCRATCH: &str = "unpacked";
 
 pub(crate) fn list_clusters(view: &View) -> anyhow::Result<BackupClusters> {
     // A stored cluster has all fields of a listed one.
-    let stored = serde_json::to_value(quilt_api::directory::all(view)?)?;
+    let stored = serde_json::to_value(quilt_kube_api::directory::all(view)?)?;
     Ok(BackupClusters { clusters: serde_json::from_value(stored)? })
 }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-use quilt_api::audit::Mode;
+use quilt_kube_api::audit::Mode;
 
 use crate::audit::{Limits, Options};
 

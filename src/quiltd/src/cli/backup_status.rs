@@ -1,7 +1,7 @@
 //! The lines about backups in `quiltd status`.
 
-use quilt_types::backups::{BackupStatus, Outcome};
-use quilt_types::status::Status;
+use quilt_api_types::backups::{BackupStatus, Outcome};
+use quilt_api_types::status::Status;
 
 use super::listing::{age, now};
 

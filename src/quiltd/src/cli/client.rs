@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_types::Verbatim;
-use quilt_types::status::Status;
+use quilt_api_types::Verbatim;
+use quilt_api_types::status::Status;
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};

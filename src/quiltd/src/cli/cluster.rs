@@ -5,9 +5,11 @@ pub(super) mod deletion;
 use std::time::Duration;
 
 use clap::Subcommand;
+use quilt_api_types::Verbatim;
+use quilt_api_types::clusters::{
+    self, ClusterTimeouts, Clusters, DeletedClusters, JoinToken, NewCluster, NewJoinToken,
+};
 use quilt_proto::ClusterId;
-use quilt_types::Verbatim;
-use quilt_types::clusters::{self, ClusterTimeouts, Clusters, DeletedClusters, JoinToken, NewCluster, NewJoinToken};
 use reqwest::Method;
 
 use self::deletion::Deletion;

@@ -1,9 +1,9 @@
 //! Finds objects by what users type: an ID, or a name that no other object has.
 
-use quilt_types::clusters::{Cluster, Clusters};
-use quilt_types::nodes::{Node, Nodes};
-use quilt_types::workloads::{Placement, Placements, Workload, Workloads};
-use quilt_types::{Verbatim, field};
+use quilt_api_types::clusters::{Cluster, Clusters};
+use quilt_api_types::nodes::{Node, Nodes};
+use quilt_api_types::workloads::{Placement, Placements, Workload, Workloads};
+use quilt_api_types::{Verbatim, field};
 use serde::de::DeserializeOwned;
 
 use crate::exit::{Failure, hinted};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quilt_types::history::{self, Action, FieldChange, HistoryQuery, ObjectChange};
+use quilt_api_types::history::{self, Action, FieldChange, HistoryQuery, ObjectChange};
 use serde_json::Value;
 
 use crate::cli::client::{block_on, duration};

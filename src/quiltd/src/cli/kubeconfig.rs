@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quilt_api::control_plane::PemPair;
-use quilt_types::operators::Endpoint;
+use quilt_api_types::operators::Endpoint;
+use quilt_kube_api::control_plane::PemPair;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -191,7 +191,7 @@ impl Kubeconfig {
     /// private key does not leave this process.
     fn certificate(&self, cluster: &str, user: &str) -> anyhow::Result<PemPair> {
         let key = rcgen::KeyPair::generate()?;
-        let request = quilt_api::client_signing_request(user, &self.groups, &key)?;
+        let request = quilt_kube_api::client_signing_request(user, &self.groups, &key)?;
         let wanted = json!({
             "metadata": {"generateName": "kubeconfig-"},
             "spec": {

@@ -3,8 +3,8 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::Deref;
 
-use quilt_types::nodes::Node;
-use quilt_types::{Object, Verbatim, field};
+use quilt_api_types::nodes::Node;
+use quilt_api_types::{Object, Verbatim, field};
 use serde_json::json;
 
 use crate::cli::find::Listed;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_api::authn::external::{ExternalError, ExternalFiles, ExternalLogins, ReviewVersion};
+use quilt_kube_api::authn::external::{ExternalError, ExternalFiles, ExternalLogins, ReviewVersion};
 
 use crate::cli::client::duration;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use quilt_types::Verbatim;
-use quilt_types::nodes::{self, NodeDetails, NodeState};
+use quilt_api_types::Verbatim;
+use quilt_api_types::nodes::{self, NodeDetails, NodeState};
 use reqwest::Method;
 use serde::de::IgnoredAny;
 use serde_json::json;

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use clap::Subcommand;
-use quilt_types::Verbatim;
-use quilt_types::nodes::Node;
-use quilt_types::workloads::{self, Workload};
+use quilt_api_types::Verbatim;
+use quilt_api_types::nodes::Node;
+use quilt_api_types::workloads::{self, Workload};
 
 use crate::cli::client::block_on;
 use crate::cli::find::{self, Listed};

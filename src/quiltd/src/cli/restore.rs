@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::builder::NonEmptyStringValueParser;
-use quilt_types::restore::{self, RestoreRequest};
+use quilt_api_types::restore::{self, RestoreRequest};
 
 pub(crate) use self::export::Export;
 use crate::cli::client::{block_on, duration};

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use quilt_types::Verbatim;
-use quilt_types::clusters::{Cluster, Clusters};
+use quilt_api_types::Verbatim;
+use quilt_api_types::clusters::{Cluster, Clusters};
 use reqwest::Method;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use ipnet::IpNet;
-use quilt_api::WebhookAllow;
+use quilt_kube_api::WebhookAllow;
 use quilt_proto::ReplicaId;
 
 use crate::assemble;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use quilt_agent::replicas::{FRESH, Replica, Replicas, Unreachable};
-use quilt_types::request_body;
-use quilt_types::tenants::{NewToken, Token};
+use quilt_api_types::request_body;
+use quilt_api_types::tenants::{NewToken, Token};
 use reqwest::{Method, StatusCode, header};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

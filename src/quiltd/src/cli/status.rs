@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use quilt_types::Verbatim;
-use quilt_types::restart::{Roll, Stop};
-use quilt_types::status::{self, FeatureLevels, Member, Scanned};
+use quilt_api_types::Verbatim;
+use quilt_api_types::restart::{Roll, Stop};
+use quilt_api_types::status::{self, FeatureLevels, Member, Scanned};
 
 use crate::cli::client::{Connection, LEADER_STATUS, duration};
 use crate::cli::format::Output;

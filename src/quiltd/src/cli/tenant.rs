@@ -5,13 +5,13 @@ mod budget;
 use std::time::Duration;
 
 use clap::Subcommand;
-use quilt_api::store::tenant_policy::BUILT_IN_TENANT;
-use quilt_types::Verbatim;
-use quilt_types::keys::{self, CreatedKey, Key, Keys, Role};
-use quilt_types::tenants::{
+use quilt_api_types::Verbatim;
+use quilt_api_types::keys::{self, CreatedKey, Key, Keys, Role};
+use quilt_api_types::tenants::{
     self, CreatedTenant, DeletedTenants, NewTenant, NewToken, PodSecurityFloor, PodSecurityLevel, TenantChange,
     Tenants, Token,
 };
+use quilt_kube_api::store::tenant_policy::BUILT_IN_TENANT;
 use reqwest::Method;
 
 use self::budget::BudgetVerb;

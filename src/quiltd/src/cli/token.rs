@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use quilt_types::Verbatim;
-use quilt_types::operators::{CreatedReplicaToken, NewReplicaToken, ReplicaTokens, TokenInfo};
+use quilt_api_types::Verbatim;
+use quilt_api_types::operators::{CreatedReplicaToken, NewReplicaToken, ReplicaTokens, TokenInfo};
 use reqwest::Method;
 
 use crate::cli::client::{Connection, duration};

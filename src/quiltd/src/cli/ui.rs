@@ -10,7 +10,7 @@ use anyhow::Context;
 use axum::Router;
 use axum::serve::ListenerExt;
 use quilt_agent::replicas::{PROBE_TIMEOUT, Refresh, Replicas};
-use quilt_types::console::{INFO_PATH, SESSION_PATH};
+use quilt_api_types::console::{INFO_PATH, SESSION_PATH};
 use reqwest::Method;
 use tokio::net::TcpListener;
 

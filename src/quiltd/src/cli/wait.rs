@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use quilt_types::Verbatim;
-use quilt_types::nodes::Node;
-use quilt_types::workloads::{Placement, PlacementState, Workload, WorkloadStatus};
+use quilt_api_types::Verbatim;
+use quilt_api_types::nodes::Node;
+use quilt_api_types::workloads::{Placement, PlacementState, Workload, WorkloadStatus};
 use quilt_values::{field, well_known};
 use serde_json::Value;
 

@@ -61,7 +61,7 @@ pub(super) fn serve(path: &str, headers: &HeaderMap) -> Response {
         return (StatusCode::NOT_MODIFIED, cache).into_response();
     }
     let media_type = MEDIA_TYPES.iter().find(|(end, _)| name.ends_with(end)).map(|(_, media)| [(CONTENT_TYPE, *media)]);
-    if quilt_api::accepts_gzip(headers)
+    if quilt_kube_api::accepts_gzip(headers)
         && let Some(compressed) = file.compressed.get_or_init(|| compress(&file.content))
     {
         return (cache, media_type, [(CONTENT_ENCODING, "gzip")], compressed.clone()).into_response();

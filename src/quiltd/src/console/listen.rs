@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_api::control_plane::PemPair;
+use quilt_kube_api::control_plane::PemPair;
 use tokio_rustls::TlsAcceptor;
 
 use super::origins;

@@ -12,8 +12,8 @@ use axum::Json;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
-use quilt_api::{Abandoned, Api, Server};
-use quilt_types::console::{INFO_PATH, Info, REPLICA_HEADER, ReplicaOrigin};
+use quilt_api_types::console::{INFO_PATH, Info, REPLICA_HEADER, ReplicaOrigin};
+use quilt_kube_api::{Abandoned, Api, Server};
 
 use self::origins::KnownOrigins;
 

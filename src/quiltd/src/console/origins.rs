@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use quilt_api_types::console::{Origins, ReplicaOrigin};
+use quilt_api_types::status::About;
 use quilt_raft::Replica;
-use quilt_types::console::{Origins, ReplicaOrigin};
-use quilt_types::status::About;
 use reqwest::Url;
 
 use crate::identity::names;

@@ -19,8 +19,8 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use quilt_agent::replicas::{FRESH, Replica, Replicas};
-use quilt_types::console::{Login, SESSION_PATH, Session};
-use quilt_types::service::ErrorBody;
+use quilt_api_types::console::{Login, SESSION_PATH, Session};
+use quilt_api_types::service::ErrorBody;
 
 use crate::secret;
 

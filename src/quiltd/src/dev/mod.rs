@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use quilt_types::clusters::{JoinToken, NewJoinToken};
-use quilt_types::tenants::Token;
+use quilt_api_types::clusters::{JoinToken, NewJoinToken};
+use quilt_api_types::tenants::Token;
 use serde::de::DeserializeOwned;
 
 use crate::dev::layout::Layout;

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quilt_api::Api;
-use quilt_api::control_plane::Roster;
+use quilt_api_types::operators::Vip;
+use quilt_kube_api::Api;
+use quilt_kube_api::control_plane::Roster;
 use quilt_proto::leader_service::LeaderRequest;
 use quilt_raft::{Consistency, Leadership};
-use quilt_types::operators::Vip;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;

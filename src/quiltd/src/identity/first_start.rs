@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_api::RootKey;
-use quilt_api::authn::Digest;
-use quilt_api::control_plane::{Authorities, Roster};
-use quilt_api::limits::Settings;
+use quilt_kube_api::RootKey;
+use quilt_kube_api::authn::Digest;
+use quilt_kube_api::control_plane::{Authorities, Roster};
+use quilt_kube_api::limits::Settings;
 use quilt_raft::{Leadership, Replica};
 
 use crate::identity;
@@ -49,14 +49,14 @@ pub(crate) async fn bootstrap(
 }
 
 async fn create(replica: &Replica, first: &FirstObjects, root: &RootKey, deadline: Duration) -> anyhow::Result<()> {
-    let control_plane = quilt_api::bootstrap::ControlPlane {
+    let control_plane = quilt_kube_api::bootstrap::ControlPlane {
         admin_key: digest(&first.admin_key_sha256)?,
         tenant_key: first.api_key_sha256.as_deref().map(digest).transpose()?,
         pod_cidr: POD_CIDR.into(),
         serving_ca_pem: first.serving_ca_pem.clone(),
         limits: Settings::of_new_control_plane(),
     };
-    quilt_api::bootstrap::control_plane(replica, &control_plane, deadline).await?;
+    quilt_kube_api::bootstrap::control_plane(replica, &control_plane, deadline).await?;
     if let Some(authorities) = &first.authorities {
         Roster::new(replica.clone(), deadline).store_authorities(root, authorities).await?;
     }

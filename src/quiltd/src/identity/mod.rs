@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
-use quilt_api::control_plane::{Authorities, PemPair};
+use quilt_kube_api::control_plane::{Authorities, PemPair};
 use quilt_proto::ReplicaId;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::TlsAcceptor;

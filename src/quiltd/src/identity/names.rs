@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use quilt_api::directory::SERVICE_CIDR;
+use quilt_kube_api::directory::SERVICE_CIDR;
 use quilt_objects::rules::system_objects::api_address;
 
 use crate::host::specified;

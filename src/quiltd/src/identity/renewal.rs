@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_api::control_plane::{Authorities, PemPair, Roster};
-use quilt_api::{RootKey, ServingCa};
+use quilt_kube_api::control_plane::{Authorities, PemPair, Roster};
+use quilt_kube_api::{RootKey, ServingCa};
 use quilt_proto::{ReplicaId, Revision};
 use quilt_raft::{Consistency, Feature, Replica, View};
 

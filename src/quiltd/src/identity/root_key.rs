@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quilt_api::RootKey;
-use quilt_api::control_plane::{KeyMatch, Roster};
-use quilt_api::seal::fingerprint;
+use quilt_kube_api::RootKey;
+use quilt_kube_api::control_plane::{KeyMatch, Roster};
+use quilt_kube_api::seal::fingerprint;
 use quilt_raft::{Feature, Replica, View};
 use quilt_storage::Home;
 

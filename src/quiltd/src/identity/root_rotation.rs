@@ -14,11 +14,11 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quilt_api::control_plane::{Export, RootKeyRecord, Roster, Standing};
-use quilt_api::seal::fingerprint;
-use quilt_api::{Api, RootKey};
+use quilt_api_types::admin_keys::Rotation;
+use quilt_kube_api::control_plane::{Export, RootKeyRecord, Roster, Standing};
+use quilt_kube_api::seal::fingerprint;
+use quilt_kube_api::{Api, RootKey};
 use quilt_raft::{Consistency, EventStream, Replica};
-use quilt_types::admin_keys::Rotation;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 

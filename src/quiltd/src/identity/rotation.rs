@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use quilt_api::bootstrap::publish_ca;
-use quilt_api::control_plane::{Authorities, PemPair, Roster, RosterError};
-use quilt_api::{RootKey, ServingCa};
+use quilt_kube_api::bootstrap::publish_ca;
+use quilt_kube_api::control_plane::{Authorities, PemPair, Roster, RosterError};
+use quilt_kube_api::{RootKey, ServingCa};
 use quilt_raft::{Feature, Leadership, Replica};
 
 use crate::tls::authority::Authority;

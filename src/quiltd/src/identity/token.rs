@@ -31,7 +31,7 @@ impl ReplicaToken {
     /// The certificate in `pem` that the token names, also in PEM format.
     pub(crate) fn authority(&self, pem: &str) -> anyhow::Result<Option<String>> {
         let named = http::certificates(pem)?.into_iter().find(|certificate| hash(certificate) == self.ca_hash);
-        Ok(named.map(|certificate| quilt_api::pem("CERTIFICATE", &certificate)))
+        Ok(named.map(|certificate| quilt_kube_api::pem("CERTIFICATE", &certificate)))
     }
 }
 

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use parking_lot::RwLock;
-use quilt_api::authn::credential::{ADMIN_KEY_HEADER, bearer};
-use quilt_api::authn::{AdminKey, Digest, PresentedKeys};
+use quilt_api_types::admin_keys::AdminRole;
+use quilt_kube_api::authn::credential::{ADMIN_KEY_HEADER, bearer};
+use quilt_kube_api::authn::{AdminKey, Digest, PresentedKeys};
 use quilt_proto::KeyPrefix;
 use quilt_raft::{Consistency, ReadError, Replica, View};
-use quilt_types::admin_keys::AdminRole;
 use tonic::Status;
 
 /// A local read only waits while a replica catches up after its start.
@@ -56,7 +56,7 @@ impl Credentials {
         let view = self.replica.read(Consistency::Stale, LOCAL_READ_TIMEOUT).await;
         let view = view.map_err(|_| Status::unavailable("this replica has not caught up yet"))?;
         match authorize(&PresentedKeys::of_text(key, self.replica.cluster_time_ms()), &view)? {
-            Some(AdminKey { bound: None, .. }) if !quilt_api::authn::console_token::is_one(key) => {}
+            Some(AdminKey { bound: None, .. }) if !quilt_kube_api::authn::console_token::is_one(key) => {}
             Some(_) => return Ok(()),
             None => return self.check_linearizable(headers).await,
         }

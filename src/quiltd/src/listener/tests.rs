@@ -4,7 +4,7 @@ use axum::Router;
 use axum::routing::any;
 use futures::{StreamExt, stream};
 use hyper::client::conn::http2::{self, SendRequest};
-use quilt_api::{Api, ApiOptions, RootKey};
+use quilt_kube_api::{Api, ApiOptions, RootKey};
 use quilt_proto::ReplicaId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::Semaphore;
@@ -41,7 +41,7 @@ impl Fixture {
         });
         let server = Server::new(
             api,
-            vec![quilt_api::Mount {
+            vec![quilt_kube_api::Mount {
                 serves: |path| path == "/api/hold",
                 router: Router::new().route("/api/hold", hold),
             }],

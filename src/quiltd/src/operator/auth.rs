@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use quilt_api::authn::credential::{ADMIN_KEY_HEADER, bearer};
-use quilt_api::authn::{AdminKey, PresentedKeys};
-use quilt_api::directory;
+use quilt_api_types::admin_keys::AdminRole;
+use quilt_kube_api::authn::credential::{ADMIN_KEY_HEADER, bearer};
+use quilt_kube_api::authn::{AdminKey, PresentedKeys};
+use quilt_kube_api::directory;
 use quilt_proto::ClusterId;
 use quilt_raft::{Consistency, ReadError, View};
-use quilt_types::admin_keys::AdminRole;
 
 use super::refusal::Refusal;
 use super::{LINEARIZABLE_READ_TIMEOUT, Operator};

@@ -9,10 +9,10 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use quilt_api::history::restore::export_cluster;
-use quilt_api::http::problem::Problem;
+use quilt_api_types::backups::{BackupClusters, BackupList, BackupQuery, Prune, Schedule, ScheduleChange};
+use quilt_kube_api::history::restore::export_cluster;
+use quilt_kube_api::http::problem::Problem;
 use quilt_raft::{Feature, ReadError};
-use quilt_types::backups::{BackupClusters, BackupList, BackupQuery, Prune, Schedule, ScheduleChange};
 
 use super::Operator;
 use super::body::AdminBody;

@@ -5,8 +5,8 @@ use std::fmt::Display;
 use axum::body::Body;
 use axum::extract::{FromRequest, Request};
 use axum::http::HeaderMap;
-use quilt_api::authn::Digest;
-use quilt_api::control_plane::{Roster, RosterError};
+use quilt_kube_api::authn::Digest;
+use quilt_kube_api::control_plane::{Roster, RosterError};
 use quilt_raft::Consistency;
 use quilt_values::document;
 use serde::de::DeserializeOwned;
@@ -65,7 +65,7 @@ fn invalid(error: &dyn Display) -> Refusal {
 #[cfg(test)]
 mod tests {
     use axum::http::StatusCode;
-    use quilt_api::{Api, ApiOptions, RootKey};
+    use quilt_kube_api::{Api, ApiOptions, RootKey};
     use quilt_proto::ReplicaId;
     use quilt_raft::Replica;
     use quilt_storage::{Home, Identity};

@@ -3,11 +3,11 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
-use quilt_api::control_plane::{AgentsWithout, Authorities, agents_without};
+use quilt_api_types::operators::Revoked;
+use quilt_api_types::service::{SUCCESS, Success};
+use quilt_api_types::status::{Certificate, Status};
+use quilt_kube_api::control_plane::{AgentsWithout, Authorities, agents_without};
 use quilt_raft::{Feature, ReadError};
-use quilt_types::operators::Revoked;
-use quilt_types::service::{SUCCESS, Success};
-use quilt_types::status::{Certificate, Status};
 
 use super::refusal::Refusal;
 use super::{Operator, status};

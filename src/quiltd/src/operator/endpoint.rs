@@ -7,9 +7,9 @@ use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::routing::{delete, get, post, put};
 use axum::{Json, Router};
-use quilt_api::control_plane::{Roster, SharedNames};
+use quilt_api_types::operators::{Endpoint, NewName, NewVip, Vip};
+use quilt_kube_api::control_plane::{Roster, SharedNames};
 use quilt_raft::Feature;
-use quilt_types::operators::{Endpoint, NewName, NewVip, Vip};
 
 use super::Operator;
 use super::body::AdminBody;

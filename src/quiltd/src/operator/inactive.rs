@@ -1,12 +1,12 @@
 //! Counts objects that are stored but have no effect, because this control plane does not implement their kind. Users
 //! may expect an effect, and a later release may suddenly have one.
 
+use quilt_api_types::status::{Inactive, InactiveKind};
 use quilt_objects::admission::pod_security::Policy;
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::system_objects::is_cluster_object;
 use quilt_proto::{Key, KeyPrefix, Record};
 use quilt_raft::{Feature, Limit, ReadError, Replica, View};
-use quilt_types::status::{Inactive, InactiveKind};
 use quilt_values::field;
 use serde_json::Value;
 

@@ -6,11 +6,11 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use quilt_api::authn::Digest;
-use quilt_api::control_plane::{Authorities, PemPair, Roster};
+use quilt_api_types::operators::{CreatedReplicaToken, NewReplicaToken, ReplicaTokens};
+use quilt_api_types::service::{SUCCESS, Success};
+use quilt_kube_api::authn::Digest;
+use quilt_kube_api::control_plane::{Authorities, PemPair, Roster};
 use quilt_raft::{Consistency, feature_level_refusal};
-use quilt_types::operators::{CreatedReplicaToken, NewReplicaToken, ReplicaTokens};
-use quilt_types::service::{SUCCESS, Success};
 use rcgen::CertificateSigningRequestParams;
 
 use super::body::{AdminBody, JoinBody};
@@ -81,7 +81,7 @@ pub(super) async fn join(
     headers: HeaderMap,
     JoinBody(request): JoinBody,
 ) -> Result<(StatusCode, Json<Joined>), Refusal> {
-    let token = bearer(&headers).ok_or_else(|| Refusal::from(quilt_api::control_plane::RosterError::Token))?;
+    let token = bearer(&headers).ok_or_else(|| Refusal::from(quilt_kube_api::control_plane::RosterError::Token))?;
     let serving = csr("serving_csr", &request.serving_csr)?;
     let peer = csr("peer_csr", &request.peer_csr)?;
     let address = parse_peer_address(&request.address)

@@ -5,17 +5,17 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{delete, get, post};
 use axum::{Json, Router};
-use quilt_api::authn::Digest;
-use quilt_api::authn::credential::bearer;
-use quilt_api::control_plane::{Export, RootKeyRecord, Roster, RosterError};
-use quilt_api::seal;
-use quilt_raft::{Consistency, Feature};
-use quilt_types::admin_keys::{
+use quilt_api_types::admin_keys::{
     AdminKeys, CreatedAdminKey, ExportedRootKey, Login, LoginToken, NewAdminKey, NewLoginToken, RootKeyStatus,
     Rotation, SavedRootKey,
 };
-use quilt_types::keys::KEY_TTL_SECS_MAX;
-use quilt_types::service::{SUCCESS, Success};
+use quilt_api_types::keys::KEY_TTL_SECS_MAX;
+use quilt_api_types::service::{SUCCESS, Success};
+use quilt_kube_api::authn::Digest;
+use quilt_kube_api::authn::credential::bearer;
+use quilt_kube_api::control_plane::{Export, RootKeyRecord, Roster, RosterError};
+use quilt_kube_api::seal;
+use quilt_raft::{Consistency, Feature};
 
 use super::body::{AdminBody, receive};
 use super::refusal::Refusal;

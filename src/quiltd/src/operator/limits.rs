@@ -3,9 +3,9 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
-use quilt_api::limits::{ChangeError, Rule, Settings, change};
+use quilt_api_types::operators::{LimitChanges, NewRule};
+use quilt_kube_api::limits::{ChangeError, Rule, Settings, change};
 use quilt_raft::ProposeError;
-use quilt_types::operators::{LimitChanges, NewRule};
 
 use super::body::AdminBody;
 use super::refusal::Refusal;

@@ -5,11 +5,11 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
-use quilt_api::control_plane::{Roster, Standing};
+use quilt_api_types::operators::{ChangedReplica, NewReplica, Promotion, Transfer, Transferred};
+use quilt_api_types::service::{SUCCESS, Success};
+use quilt_kube_api::control_plane::{Roster, Standing};
 use quilt_proto::ReplicaId;
 use quilt_raft::AdminError;
-use quilt_types::operators::{ChangedReplica, NewReplica, Promotion, Transfer, Transferred};
-use quilt_types::service::{SUCCESS, Success};
 
 use super::Operator;
 use super::body::AdminBody;

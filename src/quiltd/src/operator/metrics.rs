@@ -11,7 +11,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quilt_agent::metrics::{register_process, serve_plain};
-use quilt_api::Api;
+use quilt_kube_api::Api;
 use quilt_raft::Status;
 use tokio::net::TcpListener;
 
@@ -59,9 +59,9 @@ pub(crate) fn register(registry: &mut Registry, status: &Status, now_ms: u64) {
 mod tests {
     use std::collections::BTreeMap;
 
-    use quilt_api::access::authn::external::{ExternalFiles, ExternalLogins};
-    use quilt_api::store::tenant_range;
-    use quilt_api::{ApiOptions, RootKey};
+    use quilt_kube_api::access::authn::external::{ExternalFiles, ExternalLogins};
+    use quilt_kube_api::store::tenant_range;
+    use quilt_kube_api::{ApiOptions, RootKey};
     use quilt_proto::{Op, ReplicaId, Txn};
     use quilt_raft::{Repaired, Replica, Scanned};
     use serde_json::json;

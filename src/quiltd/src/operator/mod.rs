@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::{delete, get, post, put};
-use quilt_api::Api;
-use quilt_api::control_plane::Roster;
+use quilt_kube_api::Api;
+use quilt_kube_api::control_plane::Roster;
 use quilt_raft::LevelHold;
 use quilt_storage::{Home, Snapshots};
 

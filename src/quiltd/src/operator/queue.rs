@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quilt_api::control_plane::{Entry, Roster, Standing};
+use quilt_kube_api::control_plane::{Entry, Roster, Standing};
 use quilt_proto::ReplicaId;
 use quilt_raft::{AdminError, Consistency, Replica};
 

@@ -4,11 +4,11 @@ use axum::Json;
 use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use quilt_api::BodyError;
-use quilt_api::authn::AdminKey;
-use quilt_api::control_plane::RosterError;
+use quilt_api_types::service::ErrorBody;
+use quilt_kube_api::BodyError;
+use quilt_kube_api::authn::AdminKey;
+use quilt_kube_api::control_plane::RosterError;
 use quilt_raft::{AdminError, ProposeError, ReadError};
-use quilt_types::service::ErrorBody;
 
 #[derive(Debug)]
 pub(crate) struct Refusal {

@@ -6,9 +6,9 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use quilt_api::control_plane::{Roster, Standing};
+use quilt_api_types::status::{self, About, AnsweredBy};
+use quilt_kube_api::control_plane::{Roster, Standing};
 use quilt_raft::{Contact, Handler, Replica, Role, Status};
-use quilt_types::status::{self, About, AnsweredBy};
 use serde::Deserialize;
 use serde_json::json;
 

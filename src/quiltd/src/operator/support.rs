@@ -8,9 +8,9 @@ use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::routing::get;
 use axum::{Json, Router};
+use quilt_api_types::admin_keys::AdminRole;
+use quilt_api_types::support::{LogLevel, NewLogLevel};
 use quilt_raft::Consistency;
-use quilt_types::admin_keys::AdminRole;
-use quilt_types::support::{LogLevel, NewLogLevel};
 
 use super::Operator;
 use super::refusal::Refusal;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quilt_types::restart::{Agent, AgentSteps, Roll, Stop};
+use quilt_api_types::restart::{Agent, AgentSteps, Roll, Stop};
 
 /// Of all tenants together. Every replica reports the batch to the others once a second.
 const BATCH_MAX: usize = 64;

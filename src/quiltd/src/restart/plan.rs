@@ -2,8 +2,8 @@
 
 use std::cmp::Ordering;
 
-use quilt_types::restart::{ReplicaStep, RestartReport, RestartState, Roll};
-use quilt_types::status::{Member, Status};
+use quilt_api_types::restart::{ReplicaStep, RestartReport, RestartState, Roll};
+use quilt_api_types::status::{Member, Status};
 
 /// A member that has not answered the leader for longer counts as down.
 const SILENCE_MS_MAX: u64 = 2_000;

@@ -1,8 +1,8 @@
 //! The rules for replicas and agents, on made-up statuses.
 
+use quilt_api_types::restart::{Agent, AgentSteps, Hold, RestartState, Roll, Stop};
+use quilt_api_types::status::Status;
 use quilt_test_support::Rng;
-use quilt_types::restart::{Agent, AgentSteps, Hold, RestartState, Roll, Stop};
-use quilt_types::status::Status;
 use serde_json::{Value, json};
 
 use super::agents::advance_batch;

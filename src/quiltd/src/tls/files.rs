@@ -7,9 +7,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use quilt_api::control_plane::PemPair;
 pub(crate) use quilt_durable::rename;
 use quilt_durable::{PRIVATE, Survives};
+use quilt_kube_api::control_plane::PemPair;
 
 /// The first line of a new `server.env`.
 pub(crate) const ENVIRONMENT_HEADING: &str = "# Flags of quiltd server on this host, read by quiltd.service.\n";

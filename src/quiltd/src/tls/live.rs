@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use parking_lot::RwLock;
-use quilt_api::control_plane::PemPair;
+use quilt_kube_api::control_plane::PemPair;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};

@@ -120,7 +120,7 @@ fn filtered(pem: &str, mut is_kept: impl FnMut(&X509Certificate<'_>) -> bool) ->
     for block in Pem::iter_from_buffer(pem.as_bytes()) {
         let block = block.context("not a certificate in PEM format")?;
         if is_kept(&block.parse_x509().context("not an X.509 certificate")?) {
-            kept.push_str(&quilt_api::pem("CERTIFICATE", &block.contents));
+            kept.push_str(&quilt_kube_api::pem("CERTIFICATE", &block.contents));
         }
     }
     Ok(kept)

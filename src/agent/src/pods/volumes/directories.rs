@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quilt_types::agents::VolumeCreation;
+use quilt_api_types::agents::VolumeCreation;
 use tokio::sync::{Mutex, watch};
 use tracing::{debug, info, warn};
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use quilt_types::network::{ClusterNetwork, Protocol, ServicePort};
+use quilt_api_types::network::{ClusterNetwork, Protocol, ServicePort};
 use quilt_values::well_known::API_SERVICE;
 
 use crate::runtime::Environment;

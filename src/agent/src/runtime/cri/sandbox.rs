@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use futures::future::{BoxFuture, FutureExt, pending};
-use quilt_types::network::ClusterNetwork;
+use quilt_api_types::network::ClusterNetwork;
 use quilt_values::field::is_set;
 use rustix::process::Pid;
 use serde_json::Value;

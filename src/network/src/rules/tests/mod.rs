@@ -9,7 +9,7 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
-use quilt_types::network::{Endpoint, NodeRoute, PolicyRule, PortRange, Service, ServicePort};
+use quilt_api_types::network::{Endpoint, NodeRoute, PolicyRule, PortRange, Service, ServicePort};
 
 use self::kernel::{Kernel, Outcome, Packet};
 use self::model::Model;

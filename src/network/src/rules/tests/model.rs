@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use quilt_types::network::{ClusterNetwork, PodPolicy, PolicyRule, Service};
+use quilt_api_types::network::{ClusterNetwork, PodPolicy, PolicyRule, Service};
 
 use super::kernel::{Outcome, Packet};
 use crate::layout::{Layout, parse_cidr};

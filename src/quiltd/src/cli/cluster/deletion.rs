@@ -1,8 +1,8 @@
 //! What `delete`, `undelete` and `list --deleted` have in common for clusters and tenants.
 
-use quilt_types::Verbatim;
-use quilt_types::clusters::{self, DeletedCluster, DeletedClusters};
-use quilt_types::tenants::{DeletedTenant, DeletedTenants, size_text};
+use quilt_api_types::Verbatim;
+use quilt_api_types::clusters::{self, DeletedCluster, DeletedClusters};
+use quilt_api_types::tenants::{DeletedTenant, DeletedTenants, size_text};
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::Context;
 use ipnet::Ipv4Net;
-use quilt_api::WebhookAllow;
-use quilt_api::api_only::ApiOnly;
-use quilt_api::authn::external::{ExternalFiles, ExternalLogins};
-use quilt_api::control_plane::PemPair;
+use quilt_kube_api::WebhookAllow;
+use quilt_kube_api::api_only::ApiOnly;
+use quilt_kube_api::authn::external::{ExternalFiles, ExternalLogins};
+use quilt_kube_api::control_plane::PemPair;
 use rustls::RootCertStore;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;

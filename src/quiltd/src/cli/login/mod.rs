@@ -6,7 +6,7 @@ mod stored;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use quilt_types::admin_keys::{self, CreatedAdminKey};
+use quilt_api_types::admin_keys::{self, CreatedAdminKey};
 
 use self::merge::UserKubeconfig;
 pub(super) use self::stored::StoredLogin;

@@ -1,6 +1,6 @@
 //! `quiltd export`: prints the objects of an application so that they can be applied again.
 
-use quilt_types::manifests::{self, ExportedManifest};
+use quilt_api_types::manifests::{self, ExportedManifest};
 use reqwest::Method;
 
 use crate::cli::client::block_on;

@@ -7,8 +7,8 @@ pub(crate) use export::Export;
 
 use std::path::PathBuf;
 
-use quilt_types::Verbatim;
-use quilt_types::manifests::{self, Action, AppliedManifest, ApplyStatus, DIFF_SHORTENED, Difference, Issue};
+use quilt_api_types::Verbatim;
+use quilt_api_types::manifests::{self, Action, AppliedManifest, ApplyStatus, DIFF_SHORTENED, Difference, Issue};
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 

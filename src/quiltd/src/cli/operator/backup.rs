@@ -7,10 +7,10 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use quilt_api::control_plane::{Authorities, Entry, Roster};
+use quilt_api_types::backups::StoredBackup;
+use quilt_kube_api::control_plane::{Authorities, Entry, Roster};
 use quilt_raft::{NewEpoch, View};
 use quilt_storage::{Manifest, SnapshotError};
-use quilt_types::backups::StoredBackup;
 
 use super::snapshot::Store;
 use crate::backup::bucket::Bucket;

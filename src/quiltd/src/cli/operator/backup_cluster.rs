@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quilt_api::history::restore::export_cluster;
+use quilt_api_types::admin_keys::ExportedRootKey;
+use quilt_api_types::backups::{BackupClusters, BackupQuery};
+use quilt_api_types::clusters::Cluster;
+use quilt_api_types::restore::Export;
+use quilt_kube_api::history::restore::export_cluster;
 use quilt_raft::View;
-use quilt_types::admin_keys::ExportedRootKey;
-use quilt_types::backups::{BackupClusters, BackupQuery};
-use quilt_types::clusters::Cluster;
-use quilt_types::restore::Export;
 use reqwest::Method;
 
 use super::backup::{Backup, read_key};

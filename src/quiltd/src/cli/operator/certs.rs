@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use quilt_api::control_plane::AgentsWithout;
-use quilt_types::operators::Revoked;
-use quilt_types::status::{Certificate, Status};
+use quilt_api_types::operators::Revoked;
+use quilt_api_types::status::{Certificate, Status};
+use quilt_kube_api::control_plane::AgentsWithout;
 use reqwest::Method;
 use serde_json::json;
 

@@ -8,7 +8,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use futures::future::join_all;
 use quilt_agent::replicas::read_advertised;
-use quilt_types::status::Status;
+use quilt_api_types::status::Status;
 use reqwest::Method;
 
 use crate::cli::client::{API_PORT, Connection};

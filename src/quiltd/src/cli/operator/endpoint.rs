@@ -5,8 +5,8 @@ use std::num::NonZeroU16;
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use quilt_types::Verbatim;
-use quilt_types::operators::{self, NewName, NewVip, Vip};
+use quilt_api_types::Verbatim;
+use quilt_api_types::operators::{self, NewName, NewVip, Vip};
 use reqwest::Method;
 use serde::Serialize;
 

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use quilt_api::RootKey;
-use quilt_api::seal::fingerprint;
-use quilt_types::Verbatim;
-use quilt_types::admin_keys::{
+use quilt_api_types::Verbatim;
+use quilt_api_types::admin_keys::{
     AdminKey, AdminKeys, AdminRole, CreatedAdminKey, ExportedRootKey, NewAdminKey, RootKeyStatus, SavedRootKey,
 };
+use quilt_kube_api::RootKey;
+use quilt_kube_api::seal::fingerprint;
 use reqwest::Method;
 
 use crate::cli::client::{Connection, block_on, duration};
@@ -160,7 +160,7 @@ fn revoke_key(connection: &Connection, wanted: &str, is_dry_run: bool, confirm: 
     let key = find_key(&all, wanted)?;
     if !all.keys.iter().any(|other| other.id != key.id && other.role == AdminRole::Admin && other.expires_at.is_none())
     {
-        let error = Failure::Refused(quilt_api::control_plane::RosterError::LastAdminKey.to_string());
+        let error = Failure::Refused(quilt_kube_api::control_plane::RosterError::LastAdminKey.to_string());
         return Err(hinted(error, "create another one first: quiltd operator keys create NAME"));
     }
     let own = if key.id == all.own_id { ", which this command uses" } else { "" };

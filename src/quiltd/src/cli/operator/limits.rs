@@ -1,9 +1,9 @@
 //! `quiltd operator limits`: how much users may ask of the control plane.
 
 use clap::Subcommand;
-use quilt_api::limits::Settings;
-use quilt_types::Verbatim;
-use quilt_types::operators::{self, LimitChanges};
+use quilt_api_types::Verbatim;
+use quilt_api_types::operators::{self, LimitChanges};
+use quilt_kube_api::limits::Settings;
 use reqwest::Method;
 
 use crate::cli::client::Connection;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::join_all;
+use quilt_api_types::request_body;
+use quilt_api_types::support::{self, NewLogLevel};
 use quilt_objects::views::table::duration_text;
-use quilt_types::request_body;
-use quilt_types::support::{self, NewLogLevel};
 use reqwest::Method;
 use serde::Serialize;
 

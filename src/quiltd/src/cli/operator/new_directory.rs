@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use quilt_api::control_plane::Authorities;
+use quilt_kube_api::control_plane::Authorities;
 use quilt_proto::ReplicaId;
 
 use super::backup::{Backup, Contents};

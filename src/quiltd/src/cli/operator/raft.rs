@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use quilt_types::operators::{NewReplica, Promotion, Transfer, Transferred};
-use quilt_types::status::Status;
+use quilt_api_types::operators::{NewReplica, Promotion, Transfer, Transferred};
+use quilt_api_types::status::Status;
 use reqwest::Method;
 
 use crate::cli::client::{Connection, duration};

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Subcommand;
+use quilt_api_types::status::Status;
 use quilt_proto::ReplicaId;
 use quilt_raft::{EpochName, Findings, View};
 use quilt_storage::Home;
-use quilt_types::status::Status;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

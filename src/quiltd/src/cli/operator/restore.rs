@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use quilt_api::control_plane::{Roster, Standing};
+use quilt_kube_api::control_plane::{Roster, Standing};
 use quilt_proto::{Key, ReplicaId};
 use quilt_raft::{EpochName, Feature, NewEpoch, RecoveryError};
 use quilt_storage::{Home, HomeError, Identity};
@@ -153,7 +153,7 @@ impl Plan<'_> {
         let former = self.contents.roster.iter().filter(|entry| entry.standing != Standing::Removed);
         let former: Vec<u64> = former.filter(|_| self.voters.len() == 1).map(|entry| entry.id).collect();
         let forget = |key: &Key| {
-            quilt_api::authn::spent_by_restore(key) || Roster::id_of(key).is_some_and(|id| former.contains(&id))
+            quilt_kube_api::authn::spent_by_restore(key) || Roster::id_of(key).is_some_and(|id| former.contains(&id))
         };
         let done =
             quilt_raft::restore(&self.backup.plain_file(), self.data_dir, &self.new_epoch(&forget)).map_err(refusal)?;

@@ -1,8 +1,8 @@
 //! `quiltd operator token-keys`: the keys that sign the tokens of service accounts.
 
 use clap::Subcommand;
-use quilt_types::Verbatim;
-use quilt_types::keys::{self, TokenKey};
+use quilt_api_types::Verbatim;
+use quilt_api_types::keys::{self, TokenKey};
 use reqwest::Method;
 
 use crate::cli::client::Connection;

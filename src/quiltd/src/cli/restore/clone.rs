@@ -2,8 +2,8 @@
 
 use anyhow::{Context, anyhow, ensure};
 use futures::FutureExt;
-use quilt_types::clusters::{Cluster, Clusters, NewCluster};
-use quilt_types::restore::{self, RestoreRequest};
+use quilt_api_types::clusters::{Cluster, Clusters, NewCluster};
+use quilt_api_types::restore::{self, RestoreRequest};
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::IgnoredAny;

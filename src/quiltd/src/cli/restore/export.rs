@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::builder::NonEmptyStringValueParser;
-use quilt_types::restore;
+use quilt_api_types::restore;
 
 use super::{SERVER_TIME, count_objects};
 use crate::cli::client::{Connection, block_on};

@@ -1,7 +1,7 @@
 //! Finds the change that `quiltd restore` undoes if it has no `--at`.
 
-use quilt_types::history::{Action, HistoryQuery, ObjectChange};
-use quilt_types::restore::RestoreRequest;
+use quilt_api_types::history::{Action, HistoryQuery, ObjectChange};
+use quilt_api_types::restore::RestoreRequest;
 
 use crate::cli::format::resource;
 use crate::cli::history;

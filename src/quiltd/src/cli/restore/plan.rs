@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quilt_types::restore::{Action, PlannedChange, Restore, RestoreRequest, State};
+use quilt_api_types::restore::{Action, PlannedChange, Restore, RestoreRequest, State};
 use reqwest::Method;
 
 use super::SERVER_TIME;

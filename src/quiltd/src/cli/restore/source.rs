@@ -4,8 +4,8 @@ use std::fs::File;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use quilt_types::clusters::Cluster;
-use quilt_types::restore::{Export, RestoreRequest};
+use quilt_api_types::clusters::Cluster;
+use quilt_api_types::restore::{Export, RestoreRequest};
 use serde_json::Value;
 
 use super::Restore;

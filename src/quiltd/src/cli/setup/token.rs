@@ -8,9 +8,9 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::FutureExt;
-use quilt_types::admin_keys::{AdminRole, LoginToken, NewLoginToken};
-use quilt_types::clusters::{JoinToken, NewJoinToken};
-use quilt_types::operators::{CreatedReplicaToken, Endpoint, NewReplicaToken};
+use quilt_api_types::admin_keys::{AdminRole, LoginToken, NewLoginToken};
+use quilt_api_types::clusters::{JoinToken, NewJoinToken};
+use quilt_api_types::operators::{CreatedReplicaToken, Endpoint, NewReplicaToken};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 

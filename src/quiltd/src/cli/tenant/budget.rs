@@ -1,7 +1,7 @@
 //! `quiltd tenant budget`: what tenants may use, and what they do use.
 
 use clap::Subcommand;
-use quilt_types::tenants::{Budget, Enforcement, LIMIT_MAX, Tenant, Tenants, UNLIMITED, size_text};
+use quilt_api_types::tenants::{Budget, Enforcement, LIMIT_MAX, Tenant, Tenants, UNLIMITED, size_text};
 use quilt_values::quantity::Quantity;
 use reqwest::Method;
 

@@ -5,8 +5,8 @@ mod spec;
 use std::time::Duration;
 
 use clap::Subcommand;
-use quilt_types::Verbatim;
-use quilt_types::workloads::{self, Moves};
+use quilt_api_types::Verbatim;
+use quilt_api_types::workloads::{self, Moves};
 use reqwest::Method;
 use serde_json::{Value, json};
 

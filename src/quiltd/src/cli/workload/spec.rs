@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use quilt_types::field;
-use quilt_types::workloads::{NewWorkload, Workload};
+use quilt_api_types::field;
+use quilt_api_types::workloads::{NewWorkload, Workload};
 use quilt_values::quantity::Quantity;
 use serde_json::{Map, Number, Value, json};
 

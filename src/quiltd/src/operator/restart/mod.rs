@@ -11,10 +11,10 @@ use axum::middleware::Next;
 use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use quilt_api::control_plane::Roster;
-use quilt_api::store::directory;
+use quilt_api_types::restart::{ANNOTATION, Agent, AgentList, HEADER, RestartState};
+use quilt_kube_api::control_plane::Roster;
+use quilt_kube_api::store::directory;
 use quilt_raft::{ReadError, View};
-use quilt_types::restart::{ANNOTATION, Agent, AgentList, HEADER, RestartState};
 use quilt_values::{condition, field, well_known};
 use serde_json::Value;
 

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
+use quilt_api_types::restart::{Hold, RestartState};
 use quilt_storage::Home;
-use quilt_types::restart::{Hold, RestartState};
 use serde::{Deserialize, Serialize};
 
 /// An operator creates it to hold the level from the first start of a release on.

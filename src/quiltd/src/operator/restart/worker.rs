@@ -4,11 +4,11 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use quilt_api::Api;
+use quilt_api_types::restart::{RestartReport, RestartState, Roll, Stop};
+use quilt_api_types::status::Status;
+use quilt_kube_api::Api;
 use quilt_raft::{FEATURE_LEVEL_SUPPORTED, LevelHold};
 use quilt_storage::Home;
-use quilt_types::restart::{RestartReport, RestartState, Roll, Stop};
-use quilt_types::status::Status;
 use tokio::sync::{Mutex, Notify, watch};
 
 use super::read_agents;

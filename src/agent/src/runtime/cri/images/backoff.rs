@@ -46,7 +46,7 @@ impl PullBackoff {
 
 #[cfg(test)]
 mod tests {
-    use quilt_types::agents::RegistryLogin;
+    use quilt_api_types::agents::RegistryLogin;
 
     use super::*;
 

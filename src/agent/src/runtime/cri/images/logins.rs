@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use quilt_types::agents::RegistryLogin;
+use quilt_api_types::agents::RegistryLogin;
 
 use super::reference::{DOCKER_HUB, Reference, split_port};
 

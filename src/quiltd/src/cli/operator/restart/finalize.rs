@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quilt_types::restart::{Hold, RestartState};
-use quilt_types::status::{FeatureLevels, Status};
+use quilt_api_types::restart::{Hold, RestartState};
+use quilt_api_types::status::{FeatureLevels, Status};
 
 use super::plane::Plane;
 use super::refuse_running;

@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use quilt_types::restart::{Hold, RestartState, Roll, Stop};
-use quilt_types::status::{Member, Status};
+use quilt_api_types::restart::{Hold, RestartState, Roll, Stop};
+use quilt_api_types::status::{Member, Status};
 
 use super::plane::{POLL_INTERVAL, Plane, takes_requests};
 use super::{Restart, join_names};

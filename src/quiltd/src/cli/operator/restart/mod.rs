@@ -6,8 +6,8 @@ mod plane;
 
 use std::time::Duration;
 
-use quilt_types::restart::{Agent, AgentSteps, Hold, RestartState, Roll, Stop};
-use quilt_types::status::Status;
+use quilt_api_types::restart::{Agent, AgentSteps, Hold, RestartState, Roll, Stop};
+use quilt_api_types::status::Status;
 
 use crate::cli::client::{Connection, duration};
 use crate::cli::confirm::Confirm;

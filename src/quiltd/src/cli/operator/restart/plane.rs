@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use quilt_types::restart::{Agent, AgentList, RestartState};
-use quilt_types::status::Status;
+use quilt_api_types::restart::{Agent, AgentList, RestartState};
+use quilt_api_types::status::Status;
 use reqwest::Method;
 
 use crate::cli::client::Connection;

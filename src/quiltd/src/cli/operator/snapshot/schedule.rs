@@ -1,6 +1,6 @@
 //! `quiltd operator snapshot schedule`: when backups are taken, how many are kept, and where they go.
 
-use quilt_types::backups::{self, ScheduleChange};
+use quilt_api_types::backups::{self, ScheduleChange};
 use reqwest::Method;
 
 use super::store::Store;

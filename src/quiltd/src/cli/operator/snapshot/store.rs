@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use quilt_types::backups::{Credentials, Target};
+use quilt_api_types::backups::{Credentials, Target};
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::bucket::{self, Bucket};

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::ensure;
-use quilt_types::backups::{BackupList, Prune, StoredBackup};
+use quilt_api_types::backups::{BackupList, Prune, StoredBackup};
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,0 +1,48 @@
+//! [`AdminKey`]: the credential of an operator.
+
+use std::sync::Arc;
+
+use quilt_api_types::admin_keys::AdminRole;
+use quilt_proto::Compare;
+
+use super::bound::Bound;
+use super::role::{GROUP, name_as_extra};
+use crate::access::identity::{AUTHENTICATED, Identity, IdentityKind, MASTERS, Scope};
+
+/// A valid admin key.
+#[derive(Clone, Debug, PartialEq)]
+pub struct AdminKey {
+    pub id: String,
+    /// The first key of a control plane has none.
+    pub name: Option<String>,
+    pub role: AdminRole,
+    /// That of the credentials that it creates; `None` if it never expires.
+    pub bound: Option<Arc<Bound>>,
+}
+
+impl AdminKey {
+    /// The error and the hint for a request that the role `view` does not allow.
+    pub const READ_ONLY: (&str, &str) = (
+        "this admin key has the role view, and this needs the role admin",
+        "use a key with that role; quiltd operator keys list shows them",
+    );
+
+    /// The key as a user of the Kubernetes API.
+    pub(crate) fn identity(self, guards: Vec<Compare>) -> Identity {
+        let (user, group) = match self.role {
+            AdminRole::Admin => ("quilt:admin", MASTERS.to_owned()),
+            // The servers of APIServices authorize by this group.
+            AdminRole::View => ("quilt:viewer", format!("{GROUP}{}", self.role)),
+        };
+        Identity {
+            user: user.into(),
+            uid: if self.name.is_some() { self.id } else { String::new() },
+            groups: vec![group, AUTHENTICATED.into()],
+            extra: name_as_extra(self.name.unwrap_or_default()),
+            scope: Scope::ControlPlane,
+            kind: IdentityKind::Admin,
+            guards,
+            bound: self.bound,
+        }
+    }
+}

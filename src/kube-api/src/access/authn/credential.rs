@@ -1,0 +1,352 @@
+//! Credentials of tenants and operators: API keys and admin keys, looked up by digest in the tenant range, and tokens
+//! of tenants.
+//!
+//! An invalid credential is `None`, whatever is wrong with it, so that a client cannot learn which keys exist.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use http::HeaderMap;
+use quilt_api_types::Object;
+use quilt_proto::{Compare, Key, Revision};
+use quilt_raft::{ReadError, View};
+use quilt_values::timestamp::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::admin_key::AdminKey;
+use super::bootstrap_token::BootstrapToken;
+use super::bound::{self, Bound};
+use super::certificate::PresentedCertificate;
+use super::console_token;
+use super::logins::Method;
+use super::role::{KeyKind, KeyRecord, LimitedKey};
+use super::secret::Digest;
+use super::service_account::ServiceAccountToken;
+use super::tenant_token::PresentedToken;
+use crate::access::identity::{Identity, PeerCertificate};
+use crate::store::{directory, parse_record, tenant_range};
+
+/// Header of a tenant's API key.
+pub const API_KEY_HEADER: &str = "x-api-key";
+/// Header of the admin key.
+pub const ADMIN_KEY_HEADER: &str = "x-quilt-admin-key";
+
+/// Whom a valid credential belongs to.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Principal {
+    /// An operator, who belongs to no tenant.
+    Admin(AdminKey),
+    /// An owner key or a token.
+    Tenant {
+        id: String,
+        /// Empty for a token.
+        key_id: String,
+        /// The name of the key, or the id of the token.
+        extra: BTreeMap<String, Vec<String>>,
+        bound: Option<Arc<Bound>>,
+    },
+    /// A key of a tenant that may do less than everything.
+    Limited(Box<LimitedKey>),
+    /// A user of the Kubernetes API.
+    User(Box<Identity>),
+}
+
+/// An authenticated principal.
+#[derive(Clone, Debug)]
+pub struct Authenticated {
+    pub principal: Principal,
+    /// Preconditions of a write by this principal: neither the credential nor its tenant has changed.
+    pub compares: Vec<Compare>,
+}
+
+/// The credentials in a request, in the order in which they are tried.
+#[derive(Clone, Debug, Default)]
+pub struct PresentedKeys {
+    candidates: Vec<Candidate>,
+}
+
+#[derive(Clone, Debug)]
+enum Candidate {
+    Key(PresentedKey),
+    Token(Box<PresentedToken>),
+    ServiceAccount(Box<ServiceAccountToken>),
+    Certificate(PresentedCertificate),
+    Bootstrap(Box<BootstrapToken>),
+}
+
+#[derive(Clone, Debug)]
+struct PresentedKey {
+    digest: Digest,
+    method: Method,
+    /// Where the record is, if it is a token of the console.
+    console: Option<Key>,
+    /// Cluster time of the request.
+    now_ms: u64,
+}
+
+impl PresentedKeys {
+    /// Credentials for the routes of tenants: `X-Api-Key` first, then Bearer, which can be a token. `now_ms` is cluster
+    /// time.
+    #[must_use]
+    pub fn for_tenant(headers: &HeaderMap, now_ms: u64) -> Self {
+        Self::of([header(headers, API_KEY_HEADER)], now_ms, bearer_candidate(headers, now_ms))
+    }
+
+    /// Credentials for the routes of admins: `X-Quilt-Admin-Key` first, then Bearer. `now_ms` is cluster time.
+    #[must_use]
+    pub fn for_admin(headers: &HeaderMap, now_ms: u64) -> Self {
+        Self::of([header(headers, ADMIN_KEY_HEADER), bearer(headers)], now_ms, None)
+    }
+
+    /// Credentials for the Kubernetes API, which accepts every kind. `now_ms` is cluster time.
+    #[must_use]
+    pub fn any(headers: &HeaderMap, now_ms: u64) -> Self {
+        let keys = [header(headers, API_KEY_HEADER), header(headers, ADMIN_KEY_HEADER)];
+        Self::of(keys, now_ms, bearer_candidate(headers, now_ms))
+    }
+
+    /// The credential in a text that a client could send as Bearer.
+    pub fn of_text(text: &str, now_ms: u64) -> Self {
+        Self::of([], now_ms, Some(Candidate::of_bearer(text, now_ms)))
+    }
+
+    fn of<const N: usize>(keys: [Option<&str>; N], now_ms: u64, last: Option<Candidate>) -> Self {
+        let keys = keys.into_iter().flatten().map(|key| Candidate::key(key, now_ms));
+        Self { candidates: keys.chain(last).collect() }
+    }
+
+    /// Adds the certificate of the connection, unless the request has another credential: if that one is invalid, the
+    /// request is refused. `now_secs` is wall time.
+    #[must_use]
+    pub(crate) fn or_certificate(mut self, peer: Option<&PeerCertificate>, now_secs: u64) -> Self {
+        if self.candidates.is_empty()
+            && let Some(certificate) = peer.and_then(|peer| peer.0.clone())
+        {
+            self.candidates.push(Candidate::Certificate(PresentedCertificate { certificate, now_secs }));
+        }
+        self
+    }
+
+    /// Adds the bearer token as one that only the addressed cluster knows.
+    #[must_use]
+    pub(crate) fn or_bootstrap_token(mut self, token: Option<BootstrapToken>) -> Self {
+        self.candidates.extend(token.map(|token| Candidate::Bootstrap(Box::new(token))));
+        self
+    }
+
+    /// The same credentials at a later time, when they may have expired. `now_ms` is cluster time, `now_secs` wall time.
+    #[must_use]
+    pub fn at(mut self, now_ms: u64, now_secs: u64) -> Self {
+        for candidate in &mut self.candidates {
+            match candidate {
+                Candidate::Key(key) => key.now_ms = now_ms,
+                Candidate::Token(token) => token.now_ms = now_ms,
+                Candidate::ServiceAccount(token) => token.now_ms = now_ms,
+                Candidate::Certificate(certificate) => certificate.now_secs = now_secs,
+                Candidate::Bootstrap(token) => token.now = Timestamp(now_secs * 1000),
+            }
+        }
+        self
+    }
+
+    /// Whether there is no credential, so that the request can be refused without reading state.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.candidates.is_empty()
+    }
+
+    /// The kind of the credential, for metrics. A bootstrap token is the last one, since it could also be a key.
+    pub fn method(&self) -> Method {
+        match (self.candidates.first(), self.candidates.last()) {
+            (_, Some(Candidate::Bootstrap(_))) => Method::BootstrapToken,
+            (Some(Candidate::Key(key)), _) => key.method,
+            (Some(Candidate::Token(_)), _) => Method::TenantToken,
+            (Some(Candidate::ServiceAccount(_)), _) => Method::ServiceAccount,
+            (Some(Candidate::Certificate(_)), _) => Method::Certificate,
+            (Some(Candidate::Bootstrap(_)) | None, _) => Method::None,
+        }
+    }
+
+    /// The cluster that has issued a credential, as the credential says. Only [`PresentedKeys::authenticate`] shows
+    /// whether that is true.
+    pub(crate) fn home(&self) -> Option<&str> {
+        self.candidates.iter().find_map(|candidate| match candidate {
+            Candidate::ServiceAccount(token) => Some(token.cluster()),
+            Candidate::Certificate(certificate) => Some(certificate.cluster()),
+            Candidate::Bootstrap(token) => Some(token.cluster()),
+            Candidate::Key(_) | Candidate::Token(_) => None,
+        })
+    }
+
+    /// The first admin key that is valid in `view`, of any role, and the preconditions of its writes.
+    ///
+    /// # Errors
+    /// When `view` cannot be read.
+    pub fn authenticate_admin(&self, view: &View) -> Result<Option<(AdminKey, Vec<Compare>)>, ReadError> {
+        Ok(match self.authenticate(view, |principal| matches!(principal, Principal::Admin(_)))? {
+            Some(Authenticated { principal: Principal::Admin(key), compares }) => Some((key, compares)),
+            _ => None,
+        })
+    }
+
+    /// The first credential that is valid in `view` and whose principal `accept` allows.
+    ///
+    /// # Errors
+    /// When `view` cannot be read.
+    pub fn authenticate(
+        &self,
+        view: &View,
+        accept: impl Fn(&Principal) -> bool,
+    ) -> Result<Option<Authenticated>, ReadError> {
+        for candidate in &self.candidates {
+            let authenticated = match candidate {
+                Candidate::Key(key) => key.authenticate(view)?,
+                Candidate::Token(token) => token.authenticate(view)?,
+                Candidate::ServiceAccount(token) => token.authenticate(view)?,
+                Candidate::Certificate(certificate) => certificate.authenticate(view)?,
+                Candidate::Bootstrap(token) => token.authenticate(view)?,
+            };
+            if let Some(authenticated) = authenticated.filter(|found| accept(&found.principal)) {
+                return Ok(Some(authenticated));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn bearer_candidate(headers: &HeaderMap, now_ms: u64) -> Option<Candidate> {
+    bearer(headers).map(|text| Candidate::of_bearer(text, now_ms))
+}
+
+impl Candidate {
+    fn key(text: &str, now_ms: u64) -> Self {
+        Self::Key(PresentedKey {
+            digest: Digest::of(text),
+            method: Method::of_key(text),
+            console: console_token::record_key(text),
+            now_ms,
+        })
+    }
+
+    fn of_bearer(text: &str, now_ms: u64) -> Self {
+        if let Some(token) = ServiceAccountToken::parse(text, now_ms) {
+            return Self::ServiceAccount(Box::new(token));
+        }
+        let token = PresentedToken::parse(text, now_ms).map(|token| Self::Token(Box::new(token)));
+        token.unwrap_or_else(|| Self::key(text, now_ms))
+    }
+}
+
+pub(super) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    let text = headers.get(name)?.to_str().ok()?.trim();
+    (!text.is_empty()).then_some(text)
+}
+
+/// The token in `Authorization: Bearer`.
+#[must_use]
+pub fn bearer(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, value) = header(headers, "authorization")?.split_once(' ')?;
+    let value = value.trim();
+    (scheme.eq_ignore_ascii_case("bearer") && !value.is_empty()).then_some(value)
+}
+
+impl PresentedKey {
+    fn authenticate(&self, view: &View) -> Result<Option<Authenticated>, ReadError> {
+        match &self.console {
+            Some(key) => console_token::authenticate(view, key, self.now_ms),
+            None => authenticate_key(view, self.digest.as_str(), self.now_ms),
+        }
+    }
+}
+
+/// The API key or admin key with this digest. `now_ms` is cluster time.
+pub(super) fn authenticate_key(view: &View, digest: &str, now_ms: u64) -> Result<Option<Authenticated>, ReadError> {
+    let Some(key) = tenant_range("credentials", "", digest) else { return Ok(None) };
+    let Some(record) = view.get_cached(&key)? else { return Ok(None) };
+    let stored: KeyRecord = serde_json::from_slice(&record.value).unwrap_or_default();
+    let Some(principal) = stored.principal(digest, now_ms) else { return Ok(None) };
+    let mut compares = vec![Compare::at(&key, Revision::new(record.mod_revision))];
+    let guards = match stored.tenant_id.as_ref().filter(|_| !matches!(principal, Principal::Admin(_))) {
+        Some(id) => {
+            let Some(tenant) = active_tenant(view, id)? else { return Ok(None) };
+            bound::guards(stored.bound.as_ref(), view, tenant)?
+        }
+        None => bound::key_guards(stored.bound.as_ref(), view)?,
+    };
+    let Some(guards) = guards else { return Ok(None) };
+    compares.extend(guards);
+    Ok(Some(Authenticated { principal, compares }))
+}
+
+/// A tenant as it is stored.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TenantRecord {
+    pub id: String,
+    pub name: String,
+    pub disabled: bool,
+    /// Tokens of earlier epochs are revoked.
+    pub token_epoch: u64,
+    /// Unix seconds.
+    pub created_at: u64,
+    /// Fields of later releases.
+    #[serde(flatten)]
+    pub other: Object,
+}
+
+/// A tenant whose credentials are accepted.
+pub(crate) struct ActiveTenant {
+    /// Tokens of earlier epochs are revoked.
+    pub(super) token_epoch: u64,
+    /// Precondition of a write: the tenant has not changed.
+    pub unchanged: Compare,
+}
+
+/// `None` if the tenant does not exist or is disabled.
+pub(crate) fn active_tenant(view: &View, id: &str) -> Result<Option<ActiveTenant>, ReadError> {
+    let Some(key) = tenant_range("tenants", "", id) else { return Ok(None) };
+    let Some(tenant) = view.get_cached(&key)? else { return Ok(None) };
+    let (TenantRecord { disabled, token_epoch, .. }, revision) = parse_record(&key, &tenant)?;
+    Ok((!disabled).then(|| ActiveTenant { token_epoch, unchanged: Compare::at(&key, revision) }))
+}
+
+/// The tenant of a cluster. `None` if there is no such cluster, or if the tenant is disabled.
+pub(super) fn active_tenant_of(view: &View, cluster: &str) -> Result<Option<ActiveTenant>, ReadError> {
+    match directory::find(view, cluster)? {
+        Some(entry) => active_tenant(view, &entry.cluster.tenant_id),
+        None => Ok(None),
+    }
+}
+
+/// A key that grants everything of its tenant, and never expires.
+#[must_use]
+pub fn api_key_record(tenant_id: &str, key_id: &str, created_at: u64) -> Value {
+    let (key_id, tenant_id) = (key_id.into(), Some(tenant_id.into()));
+    KeyRecord { kind: KeyKind::Tenant, key_id, tenant_id, created_at, ..KeyRecord::default() }.to_json()
+}
+
+#[must_use]
+pub fn admin_key_record(key_id: &str, created_at: u64) -> Value {
+    KeyRecord { kind: KeyKind::Admin, key_id: key_id.into(), created_at, ..KeyRecord::default() }.to_json()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The scheme is case-insensitive, spaces do not matter, and other schemes are ignored.
+    #[test]
+    fn bearer_tokens() {
+        let with = |value: &str| {
+            let mut headers = HeaderMap::new();
+            headers.insert("Authorization", value.parse().expect("header"));
+            bearer(&headers).map(str::to_owned)
+        };
+        assert_eq!(with("Bearer qk_x"), Some("qk_x".into()));
+        assert_eq!(with("bEARER   qk_x "), Some("qk_x".into()));
+        assert_eq!(with("Basic qk_x"), None);
+        assert_eq!(with("Bearer "), None);
+        assert_eq!(with("qk_x"), None);
+    }
+}

@@ -1,0 +1,64 @@
+//! `GET /quilt/history`: the changes of a cluster, the newest first. A change is shown to whoever may list its kind now.
+
+mod kinds;
+mod page;
+mod point;
+pub mod restore;
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use http::{Response, StatusCode};
+use quilt_api_types::history::HistoryQuery;
+
+pub(crate) use self::kinds::find_kind;
+pub(crate) use self::point::revision_at;
+use crate::access::authz::Attributes;
+use crate::access::limits::Class;
+use crate::http::negotiate::Encoding;
+use crate::http::problem::Problem;
+use crate::http::query::{Query, ReadAt};
+use crate::kubernetes::cluster_request::ClusterRequest;
+use crate::kubernetes::limited;
+use crate::kubernetes::render::respond_value;
+
+const CHANGES_MAX: usize = 1_000;
+
+pub(crate) async fn serve(mut request: ClusterRequest) -> Result<Response<Body>, Problem> {
+    // Without the right to list anything, the answer tells no more than discovery.
+    request.attributes = Arc::new(Attributes::path("get", "/apis"));
+    let api = Arc::clone(&request.api);
+    let permit = match limited::admit_as(&mut request, Class::List).await {
+        Ok(permit) => permit,
+        Err(refused) => return Ok(refused.response(api.replica.wall_ms())),
+    };
+    let response = async {
+        let _seat = permit.begin().await?;
+        let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
+        let query = parse_query(&request.query)?;
+        let place = api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);
+        let page = place.run(async move { page::read(&request, &view, &authorized, &query).await }).await;
+        let page = page.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))?;
+        respond_value(StatusCode::OK, Encoding::Json, &page)
+    };
+    let response = response.await.unwrap_or_else(|problem| problem.response());
+    Ok(permit.finish(response, api.replica.wall_ms()))
+}
+
+fn parse_query(query: &Query) -> Result<HistoryQuery, Problem> {
+    let text = |name| query.get(name).map(str::to_owned);
+    let limit = query.number("limit")?.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX));
+    if let Some(limit) = limit.filter(|limit| !(1..=CHANGES_MAX).contains(limit)) {
+        return Err(Problem::bad_request(format!("query parameter limit is {limit}, expected 1 to {CHANGES_MAX}")));
+    }
+    Ok(HistoryQuery {
+        resource: text("resource"),
+        namespace: text("namespace"),
+        name: text("name"),
+        since: text("since"),
+        before: query.number("before")?,
+        limit,
+        status: query.flag("status")?,
+        system: query.flag("system")?,
+    })
+}

@@ -1,0 +1,251 @@
+//! Reads one page of the history, backwards. The changes of one object are found by its versions. All others are
+//! filtered by key and user, so only the objects that may be shown are parsed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quilt_api_types::history::{Action, History, HistoryQuery, ObjectChange};
+use quilt_objects::kinds::Kind;
+use quilt_objects::kinds::registry::registry;
+use quilt_proto::state::Change;
+use quilt_proto::{Key, Revision};
+use quilt_raft::{HistoryRows, ReadError, View};
+use quilt_values::field;
+use quilt_values::well_known::INTERNAL_GROUP;
+use serde_json::Value;
+
+use super::kinds::find_former_kind;
+use super::point::{above_floor, find_revision, format_time, oldest_time_ms};
+use crate::access::Authorized;
+use crate::access::authz::{self, Attributes};
+use crate::access::earlier_namespace::choose_scope;
+use crate::history::restore::{is_restorable, qualify};
+use crate::http::problem::Problem;
+use crate::kubernetes::cluster_request::ClusterRequest;
+use crate::store::{cluster_kinds, records};
+use crate::write::field_changes::between_masking;
+
+const CHANGES_DEFAULT: usize = 100;
+/// Revisions of one read. All clusters draw from the same revisions, so it may find few changes.
+const REVISIONS_PER_READ: u64 = 2_048;
+/// A page ends after this much work, counted as bytes of objects.
+const WORK_MAX: usize = 16 << 20;
+const WORK_OF_ROW: usize = 128;
+const WORK_OF_READ: usize = 2_048;
+
+/// Shown for changes without a user, such as expiry.
+const CONTROL_PLANE: &str = "system:control-plane";
+const SYSTEM_USERS: [&str; 3] = ["system:controller:", "system:node:", "quilt:node:"];
+/// Programs write these all the time, so they are shown only if they are asked for.
+const NOISY: [(&str, &str); 2] = [("", "events"), ("coordination.k8s.io", "leases")];
+
+pub(super) async fn read(
+    request: &ClusterRequest,
+    view: &View,
+    authorized: &Authorized,
+    query: &HistoryQuery,
+) -> Result<History, Problem> {
+    let cluster = request.cluster.id.as_str();
+    let mut reader = Reader::new(request, view, authorized, query)?;
+    let now_ms = request.api.replica.wall_ms();
+    let since = find_revision(view, cluster, query.since.as_deref().unwrap_or("0"), now_ms)?;
+    let is_cut = since.is_none() && view.floor(cluster) > Revision::ZERO;
+    let mut page = History {
+        revision: view.revision().get(),
+        oldest_revision: view.floor(cluster).get(),
+        begins_at: if is_cut { oldest_time_ms(view, cluster)?.map(format_time) } else { None },
+        ..History::default()
+    };
+    let since = since.unwrap_or(Revision::ZERO);
+    let mut upto = previous(query.before.unwrap_or(u64::MAX).into()).min(view.revision());
+    while upto > since.max(view.floor(cluster)) {
+        let (rows, rest) = above_floor(view, cluster, |floor| reader.read_rows(since.max(floor), upto))?;
+        for (revision, change) in rows.into_iter().rev() {
+            if page.changes.len() >= query.limit.unwrap_or(CHANGES_DEFAULT) || reader.work > WORK_MAX {
+                return Ok(History { next: Some(revision.get() + 1), ..page });
+            }
+            match reader.describe(revision, change) {
+                Ok(shown) => page.changes.extend(shown),
+                // The rest has just left the history.
+                Err(_) if revision <= view.floor(cluster) => return Ok(page),
+                Err(problem) => return Err(problem),
+            }
+        }
+        (upto, reader.work) = (rest, reader.work + WORK_OF_READ);
+        tokio::task::yield_now().await;
+    }
+    Ok(page)
+}
+
+fn previous(revision: Revision) -> Revision {
+    Revision::new(revision.get().saturating_sub(1))
+}
+
+struct Reader<'a> {
+    request: &'a ClusterRequest,
+    view: &'a View,
+    authorized: &'a Authorized,
+    query: &'a HistoryQuery,
+    kind: Option<Arc<Kind>>,
+    /// `None` for all, and for a kind without namespaces.
+    namespace: Option<&'a str>,
+    /// Set if the query selects one object.
+    key: Option<Key>,
+    /// By the revision of their definition.
+    custom_kinds: BTreeMap<Revision, String>,
+    work: usize,
+}
+
+impl<'a> Reader<'a> {
+    /// Refuses a query for a kind that the user may not list: an empty answer would say that nothing has changed.
+    fn new(
+        request: &'a ClusterRequest,
+        view: &'a View,
+        authorized: &'a Authorized,
+        query: &'a HistoryQuery,
+    ) -> Result<Self, Problem> {
+        let kind = query.resource.as_deref().map(|typed| find_former_kind(request, view, typed)).transpose()?;
+        let is_namespaced = kind.as_ref().is_none_or(|kind| kind.is_namespaced());
+        let namespace = query.namespace.as_deref().filter(|_| is_namespaced);
+        let mut key = None;
+        if let Some(kind) = &kind {
+            let (within, name) = (namespace.unwrap_or_default(), query.name.as_deref().unwrap_or_default());
+            let (Authorized { identity, cluster }, listing) =
+                (authorized, Attributes::object("list", kind, within, name));
+            authz::check(&request.api.writer.authorizer, view, cluster, identity, &listing)
+                .inspect_err(|_| request.credentials.audit_event().forbidden())?;
+            if !name.is_empty() && is_namespaced == namespace.is_some() {
+                key = Some(request.key_of(kind, within, name)?);
+            }
+        }
+        Ok(Self { request, view, authorized, query, kind, namespace, key, custom_kinds: BTreeMap::new(), work: 0 })
+    }
+
+    /// The last few rows after `since` up to `upto`, and the revision up to which the others are.
+    fn read_rows(&self, since: Revision, upto: Revision) -> Result<(HistoryRows, Revision), ReadError> {
+        if upto <= since {
+            return Ok((Vec::new(), since));
+        }
+        let (view, cluster) = (self.view.at(upto)?, self.request.cluster.id.as_str());
+        if let Some(key) = &self.key {
+            let last = view.last_change(key)?.filter(|(revision, _)| *revision > since);
+            let rest = last.as_ref().map_or(since, |(revision, _)| previous(*revision));
+            return Ok((last.into_iter().collect(), rest));
+        }
+        let mut after = since.max(upto.get().saturating_sub(REVISIONS_PER_READ).into());
+        let rows = view.history(cluster, after, usize::MAX)?;
+        if rows.is_empty() {
+            // A quiet cluster can be millions of revisions behind, so its last change is found by bisection.
+            let mut low = since;
+            while after.get() > low.get() + REVISIONS_PER_READ {
+                let middle = low.get().midpoint(after.get()).into();
+                if view.history(cluster, middle, 1)?.is_empty() { after = middle } else { low = middle }
+            }
+        }
+        Ok((rows, after))
+    }
+
+    /// Whether the query asks for a change, and the user may see it.
+    fn selects(&self, key: &Key, revision: Revision, change: &Change) -> Result<bool, ReadError> {
+        let parts = key.parts();
+        let resource = (parts.group, parts.resource);
+        let namespace = if resource == ("", "namespaces") { parts.name } else { parts.namespace };
+        let is_by_system = change.wall_ms != 0
+            && (change.user.is_empty() || SYSTEM_USERS.iter().any(|prefix| change.user.starts_with(prefix)));
+        let is_wanted = self.namespace.is_none_or(|wanted| wanted == namespace)
+            && self.query.name.as_ref().map_or(self.query.system || !is_by_system, |name| name == parts.name);
+        let is_of_kind = self.kind.as_ref().map_or_else(
+            || parts.group != INTERNAL_GROUP && !NOISY.contains(&resource),
+            |kind| resource == (&*kind.storage_group, &*kind.plural),
+        );
+        if !is_wanted || !is_of_kind {
+            return Ok(false);
+        }
+        // The deletion of a Namespace belongs to it, although it is gone at that revision.
+        let at =
+            if resource == ("", "namespaces") && change.previous_revision != 0 { previous(revision) } else { revision };
+        let scope = choose_scope(self.view, self.request.cluster.id.as_str(), namespace, at)?;
+        // The query for a kind was authorized as a whole.
+        if self.kind.is_some() && scope == namespace {
+            return Ok(true);
+        }
+        let listing = Attributes {
+            verb: "list".into(),
+            group: parts.group.into(),
+            resource: parts.resource.into(),
+            namespace: scope.into(),
+            name: parts.name.into(),
+            ..Attributes::default()
+        };
+        let Authorized { identity, cluster } = self.authorized;
+        Ok(authz::allows(&self.request.api.writer.authorizer, self.view, cluster, identity, &listing)?.is_some())
+    }
+
+    /// `None` if the change is not selected, or has changed no field that is shown.
+    fn describe(&mut self, revision: Revision, change: Change) -> Result<Option<ObjectChange>, Problem> {
+        self.work += WORK_OF_ROW;
+        let key = Key::from_bytes(change.key.clone()).map_err(|error| Problem::internal(&error.to_string()))?;
+        if !self.selects(&key, revision, &change)? {
+            return Ok(None);
+        }
+        let parts = key.parts();
+        let resource = qualify((parts.group, parts.resource));
+        let built_in = registry().stored(parts.group, parts.resource);
+        let kind = match built_in {
+            Some(kind) => Some(kind.kind.to_string()),
+            None => self.find_custom_kind(&resource, previous(revision))?,
+        };
+        let Some(kind) = kind else { return Ok(None) };
+        let (old, new) =
+            (self.read_object(built_in, &key, previous(revision))?, self.read_object(built_in, &key, revision)?);
+        let is_marked = |object: &Value| !object["metadata"]["deletionTimestamp"].is_null();
+        let (action, object, fields) = match (&old, &new) {
+            (None, None) => return Ok(None),
+            (None, Some(new)) => (Action::Create, new, Vec::new()),
+            (Some(old), None) => (if is_marked(old) { Action::Finalize } else { Action::Delete }, old, Vec::new()),
+            (Some(old), Some(new)) if is_marked(new) && !is_marked(old) => (Action::Delete, new, Vec::new()),
+            (Some(old), Some(new)) => {
+                let sensitive = built_in.map(records::sensitive).unwrap_or_default();
+                (Action::Update, new, between_masking(&sensitive, old, new, self.query.status))
+            }
+        };
+        let is_known = change.wall_ms != 0;
+        Ok((action != Action::Update || !fields.is_empty()).then(|| ObjectChange {
+            revision: revision.get(),
+            undo_revision: revision.get().saturating_sub(change.txn_offset + 1),
+            restorable: is_restorable(&key, object),
+            time: is_known.then(|| format_time(change.wall_ms)),
+            user: is_known.then(|| if change.user.is_empty() { CONTROL_PLANE.to_owned() } else { change.user }),
+            action,
+            api_version: field::text_or_empty(object, &["apiVersion"]).to_owned(),
+            kind,
+            resource,
+            namespace: parts.namespace.to_owned(),
+            name: parts.name.to_owned(),
+            fields,
+        }))
+    }
+
+    /// The name of the kind, if `resource` was a custom one. Other records are not objects.
+    fn find_custom_kind(&mut self, resource: &str, at: Revision) -> Result<Option<String>, Problem> {
+        let key =
+            Key::new(self.request.cluster.id.as_str(), cluster_kinds::GROUP, cluster_kinds::RESOURCE, "", resource);
+        let Ok(key) = key else { return Ok(None) };
+        let Some(defined) = self.view.at(at)?.revision_of(&key)? else { return Ok(None) };
+        if !self.custom_kinds.contains_key(&defined) {
+            let definition = self.read_object(None, &key, at)?.unwrap_or_default();
+            self.custom_kinds.insert(defined, field::text_or_empty(&definition, &["spec", "names", "kind"]).to_owned());
+        }
+        Ok(self.custom_kinds.get(&defined).cloned())
+    }
+
+    /// Custom resources are read as they were stored: their definition may have changed since.
+    fn read_object(&mut self, built_in: Option<&Kind>, key: &Key, at: Revision) -> Result<Option<Value>, Problem> {
+        let Some(record) = self.view.at(at)?.get(key)? else { return Ok(None) };
+        self.work += record.value.len() + record.sealed.len();
+        match built_in {
+            Some(kind) => records::parse(&self.request.api.store.root_key, kind, &record).map(Some),
+            None => serde_json::from_slice(&record.value).map_err(|error| Problem::internal(&error.to_string())),
+        }
+    }
+}

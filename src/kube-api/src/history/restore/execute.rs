@@ -1,0 +1,202 @@
+//! Takes a request for a restore from its body to its transaction.
+
+use std::sync::Arc;
+
+use quilt_api_types::restore::{Restore, RestoreRequest, State};
+use quilt_proto::{Compare, Op, Revision, Txn};
+use quilt_raft::{Decision, Meter, ProposeError, View};
+
+use super::plan::{Plan, Task, plan};
+use super::select::Scope;
+use super::slot::Slot;
+use super::source::Source;
+use super::staged::{Receipt, Running};
+use super::{conflict, rules};
+use crate::history::{find_kind, revision_at};
+use crate::http::problem::Problem;
+use crate::http::query::{DryRun, ReadAt};
+use crate::kubernetes::cluster_request::ClusterRequest;
+use crate::write::Attempts;
+use crate::write::admission::reviews::Sent;
+
+/// More objects are staged, even if they would fit into a transaction: all other writes wait for it.
+const OBJECTS_MAX: usize = 2_000;
+const PLANS_MAX: usize = 32;
+
+/// The id of a plan is `PLANNED-SOURCE-DIGEST`, with two revisions. Returns the last two parts.
+pub(super) fn parse_id(id: &str) -> Result<(u64, &str), Problem> {
+    let parse = || {
+        let (planned, rest) = id.split_once('-')?;
+        let (source, digest) = rest.split_once('-')?;
+        (id.len() < 80 && planned.parse::<u64>().is_ok() && hex::decode(digest).is_ok())
+            .then_some((source.parse().ok()?, digest))
+    };
+    parse().ok_or_else(|| Problem::bad_request(format!("plan is \"{id:.80}\", expected the id from a dry run")))
+}
+
+pub(super) async fn execute(
+    mut request: ClusterRequest,
+    mut body: RestoreRequest,
+    slot: Slot,
+) -> Result<Restore, Problem> {
+    let (view, _) = request.authorized_view(ReadAt::Latest).await?;
+    let (api, cluster) = (&request.api, request.cluster.id.as_str());
+    let shown = body.plan.as_deref().map(parse_id).transpose()?;
+    // The history may have lost the source since.
+    if let Some(id) = &body.plan
+        && let Some(receipt) = Receipt::find(&view, cluster, id)?
+    {
+        return Ok(receipt.report);
+    }
+    let (source, revision) = match (&body.at, body.objects.take()) {
+        (Some(at), None) => {
+            let at = shown
+                .filter(|_| at.parse::<u64>().is_err())
+                .map_or_else(|| at.clone(), |(source, _)| source.to_string());
+            let revision = revision_at(&view, cluster, &at, api.replica.wall_ms())?;
+            (Source::stored(&view.at(revision)?, &api.store.root_key, cluster)?, Some(revision))
+        }
+        (None, Some(objects)) => (Source::sent(&view, cluster, &objects)?, None),
+        _ => {
+            return Err(Problem::bad_request(
+                "expected either at, a point in the history, or objects, the items of an export",
+            ));
+        }
+    };
+    let scope = read_scope(&request, &view, &source, &body)?;
+    request.attributes = Arc::new(scope.permission());
+    let sent = Sent { in_progress: request.in_progress.clone(), ..Sent::default() };
+    let task = Task {
+        writer: Arc::clone(&api.writer),
+        attempts: Attempts::of_request(&api.writer, request.credentials.audit_event().clone(), sent),
+        source,
+        scope,
+        slot,
+        prune: body.prune,
+        dry_run: if body.dry_run { DryRun::All } else { DryRun::Off },
+    };
+    for _ in 0..PLANS_MAX {
+        if let Some(report) = task.attempts.run(|| attempt(&request, &task, revision, body.plan.as_deref())).await? {
+            return Ok(report);
+        }
+    }
+    Err(conflict("others kept changing the same objects; nothing was changed: try again, or restore fewer at once"))
+}
+
+fn read_scope(request: &ClusterRequest, view: &View, source: &Source, body: &RestoreRequest) -> Result<Scope, Problem> {
+    // An unset variable in a script must not select the whole cluster.
+    let is_empty = |field: &Option<String>| field.as_deref() == Some("");
+    if is_empty(&body.resource) || is_empty(&body.name) || is_empty(&body.namespace) && body.name.is_none() {
+        return Err(Problem::bad_request("resource, namespace or name is empty: give it a value, or leave it out"));
+    }
+    let (namespace, name) = (body.namespace.clone().filter(|name| !name.is_empty()), body.name.clone());
+    let Some(typed) = &body.resource else {
+        if name.is_some() {
+            return Err(Problem::bad_request("name needs a resource, such as deployments.apps"));
+        }
+        return Ok(Scope { resource: None, namespace, name });
+    };
+    let (group, plural, is_namespaced) = match find_kind(request, view, typed) {
+        Ok(kind) => (kind.storage_group.to_string(), kind.plural.to_string(), kind.is_namespaced()),
+        Err(unknown) => source.find_custom(typed).ok_or(unknown)?,
+    };
+    if !rules::is_restored((&group, &plural)) {
+        return Err(Problem::bad_request(format!(
+            "{plural} are never restored: the cluster and its nodes make them anew"
+        )));
+    }
+    let namespace =
+        if name.is_some() { is_namespaced.then(|| namespace.unwrap_or_else(|| "default".into())) } else { namespace };
+    Ok(Scope { resource: Some((group, plural)), namespace, name })
+}
+
+/// `None` if another write came first.
+async fn attempt(
+    request: &ClusterRequest,
+    task: &Task,
+    source: Option<Revision>,
+    shown: Option<&str>,
+) -> Result<Option<Restore>, Problem> {
+    let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
+    let cluster = request.cluster.id.as_str();
+    if let Some(receipt) = shown.map(|id| Receipt::find(&view, cluster, id)).transpose()?.flatten() {
+        return Ok(Some(receipt.report));
+    }
+    if Running::read(&view, cluster)?.is_some() {
+        return Err(conflict("another restore is running in this cluster: wait until it is done"));
+    }
+    let mut plan = plan(task, &view, &authorized)?;
+    let (source, digest) = (source.map(Revision::get), hex::encode(&plan.digest.clone().sign().as_ref()[..16]));
+    plan.report.source_revision = source;
+    plan.report.id =
+        shown.map_or_else(|| format!("{}-{}-{digest}", view.revision(), source.unwrap_or(0)), str::to_owned);
+    plan.report.errors = std::mem::take(&mut plan.errors);
+    if let Some(first) = plan.refusal.as_ref().filter(|_| task.dry_run == DryRun::Off) {
+        let mut status = first.status().clone();
+        let others = plan.refused - 1;
+        let others = if others == 0 { String::new() } else { format!(" (and {others} more, which a dry run lists)") };
+        status.message = format!("nothing was restored: {}{others}", plan.report.errors[0]);
+        return Err(status.into());
+    }
+    if parse_id(&plan.report.id)?.1 != digest {
+        return Err(conflict(
+            "objects have changed since the plan was made; nothing was restored: look at the plan again",
+        ));
+    }
+    let is_large = plan.report.counts.written() > OBJECTS_MAX || !plan.draft.is_within(90);
+    if is_large {
+        plan.report
+            .notes
+            .push("It takes several transactions. Once it has begun, it is finished even if you leave.".into());
+    }
+    if task.dry_run == DryRun::All {
+        return Ok(Some(plan.report));
+    }
+    plan.report.state = State::Done;
+    if plan.report.counts.written() == 0 {
+        return Ok(Some(plan.report));
+    }
+    commit(request, &view, request.author(&view, &authorized.identity)?, plan, is_large).await
+}
+
+async fn commit(
+    request: &ClusterRequest,
+    view: &View,
+    author: String,
+    plan: Plan,
+    is_large: bool,
+) -> Result<Option<Restore>, Problem> {
+    let (api, cluster) = (&request.api, request.cluster.id.as_str());
+    let Plan { mut report, draft, steps, grants, .. } = plan;
+    let changes = std::mem::take(&mut report.changes);
+    if is_large {
+        report.state = State::Running;
+    }
+    let mut txn = draft.into_txn(&author);
+    let receipt = Receipt { author, report: report.clone() };
+    let guards = grants.into_list().into_iter().chain(receipt.guards(cluster)?);
+    if is_large {
+        // A restore that the tenant's budget would stop halfway does not begin. The pieces count too.
+        let check_budget = || {
+            api.budgets
+                .admit(&txn, &|key| view.get(key).ok().flatten())
+                .map(drop)
+                .map_err(|refusal| ProposeError::OverBudget(refusal.into()))
+        };
+        api.budgets.wait_for_count().await;
+        check_budget()?;
+        let (running, pieces) = Running::stage(&api.store, cluster, receipt, steps, request.deadline).await?;
+        if let Err(refusal) = check_budget() {
+            api.replica
+                .propose(Txn::new(Vec::new(), pieces.iter().map(Op::delete).collect()), request.deadline)
+                .await?;
+            return Err(refusal.into());
+        }
+        txn = Txn::new(pieces.iter().map(Compare::exists).collect(), vec![running.put(cluster)?]);
+    } else {
+        txn.ops.push(receipt.put(cluster)?);
+    }
+    txn.compares.extend(guards);
+    let decision = api.replica.propose(txn, request.deadline).await?;
+    Ok(matches!(decision, Decision::Applied { .. }).then_some(Restore { changes, ..report }))
+}

@@ -1,0 +1,218 @@
+//! The leader finishes staged restores. Each transaction writes a batch together with the progress, so any leader can go on.
+//!
+//! The steps were admitted already. What somebody else has written since then counts as the later write, and stays.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_api_types::restore::{Action, State};
+use quilt_objects::admission::dynamic;
+use quilt_proto::{Compare, Key, Op, Revision, Txn};
+use quilt_raft::{Consistency, Feature, TXN_OPS_MAX, View};
+use quilt_values::field;
+
+use super::draft::Draft;
+use super::rules::{self, CLAIMS, DEFINITIONS, SERVICES, UID, resource_of};
+use super::select::is_gone;
+use super::staged::{Running, Step, fingerprint, pieces_prefix, staged_at_ms};
+use super::{adapt, conflict, count_of};
+use crate::access::authn::secret::fresh_id;
+use crate::http::problem::Problem;
+use crate::store::directory::{self, Cluster};
+use crate::write::admission::configured;
+use crate::write::{Attempts, ObjectWrite, Writer, metadata};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Pieces of a restore that has not begun after this time are deleted.
+const STAGING_MS: u64 = 300_000;
+const NOTES_MAX: usize = 50;
+
+/// Runs whenever this replica leads, until `stop` completes.
+pub async fn run(writer: Arc<Writer>, stop: impl Future<Output = ()> + Send) {
+    let (writer, replica) = (&writer, &writer.store.replica);
+    let lead = |_| async move {
+        replica.activation(Feature::Restores).await;
+        let mut finisher = Finisher::default();
+        loop {
+            if !Box::pin(finisher.advance(writer, replica.cluster_time_ms())).await.unwrap_or(false) {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        }
+    };
+    replica.while_leading(stop, lead).await;
+}
+
+/// What the leader remembers, so that it reads nothing while no restore runs.
+#[derive(Default)]
+pub struct Finisher {
+    listed: Option<Revision>,
+    clusters: Vec<Cluster>,
+    /// When a cluster was seen without pieces.
+    idle: HashMap<String, Revision>,
+    /// The last error of a cluster, which is logged once.
+    errors: HashMap<String, u16>,
+}
+
+impl Finisher {
+    /// Proposes one transaction for each cluster that needs one, and returns whether any did. `now_ms` is cluster time.
+    ///
+    /// # Errors
+    /// The state cannot be read.
+    pub async fn advance(&mut self, writer: &Arc<Writer>, now_ms: u64) -> Result<bool, Problem> {
+        let view = writer.store.replica.read(Consistency::Stale, writer.store.deadline).await?;
+        if directory::prefix().zip(self.listed).is_none_or(|(prefix, since)| !view.is_unchanged(&prefix, since)) {
+            self.clusters = directory::all(&view)?;
+            self.listed = Some(view.revision());
+            let mut known = std::mem::take(&mut self.idle);
+            self.idle = self.clusters.iter().filter_map(|cluster| known.remove_entry(&cluster.id)).collect();
+        }
+        let mut has_proposed = false;
+        for cluster in &self.clusters {
+            let prefix = pieces_prefix(&cluster.id)?;
+            if self.idle.get(&cluster.id).is_some_and(|since| view.is_unchanged(&prefix, *since)) {
+                continue;
+            }
+            if view.revisions(&prefix).is_ok_and(|pieces| pieces.is_empty()) {
+                self.idle.insert(cluster.id.clone(), view.revision());
+                self.errors.remove(&cluster.id);
+                continue;
+            }
+            let place = writer.store.parsers.place(Some(&cluster.id), usize::MAX);
+            match place.run(advance_cluster(Arc::clone(writer), cluster.clone(), now_ms)).await {
+                Some(Ok(proposed)) => has_proposed |= proposed,
+                Some(Err(cause)) if self.errors.insert(cluster.id.clone(), cause.code()) != Some(cause.code()) => {
+                    tracing::warn!(cluster = cluster.id, %cause, "a restore cannot go on and is retried");
+                }
+                _ => {}
+            }
+        }
+        Ok(has_proposed)
+    }
+}
+
+async fn advance_cluster(writer: Arc<Writer>, cluster: Cluster, now_ms: u64) -> Result<bool, Problem> {
+    let (replica, deadline) = (&writer.store.replica, writer.store.deadline);
+    let view = replica.read(Consistency::Linearizable, deadline).await?;
+    let txn = match Running::read(&view, &cluster.id)? {
+        Some(running) => plan_batch(&writer, &view, &cluster, running)?,
+        None => {
+            let pieces = view.revisions(&pieces_prefix(&cluster.id)?)?;
+            let abandoned = pieces.iter().map(|(key, _)| key).filter(|key| staged_at_ms(key) + STAGING_MS <= now_ms);
+            Txn::new(
+                vec![Compare::absent(&Running::key(&cluster.id)?)],
+                abandoned.take(TXN_OPS_MAX).map(Op::delete).collect(),
+            )
+        }
+    };
+    if txn.ops.is_empty() {
+        return Ok(false);
+    }
+    // If another write came first, the next turn plans again.
+    replica.propose(txn, deadline).await?;
+    Ok(true)
+}
+
+fn plan_batch(writer: &Arc<Writer>, view: &View, cluster: &Cluster, mut running: Running) -> Result<Txn, Problem> {
+    let (steps, pieces) = running.read_batch(view, &writer.store.root_key, &cluster.id)?;
+    let (attempts, mut draft, count) = (Attempts::new(writer), Draft::new(&writer.store, view), steps.len());
+    draft.rely_on(&Running::key(&cluster.id)?)?;
+    let report = &mut running.receipt.report;
+    for step in steps.into_iter().skip(running.offset) {
+        let (key, action, mut notes) = (step.key(&cluster.id)?, step.action, Vec::new());
+        if let Err(problem) = plan_step(&mut draft, &attempts, cluster, step, &mut notes) {
+            // Only what is wrong with this object lets the others go on without it.
+            view.get(&key)?;
+            let counted = match action {
+                Some(action) => count_of(&mut report.counts, action),
+                None => &mut report.counts.unchanged,
+            };
+            *counted = counted.saturating_sub(1);
+            report.counts.skip += 1;
+            notes = vec![format!("skipped: {:.300}", problem.to_string())];
+        }
+        report.notes.extend(notes.iter().map(|note| format!("{}: {note}", rules::describe(&key))));
+        report.notes.truncate(NOTES_MAX);
+        running.offset += 1;
+        if !draft.is_within(40) {
+            break;
+        }
+    }
+    let mut ops = Vec::new();
+    if running.offset >= count {
+        (running.batch, running.offset) = (running.batch + 1, 0);
+        ops.extend(pieces.iter().map(Op::delete));
+    }
+    if running.batch < running.batches {
+        ops.push(running.put(&cluster.id)?);
+    } else {
+        running.receipt.report.state = State::Done;
+        ops.extend([Op::delete(&Running::key(&cluster.id)?), running.receipt.put(&cluster.id)?]);
+    }
+    draft.add(Vec::new(), ops)?;
+    Ok(draft.into_txn(&running.receipt.author))
+}
+
+fn plan_step(
+    draft: &mut Draft,
+    attempts: &Attempts,
+    cluster: &Cluster,
+    step: Step,
+    notes: &mut Vec<String>,
+) -> Result<(), Problem> {
+    let key = step.key(&cluster.id)?;
+    let Step { action, seen, mut object, is_endangered, .. } = step;
+    if action == Some(Action::Delete) && is_gone(&draft.view, &key)? {
+        return Ok(());
+    }
+    let (kind, _) = draft.kind(&key, &object)?;
+    let write = ObjectWrite::own(attempts, cluster, &kind, key.parts().namespace, key.parts().name);
+    let current = draft.get(&key, &kind)?;
+    let live = current.as_ref().filter(|current| !metadata::is_deleting(current));
+    let old = match (live, action) {
+        (Some(_), None) => return draft.rely_on(&key),
+        (Some(live), _) if seen != Some(fingerprint(&kind, live)) => {
+            return Err(conflict("it was written during the restore"));
+        }
+        (None, _) if seen.is_some() && !is_endangered => return Err(conflict("it was deleted during the restore")),
+        (Some(live), Some(Action::Delete)) => return draft.delete(&write, field::text_or_empty(live, &UID)),
+        (Some(live), Some(Action::Update)) => {
+            adapt::to_existing(&key, &mut object, live);
+            // An update of a definition adds to the stored versions in its status.
+            if adapt::has_status(&kind) && resource_of(&key) != DEFINITIONS {
+                field::keep(&mut object, live, &["status"]);
+            }
+            Some(live)
+        }
+        _ => {
+            require_parents(draft, &key)?;
+            if let Some(current) = &current {
+                draft.remove(&write, current)?;
+            } else if resource_of(&key) == CLAIMS && action != Some(Action::Create) {
+                // It has gone since the plan, and its volume may have gone with it.
+                notes.extend(adapt::to_new(&draft.view, cluster, (&key, &kind), &mut object, None)?.map(str::to_owned));
+                field::fill(&mut object["metadata"], "uid", fresh_id());
+                field::fill(&mut object, "status", serde_json::json!({"phase": "Pending"}));
+            }
+            if resource_of(&key) == SERVICES && !adapt::has_free_balancer(&draft.view, cluster, &object)? {
+                field::remove(&mut object, &["status", "loadBalancer", "ingress"]);
+            }
+            None
+        }
+    };
+    adapt::with_free_addresses(&key, &mut object, notes, |object| draft.put(&write, old, object.clone()))?;
+    draft.add(
+        Vec::new(),
+        configured::mark_change(&cluster.id).filter(|_| kind.group == dynamic::GROUP).into_iter().collect(),
+    )
+}
+
+fn require_parents(draft: &mut Draft, key: &Key) -> Result<(), Problem> {
+    for parent in rules::parents(key) {
+        if is_gone(&draft.view, &parent)? {
+            return Err(conflict(&format!("{} was deleted during the restore", rules::describe(&parent))));
+        }
+        draft.rely_on(&parent)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,204 @@
+//! `/quilt/restore` and `/quilt/export`. An undo, a restore from a backup and a clone differ only in their source: each
+//! selects objects there, and writes them at new revisions as its caller would (decision 59).
+
+mod adapt;
+mod draft;
+mod execute;
+mod finish;
+mod plan;
+mod rules;
+mod select;
+mod slot;
+mod source;
+mod staged;
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use http::{Method, Response, StatusCode};
+use quilt_api_types::restore::{Action, Counts, Export, Restore, RestoreRequest, State};
+use quilt_raft::{Feature, View};
+use quilt_values::field;
+use quilt_values::status::{Reason, Status};
+use serde_json::json;
+
+pub use self::finish::{Finisher, run};
+pub(super) use self::rules::{is_restorable, qualify};
+use self::select::{Reader, Scope, Selection};
+use self::slot::{BYTES_MAX, Size, Slot};
+use self::source::Source;
+use self::staged::Receipt;
+use super::revision_at;
+use crate::access::authz::{self, Attributes};
+use crate::access::limits::{Class, Permit};
+use crate::http::negotiate::Encoding;
+use crate::http::problem::Problem;
+use crate::http::query::{DryRun, ReadAt};
+use crate::kubernetes::cluster_request::ClusterRequest;
+use crate::kubernetes::limited;
+use crate::kubernetes::render::{self, respond_value};
+use crate::store::directory::{self, Cluster};
+use crate::store::seal::RootKey;
+use crate::write::admission::reviews::InProgress;
+
+/// Of a request without objects.
+const SMALL_BYTES_MAX: usize = 64 << 10;
+
+pub(crate) async fn serve(mut request: ClusterRequest, method: &Method, body: Body) -> Result<Response<Body>, Problem> {
+    // Any user of the cluster may ask. What the body selects is authorized once it is known.
+    request.attributes = Arc::new(Attributes::path("get", "/apis"));
+    let class = match *method {
+        Method::GET => Class::Get,
+        Method::POST => Class::Write,
+        _ => return request.refuse(Problem::method_not_allowed(None, method.as_str())).await,
+    };
+    let replica = request.api.replica.clone();
+    let permit = match limited::admit_as(&mut request, class).await {
+        Ok(permit) => permit,
+        Err(refused) => return Ok(refused.response(replica.wall_ms())),
+    };
+    let response = if class == Class::Get { show(&request).await } else { restore(request, body, &permit).await };
+    Ok(permit.finish(response.unwrap_or_else(|problem| problem.response()), replica.wall_ms()))
+}
+
+async fn show(request: &ClusterRequest) -> Result<Response<Body>, Problem> {
+    let view = request.view(ReadAt::Latest).await?;
+    let id = request.query.get("plan").unwrap_or_default();
+    execute::parse_id(id)?;
+    let receipt = Receipt::find(&view, request.cluster.id.as_str(), id)?;
+    respond(&receipt.ok_or_else(|| not_found("this restore has not begun, or ended more than an hour ago"))?.report)
+}
+
+fn respond(report: &Restore) -> Result<Response<Body>, Problem> {
+    respond_value(
+        if report.state == State::Running { StatusCode::ACCEPTED } else { StatusCode::OK },
+        Encoding::Json,
+        report,
+    )
+}
+
+async fn restore(mut request: ClusterRequest, body: Body, permit: &Permit) -> Result<Response<Body>, Problem> {
+    let (view, caller) = request.authorized_view(ReadAt::Latest).await?;
+    let (api, audit_event) = (Arc::clone(&request.api), request.credentials.audit_event().clone());
+    if !api.store.has_feature(Feature::Restores).await {
+        return Err(conflict("a restore needs feature level 2: upgrade all replicas first"));
+    }
+    // Whoever sends objects chooses their uids, which no other write allows.
+    let sending = Attributes::path("post", "/quilt/restore");
+    let may_send = authz::check(&api.writer.authorizer, &view, &caller.cluster, &caller.identity, &sending).map(drop);
+    let bytes = api.read_body(body, if may_send.is_ok() { BYTES_MAX } else { SMALL_BYTES_MAX }).await;
+    let bytes = bytes.map_err(|error| may_send.clone().err().unwrap_or_else(|| error.into()))?;
+    let slot = Slot::new(&api, &caller.cluster.tenant_id);
+    slot.cover(Size { sent: bytes.len(), ..Size::default() })?;
+    let in_progress = Arc::new(InProgress { seat: permit.begin().await?.into(), ..InProgress::default() });
+    request.in_progress = Arc::downgrade(&in_progress);
+    let place = api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);
+    let response = place.run(Box::pin(async move {
+        let mut body: RestoreRequest = serde_json::from_slice(&bytes)
+            .map_err(|error| Problem::bad_request(format!("the body is not a restore: {:.300}", error.to_string())))?;
+        drop(bytes);
+        body.dry_run |= request.query.dry_run()? == DryRun::All;
+        let objects = body.objects.take();
+        audit_event.annotate("restore.quilt.sh/request", &format!("{:.1000}", json!(body).to_string()));
+        if objects.is_some() {
+            may_send.inspect_err(|_| audit_event.forbidden())?;
+        }
+        let report = execute::execute(request, RestoreRequest { objects, ..body }, slot).await?;
+        audit_event.annotate("restore.quilt.sh/counts", &json!(report.counts).to_string());
+        respond(&report)
+    }));
+    response.await.unwrap_or_else(|| Err(Problem::unknown_outcome()))
+}
+
+pub(crate) async fn export(mut request: ClusterRequest) -> Result<Response<Body>, Problem> {
+    let scope = Scope { namespace: request.query.get("namespace").map(str::to_owned), ..Scope::default() };
+    request.attributes = Arc::new(scope.permission());
+    let api = Arc::clone(&request.api);
+    let permit = match limited::admit_as(&mut request, Class::List).await {
+        Ok(permit) => permit,
+        Err(refused) => return Ok(refused.response(api.replica.wall_ms())),
+    };
+    let response = async {
+        let (view, authorized) = request.authorized_view(ReadAt::Latest).await?;
+        let _seat = permit.begin().await?;
+        let place = api.store.parsers.place(Some(request.cluster.id.as_str()), usize::MAX);
+        let response = place.run(async move {
+            let (api, cluster) = (&request.api, &authorized.cluster);
+            let at = request.query.get("at").map(|at| revision_at(&view, &cluster.id, at, api.replica.wall_ms()));
+            let past = view.at(at.transpose()?.unwrap_or_else(|| view.revision()))?;
+            let slot = Slot::new(api, &cluster.tenant_id);
+            let reader =
+                Reader { authorizer: &api.writer.authorizer, view: &view, authorized: &authorized, slot: &slot };
+            let export = read_export(&past, &api.store.root_key, cluster, &scope, Some(reader))?;
+            let body = serde_json::to_vec(&export).map_err(|error| Problem::internal(&error.to_string()))?;
+            render::respond(StatusCode::OK, Encoding::Json, slot.hold_with(body))
+        });
+        response.await.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
+    };
+    let response = response.await.unwrap_or_else(|problem| problem.response());
+    Ok(permit.finish(response, api.replica.wall_ms()))
+}
+
+/// Exports a cluster from any view, such as that of a backup. It blocks, and authorizes nothing.
+///
+/// # Errors
+/// 404 if there is no such cluster or namespace, 413 if it is too large, 500 if `root` does not open its Secrets.
+pub fn export_cluster(view: &View, root: &RootKey, cluster: &str, namespace: Option<&str>) -> Result<Export, Problem> {
+    let entry =
+        directory::find(view, cluster)?.ok_or_else(|| not_found(&format!("there is no cluster \"{cluster:.64}\"")))?;
+    read_export(
+        view,
+        root,
+        &entry.cluster,
+        &Scope { namespace: namespace.map(str::to_owned), ..Scope::default() },
+        None,
+    )
+}
+
+fn read_export(
+    view: &View,
+    root: &RootKey,
+    cluster: &Cluster,
+    scope: &Scope,
+    reader: Option<Reader<'_>>,
+) -> Result<Export, Problem> {
+    let source = Source::stored(view, root, &cluster.id)?;
+    let selection = Selection::read(&source, scope, reader, None)?;
+    if let Some(namespace) = scope.namespace.as_ref().filter(|_| selection.objects.is_empty()) {
+        return Err(Problem::not_found(crate::store::NAMESPACES.kind(), namespace));
+    }
+    let notes = selection.notes();
+    let items = selection.into_ordered().into_iter().map(|(_, mut object)| {
+        field::remove(&mut object, &["metadata", "resourceVersion"]);
+        object
+    });
+    Ok(Export {
+        api_version: "v1".into(),
+        kind: "List".into(),
+        // The record has the fields of the answer, and more.
+        cluster: Some(serde_json::from_value(json!(cluster)).map_err(|error| Problem::internal(&error.to_string()))?),
+        namespace: scope.namespace.clone(),
+        revision: view.revision().get(),
+        notes,
+        items: items.collect(),
+    })
+}
+
+const fn count_of(counts: &mut Counts, action: Action) -> &mut usize {
+    match action {
+        Action::Create => &mut counts.create,
+        Action::Update => &mut counts.update,
+        Action::Replace => &mut counts.replace,
+        Action::Delete => &mut counts.delete,
+        Action::Keep => &mut counts.keep,
+        Action::Skip => &mut counts.skip,
+    }
+}
+
+fn conflict(message: &str) -> Problem {
+    Status::new(Reason::Conflict, message).into()
+}
+
+fn not_found(message: &str) -> Problem {
+    Status::new(Reason::NotFound, message).into()
+}

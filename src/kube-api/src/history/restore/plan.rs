@@ -1,0 +1,435 @@
+//! Plans a restore: each object is authorized and admitted as a write of the caller.
+
+use std::collections::{BTreeSet, HashSet};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use quilt_api_types::restore::{Action, PlannedChange, Restore};
+use quilt_objects::codec::convert;
+use quilt_objects::codec::decode::{self, FieldValidation};
+use quilt_objects::kinds::Kind;
+use quilt_proto::{Compare, Key, KeyPrefix};
+use quilt_raft::View;
+use quilt_values::document::Parsed;
+use quilt_values::field;
+use quilt_values::well_known::INTERNAL_GROUP;
+use ring::hmac;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::draft::Draft;
+use super::rules::{self, ACCOUNTS, CLAIMS, DEFINITIONS, OWNERS, UID, VOLUMES, resource_of};
+use super::select::{Reader, Scope, Selection, is_gone};
+use super::slot::Slot;
+use super::source::Source;
+use super::staged::{Step, fingerprint};
+use super::{adapt, not_found};
+use crate::access::Authorized;
+use crate::access::authz::{self, Attributes};
+use crate::http::problem::Problem;
+use crate::http::query::DryRun;
+use crate::outbound::webhook;
+use crate::store::commit::{Compares, WritePlan};
+use crate::store::{self, Head};
+use crate::write::admission::Part;
+use crate::write::admission::reviews::review_deletion;
+use crate::write::conversion::Hook;
+use crate::write::{Attempts, ObjectWrite, Writer, create, definitions, field_changes, metadata, update};
+
+const ERRORS_MAX: usize = 100;
+const ERROR_CHARS_MAX: usize = 8_000;
+
+/// What stays the same when a restore is planned again.
+pub(super) struct Task {
+    pub(super) writer: Arc<Writer>,
+    pub(super) attempts: Attempts,
+    pub(super) source: Source,
+    pub(super) scope: Scope,
+    pub(super) slot: Slot,
+    pub(super) prune: bool,
+    pub(super) dry_run: DryRun,
+}
+
+pub(super) struct Plan {
+    pub(super) report: Restore,
+    /// The first one whole, the texts of the first few, and their number.
+    pub(super) refusal: Option<Problem>,
+    pub(super) errors: Vec<String>,
+    pub(super) refused: usize,
+    pub(super) draft: Draft,
+    /// The same writes, in case they are too many for one transaction.
+    pub(super) steps: Vec<Step>,
+    /// What the caller's permissions rest on.
+    pub(super) grants: Compares,
+    /// Of what is written and what is overwritten. It has a key, because both may be Secrets.
+    pub(super) digest: hmac::Context,
+}
+
+pub(super) fn plan(task: &Task, view: &View, authorized: &Authorized) -> Result<Plan, Problem> {
+    let (store, cluster) = (&task.writer.store, &authorized.cluster.id);
+    let reader = Reader { authorizer: &task.writer.authorizer, view, authorized, slot: &task.slot };
+    let mut selection = Selection::read(&task.source, &task.scope, Some(reader), Some(view))?;
+    let surplus = selection.surplus(&Source::stored(view, &store.root_key, cluster)?)?;
+    if selection.objects.is_empty() && surplus.is_empty() {
+        return Err(not_found(
+            "there is nothing to restore: the source has no such object, or only one that was being deleted, a credential, or \
+             one that a controller makes, such as the Pod of a Deployment",
+        ));
+    }
+    let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &store.root_key.bytes()), b"restore plan");
+    let plan = Plan {
+        report: Restore { notes: selection.notes(), undo_revision: view.revision().get(), ..Restore::default() },
+        refusal: None,
+        errors: Vec::new(),
+        refused: 0,
+        draft: Draft::new(store, view),
+        steps: Vec::new(),
+        grants: Compares::default(),
+        digest: hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_ref())),
+    };
+    let mut planner = Planner {
+        task,
+        reader,
+        plan,
+        unplanned: selection.objects.keys().cloned().collect(),
+        created: HashSet::new(),
+        refused: HashSet::new(),
+        uids: if task.source.is_sent() { uids_in_use(view, cluster)? } else { HashSet::new() },
+        notes: Vec::new(),
+    };
+    planner.plan.grants.add(view, authorized.identity.guards.clone());
+    // Deletions come first: they free addresses and quota.
+    for (key, object) in surplus {
+        planner.visit(&key, object, Planner::prune)?;
+    }
+    for (key, object) in selection.into_ordered() {
+        planner.visit(&key, object, Planner::restore)?;
+    }
+    task.attempts.require_complete()?;
+    let notes = planner.created.iter().filter_map(|key| match resource_of(key) {
+        CLAIMS | VOLUMES => Some("The contents of volumes are not restored."),
+        ACCOUNTS if !rules::is_default_account(key) => Some(
+            "Unexpired tokens that this cluster has issued for the service accounts are valid again. Secrets with such \
+                 tokens are not restored.",
+        ),
+        _ => None,
+    });
+    planner.plan.report.notes.extend(notes.collect::<BTreeSet<_>>().into_iter().map(str::to_owned));
+    if let count @ 1.. = task.source.count_left_out() {
+        planner
+            .plan
+            .report
+            .notes
+            .push(format!("Left out, as credentials, deleted, or made by the cluster: {count} of the objects."));
+    }
+    Ok(planner.plan)
+}
+
+fn uids_in_use(view: &View, cluster: &str) -> Result<HashSet<String>, Problem> {
+    let mut uids = HashSet::new();
+    store::visit(view, &KeyPrefix::cluster(cluster).map_err(|_| Problem::no_such_path())?, |key, record| {
+        if key.parts().group != INTERNAL_GROUP {
+            uids.insert(Head::read(key, record)?.uid);
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(uids)
+}
+
+struct Planner<'a> {
+    task: &'a Task,
+    reader: Reader<'a>,
+    plan: Plan,
+    unplanned: HashSet<Key>,
+    created: HashSet<Key>,
+    refused: HashSet<Key>,
+    /// No two objects may have the same, as they would after an export was edited.
+    uids: HashSet<String>,
+    /// About the object that is being planned.
+    notes: Vec<String>,
+}
+
+type Visitor<T> = fn(&mut T, &ObjectWrite<'_>, &Key, Value) -> Result<(), Problem>;
+
+impl Planner<'_> {
+    /// Plans one object. If it is refused, the others still show what else is wrong, and which reviews are needed.
+    fn visit(&mut self, key: &Key, object: Value, plan: Visitor<Self>) -> Result<(), Problem> {
+        if rules::parents(key).any(|parent| self.refused.contains(&parent)) {
+            return Ok(());
+        }
+        let Task { writer, attempts, dry_run, .. } = self.task;
+        let Authorized { identity, cluster } = self.reader.authorized;
+        self.notes.clear();
+        attempts.take_warnings();
+        let planned = self.plan.draft.kind(key, &object).and_then(|(mut kind, definition)| {
+            if let Some(definition) = definition {
+                self.plan.draft.add(vec![definition.unchanged()], Vec::new())?;
+                if let Some(hook) = Hook::new(writer, &cluster.id, &kind, &definition, webhook::TIMEOUT) {
+                    kind = attempts.converted_kind(hook, false);
+                }
+            }
+            let (namespace, name, dry_run) = (key.parts().namespace, key.parts().name, *dry_run);
+            // The fields get back the managers that they had, so the next apply has no conflict.
+            let field_manager = None;
+            let write = ObjectWrite {
+                writer,
+                attempts,
+                identity,
+                cluster,
+                kind: &kind,
+                namespace,
+                name,
+                field_manager,
+                dry_run,
+            };
+            plan(self, &write, key, object)
+        });
+        match planned {
+            Ok(()) => {
+                self.unplanned.remove(key);
+            }
+            Err(problem) => {
+                self.reader.view.check_readable(&cluster.id)?;
+                self.refused.insert(key.clone());
+                if self.plan.errors.len() < ERRORS_MAX {
+                    self.plan.errors.push(format!(
+                        "{}: {:.ERROR_CHARS_MAX$}",
+                        rules::describe(key),
+                        problem.to_string()
+                    ));
+                }
+                self.plan.refusal.get_or_insert(problem);
+                self.plan.refused += 1;
+            }
+        }
+        Ok(())
+    }
+
+    fn allow(&mut self, verb: &str, write: &ObjectWrite<'_>) -> Result<(), Problem> {
+        let attributes =
+            Attributes::object(verb, write.kind, write.namespace, if verb == "create" { "" } else { write.name });
+        let grant = authz::check(self.reader.authorizer, self.reader.view, write.cluster, write.identity, &attributes)?;
+        self.plan.grants.add(self.reader.view, grant.compares);
+        Ok(())
+    }
+
+    fn digest(&mut self, key: &Key, what: &str, version: &str) {
+        for part in [&key.bytes()[..], what.as_bytes(), version.as_bytes()] {
+            self.plan.digest.update(part);
+        }
+    }
+
+    fn report(&mut self, action: Action, kind: &Kind, key: &Key, versions: Option<(&Value, &Value)>) {
+        *super::count_of(&mut self.plan.report.counts, action) += 1;
+        self.notes.extend(self.task.attempts.take_warnings());
+        let fields = versions.map(|(old, new)| field_changes::between(kind, old, new, !adapt::has_status(kind)));
+        self.plan.report.changes.push(PlannedChange {
+            action,
+            api_version: kind.api_version(),
+            kind: kind.kind.to_string(),
+            resource: rules::qualify(resource_of(key)),
+            namespace: key.parts().namespace.to_owned(),
+            name: key.parts().name.to_owned(),
+            fields: fields.unwrap_or_default(),
+            notes: std::mem::take(&mut self.notes),
+        });
+    }
+
+    #[expect(clippy::needless_pass_by_value, reason = "the signature of a `Visitor`")]
+    fn prune(&mut self, write: &ObjectWrite<'_>, key: &Key, current: Value) -> Result<(), Problem> {
+        if self.task.prune {
+            self.allow("delete", write)?;
+            self.plan.draft.delete(write, field::text_or_empty(&current, &UID))?;
+            self.notes.extend(rules::has_contents(key).then(|| "what it contains may be deleted with it".to_owned()));
+            let version = fingerprint(write.kind, &current);
+            self.digest(key, "delete", &version);
+            let object = json!({"apiVersion": current["apiVersion"]});
+            self.plan.steps.push(Step::new(key, Some(Action::Delete), Some(version), object, false));
+        }
+        self.report(if self.task.prune { Action::Delete } else { Action::Keep }, write.kind, key, None);
+        Ok(())
+    }
+
+    fn restore(&mut self, write: &ObjectWrite<'_>, key: &Key, mut object: Value) -> Result<(), Problem> {
+        let kind = write.kind;
+        self.digest(key, "source", &object.to_string());
+        let current = self.plan.draft.get(key, kind)?;
+        let live = current.as_ref().filter(|current| !metadata::is_deleting(current));
+        let owners = field::items(&object, &OWNERS).iter().filter_map(|owner| self.task.source.owner_key(key, owner));
+        let owner_returns = owners.into_iter().any(|owner| self.created.contains(&owner));
+        // Controllers may be deleting it right now.
+        let is_endangered = owner_returns || rules::parents(key).any(|parent| self.created.contains(&parent));
+        if rules::is_derived(key, &object) && !self.task.scope.names(key) {
+            let is_wanted =
+                is_endangered && self.reader.may(&Attributes::object("create", kind, write.namespace, ""))?;
+            if !is_wanted {
+                return Ok(());
+            }
+        }
+        let action = match self.follow_owners(key, &mut object)? {
+            Some(missing) => Some(self.skip(format!("its owner is gone: restore {}", rules::describe(&missing)))),
+            None => self.write(write, key, object, current.as_ref())?,
+        };
+        let Some(action) = action else { return self.leave(kind, key, current.unwrap_or_default(), is_endangered) };
+        if action == Action::Skip {
+            // The note of its claim says that a volume is gone.
+            if resource_of(key) != VOLUMES || current.is_some() || self.task.scope.names(key) {
+                self.report(action, kind, key, None);
+            }
+            return Ok(());
+        }
+        let new = self.plan.draft.get(key, kind)?.unwrap_or_default();
+        let version = live.map(|live| fingerprint(kind, live));
+        // A plan stays the same while the deletion that it undoes goes on.
+        if version.is_some() || !is_endangered {
+            let what = if action == Action::Update { "update" } else { "create" };
+            self.digest(key, what, version.as_deref().unwrap_or_default());
+        }
+        self.report(action, kind, key, live.map(|live| (live, &new)));
+        let has_owners = live.is_some_and(|live| !field::items(live, &OWNERS).is_empty());
+        self.plan.steps.push(Step::new(key, Some(action), version, new, is_endangered || has_owners));
+        Ok(())
+    }
+
+    fn skip(&mut self, why: impl Into<String>) -> Action {
+        self.notes.push(why.into());
+        Action::Skip
+    }
+
+    /// The object is as it should be.
+    fn leave(&mut self, kind: &Kind, key: &Key, current: Value, is_endangered: bool) -> Result<(), Problem> {
+        self.plan.report.counts.unchanged += 1;
+        if !is_endangered {
+            return Ok(());
+        }
+        let is_only_marked = !metadata::finalizers(&current).is_empty() || resource_of(key) == rules::PODS;
+        self.plan.steps.push(Step::new(key, None, Some(fingerprint(kind, &current)), current, true));
+        // Its status may change all the time.
+        if is_only_marked {
+            self.plan.draft.rely_on(key)
+        } else {
+            self.plan.draft.add(vec![Compare::exists(key)], Vec::new())
+        }
+    }
+
+    /// Refers to the owners that have the same names now. Returns one of them if all are gone.
+    fn follow_owners(&self, key: &Key, object: &mut Value) -> Result<Option<Key>, Problem> {
+        let (view, mut missing, mut has_owner) = (&self.plan.draft.view, None, false);
+        for reference in field::items_mut(object, &OWNERS) {
+            if let Some(owner) = self.task.source.owner_key(key, reference) {
+                if is_gone(view, &owner)? {
+                    if !self.unplanned.contains(&owner) {
+                        missing = Some(owner);
+                        continue;
+                    }
+                } else if let Some(record) = view.get(&owner)? {
+                    field::set(reference, &["uid"], Head::read(&owner, &record)?.uid);
+                }
+            }
+            has_owner = true;
+        }
+        Ok(missing.filter(|_| !has_owner))
+    }
+
+    /// Makes `object` of `current`. `None` if that changes nothing.
+    fn write(
+        &mut self,
+        write: &ObjectWrite<'_>,
+        key: &Key,
+        object: Value,
+        current: Option<&Value>,
+    ) -> Result<Option<Action>, Problem> {
+        let kind = write.kind;
+        let Some(live) = current.filter(|current| !metadata::is_deleting(current)) else {
+            return self.create(write, key, object, current).map(Some);
+        };
+        if rules::is_left_out(key, live) {
+            return Ok(Some(self.skip("a credential or the object of a controller has its name now")));
+        }
+        let (mut new, before) = (object.clone(), adapt::content(kind, live));
+        adapt::to_existing(key, &mut new, live);
+        if adapt::content(kind, &new) == before {
+            return Ok(None);
+        }
+        self.allow("update", write)?;
+        let mut new = self.decode(kind, new)?;
+        let update = |new: &Value| update::plan(write, &self.plan.draft.view, Part::Main, &|_| Ok(new.clone()));
+        match adapt::with_free_addresses(key, &mut new, &mut self.notes, update) {
+            Ok(WritePlan::Commit(change)) if adapt::content(kind, &change.answer) != before => {
+                self.plan.draft.add(change.compares, change.ops)?;
+                Ok(Some(Action::Update))
+            }
+            Ok(_) => Ok((!self.notes.is_empty()).then_some(Action::Skip)),
+            // What a webhook or a policy refuses is not tried in another way.
+            Err(problem) if problem.code() == 422 && problem.status().decided.is_none() => {
+                let causes = problem.status().details.iter().flat_map(|details| &details.causes);
+                let fields: BTreeSet<&str> = causes.map(|cause| cause.field.as_str()).collect();
+                self.notes = vec![format!("{} cannot be changed back", Vec::from_iter(fields).join(", "))];
+                if rules::has_contents(key) || !metadata::finalizers(live).is_empty() {
+                    return Ok(Some(self.skip("to replace it, delete it first")));
+                }
+                self.create(write, key, object, current).map(Some)
+            }
+            Err(problem) => Err(problem),
+        }
+    }
+
+    fn decode(&mut self, kind: &Kind, mut value: Value) -> Result<Value, Problem> {
+        if field::text_or_empty(&value, &["apiVersion"]) != kind.api_version() {
+            convert::to_served(kind, &mut value)?;
+        }
+        let decoded = decode::parsed(kind.target(), Parsed { value, ..Parsed::default() }, FieldValidation::Warn)?;
+        self.notes.extend(decoded.warnings);
+        Ok(decoded.object)
+    }
+
+    fn create(
+        &mut self,
+        write: &ObjectWrite<'_>,
+        key: &Key,
+        object: Value,
+        current: Option<&Value>,
+    ) -> Result<Action, Problem> {
+        if let Some(why) = adapt::reason_to_skip(key, &object, current.is_none()) {
+            return Ok(self.skip(why));
+        }
+        self.allow("create", write)?;
+        let mut object = self.decode(write.kind, object)?;
+        if let Some(current) = current {
+            self.allow("delete", write)?;
+            if metadata::is_deleting(current) {
+                // As for the removal of its finalizers.
+                self.allow("update", write)?;
+                self.notes.push("its deletion is stopped".to_owned());
+            }
+            let guard = review_deletion(write, &self.plan.draft.view, current, || json!({"gracePeriodSeconds": 0}))?;
+            self.plan.draft.add(guard.into_iter().collect(), Vec::new())?;
+            self.plan.draft.remove(write, current)?;
+            self.uids.remove(field::text_or_empty(current, &UID));
+        }
+        let uid = field::text_or_empty(&object, &UID);
+        if !(Uuid::try_parse(uid).is_ok_and(|parsed| parsed.to_string() == uid) && self.uids.insert(uid.to_owned())) {
+            field::remove(&mut object, &UID);
+        }
+        let draft = &mut self.plan.draft;
+        self.notes.extend(
+            adapt::to_new(&draft.view, write.cluster, (key, write.kind), &mut object, current)?.map(str::to_owned),
+        );
+        let create = |object: &Value| create::plan(write, &draft.view, object, field::text(object, &UID));
+        if let WritePlan::Commit(change) = adapt::with_free_addresses(key, &mut object, &mut self.notes, create)? {
+            draft.add(change.compares, change.ops)?;
+            let status = field::get(&object, &["status"]).filter(|_| adapt::has_status(write.kind));
+            if status.is_some() || resource_of(key) == DEFINITIONS {
+                let mut new = change.answer.clone();
+                if let Some(status) = status {
+                    field::set(&mut new, &["status"], status.clone());
+                } else {
+                    definitions::establish(write.store(), &draft.view, &write.cluster.id, &mut new)?;
+                }
+                draft.put(write, Some(&change.answer), new)?;
+            }
+        }
+        self.created.insert(key.clone());
+        Ok(if current.is_some() { Action::Replace } else { Action::Create })
+    }
+}

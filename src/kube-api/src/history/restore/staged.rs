@@ -1,0 +1,223 @@
+//! The records of restores. One that is too large for a transaction is first stored as *pieces*, which change nothing. One
+//! transaction then writes the record [`Running`], and from there on the leader finishes it.
+
+use std::io::Read;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use flate2::Compression;
+use flate2::read::{DeflateDecoder, DeflateEncoder};
+use quilt_api_types::restore::{Action, Restore};
+use quilt_objects::kinds::Kind;
+use quilt_proto::{Compare, Key, KeyPrefix, Op, Txn};
+use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::well_known::INTERNAL_GROUP;
+use ring::digest::{SHA256, digest};
+use ring::rand::{SystemRandom, generate};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::rules::UID;
+use super::{adapt, select};
+use crate::http::problem::Problem;
+use crate::store::seal::{self, RootKey};
+use crate::store::{self, Store, put_expiring_record, put_record, typed_record};
+
+const RESTORES: &str = "restores";
+const PIECES: &str = "restorepieces";
+const RUNNING: &str = "running";
+
+/// For how long a repeated request gets the answer of the first.
+const RECEIPT_TTL_MS: u64 = 3_600_000;
+/// A batch ends at the first owner or independent object after so many objects or bytes.
+const BATCH_STEPS: usize = 250;
+const BATCH_BYTES: usize = 1 << 20;
+const PIECE_BYTES: usize = 512 << 10;
+
+/// The admitted write of one object.
+#[derive(Deserialize, Serialize)]
+pub(super) struct Step {
+    /// Group, resource, namespace and name.
+    place: [String; 4],
+    /// `None` for an unchanged object.
+    pub(super) action: Option<Action>,
+    /// The fingerprint of the version that the plan has seen, unless the object was gone.
+    pub(super) seen: Option<String>,
+    pub(super) object: Value,
+    /// Whether controllers may delete it before its turn, because its Namespace, definition or owner is deleted.
+    pub(super) is_endangered: bool,
+}
+
+impl Step {
+    pub(super) fn new(
+        key: &Key,
+        action: Option<Action>,
+        seen: Option<String>,
+        object: Value,
+        is_endangered: bool,
+    ) -> Self {
+        let parts = key.parts();
+        let place = [parts.group, parts.resource, parts.namespace, parts.name].map(str::to_owned);
+        Self { place, action, seen, object, is_endangered }
+    }
+
+    pub(super) fn key(&self, cluster: &str) -> Result<Key, Problem> {
+        let [group, resource, namespace, name] = &self.place;
+        Key::new(cluster, group, resource, namespace, name).map_err(broken)
+    }
+}
+
+/// Changes when a user changes the object, but not with its status.
+pub(super) fn fingerprint(kind: &Kind, object: &Value) -> String {
+    let text = format!("{}{}", field::text_or_empty(object, &UID), adapt::content(kind, object));
+    hex::encode(digest(&SHA256, text.as_bytes()))
+}
+
+/// What is kept of a restore.
+#[derive(Deserialize, Serialize)]
+pub(super) struct Receipt {
+    pub(super) author: String,
+    /// Without its changes.
+    pub(super) report: Restore,
+}
+
+impl Receipt {
+    /// That of a restore that runs or is done.
+    pub(super) fn find(view: &View, cluster: &str, id: &str) -> Result<Option<Self>, Problem> {
+        if let Some((receipt, _)) = typed_record(view, &record_key(cluster, id)?)? {
+            return Ok(Some(receipt));
+        }
+        Ok(Running::read(view, cluster)?.map(|running| running.receipt).filter(|receipt| receipt.report.id == id))
+    }
+
+    /// Requires that neither this restore has begun, nor another one runs.
+    pub(super) fn guards(&self, cluster: &str) -> Result<[Compare; 2], Problem> {
+        Ok([record_key(cluster, &self.report.id)?, Running::key(cluster)?].each_ref().map(Compare::absent))
+    }
+
+    pub(super) fn put(&self, cluster: &str) -> Result<Op, Problem> {
+        Ok(put_expiring_record(&record_key(cluster, &self.report.id)?, &json!(self), RECEIPT_TTL_MS))
+    }
+}
+
+/// A cluster has at most one.
+#[derive(Deserialize, Serialize)]
+pub(super) struct Running {
+    pub(super) receipt: Receipt,
+    /// Seals the pieces, so that a new root key has to seal only this.
+    sealed_key: String,
+    /// The keys of the pieces begin with it: cluster time, and a random part.
+    staging: String,
+    pub(super) batches: usize,
+    /// The next step: its batch, and its position there.
+    pub(super) batch: usize,
+    pub(super) offset: usize,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Piece {
+    sealed: String,
+}
+
+fn broken(error: impl std::fmt::Display) -> Problem {
+    Problem::internal(&format!("the record of a restore: {error}"))
+}
+
+fn record_key(cluster: &str, name: &str) -> Result<Key, Problem> {
+    Key::new(cluster, INTERNAL_GROUP, RESTORES, "", name).map_err(broken)
+}
+
+pub(super) fn pieces_prefix(cluster: &str) -> Result<KeyPrefix, Problem> {
+    KeyPrefix::resource(cluster, INTERNAL_GROUP, PIECES).map_err(broken)
+}
+
+/// The cluster time at which the staging of a piece began.
+pub(super) fn staged_at_ms(piece: &Key) -> u64 {
+    piece.parts().namespace.split('-').next().and_then(|time| time.parse().ok()).unwrap_or(0)
+}
+
+impl Running {
+    pub(super) fn key(cluster: &str) -> Result<Key, Problem> {
+        record_key(cluster, RUNNING)
+    }
+
+    pub(super) fn read(view: &View, cluster: &str) -> Result<Option<Self>, Problem> {
+        Ok(typed_record(view, &Self::key(cluster)?)?.map(|(running, _)| running))
+    }
+
+    pub(super) fn put(&self, cluster: &str) -> Result<Op, Problem> {
+        Ok(put_record(&Self::key(cluster)?, &json!(self)))
+    }
+
+    /// Stores the pieces. Returns the record that would start the restore, and their keys.
+    pub(super) async fn stage(
+        store: &Store,
+        cluster: &str,
+        receipt: Receipt,
+        steps: Vec<Step>,
+        deadline: Duration,
+    ) -> Result<(Self, Vec<Key>), Problem> {
+        let secret = RootKey::new(generate(&SystemRandom::new()).map_err(broken)?.expose());
+        let sealed_key =
+            STANDARD.encode(seal::seal(&store.root_key, RUNNING.as_bytes(), &secret.bytes()).map_err(broken)?);
+        let staging = format!("{}-{}", store.replica.cluster_time_ms(), Uuid::new_v4().simple());
+        let (mut steps, mut keys, mut batches) = (steps.into_iter().peekable(), Vec::new(), 0);
+        let follows = |step: &Step| step.key(cluster).is_ok_and(|key| select::follows_at_once(&key, &step.object));
+        while steps.peek().is_some() {
+            let (mut text, mut count, mut packed) = (Vec::new(), 0, Vec::new());
+            while let Some(step) =
+                steps.next_if(|step| count < BATCH_STEPS && text.len() < BATCH_BYTES || follows(step))
+            {
+                serde_json::to_writer(&mut text, &step).map_err(broken)?;
+                count += 1;
+            }
+            // What the leader could not read would never finish.
+            parse_steps(&text)?;
+            DeflateEncoder::new(&text[..], Compression::fast()).read_to_end(&mut packed).map_err(broken)?;
+            for (index, part) in packed.chunks(PIECE_BYTES).enumerate() {
+                let key =
+                    Key::new(cluster, INTERNAL_GROUP, PIECES, &format!("{staging}-{batches}"), &format!("{index:04}"));
+                let key = key.map_err(broken)?;
+                let sealed = STANDARD.encode(seal::seal(&secret, key.bytes(), part).map_err(broken)?);
+                store
+                    .replica
+                    .propose(Txn::new(Vec::new(), vec![put_record(&key, &json!(Piece { sealed }))]), deadline)
+                    .await?;
+                keys.push(key);
+                // The write may not have waited. A request that was dropped ends here.
+                tokio::task::yield_now().await;
+            }
+            batches += 1;
+        }
+        Ok((Self { receipt, sealed_key, staging, batches, batch: 0, offset: 0 }, keys))
+    }
+
+    /// The steps of the next batch, and the keys of its pieces.
+    pub(super) fn read_batch(
+        &self,
+        view: &View,
+        root: &RootKey,
+        cluster: &str,
+    ) -> Result<(Vec<Step>, Vec<Key>), Problem> {
+        let open = |key: &RootKey, bound_to: &[u8], text: &str| {
+            seal::open(key, bound_to, &STANDARD.decode(text).map_err(broken)?).map_err(broken)
+        };
+        let secret = RootKey::new(open(root, RUNNING.as_bytes(), &self.sealed_key)?[..].try_into().map_err(broken)?);
+        let prefix = KeyPrefix::namespace(cluster, INTERNAL_GROUP, PIECES, &format!("{}-{}", self.staging, self.batch));
+        let (mut packed, mut text, mut keys) = (Vec::new(), Vec::new(), Vec::new());
+        for (key, record) in store::read_oldest_first(view, &prefix.map_err(broken)?)? {
+            let (Piece { sealed }, _) = store::parse_record(&key, &record)?;
+            packed.extend(open(&secret, key.bytes(), &sealed)?);
+            keys.push(key);
+        }
+        DeflateDecoder::new(&packed[..]).read_to_end(&mut text).map_err(broken)?;
+        Ok((parse_steps(&text)?, keys))
+    }
+}
+
+fn parse_steps(text: &[u8]) -> Result<Vec<Step>, Problem> {
+    serde_json::Deserializer::from_slice(text).into_iter().collect::<Result<_, _>>().map_err(broken)
+}

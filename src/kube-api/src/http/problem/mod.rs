@@ -1,0 +1,400 @@
+//! [`Problem`]: an error that a client gets. The Kubernetes API renders it as a `metav1.Status`, the Quilt API as an
+//! [`Envelope`].
+
+mod envelope;
+
+use axum::body::Body;
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
+use http::{HeaderValue, Response, StatusCode};
+use quilt_api_types::service::ErrorDetails;
+use quilt_objects::admission::review::Unanswered;
+use quilt_objects::codec::convert::Unconverted;
+use quilt_objects::kinds::Kind;
+use quilt_raft::{DISK_RESERVE, DISK_RESERVE_BYTES, OverBudget, ProposeError, ReadError};
+use quilt_values::document::TOO_MANY_VALUES;
+use quilt_values::field_error::{FieldError, Path};
+use quilt_values::status::{Reason, Resource, Status};
+
+use crate::http::request_body::BodyError;
+
+pub use envelope::{Code, Envelope, REPLAYED};
+
+/// An error that a planned write ends with.
+pub trait Refusal: From<ReadError> + From<ProposeError> {
+    /// Whether a newer state could lead to another answer. Such a refusal is only given from a linearizable view.
+    fn rests_on_state(&self) -> bool {
+        true
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Problem {
+    status: Box<Status>,
+    answerable: Answerable,
+    /// Only where it says more than can be derived from the Status.
+    envelope: Option<Box<Envelope>>,
+}
+
+/// Whether the client may get a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Answerable {
+    Yes,
+    /// The write may or may not take effect, so any response could be wrong. The connection is closed instead.
+    No,
+    /// Only if the request still fails after it was started again.
+    AfterRetries,
+}
+
+/// Response extension: close the connection, or reset the HTTP/2 stream, instead of sending this response. The outcome
+/// of the write is unknown.
+#[derive(Clone, Copy, Debug)]
+pub struct Abandon;
+
+impl std::fmt::Display for Problem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.status.message)
+    }
+}
+
+impl std::error::Error for Problem {}
+
+impl From<Status> for Problem {
+    fn from(status: Status) -> Self {
+        Self { status: Box::new(status), answerable: Answerable::Yes, envelope: None }
+    }
+}
+
+impl Refusal for Problem {
+    fn rests_on_state(&self) -> bool {
+        match &self.envelope {
+            // The webhook or the policy may have been deleted.
+            None if self.status.decided.is_some() => true,
+            // Quilt routes validate ranges (400) after they looked up the objects in the path.
+            Some(envelope) => envelope.code.rests_on_state(),
+            None => matches!(self.code(), 401 | 403 | 404 | 409 | 410 | 422 | 429),
+        }
+    }
+}
+
+impl Problem {
+    pub fn code(&self) -> u16 {
+        self.status.code()
+    }
+
+    pub fn status(&self) -> &Status {
+        &self.status
+    }
+
+    /// Whether the client may get a response at all.
+    pub fn is_answerable(&self) -> bool {
+        self.answerable != Answerable::No
+    }
+
+    /// Whether to start the request again instead of sending this.
+    pub fn is_retried(&self) -> bool {
+        self.answerable == Answerable::AfterRetries
+    }
+
+    pub fn envelope(&self) -> Envelope {
+        self.envelope.as_deref().cloned().unwrap_or_else(|| Envelope::of(&self.status))
+    }
+
+    /// Sets what the Quilt API responds.
+    pub fn with_envelope(mut self, envelope: Envelope) -> Self {
+        self.envelope = Some(Box::new(envelope));
+        self
+    }
+
+    pub(crate) fn with_cause(mut self, reason: &str, message: &str, field: &str) -> Self {
+        *self.status = self.status.clone().with_cause(reason, message, field);
+        self
+    }
+
+    /// 400.
+    pub(crate) fn bad_request(message: impl Into<String>) -> Self {
+        Status::bad_request(message).into()
+    }
+
+    /// 401.
+    pub fn unauthorized() -> Self {
+        Status::unauthorized().into()
+    }
+
+    /// 403.
+    pub(crate) fn forbidden(kind: &Kind, name: &str, why: &str) -> Self {
+        Status::forbidden(kind.into(), name, why).into()
+    }
+
+    /// 404 for an object.
+    pub fn not_found(kind: &Kind, name: &str) -> Self {
+        Status::not_found(kind.into(), name).into()
+    }
+
+    /// 404 for a path, resource or version that does not exist, and for another tenant's cluster, with one message for
+    /// all.
+    pub(crate) fn no_such_path() -> Self {
+        Status::no_resource().into()
+    }
+
+    /// 405.
+    pub fn method_not_allowed(kind: Option<&Kind>, verb: &str) -> Self {
+        let resource = kind.map_or(Resource { group: "", plural: "", kind: "" }, Resource::from);
+        Status::method_not_allowed(resource, verb).into()
+    }
+
+    /// 409.
+    pub(crate) fn conflict(kind: &Kind, name: &str, why: &str) -> Self {
+        Status::conflict(kind.into(), name, why).into()
+    }
+
+    /// 409 for a custom resource whose definition changed while the request was served.
+    pub(crate) fn definition_changed() -> Self {
+        let status = Status::new(Reason::Conflict, "the definition of the resource keeps changing; please try again");
+        Self { answerable: Answerable::AfterRetries, ..status.into() }
+    }
+
+    /// 409 for a resourceVersion that is not the current one.
+    pub(crate) fn modified(kind: &Kind, name: &str) -> Self {
+        Status::modified(kind.into(), name).into()
+    }
+
+    /// 410 for a resourceVersion that was compacted.
+    pub fn expired(message: impl Into<String>) -> Self {
+        Status::expired(message).into()
+    }
+
+    /// 413.
+    pub fn too_large(what: &str, bytes_max: usize) -> Self {
+        Status::too_large(&format!("{what} is larger than the limit of {bytes_max} bytes")).into()
+    }
+
+    /// 431.
+    pub(crate) fn header_too_large(bytes_max: usize) -> Self {
+        let message = format!("the header of the request is larger than the limit of {bytes_max} bytes");
+        Status::new(Reason::HeaderTooLarge, message).into()
+    }
+
+    /// 415.
+    pub(crate) fn unsupported_media_type(accepted: &[&str]) -> Self {
+        Status::unsupported_media_type(accepted).into()
+    }
+
+    /// 422 for fields of an object.
+    pub fn invalid(kind: &Kind, name: &str, errors: &[FieldError]) -> Self {
+        Status::invalid(kind.into(), name, errors).into()
+    }
+
+    /// 422 for a query parameter.
+    pub(crate) fn invalid_option(parameter: &str, why: &str) -> Self {
+        let options = Resource { group: "meta.k8s.io", plural: "listoptions", kind: "ListOptions" };
+        let path = Path::new(parameter);
+        Status::invalid(options, "", &[FieldError::forbidden(&path, why)]).into()
+    }
+
+    /// 500: a bug, or corrupt data.
+    pub fn internal(why: &str) -> Self {
+        Status::internal(why).into()
+    }
+
+    /// 500: a webhook of the user failed.
+    pub fn webhook(message: String) -> Self {
+        Status::new(Reason::WebhookFailed, message).into()
+    }
+
+    /// 429: the queue of reads or writes is full.
+    fn busy(limit: &str) -> Self {
+        Status::too_many_requests(format!("the control plane is busy: limit {limit} is reached"), 1).into()
+    }
+
+    /// 429. The Kubernetes API sends no `Retry-After`, with which kubectl would try ten times before it shows the cause.
+    fn disk_full() -> Self {
+        let message = format!(
+            "the disk of a replica is nearly full: its last {} MiB, or two thirds of a small disk, are kept for deletions \
+             and recovery, and writes are refused until there is room again (limit {DISK_RESERVE})",
+            DISK_RESERVE_BYTES >> 20
+        );
+        let status = Status::new(Reason::TooManyRequests, message);
+        let envelope = Envelope { retry_after: Some(30), ..Envelope::of(&status) };
+        Self::from(status).with_envelope(envelope)
+    }
+
+    /// 429 if waiting helps, otherwise 403 as for a quota.
+    fn over_budget(OverBudget { message, retry_after_secs }: OverBudget) -> Self {
+        if let Some(seconds) = retry_after_secs {
+            return Status::too_many_requests(message, seconds).into();
+        }
+        let envelope = Envelope::new(Code::BudgetExceeded, message);
+        Self::from(envelope.status()).with_envelope(envelope)
+    }
+
+    /// 503.
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Status::unavailable(message).into()
+    }
+
+    /// 504 for a resourceVersion that this replica did not reach in time.
+    pub(crate) fn version_ahead(asked: u64, current: u64) -> Self {
+        Status::version_ahead(asked, current).into()
+    }
+
+    /// A write that may or may not take effect, so that there is no response.
+    pub fn unknown_outcome() -> Self {
+        let status = Status::new(Reason::ServiceUnavailable, "the outcome of the write is unknown");
+        Self { status: Box::new(status), answerable: Answerable::No, envelope: None }
+    }
+
+    /// The `metav1.Status`.
+    pub fn to_json(&self) -> String {
+        self.status.to_json()
+    }
+
+    /// A response with only the message, as plain text.
+    pub(crate) fn as_text(&self) -> Response<Body> {
+        let mut response = self.response();
+        *response.body_mut() = Body::from(format!("{}\n", self.status.message));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+        response
+    }
+
+    pub fn response(&self) -> Response<Body> {
+        let mut response = Response::new(Body::from(self.to_json()));
+        *response.status_mut() = StatusCode::from_u16(self.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        if let Some(seconds) = self.status.retry_after_seconds() {
+            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
+        }
+        if !self.is_answerable() {
+            response.extensions_mut().insert(Abandon);
+        }
+        response
+    }
+}
+
+/// Reads and writes convert objects before. So clients never see this.
+impl From<Unanswered> for Problem {
+    fn from(error: Unanswered) -> Self {
+        Self::unavailable(error.to_string())
+    }
+}
+
+impl From<Unconverted> for Problem {
+    fn from(error: Unconverted) -> Self {
+        Self::webhook(error.to_string())
+    }
+}
+
+impl From<ProposeError> for Problem {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::NotApplied | ProposeError::NotLeader => {
+                Self::unavailable("no leader within the deadline; the write was not applied and never will be")
+            }
+            // This replica stops before it knows whether the write was committed.
+            ProposeError::Unknown | ProposeError::Stopped => Self::unknown_outcome(),
+            ProposeError::Overloaded { limit } if limit == DISK_RESERVE => Self::disk_full(),
+            ProposeError::Overloaded { limit } => Self::busy(limit),
+            ProposeError::OverBudget(refusal) => Self::over_budget(*refusal),
+            ProposeError::Invalid(message) => Status::too_large(&message).into(),
+        }
+    }
+}
+
+impl From<BodyError> for Problem {
+    fn from(error: BodyError) -> Self {
+        let text = error.to_string();
+        match error {
+            BodyError::TooLarge { .. } => Status::too_large(&text),
+            BodyError::TimedOut(_) => Status::new(Reason::BodyTimeout, text),
+            BodyError::Busy { .. } => Status::too_many_requests(text, 1),
+            BodyError::Broken(_) => Status::bad_request(text),
+        }
+        .into()
+    }
+}
+
+impl From<ReadError> for Problem {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::NoLeader => Self::unavailable("no leader within the deadline"),
+            ReadError::Overloaded { limit: TOO_MANY_VALUES } => Status::too_large(TOO_MANY_VALUES).into(),
+            ReadError::Overloaded { limit } => Self::busy(limit),
+            ReadError::Compacted { floor } => {
+                Self::expired(format!("The resourceVersion is too old: history begins after {floor}"))
+            }
+            ReadError::Ahead { current } => {
+                Status::timeout(&format!("this replica is at resourceVersion {current} and did not catch up")).into()
+            }
+            ReadError::Dropped => Self::no_such_path().with_envelope(Envelope::not_found("cluster")),
+            ReadError::Storage(message) => Self::internal(&message),
+            ReadError::Stopped => Self::unavailable("this replica is stopping"),
+        }
+    }
+}
+
+impl From<crate::http::negotiate::NotAcceptable> for Problem {
+    fn from(_: crate::http::negotiate::NotAcceptable) -> Self {
+        const SERVED: [&str; 3] =
+            ["application/json", "application/yaml", "application/json;as=Table;v=v1;g=meta.k8s.io"];
+        Status::not_acceptable(&SERVED).into()
+    }
+}
+
+impl Problem {
+    /// Sets the details.
+    pub fn details(self, details: ErrorDetails) -> Self {
+        let envelope = Envelope { details: Some(details), ..self.envelope() };
+        self.with_envelope(envelope)
+    }
+
+    /// Sets the hint.
+    pub fn hint(self, hint: impl Into<String>) -> Self {
+        let envelope = Envelope { hint: Some(hint.into()), ..self.envelope() };
+        self.with_envelope(envelope)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A write that was certainly not applied gets an error that the client can retry on; one that may have been gets
+    /// no response.
+    #[test]
+    fn writes_that_were_not_committed() {
+        let lost = Problem::from(ProposeError::NotApplied).response();
+        assert_eq!(
+            (lost.status(), lost.extensions().get::<Abandon>().is_some()),
+            (StatusCode::SERVICE_UNAVAILABLE, false)
+        );
+        let busy = Problem::from(ProposeError::Overloaded { limit: "requests" }).response();
+        assert_eq!(
+            (busy.status(), &busy.headers()[RETRY_AFTER]),
+            (StatusCode::TOO_MANY_REQUESTS, &HeaderValue::from(1))
+        );
+        let full = Problem::from(ProposeError::Overloaded { limit: DISK_RESERVE });
+        assert_eq!((full.code(), full.envelope().retry_after), (429, Some(30)));
+        assert!(!full.response().headers().contains_key(RETRY_AFTER), "kubectl would wait in silence");
+        let large = Problem::from(ProposeError::Invalid("the transaction is too large".into())).response();
+        assert_eq!(large.status(), StatusCode::PAYLOAD_TOO_LARGE);
+        for unknown in [ProposeError::Unknown, ProposeError::Stopped] {
+            assert!(Problem::from(unknown).response().extensions().get::<Abandon>().is_some());
+        }
+    }
+
+    /// When too many reads are waiting, the next one gets the same 429 as a write, with the name of the limit, and not
+    /// the 503 that says there is no leader.
+    #[test]
+    fn too_many_reads_get_the_same_error_as_too_many_writes() {
+        let read = Problem::from(ReadError::Overloaded { limit: "READS_MAX" });
+        let write = Problem::from(ProposeError::Overloaded { limit: "READS_MAX" });
+        assert_eq!(read.to_json(), write.to_json());
+        assert_eq!(read.envelope(), write.envelope());
+        let response = read.response();
+        assert_eq!(
+            (response.status(), &response.headers()[RETRY_AFTER]),
+            (StatusCode::TOO_MANY_REQUESTS, &HeaderValue::from(1))
+        );
+        assert!(read.to_string().contains("limit READS_MAX"), "{read}");
+        assert_eq!(Problem::from(ReadError::NoLeader).code(), 503);
+    }
+}

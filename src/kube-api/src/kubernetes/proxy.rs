@@ -1,0 +1,176 @@
+//! `proxy` of Pods, Services and nodes: passes any request on to `[scheme:]name[:port]`.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use http::header::{HOST, LOCATION};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
+use quilt_api_types::nodes::NodeEndpoint;
+use quilt_objects::admission::review::Operation;
+use quilt_objects::kinds::Kind;
+use quilt_values::field;
+use quilt_values::status::{Reason, Status};
+use serde_json::{Value, json};
+
+use crate::http::problem::Problem;
+use crate::http::query::DryRun;
+use crate::http::route::ResourcePath;
+use crate::kubernetes::forward::{self, Forward, answer_of, rest_of};
+use crate::kubernetes::request::KubeRequest;
+use crate::outbound::allow::{HTTPS, authority};
+use crate::outbound::{Delivery, Destination, KubeletEndpoint, Place, ServicePort, Tls, unreachable};
+use crate::store::records;
+
+const HTTP: u16 = 80;
+
+pub(crate) fn is_asked(kind: &Kind, path: &ResourcePath) -> bool {
+    path.subresource.as_deref() == Some("proxy") && !path.watch && kind.subresource("proxy").is_some()
+}
+
+/// The name in the path.
+struct Named<'a> {
+    is_https: bool,
+    name: &'a str,
+    /// A number, or the name of a Service's port. May be empty.
+    port: &'a str,
+}
+
+impl<'a> Named<'a> {
+    fn parse(text: &'a str) -> Option<Self> {
+        let (scheme, name, port) = match text.split(':').collect::<Vec<_>>()[..] {
+            [name] => ("", name, ""),
+            [name, port] => ("", name, port),
+            [scheme @ ("" | "http" | "https"), name, port] => (scheme, name, port),
+            _ => return None,
+        };
+        (!name.is_empty()).then_some(Self { is_https: scheme == "https", name, port })
+    }
+}
+
+pub(crate) async fn serve(
+    mut request: KubeRequest,
+    path: ResourcePath,
+    method: &Method,
+    uri: &Uri,
+    body: Body,
+) -> Result<Response<Body>, Problem> {
+    request.credentials.audit_event().about(request.cluster.id.as_str(), &request.kind);
+    request.namespace = path.namespace.unwrap_or_default();
+    let text = path.name.unwrap_or_default();
+    let rest = rest_of(&request, uri, if request.namespace.is_empty() { 5 } else { 7 });
+    // The path up to `proxy`, as the client has written it.
+    let whole = uri.path_and_query().map_or("", |whole| whole.as_str());
+    let prefix = whole.strip_suffix(&rest).unwrap_or_default();
+    let (kind, text, rest) = (&request.kind, text.as_str(), rest.as_str());
+    let answer = |forward: Forward| async move {
+        let mut response = pass_on(forward, kind, text, prefix, rest, method).await?;
+        let location = response.headers().get(LOCATION).and_then(|location| location.to_str().ok());
+        let own = location.filter(|location| location.starts_with('/') && !location.starts_with("//"));
+        if let Some(Ok(location)) = own.map(|location| HeaderValue::try_from(format!("{prefix}{location}"))) {
+            response.headers_mut().insert(LOCATION, location);
+        }
+        Ok(response)
+    };
+    forward::serve(request.common, Some(kind), method, body, answer).await
+}
+
+async fn pass_on(
+    mut forward: Forward,
+    kind: &Arc<Kind>,
+    text: &str,
+    prefix: &str,
+    rest: &str,
+    method: &Method,
+) -> Result<Response<Body>, Problem> {
+    let invalid = || Problem::bad_request(format!("invalid {} request {text:?}", kind.singular));
+    let named = Named::parse(text).ok_or_else(invalid)?;
+    let path = rest.split('?').next().unwrap_or_default();
+    forward.request.name = named.name.to_owned();
+    let options = json!({"kind": format!("{}ProxyOptions", kind.kind), "apiVersion": "v1", "path": path});
+    let request = forward.request.clone().with_kind(Arc::clone(kind));
+    request.review(Operation::Connect, DryRun::Off, options).await?;
+    let api = forward.request.api.clone();
+    let view = api.replica.own_view();
+    let record = view.get(&request.key(named.name)?)?.ok_or_else(|| Problem::not_found(kind, named.name))?;
+    let object = records::parse(&api.options.root_key, kind, &record)?;
+    let target = if rest.starts_with('/') { rest.to_owned() } else { format!("/{rest}") };
+    // Relative links of a page need the slash.
+    if target != rest && method.is_safe() && forward.request.upgrade.is_none() {
+        let moved = Response::builder().status(StatusCode::MOVED_PERMANENTLY).header(LOCATION, target);
+        return moved.body(Body::empty()).map_err(|_| invalid());
+    }
+    let mut outgoing = forward.outgoing(&target)?;
+    let header = |text: &str| HeaderValue::try_from(text).map_err(|_| invalid());
+    outgoing.headers_mut().insert("x-forwarded-uri", header(&format!("{prefix}{path}"))?);
+    if kind.kind == "Node" {
+        let node = KubeletEndpoint::of(&view, &forward.request.cluster.id, &object)?;
+        drop(view);
+        if let Some(path) = check_node(&node, &named, forward.request.cluster.id.as_str(), path)? {
+            *outgoing.uri_mut() = path.parse().map_err(|_| invalid())?;
+        }
+        let (parts, body) = outgoing.into_parts();
+        let mut request = Request::builder().method(parts.method).uri(parts.uri);
+        request.headers_mut().ok_or_else(invalid)?.extend(parts.headers);
+        return forward.respond(answer_of(node.exchange(&api.writer.outbound, request, body)).await?);
+    }
+    drop(view);
+    let namespace = forward.request.namespace.clone();
+    let (place, host) = if kind.kind == "Pod" {
+        let port = pod_port(&object, &named).ok_or_else(invalid)?;
+        let host = authority(field::text_or_empty(&object, &["status", "podIP"]), port);
+        (Place::Pod { namespace, name: named.name.to_owned(), port }, host)
+    } else {
+        let service = ServicePort { port: service_port(&object, &named)?, name: named.name.to_owned(), namespace };
+        let host = format!("{}.{}.svc:{}", service.name, service.namespace, service.port);
+        (Place::Service(service), host)
+    };
+    outgoing.headers_mut().insert(HOST, header(&host)?);
+    // As in upstream, nothing says which certificate the server should have.
+    let tls = named.is_https.then(|| Tls { name: "localhost".to_owned(), authorities: None, identity: None });
+    let destination = Destination { cluster: forward.request.cluster.id.as_str(), place: &place, tls: tls.as_ref() };
+    let delivery = Delivery::of(&outgoing);
+    let answer = answer_of(destination.send(&api.writer.outbound, outgoing, delivery)).await?;
+    forward.respond(answer)
+}
+
+/// Only a certificate of the cluster shows that a node is its own. Any tenant can name the agent of another in a Node, and
+/// ask it for the logs of a Pod by its name. So the path for the metrics of an agent, which this returns, names the cluster:
+/// the agents of other clusters do not have it.
+fn check_node(node: &KubeletEndpoint, named: &Named<'_>, cluster: &str, path: &str) -> Result<Option<String>, Problem> {
+    if !named.port.is_empty() && named.port.parse() != Ok(node.port()) {
+        return Err(Problem::bad_request(format!("only port {} of node {:?} is served", node.port(), named.name)));
+    }
+    if !node.is_pinned() || path == "/healthz" {
+        return Ok(None);
+    }
+    if node.is_kubelet() || NodeEndpoint::at(path).is_none() {
+        let message = "the proxy serves only /healthz, /metrics, /metrics/resource, /metrics/cadvisor and /stats/summary of \
+            agents, and only /healthz of kubelets without a certificate of their cluster";
+        return Err(Status::new(Reason::NotFound, message).into());
+    }
+    Ok(Some(format!("/clusters/{cluster}{path}")))
+}
+
+/// Without a number it is the first port of the containers, or else that of the scheme.
+fn pod_port(pod: &Value, named: &Named<'_>) -> Option<u16> {
+    if !named.port.is_empty() {
+        return named.port.parse().ok().filter(|port| *port > 0);
+    }
+    let containers = field::items(pod, &["spec", "containers"]);
+    match containers.iter().find_map(|container| field::items(container, &["ports"]).first()) {
+        Some(first) => field::int(first, &["containerPort"])?.try_into().ok(),
+        None => Some(if named.is_https { HTTPS } else { HTTP }),
+    }
+}
+
+fn service_port(service: &Value, named: &Named<'_>) -> Result<u16, Problem> {
+    // Its host is allowed for webhooks, and not for any request.
+    let has_endpoints = field::text(service, &["spec", "type"]) != Some("ExternalName");
+    let by_name = || {
+        let mut ports = field::items(service, &["spec", "ports"]).iter();
+        let port = ports.find(|port| field::text_or_empty(port, &["name"]) == named.port)?;
+        field::int(port, &["port"])?.try_into().ok()
+    };
+    let port = named.port.parse().ok().or_else(by_name).filter(|_| has_endpoints);
+    port.ok_or_else(|| unreachable(format!("no endpoints available for service {:?}", named.name)))
+}

@@ -1,0 +1,38 @@
+//! `quilt-kube-api`: the Kubernetes API over HTTP, and all that it shares with the Quilt API. It knows nothing of openraft,
+//! RocksDB, controllers or the scheduler: it only uses `quilt_raft::Replica`.
+//!
+//! Each layer imports only those after it: `server`, [`history`], [`leader`], [`kubernetes`], [`mod@write`], [`outbound`],
+//! [`control_plane`], [`access`], [`store`], [`http`].
+//!
+//! Each verb has one implementation for all kinds. What is special about a kind is data in `quilt-objects` or an entry
+//! in [`write::lifecycle`], never a branch in a verb.
+#![forbid(unsafe_code)]
+
+pub mod access;
+pub mod control_plane;
+pub mod history;
+pub mod http;
+pub mod kubernetes;
+pub mod leader;
+pub mod outbound;
+mod server;
+pub mod store;
+pub mod write;
+
+// What a server is assembled from.
+pub use self::access::authn::der::{client_signing_request, pem};
+pub use self::access::identity::{Identity, IdentityKind, PeerCertificate, Scope};
+pub use self::access::leaf::AcceptedLeaf;
+pub use self::access::{audit, authn, identity, limits, settings};
+pub use self::http::compress::accepts_gzip;
+pub use self::http::request_body::{BodyError, BodyLimits};
+pub use self::http::{negotiate, route};
+pub use self::kubernetes::context::{Api, ApiOptions};
+pub use self::kubernetes::{SUBRESOURCES, serves};
+pub use self::server::{Abandoned, HEADER_BYTES_MAX, Mount, Server};
+pub use self::store::seal::RootKey;
+pub use self::store::{directory, seal};
+pub use self::write::ServingCa;
+pub use self::write::api_only;
+pub use self::write::bootstrap;
+pub use crate::outbound::webhook::WebhookAllow;

@@ -1,0 +1,265 @@
+//! The routes of the web console that need a credential: login, logout, and the list of clusters. `quilt_api_types::console`
+//! has the protocol.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::IntoResponse;
+use axum::{Json, Router};
+use http::{Request, Response};
+use quilt_api_types::console::{Cluster, Clusters, Login, Provider, SESSION_PATH, Session, Traffic, UserKind};
+use quilt_api_types::service::SUCCESS;
+use quilt_proto::Op;
+use quilt_raft::{Consistency, Feature, View};
+use tokio::time::Instant;
+
+use super::Mount;
+use super::refused_headers::refusal_of;
+use crate::access::audit::PendingEvent;
+use crate::access::authn::console_token::{self, Parent};
+use crate::access::authn::credential::{TenantRecord, bearer};
+use crate::access::authn::{Authenticated, PresentedKeys, Principal, Role};
+use crate::access::identity::{Identity, KEY_NAME};
+use crate::access::limits::{Class, Demand, Permit};
+use crate::access::{identity, unless_starting};
+use crate::http::problem::{Abandon, Code, Envelope, Problem};
+use crate::http::query::DryRun;
+use crate::kubernetes::context::Api;
+use crate::store::commit::{WritePlan, plan_and_commit};
+use crate::store::{directory, tenant_range, typed_record};
+
+const CLUSTERS_PATH: &str = "/api/console/clusters";
+const LOGIN_BYTES_MAX: usize = 16 << 10;
+/// How long to wait for a leader before a credential is checked against this replica's own state.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Anybody can make a replica ask an issuer about a code.
+const REDEEMING_MAX: u32 = 16;
+/// Also without a change on the leader: another replica may still have had the old configuration.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+
+impl Api {
+    /// It has to come before the Quilt API.
+    #[must_use]
+    pub fn console_mount(self: Arc<Self>) -> Mount {
+        let router = Router::new().fallback(move |request: Request<Body>| serve(Arc::clone(&self), request));
+        Mount { serves: |path| [SESSION_PATH, CLUSTERS_PATH].contains(&path), router }
+    }
+
+    #[must_use]
+    pub fn console_providers(&self) -> Vec<Provider> {
+        self.options.external.as_ref().map(|external| external.providers()).unwrap_or_default()
+    }
+
+    /// Without `uptime_ms`.
+    #[must_use]
+    pub fn traffic(&self) -> Traffic {
+        self.requests.traffic.lock().clone()
+    }
+
+    /// While this replica leads, ends the tokens of users whose issuer was changed or removed. It never returns.
+    pub async fn end_outdated_console_tokens(self: Arc<Self>) {
+        let (mut swept, mut next) = (Vec::new(), Instant::now());
+        loop {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let current =
+                self.options.external.as_ref().map(|external| external.console_configurations()).unwrap_or_default();
+            if self.replica.leadership().borrow().held().is_none() || current == swept && Instant::now() < next {
+                continue;
+            }
+            let is_done = commit(&self, |view| {
+                let ops = console_token::delete_outdated(view, &current)?;
+                Ok(if ops.is_empty() { WritePlan::Unchanged(true) } else { WritePlan::commit(Vec::new(), ops, false) })
+            });
+            if is_done.await.unwrap_or(false) {
+                (swept, next) = (current, Instant::now() + SWEEP_INTERVAL);
+            }
+        }
+    }
+}
+
+async fn commit<T>(api: &Api, plan: impl FnMut(&View) -> Result<WritePlan<T>, Problem>) -> Result<T, Problem> {
+    let until = Instant::now() + api.options.deadline;
+    let contended = || Problem::unavailable("the credential keeps changing");
+    Ok(Box::pin(plan_and_commit(&api.replica, until, DryRun::Off, plan, contended)).await?.answer)
+}
+
+async fn serve(api: Arc<Api>, request: Request<Body>) -> Response<Body> {
+    let (parts, body) = request.into_parts();
+    let call = Call {
+        api: &api,
+        bearer: bearer(&parts.headers).unwrap_or_default(),
+        audit_event: PendingEvent::of(&parts.extensions),
+    };
+    let response = match (parts.method.as_str(), parts.uri.path()) {
+        ("POST", SESSION_PATH) => Box::pin(call.log_in(body)).await.map(|session| Json(session).into_response()),
+        ("GET", SESSION_PATH) => call.show().await.map(|session| Json(session).into_response()),
+        ("DELETE", SESSION_PATH) => call.log_out().await.map(|()| Json(SUCCESS).into_response()),
+        ("GET", CLUSTERS_PATH) => call.list_clusters().await.map(|clusters| Json(clusters).into_response()),
+        (method, _) => Err(Problem::method_not_allowed(None, method)),
+    };
+    response.unwrap_or_else(|problem| {
+        let mut response = refusal_of(&problem, &parts.headers);
+        if !problem.is_answerable() {
+            response.extensions_mut().insert(Abandon);
+        }
+        response
+    })
+}
+
+fn unauthorized(message: &str, hint: &str) -> Problem {
+    Problem::unauthorized().with_envelope(Envelope::new(Code::Unauthorized, message)).hint(hint)
+}
+
+fn unknown_key() -> Problem {
+    unauthorized("the key or token is not valid", "it may have expired or been revoked; log in with another one")
+}
+
+struct Call<'a> {
+    api: &'a Api,
+    /// Empty if there is none.
+    bearer: &'a str,
+    audit_event: PendingEvent,
+}
+
+impl Call<'_> {
+    /// The sender, and the view that knows it. Without a leader that may be stale, as for the status.
+    async fn authenticate(&self) -> Result<(Authenticated, View), Problem> {
+        let Api { replica, options, store, .. } = self.api;
+        if self.bearer.is_empty() {
+            return Err(unauthorized("the request has no key or token", "send one as Authorization: Bearer"));
+        }
+        if let Some(external) = &options.external
+            && let Some(user) = Box::pin(external.identify_text(store, self.bearer)).await
+        {
+            let found = Authenticated { principal: Principal::User(Box::new(user)), compares: Vec::new() };
+            return Ok((found, replica.own_view()));
+        }
+        let presented = PresentedKeys::of_text(self.bearer, replica.cluster_time_ms());
+        let newest = if replica.contact().has_leader() {
+            replica.read(Consistency::Linearizable, LEADER_TIMEOUT).await.ok()
+        } else {
+            None
+        };
+        let view = newest.unwrap_or_else(|| replica.own_view());
+        if let Some(found) = presented.authenticate(&view, |_| true)? {
+            return Ok((found, view));
+        }
+        let view = replica.read(Consistency::Linearizable, options.deadline).await?;
+        Ok((presented.authenticate(&view, |_| true)?.ok_or_else(|| unless_starting(&view, unknown_key()))?, view))
+    }
+
+    /// Records the sender for the audit log.
+    fn identify(&self, sender: &Authenticated) -> Identity {
+        let identity = identity(sender.principal.clone(), sender.compares.clone());
+        self.audit_event.sent_by(&identity);
+        self.audit_event.allowed(String::new);
+        identity
+    }
+
+    async fn count(&self, identity: &Identity, class: Class) -> Result<Permit, Problem> {
+        self.api.limits.admit(identity, Demand::new("", class)).await.map_err(|refused| refused.problem)
+    }
+
+    async fn show(&self) -> Result<Session, Problem> {
+        let (sender, view) = self.authenticate().await?;
+        let mut session = describe(&sender.principal, self.identify(&sender));
+        if let Some(key) = console_token::record_key(self.bearer) {
+            session.expires_at = console_token::find(&view, &key)?.map(|(record, _)| record.expires_at);
+        }
+        Ok(session)
+    }
+
+    async fn log_in(&self, body: Body) -> Result<Session, Problem> {
+        let body = self.api.read_body(body, LOGIN_BYTES_MAX).await?;
+        let login = if body.is_empty() { Ok(Login::default()) } else { serde_json::from_slice(&body) };
+        let Login { code, oidc } = login.map_err(|error| Problem::bad_request(format!("invalid login: {error}")))?;
+        if code.is_some() {
+            return Err(unauthorized("only quiltd ui knows this code", "open the URL that it has printed"));
+        }
+        if let Some(code) = oidc {
+            let redeeming = self.api.streams.open(&"console logins".into(), REDEEMING_MAX);
+            let _redeeming = redeeming.ok_or_else(|| Problem::unavailable("too many logins are under way"))?;
+            let refused = || unauthorized("the login was refused", "try again; the log of the replica has the reason");
+            let external = self.api.options.external.as_ref().ok_or_else(refused)?;
+            let parent = external.redeem(&self.api.store, &code).await.ok_or_else(refused)?;
+            let sender = parent.clone().authenticate(&self.api.replica.own_view(), 0)?.ok_or_else(refused)?;
+            return self.issue(&parent, &sender).await;
+        }
+        let (sender, _) = self.authenticate().await?;
+        if let Some(parent) = Parent::of(self.bearer, &sender.principal)
+            && self.api.replica.contact().has_leader()
+        {
+            match self.issue(&parent, &sender).await {
+                Err(problem) if problem.code() >= 500 => {}
+                outcome => return outcome,
+            }
+        }
+        Ok(describe(&sender.principal, self.identify(&sender)))
+    }
+
+    async fn issue(&self, parent: &Parent, sender: &Authenticated) -> Result<Session, Problem> {
+        let (identity, replica) = (self.identify(sender), &self.api.replica);
+        if !self.api.store.has_feature(Feature::ConsoleTokens).await {
+            return Err(Problem::unavailable("this login needs feature level 2")
+                .hint("log in with a key; quiltd status shows what holds the level back"));
+        }
+        let permit = self.count(&identity, Class::Write).await?;
+        let _seat = permit.begin().await?;
+        let issued = commit(self.api, |view| {
+            let valid = parent.clone().authenticate(view, replica.cluster_time_ms())?.ok_or_else(unknown_key)?;
+            let (ops, token, expires_at) = console_token::plan(replica, view, parent, &valid.principal)?;
+            Ok(WritePlan::commit(valid.compares, ops, (token, expires_at)))
+        });
+        let (token, expires_at) = issued.await?;
+        Ok(Session { token: Some(token), expires_at: Some(expires_at), ..describe(&sender.principal, identity) })
+    }
+
+    async fn log_out(&self) -> Result<(), Problem> {
+        let Some(key) = console_token::record_key(self.bearer) else { return self.show().await.map(drop) };
+        // The token of a disabled tenant is not valid now, but would be again.
+        if let Ok((sender, _)) = self.authenticate().await {
+            self.identify(&sender);
+        }
+        let delete = |view: &View| {
+            console_token::find(view, &key)?.ok_or_else(unknown_key)?;
+            Ok(WritePlan::commit(Vec::new(), vec![Op::delete(&key)], ()))
+        };
+        commit(self.api, delete).await
+    }
+
+    async fn list_clusters(&self) -> Result<Clusters, Problem> {
+        // Names are not shown to a credential that a stale view alone accepts.
+        let view = self.api.replica.read(Consistency::Linearizable, self.api.options.deadline).await?;
+        let identity = self.identify(&self.authenticate().await?.0);
+        let permit = self.count(&identity, Class::List).await?;
+        let _seat = permit.begin().await?;
+        let mut clusters = Vec::new();
+        for cluster in directory::all(&view)?.into_iter().filter(|cluster| identity.scope.covers(cluster)) {
+            let directory::Cluster { id, name, tenant_id, .. } = cluster;
+            let Some(key) = tenant_range("tenants", "", &tenant_id) else { continue };
+            let Some((tenant, _)) = typed_record::<TenantRecord>(&view, &key)? else { continue };
+            clusters.push(Cluster { id, name, tenant_id, tenant_name: tenant.name });
+        }
+        clusters.sort_by(|a, b| (&a.tenant_name, &a.name).cmp(&(&b.tenant_name, &b.name)));
+        Ok(Clusters { clusters })
+    }
+}
+
+fn describe(principal: &Principal, identity: Identity) -> Session {
+    let (kind, role, tenant) = match principal {
+        Principal::Admin(key) => (UserKind::Operator, Some(key.role.name()), None),
+        Principal::Tenant { id, .. } => (UserKind::Tenant, Some(Role::Owner.name()), Some(id)),
+        Principal::Limited(key) => (UserKind::Tenant, Some(key.role.name()), Some(&key.tenant)),
+        Principal::User(_) => (UserKind::User, None, None),
+    };
+    Session {
+        key_name: identity.extra.get(KEY_NAME).and_then(|names| names.first().cloned()),
+        user: identity.user,
+        groups: identity.groups,
+        kind,
+        role: role.map(str::to_owned),
+        tenant_id: tenant.cloned(),
+        ..Session::default()
+    }
+}

@@ -1,0 +1,174 @@
+//! [`Budgets`]: what each tenant stores, and the refusal of writes beyond its budget.
+//!
+//! Usage is not replicated: every replica derives it from its own state ([`ledger`]). The leader's proposer asks before
+//! every transaction, so all writers are bound alike. [`demand`] says what a transaction needs, [`rules`] whether it may
+//! have that.
+
+mod demand;
+mod ledger;
+mod metrics;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+use quilt_api_types::tenants::Usage;
+use quilt_proto::{Event, Key, Record, Revision, Txn};
+use quilt_raft::{Meter, OverBudget, Reservation};
+use tokio::sync::watch;
+
+use self::demand::{Demand, Puts};
+use self::ledger::{Amounts, Ledger};
+use self::rules::Limit;
+use crate::store::tenant_range;
+
+/// The least time between two lines in the log about one tenant.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a request for usage waits for the count after a start.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The meter of a replica.
+pub struct Budgets {
+    ledger: Arc<Mutex<Ledger>>,
+    is_counted: watch::Sender<bool>,
+}
+
+impl Default for Budgets {
+    fn default() -> Self {
+        Self { ledger: Arc::default(), is_counted: watch::Sender::new(false) }
+    }
+}
+
+/// What a transaction in flight may still add to the usage of its tenant.
+struct InFlight {
+    ledger: Arc<Mutex<Ledger>>,
+    tenant: Arc<str>,
+    amounts: Amounts,
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.ledger.lock().tenant(&self.tenant).in_flight -= self.amounts;
+    }
+}
+
+impl Budgets {
+    /// Waits a moment for the count that follows a start or a snapshot.
+    pub async fn wait_for_count(&self) {
+        let mut is_counted = self.is_counted.subscribe();
+        let _still_counting = tokio::time::timeout(COUNT_TIMEOUT, is_counted.wait_for(|is| *is)).await.is_err();
+    }
+
+    /// `None` while the state is being counted.
+    pub fn usage(&self, tenant: &str) -> Option<Usage> {
+        let used = self.ledger.lock().tenants.get(tenant).map(|account| account.used).unwrap_or_default();
+        let Amounts { history, objects, pods, clusters, .. } = used;
+        let usage = Usage { bytes: used.bytes(), history_bytes: history, objects, pods, clusters };
+        self.is_counted.borrow().then_some(usage)
+    }
+
+    /// The size of a cluster with its history, also after it has left the directory. Too low while the state is being counted.
+    pub fn cluster_bytes(&self, cluster: &str) -> i64 {
+        self.ledger.lock().clusters.get(cluster).map_or(0, |account| account.used.bytes())
+    }
+
+    fn admit_at(
+        &self,
+        txn: &Txn,
+        latest: &dyn Fn(&Key) -> Option<Record>,
+        now: Instant,
+    ) -> Result<Option<Reservation>, OverBudget> {
+        let puts = Puts::of(txn);
+        let mut ledger = self.ledger.lock();
+        let Some(tenant) = puts.tenant(&ledger).filter(|_| ledger.is_enforced) else { return Ok(None) };
+        // The operator creates or undeletes this tenant. Its budget comes in the same transaction.
+        if ledger.tenant(&tenant).name.is_none() && writes_tenant(txn, &tenant) {
+            return Ok(None);
+        }
+        let adopted = puts.adopted(&ledger);
+        let mut amounts = puts.estimate();
+        amounts += adopted;
+        let account = ledger.tenant(&tenant);
+        let budget = account.policy.budget_of(&tenant);
+        // Only a tenant at its budget costs reads of the store.
+        if !account.has_room(&budget, amounts) {
+            let demand = MutexGuard::unlocked(&mut ledger, || Demand::of(txn, &puts, adopted, latest));
+            let account = ledger.tenant(&tenant);
+            if let Err(refusal) = account.decide(&budget, &demand, now) {
+                let name = account.name.as_deref().unwrap_or(&tenant);
+                let over_budget = refusal.explain(&tenant, name);
+                if account.warned_at.is_none_or(|at| now >= at + WARN_INTERVAL) {
+                    account.warned_at = Some(now);
+                    tracing::warn!(tenant = &*tenant, refusal = over_budget.message, "a tenant is at its budget");
+                }
+                account.refused[refusal.limit as usize] += 1;
+                return Err(over_budget);
+            }
+            amounts = demand.reservation();
+        }
+        ledger.tenant(&tenant).in_flight += amounts;
+        Ok(Some(Box::new(InFlight { ledger: Arc::clone(&self.ledger), tenant, amounts })))
+    }
+}
+
+fn writes_tenant(txn: &Txn, tenant: &str) -> bool {
+    tenant_range("tenants", "", tenant).is_some_and(|key| txn.ops.iter().any(|op| op.key() == &**key.bytes()))
+}
+
+impl Meter for Budgets {
+    fn reset(&self) {
+        self.is_counted.send_replace(false);
+        self.ledger.lock().reset();
+    }
+
+    fn count(&self, key: &Key, record: &Record, replaced_at: Option<Revision>) {
+        let mut ledger = self.ledger.lock();
+        match replaced_at {
+            None => {
+                ledger.add_latest(key, record);
+                ledger.count_object(key, 1);
+            }
+            Some(revision) => ledger.add_history(key, record, revision),
+        }
+    }
+
+    fn finish_count(&self) {
+        self.ledger.lock().forget_baselines();
+        self.is_counted.send_replace(true);
+    }
+
+    fn apply(&self, event: &Event) {
+        let mut ledger = self.ledger.lock();
+        if let Some(previous) = &event.previous {
+            ledger.remove_latest(&event.key, previous);
+            ledger.add_history(&event.key, previous, event.revision);
+        }
+        if let Some(record) = &event.record {
+            ledger.add_latest(&event.key, record);
+        }
+        ledger.count_object(&event.key, i64::from(event.record.is_some()) - i64::from(event.previous.is_some()));
+    }
+
+    fn compact(&self, cluster: &str, floor: Revision) {
+        self.ledger.lock().compact(cluster, floor);
+    }
+
+    fn drop_cluster(&self, cluster: &str) {
+        self.ledger.lock().drop_cluster(cluster);
+    }
+
+    fn admit(&self, txn: &Txn, latest: &dyn Fn(&Key) -> Option<Record>) -> Result<Option<Reservation>, OverBudget> {
+        self.admit_at(txn, latest, Instant::now())
+    }
+
+    fn clusters_short_of_room(&self) -> Vec<String> {
+        let ledger = self.ledger.lock();
+        ledger.clusters_with_history(|id, account| {
+            let allowed = Limit::Bytes.allowed(&account.policy.budget_of(id));
+            ledger.is_enforced && allowed.is_some_and(|allowed| account.used.bytes() > allowed / 4 * 3)
+        })
+    }
+}

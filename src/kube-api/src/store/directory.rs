@@ -1,0 +1,132 @@
+//! The directory of clusters: their records in the tenant range.
+//!
+//! Another tenant's cluster is looked up as one that does not exist, so no caller can distinguish the two by mistake.
+
+use std::ops::ControlFlow;
+
+pub use quilt_api_types::clusters::{NODE_CIDR_PREFIX, NODE_TIMEOUT_SECS, PLACEMENT_GRACE_SECS, POD_TOLERATION_SECS};
+use quilt_api_types::tenants::PodSecurityLevel;
+use quilt_proto::{Compare, Key, KeyPrefix, Revision};
+use quilt_raft::{ReadError, View};
+use serde::{Deserialize, Serialize};
+
+use crate::store::visit;
+use crate::store::{TENANT_RANGE_GROUP, tenant_range};
+
+/// Resource of the records of deleted clusters that can be undeleted. Their namespace is the tenant.
+pub const DELETED_CLUSTERS: &str = "deletedclusters";
+
+/// A cluster, as stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cluster {
+    /// A UUID, or `default`.
+    pub id: String,
+    pub tenant_id: String,
+    /// Unique within the tenant.
+    pub name: String,
+    /// The range of the nodes' subnets.
+    pub pod_cidr: String,
+    /// Prefix length of a node's subnet.
+    pub node_cidr_prefix: u8,
+    /// A node without heartbeats for this long becomes `not_ready`.
+    pub node_timeout_secs: u32,
+    /// After this much longer its placements move to other nodes.
+    pub placement_grace_secs: u32,
+    /// The same for Kubernetes Pods without tolerations of their own. Clusters of earlier releases have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_toleration_secs: Option<u32>,
+    /// Its Pods must meet this level, whatever their namespaces say. A copy from the policy of its tenant.
+    #[serde(default)]
+    pub pod_security_floor: PodSecurityLevel,
+    pub service_cidr: String,
+    pub load_balancer_cidr: String,
+    /// Unix seconds.
+    pub created_at: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expiry: Option<Expiry>,
+}
+
+/// When a cluster with a time to live is deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiry {
+    pub cluster_ms: u64,
+    /// For people to read.
+    pub unix_secs: u64,
+}
+
+impl Cluster {
+    /// For how long new Kubernetes Pods tolerate a node that is not ready.
+    pub fn toleration_secs(&self) -> u32 {
+        self.pod_toleration_secs.unwrap_or(self.placement_grace_secs)
+    }
+}
+
+// Defaults of a new cluster.
+pub const SERVICE_CIDR: &str = "10.96.0.0/12";
+pub const LOAD_BALANCER_CIDR: &str = "203.0.113.0/24";
+
+#[derive(Clone, Debug)]
+pub struct Entry {
+    pub cluster: Cluster,
+    pub key: Key,
+    pub revision: Revision,
+}
+
+impl Entry {
+    /// Precondition of a write: the cluster still exists.
+    #[must_use]
+    pub fn exists(&self) -> Compare {
+        Compare::exists(&self.key)
+    }
+}
+
+/// # Errors
+/// When `view` cannot be read.
+pub fn find(view: &View, id: &str) -> Result<Option<Entry>, ReadError> {
+    let Some(key) = tenant_range("clusters", "", id) else { return Ok(None) };
+    let Some(record) = view.get_cached(&key)? else { return Ok(None) };
+    let cluster = parse(&key, &record.value)?;
+    Ok(Some(Entry { cluster, revision: Revision::new(record.mod_revision), key }))
+}
+
+/// The prefix of the records of all clusters.
+pub fn prefix() -> Option<KeyPrefix> {
+    KeyPrefix::resource("", TENANT_RANGE_GROUP, "clusters").ok()
+}
+
+pub fn all(view: &View) -> Result<Vec<Cluster>, ReadError> {
+    let mut found = Vec::new();
+    let Some(prefix) = prefix() else { return Ok(found) };
+    visit(view, &prefix, |key, record| {
+        found.push(parse(key, &record.value)?);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(found)
+}
+
+/// The ids of all clusters whose objects may be read again: those in the directory, and those that can be undeleted.
+pub(crate) fn stored_ids(view: &View) -> Result<Vec<String>, ReadError> {
+    let mut ids = Vec::new();
+    for prefix in prefix().into_iter().chain(KeyPrefix::resource("", TENANT_RANGE_GROUP, DELETED_CLUSTERS)) {
+        ids.extend(view.revisions(&prefix)?.iter().map(|(key, _)| key.parts().name.to_owned()));
+    }
+    Ok(ids)
+}
+
+fn parse(key: &Key, stored: &[u8]) -> Result<Cluster, ReadError> {
+    serde_json::from_slice(stored).map_err(|error| ReadError::Storage(format!("{key:?} is not a cluster: {error}")))
+}
+
+/// The cluster `id` if it belongs to `tenant`.
+///
+/// # Errors
+/// As [`find`].
+pub fn find_owned(view: &View, id: &str, tenant: &str) -> Result<Option<Entry>, ReadError> {
+    Ok(find(view, id)?.filter(|entry| entry.cluster.tenant_id == tenant))
+}
+
+/// Where a new control plane records that it connects to nodes of tenants only in networks that an operator has named.
+/// One that an earlier release has created has no such record, and keeps reaching its nodes.
+pub fn restriction_key() -> Option<Key> {
+    tenant_range("settings", "", "restricted-node-networks")
+}

@@ -1,0 +1,92 @@
+//! What the operator has decided about a tenant: its budget, and the Pod Security level that its Pods must meet.
+
+use quilt_api_types::tenants::{Budget, PodSecurityLevel, UNLIMITED};
+use quilt_proto::Key;
+use quilt_raft::{ReadError, View};
+use serde::{Deserialize, Serialize};
+
+use crate::store::{tenant_range, typed_record};
+
+/// Id and name of the built-in tenant.
+pub const BUILT_IN_TENANT: &str = "default";
+/// Resource of the [`TenantPolicy`] records, which are named by the id of their tenant.
+pub const POLICIES: &str = "tenantpolicies";
+
+const DEFAULT_BUDGET: Budget = Budget {
+    bytes: Some(512 << 20),
+    objects: Some(100_000),
+    pods: Some(30_000),
+    clusters: Some(100),
+    requests: Some(100_000),
+};
+
+/// The built-in tenant is often the only one, so it gets what a large Kubernetes cluster with its etcd holds.
+const BUILT_IN_BUDGET: Budget = Budget {
+    bytes: Some(2 << 30),
+    objects: Some(1_000_000),
+    pods: Some(200_000),
+    clusters: Some(1_000),
+    requests: Some(UNLIMITED),
+};
+
+/// As stored. Most tenants have no record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TenantPolicy {
+    /// The limits that differ from the defaults.
+    pub budget: Budget,
+    /// Each of its clusters has a copy, which is the one that admission reads.
+    pub pod_security_floor: PodSecurityLevel,
+}
+
+impl TenantPolicy {
+    pub fn key(tenant: &str) -> Option<Key> {
+        tenant_range(POLICIES, "", tenant)
+    }
+
+    /// # Errors
+    /// When `view` cannot be read.
+    pub fn read(view: &View, tenant: &str) -> Result<Self, ReadError> {
+        let Some(key) = Self::key(tenant) else { return Ok(Self::default()) };
+        Ok(typed_record(view, &key)?.map(|(policy, _)| policy).unwrap_or_default())
+    }
+
+    /// The budget of `tenant`, with every limit set.
+    pub fn budget_of(&self, tenant: &str) -> Budget {
+        overlay(self.budget, if tenant == BUILT_IN_TENANT { BUILT_IN_BUDGET } else { DEFAULT_BUDGET })
+    }
+}
+
+/// The limits of `top`, and those of `base` where it has none.
+pub fn overlay(top: Budget, base: Budget) -> Budget {
+    Budget {
+        bytes: top.bytes.or(base.bytes),
+        objects: top.objects.or(base.objects),
+        pods: top.pods.or(base.pods),
+        clusters: top.clusters.or(base.clusters),
+        requests: top.requests.or(base.requests),
+    }
+}
+
+/// The record that exists while budgets are enforced. A new control plane starts with it; one that an earlier release
+/// has created gets it from its operator.
+pub fn enforcement_key() -> Option<Key> {
+    tenant_range("settings", "", "enforced-budgets")
+}
+
+/// # Errors
+/// When `view` cannot be read.
+pub fn are_budgets_enforced(view: &View) -> Result<bool, ReadError> {
+    Ok(enforcement_key().map(|key| view.get_cached(&key)).transpose()?.flatten().is_some())
+}
+
+/// How many requests a tenant may send in a minute. `None` if that is unlimited, or budgets are not enforced.
+///
+/// # Errors
+/// When `view` cannot be read.
+pub fn requests_per_minute(view: &View, tenant: &str) -> Result<Option<u64>, ReadError> {
+    if !are_budgets_enforced(view)? {
+        return Ok(None);
+    }
+    Ok(TenantPolicy::read(view, tenant)?.budget_of(tenant).requests.and_then(|limit| limit.try_into().ok()))
+}

@@ -1,0 +1,251 @@
+//! Runs [the admission chain](quilt_objects::admission::admit) for a write of either API, and adds the steps that depend on
+//! who writes or on the cluster's pools.
+
+pub(crate) mod configured;
+pub(crate) mod escalation;
+pub(crate) mod node_restriction;
+mod parameters;
+mod reserved;
+mod reviewer;
+pub mod reviews;
+pub(crate) mod turns;
+
+use quilt_api_types::tenants::PodSecurityLevel;
+pub use quilt_objects::admission::Part;
+use quilt_objects::admission::pod_security::{self, Level, Policy};
+use quilt_objects::admission::priority::Class;
+use quilt_objects::admission::review::Reviews;
+use quilt_objects::admission::{Author, Host, Outcome, Request, Resource, Settings, dynamic};
+use quilt_objects::codec::record::put_back;
+use quilt_objects::kinds::Kind;
+use quilt_objects::rules::hooks::default_service_account;
+use quilt_objects::rules::validate::Rules;
+use quilt_objects::{admission as chain, apply};
+use quilt_proto::{Compare, Key, KeyPrefix, Op, Record, Revision};
+use quilt_raft::{Feature, Limit, View};
+use quilt_values::field;
+use quilt_values::status::Status;
+use serde_json::Value;
+
+pub use self::reviewer::reviewer_of_controller;
+use super::lifecycle::{self, Claims, priorities};
+use super::{ObjectWrite, api_only, metadata};
+use crate::access::identity::IdentityKind;
+use crate::http::problem::Problem;
+use crate::http::query::DryRun;
+use crate::store::commit::WritePlan;
+use crate::store::directory::Cluster;
+use crate::store::{self, NAMESPACES, StoredObject, records};
+
+/// Most bytes of other objects that are read only to warn about them.
+const SAMPLE_BYTES_MAX: usize = 16 << 20;
+
+/// Completes and validates a new object, as far as that needs no cluster.
+///
+/// # Errors
+/// The object is invalid.
+pub fn create(kind: &Kind, object: &mut Value) -> Result<(), Problem> {
+    Ok(chain::check_alone(kind, object)?)
+}
+
+/// Admits `object`, and plans the transaction that writes it at `key`. `stored` is the version that it replaces, parsed and
+/// as its record.
+pub(super) fn plan(
+    write: &ObjectWrite<'_>,
+    view: &View,
+    part: Part,
+    key: &Key,
+    stored: Option<(&Value, &Record)>,
+    mut object: Value,
+) -> Result<WritePlan<Value>, Problem> {
+    let replica = &write.store().replica;
+    let checks_pods = replica.is_active(Feature::PodAdmission);
+    let (scrutiny, unreviewed) = (reviews::of_object(write, view)?, Reviews::default());
+    // Refusing what an agent reports, or what a replica maintains, would only freeze the object.
+    let is_own = write.identity.kind == IdentityKind::ControlPlane;
+    let request = Request {
+        cluster: &write.cluster.id,
+        kind: write.kind,
+        namespace: write.namespace,
+        part,
+        old: stored.map(|(old, _)| old),
+        author: Author::Client { user: &write.identity.user, groups: &write.identity.groups },
+        is_dry_run: write.dry_run == DryRun::All,
+        now: write.attempts.now(),
+        settings: Settings {
+            quotas: replica.is_active(Feature::Quotas),
+            pod_checks: checks_pods,
+            service_account_tokens: checks_pods && replica.is_active(Feature::ServiceAccountTokens),
+            toleration_secs: checks_pods.then(|| write.cluster.toleration_secs().into()),
+            pod_security_floor: replica.is_active(Feature::PodSecurity).then(|| pod_security_floor(write.cluster)),
+            rules: if is_own { Rules::LEVEL_1 } else { Rules::at(replica.feature_level()) },
+        },
+        reviews: scrutiny.reviews.as_deref().unwrap_or(&unreviewed),
+    };
+    let request = Request { settings: api_only::adjust(write, request.settings), ..request };
+    let has_no_account = api_only::stays_without_account(write, &object);
+    // They are about an earlier plan.
+    write.attempts.take_warnings();
+    let mut host =
+        ApiHost { write, view, part, key, stored, has_no_account, claims: Claims::default(), outcome: Outcome::Stored };
+    let charged = chain::admit(&mut host, &request, &mut object)?;
+    let mut ops = vec![match (host.outcome, stored) {
+        (Outcome::Unchanged, Some((old, _))) => return Ok(WritePlan::Unchanged(old.clone())),
+        (Outcome::Removed, _) => Op::delete(key),
+        _ => records::put(write.store(), write.kind, key, &object)?,
+    }];
+    let unchanged = |(_, record): (_, &Record)| Compare::at(key, Revision::new(record.mod_revision));
+    let mut compares = vec![stored.map_or_else(|| Compare::absent(key), unchanged)];
+    compares.extend(host.claims.compares);
+    ops.extend(host.claims.ops);
+    // Two writers that charge the same quota cannot both succeed at once, whichever replicas they use.
+    compares.extend(charged.iter().map(|quota| Compare::at(&quota.key, quota.revision)));
+    ops.extend(charged.iter().map(|quota| Op::from(put_back(quota))));
+    compares.extend(scrutiny.guard);
+    if write.kind.group == dynamic::GROUP {
+        if replica.is_active(Feature::AdmissionWebhooks) {
+            compares.extend(parameters::check_access(write, view, request.old, &object)?);
+            ops.extend(configured::mark_change(&write.cluster.id));
+        } else {
+            write.attempts.warn(format!("{} has no effect here until all replicas are upgraded", write.kind.kind));
+        }
+    }
+    if !charged.is_empty() {
+        write.writer.turns.note(&write.cluster.id, write.namespace);
+    }
+    Ok(WritePlan::commit(compares, ops, object))
+}
+
+const fn pod_security_floor(cluster: &Cluster) -> Level {
+    match cluster.pod_security_floor {
+        PodSecurityLevel::Privileged => Level::Privileged,
+        PodSecurityLevel::Baseline => Level::Baseline,
+        PodSecurityLevel::Restricted => Level::Restricted,
+    }
+}
+
+struct ApiHost<'a> {
+    write: &'a ObjectWrite<'a>,
+    view: &'a View,
+    part: Part,
+    key: &'a Key,
+    stored: Option<(&'a Value, &'a Record)>,
+    /// Whether the object is a Pod that is stored without the default service account.
+    has_no_account: bool,
+    /// What the steps add to the transaction.
+    claims: Claims,
+    outcome: Outcome,
+}
+
+impl<'a> ApiHost<'a> {
+    fn old(&self) -> Option<&'a Value> {
+        self.stored.map(|(old, _)| old)
+    }
+}
+
+impl Host for ApiHost<'_> {
+    type Error = Problem;
+
+    fn get(&self, resource: Resource<'_>, namespace: &str, name: &str) -> Result<Option<StoredObject>, Problem> {
+        let Ok(key) = Key::new(&self.write.cluster.id, resource.group, resource.plural, namespace, name) else {
+            return Ok(None);
+        };
+        Ok(self.view.get(&key)?.map(|record| store::parse(&key, &record)).transpose()?)
+    }
+
+    fn list(&self, resource: Resource<'_>, namespace: &str) -> Result<Vec<StoredObject>, Problem> {
+        let prefix = KeyPrefix::namespace(&self.write.cluster.id, resource.group, resource.plural, namespace);
+        Ok(store::list(self.view, prefix.ok(), |_| true)?)
+    }
+
+    fn list_first(
+        &self,
+        resource: Resource<'_>,
+        namespace: &str,
+        count: usize,
+    ) -> Result<(Vec<StoredObject>, usize), Problem> {
+        let Ok(prefix) = KeyPrefix::namespace(&self.write.cluster.id, resource.group, resource.plural, namespace)
+        else {
+            return Ok((Vec::new(), 0));
+        };
+        let page = self.view.scan(&prefix, None, Limit { records: count, bytes: SAMPLE_BYTES_MAX })?;
+        let total = if page.more { self.view.revisions(&prefix)?.len() } else { page.records.len() };
+        let objects = page.records.iter().map(|(key, record)| store::parse(key, record));
+        Ok((objects.collect::<Result<_, _>>()?, total))
+    }
+
+    fn pod_security_policy(&self, namespace: &str) -> Result<Policy, Problem> {
+        let Some(key) = NAMESPACES.key(&self.write.cluster.id, "", namespace) else { return Ok(Policy::default()) };
+        // Every new Pod asks, and most namespaces need not be parsed.
+        let has_labels = |record: &Record| store::contains(&record.value, pod_security::PREFIX.as_bytes());
+        let Some(record) = self.view.get_cached(&key)?.filter(has_labels) else { return Ok(Policy::default()) };
+        let namespace = store::parse(&key, &record)?.value;
+        Ok(Policy::read(|label| field::text(&namespace, &["metadata", "labels", label])))
+    }
+
+    fn warn(&self, warning: String) {
+        self.write.attempts.warn(warning);
+    }
+
+    fn annotate(&self, key: &'static str, value: &str) {
+        self.write.attempts.audit_event().annotate(key, value);
+    }
+
+    fn default_classes(&self) -> Result<Vec<Class>, Problem> {
+        priorities::defaults(self.view, &self.write.cluster.id)
+    }
+
+    fn record_owners(&self, object: &mut Value) {
+        if self.stored.is_none() {
+            reserved::forget_placement(self.write.identity, self.write.kind, object);
+        }
+        if self.has_no_account {
+            api_only::remove_default_account(object);
+        }
+        self.write.track(self.part, self.old(), object);
+        // Validation compares it with the stored Pod, which has got the default too.
+        if self.has_no_account
+            && let Some(spec) = field::get_mut(object, &["spec"])
+        {
+            default_service_account(spec);
+        }
+    }
+
+    fn check(&mut self, object: &mut Value) -> Result<(), Problem> {
+        let ObjectWrite { identity, kind, .. } = *self.write;
+        if self.has_no_account {
+            api_only::remove_default_account(object);
+        }
+        api_only::check(self.write, self.view, self.stored.is_none(), object)?;
+        reserved::check(identity, kind, self.old(), object)?;
+        node_restriction::restrict(identity, kind, self.part, self.old(), object)?;
+        self.claims = (lifecycle::of(kind).admit)(self.write, self.view, self.part, self.old(), object)?;
+        if self.stored.is_none() && self.view.get(self.key)?.is_some() {
+            return Err(Status::already_exists(kind.into(), self.key.parts().name).into());
+        }
+        Ok(())
+    }
+
+    fn allocate(&mut self, object: &mut Value) -> Result<Outcome, Problem> {
+        let (lifecycle, context) = (lifecycle::of(self.write.kind), self.write.allocation(self.view));
+        if metadata::is_deleting(object)
+            && metadata::finalizers(object).is_empty()
+            && field::int(object, &["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0) == 0
+            && (lifecycle.is_removable)(object)
+        {
+            self.claims = (lifecycle.allocate)(&context, self.old(), None)?;
+            self.outcome = Outcome::Removed;
+            return Ok(self.outcome);
+        }
+        let allocated = (lifecycle.allocate)(&context, self.old(), Some(object))?;
+        self.claims.compares.extend(allocated.compares);
+        self.claims.ops.extend(allocated.ops);
+        if let Some((old, record)) = self.stored {
+            apply::keep_times(old, object);
+            if records::same(old, object) && records::is_in_storage_version(self.write.kind, record) {
+                self.outcome = Outcome::Unchanged;
+            }
+        }
+        Ok(self.outcome)
+    }
+}

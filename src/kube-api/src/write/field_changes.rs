@@ -1,0 +1,340 @@
+//! The changes of an update, field by field, as people read them.
+//!
+//! Defaults and allocated values that the manifest does not name are not changes, although they are stored.
+
+use quilt_api_types::manifests::FieldChange;
+use quilt_objects::kinds::Kind;
+use quilt_values::field;
+use quilt_values::well_known::{LAST_APPLIED, UPDATED_AT};
+use serde_json::{Map, Value};
+
+use crate::store::records;
+
+/// Shown instead of a secret value.
+pub const MASK: &str = "***";
+
+/// Longer texts are cut.
+const CHARACTERS_MAX: usize = 1_000;
+/// Longer lists are compared as a whole: finding the items of two lists takes time for each pair of them.
+const ITEMS_MAX: usize = 500;
+
+/// Metadata that the control plane writes with each change.
+const OWN_METADATA: [&str; 6] =
+    ["creationTimestamp", "generation", "managedFields", "resourceVersion", "selfLink", "uid"];
+
+/// What identifies the items of a list, in the order in which it is tried. All items need the first key of a set.
+const IDENTITIES: [&[&str]; 6] =
+    [&["name"], &["mountPath"], &["port", "protocol"], &["containerPort", "protocol"], &["key"], &["type"]];
+
+/// The changes between two versions of an object. `sent` is what the manifest says.
+pub fn changes(kind: &Kind, old: &Value, new: &Value, sent: &Value) -> Vec<FieldChange> {
+    compare(&records::sensitive(kind), kind.subresource("status").is_none(), old, new, sent)
+}
+
+/// All changes between two stored versions of an object.
+pub fn between(kind: &Kind, old: &Value, new: &Value, with_status: bool) -> Vec<FieldChange> {
+    between_masking(&records::sensitive(kind), old, new, with_status)
+}
+
+/// As [`between`], where only the sensitive fields of the kind are known.
+pub(crate) fn between_masking(sensitive: &[&str], old: &Value, new: &Value, with_status: bool) -> Vec<FieldChange> {
+    let mut changes = compare(sensitive, with_status, old, new, new);
+    // It repeats the other changes.
+    let last_applied = format!("metadata.annotations{}", step(LAST_APPLIED));
+    changes.retain(|change| change.path != last_applied);
+    changes
+}
+
+fn compare(sensitive: &[&str], with_status: bool, old: &Value, new: &Value, sent: &Value) -> Vec<FieldChange> {
+    let mut walk = Walk { path: String::new(), is_masked: false, changes: Vec::new() };
+    for field in keys(Some(old), Some(new)) {
+        if matches!(field, "apiVersion" | "kind") || (field == "status" && !with_status) {
+            continue;
+        }
+        walk.is_masked = sensitive.contains(&field);
+        // Texts of a Secret are stored under another name than the one in the manifest.
+        let sent = if walk.is_masked { new } else { sent };
+        let members = Versions { old: old.get(field), new: new.get(field), sent: sent.get(field) };
+        if field == "metadata" {
+            walk.metadata(members, !sensitive.is_empty());
+        } else {
+            walk.below(&format!(".{field}"), members);
+        }
+    }
+    walk.changes
+}
+
+/// The value at one place. Null counts as absent.
+#[derive(Clone, Copy)]
+struct Versions<'a> {
+    old: Option<&'a Value>,
+    new: Option<&'a Value>,
+    sent: Option<&'a Value>,
+}
+
+impl<'a> Versions<'a> {
+    fn member(self, key: &str) -> Self {
+        let member = |value: Option<&'a Value>| value?.get(key);
+        Self { old: member(self.old), new: member(self.new), sent: member(self.sent) }
+    }
+}
+
+struct Walk {
+    path: String,
+    is_masked: bool,
+    changes: Vec<FieldChange>,
+}
+
+impl Walk {
+    fn metadata(&mut self, versions: Versions<'_>, has_secrets: bool) {
+        for field in keys(versions.old, versions.new).filter(|field| !OWN_METADATA.contains(field)) {
+            let members = versions.member(field);
+            if field != "annotations" {
+                self.below(&format!(".metadata.{field}"), members);
+                continue;
+            }
+            for name in keys(members.old, members.new).filter(|name| *name != UPDATED_AT) {
+                self.is_masked = has_secrets && name == LAST_APPLIED;
+                self.below(&format!(".metadata.annotations{}", step(name)), members.member(name));
+            }
+            self.is_masked = false;
+        }
+    }
+
+    fn below(&mut self, step: &str, versions: Versions<'_>) {
+        let length = self.path.len();
+        self.path.push_str(step);
+        self.visit(versions);
+        self.path.truncate(length);
+    }
+
+    fn visit(&mut self, versions: Versions<'_>) {
+        match (known(versions.old), known(versions.new)) {
+            (None, None) => {}
+            (Some(old), Some(new)) if old == new => {}
+            (Some(Value::Object(_)), Some(Value::Object(_))) => {
+                for key in keys(versions.old, versions.new) {
+                    self.below(&step(key), versions.member(key));
+                }
+            }
+            (Some(Value::Array(old)), Some(Value::Array(new))) => {
+                let sent = versions.sent.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
+                self.items(old, new, sent, versions);
+            }
+            // Nobody asked for a new value that is not in the manifest.
+            (None, Some(_)) if known(versions.sent).is_none() => {}
+            _ => self.note(versions),
+        }
+    }
+
+    fn items(&mut self, old: &[Value], new: &[Value], sent: &[Value], versions: Versions<'_>) {
+        let is_short = [old, new, sent].into_iter().all(|list| list.len() <= ITEMS_MAX);
+        let identifies_all = |keys: &&[&str]| is_short && identifies(keys, old) && identifies(keys, new);
+        let Some(identity) = IDENTITIES.into_iter().find(identifies_all) else {
+            self.note(versions);
+            return;
+        };
+        let in_list = |list: &'_ [Value], item: &Value| list.iter().position(|other| is_same(identity, other, item));
+        // The order matters in many lists, such as those of init containers and of variables.
+        if !new.iter().filter_map(|item| in_list(old, item)).is_sorted() {
+            let order = |list: &[Value]| cut(&list.iter().map(|item| label(identity, item)).collect());
+            let (old, new) = (order(old), order(new));
+            self.note(Versions { old: Some(&old), new: Some(&new), sent: None });
+        }
+        let removed = old.iter().filter(|item| in_list(new, item).is_none());
+        for item in new.iter().chain(removed) {
+            let find = |list: &'_ [Value]| in_list(list, item);
+            let members = Versions {
+                old: find(old).and_then(|at| old.get(at)),
+                new: find(new).and_then(|at| new.get(at)),
+                sent: find(sent).and_then(|at| sent.get(at)),
+            };
+            self.below(&format!("[{}]", label(identity, item)), members);
+        }
+    }
+
+    fn note(&mut self, Versions { old, new, sent }: Versions<'_>) {
+        // A new object or list is shown without the defaults that it gets.
+        let is_nested = new.is_some_and(|new| new.is_object() || new.is_array());
+        let to = known(sent).filter(|_| is_nested).or(new);
+        let shown = |value: Option<&Value>| match known(value) {
+            None => Value::Null,
+            Some(_) if self.is_masked => MASK.into(),
+            Some(value) => cut(value),
+        };
+        // Each change repeats the keys above it.
+        let path = self.path.trim_start_matches('.');
+        let path = path[..path.floor_char_boundary(CHARACTERS_MAX)].to_owned();
+        self.changes.push(FieldChange { path, from: shown(old), to: shown(to) });
+    }
+}
+
+fn known(value: Option<&Value>) -> Option<&Value> {
+    value.filter(|value| !value.is_null())
+}
+
+/// The keys of both objects, in order and each once.
+fn keys<'a>(old: Option<&'a Value>, new: Option<&'a Value>) -> impl Iterator<Item = &'a str> + use<'a> {
+    let of = |value: Option<&'a Value>| value.and_then(Value::as_object).into_iter().flat_map(Map::keys);
+    let keys: std::collections::BTreeSet<&str> = of(old).chain(of(new)).map(String::as_str).collect();
+    keys.into_iter()
+}
+
+fn step(key: &str) -> String {
+    if key.contains(['.', '/']) { format!("[{key}]") } else { format!(".{key}") }
+}
+
+/// Whether these keys distinguish all items of a list.
+fn identifies(keys: &[&str], items: &[Value]) -> bool {
+    let Some(first) = keys.first() else { return false };
+    let mut labels = std::collections::BTreeSet::new();
+    items.iter().all(|item| item.get(*first).is_some_and(|value| !value.is_null()) && labels.insert(label(keys, item)))
+}
+
+/// Whether both items have the same identity. The manifest may omit a part that has a default.
+fn is_same(keys: &[&str], one: &Value, other: &Value) -> bool {
+    keys.iter().all(|key| match (one.get(*key), other.get(*key)) {
+        (Some(one), Some(other)) => one == other,
+        _ => keys.first() != Some(key),
+    })
+}
+
+fn label(keys: &[&str], item: &Value) -> String {
+    let values = keys.iter().filter_map(|key| item.get(*key));
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    values.map(text).collect::<Vec<_>>().join("/")
+}
+
+/// Shortens long texts. An object or list that is too long is shown as text.
+fn cut(value: &Value) -> Value {
+    let text = match value {
+        Value::String(text) => text.clone(),
+        Value::Object(_) | Value::Array(_) => value.to_string(),
+        _ => return value.clone(),
+    };
+    match text.char_indices().nth(CHARACTERS_MAX) {
+        None => value.clone(),
+        Some((end, _)) => format!("{}… ({} bytes)", &text[..end], text.len()).into(),
+    }
+}
+
+/// Release 0.2.0 recorded a manifest as the owner of a Secret's `stringData`. Whether `new` differs from `old` only by
+/// recording the same keys for `data`, which is not worth a write.
+pub fn only_renames_string_data(kind: &Kind, old: &Value, new: &Value) -> bool {
+    let renamed = |secret: &Value| {
+        let mut secret = secret.clone();
+        field::remove(&mut secret, &["metadata", "resourceVersion"]);
+        for entry in field::items_mut(&mut secret, &["metadata", "managedFields"]) {
+            field::remove(entry, &["time"]);
+            if let Some(Value::Object(keys)) = field::remove(entry, &["fieldsV1", "f:stringData"])
+                && let Some(data) = field::ensure_map(entry, &["fieldsV1", "f:data"])
+            {
+                data.extend(keys);
+            }
+        }
+        secret
+    };
+    kind.group.is_empty() && kind.kind == "Secret" && renamed(old) == renamed(new)
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_objects::kinds::registry::registry;
+    use serde_json::json;
+
+    use super::*;
+
+    fn shown(group: &str, name: &str, old: &Value, new: &Value, sent: &Value) -> Vec<(String, Value, Value)> {
+        let kind = registry().kind(group, "v1", name).expect("a kind");
+        changes(kind, old, new, sent).into_iter().map(|FieldChange { path, from, to }| (path, from, to)).collect()
+    }
+
+    /// Items are compared by their identity. Defaults, allocated values and what the control plane writes are left out.
+    #[test]
+    fn fields_of_an_update() {
+        let container = |name: &str, image: &str| json!({"name": name, "image": image, "imagePullPolicy": "Always"});
+        let old = json!({
+            "metadata": {"resourceVersion": "1", "generation": 1, "labels": {"a": "1"}},
+            "spec": {"replicas": 1, "template": {"spec": {"containers": [container("a", "a:1"), container("b", "b:1")]}}},
+            "status": {"replicas": 1},
+        });
+        let new = json!({
+            "metadata": {"resourceVersion": "2", "generation": 2, "labels": {"x.y/z": "2"}},
+            "spec": {"replicas": 3, "paused": false, "template": {"spec": {"containers": [container("c", "c:1"), container("a", "a:2")]}}},
+            "status": {"replicas": 2},
+        });
+        let sent = json!({
+            "metadata": {"labels": {"x.y/z": "2"}},
+            "spec": {"replicas": 3, "template": {"spec": {"containers": [{"name": "c", "image": "c:1"}, {"name": "a", "image": "a:2"}]}}},
+        });
+        let at = "spec.template.spec.containers";
+        assert_eq!(
+            shown("apps", "Deployment", &old, &new, &sent),
+            [
+                ("metadata.labels.a".into(), json!("1"), Value::Null),
+                ("metadata.labels[x.y/z]".into(), Value::Null, json!("2")),
+                ("spec.replicas".into(), json!(1), json!(3)),
+                (format!("{at}[c]"), Value::Null, json!({"name": "c", "image": "c:1"})),
+                (format!("{at}[a].image"), json!("a:1"), json!("a:2")),
+                (format!("{at}[b]"), container("b", "b:1"), Value::Null),
+            ]
+        );
+    }
+
+    /// Ports without a name are identified by number and protocol, although the manifest omits the protocol.
+    #[test]
+    fn ports_of_a_service() {
+        let old =
+            json!({"spec": {"clusterIP": "10.0.0.1", "ports": [{"port": 80, "protocol": "TCP", "nodePort": 30001}]}});
+        let mut new = old.clone();
+        new["spec"]["ports"] = json!([
+            {"port": 80, "protocol": "TCP", "nodePort": 30001, "targetPort": 8080},
+            {"port": 53, "protocol": "UDP", "nodePort": 30002},
+        ]);
+        let sent = json!({"spec": {"ports": [{"port": 80, "targetPort": 8080}, {"port": 53, "protocol": "UDP"}]}});
+        assert_eq!(
+            shown("", "Service", &old, &new, &sent),
+            [
+                ("spec.ports[80/TCP].targetPort".into(), Value::Null, json!(8080)),
+                ("spec.ports[53/UDP]".into(), Value::Null, json!({"port": 53, "protocol": "UDP"})),
+            ]
+        );
+    }
+
+    /// No value of a Secret is shown, wherever it is. Long texts are cut.
+    #[test]
+    fn secrets_and_long_texts() {
+        let old =
+            json!({"metadata": {"annotations": {LAST_APPLIED: "secret"}}, "data": {"a": "c2VjcmV0", "b": "b2xk"}});
+        let new =
+            json!({"metadata": {"annotations": {LAST_APPLIED: "secret2"}}, "data": {"a": "c2VjcmV0Mg==", "c": "bmV3"}});
+        let sent = json!({"stringData": {"a": "secret2", "c": "new"}});
+        let masked = json!(MASK);
+        assert_eq!(
+            shown("", "Secret", &old, &new, &sent),
+            [
+                ("data.a".into(), masked.clone(), masked.clone()),
+                ("data.b".into(), masked.clone(), Value::Null),
+                ("data.c".into(), Value::Null, masked.clone()),
+                (format!("metadata.annotations[{LAST_APPLIED}]"), masked.clone(), masked),
+            ]
+        );
+        let long = json!({"data": {"a": "ä".repeat(5_000)}});
+        let changes = shown("", "ConfigMap", &json!({"data": {"a": "x"}}), &long, &long);
+        assert_eq!(changes[0].2, format!("{}… (10000 bytes)", "ä".repeat(1_000)));
+    }
+
+    #[test]
+    fn another_order_is_a_change() {
+        let pod = |names: [&str; 2]| json!({"spec": {"initContainers": names.map(|name| json!({"name": name}))}});
+        let (old, new) = (pod(["a", "b"]), pod(["b", "a"]));
+        let expected = ("spec.initContainers".to_owned(), json!(["a", "b"]), json!(["b", "a"]));
+        assert_eq!(shown("", "Pod", &old, &new, &new), [expected]);
+    }
+
+    #[test]
+    fn a_long_path_is_cut() {
+        let [old, new] = [1, 2].map(|value| json!({"spec": {"x".repeat(10_000): {"a": value}}}));
+        assert_eq!(shown("apps", "Deployment", &old, &new, &new)[0].0.len(), CHARACTERS_MAX);
+    }
+}

@@ -1,0 +1,122 @@
+//! Watches, and logs that are followed, end when their client may not continue them.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use http::{Method, Request, StatusCode};
+use http_body_util::BodyExt;
+use quilt_kube_api::authn::Digest;
+use quilt_proto::{Key, Op, Txn};
+use serde_json::{Value, json};
+
+use crate::logs::{self, Pair, announce, endpoint};
+use crate::support::{CONFIG_MAPS, PODS, Plane, TENANT, Watch, config_map};
+
+const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+
+async fn watch(plane: &Plane, key: &str, path: &str) -> Watch {
+    let request = Request::builder().method(Method::GET).uri(path).header("authorization", format!("Bearer {key}"));
+    let response = plane.send(request.body(Body::empty()).expect("a request")).await;
+    assert_eq!(response.status(), StatusCode::OK);
+    Watch::of(response)
+}
+
+/// Asserts that a watch ends with this refusal, and nothing before it.
+#[track_caller]
+fn is_refusal(event: Option<&Value>, code: u16) {
+    let event = event.expect("an event");
+    assert_eq!((&event["type"], &event["object"]["code"]), (&json!("ERROR"), &json!(code)), "{event}");
+}
+
+/// A watch of a service account lasts as long as any of its roles allows it, and no longer than the account.
+#[tokio::test]
+async fn watches_end_with_roles_and_accounts() {
+    let plane = Plane::start().await;
+    let rules = json!([{"verbs": ["list", "watch"], "apiGroups": [""], "resources": ["configmaps"]}]);
+    plane
+        .post(&format!("{RBAC}/clusterroles"), &json!({"metadata": {"name": "see"}, "rules": rules}))
+        .await
+        .expect(201);
+    let bindings = format!("{RBAC}/namespaces/default/rolebindings");
+    let mut watches = Vec::new();
+    for account in ["one", "two"] {
+        plane.post(ACCOUNTS, &json!({"metadata": {"name": account}})).await.expect(201);
+        for number in 0..2 {
+            let binding = json!({
+                "metadata": {"name": format!("{account}-{number}")},
+                "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "see"},
+                "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": account}],
+            });
+            plane.post(&bindings, &binding).await.expect(201);
+        }
+        let made = plane.post(&format!("{ACCOUNTS}/{account}/token"), &json!({"spec": {}})).await.expect(201);
+        let token = made["status"]["token"].as_str().expect("a token").to_owned();
+        watches.push(watch(&plane, &token, &format!("{CONFIG_MAPS}?watch=1")).await);
+    }
+    let [one, two] = &mut watches[..] else { panic!("two watches") };
+    for name in ["one-0", "two-1"] {
+        plane.delete(&format!("{bindings}/{name}"), &Value::Null).await.expect(200);
+    }
+    plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
+    for watch in [&mut *one, &mut *two] {
+        assert_eq!(watch.named().await, ("ADDED".into(), "a".into()), "another binding allows it");
+    }
+    plane.delete(&format!("{bindings}/one-1"), &Value::Null).await.expect(200);
+    is_refusal(one.next().await.as_ref(), 403);
+    assert!(one.ends().await);
+    plane.delete(&format!("{ACCOUNTS}/two"), &Value::Null).await.expect(200);
+    is_refusal(two.next().await.as_ref(), 401);
+    assert!(two.ends().await);
+}
+
+/// The watches of a tenant end when it is disabled, and those of a key when the key expires.
+#[tokio::test]
+async fn watches_end_with_keys() {
+    let plane = Plane::start().await;
+    let path = "/clusters/c1/api/v1/configmaps?watch=1";
+    let mut own = watch(&plane, TENANT, path).await;
+    let expires_at = plane.replica.cluster_time_ms() + 700;
+    let record = json!({"kind": "limited", "tenant_id": "t1", "key_id": "k9", "role": "owner", "created_at": 0,
+        "expires_at_cluster_ms": expires_at});
+    let key = Key::new("", "quilt.sh", "credentials", "", Digest::of("qk_short").as_str()).expect("a key");
+    let txn = Txn::new(Vec::new(), vec![Op::put(&key, record.to_string())]);
+    plane.replica.propose(txn, Duration::from_secs(10)).await.expect("stored");
+    let mut short = watch(&plane, "qk_short", path).await;
+    is_refusal(short.next().await.as_ref(), 401);
+    assert!(plane.replica.cluster_time_ms() >= expires_at && short.ends().await);
+    assert!(own.is_silent().await);
+    plane.disable_tenant("t1", true).await;
+    is_refusal(own.next().await.as_ref(), 401);
+}
+
+/// A log that is followed ends with the account of its reader, even if the container writes nothing.
+#[tokio::test]
+async fn followed_logs_end_with_accounts() {
+    let (node, control_plane) = (Pair::new(), Pair::new());
+    let plane = logs::plane(Some(control_plane.credential())).await;
+    announce(&plane, endpoint(&node, &control_plane).await, &node.sha256()).await;
+    let rules = json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods", "pods/log"]}]);
+    plane
+        .post(&format!("{RBAC}/clusterroles"), &json!({"metadata": {"name": "read"}, "rules": rules}))
+        .await
+        .expect(201);
+    plane.post(ACCOUNTS, &json!({"metadata": {"name": "reader"}})).await.expect(201);
+    let binding = json!({
+        "metadata": {"name": "reader"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "read"},
+        "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "reader"}],
+    });
+    plane.post(&format!("{RBAC}/clusterrolebindings"), &binding).await.expect(201);
+    let made = plane.post(&format!("{ACCOUNTS}/reader/token"), &json!({"spec": {}})).await.expect(201);
+    let token = made["status"]["token"].as_str().expect("a token");
+    let request = Request::get(format!("{PODS}/p/log?follow=true")).header("authorization", format!("Bearer {token}"));
+    let response = plane.send(request.body(Body::empty()).expect("a request")).await;
+    assert_eq!(response.status(), StatusCode::OK);
+    let mut body = response.into_body();
+    let first = body.frame().await.expect("a part").expect("no error").into_data().expect("data");
+    assert!(first.starts_with(b"asked /containerLogs/default/p/main"));
+    plane.delete(&format!("{ACCOUNTS}/reader"), &Value::Null).await.expect(200);
+    let end = tokio::time::timeout(Duration::from_secs(20), body.frame()).await.expect("an end in time");
+    assert!(end.is_none());
+}

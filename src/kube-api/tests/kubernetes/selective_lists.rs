@@ -1,0 +1,242 @@
+//! Lists by label and by field: indexes never change an answer, and a list reads what it selects.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quilt_kube_api::store::candidates::records_read;
+use quilt_kube_api::{Api, ApiOptions, RootKey, Server};
+use quilt_objects::codec::record;
+use quilt_objects::views::select::FieldSelector;
+use quilt_proto::{ClusterId, Key, Op, Revision, Txn};
+use quilt_raft::{Consistency, Decision};
+use quilt_test_support::Rng;
+use quilt_values::label_selector::LabelSelector;
+use serde_json::{Value, json};
+
+use crate::custom::{DATABASES, DEFINITIONS, MERGE};
+use crate::support::{PODS, Plane};
+
+const LONG: Duration = Duration::from_secs(10);
+
+/// Objects by namespace and name.
+type Objects = BTreeMap<(String, String), Arc<Value>>;
+
+/// Stores operations without admission. Returns the revision afterwards.
+async fn commit(plane: &Plane, ops: Vec<Op>) -> Revision {
+    for ops in ops.chunks(200) {
+        let decision = plane.replica.propose(Txn::new(Vec::new(), ops.to_vec()), LONG).await.expect("stored");
+        assert!(matches!(decision, Decision::Applied { .. }));
+    }
+    plane.replica.read(Consistency::Linearizable, LONG).await.expect("readable").revision()
+}
+
+fn put(cluster: &str, group: &str, resource: &str, object: &Value) -> Op {
+    let part = |name: &str| object["metadata"][name].as_str().expect("text");
+    let key = Key::new(cluster, group, resource, part("namespace"), part("name")).expect("a key");
+    record::put(&key, object, Bytes::new()).into()
+}
+
+fn query(labels: &str, fields: &str) -> String {
+    let escape = |text: &str| text.replace(' ', "%20").replace('>', "%3E");
+    format!("labelSelector={}&fieldSelector={}", escape(labels), escape(fields))
+}
+
+/// The items of all pages. `between` is written after the first one, so that the others are read from the past.
+async fn list(plane: &Plane, path: &str, first: &str, mut between: Vec<Op>) -> Vec<Value> {
+    let (mut items, mut parameters) = (Vec::new(), first.to_owned());
+    loop {
+        let mut page = plane.get(&format!("{path}{parameters}")).await.expect(200);
+        items.append(page["items"].as_array_mut().expect("items"));
+        commit(plane, std::mem::take(&mut between)).await;
+        let Some(token) = page["metadata"]["continue"].as_str() else { return items };
+        parameters = format!("&continue={token}");
+    }
+}
+
+/// The number of objects of a list, and of the records that were read for it.
+async fn cost(plane: &Plane, path: &str) -> (usize, usize) {
+    records_read::take();
+    let items = plane.get(path).await.expect(200)["items"].as_array().expect("items").len();
+    (items, records_read::take())
+}
+
+/// Changes `count` random Pods, in the model too.
+fn change(rng: &mut Rng, cluster: &str, model: &mut Objects, count: u64) -> Vec<Op> {
+    let mut ops = BTreeMap::new();
+    for _ in 0..count {
+        let (namespace, name) = (*rng.one(&["a", "b", "b", "b", "b", "c"]), format!("p{}", rng.below(400)));
+        let id = (namespace.to_owned(), name.clone());
+        if rng.percent(15) && model.remove(&id).is_some() {
+            ops.insert(id, Op::delete(&Key::new(cluster, "", "pods", namespace, &name).expect("a key")));
+            continue;
+        }
+        let mut pod = json!({"metadata": {"namespace": namespace, "name": name, "uid": rng.draw().to_string()},
+            "spec": {"containers": []}, "status": {"phase": rng.one(&["Running", "Running", "Running", "Failed"])}});
+        for (label, chance, values) in [("app", 95, 30), ("tier", 60, 3), ("rare", 3, 2)] {
+            if rng.percent(chance) {
+                pod["metadata"]["labels"][label] = rng.below(values).to_string().into();
+            }
+        }
+        if rng.percent(90) {
+            pod["spec"]["nodeName"] = format!("n{}", rng.below(20)).into();
+        }
+        ops.insert(id.clone(), put(cluster, "", "pods", &pod));
+        model.insert(id, Arc::new(pod));
+    }
+    ops.into_values().collect()
+}
+
+fn selectors(rng: &mut Rng) -> (String, String) {
+    let (app, other, node, name) = (rng.below(31), rng.below(30), rng.below(21), rng.below(400));
+    let labels = [
+        format!("app={app}"),
+        format!("app in ({app},{other})"),
+        format!("tier=1,app!={app}"),
+        format!("tier,app={app}"),
+    ];
+    let fields = [format!("spec.nodeName=n{node}"), format!("spec.host=n{node}"), format!("metadata.name=p{name}")];
+    let other_labels = ["rare", "rare=1,tier", "!tier,app>26", "tier=2", "never"];
+    let other_fields = ["spec.nodeName=", "status.phase=Failed", "status.phase=Running", "metadata.namespace=b"];
+    let labels = if rng.percent(60) { rng.one(&labels).clone() } else { (*rng.one(&other_labels)).to_owned() };
+    let fields = if rng.percent(50) { rng.one(&fields).clone() } else { (*rng.one(&other_fields)).to_owned() };
+    match rng.below(4) {
+        0 => (labels, fields),
+        1 => (String::new(), fields),
+        _ => (labels, String::new()),
+    }
+}
+
+/// Any selector gives what matching every object gives: after any history, at any revision and page size, before an
+/// index exists and with it, after compactions and restarts, and in a cluster that replaces a deleted one.
+#[tokio::test]
+async fn indexes_do_not_change_lists() {
+    let mut plane = Plane::start().await;
+    let (mut rng, mut from_indexes) = (Rng::new(49), 0);
+    for cluster in ["c1", "default"] {
+        let mut model = Objects::new();
+        let revision = commit(&plane, change(&mut rng, cluster, &mut model, 1200)).await;
+        let mut history = vec![(revision, model.clone())];
+        for step in 0..110 {
+            let event = rng.below(40);
+            if event == 0 {
+                let options = ApiOptions::new("test", RootKey::new([7; 32]));
+                plane.server = Server::new(Api::new(options, plane.replica.clone()), Vec::new());
+            } else if event <= 3 {
+                history.drain(..history.len() - 1);
+                plane.replica.admin().compact(&ClusterId(cluster.into()), history[0].0).await.expect("compacted");
+            }
+            let (labels, fields) = selectors(&mut rng);
+            let is_old = rng.percent(40);
+            let back = if is_old { rng.index(history.len().min(6)) } else { 0 };
+            let (revision, objects) = history[history.len() - 1 - back].clone();
+            let namespace = *rng.one(&["", "", "a", "b"]);
+
+            let by_labels = LabelSelector::parse(&labels).expect("valid");
+            let by_fields = FieldSelector::parse_any(&fields).expect("valid");
+            let within = objects.iter().filter(|((own, _), _)| namespace.is_empty() || own == namespace);
+            let selected = within.clone().filter(|(_, pod)| by_labels.matches_object(pod) && by_fields.matches(pod));
+            let expected: Vec<&Value> = selected.map(|(_, pod)| &pod["metadata"]["uid"]).collect();
+
+            let limit = *rng.one(&[0, 0, 1 + expected.len() / 8, expected.len(), 500]);
+            let scope = if namespace.is_empty() { String::new() } else { format!("/namespaces/{namespace}") };
+            let path = format!("/clusters/{cluster}/api/v1{scope}/pods?{}&limit={limit}", query(&labels, &fields));
+            let exact = format!("&resourceVersionMatch=Exact&resourceVersion={}", revision.get());
+            let count = *rng.one(&[0, 1, 1, 5, 5, 20, 20, 20, 60, 220]);
+            let between = change(&mut rng, cluster, &mut model, count);
+            records_read::take();
+            let items = list(&plane, &path, if is_old { &exact } else { "" }, between).await;
+            let found: Vec<&Value> = items.iter().map(|pod| &pod["metadata"]["uid"]).collect();
+            assert_eq!(found, expected, "step {step}: {path}, {back} steps back");
+            from_indexes += usize::from(!fields.contains("metadata") && records_read::take() < within.count() / 2);
+            history.push((commit(&plane, Vec::new()).await, model.clone()));
+        }
+        if cluster == "c1" {
+            plane.replica.admin().drop_cluster(ClusterId(cluster.into())).await.expect("dropped");
+            let of = |labels: &str| format!("/clusters/c1/api/v1/pods?labelSelector={labels}");
+            let (indexed, scanned) = (plane.get(&of("app=none")).await, plane.get(&of("app!=none")).await);
+            assert!(indexed.status >= 400 && indexed.status == scanned.status, "{}", indexed.body);
+        }
+    }
+    assert!(from_indexes >= 20, "only {from_indexes} lists came from an index");
+}
+
+fn numbered_pod(number: usize, node: &str) -> Op {
+    let labels = json!({"app": format!("a{}", number % 100), "part": (number % 12).to_string(), "all": "yes"});
+    let pod = json!({"metadata": {"namespace": "default", "name": format!("p{number:04}"), "uid": "u", "labels": labels},
+        "spec": {"containers": [], "nodeName": node}, "status": {"phase": "Running"}});
+    put("default", "", "pods", &pod)
+}
+
+/// Once an index exists, a list reads the objects that it selects and those that were written since the last one.
+#[tokio::test]
+async fn a_list_reads_what_it_selects() {
+    let plane = Plane::start().await;
+    let node = |number: usize| if number < 3 { String::new() } else { format!("n{}", number % 150) };
+    let first = commit(&plane, (0..3000).map(|number| numbered_pod(number, &node(number))).collect()).await;
+    let of = |labels: &str, fields: &str| format!("{PODS}?{}", query(labels, fields));
+    let table = [
+        ("app=a7", "", 30),
+        ("app in (a1,a2,none)", "", 60),
+        ("all=yes,app=a9", "", 30),
+        ("canary", "", 0),
+        ("", "spec.nodeName=n7", 20),
+        ("", "spec.nodeName=", 3),
+        ("", "status.phase=Failed", 0),
+        // More than one lookup takes.
+        ("part in (1,2,3,4,5)", "", 1250),
+    ];
+    for (labels, fields, selected) in table {
+        assert_eq!(cost(&plane, &of(labels, fields)).await.0, selected, "{labels}{fields}");
+        let (items, read) = cost(&plane, &of(labels, fields)).await;
+        // A page that is rendered larger than it is stored is continued with a second read.
+        assert!(items == selected && read <= selected + selected / 50, "{labels}{fields}: {items} of {read}");
+    }
+
+    let on_node = of("", "spec.nodeName=n7");
+    let other = |number: usize| json!({"metadata": {"namespace": "default", "name": format!("m{number}")}});
+    commit(&plane, (0..1500).map(|number| put("default", "", "configmaps", &other(number))).collect()).await;
+    let moved = commit(&plane, vec![numbered_pod(7, "elsewhere")]).await;
+    assert_eq!(cost(&plane, &on_node).await, (19, 19 + 1), "other resources do not count");
+    let at_first = format!("{on_node}&resourceVersionMatch=Exact&resourceVersion={}", first.get());
+    assert_eq!(cost(&plane, &at_first).await, (20, 20));
+
+    records_read::take();
+    plane.delete(&of("app=a7", ""), &Value::Null).await.expect(200);
+    assert!(records_read::take() <= 100, "deleting a collection uses the index");
+
+    plane.replica.admin().compact(&ClusterId("default".into()), moved).await.expect("compacted");
+    plane.get(&at_first.replace("n7", "none")).await.expect(410);
+}
+
+/// An index of stored values also finds custom resources that have their value from a later default.
+#[tokio::test]
+async fn custom_resources_are_found_by_their_defaults() {
+    let plane = Plane::start().await;
+    let versions = |engine: Value| {
+        let spec = json!({"type": "object", "properties": {"engine": engine}});
+        json!([{"name": "v1", "served": true, "storage": true, "selectableFields": [{"jsonPath": ".spec.engine"}],
+            "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}}])
+    };
+    let names = json!({"plural": "databases", "singular": "database", "kind": "Database", "listKind": "DatabaseList"});
+    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": "databases.example.com"}, "spec": {"group": "example.com", "scope": "Namespaced",
+            "names": names, "versions": versions(json!({"type": "string"}))}});
+    plane.define(&definition).await;
+    let database = |number: usize| {
+        let spec = if number % 100 == 99 { json!({}) } else { json!({"engine": format!("e{}", number % 50)}) };
+        let metadata = json!({"namespace": "default", "name": format!("d{number}"), "uid": "u"});
+        let object = json!({"apiVersion": "example.com/v1", "metadata": metadata, "spec": spec});
+        put("default", "example.com", "databases", &object)
+    };
+    commit(&plane, (0..1000).map(database).collect()).await;
+    let of = |engine: &str| format!("{DATABASES}?fieldSelector=spec.engine={engine}");
+    assert_eq!(cost(&plane, &of("e1")).await.0, 20);
+    assert_eq!((cost(&plane, &of("e1")).await, cost(&plane, &of("")).await), ((20, 20), (10, 10)));
+
+    let change = json!({"spec": {"versions": versions(json!({"type": "string", "default": "e1"}))}});
+    plane.patch(&format!("{DEFINITIONS}/databases.example.com"), MERGE, &change).await.expect(200);
+    assert_eq!(cost(&plane, &of("e1")).await.0, 30);
+    assert_eq!((cost(&plane, &of("e1")).await, cost(&plane, &of("")).await), ((30, 30), (0, 10)));
+}

@@ -1,0 +1,19 @@
+//! `POST .../access-reviews`: whether the roles of the cluster allow a client of the agent what it asks for.
+
+use quilt_kube_api::http::problem::Problem;
+use serde_json::{Map, Value};
+
+use crate::call::Call;
+use crate::fields;
+use crate::reply::Reply;
+
+pub(crate) async fn review(
+    call: &Call<'_>,
+    cluster: &str,
+    node: &str,
+    body: &Map<String, Value>,
+) -> Result<Reply, Problem> {
+    let agent = call.read(|view| call.agent(view, cluster, node)).await?;
+    let decision = call.api.review_node_access(&agent.entry.cluster, agent.node.name(), fields::read(body)?);
+    Ok(Reply::ok(&Box::pin(decision).await?))
+}

@@ -1,0 +1,16 @@
+//! `POST .../deregister`: deletes the node, as a DELETE request of the tenant does.
+
+use quilt_kube_api::http::problem::Problem;
+
+use crate::call::Call;
+use crate::nodes::removal;
+use crate::reply::Reply;
+
+pub(crate) async fn deregister(call: &Call<'_>, cluster: &str, node: &str) -> Result<Reply, Problem> {
+    call.write(|view| {
+        let agent = call.agent(view, cluster, node)?;
+        call.record_reply(removal(call, view, agent.authorized(), &agent.node)?, |()| Reply::success())
+    })
+    .await?;
+    Ok(Reply::success())
+}

@@ -1,0 +1,165 @@
+//! `POST .../heartbeat`: reports that a node is alive, and its current state.
+//!
+//! A heartbeat without changes is only sent to the leader, which keeps it in memory. The first one, and every one that
+//! changes the Node object, is a replicated write. Most are the same as the one before, and recognised by that. What the
+//! node has measured goes to the leader in any case, and is not stored.
+
+use http::HeaderMap;
+use quilt_api_types::agents::Heartbeat;
+use quilt_api_types::restart;
+use quilt_kube_api::access::authn::Digest;
+use quilt_kube_api::access::authn::token::CA_HEADER;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::NODES;
+use quilt_kube_api::store::commit::WritePlan;
+use quilt_kube_api::store::leader::request_leader;
+use quilt_kube_api::write::admission::Part;
+use quilt_proto::leader_service::{EventsRequest, NodeName, PodEvent};
+use quilt_raft::{Feature, View};
+use quilt_values::event::{DUPLICATE_NODE, NETWORK_UNAVAILABLE};
+use quilt_values::{condition, field, well_known};
+use serde_json::{Map, Value};
+
+use crate::agent::usage;
+use crate::call::Call;
+use crate::heartbeats::{Beat, Outcome};
+use crate::node_report::labels::{Reach, refuse_label};
+use crate::node_report::{NodeReport, apply_network_problem, apply_state, hosts, note_heartbeat, parse_state};
+use crate::objects::Target;
+use crate::path::Route;
+use crate::reply::Reply;
+use crate::{Quilt, fields};
+
+const PROBLEM_CHARACTERS_MAX: usize = 1_024;
+
+/// Whether a heartbeat repeats the last one of its node. If so, the leader has counted it, and nothing is left to do.
+pub(crate) async fn repeats(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    route: &Route<'_>,
+    body: &Map<String, Value>,
+) -> Result<bool, Problem> {
+    let Route::Agent { cluster, node, .. } = *route else { return Ok(false) };
+    let Some(last) = quilt.unchanged.find(call.headers, cluster, node, body) else { return Ok(false) };
+    let Ok(measured) = usage::of(body) else { return Ok(false) };
+    let outcome = quilt.heartbeats.send(call.replica(), Beat::Unchanged(last), measured, call.remaining()).await?;
+    Ok(outcome == Outcome::Counted)
+}
+
+/// The digest of the CA file that the agent has, if it says so.
+fn ca_of(headers: &HeaderMap) -> Option<&str> {
+    let text = headers.get(CA_HEADER)?.to_str().ok()?;
+    Digest::from_hex(text).map(|_| text)
+}
+
+/// What became of the last request to restart, if the agent takes such requests.
+fn restart_of(headers: &HeaderMap) -> Option<Value> {
+    let text = headers.get(restart::HEADER)?.to_str().ok()?;
+    Some(text.get(..restart::HEADER_BYTES_MAX).unwrap_or(text).into())
+}
+
+pub(crate) async fn heartbeat(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    cluster: &str,
+    node: &str,
+    body: &Map<String, Value>,
+) -> Result<Reply, Problem> {
+    let name = call.check(|view| call.agent(view, cluster, node).map(|agent| agent.node.name().to_owned())).await?;
+    let (Heartbeat { state, host, network_problem, report }, faults) = fields::read_with_faults(body)?;
+    let report = NodeReport::read(report, faults)?;
+    let state = parse_state(&state)?;
+    report.check()?;
+    if let Some(problem) = &network_problem {
+        fields::of_length("network_problem", problem, PROBLEM_CHARACTERS_MAX)?;
+    }
+
+    let alive = |name| Beat::Confirmed(NodeName { cluster: cluster.to_owned(), node: name });
+    if call.attempts.may_be_reviewed(cluster) {
+        // A webhook that refuses the report, or hangs, must not cost a node its Pods.
+        let _counted =
+            quilt.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
+    }
+
+    let now = call.attempts.now().rfc3339();
+    let ca = ca_of(call.headers);
+    let reach = if call.replica().is_active(Feature::NodeLabelRestriction) { Reach::Own } else { Reach::All };
+    let change = |node: &mut Value| {
+        let before = node.clone();
+        if let Some(host) = &host {
+            hosts::claim_node(node, host)?;
+            if host.is_waiting == Some(true) {
+                return Ok(());
+            }
+        }
+        apply_network_problem(network_problem.as_deref(), node, &now);
+        report.apply(node, reach, &now);
+        if let Some(ca) = ca {
+            field::set(node, &["metadata", "annotations", well_known::CA_SHA256], ca);
+        }
+        field::set_or_remove(node, &["metadata", "annotations", restart::ANNOTATION], restart_of(call.headers));
+        apply_state(state, node, &now);
+        if *node != before {
+            // A new leader, which has received no heartbeats yet, sees by this that the agent is alive.
+            note_heartbeat(node, &now);
+        }
+        Ok(())
+    };
+    let plan = |view: &View| {
+        let agent = call.agent(view, cluster, node)?;
+        let name = agent.node.name().to_owned();
+        let mut changed = agent.node.value.clone();
+        change(&mut changed)?;
+        let refused = report.restricted_label(&agent.node.value).filter(|_| reach == Reach::Own);
+        if changed == agent.node.value {
+            if refused.is_none() {
+                quilt.unchanged.remember(call.headers, view, &agent, body)?;
+            }
+            return Ok(WritePlan::Unchanged((name, refused, Vec::new())));
+        }
+        let events = list_warnings(&agent.node.value, &changed);
+        let target = Target::new(call, agent.authorized(), NODES.kind(), "", &name);
+        let plan = target.update(view, Part::Whole, change)?.map(|_| (name, refused, events));
+        if refused.is_some() { Ok(plan) } else { call.record_reply(plan, |_| Reply::success()) }
+    };
+    // If nothing changes, `write` confirms that on a linearizable view, so that every replica refuses a revoked token
+    // at once. Linearizable reads are batched, which keeps this cheap.
+    let written = call.write(plan).await?;
+    let (name, refused, events) = written.answer;
+    if !events.is_empty() {
+        events.iter().for_each(|event| tracing::warn!(cluster, node = name, "{}", event.message.escape_debug()));
+        let request = EventsRequest { cluster: cluster.to_owned(), events };
+        let _may_be_lost = request_leader(call.replica(), &request, call.remaining()).await;
+    }
+    let sent = quilt.heartbeats.send(call.replica(), alive(name), report.measured.clone(), call.remaining()).await;
+    // A written Node object shows the leader that the node is alive.
+    if written.first.is_none() {
+        sent?;
+    }
+    // A label must not cost a node its Pods.
+    match refused {
+        Some(label) => Err(refuse_label(label, "the rest of the heartbeat was accepted")),
+        None => Ok(Reply::success()),
+    }
+}
+
+/// The Events about what a heartbeat has changed in its Node.
+fn list_warnings(before: &Value, after: &Value) -> Vec<PodEvent> {
+    const COPIED: &str = "A second host has a copy of this node's data directory, and is refused. If that host is the copy, \
+        run quiltd agent reset there, and join it as a new node.";
+    let [refused, problem] = [
+        [before, after].map(|node| field::text(node, &["metadata", "annotations", well_known::REFUSED_HOSTS])),
+        [before, after].map(|node| {
+            let broken = condition::get(node, NETWORK_UNAVAILABLE).filter(|known| known["status"] == "True");
+            broken.and_then(|broken| broken["message"].as_str())
+        }),
+    ]
+    .map(|[old, new]| new.filter(|_| old != new));
+    let [name, uid] = ["name", "uid"].map(|field| field::text_or_empty(after, &["metadata", field]));
+    let warnings = [(DUPLICATE_NODE, refused.map(|_| COPIED)), (NETWORK_UNAVAILABLE, problem)];
+    let event = |(reason, message): (&str, Option<&str>)| {
+        let (name, uid, reason, message) = (name.into(), uid.into(), reason.into(), message?.into());
+        Some(PodEvent { name, uid, reason, message, namespace: String::new(), r#type: "Warning".into() })
+    };
+    warnings.into_iter().filter_map(event).collect()
+}

@@ -1,0 +1,145 @@
+//! [`KnownLists`]: recognises polls for placements that the agent has already, so that they cost no look into any object.
+//!
+//! A list depends on the Pods of its node and on the records that they refer to. While all of these are at the same
+//! revisions, the list is the same. The owner of many Pods changes its status with each of them, on whichever node, so a
+//! changed owner is read and compared before the list is built again.
+
+use std::sync::Arc;
+
+use quilt_kube_api::RootKey;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::StoredObject;
+use quilt_kube_api::store::cache::Cache;
+use quilt_kube_api::store::index::Indexes;
+use quilt_kube_api::store::pods_by_node::{PodsByNode, PodsVersion};
+use quilt_proto::{Key, KeyPrefix, Revision};
+use quilt_raft::{ReadError, View};
+
+use super::assignments::{Assignments, read_fingerprint};
+use crate::call::Call;
+use crate::reply::is_known;
+use crate::view::node::is_pod_agent;
+
+const NODES_MAX: usize = 50_000;
+
+/// The last list of each node, by the key of its Node.
+pub(crate) struct KnownLists(Cache<Key, Arc<Known>>);
+
+impl Default for KnownLists {
+    fn default() -> Self {
+        Self(Cache::of_entries(NODES_MAX))
+    }
+}
+
+#[derive(Clone)]
+struct Known {
+    tag: String,
+    node_id: String,
+    is_pod_agent: bool,
+    pods: PodsVersion,
+    dependencies: Arc<[Key]>,
+    /// What the first of `dependencies`, which are owners, contribute to the tag.
+    owners: Arc<[u64]>,
+    /// When each of `dependencies` was last written, as of `checked`.
+    revisions: Arc<[Option<Revision>]>,
+    checked: Revision,
+}
+
+fn read_revisions(view: &View, keys: &[Key]) -> Result<Arc<[Option<Revision>]>, ReadError> {
+    keys.iter().map(|key| view.revision_of(key)).collect()
+}
+
+impl Known {
+    /// This list as of `view`, unless one of its dependencies makes it another one.
+    fn check_dependencies(&self, view: &View) -> Result<Option<Self>, ReadError> {
+        let revisions = read_revisions(view, &self.dependencies)?;
+        for (index, key) in self.dependencies.iter().enumerate() {
+            if revisions[index] != self.revisions[index] {
+                let Some(fingerprint) = self.owners.get(index) else { return Ok(None) };
+                if read_fingerprint(view, key)? != Some(*fingerprint) {
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(Some(Self { revisions, checked: view.revision(), ..self.clone() }))
+    }
+}
+
+impl KnownLists {
+    /// The list of `node` for `view`, or for a newer view. If the client has it, it may be without its document.
+    ///
+    /// Lists are built on other threads. Thousands are needed at once when the nodes of a lost replica arrive, or when a
+    /// ConfigMap of all nodes changes, and heartbeats must not wait behind them.
+    pub(super) async fn list(
+        self: &Arc<Self>,
+        call: &Call<'_>,
+        bound: &Arc<Indexes<PodsByNode>>,
+        view: View,
+        node: StoredObject,
+    ) -> Result<Assignments, Problem> {
+        if let Some(list) = self.find(call, bound, &view, &node)? {
+            return Ok(list);
+        }
+        let place = call.api.store.parsers.place(Some(node.key.cluster()), usize::MAX);
+        let (lists, bound, api) = (Arc::clone(self), Arc::clone(bound), Arc::clone(call.api));
+        let built = place.run(async move { lists.build(&bound, &view, &api.options.root_key, &node) }).await;
+        built.unwrap_or_else(|| Err(Problem::unavailable("this replica is stopping")))
+    }
+
+    fn find(
+        &self,
+        call: &Call<'_>,
+        bound: &Indexes<PodsByNode>,
+        view: &View,
+        node: &StoredObject,
+    ) -> Result<Option<Assignments>, Problem> {
+        let Some(known) = self.0.get(&node.key).filter(|known| is_known(call.headers, &known.tag)) else {
+            return Ok(None);
+        };
+        let (view, pods) = bound.read(view, node.key.cluster(), |pods| pods.version_on(node.name()))?;
+        if known.pods != pods || known.node_id != node.uid() || known.is_pod_agent != is_pod_agent(node) {
+            return Ok(None);
+        }
+        if !known.dependencies.iter().all(|key| view.is_unchanged(&KeyPrefix::exact(key), known.checked)) {
+            let Some(checked) = known.check_dependencies(&view)? else { return Ok(None) };
+            self.0.insert(node.key.clone(), Arc::new(checked));
+        }
+        Ok(Some(Assignments {
+            node: node.key.clone(),
+            node_id: known.node_id.clone(),
+            revision: view.revision(),
+            document: Vec::new(),
+            tag: known.tag.clone(),
+            dependencies: Arc::clone(&known.dependencies),
+            owners: Arc::clone(&known.owners),
+            ended: Vec::new(),
+        }))
+    }
+
+    fn build(
+        &self,
+        bound: &Indexes<PodsByNode>,
+        view: &View,
+        root: &RootKey,
+        node: &StoredObject,
+    ) -> Result<Assignments, Problem> {
+        let (cluster, name) = (node.key.cluster(), node.name());
+        let (view, (pods, version)) = bound.read(view, cluster, |pods| (pods.on(name), pods.version_on(name)))?;
+        let list = Assignments::of(&view, cluster, root, node, pods)?;
+        // Deleted Pods have to be found again until they are removed.
+        if list.ended.is_empty() {
+            let known = Known {
+                tag: list.tag.clone(),
+                node_id: list.node_id.clone(),
+                is_pod_agent: is_pod_agent(node),
+                pods: version,
+                dependencies: Arc::clone(&list.dependencies),
+                owners: Arc::clone(&list.owners),
+                revisions: read_revisions(&view, &list.dependencies)?,
+                checked: view.revision(),
+            };
+            self.0.insert(node.key.clone(), Arc::new(known));
+        }
+        Ok(list)
+    }
+}

@@ -1,0 +1,212 @@
+//! [`Materials`]: what the Pods in a list of placements take from other objects, as JSON.
+//!
+//! Each object is read once, and each value is encoded once. A Pod that would make the list too large gets nothing, and
+//! the others are not affected.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use quilt_api_types::agents::{ClaimLocation, Materials as Sent, RegistryLogin};
+use quilt_api_types::field;
+use quilt_kube_api::RootKey;
+use quilt_kube_api::access::authn::issuer::Issuer;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::{self, SECRETS, StoredObject, seal};
+use quilt_proto::{Key, Record};
+use quilt_raft::View;
+use quilt_values::references::{self, BYTES_MAX, Contents, Login, Referred, Resolved, Source, TooLarge};
+use quilt_values::volumes::{BoundVolume, Location};
+use serde_json::{Value, json};
+
+use super::tokens::needs_tokens;
+use crate::refuse;
+use crate::reply::Document;
+
+/// Of the text for all Pods of a list, except the small ones. An agent of 0.3.0 reads 64 MiB.
+const LIST_BYTES_MAX: usize = 44 << 20;
+/// Pods up to this size have a share of their own, which no large one can take.
+const SMALL_BYTES_MAX: usize = 128 << 10;
+const SMALL_SHARE_BYTES: usize = 16 << 20;
+
+/// The key of an object that a Pod in `namespace` refers to.
+pub(super) fn key_of(cluster: &str, kind: Referred, namespace: &str, name: &str) -> Option<Key> {
+    let group = if kind == Referred::RuntimeClass { "node.k8s.io" } else { "" };
+    Key::new(cluster, group, kind.resource(), kind.namespace(namespace), name).ok()
+}
+
+/// A Secret with nothing but its `data`.
+pub(super) fn open_secret(root: &RootKey, key: &Key, record: &Record) -> Result<Value, Problem> {
+    if record.sealed.is_empty() {
+        return Ok(json!({}));
+    }
+    let object = store::parse(key, record)?;
+    let bound_to = [SECRETS.kind, object.namespace(), object.name(), object.uid()].join("\0");
+    let plain = seal::open(root, bound_to.as_bytes(), &record.sealed).map_err(refuse::internal)?;
+    let mut fields: Value = serde_json::from_slice(&plain).map_err(refuse::internal)?;
+    Ok(Value::from_iter([("data", fields.get_mut("data").map(Value::take).unwrap_or_default())]))
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Encoding {
+    Text,
+    Base64,
+}
+
+pub(super) struct Materials<'a> {
+    view: &'a View,
+    cluster: &'a str,
+    root: &'a RootKey,
+    /// `None` for an object that does not exist.
+    read: BTreeMap<Key, Option<Source>>,
+    /// By the address and the length of a value in `read`.
+    encoded: HashMap<(usize, usize, Encoding), Bytes>,
+    bytes_left: usize,
+    small_bytes_left: usize,
+}
+
+impl<'a> Materials<'a> {
+    pub(super) fn new(view: &'a View, cluster: &'a str, root: &'a RootKey) -> Self {
+        Self {
+            view,
+            cluster,
+            root,
+            read: BTreeMap::new(),
+            encoded: HashMap::new(),
+            bytes_left: LIST_BYTES_MAX,
+            small_bytes_left: SMALL_SHARE_BYTES,
+        }
+    }
+
+    /// The parts of the text of [`Sent`], with sorted fields.
+    pub(super) fn of(&mut self, pod: &StoredObject) -> Result<Vec<Bytes>, Problem> {
+        let limit = self.bytes_left.clamp(SMALL_BYTES_MAX, BYTES_MAX);
+        let error = match self.resolve(pod, limit)? {
+            Ok(resolved) => {
+                let counted = resolved.bytes;
+                let parts = self.render(pod, resolved, None)?;
+                // Escapes make a text up to six times as long.
+                let bytes = counted.max(parts.iter().map(Bytes::len).sum());
+                let is_small = bytes <= SMALL_BYTES_MAX.min(self.small_bytes_left);
+                let share = if is_small { &mut self.small_bytes_left } else { &mut self.bytes_left };
+                if let Some(left) = share.checked_sub(bytes) {
+                    *share = left;
+                    return Ok(parts);
+                }
+                None
+            }
+            Err(too_large) => (limit == BYTES_MAX).then(|| too_large.to_string()),
+        };
+        let error = error.unwrap_or_else(|| {
+            let mib = LIST_BYTES_MAX >> 20;
+            format!("the variables and files of this node's Pods exceed {mib} MiB in one list; upgrade its agent")
+        });
+        tracing::warn!(
+            cluster = self.cluster,
+            namespace = pod.namespace(),
+            pod = pod.name(),
+            "a Pod cannot start: {error}"
+        );
+        // It is as if no object existed.
+        self.render(pod, references::resolve(&pod.value, usize::MAX, |_, _| None).unwrap_or_default(), Some(error))
+    }
+
+    fn render(&mut self, pod: &StoredObject, resolved: Resolved, error: Option<String>) -> Result<Vec<Bytes>, Problem> {
+        let mut token_key = None;
+        if needs_tokens(&pod.value)
+            && let Some((key, id)) = Issuer::service_accounts(self.cluster).key_in_use(self.view)?
+        {
+            token_key = Some(id);
+            self.read.entry(key).or_default();
+        }
+        let login = |Login { registry, username, password }| RegistryLogin { registry, username, password };
+        let rest = json!(Sent {
+            claims: resolved.claims.into_iter().map(|(name, volume)| (name, locate(volume))).collect(),
+            registry_logins: resolved.logins.into_iter().map(login).collect(),
+            missing_pull_secrets: resolved.missing_pull_secrets,
+            missing_sources: resolved.missing_sources.into_iter().collect(),
+            runtime_handler: resolved.runtime_handler,
+            token_key,
+            error,
+            ..Sent::default()
+        });
+        let mut document = Document::default();
+        write_object(&mut document, rest.as_object().into_iter().flatten(), |document, name, value| {
+            if name == field!(Sent.env) {
+                self.write_contents(document, &resolved.env, Encoding::Text);
+            } else if name == field!(Sent.files) {
+                self.write_contents(document, &resolved.files, Encoding::Base64);
+            } else {
+                document.write(value.to_string());
+            }
+        });
+        Ok(document.finish())
+    }
+
+    /// Keys of all referenced objects, including those that do not exist.
+    pub(super) fn into_keys(self) -> impl Iterator<Item = Key> {
+        self.read.into_keys()
+    }
+
+    fn resolve(&mut self, pod: &StoredObject, limit: usize) -> Result<Result<Resolved, TooLarge>, Problem> {
+        let mut failure = None;
+        let find =
+            |kind, name: &str| self.find(kind, pod.namespace(), name).map_err(|error| failure = Some(error)).ok()?;
+        let resolved = references::resolve(&pod.value, limit, find);
+        failure.map_or(Ok(resolved), Err)
+    }
+
+    fn find(&mut self, kind: Referred, namespace: &str, name: &str) -> Result<Option<Source>, Problem> {
+        let Some(key) = key_of(self.cluster, kind, namespace, name) else { return Ok(None) };
+        let entry = match self.read.entry(key) {
+            Entry::Occupied(known) => return Ok(known.get().clone()),
+            Entry::Vacant(entry) => entry,
+        };
+        let object = match self.view.get(entry.key())? {
+            Some(record) if kind == Referred::Secret => Some(open_secret(self.root, entry.key(), &record)?),
+            Some(record) => Some(store::parse(entry.key(), &record)?.value),
+            None => None,
+        };
+        Ok(entry.insert(object.map(|object| Source::new(kind.resource(), object))).clone())
+    }
+
+    fn write_contents(&mut self, document: &mut Document, all: &BTreeMap<String, Contents>, encoding: Encoding) {
+        write_object(document, all, |document, _, contents| {
+            write_object(document, contents, |document, _, content| {
+                let encode = || match encoding {
+                    Encoding::Text => json!(String::from_utf8_lossy(content)).to_string().into(),
+                    Encoding::Base64 => format!("\"{}\"", STANDARD.encode(content)).into(),
+                };
+                document.share(
+                    self.encoded.entry((content.as_ptr().addr(), content.len(), encoding)).or_insert_with(encode),
+                );
+            });
+        });
+    }
+}
+
+fn write_object<'a, T>(
+    document: &mut Document,
+    fields: impl IntoIterator<Item = (&'a String, T)>,
+    mut write_value: impl FnMut(&mut Document, &str, T),
+) {
+    document.write("{");
+    for (index, (name, value)) in fields.into_iter().enumerate() {
+        document.write(format!("{}{}:", if index == 0 { "" } else { "," }, json!(name)));
+        write_value(document, name, value);
+    }
+    document.write("}");
+}
+
+/// Agents that read this have named their directories after the volumes, and not after the handles.
+fn locate(volume: BoundVolume) -> ClaimLocation {
+    match volume.location {
+        Location::Directory { node, .. } => ClaimLocation { path: None, volume: Some(volume.name), node: Some(node) },
+        Location::Local { path } | Location::HostPath { path, .. } => {
+            ClaimLocation { path: Some(path), ..ClaimLocation::default() }
+        }
+        Location::Unsupported => ClaimLocation::default(),
+    }
+}

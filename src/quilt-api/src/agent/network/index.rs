@@ -1,0 +1,175 @@
+//! [`Network`]: the index from which the polls of all nodes of a cluster are answered.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use http::HeaderMap;
+use http::header::IF_NONE_MATCH;
+use quilt_api_types::network::{NodeRoute, PodPolicy};
+use quilt_kube_api::store::cidr::{Ipv4Block, routable};
+use quilt_kube_api::store::index::Index;
+use quilt_kube_api::store::{
+    self, ENDPOINT_SLICES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, ResourceKind, SERVICES, StoredObject,
+};
+use quilt_proto::{Key, KeyPrefix, Record};
+use quilt_raft::ReadError;
+use quilt_values::field;
+use serde_json::Value;
+use tokio::sync::{Mutex, watch};
+
+use super::journal::{Journal, hash, to_text};
+use super::policies::{Affected, Policies};
+use super::services::Services;
+use crate::agent::peers::reachable;
+use crate::call::Agent;
+use crate::reply::is_known;
+
+const ZONE: &str = "topology.kubernetes.io/zone";
+
+/// In this order, building the index renders each Service once.
+const KINDS: [ResourceKind; 6] = [NODES, ENDPOINT_SLICES, SERVICES, NAMESPACES, PODS, NETWORK_POLICIES];
+
+#[derive(Debug, Default)]
+pub(crate) struct Network {
+    nodes: Journal,
+    services: Services,
+    policies: Policies,
+    /// Of the nodes that have polled here, by name.
+    pods: HashMap<String, NodePods>,
+    /// Of the nodes that have one, by name.
+    zones: HashMap<String, String>,
+    /// Of nodes and Services.
+    changed: watch::Sender<()>,
+    follower: Arc<Mutex<()>>,
+}
+
+#[derive(Debug, Default)]
+struct NodePods {
+    /// Only the hash of each policy: the rules of all nodes together can be very large.
+    journal: Journal,
+    is_current: bool,
+    changed: watch::Sender<()>,
+}
+
+impl NodePods {
+    fn replace(&mut self, pods: &BTreeMap<String, PodPolicy>) {
+        let ended: Vec<String> = self.journal.names().filter(|uid| !pods.contains_key(*uid)).cloned().collect();
+        for uid in ended {
+            self.journal.set(&uid, None::<u128>);
+        }
+        for (uid, policy) in pods {
+            self.journal.set(uid, Some(hash(&to_text(policy))));
+        }
+        self.is_current = true;
+    }
+}
+
+pub(super) struct Answer {
+    pub(super) tag: String,
+    /// `None` if the agent has it.
+    pub(super) document: Option<String>,
+    pub(super) changes: Changes,
+}
+
+/// Tells of changes after an answer, as long as a poll keeps the index up to date.
+pub(super) struct Changes {
+    pub(super) of_cluster: watch::Receiver<()>,
+    pub(super) of_node: watch::Receiver<()>,
+    /// Held by the one who does.
+    pub(super) follower: Arc<Mutex<()>>,
+}
+
+impl Network {
+    pub(super) fn answer(&mut self, agent: &Agent, headers: &HeaderMap) -> Answer {
+        let (node, cluster) = (agent.node.name(), &agent.entry.cluster);
+        let own = self.pods.entry(node.to_owned()).or_default();
+        let mut compute = || self.policies.of_node(node, &cluster.pod_cidr, &cluster.service_cidr);
+        let computed = (!own.is_current).then(&mut compute).inspect(|pods| own.replace(pods));
+        let follower = Arc::clone(&self.follower);
+        let changes = Changes { of_cluster: self.changed.subscribe(), of_node: own.changed.subscribe(), follower };
+        let journals = [&self.nodes, &self.services.journal, &own.journal];
+        // The tag of another node, such as an earlier one of this agent, matches nothing. Nor does that of another zone.
+        let zone = self.zones.get(node).map_or("", String::as_str);
+        let salt = hash(&format!("{}{zone}", agent.node.uid()));
+        let zone = if zone.is_empty() { String::new() } else { format!(r#""zone":{},"#, Value::from(zone)) };
+        let tag = format!("\"{}\"", journals.map(|journal| format!("{:x}", journal.digest() ^ salt)).join("-"));
+        if is_known(headers, &tag) {
+            return Answer { tag, document: None, changes };
+        }
+        let delta = known_digests(headers).and_then(|digests| {
+            let since = |index: usize| journals[index].changed_since(digests[index] ^ salt);
+            Some([since(0)?, since(1)?, since(2)?])
+        });
+        let is_delta = delta.is_some();
+        let [nodes, services, uids] = delta.unwrap_or_else(|| journals.map(|journal| journal.names().collect()));
+        let policies = computed.or_else(|| (!uids.is_empty()).then(compute)).unwrap_or_default();
+        let pods: BTreeMap<_, _> = uids.into_iter().map(|uid| (uid, policies.get(uid))).collect();
+        let document = format!(
+            r#"{{"is_delta":{is_delta},{zone}"pod_cidr":{},"service_cidr":{},"nodes":{},"services":{},"pods":{}}}"#,
+            to_text(&cluster.pod_cidr),
+            to_text(&cluster.service_cidr),
+            self.nodes.render(nodes.into_iter().filter(|name| *name != node)),
+            self.services.journal.render(services.into_iter()),
+            to_text(&pods),
+        );
+        Answer { tag, document: Some(document), changes }
+    }
+
+    fn outdate_pods(&mut self, nodes: &Affected) {
+        for node in nodes {
+            if let Some(pods) = self.pods.get_mut(node) {
+                pods.is_current = false;
+                pods.changed.send_replace(());
+            }
+        }
+    }
+}
+
+fn known_digests(headers: &HeaderMap) -> Option<[u128; 3]> {
+    let tag = headers.get(IF_NONE_MATCH)?.to_str().ok()?.trim_start_matches("W/").trim_matches('"');
+    let digests: Option<Vec<u128>> = tag.split('-').map(|digest| u128::from_str_radix(digest, 16).ok()).collect();
+    digests?.try_into().ok()
+}
+
+impl Index for Network {
+    fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix> {
+        KINDS.iter().filter_map(|kind| kind.prefix(cluster))
+    }
+
+    fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
+        let object = record.map(|record| store::parse(&key, record)).transpose()?;
+        let (value, parts) = (object.as_ref().map(|object| &object.value), key.parts());
+        let (mut is_changed, mut affected) = (false, Affected::new());
+        match KINDS.into_iter().find(|kind| kind.resource == parts.resource) {
+            Some(NODES) => {
+                is_changed = self.nodes.set(parts.name, object.as_ref().and_then(route));
+                let zone = value.and_then(|node| field::text(node, &["metadata", "labels", ZONE]));
+                let before = match zone {
+                    Some(zone) => self.zones.insert(parts.name.to_owned(), zone.to_owned()),
+                    None => self.zones.remove(parts.name),
+                };
+                is_changed |= before.as_deref() != zone;
+                if object.is_none() {
+                    self.pods.remove(parts.name);
+                }
+            }
+            Some(SERVICES) => is_changed = self.services.put_service(&key, value),
+            Some(ENDPOINT_SLICES) => is_changed = self.services.put_slice(key.clone(), value),
+            Some(NAMESPACES) => affected = self.policies.put_namespace(parts.name, value),
+            Some(PODS) => affected = self.policies.put_pod(parts.namespace, parts.name, value),
+            Some(NETWORK_POLICIES) => affected = self.policies.put_policy(parts.namespace, parts.name, value),
+            _ => {}
+        }
+        if is_changed {
+            self.changed.send_replace(());
+        }
+        self.outdate_pods(&affected);
+        Ok(())
+    }
+}
+
+/// `None` for a node that is being deleted, since its subnet is free.
+fn route(node: &StoredObject) -> Option<NodeRoute> {
+    let address = routable(reachable(node)?).filter(|_| !node.is_terminating())?;
+    Some(NodeRoute { address, subnet: Ipv4Block::parse_leniently(node.text(&["spec", "podCIDR"]))?.to_string() })
+}

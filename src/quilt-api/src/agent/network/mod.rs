@@ -1,0 +1,121 @@
+//! `GET .../network`: the other nodes, the Services with their endpoints, and the policies of the node's Pods.
+//!
+//! The entity tag consists of digests of the content, so it means the same on every replica and after a restore. A
+//! replica that has recently had that content answers with the changes since then, and any other with the whole document.
+
+mod index;
+mod journal;
+mod policies;
+mod policy;
+mod ports;
+mod services;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::select_all;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::NETWORK_POLICIES;
+use quilt_kube_api::store::directory;
+use quilt_kube_api::store::index::Index;
+use quilt_raft::{Consistency, Limit, Replica, View};
+use tokio::time::Instant;
+
+pub(crate) use self::index::Network;
+use self::index::{Answer, Changes};
+use super::changes::{batches, watch_entry};
+use crate::Quilt;
+use crate::call::{Agent, Call};
+use crate::reply::Reply;
+
+/// How long a waiting poll may take to get a view of the local state.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) async fn get(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    cluster: &str,
+    node: &str,
+    wait_secs: u64,
+) -> Result<Reply, Problem> {
+    let mut timeout = pin!(tokio::time::sleep_until(Instant::now() + Duration::from_secs(wait_secs)));
+    call.build_index(&quilt.network, cluster, node).await?;
+    let authenticate = |view: &View| Ok((view.clone(), call.agent(view, cluster, node)?));
+    // Linearizable, so that it is not older than what another replica has answered.
+    let mut current = answer(quilt, call, call.read(authenticate).await?).await?;
+    // Respond early if this replica stops or is cut off, so that the agent can use another one.
+    let mut unavailable = call.api.unavailable();
+    while wait_secs > 0 && current.document.is_none() {
+        let changed = tokio::select! {
+            changed = wait_for_change(quilt, call.replica(), cluster, &mut current.changes) => changed,
+            () = &mut timeout => false,
+            () = &mut unavailable => false,
+        };
+        if !changed {
+            break;
+        }
+        // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
+        let view = call.replica().read(Consistency::Stale, VIEW_TIMEOUT).await?;
+        let Ok(authenticated) = authenticate(&view) else { break };
+        current = answer(quilt, call, authenticated).await?;
+    }
+    Ok(match current.document {
+        Some(document) => Reply::text(document.into()).with_etag(current.tag),
+        None => Reply::not_modified(current.tag),
+    })
+}
+
+async fn answer(quilt: &Quilt, call: &Call<'_>, (view, agent): (View, Agent)) -> Result<Answer, Problem> {
+    let (cluster, headers) = (agent.entry.cluster.id.clone(), call.headers.clone());
+    with_index(quilt, view, cluster, move |network| network.answer(&agent, &headers)).await
+}
+
+/// Updates the index and reads it. Resolving policies can take long, and whoever needs the index waits meanwhile, so in a
+/// cluster that has any this is not done on a thread that serves connections.
+async fn with_index<T: Send + 'static>(
+    quilt: &Quilt,
+    view: View,
+    cluster: String,
+    read: impl FnOnce(&mut Network) -> T + Send + 'static,
+) -> Result<T, Problem> {
+    let first =
+        NETWORK_POLICIES.prefix(&cluster).map(|prefix| view.scan(&prefix, None, Limit { records: 1, bytes: 1 }));
+    let has_policies = first.transpose()?.is_some_and(|page| !page.records.is_empty());
+    let place = quilt.api.store.parsers.place(Some(&cluster), if has_policies { usize::MAX } else { 0 });
+    let network = Arc::clone(&quilt.network);
+    let read = place.run(async move { network.update(&view, &cluster, read) }).await;
+    Ok(read.ok_or_else(|| Problem::unavailable("this replica is stopping"))??)
+}
+
+/// Waits until the answer may be another one. Returns `false` if changes may have been missed.
+///
+/// One of the waiting polls keeps the index up to date, and the index wakes those that a change concerns. So the status
+/// of a Pod or a Node costs the same however many nodes wait.
+async fn wait_for_change(quilt: &Quilt, replica: &Replica, cluster: &str, changes: &mut Changes) -> bool {
+    let Changes { of_cluster, of_node, follower } = changes;
+    let follow = async {
+        let _only_one = follower.lock().await;
+        Box::pin(follow(quilt, replica, cluster)).await;
+    };
+    // A rebuilt index has dropped the senders, which counts as a change.
+    tokio::select! {
+        _ = of_cluster.changed() => true,
+        _ = of_node.changed() => true,
+        () = follow => false,
+    }
+}
+
+/// Updates the index with every change of its records. Returns when that fails.
+async fn follow(quilt: &Quilt, replica: &Replica, cluster: &str) -> Option<()> {
+    let mut view = replica.read(Consistency::Stale, VIEW_TIMEOUT).await.ok()?;
+    directory::find(&view, cluster).ok()??;
+    let watches = Network::prefixes(cluster).into_iter().map(|prefix| batches(replica.watch(prefix, view.revision())));
+    let mut changes = select_all(watches.chain(watch_entry(replica, cluster, view.revision())));
+    loop {
+        with_index(quilt, view, cluster.to_owned(), |_| ()).await.ok()?;
+        changes.next().await??;
+        view = replica.read(Consistency::Stale, VIEW_TIMEOUT).await.ok()?;
+    }
+}

@@ -1,0 +1,132 @@
+//! `GET .../revisions` and `GET .../objects`: an agent learns which objects it needs and which have changed, and then reads
+//! those that it lacks. So it gets each version of an object once, however many Pods refer to it, and from any replica.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_api_types::agents::OBJECTS_MAX;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::SECRETS;
+use quilt_objects::kinds::registry::registry;
+use quilt_proto::Key;
+use quilt_raft::{Consistency, View};
+use quilt_values::canonical::Prefix;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::changes::{SETTLE, wait_for_change};
+use super::listing::{Listing, id_of};
+use super::materials::open_secret;
+use crate::call::Call;
+use crate::fields::clip;
+use crate::reply::{Document, Reply, is_known};
+use crate::{Quilt, query_value, refuse};
+
+/// No further object is added to a response of this size.
+const RESPONSE_BYTES: usize = 4 << 20;
+
+/// The key of the Node, and its listing on a linearizable view.
+async fn read_listing(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    cluster: &str,
+    node: &str,
+) -> Result<(Key, View, Arc<Listing>), Problem> {
+    call.build_index(&quilt.bound, cluster, node).await?;
+    let (view, key) = call.read(|view| Ok((view.clone(), call.agent(view, cluster, node)?.node.key))).await?;
+    let (view, listing) = quilt.listings.read(call, &quilt.bound, &view, &key).await?;
+    Ok((key, view, listing))
+}
+
+pub(crate) async fn list_revisions(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    cluster: &str,
+    node: &str,
+    wait_secs: u64,
+) -> Result<Reply, Problem> {
+    let until = Instant::now() + Duration::from_secs(wait_secs);
+    // A poll that waits keeps no view.
+    let (key, mut from, mut listing) = Box::pin(read_listing(quilt, call, cluster, node))
+        .await
+        .map(|(key, view, listing)| (key, view.revision(), listing))?;
+    let candidates = [Some(Arc::clone(&listing)), quilt.listings.sent.get(&key)];
+    let known = candidates.into_iter().flatten().find(|listing| is_known(call.headers, &listing.tag));
+    // Respond early if this replica stops or is cut off, so that the agent can use another one.
+    let mut unavailable = call.api.unavailable();
+    while wait_secs > 0 && is_known(call.headers, &listing.tag) {
+        let changed = tokio::select! {
+            changed = wait_for_change(call.replica(), &key, &listing.dependencies, from) => changed,
+            () = tokio::time::sleep_until(until) => false,
+            () = &mut unavailable => false,
+        };
+        if !changed {
+            break;
+        }
+        tokio::time::sleep(SETTLE).await;
+        let view = call.replica().read(Consistency::Stale, Duration::from_secs(1)).await?;
+        // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
+        let Ok(_) = call.agent(&view, cluster, node) else { break };
+        let Ok((view, now)) = Box::pin(quilt.listings.read(call, &quilt.bound, &view, &key)).await else { break };
+        (from, listing) = (view.revision(), now);
+    }
+    quilt.listings.sent.insert(key, Arc::clone(&listing));
+    let tag = listing.tag.clone();
+    if is_known(call.headers, &tag) {
+        return Ok(Reply::not_modified(tag));
+    }
+    let document = serde_json::to_vec(&listing.document(known.as_deref())).map_err(refuse::internal)?;
+    Ok(Reply::text(document.into()).with_etag(tag))
+}
+
+pub(crate) async fn get(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    cluster: &str,
+    node: &str,
+    query: &str,
+) -> Result<Reply, Problem> {
+    let (_, view, listing) = read_listing(quilt, call, cluster, node).await?;
+    let asked = query_value(query, "ids").unwrap_or_default();
+    let decoded = asked.replace("%2F", "/").replace("%2C", ",");
+    let ids: Vec<&str> = decoded.split(',').collect();
+    if asked.is_empty() || ids.len() > OBJECTS_MAX {
+        let expected = format!("1 to {OBJECTS_MAX} ids, separated by commas");
+        return Err(refuse::invalid("ids", format!("ids must have {expected}"), &[&expected], clip(asked)));
+    }
+    let (mut document, mut bytes) = (Document::default(), 0);
+    document.write(r#"{"objects":["#);
+    for (index, id) in ids.into_iter().enumerate() {
+        // Only what the Pods of this node refer to.
+        let key = listing.objects.keys().find(|key| id.ends_with(key.parts().name) && id_of(key) == id);
+        let found = key.map(|key| view.get(key)).transpose()?.flatten().zip(key);
+        let (separator, revision) =
+            (if index == 0 { "" } else { "," }, found.as_ref().map_or(0, |(it, _)| it.mod_revision));
+        document.write(format!(r#"{separator}{{"id":{},"revision":{revision},"object":"#, json!(id)));
+        match &found {
+            None => document.write("null"),
+            Some((record, key)) if key.parts().resource == SECRETS.resource => {
+                document.share(&open_secret(&call.api.options.root_key, key, record)?.to_string().into());
+            }
+            Some((record, key)) => {
+                // Stored objects have no `apiVersion` and `kind`: the prefix with both replaces the opening brace.
+                document.write(prefix_of(key)?.bytes());
+                document.share(&record.value.slice(record.value.len().min(1)..));
+            }
+        }
+        document.write("}");
+        bytes += found.map_or(0, |(record, _)| record.value.len() + record.sealed.len());
+        if bytes >= RESPONSE_BYTES {
+            break;
+        }
+    }
+    document.write("]}");
+    Ok(Reply::parts(document.finish()))
+}
+
+fn prefix_of(key: &Key) -> Result<Prefix, Problem> {
+    let parts = key.parts();
+    let kind =
+        registry().stored(parts.group, parts.resource).ok_or_else(|| refuse::internal("an unknown kind is listed"))?;
+    Ok(Prefix::new(&kind.api_version(), &kind.kind))
+}

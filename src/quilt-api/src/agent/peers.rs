@@ -1,0 +1,105 @@
+//! `GET .../peers`: the other nodes of the cluster, with their addresses and subnets.
+//!
+//! Every agent asks for them every few seconds, so an unchanged list must not cost more in a large cluster: an index
+//! has the entries of all nodes and their common tag.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::Ipv4Addr;
+
+use quilt_api_types::agents::Peer;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::index::Index;
+use quilt_kube_api::store::{self, NODES, StoredObject};
+use quilt_proto::{Key, KeyPrefix, Record};
+use quilt_raft::ReadError;
+use ring::digest::{SHA256, digest};
+use serde_json::json;
+
+use crate::Quilt;
+use crate::call::Call;
+use crate::reply::{Reply, is_known};
+use crate::view::node as view_of;
+
+pub(crate) async fn list(quilt: &Quilt, call: &Call<'_>, cluster: &str, node: &str) -> Result<Reply, Problem> {
+    call.read(|view| {
+        let own = place(&call.agent(view, cluster, node)?.node);
+        let (_, reply) = quilt.peers.read(view, cluster, |peers| {
+            let tag = peers.tag_without(&own);
+            if is_known(call.headers, &tag) {
+                Reply::not_modified(tag)
+            } else {
+                Reply::text(peers.document_without(&own).into()).with_etag(tag)
+            }
+        })?;
+        Ok(reply)
+    })
+    .await
+}
+
+/// The entries of all nodes that others can reach.
+#[derive(Debug, Default)]
+pub(crate) struct Peers {
+    entries: BTreeMap<Place, PeerEntry>,
+    places: HashMap<Key, Place>,
+    /// The sum of the hashes of all entries. It changes with each of them, at the same cost in a cluster of any size.
+    hashes: u128,
+}
+
+/// The place of a node in the list: its creation and its id.
+type Place = (u64, String);
+
+fn place(node: &StoredObject) -> Place {
+    (node.created_at(), node.uid().to_owned())
+}
+
+#[derive(Debug)]
+struct PeerEntry {
+    document: String,
+    hash: u128,
+}
+
+impl Peers {
+    fn tag_without(&self, own: &Place) -> String {
+        let own = self.entries.get(own).map_or(0, |entry| entry.hash);
+        format!("\"{:032x}\"", self.hashes.wrapping_sub(own))
+    }
+
+    fn document_without(&self, own: &Place) -> String {
+        let others = self.entries.iter().filter(|(place, _)| *place != own).map(|(_, entry)| entry.document.as_str());
+        format!(r#"{{"peers":[{}]}}"#, others.collect::<Vec<_>>().join(","))
+    }
+}
+
+impl Index for Peers {
+    fn prefixes(cluster: &str) -> impl IntoIterator<Item = KeyPrefix> {
+        NODES.prefix(cluster)
+    }
+
+    fn put(&mut self, key: Key, record: Option<&Record>) -> Result<(), ReadError> {
+        if let Some(place) = self.places.remove(&key)
+            && let Some(entry) = self.entries.remove(&place)
+        {
+            self.hashes = self.hashes.wrapping_sub(entry.hash);
+        }
+        let Some(record) = record else { return Ok(()) };
+        let node = store::parse(&key, record)?;
+        let Some(address) = reachable(&node).filter(|_| !node.is_terminating()) else { return Ok(()) };
+        let allocation = view_of::allocation(key.cluster(), &node);
+        let document = json!(Peer { node_id: node.uid().into(), reachable_ip: address.into(), allocation }).to_string();
+        let place = place(&node);
+        let hash = digest(&SHA256, format!("{} {document}", place.0).as_bytes());
+        let hash = hash.as_ref().first_chunk().map_or(0, |first| u128::from_be_bytes(*first));
+        self.hashes = self.hashes.wrapping_add(hash);
+        self.entries.insert(place.clone(), PeerEntry { document, hash });
+        self.places.insert(key, place);
+        Ok(())
+    }
+}
+
+/// The private address if it is IPv4, else the public one.
+pub(super) fn reachable(node: &StoredObject) -> Option<&str> {
+    ["InternalIP", "ExternalIP"]
+        .into_iter()
+        .filter_map(|kind| view_of::address(&node.value, kind))
+        .find(|address| address.parse::<Ipv4Addr>().is_ok())
+}

@@ -1,0 +1,84 @@
+//! `GET .../placements`: the Pods that this node has to run, with everything that the agent needs to run them.
+//!
+//! With `wait_secs` this is a long poll: the response waits until the list differs from the one that the agent has.
+//! `quiltd agent` uses [`super::objects`] instead, which sends each object once.
+
+use std::time::Duration;
+
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::{PODS, StoredObject};
+use quilt_kube_api::write::delete::DeleteOptions;
+use quilt_raft::{Consistency, View};
+use tokio::time::Instant;
+
+use super::assignments::Assignments;
+use super::changes::{SETTLE, wait_for_change};
+use crate::Quilt;
+use crate::call::Call;
+use crate::objects::Target;
+use crate::reply::{Reply, is_known};
+
+/// How long a response may be delayed by removing deleted Pods.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) async fn list(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    cluster: &str,
+    node: &str,
+    wait_secs: u64,
+) -> Result<Reply, Problem> {
+    let until = Instant::now() + Duration::from_secs(wait_secs);
+    call.build_index(&quilt.bound, cluster, node).await?;
+    let authenticate = |view: &View| Ok((view.clone(), call.agent(view, cluster, node)?.node));
+    // Boxed, so that a poll that waits has no room for it.
+    let read_list = |(view, node)| Box::pin(quilt.known_lists.list(call, &quilt.bound, view, node));
+    let mut list = read_list(call.read(authenticate).await?).await?;
+    // Respond early if this replica stops or is cut off, so that the agent can use another one.
+    let mut unavailable = call.api.unavailable();
+    while wait_secs > 0 && is_known(call.headers, &list.tag) {
+        // Most polls wait for most of the time, and only need the document of another list.
+        list.document = Vec::new();
+        let changed = tokio::select! {
+            changed = wait_for_change(call.replica(), &list.node, &list.dependencies, list.revision) => changed,
+            () = tokio::time::sleep_until(until) => false,
+            () = &mut unavailable => false,
+        };
+        if !changed {
+            break;
+        }
+        tokio::time::sleep(SETTLE).await;
+        let view = call.replica().read(Consistency::Stale, Duration::from_secs(1)).await?;
+        // An error on local state may be wrong. End the wait: the next poll uses a linearizable view.
+        let Ok(agent) = authenticate(&view) else { break };
+        let Ok(now) = read_list(agent).await else { break };
+        list = now;
+    }
+    if !list.ended.is_empty() {
+        Box::pin(remove_ended_pods(call, cluster, &list)).await;
+    }
+    Ok(if is_known(call.headers, &list.tag) {
+        Reply::not_modified(list.tag)
+    } else {
+        Reply::parts(list.document).with_etag(list.tag)
+    })
+}
+
+/// Removes deleted Pods of an agent that does not report their end: it stops them when it receives a list without them.
+async fn remove_ended_pods(call: &Call<'_>, cluster: &str, list: &Assignments) {
+    // If this fails, they are removed with the next poll, or after their grace period.
+    let brief = Call { deadline: call.deadline.min(Instant::now() + REMOVAL_TIMEOUT), idempotency: None, ..*call };
+    for pod in list.ended.iter().filter(|pod: &&StoredObject| !pod.has_finalizers()) {
+        let removed = brief
+            .write(|view| {
+                let agent = brief.agent(view, cluster, &list.node_id)?;
+                let target = Target::new(&brief, agent.authorized(), PODS.kind(), pod.namespace(), pod.name());
+                target.delete(view, &DeleteOptions::ended(pod.uid()))
+            })
+            .await;
+        if let Err(problem) = removed {
+            tracing::debug!(%problem, pod = pod.name(), "cannot remove a deleted pod yet");
+            return;
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! `POST .../placements/{p}/report`: reports the state of a placement.
+
+use quilt_api_types::agents::PlacementReport;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::{PODS, StoredObject};
+use quilt_kube_api::write::admission::Part;
+use quilt_kube_api::write::delete::DeleteOptions;
+use quilt_raft::View;
+use serde_json::{Map, Value};
+
+use super::assignments::{BoundPod, find};
+use crate::Quilt;
+use crate::call::{Agent, Call};
+use crate::fields::{self, clip};
+use crate::objects::Target;
+use crate::refuse;
+use crate::reply::Reply;
+use crate::view::placement::{Report, parse_state};
+
+/// Longest message and container id.
+const TEXT_BYTES_MAX: usize = 32 << 10;
+
+pub(crate) async fn report(
+    quilt: &Quilt,
+    call: &Call<'_>,
+    cluster: &str,
+    node: &str,
+    placement: &str,
+    body: &Map<String, Value>,
+) -> Result<Reply, Problem> {
+    call.check(|view| call.agent(view, cluster, node).map(|_| ())).await?;
+    call.build_index(&quilt.bound, cluster, node).await?;
+    let PlacementReport { state: word, container_id, message, pod_status, usage: _ } = fields::read(body)?;
+
+    let now = call.attempts.now().rfc3339();
+    let find_pod = |view: &View, agent: &Agent| {
+        let found = find(&quilt.bound, view, cluster, &agent.node, placement)?;
+        found.ok_or_else(|| refuse::not_found("placement"))
+    };
+    let target = |agent: &Agent, pod: &StoredObject| {
+        Target::new(call, agent.authorized(), PODS.kind(), pod.namespace(), pod.name())
+    };
+    let written = call
+        .write(|view| {
+            let agent = call.agent(view, cluster, node)?;
+            let BoundPod { pod, terminating, .. } = find_pod(view, &agent)?;
+            let report = Report {
+                state: parse_state(&word)?,
+                container_id: container_id.as_deref(),
+                message: message.as_deref(),
+                pod_status: pod_status.as_ref(),
+            };
+            report.check()?;
+            for (field, text) in [("container_id", &container_id), ("message", &message)] {
+                if let Some(text) = text.as_ref().filter(|text| text.len() > TEXT_BYTES_MAX) {
+                    let range = format!("at most {TEXT_BYTES_MAX} bytes");
+                    let message = format!("{field} must have {range}");
+                    return Err(refuse::invalid(field, message, &[&range], clip(text)));
+                }
+            }
+            let ends = terminating && report.state.is_end();
+            if ends && !pod.has_finalizers() {
+                // Delete only the Pod. The slot has another Pod already, or is no longer needed.
+                let plan = target(&agent, &pod).delete(view, &DeleteOptions::ended(pod.uid()))?;
+                return call.record_reply(plan.map(|()| AfterEnd::Nothing), |_| Reply::success());
+            }
+            let apply = |pod: &mut Value| {
+                report.apply(pod, &now);
+                Ok(())
+            };
+            let plan = target(&agent, &pod).update(view, Part::Status, apply)?;
+            let plan = plan.map(|_| if ends { AfterEnd::Delete } else { AfterEnd::Nothing });
+            call.record_reply(plan, |_| Reply::success())
+        })
+        .await?;
+    if written.answer == AfterEnd::Delete {
+        // The Pod has finalizers, whose controllers may need its final status. It is removed with the last finalizer.
+        call.write_plain(|view| {
+            let agent = call.agent(view, cluster, node)?;
+            let BoundPod { pod, .. } = find_pod(view, &agent)?;
+            target(&agent, &pod).delete(view, &DeleteOptions::ended(pod.uid()))
+        })
+        .await?;
+    }
+    Ok(Reply::success())
+}
+
+/// What remains to be done after the report is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AfterEnd {
+    Nothing,
+    /// Delete the Pod, which has terminated.
+    Delete,
+}

@@ -1,0 +1,180 @@
+//! [`Registrations`]: registers nodes that join a cluster at the same time in one transaction.
+//!
+//! All of them change the same records: the uses that are left of the token, and the lowest free subnet. One by one, each
+//! would wait for the log entry of the one before it. As with heartbeats, all requests that wait for a transaction drive it
+//! together, so a client that disconnects does not delay the others.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
+use quilt_api_types::agents::Registered;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::http::query::DryRun;
+use quilt_kube_api::store::commit::{Compares, WritePlan, op_bytes, plan_and_commit};
+use quilt_kube_api::store::index::Indexes;
+use quilt_kube_api::store::subnets::Subnets;
+use quilt_raft::{ReadError, TXN_BYTES_MAX, View};
+use tokio::time::Instant;
+
+use super::register::Registration;
+use crate::refuse;
+
+/// After a transaction, the next one waits this many times as long as that took, and collects registrations meanwhile.
+/// Otherwise the transactions of the leader, which are the fastest, would always come before those of other replicas.
+const TURNS: u32 = 4;
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Registrations in one transaction.
+const TOGETHER_MAX: usize = 64;
+/// Stored bytes after which no further registration is added to a transaction.
+const BYTES_MAX: usize = TXN_BYTES_MAX / 4;
+
+/// The replies, in the order of the registrations. `None` for one that was refused.
+type Replies = Arc<[Option<Registered>]>;
+/// Also how long the transaction took, without those that other writes came before.
+type Committed = Shared<BoxFuture<'static, (Result<Replies, Problem>, Duration)>>;
+/// `None` once the transaction is being planned.
+type Waiting = Arc<Mutex<Option<Vec<Arc<Registration>>>>>;
+
+/// Registrations that share a transaction.
+struct Batch {
+    waiting: Waiting,
+    committed: Committed,
+}
+
+#[derive(Default)]
+pub(crate) struct Registrations {
+    subnets: Arc<Indexes<Subnets>>,
+    /// The newest batch of each cluster, until it is committed.
+    newest: Arc<Mutex<HashMap<String, Batch>>>,
+}
+
+impl Registrations {
+    /// Registers a node, together with others that are waiting. Returns the body of the reply, or `None` if the
+    /// registration was refused on a view that may be stale.
+    pub(super) async fn register(
+        &self,
+        cluster: &str,
+        registration: &Arc<Registration>,
+    ) -> Result<Option<Registered>, Problem> {
+        let (place, committed) = self.add(cluster, registration);
+        Ok(committed.await.0?.get(place).cloned().flatten())
+    }
+
+    pub(super) fn lowest_free(&self, view: &View, cluster: &str) -> Result<u64, ReadError> {
+        self.subnets.newest(view, cluster, Subnets::lowest_free)
+    }
+
+    /// Adds a registration to a batch. Returns its place there.
+    fn add(&self, cluster: &str, registration: &Arc<Registration>) -> (usize, Committed) {
+        let mut newest = self.newest.lock();
+        if let Some(batch) = newest.get(cluster)
+            && let Some(waiting) = batch.waiting.lock().as_mut().filter(|waiting| waiting.len() < TOGETHER_MAX)
+        {
+            waiting.push(Arc::clone(registration));
+            return (waiting.len() - 1, batch.committed.clone());
+        }
+        let previous = newest.get(cluster).map(|batch| batch.committed.clone());
+        let batch = self.batch(cluster, registration, previous);
+        let committed = batch.committed.clone();
+        newest.insert(cluster.to_owned(), batch);
+        (0, committed)
+    }
+
+    /// A batch that is committed after the one before it, and collects registrations until then.
+    fn batch(&self, cluster: &str, first: &Arc<Registration>, previous: Option<Committed>) -> Batch {
+        let waiting: Waiting = Arc::new(Mutex::new(Some(vec![Arc::clone(first)])));
+        // The map has this future, which must not keep the map.
+        let (own, newest) = (Arc::clone(&waiting), Arc::downgrade(&self.newest));
+        let (subnets, cluster) = (Arc::clone(&self.subnets), cluster.to_owned());
+        let committed = async move {
+            if let Some(previous) = previous {
+                // Its own requests return the error.
+                let (_, took) = previous.await;
+                tokio::time::sleep(took.saturating_mul(TURNS).min(PAUSE_MAX)).await;
+            }
+            let registrations = own.lock().take().unwrap_or_default();
+            let committed = commit(&subnets, &cluster, &registrations).await;
+            if let Some(newest) = newest.upgrade() {
+                let mut newest = newest.lock();
+                if newest.get(&cluster).is_some_and(|batch| Arc::ptr_eq(&batch.waiting, &own)) {
+                    newest.remove(&cluster);
+                }
+            }
+            committed
+        };
+        Batch { waiting, committed: committed.boxed().shared() }
+    }
+}
+
+#[cfg(test)]
+impl Registrations {
+    /// Keeps registrations waiting, as a transaction that is under way does, until the returned end is used.
+    pub(crate) fn hold(&self, cluster: &str) -> tokio::sync::oneshot::Sender<()> {
+        let (finish, finished) = tokio::sync::oneshot::channel();
+        let committed = finished.map(|_| (Ok(Replies::default()), Duration::ZERO));
+        let batch = Batch { waiting: Waiting::default(), committed: committed.boxed().shared() };
+        self.newest.lock().insert(cluster.to_owned(), batch);
+        finish
+    }
+
+    /// How many registrations wait for the next transaction.
+    pub(crate) fn waiting(&self, cluster: &str) -> usize {
+        let newest = self.newest.lock();
+        newest.get(cluster).map_or(0, |batch| batch.waiting.lock().as_ref().map_or(0, Vec::len))
+    }
+}
+
+async fn commit(
+    subnets: &Indexes<Subnets>,
+    cluster: &str,
+    registrations: &[Arc<Registration>],
+) -> (Result<Replies, Problem>, Duration) {
+    let deadline = registrations.iter().map(|registration| registration.deadline()).max();
+    let Some((first, deadline)) = registrations.first().zip(deadline) else {
+        return (Ok(Replies::default()), Duration::ZERO);
+    };
+    let mut begun = Instant::now();
+    let planned = |view: &View| {
+        begun = Instant::now();
+        plan(subnets, cluster, view, registrations)
+    };
+    let written = plan_and_commit(first.replica(), deadline, DryRun::Off, planned, refuse::contended).await;
+    (written.map(|written| written.answer.into()), begun.elapsed())
+}
+
+/// Plans each registration on what those before it write.
+fn plan(
+    subnets: &Indexes<Subnets>,
+    cluster: &str,
+    view: &View,
+    registrations: &[Arc<Registration>],
+) -> Result<WritePlan<Vec<Option<Registered>>>, Problem> {
+    let free: Vec<u64> = subnets.newest(view, cluster, |subnets| subnets.free().take(registrations.len()).collect())?;
+    let mut free = free.into_iter().peekable();
+    let mut view = view.clone();
+    let (mut compares, mut ops, mut bytes) = (Compares::default(), Vec::new(), 0);
+    let mut replies = Vec::with_capacity(registrations.len());
+    for registration in registrations {
+        let subnet = free.peek().copied().filter(|_| bytes < BYTES_MAX);
+        let planned = subnet.map(|subnet| registration.plan(&view, cluster, subnet));
+        let Some(Ok(WritePlan::Commit(change))) = planned else {
+            replies.push(None);
+            continue;
+        };
+        free.next();
+        compares.add(&view, change.compares);
+        view.add(&change.ops)?;
+        bytes += change.ops.iter().map(op_bytes).sum::<usize>();
+        ops.extend(change.ops);
+        replies.push(Some(change.answer));
+    }
+    Ok(if ops.is_empty() {
+        WritePlan::Unchanged(replies)
+    } else {
+        WritePlan::commit(compares.into_list(), ops, replies)
+    })
+}

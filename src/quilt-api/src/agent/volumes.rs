@@ -1,0 +1,128 @@
+//! `POST .../volumes/{v}/creation` and `.../deletion`: an agent asks before it creates or deletes the directory of a
+//! PersistentVolume. The answer is a write to the volume, so it is true at that moment, and outlives the node's disk.
+
+use quilt_api_types::agents::{VolumeCreation, VolumeDirectory};
+use quilt_kube_api::http::problem::{Code, Problem};
+use quilt_kube_api::store::commit::WritePlan;
+use quilt_kube_api::store::{self, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, StoredObject};
+use quilt_kube_api::write::admission::Part;
+use quilt_kube_api::write::delete::DeleteOptions;
+use quilt_proto::{Compare, Revision};
+use quilt_raft::{ReadError, View};
+use quilt_values::field;
+use quilt_values::volumes::{BoundVolume, CREATED, Location};
+use serde_json::{Map, Value};
+
+use crate::call::{Agent, Call};
+use crate::fields::{self, clip};
+use crate::objects::Target;
+use crate::refuse;
+use crate::reply::Reply;
+
+const MARK_BYTES_MAX: usize = 64;
+
+fn refuse_volume(name: &str, why: &str) -> Problem {
+    refuse::with(Code::Conflict, format!("PersistentVolume \"{}\" {why}", clip(name)))
+}
+
+/// The directory of a volume, if this node keeps it.
+fn directory_of(volume: &StoredObject, agent: &Agent) -> Option<VolumeDirectory> {
+    match BoundVolume::read(&volume.value).location {
+        Location::Directory { handle, node, mark } if node == agent.node.name() => {
+            Some(VolumeDirectory { handle, mark })
+        }
+        _ => None,
+    }
+}
+
+fn find(view: &View, agent: &Agent, name: &str) -> Result<(StoredObject, VolumeDirectory), Problem> {
+    let volume = PERSISTENT_VOLUMES.get(view, agent.node.key.cluster(), "", name)?;
+    let found = volume.and_then(|volume| directory_of(&volume, agent).map(|directory| (volume, directory)));
+    found.ok_or_else(|| refuse_volume(name, "is no directory of this node"))
+}
+
+fn created_at(view: &View, object: &StoredObject) -> Result<Option<u64>, ReadError> {
+    Ok(view.get(&object.key)?.map(|record| record.create_revision))
+}
+
+pub(crate) async fn record_creation(
+    call: &Call<'_>,
+    cluster: &str,
+    node: &str,
+    name: &str,
+    body: &Map<String, Value>,
+) -> Result<Reply, Problem> {
+    call.check(|view| call.agent(view, cluster, node).map(drop)).await?;
+    let VolumeCreation { mark, is_found } = fields::read(body)?;
+    if !(1..=MARK_BYTES_MAX).contains(&mark.len()) || !mark.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        let expected = format!("1 to {MARK_BYTES_MAX} letters and digits");
+        return Err(refuse::invalid("mark", format!("mark must have {expected}"), &[&expected], clip(&mark)));
+    }
+    let written = call.write(|view| {
+        let agent = call.agent(view, cluster, node)?;
+        let (volume, directory) = find(view, &agent, name)?;
+        // Only the volume that was provisioned for this claim begins empty: any other names data that exists. And agents
+        // of 0.3.0 recorded nothing, so a volume that is older than its Node may have had data on an earlier host.
+        let is_provisioned =
+            directory.handle == name && name.strip_prefix("pvc-") == Some(volume.text(&["spec", "claimRef", "uid"]));
+        let is_new = is_provisioned && created_at(view, &volume)? > created_at(view, &agent.node)?;
+        if directory.mark.is_some() || !(is_found || is_new) {
+            return Ok(WritePlan::Unchanged(directory));
+        }
+        let annotate = |volume: &mut Value| {
+            field::set(volume, &["metadata", "annotations", CREATED], mark.as_str());
+            Ok(())
+        };
+        let plan = Target::new(call, agent.authorized(), PERSISTENT_VOLUMES.kind(), "", name).update(
+            view,
+            Part::Whole,
+            annotate,
+        )?;
+        call.record_reply(plan.map(|_| VolumeDirectory { mark: Some(mark.clone()), ..directory }), Reply::ok)
+    });
+    Ok(Reply::ok(&written.await?.answer))
+}
+
+/// Deletes the volume if its data is still to be deleted. From then on it cannot be bound, and its finalizer keeps it until
+/// the directory is gone.
+pub(crate) async fn begin_deletion(call: &Call<'_>, cluster: &str, node: &str, name: &str) -> Result<Reply, Problem> {
+    // No compare notices a new volume with the same handle, so this replica must have seen all of them.
+    call.read(|view| call.agent(view, cluster, node).map(drop)).await?;
+    let written = call.write(|view| {
+        let agent = call.agent(view, cluster, node)?;
+        let (volume, directory) = find(view, &agent, name)?;
+        let released = check_released(view, &volume)?;
+        let mut sharer = None;
+        PERSISTENT_VOLUMES.each(view, cluster, |other| {
+            let is_shared = directory_of(&other, &agent).is_some_and(|other| other.handle == directory.handle);
+            if is_shared && other.key != volume.key && check_released(view, &other).is_err() {
+                sharer = Some(other.name().to_owned());
+            }
+        })?;
+        if let Some(sharer) = sharer {
+            return Err(refuse_volume(
+                name,
+                &format!("keeps its data, since PersistentVolume \"{sharer}\" has the same handle"),
+            ));
+        }
+        let target = Target::new(call, agent.authorized(), PERSISTENT_VOLUMES.kind(), "", name);
+        let plan = target.delete(view, &DeleteOptions::ended(volume.uid()))?.with_compares(vec![released]);
+        call.record_reply(plan.map(|()| directory), Reply::ok)
+    });
+    Ok(Reply::ok(&written.await?.answer))
+}
+
+/// Fails unless the data of a volume is to be deleted. Returns the condition under which its claim has left it.
+fn check_released(view: &View, volume: &StoredObject) -> Result<Compare, Problem> {
+    let of_claim = |field| volume.text(&["spec", "claimRef", field]);
+    let is_deleted = volume.text(&["spec", "persistentVolumeReclaimPolicy"]) == "Delete" && !of_claim("uid").is_empty();
+    let kept = || refuse_volume(volume.name(), "keeps its data: it is no longer released with the policy Delete");
+    let key = PERSISTENT_VOLUME_CLAIMS.key(volume.key.cluster(), of_claim("namespace"), of_claim("name"));
+    let key = key.filter(|_| is_deleted).ok_or_else(kept)?;
+    let claim = view.get(&key)?.map(|record| store::parse(&key, &record)).transpose()?;
+    let has_another = |claim: &StoredObject| !["", volume.name()].contains(&claim.text(&["spec", "volumeName"]));
+    if claim.as_ref().is_some_and(|claim| claim.uid() == of_claim("uid") && !has_another(claim)) {
+        return Err(kept());
+    }
+    Ok(Compare::at(&key, claim.map_or(Revision::new(0), |claim| claim.revision)))
+}

@@ -1,0 +1,134 @@
+//! Applies a manifest in one transaction, or shows what that would do. The report of an apply can be read for a day, also
+//! if it failed or was a dry run.
+
+use std::time::Duration;
+
+use quilt_api_types::manifests::{Apply, ApplyStatus};
+use quilt_kube_api::access::authn::secret::fresh_id;
+use quilt_kube_api::access::authn::token::internal;
+use quilt_kube_api::http::problem::{Problem, Refusal};
+use quilt_kube_api::http::query::{DryRun, Query};
+use quilt_kube_api::store::commit::WritePlan;
+use quilt_kube_api::store::{put_expiring_record, record};
+use quilt_proto::{Key, Op};
+use quilt_raft::{ProposeError, ReadError, View};
+use serde_json::json;
+
+use super::plan::plan;
+use super::report::Report;
+use super::{Body, ClusterManifest, Purpose, cluster_id};
+use crate::call::Call;
+use crate::refuse;
+use crate::reply::Reply;
+
+/// Resource of the reports.
+const REPORTS: &str = "applies";
+const KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) async fn diff(call: &Call<'_>, body: &Body) -> Result<Reply, Problem> {
+    let ClusterManifest { cluster, settings, documents, .. } = ClusterManifest::read(call, body, Purpose::Diff).await?;
+    let compare = |view: &View| -> Result<Reply, Problem> {
+        let (tenant, entry) = call.tenant_cluster(view, &cluster)?;
+        let planned = plan(call.api, &tenant.authorized(entry), view, &settings, &documents, call.attempts)?;
+        Ok(Reply::ok(&planned.report.render(&cluster, &settings.application)))
+    };
+    call.attempts.run(|| call.read(compare)).await
+}
+
+/// Why an apply does not commit its plan.
+enum Stop {
+    Refused(Problem),
+    /// Objects of the manifest are wrong.
+    Failed(Box<Report>),
+}
+
+impl From<Problem> for Stop {
+    fn from(problem: Problem) -> Self {
+        Self::Refused(problem)
+    }
+}
+
+impl From<ReadError> for Stop {
+    fn from(error: ReadError) -> Self {
+        Self::Refused(error.into())
+    }
+}
+
+impl From<ProposeError> for Stop {
+    fn from(error: ProposeError) -> Self {
+        Self::Refused(error.into())
+    }
+}
+
+impl Refusal for Stop {
+    fn rests_on_state(&self) -> bool {
+        match self {
+            Self::Refused(problem) => problem.rests_on_state(),
+            Self::Failed(_) => true,
+        }
+    }
+}
+
+pub(super) async fn apply(call: &Call<'_>, body: &Body) -> Result<Reply, Problem> {
+    let ClusterManifest { cluster, settings, documents, dry_run } =
+        ClusterManifest::read(call, body, Purpose::Apply).await?;
+    if let Some(request) = &call.idempotency {
+        call.read(|view| request.must_be_unused_elsewhere(view, &call.tenant(view)?.id, &cluster)).await?;
+    }
+    let id = fresh_id();
+    let key = report_key(&cluster, &id).ok_or_else(|| refuse::not_found("cluster"))?;
+    let show = |report: &Report, status| {
+        let differences = report.render(&cluster, &settings.application);
+        Apply { operation_id: id.clone(), status, dry_run, differences }
+    };
+    let commit = |view: &View| -> Result<WritePlan<Apply>, Stop> {
+        call.idempotency.as_ref().map_or(Ok(()), |request| request.must_be_first(view))?;
+        let (tenant, entry) = call.tenant_cluster(view, &cluster)?;
+        let authorized = tenant.authorized(entry);
+        let planned = plan(call.api, &authorized, view, &settings, &documents, call.attempts)?;
+        if !planned.report.errors.is_empty() {
+            return Err(Stop::Failed(Box::new(planned.report)));
+        }
+        // A dry run commits only its report, under the same conditions.
+        let mut ops = if dry_run { Vec::new() } else { planned.ops };
+        let shown = show(&planned.report, ApplyStatus::Succeeded);
+        ops.push(put_report(&key, &shown));
+        let plan = WritePlan::commit(planned.compares, ops, shown).with_compares(authorized.identity.guards);
+        Ok(call.record_reply(plan, Reply::accepted)?)
+    };
+    let why = "others kept changing objects of the manifest before it could be applied; nothing was changed";
+    let contended = || Stop::Refused(Problem::unavailable(why));
+    match call.attempts.commit(call.deadline, DryRun::Off, commit, contended).await {
+        Ok(committed) => Ok(Reply::accepted(&committed.answer)),
+        Err(Stop::Refused(problem)) => Err(problem),
+        Err(Stop::Failed(report)) => {
+            let shown = show(&report, ApplyStatus::Failed);
+            let recorded = call.write(|view| {
+                let (tenant, _) = call.tenant_cluster(view, &cluster)?;
+                let plan = WritePlan::commit(tenant.compares, vec![put_report(&key, &shown)], ());
+                call.record_reply(plan, |()| Reply::accepted(&shown))
+            });
+            recorded.await?;
+            Ok(Reply::accepted(&shown))
+        }
+    }
+}
+
+fn report_key(cluster: &str, id: &str) -> Option<Key> {
+    internal(cluster, REPORTS, id)
+}
+
+fn put_report(key: &Key, shown: &Apply) -> Op {
+    put_expiring_record(key, &json!(shown), u64::try_from(KEPT_FOR.as_millis()).unwrap_or(u64::MAX))
+}
+
+pub(super) async fn get(call: &Call<'_>, query: &Query, id: &str) -> Result<Reply, Problem> {
+    let cluster = cluster_id(query)?;
+    call.read(|view| {
+        call.tenant_cluster(view, cluster)?;
+        let found = report_key(cluster, id).map(|key| record(view, &key)).transpose()?.flatten();
+        let (shown, _) = found.ok_or_else(|| refuse::not_found("apply"))?;
+        Ok(Reply::ok(&shown))
+    })
+    .await
+}

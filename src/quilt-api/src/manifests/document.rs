@@ -1,0 +1,130 @@
+//! The documents of a manifest before they meet a cluster: their kinds, what is missing, and what has no effect.
+
+use std::sync::Arc;
+
+use quilt_kube_api::kubernetes;
+use quilt_objects::apply;
+use quilt_objects::codec::decode::FieldValidation;
+use quilt_objects::kinds::registry::registry;
+use quilt_objects::kinds::{Kind, Verb, split_api_version};
+use quilt_objects::rules::{hooks, unsupported};
+use quilt_values::field;
+use quilt_values::manifest::Document;
+use serde_json::Value;
+
+use super::issue::{Issue, Subject};
+
+/// The kinds that are planned first, because other objects may need them.
+const FIRST: [&str; 4] = ["Namespace", "CustomResourceDefinition", "PriorityClass", "ServiceAccount"];
+
+/// The position of a kind in the order in which objects are planned and exported.
+pub(super) fn rank(kind: &str) -> usize {
+    FIRST.iter().position(|first| *first == kind).unwrap_or(FIRST.len())
+}
+
+/// Whether a manifest has definitions of custom resources.
+pub(super) fn has_definitions(documents: &[Document]) -> bool {
+    documents.iter().any(|document| document.parsed.value["kind"] == "CustomResourceDefinition")
+}
+
+/// The object as messages name it.
+pub(super) fn subject(document: &Document) -> Subject {
+    let text = |path: &[&str]| field::text_or_empty(&document.parsed.value, path).to_owned();
+    Subject {
+        line: document.line,
+        kind: text(&["kind"]),
+        namespace: text(&["metadata", "namespace"]),
+        name: text(&["metadata", "name"]),
+    }
+}
+
+/// The error for an object without a type.
+pub(super) fn missing_type(subject: &Subject, api_version: &str) -> Option<Issue> {
+    let missing = [("kind", subject.kind.as_str()), ("apiVersion", api_version)];
+    let (field, _) = missing.into_iter().find(|(_, text)| text.is_empty())?;
+    Some(subject.issue("INVALID_OBJECT", field, &format!("{field} is missing")))
+}
+
+/// The error for an object without a name.
+pub(super) fn missing_name(subject: &Subject, object: &Value) -> Option<Issue> {
+    if !subject.name.is_empty() {
+        return None;
+    }
+    let issue = subject.issue("INVALID_FIELD", "metadata.name", "a name is required");
+    let is_generated = field::get(object, &["metadata", "generateName"]).is_some();
+    Some(if is_generated { issue.hint("with generateName every apply would create another object") } else { issue })
+}
+
+/// A built-in kind whose objects are stored.
+pub(super) fn built_in(api_version: &str, name: &str) -> Option<Arc<Kind>> {
+    let (group, version) = split_api_version(api_version);
+    let kind = registry().kind(group, version, name)?;
+    registry().resource(group, version, &kind.plural).filter(|kind| is_applied(kind)).cloned()
+}
+
+/// Whether objects of the kind can be applied. Some kinds are only questions to the API.
+pub(super) fn is_applied(kind: &Kind) -> bool {
+    kubernetes::serves(kind) && kind.allows(Verb::Create) && kind.allows(Verb::Patch)
+}
+
+/// The error for an object of a kind that is not served.
+pub(super) fn unknown_kind(subject: &Subject, api_version: &str) -> Issue {
+    let (group, version) = split_api_version(api_version);
+    if registry().kind(group, version, &subject.kind).is_some() {
+        return subject.issue("UNKNOWN_KIND", "kind", "objects of this kind are not stored, so they cannot be applied");
+    }
+    let message = format!("there is no kind {} in {api_version}", subject.kind);
+    let issue = subject.issue("UNKNOWN_KIND", "kind", &message);
+    // People confuse capital letters and leave spaces in quotes.
+    let known = registry().kinds().iter().filter(|kind| kind.kind.eq_ignore_ascii_case(subject.kind.trim()));
+    let known: Vec<&Arc<Kind>> = known.filter(|kind| is_applied(kind)).collect();
+    let versions: Vec<String> = known.iter().map(|kind| kind.api_version()).collect();
+    match known.first() {
+        None => issue.hint("a custom resource needs its CustomResourceDefinition, in the cluster or in the manifest"),
+        Some(kind) if kind.kind == subject.kind => issue.hint(&format!("use apiVersion {}", versions.join(" or "))),
+        Some(kind) => issue.hint(&format!("write {} with apiVersion {}", kind.kind, versions.join(" or "))),
+    }
+}
+
+/// What the control plane sets. Objects that were saved from a cluster have it too.
+const SET_BY_SERVER: [&str; 8] = [
+    "creationTimestamp",
+    "deletionGracePeriodSeconds",
+    "deletionTimestamp",
+    "generation",
+    "managedFields",
+    "resourceVersion",
+    "selfLink",
+    "uid",
+];
+
+/// The object of a document in the types of its kind, and warnings.
+pub(super) fn decode(kind: &Kind, subject: &Subject, document: &Document) -> Result<(Value, Vec<Issue>), Issue> {
+    let mut parsed = document.parsed.clone();
+    for field in SET_BY_SERVER {
+        field::remove(&mut parsed.value, &["metadata", field]);
+    }
+    if kind.subresource("status").is_some() {
+        field::remove(&mut parsed.value, &["status"]);
+    }
+    if !kind.is_namespaced() {
+        field::remove(&mut parsed.value, &["metadata", "namespace"]);
+    }
+    let mut decoded =
+        apply::decode(kind, parsed, FieldValidation::Warn).map_err(|error| subject.undecodable(&error))?;
+    // So that the manifest owns the keys where they are stored.
+    hooks::merge_string_data(kind, &mut decoded.object);
+    let warnings = decoded.warnings.iter().map(|text| subject.field_warning(text)).collect();
+    Ok((decoded.object, warnings))
+}
+
+/// Warnings about parts of an object that have no effect, or not the expected one.
+pub(super) fn effects(kind: &Kind, subject: &Subject, object: &Value) -> Vec<Issue> {
+    let deprecation = kind.custom.as_ref().and_then(|version| version.deprecation.clone());
+    let deprecated = deprecation.iter().map(|text| subject.issue("DEPRECATED", "apiVersion", text));
+    let unsupported = unsupported::warnings(kind, object);
+    let unsupported = unsupported.iter().map(|text| subject.issue("NO_EFFECT", "", text));
+    let ambiguous = apply::warnings(kind, object);
+    let ambiguous = ambiguous.iter().map(|text| subject.issue("AMBIGUOUS_LIST", "", text));
+    deprecated.chain(unsupported).chain(ambiguous).collect()
+}

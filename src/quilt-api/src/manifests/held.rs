@@ -1,0 +1,173 @@
+//! What pruning must leave, because deleting it would take other objects with it: a Namespace its content, a definition
+//! its objects, an owner its dependents.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::ControlFlow;
+
+use quilt_kube_api::Api;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::cluster_kinds::{GROUP, RESOURCE};
+use quilt_kube_api::store::{NAMESPACES, contains, parse_record, visit};
+use quilt_objects::admission::Resource;
+use quilt_objects::rules::system_objects::{ROOT_CA, SERVICE_ACCOUNT};
+use quilt_proto::{Key, KeyPrefix, Record};
+use quilt_raft::View;
+use quilt_values::well_known::{APPLICATION, INTERNAL_GROUP};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::issue::{Issue, Subject};
+use super::stored::{self, Kinds};
+
+/// An object, as far as it matters for what a deletion takes with it.
+#[derive(Debug, Default)]
+pub(super) struct Member {
+    /// Empty if it does not exist yet.
+    pub(super) uid: String,
+    /// The uids of its owners.
+    pub(super) owners: BTreeSet<String>,
+    pub(super) worth: Worth,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Worth {
+    /// The control plane creates it by itself.
+    Automatic,
+    /// It goes with its owners, but not with its namespace or its definition.
+    #[default]
+    Foreign,
+    /// A manifest has it. It goes only if it is pruned itself.
+    Applied,
+}
+
+#[derive(Deserialize)]
+struct Outline {
+    metadata: Metadata,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Metadata {
+    uid: String,
+    owner_references: Vec<Owner>,
+    deletion_timestamp: Option<IgnoredAny>,
+    managed_fields: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct Owner {
+    #[serde(default)]
+    uid: String,
+}
+
+/// The objects of a cluster, without Events and those that are being deleted.
+pub(super) fn members(api: &Api, view: &View, cluster: &str) -> Result<BTreeMap<Key, Member>, Problem> {
+    let (mut members, mut labelled) = (BTreeMap::new(), Vec::new());
+    let Ok(prefix) = KeyPrefix::cluster(cluster) else { return Ok(members) };
+    let may_be_applied = |record: &Record| {
+        let has = |text: &str| contains(&record.value, text.as_bytes());
+        has(APPLICATION) && (has(stored::MANAGER) || !record.sealed.is_empty())
+    };
+    visit(view, &prefix, |key, record| {
+        let parts = key.parts();
+        if parts.group == INTERNAL_GROUP || Resource::new(parts.group, parts.resource).is_exempt() {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let (Outline { metadata }, _) = parse_record(key, record)?;
+        let is_automatic = match (parts.group, parts.resource, parts.name) {
+            ("", "serviceaccounts", SERVICE_ACCOUNT) | ("", "configmaps", ROOT_CA) => true,
+            ("", "endpoints", _) => metadata.managed_fields.is_none(),
+            _ => false,
+        };
+        if metadata.deletion_timestamp.is_none() {
+            let owners = metadata.owner_references.into_iter().map(|owner| owner.uid).collect();
+            let worth = if is_automatic { Worth::Automatic } else { Worth::Foreign };
+            members.insert(key.clone(), Member { uid: metadata.uid, owners, worth });
+            labelled.extend(may_be_applied(record).then(|| key.clone()));
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let mut kinds = Kinds::default();
+    for key in labelled {
+        if kinds.load(api, view, &key)?.is_some_and(|(_, object)| stored::is_applied(&object)) {
+            members.entry(key).or_default().worth = Worth::Applied;
+        }
+    }
+    Ok(members)
+}
+
+/// Those of `surplus` that must stay, each with an object that it would take with it.
+pub(super) fn held<'a>(
+    members: &'a BTreeMap<Key, Member>,
+    mut surplus: BTreeSet<&'a Key>,
+) -> BTreeMap<&'a Key, &'a Key> {
+    let mut held = BTreeMap::new();
+    loop {
+        let dependents = dependents(members, &surplus);
+        let known = held.len();
+        for (key, member) in members.iter().filter(|(key, _)| !surplus.contains(key)) {
+            let taken_by = dependents.get(key);
+            let containers = || containers(key).filter_map(|container| surplus.get(&container).copied());
+            let takers: Vec<&Key> = match member.worth {
+                Worth::Applied => containers().chain(taken_by.copied().flatten()).collect(),
+                Worth::Foreign if taken_by.is_none() => containers().collect(),
+                Worth::Foreign | Worth::Automatic => continue,
+            };
+            for taker in takers {
+                held.entry(taker).or_insert(key);
+            }
+        }
+        if held.len() == known {
+            return held;
+        }
+        // What stays may hold its own namespace, definition or owner.
+        surplus.retain(|key| !held.contains_key(key));
+    }
+}
+
+/// The warning that `subject` stays because of `other`.
+pub(super) fn issue(subject: &Subject, other: &Key) -> Issue {
+    let other = other.parts();
+    let name = [other.namespace, other.name].join("/");
+    let message = format!("deleting it would also delete {} {}", other.resource, name.trim_start_matches('/'));
+    let hint = "keep it in the manifest, or delete it with kubectl together with all that depends on it";
+    subject.issue("NOT_PRUNED", "", &message).hint(hint)
+}
+
+/// The keys that the Namespace and the definition of an object have, if it has any.
+fn containers(key: &Key) -> impl Iterator<Item = Key> + use<> {
+    let parts = key.parts();
+    let definition = Key::new(parts.cluster, GROUP, RESOURCE, "", &format!("{}.{}", parts.resource, parts.group));
+    NAMESPACES.key(parts.cluster, "", parts.namespace).into_iter().chain(definition.ok())
+}
+
+/// What garbage collection deletes after `deleted`, each with the one of them that it follows. `None` for those whose
+/// owners are gone already.
+fn dependents<'a>(
+    members: &'a BTreeMap<Key, Member>,
+    deleted: &BTreeSet<&'a Key>,
+) -> HashMap<&'a Key, Option<&'a Key>> {
+    let uids: BTreeSet<&str> = members.values().map(|member| member.uid.as_str()).collect();
+    let mut by_owner: HashMap<&str, Vec<&Key>> = HashMap::new();
+    let mut owners_left: HashMap<&Key, usize> = HashMap::new();
+    // Taken from the end, so that what goes anyway comes first.
+    let mut going: Vec<(&Key, Option<&Key>)> = deleted.iter().map(|key| (*key, Some(*key))).collect();
+    for (key, member) in members.iter().filter(|(key, member)| !member.owners.is_empty() && !deleted.contains(key)) {
+        for owner in member.owners.iter().filter(|owner| uids.contains(owner.as_str())) {
+            by_owner.entry(owner).or_default().push(key);
+            *owners_left.entry(key).or_default() += 1;
+        }
+        going.extend((!owners_left.contains_key(key)).then_some((key, None)));
+    }
+    let mut gone = HashMap::new();
+    while let Some((key, cause)) = going.pop() {
+        gone.insert(key, cause);
+        let owned = members.get(key).and_then(|member| by_owner.remove(member.uid.as_str()));
+        for dependent in owned.into_iter().flatten() {
+            let left = owners_left.entry(dependent).or_insert(1);
+            *left -= 1;
+            going.extend((*left == 0).then_some((dependent, cause)));
+        }
+    }
+    gone
+}

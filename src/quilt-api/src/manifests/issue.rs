@@ -1,0 +1,185 @@
+//! [`Issue`]: a warning or an error about one object of a manifest.
+
+use quilt_api_types::manifests::{self, ManifestObject};
+use quilt_kube_api::http::problem::Problem;
+use quilt_values::document::DecodeError;
+use quilt_values::status::Reason;
+
+use crate::fields::clip;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Issue {
+    pub(super) code: &'static str,
+    /// Path in the object, empty if it is about the whole.
+    pub(super) field_path: String,
+    pub(super) message: String,
+    pub(super) hint: Option<String>,
+}
+
+/// Words in error texts that a known client takes for a failure of the network.
+const MISLEADING: [&str; 6] = ["connection", "timed out", "dns", "status=401", "status=403", "status=407"];
+
+/// The same without these words.
+const REPLACED: [(&str, &str); 3] = [
+    (
+        "a DNS-1035 label must consist of lower case alphanumeric characters",
+        "it must consist of lower-case letters, digits",
+    ),
+    ("with an optional DNS subdomain prefix", "with an optional prefix"),
+    ("DNS-1123 ", ""),
+];
+
+/// Replaces what a client could misunderstand.
+pub(super) fn reword(text: &str) -> String {
+    let mut text = REPLACED.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to));
+    for word in MISLEADING {
+        // Both have the same length, because the words are ASCII.
+        while let Some(at) = text.to_ascii_lowercase().find(word) {
+            text.replace_range(at..at + word.len(), "…");
+        }
+    }
+    text
+}
+
+/// The object of a manifest that an issue is about.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Subject {
+    pub(super) line: usize,
+    pub(super) kind: String,
+    /// Empty for cluster-scoped objects.
+    pub(super) namespace: String,
+    pub(super) name: String,
+}
+
+impl Subject {
+    /// `Deployment shop/web on line 12`.
+    fn describe(&self) -> String {
+        let kind = if self.kind.is_empty() { "the object" } else { &self.kind };
+        let name = match (self.namespace.as_str(), self.name.as_str()) {
+            (_, "") => String::new(),
+            ("", name) => format!(" {name}"),
+            (namespace, name) => format!(" {namespace}/{name}"),
+        };
+        let described = format!("{}{}", clip(kind), clip(&name));
+        // A name that had to be changed would be misleading too.
+        let described = if reword(&described) == described { described } else { "the object".into() };
+        if self.line == 0 { described } else { format!("{described} on line {}", self.line) }
+    }
+
+    /// As responses show it.
+    pub(super) fn render(&self, api_version: &str) -> ManifestObject {
+        let namespace = Some(self.namespace.clone()).filter(|namespace| !namespace.is_empty());
+        ManifestObject { api_version: api_version.into(), kind: self.kind.clone(), name: self.name.clone(), namespace }
+    }
+
+    pub(super) fn issue(&self, code: &'static str, field_path: &str, message: &str) -> Issue {
+        let message = reword(&format!("{}: {}", self.describe(), cut(message)));
+        Issue { code, field_path: clip(field_path), message, hint: None }
+    }
+
+    /// The issues of an object that cannot be decoded.
+    pub(super) fn undecodable(&self, error: &DecodeError) -> Issue {
+        match error {
+            DecodeError::Field { path, problem, .. } => self.issue("INVALID_FIELD", path, problem),
+            other => self.issue("INVALID_OBJECT", "", &other.to_string()),
+        }
+    }
+
+    /// A warning of the decoder: an unknown or a duplicate field.
+    pub(super) fn field_warning(&self, text: &str) -> Issue {
+        let path = text.split_once('"').and_then(|(_, rest)| rest.strip_suffix('"')).unwrap_or_default();
+        let code = if text.starts_with("duplicate") { "DUPLICATE_FIELD" } else { "UNKNOWN_FIELD" };
+        let effect = if code == "DUPLICATE_FIELD" { "the last one counts" } else { "it has no effect" };
+        self.issue(code, path, &format!("{text}: {effect}"))
+    }
+
+    /// The issues of a refused write, one for each cause.
+    ///
+    /// # Errors
+    /// The problem is not about the object: the request itself failed.
+    pub(super) fn refused(&self, problem: Problem) -> Result<Vec<Issue>, Problem> {
+        let status = problem.status();
+        let code = match status.reason {
+            Some(Reason::Invalid) => "INVALID_FIELD",
+            Some(Reason::BadRequest) => "INVALID_OBJECT",
+            Some(Reason::Forbidden) => "FORBIDDEN",
+            Some(Reason::NotFound) => "NOT_FOUND",
+            Some(Reason::AlreadyExists | Reason::Conflict) => "CONFLICT",
+            Some(Reason::RequestEntityTooLarge) => "TOO_LARGE",
+            // A webhook or a policy has refused it, or has failed.
+            _ if status.decided.is_some() => "FORBIDDEN",
+            _ => return Err(problem),
+        };
+        if !problem.is_answerable() || problem.is_retried() {
+            return Err(problem);
+        }
+        let causes = status.details.iter().flat_map(|details| &details.causes);
+        let causes: Vec<Issue> = causes.map(|cause| self.issue(code, &cause.field, &cause.message)).collect();
+        if code == "INVALID_FIELD" && !causes.is_empty() {
+            return Ok(causes);
+        }
+        // Some messages begin with the kind and the name, which the issue has already.
+        let mark = match code {
+            "FORBIDDEN" => "\" is forbidden: ",
+            "CONFLICT" => "\": ",
+            _ => "\0",
+        };
+        let message = status.message.split_once(mark).map_or(status.message.as_str(), |(_, why)| why);
+        Ok(vec![self.issue(code, "", message)])
+    }
+}
+
+/// Long enough for the message of a validation rule.
+const CHARS_MAX: usize = 400;
+/// What stays of the end of a longer message: after a value it says what is wrong with it.
+const END_CHARS: usize = 150;
+
+fn cut(message: &str) -> String {
+    let length = message.chars().count();
+    if length <= CHARS_MAX {
+        return message.to_owned();
+    }
+    let end = message.chars().skip(length - END_CHARS);
+    message.chars().take(CHARS_MAX - END_CHARS).chain(['…']).chain(end).collect()
+}
+
+impl Issue {
+    pub(super) fn hint(mut self, hint: &str) -> Self {
+        self.hint = Some(reword(hint));
+        self
+    }
+
+    pub(super) fn render(&self) -> manifests::Issue {
+        let Self { code, field_path, message, hint } = self.clone();
+        manifests::Issue { code: code.into(), field_path, message, hint, docs_url: None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A long value hides neither the beginning of a message nor its reason.
+    #[test]
+    fn the_middle_of_a_long_message_is_cut() {
+        let value = "ä".repeat(1_000);
+        let shown = cut(&format!("Invalid value: \"{value}\": field is immutable"));
+        assert!(shown.starts_with("Invalid value: \"ä") && shown.ends_with("ä\": field is immutable"), "{shown}");
+        assert_eq!(shown.chars().count(), CHARS_MAX + 1);
+        assert_eq!(cut(&value[..2 * CHARS_MAX]), value[..2 * CHARS_MAX]);
+    }
+
+    /// A client that looks for words of the network finds none, not even in names and values.
+    #[test]
+    fn messages_do_not_look_like_network_errors() {
+        let subject =
+            Subject { line: 3, kind: "ConfigMap".into(), namespace: "a".into(), name: "db-connection".into() };
+        let issue = subject.issue("X", "spec.dnsPolicy", "Invalid value: \"DNS\": a Connection that timed out");
+        assert_eq!(issue.message, "the object on line 3: Invalid value: \"…\": a … that …");
+        assert_eq!(issue.field_path, "spec.dnsPolicy");
+        let plain = Subject { name: "b".into(), ..subject }.issue("X", "", "no");
+        assert_eq!(plain.message, "ConfigMap a/b on line 3: no");
+        let rule = quilt_values::names::dns1035_label("1").join("");
+        assert!(reword(&rule).starts_with("it must consist of lower-case letters, digits or '-'"), "{rule}");
+    }
+}

@@ -1,0 +1,218 @@
+//! The objects of applications: as a list, in detail, as a manifest, and their deletion.
+
+use quilt_api_types::manifests::{self, Export, ExportedManifest, ManifestObject, ResourceDetail, Resources};
+use quilt_api_types::service::ErrorDetails;
+use quilt_kube_api::Api;
+use quilt_kube_api::access::authn::Role;
+use quilt_kube_api::access::authz::{self, Attributes};
+use quilt_kube_api::http::problem::{Code, Problem};
+use quilt_kube_api::http::query::{DryRun, Query};
+use quilt_kube_api::store::{StoredObject, records};
+use quilt_kube_api::write::delete::{self, DeleteOptions};
+use quilt_kube_api::write::{ObjectWrite, field_manager};
+use quilt_objects::kinds::Kind;
+use quilt_raft::View;
+use quilt_values::field;
+use quilt_values::manifest::{self, Format};
+use quilt_values::timestamp::Timestamp;
+use serde_json::{Map, Value};
+
+use super::document::rank;
+use super::stored::{self, Kinds};
+use super::{Body, application_name, cluster_id, export};
+use crate::call::{Call, Tenant};
+use crate::fields::{self, clip};
+use crate::refuse;
+use crate::reply::Reply;
+
+/// Largest export, as JSON. It is several times as large in memory.
+const EXPORT_BYTES_MAX: usize = 32 << 20;
+
+/// An object with its kind, and with its secret values.
+struct Resource {
+    kind: std::sync::Arc<Kind>,
+    stored: StoredObject,
+    object: Value,
+}
+
+impl Resource {
+    /// `None` if its kind is no longer served.
+    fn load(api: &Api, view: &View, kinds: &mut Kinds, stored: StoredObject) -> Result<Option<Self>, Problem> {
+        Ok(kinds.load(api, view, &stored.key)?.map(|(kind, object)| Self { kind, stored, object }))
+    }
+
+    fn is_secret(&self) -> bool {
+        !records::sensitive(&self.kind).is_empty()
+    }
+
+    /// As a list shows it.
+    fn row(&self) -> manifests::Resource {
+        let namespace = Some(self.stored.namespace().to_owned()).filter(|_| self.kind.is_namespaced());
+        let records = field::items(&self.object, &["metadata", "managedFields"]).iter();
+        let written = records.filter(|record| field::text_or_empty(record, &["subresource"]).is_empty());
+        let times = written.filter_map(|record| Timestamp::parse(field::text_or_empty(record, &["time"])));
+        let created_at = self.stored.created_at();
+        let updated_at = times.map(Timestamp::unix_secs).max().unwrap_or(created_at).max(created_at);
+        let (api_version, kind) = (self.kind.api_version(), self.kind.kind.to_string());
+        manifests::Resource {
+            id: self.stored.uid().to_owned(),
+            object: ManifestObject { api_version, kind, name: self.stored.name().to_owned(), namespace },
+            application: stored::application(&self.object).unwrap_or_default().to_owned(),
+            created_at,
+            updated_at,
+        }
+    }
+}
+
+/// Whether people call the kind by this name.
+fn is_called(kind: &Kind, name: &str) -> bool {
+    let names = [&kind.kind, &kind.plural, &kind.singular].into_iter().chain(&kind.short_names);
+    names.into_iter().any(|own| own.eq_ignore_ascii_case(name))
+}
+
+fn include_secrets(query: &Query) -> Result<bool, Problem> {
+    query.flag("include_secrets").map_err(|_| {
+        let received = clip(query.get("include_secrets").unwrap_or_default());
+        refuse::invalid("include_secrets", "include_secrets must be true or false", &["true", "false"], received)
+    })
+}
+
+/// Roles that only read do not read Secrets.
+fn secrets_need_role(tenant: &Tenant, with_secrets: bool) -> Result<(), Problem> {
+    if with_secrets { tenant.must_have(Role::Edit) } else { Ok(()) }
+}
+
+pub(super) async fn list(call: &Call<'_>, query: &Query) -> Result<Reply, Problem> {
+    let cluster = cluster_id(query)?;
+    call.check(|view| call.tenant_cluster(view, cluster)).await?;
+    let application = query.get("application").map(|name| application_name(Some(name.into()))).transpose()?;
+    let with_secrets = include_secrets(query)?;
+    call.read(|view| {
+        secrets_need_role(&call.tenant_cluster(view, cluster)?.0, with_secrets)?;
+        let of_application = |object: &StoredObject| {
+            application.as_deref().is_none_or(|wanted| stored::application(&object.value) == Some(wanted))
+        };
+        let mut kinds = Kinds::default();
+        let mut rows = Vec::new();
+        for object in stored::find(view, cluster, of_application)? {
+            let Some(resource) = Resource::load(call.api, view, &mut kinds, object)? else { continue };
+            let is_wanted = query.get("kind").is_none_or(|name| is_called(&resource.kind, name));
+            if is_wanted && (with_secrets || !resource.is_secret()) {
+                rows.push(resource.row());
+            }
+        }
+        Ok(Reply::ok(&Resources { resources: rows }))
+    })
+    .await
+}
+
+/// The object with this uid.
+fn by_id(call: &Call<'_>, view: &View, cluster: &str, id: &str) -> Result<Resource, Problem> {
+    let found = stored::find(view, cluster, |object| object.uid() == id)?.into_iter().next();
+    let resource = found.map(|object| Resource::load(call.api, view, &mut Kinds::default(), object)).transpose()?;
+    resource.flatten().ok_or_else(|| refuse::not_found("resource"))
+}
+
+pub(super) async fn get(call: &Call<'_>, query: &Query, id: &str) -> Result<Reply, Problem> {
+    let cluster = cluster_id(query)?;
+    call.read(|view| {
+        let (tenant, _) = call.tenant_cluster(view, cluster)?;
+        let mut resource = by_id(call, view, cluster, id)?;
+        let with_secrets = include_secrets(query)?;
+        secrets_need_role(&tenant, with_secrets)?;
+        if !with_secrets {
+            export::mask(&resource.kind, &mut resource.object);
+        }
+        let manifest = manifest::yaml::document(&export::portable(&resource.kind, &resource.object));
+        Ok(Reply::ok(&ResourceDetail {
+            resource: resource.row(),
+            normalized_spec: content(&resource.object),
+            raw_manifest: manifest,
+        }))
+    })
+    .await
+}
+
+/// The spec of an object, or everything that users write in it if it has none.
+fn content(object: &Value) -> Value {
+    let with_spec = field::get(object, &["spec"]).cloned();
+    with_spec.unwrap_or_else(|| {
+        let fields = object.as_object().into_iter().flatten();
+        let own = fields.filter(|(name, _)| !["apiVersion", "kind", "metadata", "status"].contains(&name.as_str()));
+        own.map(|(name, value)| (name.clone(), value.clone())).collect::<Map<_, _>>().into()
+    })
+}
+
+pub(super) async fn delete(call: &Call<'_>, query: &Query, id: &str) -> Result<Reply, Problem> {
+    let cluster = cluster_id(query)?;
+    call.write(|view| {
+        let (tenant, entry) = call.tenant_cluster(view, cluster)?;
+        let Resource { kind, stored, .. } = by_id(call, view, cluster, id)?;
+        let authorized = tenant.authorized(entry);
+        let write = ObjectWrite {
+            writer: &call.api.writer,
+            attempts: call.attempts,
+            identity: &authorized.identity,
+            cluster: &authorized.cluster,
+            kind: &kind,
+            namespace: stored.namespace(),
+            name: stored.name(),
+            field_manager: Some(field_manager::QUILT),
+            dry_run: DryRun::Off,
+        };
+        let attributes = Attributes::object("delete", &kind, stored.namespace(), stored.name());
+        let grant =
+            authz::check(&call.api.writer.authorizer, view, &authorized.cluster, &authorized.identity, &attributes);
+        let grant = grant.map_err(refuse::by_roles)?;
+        let plan = delete::plan(&write, view, &DeleteOptions::background(stored.uid()))?;
+        Ok(plan.map(drop).with_compares(authorized.identity.guards.clone()).with_compares(grant.compares))
+    })
+    .await?;
+    Ok(Reply::success())
+}
+
+pub(super) async fn export(call: &Call<'_>, body: &Body) -> Result<Reply, Problem> {
+    call.check(|view| call.tenant(view)).await?;
+    let Export { cluster_id: cluster, application, format: name, include_secrets } = fields::read(body)?;
+    let with_secrets = include_secrets.unwrap_or(false);
+    call.check(|view| call.tenant_cluster(view, &cluster)).await?;
+    let application = application_name(application)?;
+    let name = name.unwrap_or_else(|| "yaml".to_owned());
+    let format = Format::parse(&name)
+        .ok_or_else(|| refuse::invalid("format", "format must be yaml or json", &["yaml", "json"], clip(&name)))?;
+    call.read(|view| {
+        secrets_need_role(&call.tenant_cluster(view, &cluster)?.0, with_secrets)?;
+        let of_application = |object: &StoredObject| stored::application(&object.value) == Some(application.as_str());
+        let (mut objects, mut omitted, mut kinds) = (Vec::new(), 0, Kinds::default());
+        let mut bytes = 0;
+        for object in stored::find(view, &cluster, of_application)? {
+            let Some(resource) = Resource::load(call.api, view, &mut kinds, object)? else { continue };
+            let object = export::portable(&resource.kind, &resource.object);
+            if export::is_left_out(&resource.stored.key, &resource.object, &object) {
+                continue;
+            }
+            if resource.is_secret() && !with_secrets {
+                omitted += 1;
+                continue;
+            }
+            bytes += object.to_string().len();
+            if bytes > EXPORT_BYTES_MAX {
+                let message = format!("the application has more than {} MiB of objects", EXPORT_BYTES_MAX >> 20);
+                return Err(refuse::with(Code::PayloadTooLarge, message)
+                    .details(ErrorDetails::new("application", &["a smaller application"]))
+                    .hint("get the objects one by one: /api/k8s/resources lists them"));
+            }
+            objects.push((rank(&resource.kind.kind), object));
+        }
+        objects.sort_by_key(|(rank, _)| *rank);
+        let objects: Vec<Value> = objects.into_iter().map(|(_, object)| object).collect();
+        let output = manifest::write(&objects, format);
+        Ok(Reply::ok(&ExportedManifest {
+            format: name.clone(),
+            documents: objects.len(),
+            output,
+            omitted_secrets: omitted,
+        }))
+    })
+    .await
+}

@@ -1,0 +1,135 @@
+//! Checks a manifest without a cluster: types, fields and values of built-in kinds, and of kinds that it defines itself.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quilt_api_types::manifests;
+use quilt_kube_api::http::problem::Problem;
+use quilt_kube_api::store::cluster_kinds;
+use quilt_kube_api::write::{admission, metadata};
+use quilt_objects::apply::{self, Force, Writer};
+use quilt_objects::kinds::{Kind, split_api_version};
+use quilt_objects::rules::custom;
+use quilt_values::field;
+use quilt_values::manifest::Document;
+
+use super::document::{built_in, decode, effects, missing_name, missing_type, rank, subject, unknown_kind};
+use super::issue::{Issue, Subject};
+use super::report;
+
+#[derive(Default)]
+struct Validation {
+    /// The kinds of definitions in the manifest.
+    defined: Vec<Arc<Kind>>,
+    names: BTreeSet<[String; 4]>,
+    warnings: Vec<Issue>,
+    errors: Vec<Issue>,
+}
+
+/// The body of the response.
+///
+/// # Errors
+/// The request failed. What is wrong with an object is in the body.
+pub(super) fn validate(
+    documents: &[Document],
+    namespace: &str,
+    strict: bool,
+    now: &str,
+) -> Result<manifests::Validation, Problem> {
+    let mut validation = Validation::default();
+    let mut resources = Vec::new();
+    let mut order: Vec<usize> = (0..documents.len()).collect();
+    order.sort_by_key(|index| rank(field::text_or_empty(&documents[*index].parsed.value, &["kind"])));
+    for index in order {
+        let document = &documents[index];
+        let mut subject = subject(document);
+        let kind = validation.check(document, &mut subject, namespace, now)?;
+        let api_version = field::text_or_empty(&document.parsed.value, &["apiVersion"]);
+        let mut shown = subject.render(api_version);
+        shown.namespace.take_if(|_| kind.is_some_and(|kind| !kind.is_namespaced()));
+        resources.push((index, shown));
+    }
+    resources.sort_by_key(|(index, _)| *index);
+    let Validation { mut warnings, mut errors, .. } = validation;
+    if strict {
+        errors.append(&mut warnings);
+    }
+    Ok(manifests::Validation {
+        valid: errors.is_empty(),
+        resources: resources.into_iter().map(|(_, shown)| shown).collect(),
+        warnings: report::render(&warnings),
+        errors: report::render(&errors),
+    })
+}
+
+impl Validation {
+    /// Checks one object. Returns its kind if that is known.
+    fn check(
+        &mut self,
+        document: &Document,
+        subject: &mut Subject,
+        namespace: &str,
+        now: &str,
+    ) -> Result<Option<Arc<Kind>>, Problem> {
+        let value = &document.parsed.value;
+        let api_version = field::text_or_empty(value, &["apiVersion"]);
+        if let Some(issue) = missing_type(subject, api_version) {
+            self.errors.push(issue);
+            return Ok(None);
+        }
+        let (group, version) = split_api_version(api_version);
+        let is_defined =
+            |kind: &&Arc<Kind>| kind.group == group && kind.version == version && kind.kind == subject.kind;
+        let found = built_in(api_version, &subject.kind).or_else(|| self.defined.iter().find(is_defined).cloned());
+        let Some(kind) = found else {
+            if cluster_kinds::is_built_in(group, version) {
+                self.errors.push(unknown_kind(subject, api_version));
+            } else {
+                let message =
+                    format!("{api_version} {} is not built in, so only its cluster can check it", subject.kind);
+                self.warnings.push(subject.issue("KIND_NOT_BUILT_IN", "kind", &message));
+            }
+            return Ok(None);
+        };
+        if kind.is_namespaced() && subject.namespace.is_empty() {
+            namespace.clone_into(&mut subject.namespace);
+        }
+        if let Some(issue) = missing_name(subject, value) {
+            self.errors.push(issue);
+            return Ok(Some(kind));
+        }
+        let name = [group.to_owned(), subject.kind.clone(), subject.namespace.clone(), subject.name.clone()];
+        if !self.names.insert(name) {
+            self.errors.push(subject.issue("DUPLICATE_OBJECT", "metadata.name", "the manifest has this object twice"));
+        }
+        let (wanted, warnings) = match decode(&kind, subject, document) {
+            Ok(decoded) => decoded,
+            Err(issue) => {
+                self.errors.push(issue);
+                return Ok(Some(kind));
+            }
+        };
+        self.warnings.extend(warnings);
+        let writer = Writer { manager: "quilt-apply", subresource: "", now };
+        let mut object = match apply::apply(&kind, None, &wanted, writer, Force::Take) {
+            Ok(object) => object,
+            Err(error) => {
+                self.errors.extend(subject.refused(error.status().into())?);
+                return Ok(Some(kind));
+            }
+        };
+        if kind.is_namespaced() {
+            field::set(&mut object, &["metadata", "namespace"], subject.namespace.as_str());
+        }
+        metadata::set_identity(&mut object, "00000000-0000-0000-0000-000000000000", now);
+        if let Err(problem) = admission::create(&kind, &mut object) {
+            self.errors.extend(subject.refused(problem)?);
+            return Ok(Some(kind));
+        }
+        self.warnings.extend(effects(&kind, subject, &object));
+        if kind.group == cluster_kinds::GROUP && kind.plural == cluster_kinds::RESOURCE {
+            self.defined.extend(custom::kind::kinds(&object));
+        }
+        Ok(Some(kind))
+    }
+}

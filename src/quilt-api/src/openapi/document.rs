@@ -1,0 +1,279 @@
+//! Makes the OpenAPI document from the table of routes.
+
+use std::collections::BTreeMap;
+
+use quilt_kube_api::http::problem::Code;
+use serde_json::{Map, Value, json};
+
+use super::errors::ERRORS;
+use super::operation::{Operation, Parameter, Path};
+use super::routes::GROUPS;
+use super::schemas::{self, ERROR, REQUESTS, reference, referenced, required_fields};
+use crate::path::Credential;
+
+const ABOUT: &str = "Clusters, nodes, workloads and placements. Every replica serves every route.\n\n\
+    Bodies are JSON, whatever `Content-Type` says. An empty body equals `{}`, `null` equals an absent field, and unknown \
+    fields are ignored. Ids are opaque strings.";
+
+/// Parameters of many routes, by the names of their components.
+const STALE: &str = "Consistency";
+const IDEMPOTENCY_KEY: &str = "IdempotencyKey";
+const KNOWN: &str = "IfNoneMatch";
+const REQUEST_ID: &str = "RequestId";
+const AGENT_CA: &str = "AgentCa";
+
+/// The operation whose requests and answers name a CA.
+const HEARTBEAT: &str = "sendHeartbeat";
+const CA: &str = "X-Quilt-CA-SHA256";
+
+/// What a header has.
+#[derive(Clone, Copy)]
+enum HeaderType {
+    Text,
+    Integer,
+    True,
+}
+
+impl HeaderType {
+    fn schema(self) -> Value {
+        match self {
+            Self::Text => json!({"type": "string"}),
+            Self::Integer => json!({"type": "integer"}),
+            Self::True => json!({"type": "string", "enum": ["true"]}),
+        }
+    }
+}
+
+/// Headers of responses: when, and what they say.
+const HEADERS: [(&str, HeaderType, &str); 11] = [
+    ("X-Request-Id", HeaderType::Text, "That of the request, or a new one. Errors of the server are logged with it."),
+    ("Idempotency-Replayed", HeaderType::True, "This is the recorded answer to an earlier request."),
+    ("X-Quilt-Stale", HeaderType::True, "This replica answered without asking the leader."),
+    (
+        CA,
+        HeaderType::Text,
+        "The SHA-256 of the control plane's current `ca.crt`. An agent that has another one gets it from `/api/admin/ca`.",
+    ),
+    ("ETag", HeaderType::Text, "The version of the answer, for `If-None-Match`."),
+    ("Retry-After", HeaderType::Integer, "Seconds to wait before the request is repeated."),
+    ("Allow", HeaderType::Text, "The methods of the route."),
+    ("X-RateLimit-Limit", HeaderType::Integer, "Requests of this class in one window, if they are limited."),
+    ("X-RateLimit-Remaining", HeaderType::Integer, "How many of them are left."),
+    ("X-RateLimit-Reset", HeaderType::Integer, "When the window ends, in seconds since the Unix epoch."),
+    ("Warning", HeaderType::Text, "Names a limit of which little is left, and who can raise it."),
+];
+
+/// With answers to requests that counted against a limit.
+const LIMITS: [&str; 4] = ["X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset", "Warning"];
+
+pub(crate) fn document() -> Value {
+    let mut paths = Map::new();
+    for group in GROUPS {
+        for path in group.paths {
+            let mut methods = Map::new();
+            let ids: Vec<Value> = path.ids().map(id).collect();
+            if !ids.is_empty() {
+                methods.insert("parameters".into(), json!(ids));
+            }
+            for operation in path.operations {
+                methods.insert(operation.method.to_ascii_lowercase(), describe(group.name, path, operation));
+            }
+            paths.insert(path.template.to_owned(), Value::Object(methods));
+        }
+    }
+    let tags: Vec<Value> = GROUPS.iter().map(|group| json!({"name": group.name, "description": group.about})).collect();
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Quilt API",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": ABOUT,
+            "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        },
+        "servers": [{"url": "/"}],
+        "tags": tags,
+        "paths": paths,
+        "components": {
+            "parameters": parameters(),
+            "headers": headers(),
+            "responses": responses(),
+            "schemas": schemas::components(),
+            "securitySchemes": credentials(),
+        },
+    })
+}
+
+fn id(name: &str) -> Value {
+    json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}})
+}
+
+fn describe(group: &str, path: &Path, operation: &Operation) -> Value {
+    let shared = |name: &str| json!({"$ref": format!("#/components/parameters/{name}")});
+    let mut parameters: Vec<Value> = operation.query.iter().map(query).collect();
+    let credential = path.credential();
+    if credential != Credential::None && operation.method == "GET" {
+        parameters.push(shared(STALE));
+    }
+    if operation.method == "POST" {
+        parameters.push(shared(IDEMPOTENCY_KEY));
+    }
+    if operation.is_conditional {
+        parameters.push(shared(KNOWN));
+    }
+    if operation.id == HEARTBEAT {
+        parameters.push(shared(AGENT_CA));
+    }
+    parameters.push(shared(REQUEST_ID));
+    let mut described = json!({
+        "operationId": operation.id, "summary": operation.summary, "tags": [group], "parameters": parameters,
+        "responses": answers(path, operation), "security": security(credential),
+    });
+    if credential == Credential::Tenant {
+        described["x-quilt-role"] = json!(operation.role.name());
+    }
+    if let Some(request) = operation.request.map(reference) {
+        let schema = referenced(&request).and_then(|name| REQUESTS.get(name));
+        described["requestBody"] = json!({
+            "required": schema.is_some_and(|schema| required_fields(schema).next().is_some()),
+            "content": {"application/json": {"schema": request}},
+        });
+    }
+    described
+}
+
+fn query(Parameter { name, about, is_required, schema }: &Parameter) -> Value {
+    json!({"name": name, "in": "query", "required": is_required, "schema": schema(), "description": about})
+}
+
+fn answers(path: &Path, operation: &Operation) -> Value {
+    let mut answers = Map::new();
+    let (status, body) = operation.answer;
+    let mut names = vec!["X-Request-Id"];
+    if operation.method == "POST" {
+        names.push("Idempotency-Replayed");
+    }
+    if operation.method == "GET" {
+        names.push("X-Quilt-Stale");
+    }
+    if matches!(path.credential(), Credential::Tenant | Credential::NodeToken) {
+        names.extend(LIMITS);
+    }
+    if operation.id == HEARTBEAT {
+        names.push(CA);
+    }
+    if operation.is_conditional {
+        names.push("ETag");
+        let unchanged = json!({"description": "the client has this version", "headers": header_references(&names)});
+        answers.insert("304".into(), unchanged);
+    }
+    let description = if status == 201 { "created" } else { "success" };
+    answers.insert(
+        status.to_string(),
+        json!({
+            "description": description,
+            "headers": header_references(&names),
+            "content": {"application/json": {"schema": reference(body)}},
+        }),
+    );
+    for (status, codes) in path.errors(operation) {
+        // The same for all routes, except for conflicts.
+        let answer = if status == 409 {
+            refusal(status, &codes)
+        } else {
+            json!({"$ref": format!("#/components/responses/{status}")})
+        };
+        answers.insert(status.to_string(), answer);
+    }
+    Value::Object(answers)
+}
+
+fn header_references(names: &[&str]) -> Value {
+    let reference = |name: &&str| ((*name).to_owned(), json!({"$ref": format!("#/components/headers/{name}")}));
+    Value::Object(names.iter().map(reference).collect())
+}
+
+fn refusal(status: u16, codes: &[Code]) -> Value {
+    let causes = ERRORS.iter().filter(|(code, _)| codes.contains(code));
+    let causes: Vec<String> = causes.map(|(code, cause)| format!("`{}`: {cause}", code.word())).collect();
+    let mut names = vec!["X-Request-Id", "X-Quilt-Stale"];
+    names.extend(LIMITS);
+    match status {
+        404 | 409 => names.push("Idempotency-Replayed"),
+        405 => names.push("Allow"),
+        429 | 503 => names.push("Retry-After"),
+        _ => {}
+    }
+    json!({
+        "description": causes.join("; "),
+        "headers": header_references(&names),
+        "content": {"application/json": {"schema": reference(ERROR)}},
+    })
+}
+
+/// The errors that are the same for all routes, by status.
+fn responses() -> Value {
+    let mut by_status = BTreeMap::<u16, Vec<Code>>::new();
+    for (code, _) in ERRORS {
+        by_status.entry(code.status().as_u16()).or_default().push(code);
+    }
+    by_status.remove(&409);
+    Value::Object(by_status.into_iter().map(|(status, codes)| (status.to_string(), refusal(status, &codes))).collect())
+}
+
+fn headers() -> Value {
+    let header = |(name, kind, about): (&str, HeaderType, &str)| {
+        let always = name == "X-Request-Id";
+        (name.to_owned(), json!({"description": about, "required": always, "schema": kind.schema()}))
+    };
+    Value::Object(HEADERS.into_iter().map(header).collect())
+}
+
+fn parameters() -> Value {
+    let header = |name: &str, about: &str, schema: Value| json!({"name": name, "in": "header", "required": false, "description": about, "schema": schema});
+    let consistency = Parameter {
+        name: "consistency",
+        about: "Answer from the state of this replica at once, without asking the leader. The answer has `X-Quilt-Stale`.",
+        is_required: false,
+        schema: || json!({"type": "string", "enum": ["stale"]}),
+    };
+    json!({
+        STALE: query(&consistency),
+        IDEMPOTENCY_KEY: header(
+            "Idempotency-Key",
+            "A repetition with the same key, path and body gets the first answer again for 24 hours, on every replica.",
+            json!({"type": "string", "minLength": 1, "maxLength": 255, "pattern": "^[!-~]+$"}),
+        ),
+        KNOWN: header("If-None-Match", "The `ETag` of an earlier answer: 304 if nothing changed.", HeaderType::Text.schema()),
+        AGENT_CA: header(
+            CA,
+            "The SHA-256 of the `ca.crt` that the agent has. `quiltd operator certs list` names the agents without the current one.",
+            HeaderType::Text.schema(),
+        ),
+        REQUEST_ID: header("X-Request-Id", "For finding the request in logs. Returned in the answer.", HeaderType::Text.schema()),
+    })
+}
+
+/// The credentials that grant access to a route, each on its own.
+fn security(credential: Credential) -> Value {
+    match credential {
+        Credential::None => json!([]),
+        Credential::Tenant => json!([{"tenant": []}, {"tenantBearer": []}]),
+        Credential::JoinToken => json!([{"joinToken": []}]),
+        Credential::NodeToken => json!([{"nodeToken": []}]),
+        Credential::AdminKey => json!([{"admin": []}, {"adminBearer": []}]),
+    }
+}
+
+fn credentials() -> Value {
+    let header =
+        |name: &str, about: &str| json!({"type": "apiKey", "in": "header", "name": name, "description": about});
+    let bearer = |about: &str| json!({"type": "http", "scheme": "bearer", "description": about});
+    json!({
+        "tenant": header("X-Api-Key", "An API key of a tenant, `qk_...`. It decides the tenant."),
+        "tenantBearer": bearer("An API key, or a JWT of the tenant."),
+        "joinToken": header("X-Quilt-Join-Token", "A join token, `qj_...`."),
+        "nodeToken": header("X-Quilt-Node-Token", "The token that the node got when it registered, `qn_...`."),
+        "admin": header("X-Quilt-Admin-Key", "An admin key, `qa_...`."),
+        "adminBearer": bearer("An admin key."),
+    })
+}

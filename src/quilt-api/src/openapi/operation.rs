@@ -1,0 +1,214 @@
+//! [`Path`] and [`Operation`]: the routes of the Quilt API as data. Requests are routed by this table, and the OpenAPI
+//! document describes it, so neither can have a route that the other lacks.
+
+use std::collections::BTreeMap;
+
+use quilt_api_types::service::Success;
+use quilt_kube_api::access::authn::Role;
+use quilt_kube_api::http::problem::Code;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde_json::{Value, json};
+
+use super::errors::ERRORS;
+use super::schemas::Body;
+use crate::path::{Credential, Route};
+
+/// The ids in a path, in order. The rest is empty.
+pub(crate) type Ids<'a> = [&'a str; 3];
+
+pub(crate) struct Path {
+    /// With the names of its ids in braces.
+    pub(crate) template: &'static str,
+    pub(super) route: for<'a> fn(Ids<'a>) -> Route<'a>,
+    pub(crate) operations: &'static [Operation],
+}
+
+/// One method of a path.
+#[derive(Debug)]
+pub(crate) struct Operation {
+    pub(crate) method: &'static str,
+    /// Names the function in generated clients.
+    pub(crate) id: &'static str,
+    pub(crate) summary: &'static str,
+    /// Parameters in the query, besides those that all routes have.
+    pub(crate) query: &'static [Parameter],
+    /// `None` if the body is ignored.
+    pub(crate) request: Option<Body>,
+    /// Status and body of a success.
+    pub(crate) answer: (u16, Body),
+    /// Whether the answer has an `ETag`, and a request with `If-None-Match` may get 304.
+    pub(crate) is_conditional: bool,
+    /// The least role of a tenant's key that may use it.
+    pub(crate) role: Role,
+    /// Besides those that follow from the method and the path.
+    errors: &'static [Code],
+}
+
+/// A parameter in the query.
+#[derive(Debug)]
+pub(crate) struct Parameter {
+    pub(super) name: &'static str,
+    pub(super) about: &'static str,
+    pub(super) is_required: bool,
+    pub(super) schema: fn() -> Value,
+}
+
+impl Parameter {
+    pub(super) const fn text(name: &'static str, about: &'static str) -> Self {
+        Self { name, about, is_required: false, schema: || json!({"type": "string"}) }
+    }
+}
+
+impl Path {
+    /// The route of `path`, which has no trailing slash, if it matches.
+    pub(crate) fn parse<'a>(&self, path: &'a str) -> Option<Route<'a>> {
+        let mut ids = [""; 3];
+        let mut count = 0;
+        let (mut expected, mut segments) = (self.template.split('/'), path.split('/'));
+        loop {
+            match (expected.next(), segments.next()) {
+                (None, None) => return Some((self.route)(ids)),
+                (Some(name), Some(id)) if name.starts_with('{') && !id.is_empty() => {
+                    *ids.get_mut(count)? = id;
+                    count += 1;
+                }
+                (Some(word), Some(segment)) if word == segment => {}
+                _ => return None,
+            }
+        }
+    }
+
+    /// The names of its ids.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = &'static str> {
+        self.template.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
+    }
+
+    pub(crate) fn credential(&self) -> Credential {
+        (self.route)([""; 3]).credential()
+    }
+
+    /// The value of the `Allow` header.
+    pub(crate) fn allow(&self) -> String {
+        let methods: Vec<&str> = self.operations.iter().map(|operation| operation.method).collect();
+        methods.join(", ")
+    }
+
+    pub(crate) fn allows(&self, method: &str) -> bool {
+        self.operations.iter().any(|operation| operation.method == method)
+    }
+
+    /// The least role of a tenant's key that may use `method`, which is one of the path's.
+    pub(crate) fn role(&self, method: &str) -> Role {
+        self.operations.iter().find(|operation| operation.method == method).map_or(Role::Owner, |found| found.role)
+    }
+
+    /// All errors of an operation, by status.
+    pub(crate) fn errors(&self, operation: &Operation) -> BTreeMap<u16, Vec<Code>> {
+        // Of the server, before the request reaches its route.
+        let mut codes = vec![Code::Forbidden, Code::HeaderTooLarge, Code::RateLimited];
+        let credential = self.credential();
+        if credential != Credential::None {
+            codes.extend([Code::BadRequest, Code::ValidationFailed, Code::Unauthorized]);
+            codes.extend([Code::Internal, Code::NoLeader]);
+        }
+        if matches!(credential, Credential::Tenant | Credential::AdminKey) && self.ids().next().is_some() {
+            codes.push(Code::NotFound);
+        }
+        if operation.has_body() {
+            codes.extend([Code::BodyTimeout, Code::PayloadTooLarge]);
+        }
+        if operation.method != "GET" {
+            codes.push(Code::BudgetExceeded);
+        }
+        if operation.request.is_some() {
+            codes.push(Code::UnprocessableEntity);
+        }
+        if operation.method == "POST" {
+            codes.push(Code::IdempotencyKeyReused);
+        }
+        codes.extend(operation.errors);
+        let mut errors = BTreeMap::<u16, Vec<Code>>::new();
+        for (code, _) in ERRORS.iter().filter(|(code, _)| codes.contains(code)) {
+            errors.entry(code.status().as_u16()).or_default().push(*code);
+        }
+        errors
+    }
+}
+
+const fn operation(method: &'static str, id: &'static str, summary: &'static str) -> Operation {
+    Operation {
+        method,
+        id,
+        summary,
+        query: &[],
+        request: None,
+        answer: (200, SchemaGenerator::subschema_for::<Success>),
+        is_conditional: false,
+        role: Role::Edit,
+        errors: &[],
+    }
+}
+
+/// `T` is the answer here, and the request for the other methods.
+pub(super) const fn get<T: JsonSchema>(id: &'static str, summary: &'static str) -> Operation {
+    operation("GET", id, summary).answers::<T>(200).needs(Role::View)
+}
+
+/// A POST without fields.
+pub(super) const fn action(id: &'static str, summary: &'static str) -> Operation {
+    operation("POST", id, summary)
+}
+
+pub(super) const fn post<T: JsonSchema>(id: &'static str, summary: &'static str) -> Operation {
+    operation("POST", id, summary).takes::<T>()
+}
+
+pub(super) const fn put<T: JsonSchema>(id: &'static str, summary: &'static str) -> Operation {
+    operation("PUT", id, summary).takes::<T>()
+}
+
+pub(super) const fn patch<T: JsonSchema>(id: &'static str, summary: &'static str) -> Operation {
+    operation("PATCH", id, summary).takes::<T>()
+}
+
+pub(super) const fn delete(id: &'static str, summary: &'static str) -> Operation {
+    operation("DELETE", id, summary)
+}
+
+impl Operation {
+    const fn takes<T: JsonSchema>(self) -> Self {
+        Self { request: Some(SchemaGenerator::subschema_for::<T>), ..self }
+    }
+
+    pub(super) const fn answers<T: JsonSchema>(self, status: u16) -> Self {
+        Self { answer: (status, SchemaGenerator::subschema_for::<T>), ..self }
+    }
+
+    pub(super) const fn query(self, query: &'static [Parameter]) -> Self {
+        Self { query, ..self }
+    }
+
+    pub(super) const fn conditional(self) -> Self {
+        Self { is_conditional: true, ..self }
+    }
+
+    /// Reads need [`Role::View`] and changes [`Role::Edit`] unless this says otherwise.
+    pub(super) const fn needs(self, role: Role) -> Self {
+        Self { role, ..self }
+    }
+
+    pub(super) const fn refuses(self, errors: &'static [Code]) -> Self {
+        Self { errors, ..self }
+    }
+
+    /// Whether the server reads the body.
+    pub(crate) fn has_body(&self) -> bool {
+        !matches!(self.method, "GET" | "DELETE")
+    }
+
+    /// The errors that do not follow from the method and the path.
+    #[cfg(test)]
+    pub(crate) const fn own_errors(&self) -> &'static [Code] {
+        self.errors
+    }
+}

@@ -1,0 +1,210 @@
+//! Writes `docs/reference/quilt-api.openapi.json` and the tables in `docs/reference/quilt-api.md`, and fails when they
+//! differ from the table of routes.
+
+use std::collections::BTreeSet;
+
+use quilt_test_support::page;
+use serde_json::Value;
+
+use super::document::document;
+use super::errors::ERRORS;
+use super::operation::Operation;
+use super::routes::{GROUPS, Group};
+use super::schemas::{self, REQUESTS, RESPONSES, is_nullable, reference, referenced, type_of};
+use super::{find, paths};
+
+const PAGE: &str = "docs/reference/quilt-api.md";
+
+#[test]
+fn the_document_has_every_route() {
+    page::check("docs/reference/quilt-api.openapi.json", &format!("{:#}\n", document()));
+}
+
+#[test]
+fn the_page_has_every_route() {
+    let text = page::read(PAGE);
+    for group in GROUPS {
+        assert!(text.contains(&format!("<!-- table: {} -->\n", group.name)), "no table for {}", group.name);
+    }
+    page::check_tables(PAGE, table);
+}
+
+/// The commands of the page, which a test runs, use every route.
+#[test]
+fn the_page_has_a_command_for_every_route() {
+    let mut used = BTreeSet::new();
+    for line in page::read(PAGE).lines() {
+        let Some((command, rest)) = line.split_once("$api/") else { continue };
+        // Shell variables stand for ids.
+        let path = rest.split(['?', '"', ' ']).next().unwrap_or_default().replace('$', "");
+        let method = match command.split_once("-X ") {
+            Some((_, method)) => method.split(' ').next().unwrap_or_default(),
+            None if line.contains(" -d ") => "POST",
+            None => "GET",
+        };
+        let (found, _) = find(&format!("/{path}")).unwrap_or_else(|| panic!("no route: {line}"));
+        used.insert(format!("{method} {}", found.template));
+    }
+    let all = paths().flat_map(|path| path.operations.iter().map(|it| format!("{} {}", it.method, path.template)));
+    let missing: Vec<String> = all.filter(|operation| !used.contains(operation)).collect();
+    assert!(missing.is_empty(), "no command in the page uses {missing:#?}");
+}
+
+fn table(name: &str) -> String {
+    match name {
+        "errors" => {
+            let row = |(code, cause): &(quilt_kube_api::http::problem::Code, &str)| {
+                format!("| {} | `{}` | {cause} |\n", code.status().as_u16(), code.word())
+            };
+            let rows: String = ERRORS.iter().map(row).collect();
+            format!("| status | `error_code` | cause |\n| --- | --- | --- |\n{rows}")
+        }
+        "headers" => headers(&document()["components"]),
+        _ => {
+            let group = GROUPS.iter().find(|group| group.name == name);
+            section(group.unwrap_or_else(|| panic!("there is no table {name}")))
+        }
+    }
+}
+
+fn headers(components: &Value) -> String {
+    let mut rows = String::new();
+    for parameter in components["parameters"].as_object().into_iter().flatten().map(|(_, parameter)| parameter) {
+        let name = parameter["name"].as_str().unwrap_or_default();
+        let (name, place) = if parameter["in"] == "query" {
+            (format!("?{name}=stale"), "query of GET")
+        } else {
+            (name.to_owned(), "request")
+        };
+        rows += &format!("| `{name}` | {place} | {} |\n", parameter["description"].as_str().unwrap_or_default());
+    }
+    for (name, header) in components["headers"].as_object().into_iter().flatten() {
+        rows += &format!("| `{name}` | answer | {} |\n", header["description"].as_str().unwrap_or_default());
+    }
+    format!("| name | in | meaning |\n| --- | --- | --- |\n{rows}")
+}
+
+/// The routes of a group, and the objects that no group before it has.
+fn section(group: &Group) -> String {
+    let mut text = "| route | what it does | request | answer |\n| --- | --- | --- | --- |\n".to_owned();
+    for path in group.paths {
+        for operation in path.operations {
+            text += &format!(
+                "| `{} {}` | {} | {} | {} |\n",
+                operation.method,
+                path.template,
+                operation.summary,
+                request(operation),
+                answer(operation)
+            );
+        }
+    }
+    let mut known = BTreeSet::new();
+    for earlier in GROUPS.iter().take_while(|earlier| earlier.name != group.name) {
+        objects(earlier, &mut known);
+    }
+    for (name, schema) in objects(group, &mut known) {
+        text += &fields(name, schema);
+    }
+    text
+}
+
+/// The schema that a field or a body refers to, with its name.
+fn resolve(field: &Value) -> Option<(&'static str, &'static Value)> {
+    let name = referenced(field)?;
+    let (name, schema) = REQUESTS.get_key_value(name).or_else(|| RESPONSES.get_key_value(name))?;
+    Some((name, schema))
+}
+
+/// The objects of a group with a table of their own, without those that are `known`.
+fn objects(group: &Group, known: &mut BTreeSet<&'static str>) -> Vec<(&'static str, &'static Value)> {
+    let mut found = Vec::new();
+    for operation in group.paths.iter().flat_map(|path| path.operations) {
+        for body in operation.request.into_iter().chain([operation.answer.1]) {
+            add(&reference(body), known, &mut found);
+        }
+    }
+    found
+}
+
+fn add(field: &Value, known: &mut BTreeSet<&'static str>, found: &mut Vec<(&'static str, &'static Value)>) {
+    let object = [field, &field["items"], &field["additionalProperties"]].into_iter().find_map(resolve);
+    let Some((name, schema)) = object.filter(|(name, _)| known.insert(name)) else { return };
+    if schema["description"].is_string() && schema["enum"].is_null() {
+        found.push((name, schema));
+    }
+    for (_, field) in schemas::fields(schema) {
+        add(field, known, found);
+    }
+}
+
+fn request(operation: &Operation) -> String {
+    let query = operation.query.iter().map(|parameter| format!("`?{}`", parameter.name));
+    let body = operation.request.map(|request| format!("`{}`", kind(&reference(request))));
+    query.chain(body).collect::<Vec<_>>().join(", ")
+}
+
+fn answer(operation: &Operation) -> String {
+    let (status, body) = (operation.answer.0, reference(operation.answer.1));
+    let mut text = if referenced(&body) == Some("Success") { String::new() } else { format!("`{}`", kind(&body)) };
+    if status != 200 {
+        text = format!("{status} {text}");
+    }
+    let errors = operation.own_errors().iter().map(|code| format!("{} `{}`", code.status().as_u16(), code.word()));
+    let unchanged = operation.is_conditional.then(|| "304".to_owned());
+    let others: Vec<String> = unchanged.into_iter().chain(errors).collect();
+    if !others.is_empty() {
+        text += &format!("{}or {}", if text.is_empty() { "" } else { "; " }, others.join(", "));
+    }
+    text
+}
+
+/// The type of a field. An object is shown by its name, or by its fields if it only wraps others.
+fn kind(field: &Value) -> String {
+    match (resolve(field), type_of(field)) {
+        (Some((_, schema)), _) if schema["enum"].is_array() => kind(schema),
+        (Some((name, schema)), _) if schema["description"].is_string() => name.to_owned(),
+        (Some((_, schema)), _) => {
+            let fields = schemas::fields(schema).map(|(name, field)| format!("{name}: {}", kind(field)));
+            format!("{{{}}}", fields.collect::<Vec<_>>().join(", "))
+        }
+        (None, "array") => format!("[{}]", kind(&field["items"])),
+        (None, "object") if field["additionalProperties"].is_object() => {
+            format!("{{string: {}}}", kind(&field["additionalProperties"]))
+        }
+        (None, "") => "any".to_owned(),
+        (None, name) => match field["enum"].as_array() {
+            Some(words) => words.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" | "),
+            None => name.to_owned(),
+        },
+    }
+}
+
+fn fields(name: &str, schema: &Value) -> String {
+    let is_request = REQUESTS.contains_key(name);
+    let rows: String = schemas::fields(schema).map(|(name, field)| row(name, field, is_request)).collect();
+    let about = schema["description"].as_str().unwrap_or_default();
+    format!("\n**{name}**: {about}\n\n| field | type | meaning |\n| --- | --- | --- |\n{rows}")
+}
+
+fn row(name: &str, field: &Value, is_request: bool) -> String {
+    let mark = if is_request && !is_nullable(field) { "\\*" } else { "" };
+    let mut about = Vec::from_iter(field["description"].as_str().map(str::to_owned));
+    if is_request {
+        let (ends, unit) = match type_of(field) {
+            "string" => (["minLength", "maxLength"], " characters"),
+            "array" => (["minItems", "maxItems"], " items"),
+            _ => (["minimum", "maximum"], ""),
+        };
+        match ends.map(|end| field[end].as_i64()) {
+            [Some(min), Some(max)] if min == max => about.push(format!("{min}{unit}.")),
+            [Some(min), Some(max)] => about.push(format!("{min} to {max}{unit}.")),
+            [Some(1), None] if unit == " characters" => about.push("Not empty.".to_owned()),
+            [Some(min), None] => about.push(format!("At least {min}{unit}.")),
+            _ => {}
+        }
+        about.extend(field.get("default").map(|default| format!("Default `{default}`.")));
+    }
+    let null = if !is_request && is_nullable(field) { " or null" } else { "" };
+    format!("| `{name}`{mark} | `{}`{null} | {} |\n", kind(field).replace('|', "\\|"), about.join(" "))
+}

@@ -1,0 +1,139 @@
+//! Routes for programs that run placements on a node.
+
+use quilt_api_types::agents::{
+    Assignments, Events, Heartbeat, NodeObjects, ObjectRevisions, Peers, PlacementReport, PodTokens, Registered,
+    Registration, VolumeCreation, VolumeDirectory, WAIT_SECS_MAX,
+};
+use quilt_api_types::network::ClusterNetwork;
+use quilt_api_types::nodes::{AccessDecision, AccessReview, Allocation};
+use quilt_kube_api::http::problem::Code;
+use serde_json::json;
+
+use super::Group;
+use crate::openapi::operation::{Parameter, Path, action, get, post};
+use crate::path::{AgentVerb, Route};
+
+pub(super) static GROUP: Group = Group {
+    name: "agents",
+    about: "For programs that run placements on a node, as `quiltd agent` does. A wrong token, node or cluster gets 401.",
+    paths: &[
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/register",
+            route: |[cluster, ..]| Route::Register { cluster },
+            operations: &[post::<Registration>("registerNode", "Join a cluster as a new node")
+                .answers::<Registered>(201)
+                .refuses(&[Code::NameTaken, Code::PodCidrExhausted])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/heartbeat",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Heartbeat },
+            operations: &[post::<Heartbeat>("sendHeartbeat", "Report that the node is alive, every 10 s")
+                .refuses(&[Code::Conflict, Code::NameTaken])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/allocation",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Allocation },
+            operations: &[get::<Allocation>("getAllocation", "Get the subnet of the node")],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/peers",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Peers },
+            operations: &[get::<Peers>("listPeers", "List the other nodes that have an IPv4 address").conditional()],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/network",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Network },
+            operations: &[get::<ClusterNetwork>("getNetwork", "Get routes, Services and policies, or their changes")
+                .query(&[WAIT])
+                .refuses(&[Code::UnprocessableEntity])
+                .conditional()],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/placements",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Placements },
+            operations: &[get::<Assignments>("listAssignments", "List what the node has to run")
+                .query(&[WAIT])
+                .refuses(&[Code::UnprocessableEntity])
+                .conditional()],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/revisions",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Revisions },
+            operations: &[get::<ObjectRevisions>(
+                "listRevisions",
+                "List the node's Pods and what they refer to, or the changes",
+            )
+            .query(&[WAIT])
+            .refuses(&[Code::UnprocessableEntity])
+            .conditional()],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/objects",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Objects },
+            operations: &[get::<NodeObjects>("getObjects", "Get objects that are listed for the node").query(&[IDS])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/volumes/{volume}/creation",
+            route: |[cluster, node, volume]| Route::Agent { cluster, node, verb: AgentVerb::VolumeCreation { volume } },
+            operations: &[post::<VolumeCreation>(
+                "recordVolumeCreation",
+                "Ask before the directory of a volume is created",
+            )
+            .answers::<VolumeDirectory>(200)
+            .refuses(&[Code::Conflict])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/volumes/{volume}/deletion",
+            route: |[cluster, node, volume]| Route::Agent { cluster, node, verb: AgentVerb::VolumeDeletion { volume } },
+            operations: &[action("beginVolumeDeletion", "Ask before the directory of a released volume is deleted")
+                .answers::<VolumeDirectory>(200)
+                .refuses(&[Code::Conflict])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/placements/{placement}/report",
+            route: |[cluster, node, placement]| Route::Agent { cluster, node, verb: AgentVerb::Report { placement } },
+            operations: &[post::<PlacementReport>(
+                "reportPlacement",
+                "Report the state of a placement; `stopped` and `failed` remove a terminating one",
+            )
+            .refuses(&[Code::NotFound])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/placements/{placement}/tokens",
+            route: |[cluster, node, placement]| Route::Agent { cluster, node, verb: AgentVerb::Tokens { placement } },
+            operations: &[action("createPodTokens", "Create the service-account tokens for the volumes of a Pod")
+                .answers::<PodTokens>(200)
+                .refuses(&[Code::NotFound])],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/events",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Events },
+            operations: &[post::<Events>("reportEvents", "Report Kubernetes Events about Pods of the node")],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/access-reviews",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::AccessReviews },
+            operations: &[post::<AccessReview>("reviewAccess", "Ask whether a token may read the metrics of the node")
+                .answers::<AccessDecision>(200)],
+        },
+        Path {
+            template: "/api/agent/clusters/{cluster}/nodes/{node}/deregister",
+            route: |[cluster, node, _]| Route::Agent { cluster, node, verb: AgentVerb::Deregister },
+            operations: &[action("deregisterNode", "Delete the node, as its tenant can")],
+        },
+    ],
+};
+
+const WAIT: Parameter = Parameter {
+    name: "wait_secs",
+    about: "With `If-None-Match`: how many seconds the answer may wait for a change.",
+    is_required: false,
+    schema: || json!({"type": "integer", "minimum": 0, "maximum": WAIT_SECS_MAX, "default": 0}),
+};
+
+const IDS: Parameter = Parameter {
+    name: "ids",
+    about: "Up to 64 ids from the list of revisions, separated by commas.",
+    is_required: true,
+    schema: || json!({"type": "string", "examples": ["configmaps/default/settings"]}),
+};

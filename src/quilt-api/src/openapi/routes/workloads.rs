@@ -1,0 +1,48 @@
+//! Workloads, and the placements of their replicas.
+
+use quilt_api_types::workloads::{Moves, NewWorkload, Placements, Workload, Workloads};
+use quilt_kube_api::http::problem::Code;
+
+use super::Group;
+use crate::openapi::operation::{Path, action, delete, get, post, put};
+use crate::path::Route;
+
+pub(super) static GROUP: Group = Group {
+    name: "workloads",
+    about: "Workloads of a cluster, and the placements of their replicas.",
+    paths: &[
+        Path {
+            template: "/api/clusters/{cluster}/workloads",
+            route: |[cluster, ..]| Route::Workloads { cluster },
+            operations: &[
+                get::<Workloads>("listWorkloads", "List the workloads, newest first, with those of Kubernetes objects"),
+                post::<NewWorkload>("createWorkload", "Create a workload; answers when it is placed, or after 2 s")
+                    .answers::<Workload>(201),
+            ],
+        },
+        Path {
+            template: "/api/clusters/{cluster}/workloads/{workload}",
+            route: |[cluster, workload, _]| Route::Workload { cluster, workload },
+            operations: &[
+                get::<Workload>("getWorkload", "Get a workload"),
+                put::<NewWorkload>("replaceWorkload", "Replace the whole spec of a workload; answers as for a new one")
+                    .answers::<Workload>(200)
+                    .refuses(&[Code::ManagedByKubernetes]),
+                delete("deleteWorkload", "Delete a workload, or the Kubernetes object that it comes from")
+                    .refuses(&[Code::ManagedByKubernetes]),
+            ],
+        },
+        Path {
+            template: "/api/clusters/{cluster}/workloads/{workload}/rebalance",
+            route: |[cluster, workload, _]| Route::Rebalance { cluster, workload },
+            operations: &[action("rebalanceWorkload", "Give nodes that joined later their share of the placements")
+                .answers::<Moves>(200)
+                .refuses(&[Code::ManagedByKubernetes])],
+        },
+        Path {
+            template: "/api/clusters/{cluster}/placements",
+            route: |[cluster, ..]| Route::Placements { cluster },
+            operations: &[get::<Placements>("listPlacements", "List the placements of all workloads")],
+        },
+    ],
+};

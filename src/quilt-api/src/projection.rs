@@ -1,0 +1,344 @@
+//! [`Projection`]: the workloads and placements of a cluster at one revision, computed from its Kubernetes objects.
+//!
+//! A placement is a slot of a Workload with the Pod that fills it, or any other Pod. Placements are not stored, but
+//! computed for each read. Pods are read one at a time, since all of a large cluster together need gigabytes as documents.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quilt_api_types::workloads::{Placement, PlacementState, Placements, Workload};
+use quilt_kube_api::store::{
+    DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, Owner, PODS, REPLICA_SETS, ResourceKind, STATEFUL_SETS, StoredObject,
+    WORKLOADS,
+};
+use quilt_objects::kinds::Kind;
+use quilt_raft::{ReadError, View};
+use quilt_values::{field, well_known};
+use serde_json::Value;
+
+use super::view::placement;
+use super::view::workload::Source;
+
+/// Kubernetes kinds that are shown as workloads; ReplicaSets only if no Deployment owns them.
+const OWNERS: [ResourceKind; 5] = [DEPLOYMENTS, STATEFUL_SETS, REPLICA_SETS, DAEMON_SETS, JOBS];
+
+/// Whether objects of this kind are shown as workloads.
+pub(crate) fn is_shown(kind: &Kind) -> bool {
+    let shown = OWNERS.iter().chain([&PODS, &WORKLOADS]);
+    shown.into_iter().any(|shown| shown.group == kind.group && shown.resource == kind.plural)
+}
+
+/// One slot in the status of a Workload.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Slot<'a> {
+    pub(crate) index: u64,
+    pub(crate) placement_id: &'a str,
+    /// The Pod that fills the slot; empty if there is none.
+    pub(crate) pod_name: &'a str,
+    facts: &'a Value,
+}
+
+/// The slots of a Workload, without those above `spec.replicas`.
+pub(crate) fn slots(workload: &StoredObject) -> impl Iterator<Item = Slot<'_>> {
+    let wanted = field::get(&workload.value, &["spec", "replicas"]).and_then(Value::as_u64).unwrap_or(0);
+    let slots = field::items(&workload.value, &["status", "slots"]).iter();
+    slots
+        .map(|slot| Slot {
+            index: slot["index"].as_u64().unwrap_or(0),
+            placement_id: field::text_or_empty(slot, &["placementId"]),
+            pod_name: field::text_or_empty(slot, &["podName"]),
+            facts: slot,
+        })
+        // After a scale-down, surplus slots disappear at once, although the controller removes them later.
+        .filter(move |slot| slot.index < wanted)
+}
+
+/// Workloads and placements of one cluster.
+#[derive(Debug, Default)]
+pub(crate) struct Projection {
+    sources: Vec<Source>,
+    placements: BTreeMap<String, Vec<Placement>>,
+}
+
+impl Projection {
+    pub(crate) fn of(view: &View, cluster: &str) -> Result<Self, ReadError> {
+        let mut node_ids = BTreeMap::new();
+        NODES.each(view, cluster, |node| {
+            node_ids.insert(node.name().to_owned(), node.uid().to_owned());
+        })?;
+        let mut projection = Self::default();
+        let owners = Owners::of(view, cluster)?;
+        // Pods of Workloads by namespace and name.
+        let mut in_slots: BTreeMap<(String, String), PodFacts> = BTreeMap::new();
+        let mut fills: BTreeMap<String, Vec<PodFacts>> = BTreeMap::new();
+        let mut foreign: BTreeMap<String, Source> = BTreeMap::new();
+        PODS.each(view, cluster, |pod| {
+            if pod.is_terminating() {
+                return;
+            }
+            let facts = PodFacts::of(&pod, &node_ids);
+            match owners.of_pod(&pod) {
+                PodOwner::Workload => {
+                    in_slots.insert((pod.namespace().to_owned(), pod.name().to_owned()), facts);
+                }
+                PodOwner::Bare => {
+                    fills.entry(pod.uid().into()).or_default().push(facts);
+                    let (api_version, kind) = (PODS.api_version.into(), PODS.kind.into());
+                    projection.sources.push(Source::Projected { api_version, kind, object: pod });
+                }
+                PodOwner::Known(uid) => fills.entry(uid).or_default().push(facts),
+                PodOwner::Foreign(owner) => {
+                    let uid = owner.uid.to_owned();
+                    foreign.entry(uid.clone()).or_insert_with(|| Source::foreign(owner, pod.clone()));
+                    fills.entry(uid).or_default().push(facts);
+                }
+            }
+        })?;
+        WORKLOADS.each(view, cluster, |mut workload| {
+            if workload.is_terminating() {
+                return;
+            }
+            let placements = slots(&workload).map(|slot| {
+                let pod = in_slots.remove(&(workload.namespace().to_owned(), slot.pod_name.to_owned()));
+                of_slot(&workload, slot, pod)
+            });
+            projection.placements.insert(workload.uid().into(), placements.collect());
+            field::remove(&mut workload.value, &["status", "slots"]);
+            projection.sources.push(Source::Own(workload));
+        })?;
+        projection.sources.extend(owners.into_sources());
+        for mut source in foreign.into_values() {
+            if let Source::Foreign { uid, pods, .. } = &mut source {
+                *pods = fills.get(uid).map_or(0, |pods| pods.len() as u64);
+            }
+            projection.sources.push(source);
+        }
+        for (owner, pods) in fills {
+            let placements = of_pods(cluster, &owner, pods);
+            projection.placements.insert(owner, placements);
+        }
+        // Newest first; ties by id.
+        projection
+            .sources
+            .sort_by(|one, two| two.created_at().cmp(&one.created_at()).then_with(|| one.id().cmp(two.id())));
+        Ok(projection)
+    }
+
+    /// Every workload, newest first.
+    pub(crate) fn workloads(&self, cluster: &str) -> Vec<Workload> {
+        self.sources.iter().map(|source| self.render(source, cluster)).collect()
+    }
+
+    /// Every placement: by creation of its workload, then by index.
+    pub(crate) fn into_placements(mut self) -> Placements {
+        self.sources.sort_by(|one, two| one.created_at().cmp(&two.created_at()).then_with(|| one.id().cmp(two.id())));
+        let placements = self.sources.iter().filter_map(|source| self.placements.remove(source.id())).flatten();
+        Placements { placements: placements.collect() }
+    }
+
+    pub(crate) fn workload(&self, cluster: &str, id: &str) -> Option<Workload> {
+        Some(self.render(self.source(id)?, cluster))
+    }
+
+    /// The Kubernetes object behind the workload `id`.
+    pub(crate) fn source(&self, id: &str) -> Option<&Source> {
+        self.sources.iter().find(|source| source.id() == id)
+    }
+
+    fn render(&self, source: &Source, cluster: &str) -> Workload {
+        let placements = self.placements.get(source.id()).map_or(&[][..], Vec::as_slice);
+        let states: Vec<PlacementState> = placements.iter().map(|placement| placement.state).collect();
+        source.render(cluster, &states)
+    }
+}
+
+/// Renders a Workload object. Reads only its own Pods.
+pub(crate) fn own_workload(view: &View, cluster: &str, workload: StoredObject) -> Result<Workload, ReadError> {
+    let mut states = Vec::new();
+    for slot in slots(&workload) {
+        let pod = PODS.get(view, cluster, workload.namespace(), slot.pod_name)?;
+        states.push(match pod.filter(|pod| !pod.is_terminating()) {
+            Some(pod) if has_node(view, cluster, &pod)? => placement::state_of(&pod.value),
+            _ => PlacementState::Pending,
+        });
+    }
+    Ok(Source::Own(workload).render(cluster, &states))
+}
+
+/// Whether a Pod is bound to a node that exists. The Pods of a removed node are deleted a little later.
+fn has_node(view: &View, cluster: &str, pod: &StoredObject) -> Result<bool, ReadError> {
+    let node = NODES.key(cluster, "", pod.text(&["spec", "nodeName"]));
+    Ok(node.map(|node| view.revision_of(&node)).transpose()?.flatten().is_some())
+}
+
+/// What a Pod says about its placement.
+struct PodFacts {
+    uid: String,
+    name: String,
+    created_at: u64,
+    updated_at: u64,
+    /// Its index among the Pods of its owner, if it has one.
+    index: Option<u64>,
+    /// Id and state on its node. `None` while it has no node, or if that was removed.
+    place: Option<(String, PlacementState)>,
+    container_id: Option<String>,
+    pod_ip: Option<String>,
+    gpu_ids: Vec<String>,
+    message: Option<String>,
+}
+
+impl PodFacts {
+    fn of(pod: &StoredObject, node_ids: &BTreeMap<String, String>) -> Self {
+        let ordinal = || {
+            let owner = pod.controller()?;
+            (owner.kind == "StatefulSet").then(|| pod.name().rsplit('-').next()?.parse::<u64>().ok()).flatten()
+        };
+        let index = pod.annotation(well_known::REPLICA_INDEX).and_then(|text| text.parse::<u64>().ok());
+        let node = pod.text(&["spec", "nodeName"]);
+        let place = node_ids.get(node).map(|id| (id.clone(), placement::state_of(&pod.value)));
+        let removed = !node.is_empty() && place.is_none();
+        Self {
+            uid: pod.uid().to_owned(),
+            name: pod.name().to_owned(),
+            created_at: pod.created_at(),
+            updated_at: placement::updated_at(pod),
+            index: index.or_else(ordinal),
+            container_id: placement::container_id(&pod.value).filter(|_| place.is_some()).map(str::to_owned),
+            pod_ip: Some(pod.text(&["status", "podIP"]))
+                .filter(|ip| place.is_some() && !ip.is_empty())
+                .map(str::to_owned),
+            gpu_ids: if place.is_some() { placement::gpu_ids(&pod.value) } else { Vec::new() },
+            message: if removed { Some("the node was removed".into()) } else { placement::message(&pod.value) },
+            place,
+        }
+    }
+
+    fn fill(self, placement: &mut Placement) {
+        placement.updated_at = self.updated_at.max(placement.created_at);
+        placement.message = self.message.or_else(|| placement.message.take());
+        (placement.container_id, placement.pod_ip, placement.gpu_ids) = (self.container_id, self.pod_ip, self.gpu_ids);
+        if let Some((node, state)) = self.place {
+            (placement.node_id, placement.state) = (Some(node), state);
+        }
+    }
+}
+
+fn of_slot(workload: &StoredObject, slot: Slot<'_>, pod: Option<PodFacts>) -> Placement {
+    let made_at = slot.facts["createdAt"].as_u64();
+    let mut placement = Placement {
+        id: slot.placement_id.into(),
+        workload_id: workload.uid().into(),
+        cluster_id: workload.key.cluster().into(),
+        replica_index: slot.index,
+        message: slot.facts["message"].as_str().map(str::to_owned),
+        created_at: made_at.unwrap_or_else(|| workload.created_at()),
+        updated_at: made_at.unwrap_or_else(|| workload.created_at()),
+        ..Placement::default()
+    };
+    if let Some(pod) = pod {
+        let pod_created_at = pod.created_at;
+        pod.fill(&mut placement);
+        if made_at.is_none() {
+            placement.created_at = pod_created_at.min(placement.updated_at);
+        }
+    }
+    placement
+}
+
+fn of_pods(cluster: &str, owner: &str, mut pods: Vec<PodFacts>) -> Vec<Placement> {
+    pods.sort_by(|one, two| (one.created_at, &one.name).cmp(&(two.created_at, &two.name)));
+    let mut taken: BTreeSet<u64> = pods.iter().filter_map(|pod| pod.index).collect();
+    let mut placements: Vec<Placement> = pods
+        .into_iter()
+        .map(|pod| {
+            // Pods that the controllers have not numbered yet get the free indexes, oldest first.
+            let replica_index = pod.index.unwrap_or_else(|| {
+                let free = (0..).find(|index| !taken.contains(index)).unwrap_or(0);
+                taken.insert(free);
+                free
+            });
+            let mut placement = Placement {
+                id: pod.uid.clone(),
+                workload_id: owner.into(),
+                cluster_id: cluster.into(),
+                replica_index,
+                created_at: pod.created_at,
+                updated_at: pod.created_at,
+                ..Placement::default()
+            };
+            pod.fill(&mut placement);
+            placement
+        })
+        .collect();
+    placements.sort_by(|one, two| (one.replica_index, &one.id).cmp(&(two.replica_index, &two.id)));
+    placements
+}
+
+/// The workload that a Pod belongs to.
+#[derive(Debug)]
+pub(crate) enum PodOwner<'a> {
+    /// A Quilt Workload, whose Pods are shown as its slots.
+    Workload,
+    /// The Pod has no owner.
+    Bare,
+    /// The Kubernetes object with this uid.
+    Known(String),
+    /// An object of a kind that is not in [`OWNERS`].
+    Foreign(Owner<'a>),
+}
+
+/// The owners of Pods in a cluster.
+#[derive(Debug, Default)]
+pub(crate) struct Owners {
+    /// (kind, object) by uid.
+    objects: BTreeMap<String, (ResourceKind, StoredObject)>,
+}
+
+impl Owners {
+    pub(crate) fn of(view: &View, cluster: &str) -> Result<Self, ReadError> {
+        let mut objects = BTreeMap::new();
+        for resource in OWNERS {
+            for object in resource.list(view, cluster, |_| true)? {
+                objects.insert(object.uid().to_owned(), (resource, object));
+            }
+        }
+        Ok(Self { objects })
+    }
+
+    /// The owner of a Pod. If a Deployment owns the ReplicaSet, it is the Deployment.
+    pub(crate) fn of_pod<'a>(&self, pod: &'a StoredObject) -> PodOwner<'a> {
+        let Some(owner) = pod.controller() else { return PodOwner::Bare };
+        if owner.kind == WORKLOADS.kind && owner.api_version == WORKLOADS.api_version {
+            return PodOwner::Workload;
+        }
+        match self.objects.get(owner.uid) {
+            Some((_, object)) => match object.controller().filter(is_owner) {
+                Some(top) => PodOwner::Known(top.uid.into()),
+                None => PodOwner::Known(owner.uid.into()),
+            },
+            // The owner was deleted. Its Pods will be deleted too, and are no longer shown.
+            None if is_owner(&owner) => PodOwner::Known(owner.uid.into()),
+            None => PodOwner::Foreign(owner),
+        }
+    }
+
+    /// The objects that are shown as workloads: all without a controller of their own. An object whose controller was
+    /// deleted is not shown either, since it will be deleted too.
+    fn into_sources(self) -> Vec<Source> {
+        self.objects
+            .into_values()
+            .filter(|(_, object)| {
+                !object.is_terminating() && !object.controller().is_some_and(|owner| is_owner(&owner))
+            })
+            .map(|(resource, object)| Source::Projected {
+                api_version: resource.api_version.into(),
+                kind: resource.kind.into(),
+                object,
+            })
+            .collect()
+    }
+}
+
+/// Whether `owner` is of a kind that is shown as a workload.
+fn is_owner(owner: &Owner<'_>) -> bool {
+    OWNERS.iter().any(|resource| resource.kind == owner.kind && resource.api_version == owner.api_version)
+}

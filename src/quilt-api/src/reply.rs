@@ -1,0 +1,175 @@
+//! [`Reply`]: a successful response of a Quilt route.
+
+use std::convert::Infallible;
+
+use axum::body::Body;
+use bytes::{Bytes, BytesMut};
+use http::{HeaderValue, Response, StatusCode, header};
+use quilt_api_types::service::SUCCESS;
+use quilt_kube_api::http::problem::REPLAYED;
+use ring::digest::{Context, SHA256};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+/// A response with status 2xx or 304.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Reply {
+    status: StatusCode,
+    body: Option<Value>,
+    /// The body, if it was built as text instead.
+    text: Option<Vec<Bytes>>,
+    etag: Option<String>,
+    origin: Origin,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    Fresh,
+    /// Recorded for an earlier request with the same idempotency key.
+    Replayed,
+}
+
+impl Reply {
+    /// 200 with a body.
+    pub(crate) fn ok(body: &impl Serialize) -> Self {
+        Self { status: StatusCode::OK, body: Some(json!(body)), text: None, etag: None, origin: Origin::Fresh }
+    }
+
+    /// 200 with a body that is JSON text already, which avoids encoding a long document. Only for GET requests, because
+    /// such replies cannot be recorded for idempotency keys.
+    pub(crate) fn text(document: Bytes) -> Self {
+        Self::parts(vec![document])
+    }
+
+    /// The same from the parts of a [`Document`].
+    pub(crate) const fn parts(document: Vec<Bytes>) -> Self {
+        Self { status: StatusCode::OK, body: None, text: Some(document), etag: None, origin: Origin::Fresh }
+    }
+
+    /// 201 with a body.
+    pub(crate) fn created(body: &impl Serialize) -> Self {
+        Self { status: StatusCode::CREATED, body: Some(json!(body)), text: None, etag: None, origin: Origin::Fresh }
+    }
+
+    /// 202 with a body.
+    pub(crate) fn accepted(body: &impl Serialize) -> Self {
+        Self { status: StatusCode::ACCEPTED, body: Some(json!(body)), text: None, etag: None, origin: Origin::Fresh }
+    }
+
+    /// The response of DELETE requests and actions.
+    pub(crate) fn success() -> Self {
+        Self::ok(&SUCCESS)
+    }
+
+    /// 304: the client has the current version.
+    pub(crate) const fn not_modified(etag: String) -> Self {
+        Self { status: StatusCode::NOT_MODIFIED, body: None, text: None, etag: Some(etag), origin: Origin::Fresh }
+    }
+
+    /// A recorded reply; `None` if `status` is invalid.
+    pub(crate) fn replayed(status: u16, body: Value) -> Option<Self> {
+        let status = StatusCode::from_u16(status).ok()?;
+        Some(Self { status, body: Some(body), text: None, etag: None, origin: Origin::Replayed })
+    }
+
+    pub(crate) fn status(&self) -> u16 {
+        self.status.as_u16()
+    }
+
+    /// The body; null if there is none.
+    pub(crate) fn body(&self) -> &Value {
+        self.body.as_ref().unwrap_or(&Value::Null)
+    }
+
+    pub(crate) fn with_etag(mut self, etag: String) -> Self {
+        self.etag = Some(etag);
+        self
+    }
+
+    pub(crate) fn into_response(self) -> Response<Body> {
+        let body = match (self.text, self.body) {
+            (Some(mut parts), _) if parts.len() == 1 => Body::from(parts.swap_remove(0)),
+            (Some(parts), _) => Body::from_stream(futures::stream::iter(parts.into_iter().map(Ok::<_, Infallible>))),
+            (None, Some(body)) => Body::from(body.to_string()),
+            (None, None) => Body::empty(),
+        };
+        let mut response = Response::new(body);
+        *response.status_mut() = self.status;
+        let headers = response.headers_mut();
+        if self.status != StatusCode::NOT_MODIFIED {
+            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        }
+        if self.origin == Origin::Replayed {
+            headers.insert(REPLAYED, HeaderValue::from_static("true"));
+        }
+        if let Some(Ok(etag)) = self.etag.map(|etag| HeaderValue::from_str(&etag)) {
+            headers.insert(header::ETAG, etag);
+        }
+        response
+    }
+}
+
+/// JSON text in parts. A large value that it has many times is in memory once.
+#[derive(Default)]
+pub(crate) struct Document {
+    parts: Vec<Bytes>,
+    tail: BytesMut,
+}
+
+impl Document {
+    /// A shorter value is copied: it takes no more memory than a part.
+    const SHARED_BYTES_MIN: usize = 256;
+
+    pub(crate) fn write(&mut self, text: impl AsRef<[u8]>) {
+        self.tail.extend_from_slice(text.as_ref());
+    }
+
+    pub(crate) fn share(&mut self, text: &Bytes) {
+        if text.len() < Self::SHARED_BYTES_MIN {
+            return self.write(text);
+        }
+        self.parts.extend([Bytes::copy_from_slice(&self.tail), text.clone()]);
+        self.tail.clear();
+    }
+
+    pub(crate) fn finish(mut self) -> Vec<Bytes> {
+        self.parts.push(self.tail.freeze());
+        self.parts.retain(|part| !part.is_empty());
+        self.parts
+    }
+}
+
+/// Computes an entity tag from several parts.
+pub(crate) struct Tag(Context);
+
+impl Default for Tag {
+    fn default() -> Self {
+        Self(Context::new(&SHA256))
+    }
+}
+
+impl Tag {
+    /// Adds a part. The boundaries between parts matter.
+    pub(crate) fn add(&mut self, part: &[u8]) {
+        self.add_joined(&[part]);
+    }
+
+    /// Adds one part that is in pieces.
+    pub(crate) fn add_joined(&mut self, pieces: &[impl AsRef<[u8]>]) {
+        self.0.update(&pieces.iter().map(|piece| piece.as_ref().len()).sum::<usize>().to_be_bytes());
+        pieces.iter().for_each(|piece| self.0.update(piece.as_ref()));
+    }
+
+    pub(crate) fn finish(self) -> String {
+        format!("\"{}\"", hex::encode(&self.0.finish().as_ref()[..16]))
+    }
+}
+
+/// Whether the `If-None-Match` header contains `etag`.
+pub(crate) fn is_known(headers: &http::HeaderMap, etag: &str) -> bool {
+    let values = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
+    values
+        .flat_map(|value| value.split(','))
+        .map(str::trim)
+        .any(|known| known == "*" || known.trim_start_matches("W/") == etag)
+}

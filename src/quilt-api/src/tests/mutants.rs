@@ -1,0 +1,85 @@
+//! Planted bugs, and the tests that catch them. Each bug is a faulty server made of the real one and a change of what it is asked
+//! or answers, so that the product needs no switch for it. This file has joins; the others have authorization and watches.
+
+mod urls;
+mod watches;
+
+use futures::future::join_all;
+use quilt_kube_api::access::authn::secret::Digest;
+use quilt_kube_api::access::authn::token;
+use quilt_kube_api::store::put_record;
+use quilt_proto::{Op, Txn};
+use serde_json::{Value, json};
+
+use super::{LONG, Plane, registration};
+
+/// Interleavings, with another number of uses and joining nodes each time.
+const SEEDS: u64 = 12;
+
+/// Reports a planted bug that was caught, for `./scripts/chaos --mutants`, and fails the test for one that survived.
+#[track_caller]
+fn must_be_caught(area: &str, name: &str, caught: Option<String>) {
+    let Some(by) = caught else { panic!("{name} survived") };
+    println!("caught    {area:<14} {name:<50} by {by}");
+}
+
+/// A node joins. Whether it was admitted.
+async fn join(plane: &Plane, cluster: &str, token: &str, node: Value) -> bool {
+    plane.try_register(cluster, token, node).await.status == 201
+}
+
+/// The planted bug: a use of the token is checked before the transaction that admits, and counted after it.
+async fn join_in_steps(plane: &Plane, cluster: &str, token: &str, node: Value) -> bool {
+    let (view, now_ms) = (plane.view().await, plane.replica.cluster_time_ms());
+    let Some(found) = token::join_token(&view, cluster, &Digest::of(token), now_ms).expect("read") else {
+        return false;
+    };
+    // A token that nobody else uses stands for a transaction that does not depend on the shared one.
+    let own = plane.join_token(cluster, 1).await;
+    let admitted = join(plane, cluster, &own, node).await;
+    let counted = if found.uses_left == 1 {
+        Op::delete(&found.key)
+    } else {
+        let mut record = found.record;
+        record["uses_left"] = json!(found.uses_left - 1);
+        put_record(&found.key, &record)
+    };
+    plane.replica.propose(Txn::new(vec![], vec![counted]), LONG).await.expect("proposed");
+    admitted
+}
+
+/// Nodes join through two replicas at once with one token. Returns how many uses it has, and how many nodes were admitted.
+async fn admits(seed: u64, join: impl AsyncFn(&Plane, &str, &str, Value) -> bool) -> (u64, u64) {
+    let plane = Plane::start().await;
+    let other = plane.other();
+    let (uses, nodes) = (1 + seed % 3, 4 + seed % 5);
+    let id = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let token = plane.join_token(&id, u32::try_from(uses).expect("small")).await;
+    let joining = (0..nodes).map(|number| {
+        let through = if (seed >> (number % 3)) & 1 == number & 1 { &plane } else { &other };
+        join(through, &id, &token, registration(&format!("n{number}")))
+    });
+    let admitted = join_all(joining).await.into_iter().filter(|admitted| *admitted).count();
+    (uses, u64::try_from(admitted).expect("few"))
+}
+
+#[tokio::test]
+async fn a_token_admits_as_many_as_it_has_uses_through_two_replicas() {
+    for seed in 0..SEEDS {
+        let (uses, admitted) = admits(seed, join).await;
+        assert_eq!(admitted, uses, "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn a_token_checked_outside_the_transaction_is_caught() {
+    let mut caught = None;
+    for seed in 0..SEEDS {
+        let (uses, admitted) = admits(seed, join_in_steps).await;
+        if admitted > uses {
+            caught = Some(format!("seed {seed}: a token with {uses} uses admitted {admitted} nodes"));
+            break;
+        }
+    }
+    must_be_caught("product", "token checked outside the entry", caught);
+}

@@ -1,0 +1,206 @@
+//! Bugs planted into watches of the Kubernetes API. They are caught by a client that keeps a list up to date by a watch.
+
+use std::collections::BTreeSet;
+
+use axum::body::Body;
+use http::{Method, Request};
+use http_body_util::BodyExt;
+use quilt_kube_api::Server;
+use serde_json::{Value, json};
+
+use super::super::Plane;
+use super::must_be_caught;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bug {
+    /// The end of the initial state is marked before its last object.
+    InitialEndEarly,
+    /// The end of the initial state is not marked.
+    InitialEndMissing,
+    /// An object that no longer matches the selector is not sent as DELETED.
+    LeavingNotSent,
+    /// The watch starts before the requested revision.
+    StartTooEarly,
+}
+
+impl Bug {
+    /// What a watch from the initial state would send with this bug.
+    fn distort(self, events: &mut Vec<(String, Value)>) {
+        match self {
+            Self::InitialEndEarly => {
+                let end = events.iter().position(ends_initial_state).expect("it is marked");
+                events[..=end].rotate_right(1);
+            }
+            Self::InitialEndMissing => events.retain(|event| !ends_initial_state(event)),
+            Self::LeavingNotSent => events.retain(|(kind, _)| kind != "DELETED"),
+            Self::StartTooEarly => {}
+        }
+    }
+}
+
+fn ends_initial_state((kind, object): &(String, Value)) -> bool {
+    kind == "BOOKMARK" && object["metadata"]["annotations"]["k8s.io/initial-events-end"] == "true"
+}
+
+/// A client of one cluster's namespaces, which no controller has to do anything for.
+struct Client {
+    server: Server,
+    key: String,
+    path: String,
+}
+
+impl Client {
+    async fn ask(&self, method: Method, rest: &str, body: Value) -> (u16, Body) {
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("{}{rest}", self.path))
+            .header("authorization", format!("Bearer {}", self.key))
+            .header("content-type", "application/json")
+            .body(Body::from(if body.is_null() { String::new() } else { body.to_string() }))
+            .expect("request");
+        let answer = self.server.handle(request).await.expect("an answer");
+        (answer.status().as_u16(), answer.into_body())
+    }
+
+    async fn expect(&self, method: Method, rest: &str, body: Value) -> Value {
+        let (status, body) = self.ask(method, rest, body).await;
+        let bytes = body.collect().await.expect("body").to_bytes();
+        let value: Value = serde_json::from_slice(&bytes).expect("JSON");
+        assert!(status < 300, "{status}: {value}");
+        value
+    }
+
+    async fn make(&self, name: &str, team: &str) {
+        let made = json!({"metadata": {"name": name, "labels": {"team": team}}});
+        self.expect(Method::POST, "", made).await;
+    }
+
+    async fn move_to(&self, name: &str, team: &str) {
+        let mut object = self.expect(Method::GET, &format!("/{name}"), Value::Null).await;
+        object["metadata"]["labels"]["team"] = json!(team);
+        self.expect(Method::PUT, &format!("/{name}"), object).await;
+    }
+
+    /// The names of a team, and the revision of the list.
+    async fn list(&self, team: &str) -> (BTreeSet<String>, u64) {
+        let list = self.expect(Method::GET, &format!("?labelSelector=team%3D{team}"), Value::Null).await;
+        let names = list["items"].as_array().expect("items").iter().map(name_of);
+        (names.collect(), revision_of(&list))
+    }
+
+    /// Opens a watch that ends after a second.
+    async fn watch(&self, query: &str) -> Body {
+        let (status, body) = self.ask(Method::GET, &format!("?watch=1&timeoutSeconds=1&{query}"), Value::Null).await;
+        assert_eq!(status, 200);
+        body
+    }
+}
+
+fn name_of(object: &Value) -> String {
+    object["metadata"]["name"].as_str().expect("a name").to_owned()
+}
+
+fn revision_of(object: &Value) -> u64 {
+    object["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse().ok()).expect("a revision")
+}
+
+async fn events(body: Body) -> Vec<(String, Value)> {
+    let bytes = body.collect().await.expect("body").to_bytes();
+    let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+    let read = |line: &[u8]| {
+        let mut event: Value = serde_json::from_slice(line).expect("JSON");
+        (event["type"].as_str().expect("a type").to_owned(), event["object"].take())
+    };
+    lines.map(read).collect()
+}
+
+/// Keeps a list by the events of a watch. Fails unless the initial state is marked as complete when it is.
+fn follow(events: &[(String, Value)], at_first: &BTreeSet<String>) -> Result<BTreeSet<String>, String> {
+    let (mut held, mut complete) = (BTreeSet::new(), false);
+    for event in events {
+        let (kind, object) = event;
+        match kind.as_str() {
+            "BOOKMARK" if ends_initial_state(event) => {
+                if held != *at_first {
+                    return Err(format!("InitialEvents: marked as complete with {held:?} of {at_first:?}"));
+                }
+                complete = true;
+            }
+            "BOOKMARK" => {}
+            "DELETED" => drop(held.remove(&name_of(object))),
+            _ => drop(held.insert(name_of(object))),
+        }
+    }
+    if complete { Ok(held) } else { Err("InitialEvents: never marked as complete".into()) }
+}
+
+/// Watches while objects are created and begin or cease to match a selector. Returns the first thing that is wrong.
+async fn wrong(bug: Option<Bug>) -> Option<String> {
+    let plane = Plane::start().await;
+    let cluster = plane.cluster("c", "10.42.0.0/16", 24).await;
+    let path = format!("/clusters/{cluster}/api/v1/namespaces");
+    let client = Client { server: plane.kubernetes(), key: plane.key.clone(), path };
+    for number in 0..4 {
+        client.make(&format!("red-{number}"), "red").await;
+        client.make(&format!("blue-{number}"), "blue").await;
+    }
+    let (at_first, listed) = client.list("red").await;
+    let from_state = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
+    let state = client.watch(&format!("{from_state}&labelSelector=team%3Dred")).await;
+    let from = if bug == Some(Bug::StartTooEarly) { listed - 2 } else { listed };
+    let after = client.watch(&format!("resourceVersion={from}")).await;
+    let (mut state, after, ()) = tokio::join!(events(state), events(after), async {
+        client.move_to("red-1", "blue").await;
+        client.move_to("blue-2", "red").await;
+        client.make("red-4", "red").await;
+        client.move_to("red-2", "blue").await;
+        client.move_to("red-2", "red").await;
+    });
+    if let Some(bug) = bug {
+        bug.distort(&mut state);
+    }
+    if let Some((kind, object)) = after.iter().find(|(_, object)| revision_of(object) <= listed) {
+        let (name, at) = (name_of(object), revision_of(object));
+        return Some(format!("ListThenWatch: {kind} {name} at {at}, which the list at {listed} had"));
+    }
+    let held = match follow(&state, &at_first) {
+        Ok(held) => held,
+        Err(what) => return Some(what),
+    };
+    let (at_last, _) = client.list("red").await;
+    (held != at_last).then(|| format!("Transition: the watch leads to {held:?}, the list has {at_last:?}"))
+}
+
+async fn is_caught(bug: Bug, name: &str, rule: &str) {
+    let found = wrong(Some(bug)).await.filter(|found| found.starts_with(rule));
+    must_be_caught("watch", name, found.map(|found| format!("one client: {found}")));
+}
+
+#[tokio::test]
+async fn a_watch_leads_to_what_a_list_has() {
+    assert_eq!(wrong(None).await, None);
+}
+
+/// A client would delete the objects that it has not received yet.
+#[tokio::test]
+async fn an_early_end_of_the_initial_state_is_caught() {
+    is_caught(Bug::InitialEndEarly, "initial-events bookmark too early", "InitialEvents").await;
+}
+
+/// A client would wait forever for the end of the initial state.
+#[tokio::test]
+async fn a_missing_end_of_the_initial_state_is_caught() {
+    is_caught(Bug::InitialEndMissing, "initial-events bookmark missing", "InitialEvents").await;
+}
+
+/// A client would keep an object that no longer matches.
+#[tokio::test]
+async fn an_object_that_leaves_a_selector_unnoticed_is_caught() {
+    is_caught(Bug::LeavingNotSent, "object leaving a selector not sent as DELETED", "Transition").await;
+}
+
+/// A client would get changes again that its list already has.
+#[tokio::test]
+async fn a_watch_that_starts_too_early_is_caught() {
+    is_caught(Bug::StartTooEarly, "delivery below the list revision", "ListThenWatch").await;
+}
