@@ -5,7 +5,7 @@ import { createHash } from 'node:crypto';
 import { existsSync, mkdirSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { dirname, join, relative } from 'node:path';
 
-const VENDOR = join(import.meta.dirname, '../../src/quiltd/console/vendor');
+const VENDOR = join(import.meta.dirname, '../../src/server/console/vendor');
 const DIRECTIVES = ['keyed', 'live', 'ref', 'repeat'].map((name) => `directives/${name}.js`);
 
 /** The console imports `modules`. Each gets a file that tells tsc where its types are. */

@@ -1,5 +1,4 @@
-//! Compiles the definition of the key-value API, without `protoc`, records the commit, links the options of the
-//! allocator, and keeps the names of functions of release builds.
+//! Records the commit, links the options of the allocator, and keeps the names of functions of release builds.
 
 use std::env;
 use std::path::Path;
@@ -7,19 +6,10 @@ use std::process::Command;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     keep_function_names();
-    // rustc only notices changes of the files that were embedded before.
-    println!("cargo:rerun-if-changed=console");
     // rustc links with the C compiler, which compiles this file on the way.
     println!("cargo:rerun-if-changed=src/allocator.c");
     println!("cargo:rustc-link-arg-bins={}", env::current_dir()?.join("src/allocator.c").display());
     println!("cargo:rustc-env=QUILTD_COMMIT={}", commit().as_deref().unwrap_or("unknown"));
-    println!("cargo:rerun-if-changed=../../proto/proto/kv.proto");
-    let files = protox::compile(["../../proto/proto/kv.proto"], ["../../proto/proto"])?;
-    tonic_prost_build::configure()
-        .bytes(".")
-        .build_client(false)
-        .codec_path("crate::kv::codec::SmallCodec")
-        .compile_fds(files)?;
     Ok(())
 }
 

@@ -81,7 +81,7 @@ export async function openTab(url = `${plane.replicas[0].api}/ui/`) {
   if (process.env.CONSOLE_FROM_TREE) {
     await page.route('**/ui/**/*.{js,css}', (route) => {
       const file = new URL(route.request().url()).pathname.replace('/ui/', '');
-      return route.fulfill({ path: join(REPOSITORY, 'src/quiltd/console', file) });
+      return route.fulfill({ path: join(REPOSITORY, 'src/server/console', file) });
     });
   }
   await page.goto(url);

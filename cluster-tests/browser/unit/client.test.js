@@ -45,9 +45,9 @@ Object.assign(globalThis, {
     return isProbe ? Response.json({ ready: true, replicas }) : serve(url, new Headers(headers));
   },
 });
-const { request } = await import('../../../src/quiltd/console/lib/client.js');
-const { checkConnection, connection } = await import('../../../src/quiltd/console/lib/connection.js');
-const { LiveList } = await import('../../../src/quiltd/console/lib/watch.js');
+const { request } = await import('../../../src/server/console/lib/client.js');
+const { checkConnection, connection } = await import('../../../src/server/console/lib/connection.js');
+const { LiveList } = await import('../../../src/server/console/lib/watch.js');
 
 beforeEach(() => {
   dead.clear();

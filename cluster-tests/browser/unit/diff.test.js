@@ -9,7 +9,7 @@ import {
   findMarker,
   joinLines,
   merge,
-} from '../../../src/quiltd/console/lib/diff.js';
+} from '../../../src/server/console/lib/diff.js';
 
 /** All texts of up to `length` lines of `a`, `b` and `c`. @param {number} length @returns {string[][]} */
 function listTexts(length) {

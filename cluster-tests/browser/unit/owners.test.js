@@ -2,8 +2,8 @@
 
 import assert from 'node:assert/strict';
 import test from 'node:test';
-import { judgeBranch } from '../../../src/quiltd/console/lib/health.js';
-import { linkOwners, listFamily } from '../../../src/quiltd/console/lib/owners.js';
+import { judgeBranch } from '../../../src/server/console/lib/health.js';
+import { linkOwners, listFamily } from '../../../src/server/console/lib/owners.js';
 
 /** @param {string} name Also its UID. */
 function make(name, owner = '', fields = {}, namespace = 'shop') {

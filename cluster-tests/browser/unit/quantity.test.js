@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import test from 'node:test';
-import { parseQuantity, sumRequests } from '../../../src/quiltd/console/lib/quantity.js';
+import { parseQuantity, sumRequests } from '../../../src/server/console/lib/quantity.js';
 
 test('every number goes with every suffix', () => {
   const decimal = {

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import test from 'node:test';
-import * as yaml from '../../../src/quiltd/console/lib/yaml.js';
+import * as yaml from '../../../src/server/console/lib/yaml.js';
 
 test('a field is removed whole, whatever surrounds it', () => {
   const values = [

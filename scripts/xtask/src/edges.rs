@@ -32,7 +32,7 @@ const INTERNAL: &[(&str, &[&str])] = &[
     ("quilt-network", &["quilt-durable", "quilt-api-types"]),
     ("quilt-agent", &["quilt-durable", "quilt-network", "quilt-values", "quilt-streams", "quilt-api-types"]),
     (
-        "quiltd",
+        "quilt-host",
         &[
             "quilt-proto",
             "quilt-durable",
@@ -43,12 +43,44 @@ const INTERNAL: &[(&str, &[&str])] = &[
             "quilt-objects",
             "quilt-api-types",
             "quilt-kube-api",
+            "quilt-agent",
+        ],
+    ),
+    (
+        "quilt-server",
+        &[
+            "quilt-proto",
+            "quilt-durable",
+            "quilt-storage",
+            "quilt-raft",
+            "quilt-values",
+            "quilt-objects",
+            "quilt-api-types",
+            "quilt-kube-api",
             "quilt-api",
             "quilt-controllers",
             "quilt-scheduler",
             "quilt-agent",
+            "quilt-host",
         ],
     ),
+    (
+        "quilt-cli",
+        &[
+            "quilt-proto",
+            "quilt-durable",
+            "quilt-state",
+            "quilt-storage",
+            "quilt-raft",
+            "quilt-values",
+            "quilt-objects",
+            "quilt-api-types",
+            "quilt-kube-api",
+            "quilt-agent",
+            "quilt-host",
+        ],
+    ),
+    ("quiltd", &["quilt-host", "quilt-server", "quilt-cli"]),
     // These run the binary as a separate process. Only a benchmark calls the scheduler itself.
     ("cluster-tests", &["quilt-proto", "quilt-state", "quilt-storage", "quilt-raft", "quilt-scheduler", TEST_SUPPORT]),
     // The sources of quilt-raft with a simulated host, and the simulation (decision 22).
@@ -74,10 +106,10 @@ const EXTERNAL: &[(&str, &[&str], &str)] = &[
     ("bincode", &["quilt-raft", "quilt-raft-simulated"], "it is only for small records of the consensus library"),
     (
         "tonic*",
-        &["quilt-raft", "quilt-raft-simulated", "quilt-proto", "quilt-agent", "quiltd", "cluster-tests"],
+        &["quilt-raft", "quilt-raft-simulated", "quilt-proto", "quilt-agent", "quilt-server", "cluster-tests"],
         "it is for connections between replicas, the key-value API and container runtimes",
     ),
-    ("axum*", &["quilt-kube-api", "quilt-api", "quiltd"], "only these serve HTTP"),
+    ("axum*", &["quilt-kube-api", "quilt-api", "quilt-server", "quilt-cli"], "only these serve HTTP"),
     ("k8s-openapi", &["quilt-kube-api", "cluster-tests", "xtask"], "the types of Kubernetes are in quilt-objects"),
     ("kube", &["cluster-tests"], "it is a client for tests"),
 ];
@@ -92,9 +124,18 @@ const LAYERS: &[(&str, &str)] = &[
     ("src/objects/src/", "views admission apply rules codec kinds"),
     ("src/kube-api/src/", "server history leader kubernetes write outbound control_plane access store http"),
     (
-        "src/quiltd/src/",
-        "cli dev assemble operator backup floating restart join listener console identity response_body header_limit audit tls http signals config log input exit kv \
-         connections multiplexed kubeconfig host secret output reference",
+        "src/agent/src/",
+        "heartbeat sync report join reset stored_node requirements trust kubelet metrics streaming eviction usage tokens \
+         objects supervisor runtime network gateway assignment events session gpus options logs references pod host mounts \
+         certificate finished client replicas identity clock error",
+    ),
+    (
+        "src/host/src/",
+        "options ui_port join restart backup_files identity audit tls http signals config log input exit machine secret output version",
+    ),
+    (
+        "src/server/src/",
+        "reference assemble operator backup root_rotation floating listener console kv header_limit response_body multiplexed connections",
     ),
 ];
 

@@ -50,7 +50,7 @@ const SUITES: &[Suite] = &[
         name: "browser",
         budget: 190,
         tests: &[(CLUSTER, "browser::* console::*")],
-        paths: "src/quiltd/console/* src/quiltd/src/console/* cluster-tests/browser/*",
+        paths: "src/server/console/* src/server/src/console/* cluster-tests/browser/*",
     },
     Suite {
         name: "benchmarks",
@@ -62,7 +62,7 @@ const SUITES: &[Suite] = &[
         name: "pages",
         budget: 85,
         tests: &[(CLUSTER, "documentation::*")],
-        paths: "src/quiltd/src/cli/* src/quiltd/src/dev/* cluster-tests/stand-ins/* cluster-tests/src/pages.rs \
+        paths: "src/cli/src/* src/cli/src/dev/* cluster-tests/stand-ins/* cluster-tests/src/pages.rs \
             cluster-tests/src/reader.rs cluster-tests/src/rules.rs",
     },
     Suite {
@@ -74,7 +74,8 @@ const SUITES: &[Suite] = &[
             membership::* monitoring::* one_address::* recovery::* restart::* restore::* setup::* shared_names::* \
             stored_data::* support::*",
         )],
-        paths: "proto/* raft/* storage/* src/quiltd/src/* src/quiltd/monitoring/* src/quiltd/systemd/* cluster-tests/backups/* \
+        paths: "proto/* raft/* storage/* src/cli/* src/host/* src/server/src/* src/quiltd/src/* \
+            src/quiltd/monitoring/* src/quiltd/systemd/* cluster-tests/backups/* \
             cluster-tests/fixtures/* cluster-tests/src/cluster/*",
     },
     Suite {
@@ -226,7 +227,7 @@ mod tests {
         for (file, suites) in [
             ("raft/src/read.rs", &["operation", "chaos", "simulation"][..]),
             ("src/agent/src/gateway.rs", &["containers"]),
-            ("src/quiltd/console/lib/yaml.js", &["browser"]),
+            ("src/server/console/lib/yaml.js", &["browser"]),
             ("docs/operate/access.md", &[]),
         ] {
             let (_, added) = select(&[file.to_owned()]);

@@ -169,3 +169,6 @@ pub struct Origins {
     /// The same for `--ui-listen`.
     pub ui: Vec<String>,
 }
+
+/// Tells a replica that the page needs no other origin.
+pub const RELAY_VIA: &str = "1.1 quiltd-ui";

@@ -146,3 +146,27 @@ pub struct InactiveKind {
     /// The feature level at which this release starts to act on them, if it does.
     pub active_from_level: Option<u32>,
 }
+
+impl Inactive {
+    /// The lines that `quiltd status --inactive` prints.
+    #[must_use]
+    pub fn describe(&self) -> Vec<String> {
+        let Self { kinds, complete } = self;
+        let mut lines = Vec::new();
+        if kinds.is_empty() {
+            lines.push("stored without effect: none".to_owned());
+        }
+        for InactiveKind { kind, objects, active_from_level, .. } in kinds {
+            let active = match active_from_level {
+                Some(level) => format!("active from feature level {level}"),
+                None => "not supported by this release".to_owned(),
+            };
+            let part = if kind == "Namespace" { " with Pod Security labels" } else { "" };
+            lines.push(format!("stored without effect: {objects} {kind}{part}, {active}"));
+        }
+        if !complete {
+            lines.push("stored without effect: there may be more, the count has stopped at its limit".to_owned());
+        }
+        lines
+    }
+}

@@ -31,7 +31,7 @@ pub(super) fn collect_notices(workspace: &Workspace) -> Result<String> {
     for path in GLIBC_LICENCES {
         texts.insert(read_text(Path::new(path))?, vec!["GNU C Library".to_owned()]);
     }
-    let vendor = workspace.workspace_root.join("src/quiltd/console/vendor");
+    let vendor = workspace.workspace_root.join("src/server/console/vendor");
     notices += &read_text(&vendor.join("VERSIONS"))?;
     for path in find_licences(&vendor, DEPTH)? {
         texts.entry(read_text(&path)?).or_default().push(format!("web console, {}", shown(&vendor, &path)));

@@ -1,0 +1,250 @@
+//! `quiltd agent`: the node agent.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use quilt_agent::{AgentError, AgentOptions, ContainerOptions, OnShutdown, Reset, RuntimeKind};
+use quilt_host::config::Role;
+use quilt_host::exit::{Failure, agent_error, hinted};
+use quilt_host::tls::files;
+use quilt_host::{http, output, signals};
+
+use crate::client::tls_address;
+use crate::confirm::Confirm;
+
+/// Hidden subcommand by which the agent starts the keeper of a container.
+pub(crate) const CONTAINER_KEEPER: &str = "container-keeper";
+
+const DATA_DIR: &str = "/var/lib/quilt-agent";
+
+/// Join this host to a Quilt cluster as a node, and run the pods scheduled on it.
+///
+/// The agent learns all replicas from any one of them, and fails over by itself. Its identity is stored in the data
+/// directory: after a restart it is the same node, and needs no join token.
+#[derive(Debug, clap::Args)]
+#[command(
+    mut_args(|flag| Role::Agent.add_variable(flag)),
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    after_help = "Examples:\n  quiltd agent --server https://cp-1:6443,https://cp-2:6443 --cluster default --join-token-file join.token --ca ca.crt\n  quiltd agent --server https://cp-1:6443 --cluster default --join-token-file join.token --ca ca.crt --runtime cri\n  quiltd agent --server https://cp-1:6443 --cluster default --ca ca.crt --runtime simulated --data-dir /var/lib/quilt-agent"
+)]
+pub(crate) struct Agent {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Configuration file, whose keys are these flags; /etc/quiltd/agent.yaml by default. The files in agent.d beside it
+    /// override it.
+    #[arg(id = quilt_host::config::FILE_FLAG, long = "config", value_name = "FILE")]
+    _config: Option<PathBuf>,
+    /// URL of a replica's API; several are separated by commas, or the flag is repeated.
+    #[arg(long, required = true, value_delimiter = ',', value_name = "URL", value_parser = tls_address)]
+    server: Vec<String>,
+    /// ID of the Quilt cluster to join; `default` is the built-in one.
+    #[arg(long, required = true, value_name = "ID")]
+    cluster: Option<String>,
+    /// File with a join token, as printed by quiltd cluster join-token; needed for the first start only.
+    #[arg(long, value_name = "FILE")]
+    join_token_file: Option<PathBuf>,
+    /// CA certificate of the control plane, PEM.
+    #[arg(long, required = true, value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Name of the node; the hostname by default.
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Directory for the node's identity, its pods and their logs.
+    #[arg(long, default_value = DATA_DIR, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// How containers run: process, simulated, or cri for containers from images.
+    #[arg(long, value_enum, default_value_t = Runtime::Process)]
+    runtime: Runtime,
+    /// IP address of the node; detected by default.
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// Port for logs of containers and connections to them; 0 picks a free one.
+    #[arg(long, default_value_t = 0, value_name = "PORT")]
+    kubelet_port: u16,
+    /// Address to serve the agent's /metrics on over plain HTTP, without credentials.
+    #[arg(long, value_name = "IP:PORT")]
+    metrics_listen: Option<std::net::SocketAddr>,
+    /// What to do with running pods when the agent stops.
+    #[arg(long, value_enum, default_value_t = Shutdown::Leave)]
+    on_shutdown: Shutdown,
+    #[command(flatten)]
+    containers: ContainerFlags,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// Remove all that a stopped agent has made on this host: its pods, images, network and data.
+    ///
+    /// The data of claims on this node is deleted too. The node stays in its cluster until kubectl delete node removes
+    /// it.
+    #[command(after_help = "Examples:\n  quiltd agent reset\n  quiltd agent reset --data-dir edge-1 --yes")]
+    Reset {
+        /// Data directory of the agent.
+        #[arg(long, default_value = DATA_DIR, value_name = "DIR")]
+        data_dir: PathBuf,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "With --runtime cri")]
+struct ContainerFlags {
+    /// Socket of a container runtime that runs already; by default the agent starts a containerd of its own.
+    #[arg(long, value_name = "PATH", value_parser = socket_path)]
+    cri_socket: Option<PathBuf>,
+    /// File with the mirrors, CAs and logins of registries, in the format of k3s' registries.yaml.
+    #[arg(long, value_name = "FILE")]
+    registries_file: Option<PathBuf>,
+    /// Name of the link that has the first address of the node's subnet; quilt0 by default.
+    #[arg(long, value_name = "NAME")]
+    bridge_name: Option<String>,
+    /// Port of the DNS server for pods, on that address; 1053 by default.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    dns_port: Option<u16>,
+    /// Limit for all that pods send off the node, in Mbit/s; 0, the default, means no limit.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(..=1_000_000))]
+    egress_limit_mbit: Option<u32>,
+    /// Use VXLAN also to nodes on the same link, for networks that drop packets with the addresses of pods.
+    #[arg(long)]
+    force_vxlan: bool,
+    /// When pods are evicted; by default `memory.available<100Mi,nodefs.available<5%,nodefs.inodesFree<5%`. Empty for
+    /// never.
+    #[arg(long, value_name = "THRESHOLDS")]
+    eviction_hard: Option<String>,
+    /// Remove unused images when their disk is this full; 85 by default, and 100 for never.
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
+    image_gc_threshold: Option<u8>,
+}
+
+/// Also takes the form of a kubelet's flag, `unix:///run/crio/crio.sock`.
+fn socket_path(text: &str) -> Result<PathBuf, String> {
+    let path = text.strip_prefix("unix://").unwrap_or(text);
+    if path.is_empty() || path.contains("://") {
+        return Err("expected the path of a Unix socket, such as /run/containerd/containerd.sock".into());
+    }
+    Ok(path.into())
+}
+
+impl ContainerFlags {
+    fn options(self, runtime: RuntimeKind) -> anyhow::Result<ContainerOptions> {
+        let flags = [
+            ("--cri-socket", self.cri_socket.is_some()),
+            ("--registries-file", self.registries_file.is_some()),
+            ("--bridge-name", self.bridge_name.is_some()),
+            ("--dns-port", self.dns_port.is_some()),
+            ("--egress-limit-mbit", self.egress_limit_mbit.is_some()),
+            ("--force-vxlan", self.force_vxlan),
+            ("--eviction-hard", self.eviction_hard.is_some()),
+            ("--image-gc-threshold", self.image_gc_threshold.is_some()),
+        ];
+        if let Some((flag, _)) = flags.iter().find(|(_, is_given)| *is_given && runtime != RuntimeKind::Cri) {
+            let error = Failure::Usage(format!("{flag} has no effect without --runtime cri"));
+            return Err(hinted(error, format!("add --runtime cri, or leave out {flag}")));
+        }
+        let default = ContainerOptions::default();
+        Ok(ContainerOptions {
+            socket: self.cri_socket,
+            registries_file: self.registries_file,
+            bridge_name: self.bridge_name.unwrap_or(default.bridge_name),
+            dns_port: self.dns_port.unwrap_or(default.dns_port),
+            egress_limit_mbit: self.egress_limit_mbit.unwrap_or(default.egress_limit_mbit),
+            force_vxlan: self.force_vxlan,
+            eviction_hard: self.eviction_hard,
+            image_gc_threshold_percent: self.image_gc_threshold.unwrap_or(default.image_gc_threshold_percent),
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Runtime {
+    /// Run each container as a supervised process of this host; images are not pulled.
+    Process,
+    /// Run nothing, and report pods as if they ran.
+    Simulated,
+    /// Run containers from images, with a network for pods and Services; needs root and containerd.
+    Cri,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Shutdown {
+    /// Leave them running; the agent finds them again when it restarts.
+    Leave,
+    /// Terminate them, within their grace period.
+    Stop,
+}
+
+impl Agent {
+    pub(crate) fn run(self, directives: &str) -> anyhow::Result<()> {
+        if let Some(Command::Reset { data_dir, confirm }) = self.command {
+            return reset(&data_dir, confirm);
+        }
+        super::start_service(directives)?;
+        let mut options = self.options()?;
+        quilt_host::restart::program::offer_to_agent(&mut options);
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        let result = runtime.block_on(quilt_agent::run(options, signals::termination()));
+        runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+        result.map_err(agent_error)
+    }
+
+    /// Finds what would keep the agent from starting, as far as that is possible while it runs.
+    pub(super) fn check(self) -> anyhow::Result<()> {
+        let options = self.options()?;
+        http::certificates(&files::read(&options.ca_file)?).context("--ca")?;
+        quilt_agent::StoredNode::check_name(&options).map_err(agent_error)?;
+        if options.runtime == RuntimeKind::Cri {
+            quilt_agent::check_host(&options.containers).map_err(agent_error)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn options(self) -> anyhow::Result<AgentOptions> {
+        // Without a subcommand, clap requires both.
+        let (cluster, ca) = (self.cluster.unwrap_or_default(), self.ca.unwrap_or_default());
+        let mut options = AgentOptions::new(self.server, cluster, ca, self.data_dir);
+        options.join_token_file = self.join_token_file;
+        options.name = self.name;
+        options.address = self.address;
+        options.kubelet_port = self.kubelet_port;
+        options.metrics_listen = self.metrics_listen;
+        options.keeper = Some(vec![std::env::current_exe()?.into(), CONTAINER_KEEPER.into()]);
+        options.runtime = match self.runtime {
+            Runtime::Process => RuntimeKind::Process,
+            Runtime::Simulated => RuntimeKind::Simulated,
+            Runtime::Cri => RuntimeKind::Cri,
+        };
+        options.containers = self.containers.options(options.runtime)?;
+        options.on_shutdown = match self.on_shutdown {
+            Shutdown::Leave => OnShutdown::LeavePods,
+            Shutdown::Stop => OnShutdown::StopPods,
+        };
+        options.check().map_err(agent_error)?;
+        Ok(options)
+    }
+}
+
+fn reset(data_dir: &Path, confirm: Confirm) -> anyhow::Result<()> {
+    let opened = Reset::open(data_dir).map_err(|error| match error {
+        AgentError::DirectoryInUse { .. } => hinted(
+            Failure::Refused(format!("the agent of {} is running", data_dir.display())),
+            "stop it first; under systemd with systemctl disable --now quiltd-agent",
+        ),
+        AgentError::NoDataDirectory { .. } => {
+            hinted(Failure::Refused(error.to_string()), error.hint().unwrap_or_default())
+        }
+        error => agent_error(error),
+    })?;
+    let Some(reset) = opened else {
+        output::line(&format!("nothing to remove: {} has no data of an agent", data_dir.display()));
+        return Ok(());
+    };
+    let (directory, pods, claims) = (data_dir.display(), reset.pods(), reset.claims());
+    confirm.ask(&format!(
+        "Remove the agent of {directory} from this host, with its Pods ({pods}) and the data of its claims ({claims})?"
+    ))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(reset.run(output::line)).map_err(agent_error)
+}

@@ -1,0 +1,102 @@
+//! Completes the command line from the configuration files of this host, and from what `quiltd login` has stored.
+
+use std::ffi::OsString;
+
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command, CommandFactory};
+use quilt_host::config::{self, Role, Setting, Settings};
+use quilt_host::exit::{Failure, hinted};
+
+use super::Cli;
+use super::login::StoredLogin;
+
+/// Parses the arguments of this process. It exits for `--help` and for wrong usage.
+pub(super) fn parse() -> anyhow::Result<ArgMatches> {
+    let words: Vec<OsString> = std::env::args_os().collect();
+    let strict = Cli::command().try_get_matches_from(&words);
+    let first = match &strict {
+        Ok(matches) => matches.clone(),
+        // A file may have it.
+        Err(error) if error.kind() == ErrorKind::MissingRequiredArgument => {
+            Cli::command().ignore_errors(true).get_matches_from(&words)
+        }
+        Err(error) => error.exit(),
+    };
+    let inner = innermost(&first);
+    let (role, runs_role) = match first.subcommand() {
+        Some((name @ ("server" | "operator"), _)) => (Some(Role::Server), name == "server"),
+        Some(("agent" | "image", matches)) => (Some(Role::Agent), matches.subcommand().is_none()),
+        _ => (None, false),
+    };
+    let mut defaults = read_login(inner)?;
+    match role {
+        Some(role) if runs_role => {
+            let given = Settings::new(role, &Cli::command(), inner);
+            let settings = given.read_files()?;
+            let from_files = settings.all.iter().filter(|it| it.is_from_file());
+            let added: Vec<OsString> = from_files.flat_map(Setting::arguments).map(OsString::from).collect();
+            config::remember(given, settings.clone());
+            if !added.is_empty() {
+                let parsed = Cli::command().try_get_matches_from(words.iter().chain(&added));
+                return parsed.map_err(|error| explain(&error, &settings));
+            }
+        }
+        Some(role) if source(inner, "data_dir") == Some(ValueSource::DefaultValue) => {
+            defaults.push(("data_dir", super::config::read_variables(role)?.read_files()?.values("data-dir").to_vec()));
+        }
+        _ => {}
+    }
+    if defaults.is_empty() {
+        return Ok(strict.unwrap_or_else(|error| error.exit()));
+    }
+    Ok(set_defaults(Cli::command(), &defaults).get_matches_from(words))
+}
+
+/// The arguments of the last subcommand.
+pub(super) fn innermost(matches: &ArgMatches) -> &ArgMatches {
+    matches.subcommand().map_or(matches, |(_, inner)| innermost(inner))
+}
+
+/// `None` also if the command has no such flag.
+fn source(matches: &ArgMatches, id: &str) -> Option<ValueSource> {
+    matches.try_get_raw(id).ok().flatten().and_then(|_| matches.value_source(id))
+}
+
+/// Values by the ID of their flag.
+type Defaults = Vec<(&'static str, Vec<String>)>;
+
+/// The connection of the stored login. Its key is only sent to a server that its own CA vouches for.
+fn read_login(matches: &ArgMatches) -> anyhow::Result<Defaults> {
+    let has = |id| source(matches, id).is_some();
+    let mut addresses = matches.try_get_many::<String>("address").ok().flatten().into_iter().flatten();
+    let is_client = has("address") && has("timeout");
+    if !is_client || has("ca") || has("join_file") || addresses.any(|url| url.starts_with("http://")) {
+        return Ok(Vec::new());
+    }
+    let context = matches.try_get_one::<String>("context").ok().flatten();
+    let Some(login) = StoredLogin::choose(context.map(String::as_str))? else { return Ok(Vec::new()) };
+    let [ca, key] = [login.ca, login.token_file].map(|path| vec![path.display().to_string()]);
+    Ok(vec![("address", login.addresses), ("ca", ca), ("token_file", key)])
+}
+
+fn set_defaults(command: Command, defaults: &Defaults) -> Command {
+    let set = |flag: Arg| match defaults.iter().find(|(id, _)| flag.get_id() == id) {
+        Some((_, values)) if !flag.is_required_set() => flag.default_values(values.clone()),
+        _ => flag,
+    };
+    command.mut_args(set).mut_subcommands(|inner| set_defaults(inner, defaults))
+}
+
+/// An error of clap about settings that do not fit together, of which some are in files.
+pub(super) fn explain(error: &clap::Error, settings: &Settings) -> anyhow::Error {
+    let text = error.to_string();
+    let words: Vec<_> = text.split("\n\n").next().unwrap_or_default().split_whitespace().skip(1).collect();
+    let hint = format!("see where each setting comes from: quiltd config show {}", settings.role.name());
+    hinted(Failure::Usage(words.join(" ")), hint)
+}
+
+/// Warnings about the environment of this process.
+pub(super) fn check_variables() -> Vec<String> {
+    config::check_variables(&Cli::command(), std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()))
+}

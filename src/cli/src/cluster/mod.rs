@@ -1,0 +1,226 @@
+//! `quiltd cluster`: a tenant's Quilt clusters, and the join tokens for their nodes.
+
+pub(super) mod deletion;
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use quilt_api_types::Verbatim;
+use quilt_api_types::clusters::{
+    self, ClusterTimeouts, Clusters, DeletedClusters, JoinToken, NewCluster, NewJoinToken,
+};
+use quilt_host::exit::{Failure, hinted};
+use quilt_host::output;
+use quilt_proto::ClusterId;
+use reqwest::Method;
+
+use self::deletion::Deletion;
+use crate::client::{Connection, duration, whole_seconds};
+use crate::find;
+use crate::format::Output;
+use crate::listing::{cell, timestamp};
+
+/// Create, list and delete Quilt clusters, and create join tokens for nodes.
+///
+/// --token-file names the key of the tenant that owns the cluster; only set needs the admin key. A cluster is given by
+/// its name or its ID.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Examples:\n  quiltd cluster create prod --pod-cidr 10.42.0.0/16 --node-cidr-prefix 24 --token-file acme.key\n  quiltd cluster join-token prod --token-file acme.key -o jsonpath={.join_token} > join.token"
+)]
+pub(crate) struct Cluster {
+    #[command(subcommand)]
+    verb: ClusterVerb,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(Debug, Subcommand)]
+enum ClusterVerb {
+    /// Create a cluster, with a virtual Kubernetes API of its own.
+    #[command(
+        after_help = "Examples:\n  quiltd cluster create prod --pod-cidr 10.42.0.0/16 --node-cidr-prefix 24 --token-file acme.key\n  quiltd cluster create test-17 --pod-cidr 10.42.0.0/16 --node-cidr-prefix 24 --ttl 2h"
+    )]
+    Create {
+        /// Name of the cluster, unique within the tenant.
+        name: String,
+        /// IP range of the cluster's pods.
+        #[arg(long, value_name = "CIDR")]
+        pod_cidr: String,
+        /// Prefix length of the part of --pod-cidr that each node gets.
+        #[arg(long, value_name = "BITS")]
+        node_cidr_prefix: u8,
+        /// Delete the cluster after this time, such as 2h; by default it stays.
+        #[arg(long, value_parser = duration, value_name = "DURATION")]
+        ttl: Option<Duration>,
+    },
+    /// List the tenant's clusters.
+    #[command(after_help = "Examples:\n  quiltd cluster list --token-file acme.key\n  quiltd cluster list -o json")]
+    List {
+        /// List the deleted ones that can be undeleted instead.
+        #[arg(long)]
+        deleted: bool,
+    },
+    /// Create a join token, with which hosts join a cluster as nodes. It is shown once.
+    #[command(
+        after_help = "Examples:\n  quiltd cluster join-token default\n  quiltd cluster join-token prod --uses 20 --ttl 2h -o jsonpath={.join_token} > join.token"
+    )]
+    JoinToken {
+        /// Name or ID of the cluster.
+        cluster: String,
+        /// How many nodes may join with the token.
+        #[arg(long, default_value_t = 1, value_name = "N")]
+        uses: u32,
+        /// How long the token is valid, such as 10m or 2h.
+        #[arg(long, default_value = "1h", value_parser = duration, value_name = "DURATION")]
+        ttl: Duration,
+    },
+    /// Set a cluster's timeouts for nodes that send no heartbeats. Needs the admin key.
+    #[command(after_help = "Examples:\n  quiltd cluster set default --node-timeout 40s --placement-grace 2m")]
+    Set {
+        /// ID of the cluster.
+        cluster: String,
+        /// Time without a heartbeat after which a node is marked not ready.
+        #[arg(long, value_parser = duration, value_name = "DURATION")]
+        node_timeout: Option<Duration>,
+        /// Time after that until the placements of workloads move to other nodes.
+        #[arg(long, value_parser = duration, value_name = "DURATION")]
+        placement_grace: Option<Duration>,
+        /// The same for new Kubernetes Pods without tolerations of their own.
+        #[arg(long, value_parser = duration, value_name = "DURATION")]
+        pod_toleration: Option<Duration>,
+    },
+    Export(super::restore::Export),
+    /// Delete a cluster with its nodes and everything in it. Asks for confirmation.
+    #[command(
+        after_help = "Examples:\n  quiltd cluster delete prod --token-file acme.key\n  quiltd cluster delete test-17 --now --yes"
+    )]
+    Delete {
+        /// Name or ID of the cluster.
+        cluster: String,
+        #[command(flatten)]
+        deletion: Deletion,
+    },
+    /// Bring back a cluster that was deleted within the last day, with everything in it and without a time to live.
+    #[command(after_help = "Examples:\n  quiltd cluster undelete prod\n  quiltd cluster undelete prod --name prod-old")]
+    Undelete {
+        /// Name or ID of the deleted cluster. Of several with one name, the last deleted is taken.
+        cluster: String,
+        /// Another name for it, if its own is in use.
+        #[arg(long, value_name = "NAME")]
+        name: Option<String>,
+    },
+}
+
+const CLUSTERS: &str = "/api/clusters";
+
+impl Cluster {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
+        match &self.verb {
+            ClusterVerb::Create { name, pod_cidr, node_cidr_prefix, ttl } => {
+                let (name, pod_cidr) = (name.clone(), pod_cidr.clone());
+                let node_cidr_prefix = Some(i64::from(*node_cidr_prefix));
+                let ttl_secs = ttl.map(whole_seconds);
+                let body = NewCluster { name, pod_cidr, node_cidr_prefix, ttl_secs, ..NewCluster::default() };
+                let created: Verbatim<clusters::Cluster> = self.connection.request(&Method::POST, CLUSTERS, &body)?;
+                if ttl.is_some() && created.expires_at.is_none() {
+                    self.connection.execute(&Method::DELETE, &format!("{CLUSTERS}/{}", created.id), &())?;
+                    let failure = Failure::Refused("the replica is of an earlier release, which ignores --ttl".into());
+                    return Err(hinted(failure, "the cluster was deleted again; upgrade all replicas first"));
+                }
+                self.output.show(&created, |created| table(std::slice::from_ref(created)))
+            }
+            ClusterVerb::List { deleted: true } => deletion::list::<DeletedClusters>(&self.connection, &self.output),
+            ClusterVerb::List { deleted: false } => {
+                self.output.show(&self.connection.get::<Verbatim<Clusters>>(CLUSTERS)?, |list| table(&list.clusters))
+            }
+            ClusterVerb::JoinToken { cluster, uses, ttl } => {
+                let path = format!("{CLUSTERS}/{}/join-tokens", self.id(cluster)?);
+                let body = NewJoinToken { max_uses: Some(i64::from(*uses)), ttl_secs: Some(whole_seconds(*ttl)) };
+                let created: Verbatim<JoinToken> = self.connection.request(&Method::POST, &path, &body)?;
+                self.output.show(&created, |token| {
+                    let row = vec![token.cluster_id.clone(), token.max_uses.to_string(), token.join_token.clone()];
+                    output::table(&["CLUSTER", "USES", "JOIN TOKEN (shown once)"], &[row]);
+                })
+            }
+            ClusterVerb::Set { cluster, node_timeout, placement_grace, pod_toleration } => {
+                let change = ClusterTimeouts {
+                    node_timeout_secs: node_timeout.map(whole_seconds),
+                    placement_grace_secs: placement_grace.map(whole_seconds),
+                    pod_toleration_secs: pod_toleration.map(whole_seconds),
+                };
+                if change == ClusterTimeouts::default() {
+                    return Err(Failure::Usage(
+                        "--node-timeout, --placement-grace or --pod-toleration is required".into(),
+                    )
+                    .into());
+                }
+                let path = format!("/api/admin/clusters/{cluster}");
+                let set: Verbatim<clusters::Cluster> = self.connection.request(&Method::PATCH, &path, &change)?;
+                anyhow::ensure!(
+                    pod_toleration.is_none() || set.pod_toleration_secs.is_some(),
+                    "--pod-toleration had no effect: the replica is of an earlier release; upgrade it first"
+                );
+                self.output.show(&set, |set| {
+                    let timeouts =
+                        [Some(set.node_timeout_secs), Some(set.placement_grace_secs), set.pod_toleration_secs];
+                    let row = std::iter::once(set.id.clone()).chain(timeouts.map(cell)).collect();
+                    output::table(
+                        &["CLUSTER", "NODE TIMEOUT (s)", "PLACEMENT GRACE (s)", "POD TOLERATION (s)"],
+                        &[row],
+                    );
+                })
+            }
+            ClusterVerb::Export(export) => export.run(&self.connection, &self.output),
+            ClusterVerb::Delete { cluster, deletion } => {
+                deletion.run::<DeletedClusters>(&self.connection, cluster, self.id(cluster), |id| {
+                    let is_built_in = id == ClusterId::built_in().as_str();
+                    anyhow::ensure!(!deletion.dry_run || !is_built_in, "the built-in cluster cannot be deleted");
+                    let contents = self.count_contents(id).map(|counts| format!(" ({counts})"));
+                    // A cluster that is not readable can still be deleted.
+                    let contents = if deletion.dry_run { contents? } else { contents.unwrap_or_default() };
+                    Ok(format!("delete cluster '{cluster}' and everything in it{contents}"))
+                })
+            }
+            ClusterVerb::Undelete { cluster, name } => {
+                let undeleted: Verbatim<clusters::Cluster> =
+                    deletion::undelete::<DeletedClusters, _>(&self.connection, cluster, name.clone())?;
+                self.output.show(&undeleted, |undeleted| table(std::slice::from_ref(undeleted)))
+            }
+        }
+    }
+
+    /// Such as `2 nodes, 4 namespaces, 1 pod`.
+    fn count_contents(&self, id: &str) -> anyhow::Result<String> {
+        let count = |one: &str| {
+            let list: serde_json::Value = self.connection.get(&format!("/clusters/{id}/api/v1/{one}s?limit=1"))?;
+            let more = match list["metadata"]["remainingItemCount"].as_u64() {
+                Some(more) => more,
+                // A very long list is not counted.
+                None if list["metadata"]["continue"].is_string() => return Ok(format!("many {one}s")),
+                None => 0,
+            };
+            anyhow::Ok(output::counted(u64::from(list["items"][0].is_object()) + more, one, &format!("{one}s")))
+        };
+        Ok([count("node")?, count("namespace")?, count("pod")?].join(", "))
+    }
+
+    /// The ID of a cluster given by name or ID.
+    fn id(&self, cluster: &str) -> anyhow::Result<String> {
+        find::cluster(&self.connection.get(CLUSTERS)?, cluster)
+    }
+}
+
+fn table(clusters: &[clusters::Cluster]) {
+    let has_expiry = clusters.iter().any(|cluster| cluster.expires_at.is_some());
+    let row = |clusters::Cluster { id, name, pod_cidr, node_cidr_prefix, expires_at, .. }: &clusters::Cluster| {
+        let mut row = vec![id.clone(), name.clone(), pod_cidr.clone(), node_cidr_prefix.to_string()];
+        row.extend(has_expiry.then(|| cell(expires_at.and_then(timestamp))));
+        row
+    };
+    let mut header = vec!["CLUSTER", "NAME", "POD CIDR", "NODE PREFIX"];
+    header.extend(has_expiry.then_some("EXPIRES"));
+    output::table(&header, &clusters.iter().map(row).collect::<Vec<_>>());
+}

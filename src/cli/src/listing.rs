@@ -1,0 +1,167 @@
+//! [`Resource`]: lists of the Quilt API as tables, once or each time that they change.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::Deref;
+
+use quilt_api_types::nodes::Node;
+use quilt_api_types::{Object, Verbatim, field};
+use quilt_host::output::{self, Table};
+use serde_json::json;
+
+use crate::find::Listed;
+use crate::follow::{Follower, interrupted};
+use crate::format::{Detail, Output};
+use crate::scope::{TenantCluster, items};
+
+pub(crate) trait Resource {
+    type Item: Listed;
+
+    /// Lists of the Kubernetes API. A change of the list changes an object in one of them.
+    const WATCHED: &'static [&'static str];
+    /// Titles of the columns that fit on a screen.
+    const COLUMNS: &'static [&'static str];
+    /// Titles of the columns that `-o wide` adds.
+    const WIDE: &'static [&'static str];
+
+    /// The cells of all columns. `now` is in unix seconds.
+    fn row(&self, item: &Self::Item, detail: Detail, now: i64) -> Vec<String>;
+
+    /// Whether the user wants to see it.
+    fn accepts(&self, item: &Self::Item) -> bool;
+
+    /// Reads what [`Resource::row`] and [`Resource::accepts`] need to know about the list.
+    async fn learn(&mut self, _cluster: &TenantCluster, _list: &[Verbatim<Self::Item>]) -> anyhow::Result<()> {
+        Ok(())
+    }
+}
+
+fn titles<R: Resource>(detail: Detail) -> Vec<&'static str> {
+    let wide: &'static [&'static str] = if detail == Detail::Wide { R::WIDE } else { &[] };
+    [R::COLUMNS, wide].concat()
+}
+
+pub(crate) async fn list<R: Resource>(cluster: &TenantCluster, mut resource: R, output: &Output) -> anyhow::Result<()> {
+    let mut list = cluster.list().await?;
+    resource.learn(cluster, &list).await?;
+    list.retain(|item| resource.accepts(item));
+    let detail = output.detail().unwrap_or(Detail::Screen);
+    output.show(&json!({ (R::Item::PLURAL): list }), |_| table(&resource, list.iter().map(Deref::deref), detail))
+}
+
+pub(crate) fn table<'a, R: Resource<Item: 'a>>(
+    resource: &R,
+    list: impl IntoIterator<Item = &'a R::Item>,
+    detail: Detail,
+) {
+    let titles = titles::<R>(detail);
+    let rows: Vec<_> = list.into_iter().map(|item| resource.row(item, detail, now())).collect();
+    output::table(&titles, &rows);
+}
+
+/// Prints a list, and then each change of it until Ctrl-C.
+pub(crate) async fn watch<R: Resource>(cluster: &TenantCluster, resource: R, output: &Output) -> anyhow::Result<()> {
+    tokio::select! {
+        result = follow(cluster, resource, output) => result,
+        () = interrupted() => Ok(()),
+    }
+}
+
+async fn follow<R: Resource>(cluster: &TenantCluster, mut resource: R, output: &Output) -> anyhow::Result<()> {
+    let mut follower = Follower::new(cluster, cluster.route(R::Item::PLURAL), R::WATCHED)?;
+    let detail = output.detail();
+    let titles = titles::<R>(detail.unwrap_or(Detail::Screen));
+    let mut table = Table::new(&[&["EVENT  "][..], &titles].concat());
+    let mut before: Vec<Verbatim<R::Item>> = Vec::new();
+    while !output::is_useless() {
+        let mut list = items(follower.next().await?, R::Item::PLURAL)?;
+        resource.learn(cluster, &list).await?;
+        list.retain(|item| resource.accepts(item));
+        let now = now();
+        match detail {
+            Some(detail) => {
+                let row = |item: &R::Item| resource.row(item, detail, now);
+                let rows = changes(&before, &list, |old, new| is_same(old, new) || row(old) == row(new)).into_iter();
+                table.append(
+                    &rows.map(|(event, item)| [vec![event.to_owned()], row(item)].concat()).collect::<Vec<_>>(),
+                );
+            }
+            None => {
+                for (event, object) in changes(&before, &list, is_same) {
+                    output.show_next(&json!({ "event": event, "object": object }))?;
+                }
+            }
+        }
+        before = list;
+    }
+    Ok(())
+}
+
+/// Heartbeats are not changes.
+fn is_same<T>(old: &Verbatim<T>, new: &Verbatim<T>) -> bool {
+    let (Some(old), Some(new)) = (old.json().as_object(), new.json().as_object()) else { return false };
+    let count = |object: &Object| object.keys().filter(|key| *key != HEARTBEAT).count();
+    count(old) == count(new) && old.iter().all(|(key, value)| key == HEARTBEAT || new.get(key) == Some(value))
+}
+
+const HEARTBEAT: &str = field!(Node.last_heartbeat_at);
+
+/// What changed between two lists: what is gone, in the old order, then the rest in the new order.
+fn changes<'a, T: Listed>(
+    old: &'a [Verbatim<T>],
+    new: &'a [Verbatim<T>],
+    is_same: impl Fn(&Verbatim<T>, &Verbatim<T>) -> bool,
+) -> Vec<(&'static str, &'a Verbatim<T>)> {
+    let before: HashMap<&str, &Verbatim<T>> = old.iter().map(|item| (item.id(), item)).collect();
+    let after: HashSet<&str> = new.iter().map(|item| item.id()).collect();
+    let gone = old.iter().filter(|item| !after.contains(item.id())).map(|item| ("deleted", item));
+    let rest = new.iter().filter_map(|item| match before.get(item.id()) {
+        None => Some(("added", item)),
+        Some(old) if is_same(old, item) => None,
+        Some(_) => Some(("changed", item)),
+    });
+    gone.chain(rest).collect()
+}
+
+/// Unix seconds.
+pub(crate) fn now() -> i64 {
+    jiff::Timestamp::now().as_second()
+}
+
+/// How long ago a time in unix seconds was, as kubectl writes it.
+pub(crate) fn age(at: u64, now: i64) -> String {
+    quilt_objects::views::table::duration_text(now.saturating_sub_unsigned(at))
+}
+
+/// A time in unix seconds; `None` if it is out of range.
+pub(crate) fn timestamp(at: u64) -> Option<jiff::Timestamp> {
+    jiff::Timestamp::from_second(at.try_into().ok()?).ok()
+}
+
+/// A value as a cell: a dash if it is absent or empty.
+pub(crate) fn cell(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
+}
+
+/// What a client reads from this JSON.
+#[cfg(test)]
+pub(crate) fn typed<T: serde::de::DeserializeOwned>(json: serde_json::Value) -> T {
+    serde_json::from_value(json).expect("JSON of this type")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_are_found_by_id() {
+        let item = |id: &str, state: &str, heartbeat: u64| -> Verbatim<Node> {
+            typed(json!({"id": id, "state": state, "last_heartbeat_at": heartbeat}))
+        };
+        let old = [item("1", "ready", 5), item("2", "ready", 5), item("3", "ready", 5)];
+        let new = [item("4", "registered", 5), item("3", "not_ready", 5), item("1", "ready", 99)];
+        let found: Vec<_> = changes(&old, &new, is_same).into_iter().map(|(event, item)| (event, item.id())).collect();
+        assert_eq!(found, [("deleted", "2"), ("added", "4"), ("changed", "3")]);
+        assert!(changes(&new, &new, is_same).is_empty());
+        assert_eq!(changes(&[], &old, is_same).len(), 3);
+    }
+}

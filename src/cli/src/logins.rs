@@ -1,0 +1,58 @@
+//! The flags for tokens that other services issue or review, with the names of kube-apiserver.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_kube_api::authn::external::{ExternalError, ExternalFiles, ExternalLogins, ReviewVersion};
+
+use crate::client::duration;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct LoginFlags {
+    /// Accept the ID tokens of the OpenID Connect issuers in this file, an apiserver.config.k8s.io/v1
+    /// AuthenticationConfiguration; it is read again when it changes.
+    #[arg(long, env = "QUILTD_AUTHENTICATION_CONFIG", value_name = "FILE")]
+    authentication_config: Option<PathBuf>,
+    /// Ask the webhook in this kubeconfig about unknown bearer tokens; it is read again when it changes.
+    #[arg(long, env = "QUILTD_AUTHENTICATION_TOKEN_WEBHOOK_CONFIG_FILE", value_name = "FILE")]
+    authentication_token_webhook_config_file: Option<PathBuf>,
+    /// How long answers of the webhook are cached.
+    #[arg(long, default_value = "2m", value_parser = duration, value_name = "DURATION")]
+    authentication_token_webhook_cache_ttl: Duration,
+    /// Version of the TokenReview that is sent to the webhook: v1 or v1beta1.
+    #[arg(long, default_value_t = ReviewVersion::default(), value_name = "VERSION")]
+    authentication_token_webhook_version: ReviewVersion,
+}
+
+impl LoginFlags {
+    /// `None` if no service is configured.
+    pub(crate) fn open(self) -> Result<Option<Arc<ExternalLogins>>, ExternalError> {
+        let files = ExternalFiles {
+            authentication: self.authentication_config,
+            webhook: self.authentication_token_webhook_config_file,
+            webhook_cache_ttl: self.authentication_token_webhook_cache_ttl,
+            webhook_version: self.authentication_token_webhook_version,
+            ..ExternalFiles::default()
+        };
+        let is_configured = files.authentication.is_some() || files.webhook.is_some();
+        is_configured.then(|| ExternalLogins::open(files)).transpose()
+    }
+
+    /// The arguments that give another process the same configuration.
+    pub(crate) fn arguments(&self) -> Vec<String> {
+        let authentication = self.authentication_config.iter();
+        let authentication = authentication.map(|file| format!("--authentication-config={}", file.display()));
+        let webhook = self.authentication_token_webhook_config_file.iter().flat_map(|file| {
+            [
+                format!("--authentication-token-webhook-config-file={}", file.display()),
+                format!(
+                    "--authentication-token-webhook-cache-ttl={}ms",
+                    self.authentication_token_webhook_cache_ttl.as_millis()
+                ),
+                format!("--authentication-token-webhook-version={}", self.authentication_token_webhook_version),
+            ]
+        });
+        authentication.chain(webhook).collect()
+    }
+}

@@ -1,0 +1,116 @@
+//! [`Plane`]: requests to a control plane whose replicas restart, and are of two releases.
+
+use std::time::{Duration, Instant};
+
+use quilt_api_types::restart::{Agent, AgentList, RestartState};
+use quilt_api_types::status::Status;
+use quilt_host::exit::{self, Failure, hinted};
+use quilt_host::restart::plan;
+use reqwest::Method;
+
+use crate::client::Connection;
+use crate::status::require_leader;
+
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy)]
+pub(super) struct Plane<'a>(pub(super) &'a Connection);
+
+/// Whether any replica is of a release that knows restarts.
+pub(super) fn takes_requests(status: &Status) -> bool {
+    status.members.iter().any(|member| plan::report_of(member).is_some())
+}
+
+/// A running member that lacks some of `state`.
+fn find_uninformed(state: &RestartState, status: &Status) -> Option<u64> {
+    status.members.iter().filter(|member| plan::answers_leader(member)).find_map(|member| {
+        let known = &plan::report_of(member)?.state;
+        let mut merged = known.clone();
+        plan::merge_state(&mut merged, state);
+        (merged != *known).then_some(member.id)
+    })
+}
+
+impl Plane<'_> {
+    pub(super) fn leader_status(self) -> anyhow::Result<Status> {
+        let status = self.0.status()?;
+        require_leader(&status)?;
+        anyhow::ensure!(status.leader == Some(status.id), Failure::Unavailable("the leader does not answer".into()));
+        Ok(Status::clone(&status))
+    }
+
+    /// The status without an obstacle, or the last one after `--timeout`: members report a second late.
+    pub(super) fn settled_status(self, find_obstacle: impl Fn(&Status) -> Option<String>) -> anyhow::Result<Status> {
+        let started = Instant::now();
+        loop {
+            let status = self.leader_status();
+            let may_change = status.as_ref().map_or_else(exit::is_temporary, |status| find_obstacle(status).is_some());
+            if !may_change || started.elapsed() >= self.0.timeout {
+                return status;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Repeats `find_obstacle` until it finds none.
+    pub(super) fn wait_for(
+        self,
+        limit: Duration,
+        mut find_obstacle: impl FnMut(&Status) -> anyhow::Result<Option<String>>,
+    ) -> anyhow::Result<()> {
+        let started = Instant::now();
+        loop {
+            let obstacle = match self.leader_status().and_then(|status| find_obstacle(&status)) {
+                Ok(None) => return Ok(()),
+                Ok(Some(obstacle)) => obstacle,
+                Err(error) if exit::is_temporary(&error) => exit::first_line(&error),
+                Err(error) => return Err(error),
+            };
+            if started.elapsed() >= limit {
+                let error = Failure::TimedOut(format!("still waiting after {limit:?}: {obstacle}"));
+                return Err(hinted(error, "see quiltd status, and the logs of the replicas"));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Waits until every running member has stored `state`.
+    pub(super) fn spread_state(self, state: &RestartState, limit: Duration) -> anyhow::Result<()> {
+        self.wait_for(limit, |status| {
+            self.submit_state(state, status)?;
+            Ok(find_uninformed(state, status).map(|id| format!("replica {id} has not stored the change")))
+        })
+    }
+
+    /// Sends `state` to one replica, unless the members know it, or none can store it.
+    pub(super) fn submit_state(self, state: &RestartState, status: &Status) -> anyhow::Result<()> {
+        let known = plan::collect_state(status);
+        let mut merged = known.clone();
+        plan::merge_state(&mut merged, state);
+        if merged == known || !takes_requests(status) {
+            return Ok(());
+        }
+        self.ask_any(status, |connection| connection.execute(&Method::POST, "/api/admin/restart", state))
+    }
+
+    pub(super) fn list_agents(self, status: &Status) -> anyhow::Result<Vec<Agent>> {
+        self.ask_any(status, |connection| connection.get("/api/admin/restart/agents"))
+            .map(|AgentList { agents }| agents)
+    }
+
+    /// Sends a request that a replica of an earlier release answers with 404.
+    fn ask_any<T>(self, status: &Status, send: impl Fn(&Connection) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let reported = status.members.iter().filter_map(|member| plan::report_of(member)?.url.as_ref());
+        let mut reason = "no upgraded replica is in --address".to_owned();
+        for url in self.0.address.iter().chain(reported.filter(|_| !self.0.discovery.no_discovery)) {
+            let mut connection = Connection { address: vec![url.clone()], ..self.0.clone() };
+            connection.discovery.no_discovery = true;
+            match send(&connection) {
+                Err(error) if exit::is_temporary(&error) => reason = exit::first_line(&error),
+                Err(error) if matches!(error.downcast_ref(), Some(Failure::NotFound(_))) => {}
+                result => return result,
+            }
+        }
+        Err(Failure::Unavailable(reason).into())
+    }
+}

@@ -1,0 +1,130 @@
+//! [`Store`]: the flags that say how to reach an S3-compatible store.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use quilt_api_types::backups::{Credentials, Target};
+use quilt_host::backup_files::bucket::{self, Bucket};
+use quilt_host::exit::{Failure, Hinted};
+use quilt_host::input;
+use tokio_util::sync::CancellationToken;
+
+const KEYS: [&str; 3] = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"];
+
+#[derive(Clone, Debug, Default, PartialEq, clap::Args)]
+pub(crate) struct Store {
+    /// URL of the S3-compatible store; Amazon S3 by default.
+    #[arg(long, value_parser = bucket::parse_endpoint, value_name = "URL")]
+    endpoint: Option<String>,
+    /// Region of the bucket; us-east-1 by default.
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+    /// File with aws_access_key_id and aws_secret_access_key, as in ~/.aws/credentials, or - for standard input.
+    #[arg(long, value_name = "FILE")]
+    credentials_file: Option<PathBuf>,
+    /// CA certificate of the store, PEM; by default those that the host trusts.
+    #[arg(long, value_name = "FILE")]
+    s3_ca: Option<PathBuf>,
+    /// The bucket is part of the host name in --endpoint, not of the path.
+    #[arg(long)]
+    virtual_hosted: bool,
+}
+
+impl Store {
+    /// `None` if the location is not an `s3://` URL.
+    pub(crate) fn open(&self, location: &Path) -> anyhow::Result<Option<Bucket>> {
+        let Some(url) = location.to_str().filter(|text| text.starts_with(bucket::SCHEME)) else {
+            return self.require_unused().map(|()| None);
+        };
+        let (target, credentials) = (self.read_target(url)?, self.read_credentials()?);
+        let credentials =
+            credentials.ok_or_else(|| Failure::Usage(format!("'{url}' needs --credentials-file FILE")))?;
+        Bucket::open(&target, &credentials, CancellationToken::new()).map(Some)
+    }
+
+    pub(super) fn require_unused(&self) -> anyhow::Result<()> {
+        let flags = "--endpoint, --region, --credentials-file, --s3-ca and --virtual-hosted";
+        ensure!(*self == Self::default(), Failure::Usage(format!("{flags} need a location s3://BUCKET/PREFIX")));
+        Ok(())
+    }
+
+    pub(super) fn describes_target(&self) -> bool {
+        Self { credentials_file: None, ..self.clone() } != Self::default()
+    }
+
+    pub(super) fn read_target(&self, url: &str) -> anyhow::Result<Target> {
+        bucket::parse_url(url)?;
+        Ok(Target {
+            url: url.trim_end_matches('/').to_owned(),
+            endpoint: self.endpoint.clone(),
+            region: self.region.clone(),
+            virtual_hosted: self.virtual_hosted,
+            ca: self.s3_ca.as_deref().map(input::read).transpose().context("--s3-ca")?,
+        })
+    }
+
+    pub(super) fn read_credentials(&self) -> anyhow::Result<Option<Credentials>> {
+        let Some(file) = &self.credentials_file else { return Ok(None) };
+        let parsed = parse_credentials(&input::read(file)?).with_context(|| input::name(file));
+        let (credentials, ignored) =
+            parsed.hint("write two lines: aws_access_key_id = ID, aws_secret_access_key = KEY")?;
+        for line in ignored {
+            quilt_host::output::note(&format!(
+                "warning: {}:{line} is ignored: it is not a credential",
+                input::name(file)
+            ));
+        }
+        Ok(Some(credentials))
+    }
+}
+
+/// Reads the only profile or the default one of a file of the AWS CLI, or the same names as variables of a shell. Also
+/// returns the numbers of the lines with other settings. Errors quote nothing, since any text may be a key.
+fn parse_credentials(text: &str) -> anyhow::Result<(Credentials, Vec<usize>)> {
+    let has_default = text.lines().any(|line| line.trim() == "[default]");
+    let (mut values, mut ignored, mut is_skipped) = ([None, None, None], Vec::new(), false);
+    for (line, number) in text.lines().map(str::trim).zip(1..) {
+        if line.starts_with('[') {
+            is_skipped = has_default && line != "[default]";
+        } else if !is_skipped && !line.is_empty() && !line.starts_with(['#', ';']) {
+            let pair = line.trim_start_matches("export ").split_once(['=', ':']);
+            let (name, value) = pair.with_context(|| format!("line {number} is not NAME = VALUE"))?;
+            match KEYS.iter().position(|key| name.trim().eq_ignore_ascii_case(key)) {
+                Some(key) if values[key].is_some() => bail!("line {number} has a second {}", KEYS[key]),
+                Some(key) => values[key] = Some(value.trim().trim_matches(['"', '\'']).to_owned()),
+                None => ignored.push(number),
+            }
+        }
+    }
+    let [id, secret, session_token] = values.map(|value| value.filter(|value| !value.is_empty()));
+    let access_key_id = id.context("aws_access_key_id is missing")?;
+    let secret_access_key = secret.context("aws_secret_access_key is missing")?;
+    Ok((Credentials { access_key_id, secret_access_key, session_token }, ignored))
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_test_support::Rng;
+
+    use super::*;
+
+    #[test]
+    fn credentials_are_read_as_people_save_them() {
+        let mut rng = Rng::new(1);
+        for _ in 0..500 {
+            let mut text =
+                (*rng.one(&["", "[only]\n", "# mine\n[a]\naws_access_key_id=a\n\n[default]\r\n"])).to_owned();
+            for (name, value) in KEYS.into_iter().zip(["id", "HIDDEN/+:=="]) {
+                let name = if rng.percent(50) { format!("export {}", name.to_uppercase()) } else { name.to_owned() };
+                let (equals, quote) = (rng.one(&["=", " = ", ": "]), rng.one(&["", "'", "\""]));
+                text += &format!("{name}{equals}{quote}{value}{quote}{}", rng.one(&["\n", " \r\n"]));
+            }
+            let (read, ignored) = parse_credentials(&format!("{text}region = x")).expect("valid");
+            assert_eq!((&*read.access_key_id, &*read.secret_access_key), ("id", "HIDDEN/+:=="), "{text}");
+            assert_eq!(ignored, [text.lines().count() + 1]);
+            assert!(parse_credentials(&text.repeat(2)).is_err());
+            text.insert(rng.index(text.len()), *rng.one(&['\n', '=', '[', 'ä']));
+            assert!(!parse_credentials(&text).is_err_and(|error| error.to_string().contains("HIDDEN")));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Requests to the restore route, and the text of a plan.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quilt_api_types::restore::{Action, PlannedChange, Restore, RestoreRequest, State};
+use quilt_host::exit::Failure;
+use quilt_host::output::{self, Table};
+use reqwest::Method;
+
+use super::SERVER_TIME;
+use crate::format::{Detail, resource};
+use crate::history::field_lines;
+use crate::scope::TenantCluster;
+use crate::session::RESTORE;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Without `-o wide`, for each action. Deletions and objects with notes are all shown.
+const ROWS_MAX: usize = 20;
+
+pub(super) async fn send(cluster: &TenantCluster, request: &RestoreRequest) -> anyhow::Result<Restore> {
+    cluster.session.request(&Method::POST, &cluster.kubernetes(RESTORE), request).await
+}
+
+/// Sends a restore, and waits until it is done.
+pub(super) async fn execute(cluster: &TenantCluster, request: &RestoreRequest) -> anyhow::Result<Restore> {
+    let mut restore = send(cluster, request).await?;
+    if restore.state != State::Running {
+        return Ok(restore);
+    }
+    output::note("waiting until the leader has written all objects");
+    cluster.session.persist();
+    let path = cluster.kubernetes(&format!("{RESTORE}?plan={}", restore.id));
+    let wait = async {
+        while restore.state == State::Running {
+            tokio::time::sleep(POLL_INTERVAL.max(cluster.session.pause())).await;
+            restore = Restore { changes: restore.changes, ..cluster.session.get(&path).await? };
+        }
+        Ok(restore)
+    };
+    let done = tokio::time::timeout(SERVER_TIME, wait).await;
+    done.map_err(|_| Failure::TimedOut(format!("the restore has not ended after {SERVER_TIME:?}")))?
+}
+
+/// The lines of a plan. Without `detail` it has only notes and numbers.
+pub(super) fn describe(plan: &Restore, detail: Option<Detail>) -> Vec<String> {
+    let mut lines = detail.map(|detail| list_changes(&plan.changes, detail)).unwrap_or_default();
+    lines.extend(plan.notes.iter().map(|note| format!("note: {note}")));
+    let counts = &plan.counts;
+    let numbers = [
+        (counts.create, "to create"),
+        (counts.update, "to update"),
+        (counts.replace, "to replace"),
+        (counts.delete, "to delete"),
+        (counts.keep, "to keep (--prune would delete)"),
+        (counts.skip, "to skip"),
+    ];
+    let numbers = numbers.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}, "));
+    lines.push(format!("plan: {}{} unchanged", numbers.collect::<String>(), counts.unchanged));
+    lines
+}
+
+pub(super) fn list_changes(changes: &[PlannedChange], detail: Detail) -> Vec<String> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    let is_shown = |change: &&PlannedChange| {
+        let count = counts.entry(name_action(change.action)).or_default();
+        *count += 1;
+        *count <= ROWS_MAX || detail == Detail::Wide || change.action == Action::Delete || !change.notes.is_empty()
+    };
+    let shown: Vec<&PlannedChange> = changes.iter().filter(is_shown).collect();
+    let row = |it: &&PlannedChange| {
+        let object = format!("{}/{}", resource(&it.api_version, &it.kind), it.name);
+        vec![name_action(it.action).to_owned(), it.namespace.clone(), object]
+    };
+    let rows: Vec<_> = shown.iter().map(row).collect();
+    let mut rows = Table::new(&["ACTION", "NAMESPACE", "OBJECT"]).render(&rows).into_iter();
+    let mut lines = Vec::from_iter(rows.next().filter(|_| !shown.is_empty()));
+    for (row, change) in rows.zip(&shown) {
+        lines.push(row);
+        lines.extend(field_lines(&change.fields));
+        lines.extend(change.notes.iter().map(|note| format!("  {note}")));
+    }
+    if shown.len() < changes.len() {
+        lines.push(format!("and {} more; -o wide shows all", changes.len() - shown.len()));
+    }
+    lines
+}
+
+const fn name_action(action: Action) -> &'static str {
+    match action {
+        Action::Create => "create",
+        Action::Update => "update",
+        Action::Replace => "replace",
+        Action::Delete => "delete",
+        Action::Keep => "keep",
+        Action::Skip => "skip",
+    }
+}

@@ -1,0 +1,117 @@
+//! `quiltd setup agent`.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
+
+use quilt_agent::{RuntimeKind, StoredNode};
+use quilt_host::config::host_path;
+use quilt_host::exit::{self, Failure, Hinted, agent_error, hinted};
+use quilt_host::tls::files;
+use quilt_host::{http, output};
+
+use super::draft::Draft;
+use super::service::{Service, write_shared};
+use super::token::{Purpose, SetupToken};
+use super::{Options, checks};
+use crate::client::block_on;
+use crate::{Command, config};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Containers would inherit any confinement, and their own containerd would not see mounts of the unit. When memory runs
+/// out, the kernel kills them before the agent.
+const WITH_CONTAINERS: &str = "OOMScoreAdjust=-999\n";
+/// Pods that are processes have no other confinement.
+const WITH_PROCESSES: &str = "NoNewPrivileges=yes\nProtectClock=yes\nProtectControlGroups=yes\nProtectKernelModules=yes\n\
+    ProtectKernelTunables=yes\nProtectSystem=full\nInaccessiblePaths=-/var/lib/quiltd\n";
+
+pub(super) fn set_up(service: &Service, mut draft: Draft, options: &Options) -> anyhow::Result<()> {
+    let token = options.join_file.as_deref().map(|file| SetupToken::read(file, Purpose::Agent)).transpose()?;
+    let node = StoredNode::read(draft.settings.data_dir()).map_err(agent_error)?;
+    let (ca_file, token_file) = (host_path("/etc/quiltd/agent-ca.crt"), host_path("/etc/quiltd/agent-join.token"));
+    let one = |path: &Path| vec![path.display().to_string()];
+    let reached = match token {
+        Some(mut token) => {
+            // Behind address translation, only --server may lead to the replicas.
+            let other = draft.settings.values("server").iter().filter_map(|url| crate::client::tls_address(url).ok());
+            let mut servers = token.addresses.clone();
+            token.addresses.extend(other.filter(|url| !servers.contains(url)));
+            let reached = token.reach()?;
+            if let Some(node) = &node {
+                check_same_cluster(node, &draft, &token, &reached.ca_pem)?;
+            }
+            servers.extend(Some(reached.url.clone()).filter(|url| !servers.contains(url)));
+            draft.set("server", servers)?;
+            draft.set("cluster", token.cluster.iter().cloned().collect())?;
+            draft.set("ca", one(&ca_file))?;
+            draft.set("join-token-file", one(&token_file))?;
+            Some((token.secret, reached.ca_pem))
+        }
+        None if node.is_none() && draft.settings.value("join-token-file").is_none() => {
+            return Err(Failure::Usage("--join-file is required: this host is no node yet".into()))
+                .hint(Purpose::Agent.hint());
+        }
+        None => None,
+    };
+    if node.as_ref().is_none_or(|node| node.has_containers) {
+        draft.set_default("runtime", "cri")?;
+    }
+    // Firewalls need a fixed one.
+    draft.set_default("kubelet-port", "10250")?;
+
+    let Command::Agent(command) = config::parse(&draft.settings)?.command else { return Ok(()) };
+    let agent = command.options()?;
+    let confirm = || {
+        let confirmed =
+            block_on(async { Ok(tokio::time::timeout(PROBE_TIMEOUT, StoredNode::confirm(&agent)).await?) })?;
+        confirmed.map_err(anyhow::Error::msg)
+    };
+    // A node that was deleted may join again with any name.
+    if let Err(error) = StoredNode::check_name(&agent)
+        && (reached.is_none() || confirm().is_ok())
+    {
+        return Err(agent_error(error));
+    }
+    if agent.runtime == RuntimeKind::Cri {
+        let or_processes = |text: &str| format!("{text}; or run Pods as processes, with --runtime process");
+        quilt_agent::check_host(&agent.containers).map_err(|error| exit::reworded(agent_error(error), or_processes))?;
+    }
+    if !service.is_running() {
+        let address = agent.address.unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into());
+        checks::check_port("kubelet-port", SocketAddr::new(address, agent.kubelet_port))?;
+        checks::check_ports(&draft.settings)?;
+    }
+    if options.dry_run {
+        draft.print();
+        output::line("would start the service quiltd-agent");
+        return Ok(());
+    }
+
+    if let Some((secret, ca_pem)) = reached {
+        write_shared(&ca_file, &ca_pem)?;
+        files::write_private(&token_file, secret.as_bytes())?;
+    }
+    draft.write()?;
+    service.write_unit(if agent.runtime == RuntimeKind::Cri { WITH_CONTAINERS } else { WITH_PROCESSES })?;
+    service.enable("restart")?;
+    let name = service.wait("the node to join", options.wait_timeout, confirm)?;
+    // With its token, a node that was deleted would join again.
+    if agent.join_token_file.as_ref() == Some(&token_file) {
+        draft.set("join-token-file", Vec::new())?;
+        draft.write()?;
+        quilt_durable::remove_optional(&token_file)?;
+    }
+    output::note(&format!("node {name} has joined the cluster {}", agent.cluster));
+    Ok(())
+}
+
+/// A node that finds itself unknown stops its Pods.
+fn check_same_cluster(node: &StoredNode, draft: &Draft, token: &SetupToken, ca_pem: &str) -> anyhow::Result<()> {
+    let trusted = draft.settings.value("ca").and_then(|file| files::read(file.as_ref()).ok());
+    if token.cluster.as_ref() == Some(&node.cluster) && trusted.is_none_or(|it| http::share_certificate(&it, ca_pem)) {
+        return Ok(());
+    }
+    let error = Failure::Refused(format!("this host is the node {} of another cluster", node.name));
+    Err(hinted(error, "take it out first: quiltd setup agent --remove; quiltd agent reset"))
+}

@@ -1,0 +1,133 @@
+//! `quiltd setup`: makes this host a replica or a node, under systemd.
+
+mod agent;
+mod checks;
+mod draft;
+mod server;
+pub(super) mod service;
+pub(super) mod token;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::ArgMatches;
+use quilt_host::config::Role;
+use quilt_host::output;
+
+use self::draft::{Draft, FlagsOf};
+use self::service::Service;
+use self::token::NewSetupToken;
+use super::client::{Connection, duration};
+use super::confirm::Confirm;
+
+/// The heading of the flags that `setup` only stores.
+pub(super) const STORED_FLAGS: &str = "Settings, which are stored in /etc/quiltd";
+
+/// Make this host a replica or a node under systemd, and make tokens for further hosts.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Examples:\n  quiltd setup server\n  quiltd setup token agent --uses 10\n  quiltd setup agent --join-file -"
+)]
+pub(crate) struct Setup {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Run a replica on this host: the first of a new control plane, one that joins, or the one whose data is here.
+    ///
+    /// It checks the host, stores the flags of quiltd server that it is given, writes the unit quiltd, starts it, and waits
+    /// until it serves. The first replica prints tokens for two more, for nodes, and for quiltd login. It can be repeated,
+    /// and never restarts a replica that runs.
+    #[command(
+        after_help = "Examples:\n  quiltd setup server\n  quiltd setup server --join-file -\n  quiltd setup server --node-allow 10.0.0.0/16\n  quiltd setup server --remove"
+    )]
+    Server {
+        #[command(flatten)]
+        options: Options,
+        /// Give the service the capabilities that it needs to hold a floating address.
+        #[arg(long, conflicts_with = "remove")]
+        allow_vip: bool,
+        #[command(flatten)]
+        _settings: FlagsOf<super::server::Server>,
+    },
+    /// Run an agent on this host, with containers unless --runtime says otherwise.
+    ///
+    /// It checks the host, stores the flags of quiltd agent that it is given, writes the unit quiltd-agent, starts it, and
+    /// waits until the node has joined. It can be repeated, and then restarts the agent; Pods keep running.
+    #[command(
+        after_help = "Examples:\n  quiltd setup agent --join-file -\n  quiltd setup agent --join-file agent.token --runtime process\n  quiltd setup agent --remove"
+    )]
+    Agent {
+        #[command(flatten)]
+        options: Options,
+        #[command(flatten)]
+        _settings: FlagsOf<super::agent::Agent>,
+    },
+    /// Print a token for setup server, setup agent or login; it has the addresses and the hash of the CA.
+    #[command(
+        after_help = "Examples:\n  quiltd setup token server\n  quiltd setup token agent --cluster prod --uses 10\n  quiltd setup token login --view --key-ttl 720h"
+    )]
+    Token {
+        #[command(flatten)]
+        token: NewSetupToken,
+        #[command(flatten)]
+        connection: Connection,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Options {
+    /// File with a token of quiltd setup, or - for standard input.
+    #[arg(long, value_name = "FILE", conflicts_with = "remove")]
+    join_file: Option<PathBuf>,
+    /// How long to wait for the service.
+    #[arg(long, default_value = "5m", value_parser = duration, value_name = "TIME")]
+    wait_timeout: Duration,
+    /// Stop the service and remove its unit; data and configuration stay.
+    #[arg(long)]
+    remove: bool,
+    /// Only check the host, and print what would be done.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+impl Setup {
+    /// `matches` has the settings.
+    pub(crate) fn run(self, matches: &ArgMatches) -> anyhow::Result<()> {
+        let (role, options, allow_vip) = match self.verb {
+            Verb::Token { token, connection } => return token.print(&connection),
+            Verb::Server { options, allow_vip, .. } => (Role::Server, options, allow_vip),
+            Verb::Agent { options, .. } => (Role::Agent, options, false),
+        };
+        let service = Service::open(role)?;
+        let draft = Draft::open(role, matches)?;
+        if options.remove {
+            return remove(&service, &draft, &options);
+        }
+        service.check_unit()?;
+        match role {
+            Role::Server => server::set_up(&service, &draft, &options, allow_vip),
+            Role::Agent => agent::set_up(&service, draft, &options),
+        }
+    }
+}
+
+fn remove(service: &Service, draft: &Draft, options: &Options) -> anyhow::Result<()> {
+    let (name, data_dir) = (service.name(), draft.settings.data_dir().display());
+    let rest = match draft.settings.role {
+        Role::Server => "only quiltd operator raft remove ends a membership",
+        Role::Agent => "Pods keep running until quiltd agent reset",
+    };
+    if options.dry_run {
+        output::line(&format!("would stop and remove the service {name}; {data_dir} stays, and {rest}"));
+        return Ok(());
+    }
+    options.confirm.ask(&format!("Stop and remove the service {name}? {data_dir} stays."))?;
+    service.remove()?;
+    output::line(&format!("removed the service {name}; {data_dir} stays, and {rest}"));
+    Ok(())
+}

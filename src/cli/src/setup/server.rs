@@ -1,0 +1,178 @@
+//! `quiltd setup server`.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use quilt_host::config::Settings;
+use quilt_host::exit::{self, Failure, Hinted};
+use quilt_host::identity::owner::Owner;
+use quilt_host::options::describe_lost_address;
+use quilt_host::tls::files::{self, ReplicaFiles};
+use quilt_host::{http, machine, output};
+
+use super::draft::Draft;
+use super::service::{self, Service};
+use super::token::{NewSetupToken, Purpose, SetupToken};
+use super::{Options, checks};
+use crate::client::block_on;
+use crate::login::StoredLogin;
+use crate::{Command, config};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a replica may take to serve at another address, which only one that is alone can.
+const MOVED_TIMEOUT: Duration = Duration::from_secs(20);
+/// The only directory that the unit may write without a drop-in.
+const STATE_DIRECTORY: &str = "/var/lib/quiltd";
+
+pub(super) fn set_up(service: &Service, draft: &Draft, options: &Options, allow_vip: bool) -> anyhow::Result<()> {
+    let (settings, data_dir) = (&draft.settings, draft.settings.data_dir());
+    config::parse(settings)?.check()?;
+    let token = options.join_file.as_deref().map(|file| SetupToken::read(file, Purpose::Server)).transpose()?;
+    let (owner, was_running) = (Owner::of(data_dir, token.is_some())?, service.is_running());
+    if owner.is_none() {
+        check_free(data_dir, was_running)?;
+    }
+    if !was_running {
+        checks::check_ports(settings)?;
+    }
+    checks::check_disk(data_dir, owner.is_none())?;
+    checks::check_time_server();
+    let reached = token.as_ref().map(SetupToken::reach).transpose()?;
+    if options.dry_run {
+        draft.print();
+        output::line(&match (&owner, &reached) {
+            (Some(owner), _) => format!("would run replica {} as the service quiltd", owner.replica),
+            (None, Some(reached)) => format!("would join {}, and start the service quiltd", reached.url),
+            (None, None) => "would start a new control plane as the service quiltd".to_owned(),
+        });
+        return Ok(());
+    }
+
+    service::create_shared_dir(data_dir)?;
+    std::fs::set_permissions(data_dir, PermissionsExt::from_mode(0o700))?;
+    if let Some((token, reached)) = token.as_ref().zip(reached) {
+        join(draft, token, reached.url)?;
+    }
+    // A replica that still runs as root would write further files. systemd hands them over at its next start.
+    let mut own = if was_running { Vec::new() } else { vec![data_dir] };
+    if let Some(directory) = audit_directory(settings).filter(|directory| !directory.exists()) {
+        service::create_shared_dir(directory)?;
+        own.push(directory);
+    }
+    service::give_to_user(&own)?;
+    let has_new_settings = draft.write()?;
+    let floating = include_str!("../../../quiltd/systemd/floating-address.conf");
+    let has_new_rights = allow_vip && service.write_drop_in(service::FLOATING_ADDRESS, floating)?;
+    let has_new_unit = service.write_unit(&unit_lines(settings))? || has_new_rights;
+    service.enable("start")?;
+    if was_running && (has_new_unit || has_new_settings) {
+        let how =
+            if has_new_unit { "systemctl restart quiltd, on one host at a time" } else { "quiltd operator restart" };
+        output::note(&format!("the replica runs as before; to apply the changes: {how}"));
+        return Ok(());
+    }
+
+    let (url, paths) = (own_url(settings)?, ReplicaFiles::new(data_dir));
+    // A replica with data may be the first of several to start, and cannot be ready then.
+    let check = if owner.is_some() && token.is_none() { "livez" } else { "readyz" };
+    let lost = owner.as_ref().filter(|_| settings.value("peer-advertise").is_none()).and_then(find_lost_address);
+    let timeout = if lost.is_some() { options.wait_timeout.min(MOVED_TIMEOUT) } else { options.wait_timeout };
+    let served = service.wait("the replica to serve", timeout, || probe(&paths, &format!("{url}/{check}")));
+    served.map_err(|error| lost.map_or(error, |lost| Failure::Refused(lost).into()))?;
+    let id = Owner::of(data_dir, false)?.map(|owner| owner.replica.0).unwrap_or_default();
+    // Otherwise a login that follows at once would not learn of this replica.
+    if token.is_some() && !url.starts_with("https://127.0.0.1:") {
+        service.wait("clients to find it", options.wait_timeout, || {
+            let replicas = probe(&paths, &format!("{url}/readyz"))?;
+            anyhow::ensure!(replicas.contains_key(&id), "it has not advertised its address");
+            Ok(())
+        })?;
+    }
+    output::note(&format!("replica {id} serves at {url}"));
+    let login = StoredLogin { addresses: vec![url], ca: paths.serving_ca(), token_file: paths.new_admin_key() };
+    if login.token_file.exists() {
+        login.store_if_first()?;
+    }
+    if owner.is_none() && token.is_none() {
+        let connection = login.connection();
+        service.wait("the first keys", options.wait_timeout, || connection.status())?;
+        output::note("tokens for two more replicas, 100 nodes and one login, valid for an hour:");
+        NewSetupToken::first().iter().try_for_each(|token| token.print(&connection))?;
+        output::note("give each to --join-file of: quiltd setup server, quiltd setup agent, quiltd login");
+    }
+    if token.is_none() {
+        output::note("for more tokens: quiltd setup token server|agent|login");
+    }
+    Ok(())
+}
+
+/// Says which address this host has lost, if the others dial the replica there.
+fn find_lost_address(owner: &Owner) -> Option<String> {
+    let initial = || owner.initial_cluster.iter().find(|(id, _)| *id == owner.replica).map(|(_, address)| address);
+    describe_lost_address(owner.replica, owner.joined.as_ref().map(|joined| &joined.address).or_else(initial)?)
+}
+
+/// The directory of a new replica goes to its user with all that is in it.
+fn check_free(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
+    let shown = data_dir.display();
+    if is_running {
+        return Err(Failure::Refused(format!("a replica runs on this host, but its data is not in {shown}")))
+            .hint("stop it first: systemctl stop quiltd");
+    }
+    let mut entries = std::fs::read_dir(data_dir).into_iter().flatten().flatten();
+    let is_ours = data_dir.ends_with(STATE_DIRECTORY.trim_start_matches('/')) || data_dir.join("tls").exists();
+    if !is_ours && entries.any(|entry| entry.file_name() != "lost+found") {
+        return Err(Failure::Refused(format!("{shown} is not empty, and has no data of a replica")))
+            .hint(format!("use a directory of its own: --data-dir {}", data_dir.join("quiltd").display()));
+    }
+    Ok(())
+}
+
+/// Joins before the service starts, so that errors come to the terminal and no token stays on the host.
+fn join(draft: &Draft, token: &SetupToken, url: String) -> anyhow::Result<()> {
+    let (mut joining, file) = (draft.clone(), draft.settings.data_dir().join("setup.token"));
+    joining.set("join", vec![url])?;
+    joining.set("token-file", vec![file.display().to_string()])?;
+    let Command::Server(server) = config::parse(&joining.settings)?.command else { return Ok(()) };
+    files::write_private(&file, token.secret.as_bytes())?;
+    let joined = server.owner();
+    std::fs::remove_file(file)?;
+    let reword = |text: &str| text.replace("quiltd token create", "quiltd setup token server");
+    joined.map(drop).map_err(|error| exit::reworded(error, reword))
+}
+
+fn audit_directory(settings: &Settings) -> Option<&Path> {
+    Path::new(settings.value("audit-log-path")?).parent()
+}
+
+/// What the unit has to allow for these settings.
+fn unit_lines(settings: &Settings) -> String {
+    let escape = |path: &Path| path.display().to_string().replace('%', "%%");
+    let written = [settings.data_dir()].into_iter().chain(audit_directory(settings));
+    let written = written.filter(|path| !path.starts_with(STATE_DIRECTORY));
+    let mut lines: String = written.map(|path| format!("ReadWritePaths=\"{}\"\n", escape(path))).collect();
+    if settings.data_dir() != Path::new(STATE_DIRECTORY) {
+        lines += &format!("EnvironmentFile=\nEnvironmentFile=-{}/server.env\n", escape(settings.data_dir()));
+    }
+    let addresses = settings.all.iter().filter(|it| it.key().ends_with("listen")).flat_map(|it| &it.values);
+    if addresses.filter_map(|it| it.parse::<SocketAddr>().ok()).any(|it| (1..1024).contains(&it.port())) {
+        lines += "CapabilityBoundingSet=CAP_NET_BIND_SERVICE\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n";
+    }
+    lines
+}
+
+fn own_url(settings: &Settings) -> anyhow::Result<String> {
+    let listen: SocketAddr = settings.value("listen").unwrap_or_default().parse()?;
+    let address = machine::reachable_address(listen).unwrap_or_else(|| (Ipv4Addr::LOCALHOST, listen.port()).into());
+    Ok(format!("https://{address}").trim_end_matches(":443").to_owned())
+}
+
+/// Returns the replicas that the response names.
+fn probe(paths: &ReplicaFiles, url: &str) -> anyhow::Result<BTreeMap<u64, SocketAddr>> {
+    let client = http::client(Some(&files::read(&paths.serving_ca())?), PROBE_TIMEOUT)?;
+    let response = block_on(async { Ok(client.get(url).send().await?.error_for_status()?) })?;
+    Ok(quilt_agent::replicas::read_advertised(response.headers()))
+}

@@ -1,0 +1,212 @@
+//! [`Service`]: the systemd unit of a role, and its user.
+
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use quilt_host::config::{Role, host_path, other_root};
+use quilt_host::exit::{self, Failure, Hinted, hinted};
+use quilt_host::output;
+use quilt_host::tls::files::{self, ReplicaFiles};
+
+const USER: &str = "quiltd";
+/// As in the units.
+const PROGRAM: &str = "/usr/local/bin/quiltd";
+const PACKAGED_PROGRAM: &str = "/usr/bin/quiltd";
+const HEADING: &str = "# Written by quiltd setup. Make your own changes with systemctl edit.\n";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The drop-ins that `quiltd setup` writes.
+pub(super) const SETTINGS: &str = "00-setup.conf";
+pub(super) const FLOATING_ADDRESS: &str = "floating-address.conf";
+
+pub(super) struct Service {
+    role: Role,
+    program: PathBuf,
+}
+
+impl Service {
+    pub(super) fn open(role: Role) -> anyhow::Result<Self> {
+        if other_root().is_some() {
+            return Ok(Self { role, program: PROGRAM.into() });
+        }
+        if !rustix::process::geteuid().is_root() {
+            return Err(Failure::Refused("quiltd setup needs root".into())).hint("run it with sudo");
+        }
+        if run("systemctl", &["list-jobs"]).is_err() {
+            return Err(Failure::Refused("this host does not run systemd".into()))
+                .hint(format!("let your service manager run: quiltd {}", role.name()));
+        }
+        Ok(Self { role, program: std::env::current_exe()? })
+    }
+
+    pub(super) fn name(&self) -> &'static str {
+        if self.role == Role::Server { "quiltd" } else { "quiltd-agent" }
+    }
+
+    fn unit(&self) -> PathBuf {
+        host_path(&format!("/etc/systemd/system/{}.service", self.name()))
+    }
+
+    fn is_packaged(&self) -> bool {
+        let has_unit = |lib| Path::new(&format!("{lib}/systemd/system/{}.service", self.name())).exists();
+        self.program == Path::new(PACKAGED_PROGRAM) && ["/usr/lib", "/lib"].into_iter().any(has_unit)
+    }
+
+    /// The text of a unit that `quiltd setup` has not written.
+    fn read_foreign_unit(&self) -> Option<String> {
+        files::read(&self.unit()).ok().filter(|text| !text.starts_with(HEADING))
+    }
+
+    /// Refuses if our unit could not run this program, or would drop the settings in the present one.
+    pub(super) fn check_unit(&self) -> anyhow::Result<()> {
+        let program = self.program.display();
+        if ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|hidden| self.program.starts_with(hidden)) {
+            return Err(Failure::Refused(format!("a service cannot run {program}")))
+                .hint(format!("install {program} {PROGRAM}, and use that"));
+        }
+        if self.read_foreign_unit().is_some_and(|text| text.contains(" --") || text.contains("\nEnvironment=")) {
+            return Err(Failure::Refused(format!("{} has settings of its own", self.unit().display())))
+                .hint(format!("move them to {}, and delete that unit", self.role.default_file().display()));
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        run("systemctl", &["is-active", self.name()]).is_ok()
+    }
+
+    /// Writes the unit, unless the package has it, and a drop-in with `lines`. Returns whether either has changed.
+    pub(super) fn write_unit(&self, lines: &str) -> anyhow::Result<bool> {
+        let unit = self.unit();
+        let is_replaced = self.read_foreign_unit().is_some() || (self.is_packaged() && unit.exists());
+        if is_replaced {
+            let kept = unit.with_extension("service.old");
+            files::rename(&unit, &kept)?;
+            output::note(&format!("the former unit is now {}", kept.display()));
+        }
+        let text = match self.role {
+            Role::Server => include_str!("../../../quiltd/systemd/quiltd.service"),
+            Role::Agent => include_str!("../../../quiltd/systemd/quiltd-agent.service"),
+        };
+        let text = format!("{HEADING}{}", text.replace(PROGRAM, &self.program.display().to_string()));
+        let is_new = !self.is_packaged() && write_shared(&unit, &text)?;
+        Ok(self.write_drop_in(SETTINGS, &format!("[Service]\n{lines}"))? || is_new || is_replaced)
+    }
+
+    pub(super) fn write_drop_in(&self, name: &str, text: &str) -> anyhow::Result<bool> {
+        write_shared(&self.unit().with_extension("service.d").join(name), &format!("{HEADING}{text}"))
+    }
+
+    /// Enables the service, and runs `systemctl VERB`.
+    pub(super) fn enable(&self, verb: &str) -> anyhow::Result<()> {
+        run("systemctl", &["daemon-reload"])?;
+        run("systemctl", &["enable", self.name()])?;
+        run("systemctl", &[verb, self.name()]).map(drop).map_err(|error| self.explain(error))
+    }
+
+    /// Repeats `probe` until it succeeds, while the service runs.
+    pub(super) fn wait<T>(
+        &self,
+        what: &str,
+        limit: Duration,
+        probe: impl Fn() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        output::note(&format!("waiting for {what}"));
+        let started = Instant::now();
+        loop {
+            std::thread::sleep(POLL_INTERVAL);
+            let outcome = probe();
+            if !self.is_running() {
+                return Err(self.explain(anyhow::anyhow!("the service {} has stopped", self.name())));
+            }
+            match outcome {
+                Ok(value) => return Ok(value),
+                Err(error) if started.elapsed() >= limit => {
+                    let text = format!("waited {limit:?} for {what}: {}", exit::first_line(&error));
+                    return Err(self.explain(Failure::TimedOut(text).into()));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Prints the end of the service's log.
+    fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+        if let Ok(log) = run("journalctl", &["-u", self.name(), "-n", "10"]) {
+            output::note(log.trim_end());
+        }
+        hinted(error, format!("see journalctl -u {}; quiltd setup can be repeated", self.name()))
+    }
+
+    pub(super) fn remove(&self) -> anyhow::Result<()> {
+        let (unit, drop_ins) = (self.unit(), self.unit().with_extension("service.d"));
+        if unit.exists() || self.is_packaged() {
+            run("systemctl", &["disable", "--now", self.name()])?;
+        }
+        if self.read_foreign_unit().is_some() {
+            files::rename(&unit, &unit.with_extension("service.old"))?;
+        }
+        for file in [unit, drop_ins.join(SETTINGS), drop_ins.join(FLOATING_ADDRESS)] {
+            quilt_durable::remove_optional(&file).with_context(|| format!("cannot remove '{}'", file.display()))?;
+        }
+        let _has_others = std::fs::remove_dir(drop_ins);
+        run("systemctl", &["daemon-reload"]).map(drop)
+    }
+}
+
+/// Creates the user of replicas if it is missing, and gives it these directories.
+pub(super) fn give_to_user(directories: &[&Path]) -> anyhow::Result<()> {
+    if other_root().is_some() {
+        return Ok(());
+    }
+    if run("id", &[USER]).is_err() {
+        let options = "--system --user-group --no-create-home --home-dir /var/lib/quiltd --shell /usr/sbin/nologin";
+        run("useradd", &options.split(' ').chain([USER]).collect::<Vec<_>>())?;
+    }
+    directories.iter().try_for_each(|directory| change_owner(directory, &format!("{USER}:")))
+}
+
+/// Gives what root has written into a replica's directory to the owner of that, whose service could not open it.
+pub(crate) fn restore_owner(data_dir: &Path) -> anyhow::Result<()> {
+    let is_needed = rustix::process::geteuid().is_root() && ReplicaFiles::new(data_dir).bootstrap().exists();
+    match std::fs::metadata(data_dir) {
+        Ok(found) if is_needed && found.uid() != 0 => {
+            change_owner(data_dir, &format!("{}:{}", found.uid(), found.gid()))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn change_owner(directory: &Path, owner: &str) -> anyhow::Result<()> {
+    run("chown", &["-hR", owner, &directory.canonicalize()?.display().to_string()]).map(drop)
+}
+
+/// Creates a directory that all users can read, whatever the umask.
+pub(super) fn create_shared_dir(path: &Path) -> anyhow::Result<()> {
+    let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.exists()).collect();
+    files::private_dir(path)?;
+    Ok(missing.into_iter().try_for_each(|path| std::fs::set_permissions(path, PermissionsExt::from_mode(0o755)))?)
+}
+
+/// Writes a file that all users can read, whatever the umask. Returns whether it has changed.
+pub(super) fn write_shared(path: &Path, text: &str) -> anyhow::Result<bool> {
+    if files::read(path).is_ok_and(|present| present == text) {
+        return Ok(false);
+    }
+    path.parent().map_or(Ok(()), create_shared_dir)?;
+    files::write_public(path, text.as_bytes())?;
+    std::fs::set_permissions(path, PermissionsExt::from_mode(0o644))?;
+    Ok(true)
+}
+
+/// Returns the standard output of a program that has succeeded.
+pub(super) fn run(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
+    let ran = Command::new(program).args(arguments).stdin(Stdio::null()).output();
+    let ran = ran.with_context(|| format!("cannot run {program}"))?;
+    let errors = String::from_utf8_lossy(&ran.stderr);
+    anyhow::ensure!(ran.status.success(), "{program} {} has failed: {}", arguments.join(" "), errors.trim());
+    Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
+}

@@ -1,0 +1,262 @@
+//! [`SetupToken`]: one line with all that a replica, a node or a person needs to find a control plane, to trust it, and to
+//! be admitted.
+
+use std::io::IsTerminal;
+use std::path::Path;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use futures::FutureExt;
+use quilt_api_types::admin_keys::{AdminRole, LoginToken, NewLoginToken};
+use quilt_api_types::clusters::{JoinToken, NewJoinToken};
+use quilt_api_types::operators::{CreatedReplicaToken, Endpoint, NewReplicaToken};
+use quilt_host::exit::{self, Failure, hinted};
+use quilt_host::identity::token::{ReplicaToken, ca_hash};
+use quilt_host::{http, input, output};
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+
+use crate::client::{Connection, block_on, duration, tls_address, whole_seconds};
+use crate::find;
+use crate::session::{Limit, Request, Session};
+
+const CA: &str = "/api/admin/ca";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// Beyond this, `quiltd status` has an alarm.
+const CLOCKS_DIFFER_SECS: u64 = 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Purpose {
+    /// For quiltd setup server.
+    Server,
+    /// For quiltd setup agent.
+    Agent,
+    /// For quiltd login.
+    Login,
+}
+
+impl Purpose {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Server => "server",
+            Self::Agent => "agent",
+            Self::Login => "login",
+        }
+    }
+
+    pub(crate) fn hint(self) -> String {
+        format!("make a new token where quiltd status works: quiltd setup token {}", self.name())
+    }
+}
+
+/// Its text is `quiltd-PURPOSE.` and this as JSON in Base64.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SetupToken {
+    pub(crate) addresses: Vec<String>,
+    /// SHA-256 of the CA certificate.
+    ca: String,
+    /// A replica token, a join token or a login token.
+    pub(crate) secret: String,
+    /// The ID of the cluster that agents join.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) cluster: Option<String>,
+}
+
+/// A replica of the token's control plane.
+pub(crate) struct Reached {
+    pub(crate) url: String,
+    pub(crate) ca_pem: String,
+}
+
+impl SetupToken {
+    fn text(&self, purpose: Purpose) -> String {
+        format!("quiltd-{}.{}", purpose.name(), URL_SAFE_NO_PAD.encode(serde_json::json!(self).to_string()))
+    }
+
+    /// Finds the token in a text, which may have those for other purposes too.
+    fn parse(text: &str, purpose: Purpose) -> Result<Self, String> {
+        let prefix = format!("quiltd-{}.", purpose.name());
+        let (_, rest) = text.split_once(&prefix).ok_or_else(|| format!("expected a line that begins with {prefix}"))?;
+        let mut encoded = String::new();
+        // Terminals and mail programs break long lines.
+        let found =
+            rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_').take(500).find_map(|part| {
+                encoded.push_str(part);
+                serde_json::from_slice::<Self>(&URL_SAFE_NO_PAD.decode(&encoded).ok()?).ok()
+            });
+        let is_url = |url: &String| tls_address(url).as_ref() == Ok(url);
+        let found = found.filter(|token| !token.addresses.is_empty() && token.addresses.iter().all(is_url));
+        found.ok_or_else(|| "it is cut off or changed; copy the whole line".to_owned())
+    }
+
+    pub(crate) fn read(file: &Path, purpose: Purpose) -> anyhow::Result<Self> {
+        if file.to_str().is_some_and(|text| text.starts_with("quiltd-") && text.len() > 100) {
+            let error = Failure::Usage("--join-file takes a file, not the token itself".to_owned());
+            return Err(hinted(error, "use --join-file -, and paste the token"));
+        }
+        let text = if input::is_stdin(file) && std::io::stdin().is_terminal() {
+            output::note(&format!("Paste the line that begins with quiltd-{}, and press Enter:", purpose.name()));
+            std::io::stdin().lines().next().transpose()?.unwrap_or_default()
+        } else {
+            input::read(file)?
+        };
+        Self::parse(&text, purpose).map_err(|why| {
+            hinted(Failure::Usage(format!("no valid token in {}: {why}", input::name(file))), purpose.hint())
+        })
+    }
+
+    /// Asks all addresses at once, and takes the first that has the token's CA.
+    pub(crate) fn reach(&self) -> anyhow::Result<Reached> {
+        let attempts = self.addresses.iter().map(|url| self.fetch_ca(url).boxed_local());
+        block_on(async { Ok(futures::future::select_ok(attempts).await?.0) })
+    }
+
+    async fn fetch_ca(&self, url: &str) -> anyhow::Result<Reached> {
+        let get = async |client: reqwest::Client| match client.get(format!("{url}{CA}")).send().await {
+            Ok(response) if response.status().is_success() => Ok(response),
+            Ok(response) => Err(http::response_error(response).await),
+            Err(error) => {
+                let why = exit::first_line(&http::unreachable(url, Some(""), &error));
+                let hint = format!("check that this host can connect to {}", self.addresses.join(" or "));
+                Err(hinted(Failure::Unavailable(why), hint))
+            }
+        };
+        let response = get(http::unverified_client(REQUEST_TIMEOUT)?).await?;
+        check_clock(url, &response);
+        let pin = ReplicaToken { secret: String::new(), ca_hash: self.ca.clone() };
+        let pinned = pin.authority(&response.text().await?).ok().flatten().ok_or_else(|| {
+            let error = Failure::Refused(format!("the CA certificate of '{url}' does not match the token"));
+            hinted(error, "check that the token is of this control plane, and that no proxy intercepts TLS")
+        })?;
+        // While the CA is being replaced there are several. Only a verified answer can name the others.
+        let ca_pem = get(http::client(Some(&pinned), REQUEST_TIMEOUT)?).await?.text().await?;
+        Ok(Reached { url: url.to_owned(), ca_pem })
+    }
+}
+
+fn check_clock(url: &str, response: &reqwest::Response) {
+    let date = response.headers().get("date").and_then(|date| jiff::fmt::rfc2822::parse(date.to_str().ok()?).ok());
+    let secs = date.map_or(0, |date| date.timestamp().as_second().abs_diff(jiff::Timestamp::now().as_second()));
+    if secs > CLOCKS_DIFFER_SECS {
+        output::note(&format!("warning: the clocks of this host and of '{url}' differ by {secs} s; see timedatectl"));
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct NewSetupToken {
+    /// What the token admits.
+    purpose: Purpose,
+    /// How long the token is valid, from 1m to 24h.
+    #[arg(long, default_value = "1h", value_parser = duration, value_name = "DURATION")]
+    ttl: Duration,
+    /// How many replicas or nodes may join with it; 1 by default.
+    #[arg(long, value_name = "N")]
+    uses: Option<u32>,
+    /// Name or ID of the cluster that agents join; the built-in one by default.
+    #[arg(long, value_name = "CLUSTER")]
+    cluster: Option<String>,
+    /// Give the login a key that can only read.
+    #[arg(long)]
+    view: bool,
+    /// How long the key of the login is valid; without a limit by default.
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    key_ttl: Option<Duration>,
+}
+
+impl NewSetupToken {
+    /// The tokens of a new control plane.
+    pub(super) fn first() -> [Self; 3] {
+        let ttl = Duration::from_secs(3_600);
+        [(Purpose::Server, Some(2)), (Purpose::Agent, Some(100)), (Purpose::Login, None)].map(|(purpose, uses)| Self {
+            purpose,
+            ttl,
+            uses,
+            cluster: None,
+            view: false,
+            key_ttl: None,
+        })
+    }
+
+    pub(super) fn print(&self, connection: &Connection) -> anyhow::Result<()> {
+        let misplaced = [
+            ("--uses", self.uses.is_some() && self.purpose == Purpose::Login),
+            ("--cluster", self.cluster.is_some() && self.purpose != Purpose::Agent),
+            ("--view", self.view && self.purpose != Purpose::Login),
+            ("--key-ttl", self.key_ttl.is_some() && self.purpose != Purpose::Login),
+        ];
+        if let Some((flag, _)) = misplaced.iter().find(|(_, is_misplaced)| *is_misplaced) {
+            return Err(Failure::Usage(format!("{flag} has no effect on {} tokens", self.purpose.name())).into());
+        }
+        let token = block_on(Box::pin(self.create(&Session::open(connection, Limit::Total)?)))?;
+        output::line(&token.text(self.purpose));
+        Ok(())
+    }
+
+    async fn create(&self, session: &Session) -> anyhow::Result<SetupToken> {
+        let ca = ca_hash(&session.send(&Request::get(CA)).await?.text().await?)?;
+        let shared = session.get::<Endpoint>("/api/admin/endpoint").await?.url;
+        let (uses, mut cluster) = (self.uses.unwrap_or(1), None);
+        let secret = match self.purpose {
+            Purpose::Server => {
+                let body = NewReplicaToken { ttl_secs: Some(self.ttl.as_secs()), max_uses: Some(uses.into()) };
+                session.request::<CreatedReplicaToken>(&Method::POST, "/api/admin/replica-tokens", &body).await?.token
+            }
+            Purpose::Agent => {
+                let word = self.cluster.as_deref().unwrap_or("default");
+                let id = cluster.insert(find::cluster(&session.get("/api/clusters").await?, word)?);
+                let body = NewJoinToken { ttl_secs: Some(whole_seconds(self.ttl)), max_uses: Some(uses.into()) };
+                let path = format!("/api/clusters/{id}/join-tokens");
+                session.request::<JoinToken>(&Method::POST, &path, &body).await?.join_token
+            }
+            Purpose::Login => {
+                let body = NewLoginToken {
+                    ttl_secs: Some(self.ttl.as_secs()),
+                    role: self.view.then_some(AdminRole::View),
+                    key_ttl_secs: self.key_ttl.map(|ttl| ttl.as_secs()),
+                };
+                session.request::<LoginToken>(&Method::POST, "/api/admin/login-tokens", &body).await?.token
+            }
+        };
+        let mut addresses = session.urls();
+        addresses.extend(shared.and_then(|url| tls_address(&url).ok()).filter(|url| !addresses.contains(url)));
+        addresses.retain(|url| url.starts_with("https://"));
+        let is_local = |url: &String| ["//127.0.0.1:", "//localhost:", "//[::1]:"].iter().any(|it| url.contains(it));
+        if !addresses.iter().all(is_local) {
+            addresses.retain(|url| !is_local(url));
+        }
+        anyhow::ensure!(!addresses.is_empty(), "a token needs an https URL in --address");
+        Ok(SetupToken { addresses, ca, secret, cluster })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token(address: &str) -> SetupToken {
+        SetupToken { addresses: vec![address.into()], ca: "a1".repeat(32), secret: "qj_a".into(), cluster: None }
+    }
+
+    /// Wherever the line is broken it is read, and wherever it is cut it is refused.
+    #[test]
+    fn tokens_are_read_as_people_pass_them_on() {
+        let token = token("https://10.0.0.1:6443");
+        let (text, other) = (token.text(Purpose::Agent), token.text(Purpose::Login));
+        for at in "quiltd-agent.".len()..text.len() {
+            let (head, tail) = text.split_at(at);
+            let passed_on = format!("{other}\r\n> \"{head}\r\n> {tail}\"\r\n{other}");
+            assert_eq!(SetupToken::parse(&passed_on, Purpose::Agent).as_ref(), Ok(&token));
+            assert!(SetupToken::parse(head, Purpose::Agent).expect_err(head).starts_with("it is cut off"));
+        }
+        assert_eq!(
+            SetupToken::parse(&text, Purpose::Server),
+            Err("expected a line that begins with quiltd-server.".into())
+        );
+    }
+
+    #[test]
+    fn a_token_leads_to_tls_only() {
+        assert!(SetupToken::parse(&token("http://10.0.0.1:6443").text(Purpose::Login), Purpose::Login).is_err());
+    }
+}

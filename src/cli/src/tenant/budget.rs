@@ -1,0 +1,238 @@
+//! `quiltd tenant budget`: what tenants may use, and what they do use.
+
+use clap::Subcommand;
+use quilt_api_types::tenants::{Budget, Enforcement, LIMIT_MAX, Tenant, Tenants, UNLIMITED, size_text};
+use quilt_host::output;
+use quilt_values::quantity::Quantity;
+use reqwest::Method;
+
+use super::TENANTS;
+use crate::listing::cell;
+
+/// From this share of a limit on, in percent, a tenant is pointed out.
+const NEARLY_FULL: i128 = 90;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum BudgetVerb {
+    /// Show the budget of a tenant, and what it uses of it.
+    #[command(after_help = "Examples:\n  quiltd tenant budget show acme\n  quiltd tenant budget show acme -o json")]
+    Show {
+        /// Name or ID of the tenant.
+        tenant: String,
+    },
+    /// Change limits of a tenant. A limit below its usage deletes nothing.
+    #[command(
+        after_help = "Examples:\n  quiltd tenant budget set acme --bytes 2GiB --pods 5000\n  quiltd tenant budget set default --objects unlimited"
+    )]
+    Set {
+        /// Name or ID of the tenant.
+        tenant: String,
+        #[command(flatten)]
+        limits: NewLimits,
+    },
+    /// Give a tenant the default budget again.
+    #[command(after_help = "Examples:\n  quiltd tenant budget reset acme")]
+    Reset {
+        /// Name or ID of the tenant.
+        tenant: String,
+    },
+    /// Enforce the budgets of all tenants. A new control plane does so from its start.
+    #[command(after_help = "Examples:\n  quiltd tenant budget on")]
+    On,
+    /// Stop enforcing budgets. They are kept, and usage is still shown.
+    #[command(after_help = "Examples:\n  quiltd tenant budget off")]
+    Off,
+}
+
+#[derive(Debug, clap::Args)]
+#[group(required = true, multiple = true)]
+pub(super) struct NewLimits {
+    /// Size of its objects and their history, such as 2GiB or 500Mi, or unlimited.
+    #[arg(long, value_parser = size, allow_hyphen_values = true, value_name = "SIZE")]
+    bytes: Option<i64>,
+    /// Objects of all kinds, or unlimited.
+    #[arg(long, value_parser = count, allow_hyphen_values = true, value_name = "N")]
+    objects: Option<i64>,
+    /// Pods, or unlimited.
+    #[arg(long, value_parser = count, allow_hyphen_values = true, value_name = "N")]
+    pods: Option<i64>,
+    /// Clusters, or unlimited.
+    #[arg(long, value_parser = count, allow_hyphen_values = true, value_name = "N")]
+    clusters: Option<i64>,
+    /// Requests in a minute, of all its keys and users together, or unlimited.
+    #[arg(long, value_parser = count, allow_hyphen_values = true, value_name = "N")]
+    requests: Option<i64>,
+}
+
+fn limit(text: &str, amount: Option<i64>, expected: &str) -> Result<i64, String> {
+    match amount {
+        _ if text.eq_ignore_ascii_case("unlimited") => Ok(UNLIMITED),
+        Some(amount @ 0..=LIMIT_MAX) => Ok(amount),
+        Some(1..) => Err("too large; use unlimited".into()),
+        _ => Err(format!("expected {expected}, or unlimited")),
+    }
+}
+
+fn count(text: &str) -> Result<i64, String> {
+    limit(text, text.parse().ok(), "a whole number that is not negative")
+}
+
+/// A quantity of Kubernetes, with or without a `B`.
+fn size(text: &str) -> Result<i64, String> {
+    let quantity = text.strip_suffix('B').unwrap_or(text).replace(' ', "");
+    // Kubernetes writes kilo as k, and would read 500m as half a byte.
+    let quantity = quantity.strip_suffix('K').map_or_else(|| quantity.clone(), |number| format!("{number}k"));
+    let bytes = quantity.parse::<Quantity>().ok().filter(|_| !quantity.ends_with(['m', 'u', 'n']));
+    limit(text, bytes.map(Quantity::value), "a size such as 2GiB, 500Mi or 1.5GB")
+}
+
+/// One limit of a tenant.
+struct Row {
+    name: &'static str,
+    used: Option<i64>,
+    /// `None` from an earlier release.
+    allowed: Option<i64>,
+}
+
+impl Row {
+    fn all(tenant: &Tenant) -> impl Iterator<Item = Self> {
+        let used = tenant.usage.map(|usage| [usage.bytes, usage.objects, usage.pods, usage.clusters]);
+        let limits = tenant.budget.limits().into_iter().enumerate();
+        limits.map(move |(at, (name, allowed))| Self {
+            name,
+            used: used.and_then(|used| used.get(at).copied()),
+            allowed,
+        })
+    }
+
+    fn text(&self, amount: Option<i64>) -> String {
+        cell(amount.map(|amount| match amount {
+            UNLIMITED => "unlimited".to_owned(),
+            bytes if self.name == "bytes" => size_text(bytes),
+            count => count.to_string(),
+        }))
+    }
+
+    /// `12/100`.
+    fn share(&self) -> String {
+        match self.allowed {
+            None | Some(UNLIMITED) => self.text(self.used),
+            allowed => format!("{}/{}", self.text(self.used), self.text(allowed)),
+        }
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        let limited = self.used.zip(self.allowed).filter(|(_, allowed)| *allowed != UNLIMITED);
+        limited.is_some_and(|(used, allowed)| i128::from(used) * 100 >= i128::from(allowed) * NEARLY_FULL)
+    }
+}
+
+/// The columns that [`usage_cells`] fills.
+pub(super) const USAGE_COLUMNS: [&str; 4] = ["BYTES", "OBJECTS", "PODS", "CLUSTERS"];
+
+pub(super) fn usage_cells(tenant: &Tenant) -> impl Iterator<Item = String> {
+    Row::all(tenant).take(USAGE_COLUMNS.len()).map(|row| row.share())
+}
+
+/// What the operator should know about the budgets of `tenants`.
+fn warnings(tenants: &[Tenant], budgets_enforced: Option<bool>) -> Vec<String> {
+    let full = tenants.iter().filter_map(|tenant| {
+        let rows = Row::all(tenant).filter(Row::is_nearly_full);
+        let limits: Vec<_> = rows.map(|row| format!("{} {}", row.name, row.share())).collect();
+        let name = output::printable(&tenant.name);
+        (!limits.is_empty()).then(|| format!("tenant '{name}' is at or near its budget: {}", limits.join(", ")))
+    });
+    let is_off = budgets_enforced == Some(false);
+    full.chain(is_off.then(|| "budgets are not enforced; to enforce them: quiltd tenant budget on".to_owned()))
+        .collect()
+}
+
+pub(super) fn warn(tenants: &[Tenant], budgets_enforced: Option<bool>) {
+    for warning in warnings(tenants, budgets_enforced) {
+        output::note(&format!("warning: {warning}"));
+    }
+}
+
+impl super::Tenant {
+    pub(super) fn run_budget(&self, verb: &BudgetVerb) -> anyhow::Result<()> {
+        let connection = &self.connection;
+        let path = |tenant: &str| anyhow::Ok(format!("{TENANTS}/{}/budget", self.id(tenant)?));
+        let tenant = match verb {
+            BudgetVerb::Show { tenant } => tenant,
+            BudgetVerb::Set { tenant, limits } => {
+                let NewLimits { bytes, objects, pods, clusters, requests } = *limits;
+                connection.execute(
+                    &Method::PATCH,
+                    &path(tenant)?,
+                    &Budget { bytes, objects, pods, clusters, requests },
+                )?;
+                tenant
+            }
+            BudgetVerb::Reset { tenant } => {
+                connection.execute(&Method::DELETE, &path(tenant)?, &())?;
+                tenant
+            }
+            BudgetVerb::On => return self.enforce(true),
+            BudgetVerb::Off => return self.enforce(false),
+        };
+        let list: Tenants = connection.get(TENANTS)?;
+        let tenant = super::find(&list, tenant)?;
+        self.output.show(tenant, |tenant| {
+            let rows = Row::all(tenant).map(|row| vec![row.name.to_owned(), row.text(row.used), row.text(row.allowed)]);
+            output::table(&["LIMIT", "USED", "BUDGET"], &rows.collect::<Vec<_>>());
+            warn(std::slice::from_ref(tenant), list.budgets_enforced);
+        })
+    }
+
+    fn enforce(&self, enforced: bool) -> anyhow::Result<()> {
+        self.connection.execute(&Method::PATCH, "/api/admin/budgets", &Enforcement { enforced })?;
+        output::note(if enforced { "budgets are enforced" } else { "budgets are not enforced" });
+        if enforced {
+            warn(&self.connection.get::<Tenants>(TENANTS)?.tenants, None);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::listing::typed;
+
+    #[test]
+    fn limits_are_read_as_people_type_them() {
+        for (text, bytes) in [
+            ("2GiB", 2 << 30),
+            ("500Mi", 500 << 20),
+            ("1.5 GiB", 3 << 29),
+            ("1.5GB", 1_500_000_000),
+            ("64KB", 64_000),
+            ("64KiB", 64 << 10),
+            ("4096", 4096),
+            ("0", 0),
+            ("unlimited", UNLIMITED),
+        ] {
+            assert_eq!(size(text), Ok(bytes), "{text}");
+        }
+        for wrong in ["", "B", "GiB", "-1", "-1Gi", "500m", "500mB", "2 gigs", "1Ei", "none"] {
+            assert!(size(wrong).is_err_and(|error| error.contains("unlimited")), "{wrong}");
+        }
+        assert_eq!(["0", "5000", "unlimited"].map(count), [Ok(0), Ok(5000), Ok(UNLIMITED)]);
+        assert!(["", "-1", "1.5", "5k", "9007199254740992"].into_iter().all(|wrong| count(wrong).is_err()));
+    }
+
+    #[test]
+    fn tenants_near_their_budget_are_named() {
+        let tenant = |name: &str, pods: i64| {
+            let usage = json!({"bytes": 1536, "objects": 500, "pods": pods, "clusters": 1});
+            json!({"name": name, "usage": usage, "budget": {"bytes": 1 << 30, "objects": -1, "pods": 100, "clusters": 9}})
+        };
+        let list: Tenants = typed(json!({"tenants": [tenant("a", 89), tenant("b", 100), {"name": "of 0.2.0"}]}));
+        assert_eq!(warnings(&list.tenants, Some(true)), ["tenant 'b' is at or near its budget: pods 100/100"]);
+        assert_eq!(usage_cells(&list.tenants[0]).collect::<Vec<_>>(), ["1.5KiB/1GiB", "500", "89/100", "1/9"]);
+        assert!(warnings(&list.tenants[2..], None).is_empty());
+        assert_eq!(warnings(&[], Some(false)).len(), 1);
+    }
+}

@@ -1,0 +1,123 @@
+//! `quiltd ui`: the web console on loopback.
+
+pub(crate) mod relay;
+
+use std::io::IsTerminal;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+
+use anyhow::Context;
+use axum::Router;
+use axum::serve::ListenerExt;
+use quilt_agent::replicas::{PROBE_TIMEOUT, Refresh, Replicas};
+use quilt_api_types::console::{INFO_PATH, SESSION_PATH};
+use quilt_host::exit::{Failure, Hinted, hinted};
+use quilt_host::tls::files;
+use quilt_host::{http, output, signals};
+use reqwest::Method;
+use tokio::net::TcpListener;
+
+use crate::client::{Connection, block_on};
+use crate::server::loopback;
+use crate::ui::relay::Relay;
+
+/// The same each time, so that bookmarks work.
+const PORT: u16 = 7480;
+
+/// Open the web console in a browser.
+///
+/// It serves the console on this host until it is stopped, from whichever replica is ready. The URL that it prints logs
+/// in with your key, once and within 5 minutes. Enter prints a new one.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  quiltd ui\n  quiltd ui --no-open --token-file acme.key")]
+pub(crate) struct Ui {
+    /// Loopback address for the browser; by default 127.0.0.1:7480, or a free port if that is in use.
+    #[arg(long, value_parser = loopback, value_name = "IP:PORT")]
+    listen: Option<SocketAddr>,
+    /// Only print the URL. Without this it is opened with $BROWSER, or on a desktop with xdg-open.
+    #[arg(long)]
+    no_open: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl Ui {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
+        let key = self.connection.key(SESSION_PATH)?;
+        let checked = self.connection.execute(&Method::GET, if key.is_some() { SESSION_PATH } else { INFO_PATH }, &());
+        checked.map_err(|error| match error.downcast_ref() {
+            Some(Failure::NotFound(_)) => {
+                hinted(anyhow::anyhow!("the replica has no console"), "upgrade it; quiltd status shows the releases")
+            }
+            _ => error,
+        })?;
+        let replicas = self.find_replicas()?;
+        let relay = Relay::new(replicas.clone(), key);
+        block_on(async {
+            let listener = self.bind().await?;
+            let (address, links) = (listener.local_addr()?, Arc::clone(&relay));
+            let print_url = move || {
+                links.create_link().map(|link| format!("http://{address}{link}")).inspect(|url| output::line(url))
+            };
+            let url = print_url()?;
+            output::note("Enter prints a new link. Ctrl-C stops.");
+            if !self.no_open {
+                std::thread::spawn(move || open_browser(&url));
+            }
+            if !is_in_background() {
+                std::thread::spawn(move || {
+                    std::io::stdin().lines().map_while(Result::ok).try_for_each(|_| print_url().map(drop))
+                });
+            }
+            let listener = listener.tap_io(|stream| _ = stream.set_nodelay(true));
+            tokio::select! {
+                served = axum::serve(listener, Router::new().fallback(Relay::handle).with_state(relay)).into_future() => served?,
+                () = replicas.refresh(Refresh::All) => {}
+                () = signals::termination() => {}
+            }
+            Ok(())
+        })
+    }
+
+    fn find_replicas(&self) -> anyhow::Result<Replicas> {
+        let Connection { address, ca, discovery, .. } = &self.connection;
+        let ca_pem = ca.as_deref().map(files::read).transpose().context("--ca")?;
+        let client = http::relay_client(ca_pem.as_deref(), address, PROBE_TIMEOUT)?;
+        let discovery = discovery.discovery(address, ca_pem.as_deref().unwrap_or_default());
+        Ok(Replicas::new(address.clone(), client, discovery, PROBE_TIMEOUT))
+    }
+
+    async fn bind(&self) -> anyhow::Result<TcpListener> {
+        let defaults = || [PORT, 0].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port))).to_vec();
+        let addresses = self.listen.map_or_else(defaults, |given| vec![given]);
+        TcpListener::bind(addresses.as_slice())
+            .await
+            .with_context(|| format!("cannot listen on {}", addresses[0]))
+            .hint("choose another address with --listen IP:PORT")
+    }
+}
+
+/// A job in the background is stopped if it reads from its terminal.
+fn is_in_background() -> bool {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+    let (own_group, foreground) = (fields.get(2), fields.get(5));
+    std::io::stdin().is_terminal() && own_group != foreground
+}
+
+fn open_browser(url: &str) {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    // Without a desktop xdg-open would start a browser for terminals.
+    let desktop = variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).map(|_| "xdg-open".into());
+    let is_opened = variable("BROWSER").into_iter().chain(desktop).any(|program| {
+        let mut command = Command::new(program);
+        // In a group of its own, the browser outlives Ctrl-C.
+        command.arg(url).process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command.status().is_ok_and(|status| status.success())
+    });
+    if !is_opened {
+        output::note("No browser could be started: open the link yourself.");
+    }
+}

@@ -1,0 +1,118 @@
+//! Writes the audit log. `quilt_kube_api::audit` decides what is recorded, and hides secrets.
+
+pub mod chain;
+mod log_file;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_kube_api::audit::{Audit, Event, Mode, Next, Policy};
+use quilt_kube_api::settings::Files;
+
+pub use self::log_file::Limits;
+use self::log_file::LogFile;
+use crate::exit::{Failure, Hinted};
+
+/// How long the writer waits for an event before it looks whether the file is still there.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval of attempts to write while requests are refused.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The configuration, from the command line.
+#[derive(Clone, Debug)]
+pub struct Options {
+    pub policy_file: PathBuf,
+    pub log: PathBuf,
+    pub limits: Limits,
+    pub mode: Mode,
+}
+
+/// The audit log of a running replica.
+pub struct AuditLog {
+    pub audit: Arc<Audit>,
+    options: Options,
+    files: Files,
+}
+
+impl AuditLog {
+    /// Reads the policy.
+    pub fn new(options: &Options) -> anyhow::Result<Self> {
+        let mut files = Files::default();
+        let policy = read(options, &mut files)
+            .map_err(Failure::Usage)
+            .hint("correct the file, or start without --audit-policy-file")?;
+        Ok(Self { audit: Audit::new(policy, options.mode), options: options.clone(), files })
+    }
+
+    /// Writes events until [`Audit::close`] was called. Blocks its thread.
+    pub fn writer(&self) -> impl FnOnce() + Send + use<> {
+        let audit = Arc::clone(&self.audit);
+        let mut file = LogFile::new(self.options.log.clone(), self.options.limits);
+        move || {
+            let mut cannot_open = prepare(&audit, &mut file, false);
+            loop {
+                match audit.next(IDLE_TIMEOUT) {
+                    Next::Write(event) => write(&audit, &mut file, &event),
+                    Next::Idle => cannot_open = prepare(&audit, &mut file, cannot_open),
+                    Next::Closed => return,
+                }
+            }
+        }
+    }
+
+    /// Replaces the policy when its file changes. An invalid one is reported, and the old one stays.
+    pub async fn follow_policy(mut self) {
+        loop {
+            self.files.changed().await;
+            match read(&self.options, &mut self.files) {
+                Ok(policy) => {
+                    self.audit.set_policy(policy);
+                    tracing::info!("the audit policy has changed");
+                }
+                Err(problem) => tracing::error!("{problem}; the old policy stays in force"),
+            }
+        }
+    }
+}
+
+fn read(options: &Options, files: &mut Files) -> Result<Policy, String> {
+    let path = &options.policy_file;
+    let text = files.read(path).map_err(|error| format!("cannot use the audit policy: {error}"))?;
+    Policy::parse(&text).map_err(|error| format!("the audit policy {} is invalid: {error}", path.display()))
+}
+
+/// Opens the file between events, so that the alarm is raised before one is lost. Returns whether that has failed.
+fn prepare(audit: &Audit, file: &mut LogFile, has_failed: bool) -> bool {
+    let opened = file.prepare();
+    match &opened {
+        Ok(()) if has_failed => audit.written(0),
+        Ok(()) => {}
+        Err(error) => report(audit, error, false),
+    }
+    opened.is_err()
+}
+
+fn report(audit: &Audit, error: &std::io::Error, is_lost: bool) {
+    if audit.alarm().is_none() {
+        tracing::error!(%error, "cannot write the audit log");
+    }
+    audit.failed(error.to_string(), is_lost);
+}
+
+fn write(audit: &Audit, file: &mut LogFile, event: &Event) {
+    loop {
+        let lost = audit.lost();
+        let error = match file.append(event.render(), lost, event.at_ms()) {
+            Ok(()) => return audit.written(lost),
+            Err(error) => error,
+        };
+        // In the strict mode requests are refused meanwhile, so nothing else may be lost.
+        let retries = audit.mode() == Mode::BlockingStrict && !audit.is_closed();
+        report(audit, &error, !retries);
+        if !retries {
+            return;
+        }
+        std::thread::sleep(RETRY_INTERVAL);
+    }
+}

@@ -1,0 +1,129 @@
+//! The names of backups, and which of them are kept. Files with other names are never listed or deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+use quilt_api_types::backups::{BackupClusters, Schedule, StoredBackup};
+use quilt_raft::View;
+use quilt_storage::Manifest;
+
+pub const EXTENSION: &str = ".quilt";
+pub const SCHEDULED: &str = "scheduled";
+pub const DAY_SECONDS: u64 = 86_400;
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
+/// Backups that are kept for each reason other than the schedule.
+const KEEP_OTHERS: u16 = 3;
+
+/// `TIME_CONTROLPLANE_EPOCH_REASON.quilt`
+pub fn format_name(taken_at: u64, manifest: &Manifest, reason: &str) -> String {
+    let time = Timestamp::from_second(taken_at.cast_signed()).unwrap_or_default().strftime(TIME_FORMAT);
+    let reason = reason.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    format!("{time}_{}_{}_{reason}{EXTENSION}", manifest.cluster, manifest.epoch)
+}
+
+/// `name` is a path or a URL.
+pub fn parse_name(name: &str, bytes: u64) -> Option<StoredBackup> {
+    let parts: Vec<&str> = name.rsplit('/').next()?.strip_suffix(EXTENSION)?.split('_').collect();
+    let [time, control_plane, epoch, reason] = parts[..] else { return None };
+    Some(StoredBackup {
+        name: name.to_owned(),
+        taken_at: time.parse::<Timestamp>().ok()?.as_second().try_into().ok()?,
+        control_plane: control_plane.to_owned(),
+        epoch: epoch.parse().ok()?,
+        reason: reason.to_owned(),
+        bytes,
+    })
+}
+
+/// The backups among files with these names and sizes, the oldest first.
+pub(crate) fn parse_names(files: impl IntoIterator<Item = (String, u64)>) -> Vec<StoredBackup> {
+    let mut all: Vec<_> = files.into_iter().filter_map(|(name, bytes)| parse_name(&name, bytes)).collect();
+    all.sort_by_key(|backup| (backup.taken_at, backup.epoch));
+    all
+}
+
+/// The backups to delete; as in `all`, the oldest first. Only days and weeks that have a backup count, so nothing expires
+/// while none is taken. The newest one up to `now` always stays, and those of a clock that was ahead do not displace it.
+pub fn select_expired(all: &[StoredBackup], schedule: &Schedule, bytes_max: u64, now: u64) -> Vec<StoredBackup> {
+    let (past, future) = all.split_at(all.partition_point(|backup| backup.taken_at <= now));
+    let (mut counts, mut days, mut weeks) = (BTreeMap::<&str, usize>::new(), BTreeSet::new(), BTreeSet::new());
+    let (mut bytes, mut expired) = (0_u64, Vec::new());
+    for (place, backup) in past.iter().rev().chain(future.iter().rev()).enumerate() {
+        let count = counts.entry(&backup.reason).or_default();
+        *count += 1;
+        let is_recent = *count <= usize::from(if backup.reason == SCHEDULED { schedule.keep } else { KEEP_OTHERS });
+        let day = backup.taken_at / DAY_SECONDS;
+        let is_daily = days.insert(day) && days.len() <= usize::from(schedule.keep_daily);
+        // Day 0 was a Thursday.
+        let is_weekly = weeks.insert((day + 3) / 7) && weeks.len() <= usize::from(schedule.keep_weekly);
+        let fits = bytes.saturating_add(backup.bytes) <= bytes_max;
+        if place == 0 || (fits && (is_recent || is_daily || is_weekly)) {
+            bytes = bytes.saturating_add(backup.bytes);
+        } else {
+            expired.push(backup.clone());
+        }
+    }
+    expired.sort_by_key(|backup| backup.taken_at);
+    expired
+}
+
+pub fn list_clusters(view: &View) -> anyhow::Result<BackupClusters> {
+    // A stored cluster has all fields of a listed one.
+    let stored = serde_json::to_value(quilt_kube_api::directory::all(view)?)?;
+    Ok(BackupClusters { clusters: serde_json::from_value(stored)? })
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_test_support::Rng;
+
+    use super::*;
+
+    fn backup(taken_at: u64, reason: &str, bytes: u64) -> StoredBackup {
+        let manifest = Manifest { cluster: "a-b".into(), epoch: 7, ..Manifest::default() };
+        parse_name(&format!("s3://b/x_y/{}", format_name(taken_at, &manifest, reason)), bytes).expect("a name")
+    }
+
+    #[test]
+    fn only_our_names_are_backups() {
+        let ours = backup(90_061, "before level_2", 1);
+        assert_eq!(ours.name, "s3://b/x_y/19700102T010101Z_a-b_7_before-level-2.quilt");
+        assert_eq!((ours.taken_at, ours.control_plane.as_str(), ours.epoch), (90_061, "a-b", 7));
+        for other in ["", "cp.quilt", "a_b_1_c.quilt", "19700102T010101Z_a_x_c.quilt", &format!("{}.new", ours.name)] {
+            assert_eq!(parse_name(other, 1), None, "{other}");
+        }
+    }
+
+    /// Sixty days of hourly backups end on a Sunday.
+    #[test]
+    fn hours_days_and_weeks_are_kept() {
+        let (mut all, end) = (vec![backup(0, "manual", 1)], 60 * 24 - 1);
+        for hour in 1..=end {
+            all.push(backup(hour * 3_600, SCHEDULED, 1));
+            let expired = select_expired(&all, &Schedule::default(), u64::MAX, hour * 3_600);
+            all.retain(|backup| !expired.contains(backup));
+        }
+        let ages: Vec<u64> = all.iter().rev().map(|backup| end - backup.taken_at / 3_600).collect();
+        let expected = (0..24).chain([1, 2, 3, 4, 5, 6, 7, 14, 21].map(|days| days * 24)).chain([end]);
+        assert_eq!(ages, expected.collect::<Vec<_>>());
+        assert_eq!(select_expired(&all, &Schedule::default(), u64::MAX, 1_000 * DAY_SECONDS), []);
+    }
+
+    #[test]
+    fn the_newest_stays_and_the_others_fit() {
+        let mut rng = Rng::new(1);
+        for _ in 0..300 {
+            let mut all: Vec<_> = (0..rng.between(1, 40))
+                .map(|n| {
+                    backup(n * 20_000 + rng.below(20_000), rng.one::<&str>(&[SCHEDULED, "manual"]), rng.below(100))
+                })
+                .collect();
+            let (newest, bytes_max) = (rng.one(&all).clone(), rng.below(600));
+            let schedule = Schedule { keep: rng.between(1, 4) as u16, ..Schedule::default() };
+            let expired = select_expired(&all, &schedule, bytes_max, newest.taken_at);
+            all.retain(|backup| !expired.contains(backup));
+            assert!(all.contains(&newest));
+            assert!(all.len() == 1 || all.iter().map(|backup| backup.bytes).sum::<u64>() <= bytes_max);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The backups on a replica's own disk. They are not encrypted: the state and the root key are beside them.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use quilt_api_types::backups::StoredBackup;
+use quilt_durable::{PRIVATE, Survives};
+use quilt_raft::DISK_RESERVE_BYTES;
+use rustix::fs::{Advice, fadvise};
+
+use super::catalog;
+use super::content::{Content, read_up_to};
+use super::pace::Pace;
+use crate::tls::files;
+
+/// A sync of the log may have to wait for all that was written since the last one here.
+const SYNC_BYTES: u64 = 1 << 20;
+/// The name of a backup until it is verified.
+const UNVERIFIED: &str = "unverified";
+
+/// The oldest first.
+pub fn list(dir: &Path) -> anyhow::Result<Vec<StoredBackup>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.with_context(|| format!("cannot list '{}'", dir.display()))?,
+    };
+    let describe = |entry: fs::DirEntry| Some((entry.path().display().to_string(), entry.metadata().ok()?.len()));
+    Ok(catalog::parse_names(entries.flatten().filter_map(describe)))
+}
+
+pub fn delete(name: &str) -> anyhow::Result<()> {
+    quilt_durable::remove_optional(Path::new(name)).with_context(|| format!("cannot delete '{name}'"))
+}
+
+/// What all backups together may take: a tenth of the disk.
+pub fn measure_limit(dir: &Path) -> u64 {
+    measure_disk(dir).map_or(u64::MAX, |(_, total)| total / 10)
+}
+
+/// Free and total bytes.
+pub fn measure_disk(dir: &Path) -> io::Result<(u64, u64)> {
+    let disk = rustix::fs::statvfs(dir)?;
+    Ok((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
+}
+
+/// Refuses what would bring a disk near its reserve, at which the control plane refuses writes.
+pub fn require_room((free, total): (u64, u64), bytes: u64) -> anyhow::Result<()> {
+    let needed = bytes.saturating_add(DISK_RESERVE_BYTES.min(total / 3 * 2) / 4 * 5);
+    let (free_mib, needed_mib) = (free >> 20, needed.div_ceil(1 << 20));
+    ensure!(free >= needed, "the disk has {free_mib} MiB free, but a backup and the reserve need {needed_mib} MiB");
+    Ok(())
+}
+
+/// Writes a backup, reads it again from the disk, and only then gives it its name.
+pub fn write(dir: &Path, name: &str, content: &Content, pace: &Pace) -> anyhow::Result<StoredBackup> {
+    files::private_dir(dir)?;
+    let (unverified, path) = (dir.join(UNVERIFIED), dir.join(name));
+    let (length, source) = content.read();
+    let attempt = || {
+        // Replaces what a crash has left.
+        quilt_durable::remove_optional(&unverified)?;
+        quilt_durable::replace_with(&unverified, PRIVATE, Survives::HostCrash, |file| {
+            copy(dir, length, pace.limit(source), file)
+        })?;
+        let file = File::open(&unverified)?;
+        content.verify_copy(pace.limit(&file))?;
+        drop_cached_pages(&file);
+        anyhow::Ok(files::rename(&unverified, &path)?)
+    };
+    let written = attempt().inspect_err(|_| drop(fs::remove_file(&unverified)));
+    written.with_context(|| format!("cannot write a backup in '{}'", dir.display()))?;
+    catalog::parse_name(&path.display().to_string(), length).context("the backup has an invalid name")
+}
+
+fn copy(dir: &Path, length: u64, mut from: impl Read, to: &mut File) -> anyhow::Result<()> {
+    for written in (0..length).step_by(SYNC_BYTES as usize) {
+        require_room(measure_disk(dir)?, length - written)?;
+        to.write_all(&read_up_to(&mut from, SYNC_BYTES)?)?;
+        to.sync_data()?;
+        drop_cached_pages(to);
+    }
+    Ok(())
+}
+
+/// They would displace those of the state. This is only advice, which a file system may refuse.
+fn drop_cached_pages(file: &File) {
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_backup_leaves_the_reserve() {
+        for (free, total, fits) in [(1_380, 50_000, true), (1_379, 50_000, false), (850, 900, true), (849, 900, false)]
+        {
+            assert_eq!(super::require_room((free << 20, total << 20), 100 << 20).is_ok(), fits, "{free} of {total}");
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! The configuration of `quiltd server` and `quiltd agent`: defaults, files, variables and flags, of which each overrides
+//! the one before. Keys and their types come from the definition of the flags, so there is no second schema.
+
+pub mod file;
+mod running;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use clap::builder::BoolishValueParser;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
+
+pub use running::{describe_running, has_files, reload, remember};
+
+/// With this variable, `quiltd server` and `quiltd agent` only check whether they could restart.
+pub const CHECK_ONLY: &str = "QUILTD_CHECK_CONFIG";
+/// A directory that stands for `/`.
+const ROOT: &str = "QUILTD_ROOT";
+/// The flag that names the file.
+pub const FILE_FLAG: &str = "config";
+/// After `QUILTD_`, the variables that belong to no flag: our own, and those of the scripts that build and test.
+const OTHER_VARIABLES: &str = "BIN CACHE CHECK_CONFIG CLIENTS COMMIT EXAMPLES FAULT_SHIM KUBECTL NODE_PROGRAMS PREVIOUS ROOT \
+    STOP_WITH_STDIN TEST_NOTES";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Role {
+    Server,
+    Agent,
+}
+
+impl Role {
+    /// The name of its command.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Server => "server",
+            Self::Agent => "agent",
+        }
+    }
+
+    pub fn default_file(self) -> PathBuf {
+        host_path(if self == Self::Server { "/etc/quiltd/config.yaml" } else { "/etc/quiltd/agent.yaml" })
+    }
+
+    /// Agents have a prefix of their own: `QUILTD_ADDRESS` and `QUILTD_NAME` mean something else.
+    pub fn variable(self, key: &str) -> String {
+        let prefix = if self == Self::Server { "QUILTD" } else { "QUILTD_AGENT" };
+        format!("{prefix}_{}", key.to_uppercase().replace('-', "_"))
+    }
+
+    /// Gives a flag its variable, unless it has one.
+    pub fn add_variable(self, flag: Arg) -> Arg {
+        let variable = self.variable(flag.get_long().unwrap_or_default());
+        let flag = if flag.get_env().is_some() { flag } else { flag.env(variable) };
+        if is_switch(&flag) { flag.value_parser(BoolishValueParser::new()) } else { flag }
+    }
+}
+
+/// The directory in `QUILTD_ROOT`.
+pub fn other_root() -> Option<PathBuf> {
+    std::env::var_os(ROOT).filter(|root| !root.is_empty()).map(PathBuf::from)
+}
+
+/// An absolute path of this host, below [`other_root`] if there is one.
+pub fn host_path(path: &str) -> PathBuf {
+    other_root().map_or_else(|| path.into(), |root| root.join(path.trim_start_matches('/')))
+}
+
+fn is_switch(flag: &Arg) -> bool {
+    !flag.get_action().takes_values()
+}
+
+/// Where a value comes from. A later one overrides an earlier one, also among the files of a directory.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source {
+    Default,
+    File(PathBuf),
+    DropIn(PathBuf),
+    /// The file from which systemd sets variables.
+    EnvironmentFile(PathBuf),
+    Variable,
+    Flag,
+}
+
+#[derive(Clone, Debug)]
+pub struct Setting {
+    flag: Arg,
+    pub values: Vec<String>,
+    pub source: Source,
+}
+
+impl Setting {
+    pub fn key(&self) -> &str {
+        self.flag.get_long().unwrap_or_default()
+    }
+
+    pub fn is_path(&self) -> bool {
+        self.flag.get_value_names().unwrap_or_default().iter().any(|name| name == "FILE" || name == "DIR")
+    }
+
+    pub fn is_given(&self) -> bool {
+        self.source >= Source::Variable
+    }
+
+    pub fn is_from_file(&self) -> bool {
+        matches!(self.source, Source::File(_) | Source::DropIn(_))
+    }
+
+    pub fn origin(&self) -> String {
+        match &self.source {
+            Source::Default => "default".to_owned(),
+            Source::File(path) | Source::DropIn(path) | Source::EnvironmentFile(path) => path.display().to_string(),
+            Source::Variable => self.flag.get_env().unwrap_or_default().display().to_string(),
+            Source::Flag => "flag".to_owned(),
+        }
+    }
+
+    /// Takes the values, unless the present ones override them.
+    pub fn offer(&mut self, values: Vec<String>, source: Source) {
+        if source >= self.source {
+            (self.values, self.source) = (values, source);
+        }
+    }
+
+    /// The same on a command line.
+    pub fn arguments(&self) -> Vec<String> {
+        let key = self.key();
+        let argument = |value: &String| match is_switch(&self.flag) {
+            true => file::parse_switch(value)?.then(|| format!("--{key}")),
+            false => Some(format!("--{key}={value}")),
+        };
+        self.values.iter().filter_map(argument).collect()
+    }
+}
+
+/// All settings of a role, in the order of its flags.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub role: Role,
+    pub all: Vec<Setting>,
+    /// The file that the user has named.
+    pub file: Option<PathBuf>,
+}
+
+impl Settings {
+    /// The defaults, and what `matches` has of flags and variables. `program` is the definition of the command line.
+    pub fn new(role: Role, program: &Command, matches: &ArgMatches) -> Self {
+        let own = program.find_subcommand(role.name()).into_iter().flat_map(Command::get_arguments);
+        let flags = own.chain(program.get_arguments()).filter(|flag| flag.get_id() != FILE_FLAG);
+        let setting = |flag: &Arg| {
+            let id = flag.get_id().as_str();
+            let given = matches.try_get_raw(id).ok().flatten().and_then(|values| match matches.value_source(id)? {
+                ValueSource::CommandLine => Some((values.collect(), Source::Flag)),
+                ValueSource::EnvVariable => Some((values.collect(), Source::Variable)),
+                _ => None,
+            });
+            let default = || flag.get_default_values().iter().map(|value| value.as_os_str()).collect::<Vec<_>>();
+            let (values, source) = given.unwrap_or_else(|| (default(), Source::Default));
+            Setting { flag: flag.clone(), values: values.iter().map(|it| it.display().to_string()).collect(), source }
+        };
+        Self { role, all: flags.map(setting).collect(), file: matches.try_get_one(FILE_FLAG).ok().flatten().cloned() }
+    }
+
+    /// The same with what the files say.
+    pub fn read_files(&self) -> anyhow::Result<Self> {
+        let mut settings = self.clone();
+        let main = self.file.clone().unwrap_or_else(|| self.role.default_file());
+        if self.file.is_some() || main.exists() {
+            file::read(&mut settings, &main, &Source::File(main.clone()))?;
+        } else {
+            file::refuse_misnamed(&main)?;
+        }
+        for path in file::list_drop_ins(&main.with_extension("d"))? {
+            file::read(&mut settings, &path, &Source::DropIn(path.clone()))?;
+        }
+        Ok(settings)
+    }
+
+    /// Adds the variables that the unit of a replica takes from `server.env`.
+    pub fn read_environment_file(&mut self) -> anyhow::Result<()> {
+        let path = self.data_dir().join("server.env");
+        if self.role == Role::Server && path.exists() { file::read_environment(self, &path) } else { Ok(()) }
+    }
+
+    pub fn values(&self, key: &str) -> &[String] {
+        self.all.iter().find(|setting| setting.key() == key).map_or(&[], |setting| &setting.values)
+    }
+
+    pub fn value(&self, key: &str) -> Option<&str> {
+        self.values(key).first().map(String::as_str)
+    }
+
+    pub fn data_dir(&self) -> &Path {
+        Path::new(self.value("data-dir").unwrap_or_default())
+    }
+
+    /// The keys whose values differ in `other`.
+    pub(crate) fn changed_keys<'a>(&'a self, other: &Self) -> Vec<&'a str> {
+        let changed = self.all.iter().zip(&other.all).filter(|(one, two)| one.arguments() != two.arguments());
+        // It is for the first start, after which `quiltd setup` removes it.
+        changed.map(|(setting, _)| setting.key()).filter(|key| *key != "join-token-file").collect()
+    }
+}
+
+/// The one of `names` that `wrong` is most likely a misspelling of.
+fn find_nearest<'a>(wrong: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let rated = names.map(|name| (strsim::jaro_winkler(&file::simplify(wrong), &file::simplify(name)), name));
+    rated.filter(|(likeness, _)| *likeness > 0.7).max_by(|one, two| one.0.total_cmp(&two.0)).map(|(_, name)| name)
+}
+
+/// A warning for each of the variables that begins with `QUILTD_` and means nothing.
+pub fn check_variables(program: &Command, variables: impl Iterator<Item = String>) -> Vec<String> {
+    let (mut known, mut commands) = (BTreeSet::new(), vec![program]);
+    while let Some(command) = commands.pop() {
+        known.extend(command.get_arguments().filter_map(|flag| flag.get_env()?.to_str()?.strip_prefix("QUILTD_")));
+        commands.extend(command.get_subcommands());
+    }
+    let warning = |variable: String| {
+        let name = variable.strip_prefix("QUILTD_")?;
+        if known.contains(name) || OTHER_VARIABLES.split(' ').any(|other| other == name) {
+            return None;
+        }
+        let nearest = find_nearest(name, known.iter().copied()).map(|name| format!("; did you mean QUILTD_{name}?"));
+        Some(format!("ignoring the unknown variable {variable}{}", nearest.unwrap_or_default()))
+    };
+    variables.filter_map(warning).collect()
+}

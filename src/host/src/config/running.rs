@@ -1,0 +1,61 @@
+//! The configuration of this process, and what SIGHUP does with it.
+
+use parking_lot::Mutex;
+
+use super::{Setting, Settings};
+use crate::{exit, log};
+
+struct Running {
+    /// Without the files.
+    given: Settings,
+    in_force: Settings,
+}
+
+static RUNNING: Mutex<Option<Running>> = Mutex::new(None);
+
+pub fn remember(given: Settings, in_force: Settings) {
+    *RUNNING.lock() = Some(Running { given, in_force });
+}
+
+/// The settings of this process with their sources, as text. Secrets are in files, so it has none.
+pub fn describe_running() -> String {
+    let line = |setting: &Setting| format!("{}: {}  # {}\n", setting.key(), setting.values.join(","), setting.origin());
+    let running = RUNNING.lock();
+    running.iter().flat_map(|it| &it.in_force.all).filter(|setting| !setting.values.is_empty()).map(line).collect()
+}
+
+/// Whether a file has set anything for this process.
+pub fn has_files() -> bool {
+    RUNNING.lock().iter().flat_map(|running| &running.in_force.all).any(Setting::is_from_file)
+}
+
+/// Reads the files again, applies the log level, and logs what needs a restart.
+pub fn reload() {
+    let Some(running) = &mut *RUNNING.lock() else {
+        return tracing::info!("ignoring SIGHUP: configuration is read at start only; restart to apply a change");
+    };
+    if let Err(error) = running.reload() {
+        tracing::error!("keeping the present configuration: {}", exit::first_line(&error));
+    }
+}
+
+impl Running {
+    fn reload(&mut self) -> anyhow::Result<()> {
+        let read = self.given.read_files()?;
+        if read.changed_keys(&self.in_force).is_empty() {
+            tracing::info!("ignoring SIGHUP: the configuration has not changed");
+        }
+        for (present, new) in self.in_force.all.iter_mut().zip(&read.all) {
+            if new.key() == "log" && new.values != present.values {
+                log::set_configured(&new.values.concat())?;
+                tracing::info!("the log level is now {}", new.values.concat());
+                present.clone_from(new);
+            }
+        }
+        let waiting = read.changed_keys(&self.in_force).join(", ");
+        if !waiting.is_empty() {
+            tracing::warn!("these settings change at the next restart: {waiting}; see quiltd operator restart");
+        }
+        Ok(())
+    }
+}

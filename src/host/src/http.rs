@@ -1,0 +1,215 @@
+//! HTTP clients for the commands of this binary. They trust only the given CA, and explain why a replica is
+//! unreachable.
+
+use std::error::Error as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use quilt_api_types::service::ErrorBody;
+use quilt_kube_api::AcceptedLeaf;
+use reqwest::StatusCode;
+use rustls_pki_types::CertificateDer;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::exit::{Failure, hinted};
+
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What `--timeout` limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Limit {
+    /// The whole request.
+    Total,
+    /// The time without any data.
+    Idle,
+    /// The time until the response begins.
+    Begin,
+}
+
+/// A client that trusts only `ca_pem`, or no certificate at all without it.
+pub fn client(ca_pem: Option<&str>, timeout: Duration) -> anyhow::Result<reqwest::Client> {
+    Ok(reqwest::Client::builder().use_preconfigured_tls(tls_config(ca_pem)?).timeout(timeout).build()?)
+}
+
+/// A client for the replicas at `given` and those that are learned from them, with the trust of [`client`].
+pub fn replicas_client(
+    ca_pem: Option<&str>,
+    given: &[String],
+    limit: Limit,
+    timeout: Duration,
+) -> anyhow::Result<reqwest::Client> {
+    let mut config = replicas_tls(ca_pem, given)?;
+    if limit == Limit::Begin {
+        // Watches share one HTTP/2 connection, and pings notice when the replica stops responding.
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    }
+    let client = reqwest::Client::builder().use_preconfigured_tls(config).connect_timeout(timeout);
+    let client = match limit {
+        Limit::Total => client.timeout(timeout),
+        Limit::Idle => client.read_timeout(timeout),
+        Limit::Begin => client.http2_keep_alive_interval(PING_INTERVAL).http2_keep_alive_timeout(PING_TIMEOUT),
+    };
+    Ok(client.build()?)
+}
+
+/// As [`replicas_client`], for requests that are passed on as they are: over HTTP/1.1, and with a limit only for connecting.
+pub fn relay_client(ca_pem: Option<&str>, given: &[String], timeout: Duration) -> anyhow::Result<reqwest::Client> {
+    let client = reqwest::Client::builder().use_preconfigured_tls(replicas_tls(ca_pem, given)?);
+    Ok(client.connect_timeout(timeout).redirect(reqwest::redirect::Policy::none()).build()?)
+}
+
+fn replicas_tls(ca_pem: Option<&str>, given: &[String]) -> anyhow::Result<rustls::ClientConfig> {
+    match ca_pem {
+        Some(pem) => quilt_agent::replicas::tls_config(&certificates(pem)?, given).context("invalid CA certificate"),
+        None => tls_config(None),
+    }
+}
+
+/// A client that does not verify certificates. What it receives must be verified by other means.
+pub fn unverified_client(timeout: Duration) -> anyhow::Result<reqwest::Client> {
+    let config = quilt_raft::tls_client()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AcceptedLeaf::Any))
+        .with_no_client_auth();
+    Ok(reqwest::Client::builder().use_preconfigured_tls(config).timeout(timeout).build()?)
+}
+
+fn tls_config(ca_pem: Option<&str>) -> anyhow::Result<rustls::ClientConfig> {
+    let mut roots = rustls::RootCertStore::empty();
+    if let Some(pem) = ca_pem {
+        for certificate in certificates(pem)? {
+            roots.add(certificate).context("invalid CA certificate")?;
+        }
+    }
+    Ok(quilt_raft::tls_client()?.with_root_certificates(roots).with_no_client_auth())
+}
+
+pub fn certificates(pem: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    use rustls_pki_types::pem::PemObject;
+    let all: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>()?;
+    anyhow::ensure!(!all.is_empty(), "no certificate in PEM format found");
+    Ok(all)
+}
+
+/// Whether two files of CAs are of one control plane. A CA stays in the file for years after it was replaced.
+pub fn share_certificate(one_pem: &str, other_pem: &str) -> bool {
+    let [one, other] = [one_pem, other_pem].map(|pem| certificates(pem).unwrap_or_default());
+    one.iter().any(|certificate| other.contains(certificate))
+}
+
+pub(crate) fn private_key(pem: &str) -> anyhow::Result<rustls_pki_types::PrivateKeyDer<'static>> {
+    use rustls_pki_types::pem::PemObject;
+    rustls_pki_types::PrivateKeyDer::from_pem_slice(pem.as_bytes()).context("no private key in PEM format found")
+}
+
+/// Explains why the replica at `address` did not respond, with a hint. `ca_pem` is what the client trusted.
+pub fn unreachable(address: &str, ca_pem: Option<&str>, error: &reqwest::Error) -> anyhow::Error {
+    let mut cause = String::new();
+    let mut next = error.source();
+    while let Some(error) = next {
+        cause = error.to_string();
+        next = error.source();
+    }
+    if error.is_timeout() {
+        return too_slow(address);
+    }
+    if cause.is_empty() {
+        cause = error.to_string();
+    }
+    let (reason, hint) = reason(&cause, ca_pem.is_some());
+    hinted(Failure::Unavailable(format!("cannot reach the replica at '{address}': {reason}")), hint)
+}
+
+/// The error that a response with an error status stands for.
+pub async fn response_error(response: reqwest::Response) -> anyhow::Error {
+    let status = response.status();
+    let text = response.text().await.unwrap_or_default();
+    let value: Value = serde_json::from_str(&text).unwrap_or(Value::Null);
+    let ErrorBody { error, error_code, hint, .. } = ErrorBody::deserialize(&value).unwrap_or_default();
+    // The Kubernetes API sends a Status instead.
+    let message = if error.is_empty() { value["message"].as_str().unwrap_or(&text).to_owned() } else { error };
+    let error: anyhow::Error = match status {
+        StatusCode::NOT_FOUND => Failure::NotFound(message).into(),
+        StatusCode::UNAUTHORIZED => {
+            // The API's own hint names HTTP headers, which do not help here.
+            let hint = "pass a valid key with --token-file: the admin key, or for clusters the tenant's key";
+            return hinted(anyhow::anyhow!("{message}"), hint);
+        }
+        StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => Failure::Unavailable(message).into(),
+        StatusCode::GATEWAY_TIMEOUT => Failure::TimedOut(message).into(),
+        // Any other conflict, such as a name that is taken, is an ordinary error and not a refusal for safety.
+        StatusCode::CONFLICT if matches!(error_code.as_str(), "UNSAFE_MEMBERSHIP" | "CONFLICT") => {
+            Failure::Refused(message).into()
+        }
+        // The message says it all; the status would only repeat it.
+        StatusCode::CONFLICT | StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN | StatusCode::UNPROCESSABLE_ENTITY => {
+            anyhow::anyhow!(message)
+        }
+        _ => anyhow::anyhow!("{message} (HTTP {status})"),
+    };
+    match hint {
+        Some(hint) => hinted(error, hint),
+        None => error,
+    }
+}
+
+/// The replica at `address` did not respond in time.
+pub fn too_slow(address: &str) -> anyhow::Error {
+    let text = format!("replica at '{address}' did not respond in time");
+    hinted(Failure::TimedOut(text), "use another replica with --address URL, or increase --timeout")
+}
+
+/// Reason and hint for an operator, from the error text of hyper or rustls.
+fn reason(cause: &str, ca_given: bool) -> (&str, &'static str) {
+    const OTHER: &str = "check the URL: it starts with https://, and the default port of the API is 6443";
+    let has = |words: &[&str]| words.iter().any(|word| cause.contains(word));
+    if has(&["refused"]) {
+        (
+            "connection refused",
+            "start the replica with `quiltd server`, or use a running one with --address URL or QUILTD_ADDRESS",
+        )
+    } else if has(&["UnknownIssuer"]) && !ca_given {
+        ("cannot verify its certificate", "pass the control plane's ca.crt with --ca FILE or QUILTD_CA")
+    } else if has(&["UnknownIssuer", "BadSignature"]) {
+        // The CAs of all control planes have the same name, so only the signature is wrong.
+        (
+            "its certificate is not signed by the CA given with --ca",
+            "use the ca.crt of this control plane, and the port of the API, not the one for peers",
+        )
+    } else if has(&["NotValidForName"]) {
+        (
+            "its certificate is not valid for this address",
+            "use an address that is in the certificate: those of `quiltd init`, including --name HOST",
+        )
+    } else if has(&["Expired"]) {
+        (
+            "its certificate has expired",
+            "check the clocks of both hosts; the log of the replica says why the certificate was not renewed",
+        )
+    } else if has(&["InvalidContentType", "invalid HTTP version", "CertificateRequired"]) {
+        ("the server there does not serve the API over TLS", OTHER)
+    } else if has(&["lookup address", "dns error"]) {
+        ("unknown host name", "correct --address URL or QUILTD_ADDRESS")
+    } else {
+        (cause, OTHER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn library_errors_are_explained() {
+        let reason = |cause, ca_given| reason(cause, ca_given).0;
+        assert_eq!(reason("Connection refused (os error 111)", true), "connection refused");
+        assert!(reason("invalid peer certificate: UnknownIssuer", false).contains("cannot verify"));
+        assert!(reason("invalid peer certificate: UnknownIssuer", true).contains("--ca"));
+        assert!(reason("invalid peer certificate: BadSignature", true).contains("--ca"));
+        assert!(reason("received corrupt message of type InvalidContentType", true).contains("does not serve the API"));
+        assert_eq!(reason("no route to host", true), "no route to host");
+    }
+}

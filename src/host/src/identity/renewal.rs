@@ -1,0 +1,376 @@
+//! Renews the certificates of a replica, long before they expire. The keys stay the same, so each certificate is replaced
+//! in one step. New connections use the new certificates, and open ones continue.
+//!
+//! Each replica renews its own: the keys of both CAs are in the replicated state, encrypted with the root key. So a
+//! replica whose certificates expired while it was stopped needs no help from the others. When the CAs are replaced, each
+//! replica changes over in the same way, and so it does when the names change that its certificate should have.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use quilt_kube_api::control_plane::{Authorities, PemPair, Roster};
+use quilt_kube_api::{RootKey, ServingCa};
+use quilt_proto::{ReplicaId, Revision};
+use quilt_raft::{Consistency, Feature, Replica, View};
+
+use super::names::{self, Wanted};
+use super::rotation::Rotation;
+use super::token::ca_hash;
+use crate::identity::{self, ReplicaIdentity};
+use crate::tls::authority::{Authority, Subject};
+use crate::tls::files::{self, ReplicaFiles};
+use crate::tls::live::LiveCertificate;
+use crate::tls::validity::{self, Validity};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct Renewal {
+    replica: Replica,
+    data_dir: PathBuf,
+    pub root_key: RootKey,
+    pub serving: Arc<LiveCertificate>,
+    pub serving_ca: ServingCa,
+    /// When the last request that was handled was made. If this host's clock is late, the new certificates look older
+    /// than the request.
+    handled: u64,
+    /// From the flags of this replica.
+    own_names: Vec<String>,
+    /// The names that could not be put into the certificate, as last logged.
+    missing: Vec<String>,
+}
+
+impl Renewal {
+    /// Whether the serving certificate is of the control plane's own CA.
+    pub fn has_own_certificate(&self) -> bool {
+        let serving = files::read(&ReplicaFiles::new(&self.data_dir).serving().0);
+        serving.and_then(|pem| validity::is_issued_by(&pem, &self.serving_ca.get())).unwrap_or(false)
+    }
+
+    /// Renews what is due before the replica serves: the certificates may have expired while it was stopped, and it needs
+    /// them to reach the others.
+    pub fn start(
+        replica: &Replica,
+        identity: &ReplicaIdentity,
+        data_dir: &Path,
+        own_names: Vec<String>,
+    ) -> anyhow::Result<Self> {
+        let mut renewal = Self {
+            replica: replica.clone(),
+            data_dir: data_dir.to_owned(),
+            root_key: identity.root_key.key.clone(),
+            serving: LiveCertificate::new(&identity.serving).context("the serving certificate cannot be used")?,
+            serving_ca: ServingCa::from(identity.first_objects.serving_ca_pem.as_str()),
+            handled: 0,
+            own_names,
+            missing: Vec::new(),
+        };
+        if let Err(error) = renewal.check() {
+            tracing::error!("cannot renew the certificates of this replica: {error:#}");
+        }
+        Ok(renewal)
+    }
+
+    /// Renews the certificates whenever they are due. On the leader also the CAs. It never returns.
+    pub async fn keep_current(mut self) {
+        let mut rotation = Rotation {
+            replica: self.replica.clone(),
+            root_key: self.root_key.clone(),
+            serving_ca: self.serving_ca.clone(),
+            published: String::new(),
+        };
+        let mut last_error = String::new();
+        let mut names_read_at = None;
+        loop {
+            // The timeout is the regular check.
+            let _ = tokio::time::timeout(CHECK_INTERVAL, self.names_change(names_read_at)).await;
+            let has_shared_names = self.replica.is_active(Feature::SharedNames);
+            let latest = self.replica.read(Consistency::Linearizable, READ_TIMEOUT).await;
+            names_read_at = latest.as_ref().ok().filter(|_| has_shared_names).map(View::revision);
+            let mut result = match &latest {
+                Ok(view) => self.renew(view, Source::Latest),
+                Err(_) => self.check(),
+            };
+            if let (Ok(()), Ok(view), true) = (&result, &latest, has_shared_names) {
+                result = self.store_first_names(view).await;
+            }
+            if result.is_ok() {
+                result = rotation.check().await;
+            }
+            let error = result.err().map(|error| format!("{error:#}")).unwrap_or_default();
+            if !error.is_empty() && error != last_error {
+                tracing::error!(error, "cannot renew the certificates of this replica: retrying");
+            }
+            last_error = error;
+            if latest.is_err() {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Completes when the shared names may differ from those at a revision; without one, as soon as they can be read.
+    async fn names_change(&self, since: Option<Revision>) {
+        self.replica.activation(Feature::SharedNames).await;
+        let has_changed = match since.zip(Roster::shared_names_prefix()) {
+            Some((revision, prefix)) => self.replica.watch(prefix, revision).next().await.is_ok(),
+            None => self.replica.ready().wait_for(|ready| *ready).await.is_ok(),
+        };
+        if !has_changed {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Stores the names that `quiltd init` gave this replica, unless the state has had shared names before.
+    async fn store_first_names(&self, view: &View) -> anyhow::Result<()> {
+        let first = names::shared_in(&ReplicaFiles::new(&self.data_dir))?;
+        if !first.is_empty() && Roster::shared_names(view)?.is_none() {
+            Roster::new(self.replica.clone(), READ_TIMEOUT).change_shared_names(&first, |_| ()).await?;
+        }
+        Ok(())
+    }
+
+    /// Renews the certificates if they are due, as far as this replica knows without the others.
+    fn check(&mut self) -> anyhow::Result<()> {
+        self.renew(&self.replica.own_view(), Source::Local)
+    }
+
+    fn renew(&mut self, view: &View, source: Source) -> anyhow::Result<()> {
+        let paths = ReplicaFiles::new(&self.data_dir);
+        let requested_at = Roster::renewal_requested_at(view)?;
+        let new_request = if requested_at == self.handled { 0 } else { requested_at };
+        let authorities = match Roster::authorities(view, &self.root_key)? {
+            Some(authorities) => Some(authorities),
+            None => identity::authorities(&paths)?,
+        };
+        let authorities = authorities.as_ref().map(|authorities| (authorities, source));
+        // An old state could take out names that the certificate has got since.
+        let shared = Roster::shared_names(view)?.filter(|_| source == Source::Latest).map(|shared| shared.names);
+        let wanted = Wanted { own: self.own_names.clone(), shared };
+        if renew(&paths, self.replica.id(), (new_request, &wanted), validity::now(), authorities)? {
+            self.serving.replace(&files::read_pair(&paths.serving())?)?;
+            self.serving_ca.replace(&files::read(&paths.serving_ca())?);
+            let peer = identity::peer_identity(&files::read_pair(&paths.peer())?, &files::read(&paths.peer_ca())?)?;
+            self.replica.renew_identity(peer)?;
+        }
+        self.handled = requested_at;
+        if source == Source::Latest {
+            let missing = wanted.missing(&paths)?;
+            if !missing.is_empty() && missing != self.missing {
+                let (names, file) = (missing.join(", "), paths.serving().0);
+                tracing::warn!(
+                    "'{}' lacks {names}, and the control plane has no key of its CA: if clients use these names, \
+                     install a certificate that has them",
+                    file.display()
+                );
+            }
+            self.missing = missing;
+        }
+        Ok(())
+    }
+}
+
+/// Where the CAs were read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// In the latest state of the control plane.
+    Latest,
+    /// On this replica, which may have been stopped for long. It may know newer CAs from joining.
+    Local,
+}
+
+/// Renews the certificates in a data directory that are old, have other names than `wanted`, were issued before
+/// `requested_at`, or by a CA that has been replaced. Returns whether there were any. `now` is in seconds since the Unix epoch.
+///
+/// Certificates of another CA are left alone: an operator has installed them.
+pub fn renew(
+    paths: &ReplicaFiles,
+    id: ReplicaId,
+    (requested_at, wanted): (u64, &Wanted),
+    now: u64,
+    authorities: Option<(&Authorities, Source)>,
+) -> anyhow::Result<bool> {
+    let common_name = identity::common_name(id);
+    let renewed = |leaf, authority: (PathBuf, PathBuf), signer: fn(&Authorities) -> &PemPair| {
+        let mut signer = authorities.map(|(both, source)| (signer(both), source));
+        if let Some((pair, Source::Local)) = signer
+            && generation(&pair.certificate)? < generation(&files::read(&authority.0)?)?
+        {
+            signer = None;
+        }
+        anyhow::Ok(Renewed { leaf, authority, signer: signer.map(|(pair, _)| pair) })
+    };
+    let serving = renewed(paths.serving(), (paths.serving_ca(), paths.serving_ca_key()), |both| &both.serving)?;
+    let peer = renewed(paths.peer(), (paths.peer_ca(), paths.peer_ca_key()), |both| &both.peer)?;
+    let follows = serving.follow(Some(&paths.former_authorities()))? | peer.follow(None)?;
+    let mut is_renewed = false;
+    let (present, noted) = (validity::names(&files::read(&serving.leaf.0)?)?, names::shared_in(paths)?);
+    let (all, shared) = wanted.after(&present, &noted);
+    let has_other_names = serving.signer.is_some() && all != BTreeSet::from_iter(present);
+    if let Some(old) = serving.due(if has_other_names { u64::MAX } else { requested_at }, now)? {
+        // After a crash between these steps, no shared name counts as one of the replica's own.
+        names::note_shared(paths, &(&noted | &shared))?;
+        serving.replace(&old, identity::serving_subject(&common_name, all), now)?;
+        if !noted.is_subset(&shared) {
+            names::note_shared(paths, &shared)?;
+        }
+        is_renewed = true;
+    }
+    if let Some(old) = peer.due(requested_at, now)? {
+        peer.replace(&old, identity::peer_subject(&common_name, id), now)?;
+        is_renewed = true;
+    }
+    Ok(follows || is_renewed)
+}
+
+/// How often a CA was replaced, from its name.
+fn generation(pem: &str) -> anyhow::Result<u64> {
+    Ok(validity::numbered(&validity::common_name(pem)?).1)
+}
+
+/// A certificate of a replica, and the CA that issues it.
+struct Renewed<'a> {
+    leaf: (PathBuf, PathBuf),
+    authority: (PathBuf, PathBuf),
+    /// The CA as it is now.
+    signer: Option<&'a PemPair>,
+}
+
+impl Renewed<'_> {
+    /// Trusts the current CA if it has replaced the one in the directory. Returns whether it had. `former` is a file with
+    /// the hashes of all CAs that the directory has had.
+    fn follow(&self, former: Option<&Path>) -> anyhow::Result<bool> {
+        let (file, key) = &self.authority;
+        let trusted = files::read(file)?;
+        let Some(signer) = self.signer.filter(|signer| signer.certificate != trusted) else { return Ok(false) };
+        if !validity::is_issued_by(&signer.certificate, &trusted)? {
+            return Ok(false);
+        }
+        if let Some(former) = former {
+            let known = if former.exists() { files::read(former)? } else { String::new() };
+            let hash = ca_hash(&trusted)?;
+            if !known.contains(&hash) {
+                files::write_public(former, format!("{known}{hash}\n").as_bytes())?;
+            }
+        }
+        // It belongs to the earlier CA. The state has both keys.
+        if key.exists() {
+            std::fs::remove_file(key).with_context(|| format!("cannot delete '{}'", key.display()))?;
+        }
+        files::write_public(file, signer.certificate.as_bytes())?;
+        let name = validity::common_name(&signer.certificate)?;
+        tracing::info!(file = %file.display(), name, "follows a change of the CA");
+        Ok(true)
+    }
+
+    /// The certificate, if it has to be replaced.
+    fn due(&self, requested_at: u64, now: u64) -> anyhow::Result<Option<PemPair>> {
+        let trusted = files::read(&self.authority.0)?;
+        let pair = files::read_pair(&self.leaf)?;
+        // The certificates after the first one lead to earlier CAs, as long as these are trusted.
+        let count = |pem: &str| pem.matches("BEGIN CERTIFICATE").count();
+        let is_current = validity::issuer(&pair.certificate)? == validity::common_name(&trusted)?
+            && count(&pair.certificate) == 1 + count(&validity::intermediates(&trusted)?);
+        let is_due = !is_current || Validity::of(&pair.certificate)?.is_due(now, requested_at);
+        let is_own = validity::is_issued_by(&pair.certificate, &trusted)?;
+        let has_signer =
+            self.signer.map_or(Ok(true), |signer| validity::is_issued_by(&signer.certificate, &trusted))?;
+        Ok((is_due && is_own && has_signer).then_some(pair))
+    }
+
+    fn replace(&self, old: &PemPair, subject: Subject<'_>, now: u64) -> anyhow::Result<()> {
+        let signer = self.signer.context("neither the state nor the directory tls/ has the keys of the CAs")?;
+        let key = rcgen::KeyPair::from_pem(&old.key).context("invalid private key of the certificate")?;
+        let certificate = Authority::from_pair(signer.clone()).sign(subject, &key, now)?;
+        let file = &self.leaf.0;
+        files::write_public(file, certificate.as_bytes())?;
+        let (before, after) = (Validity::of(&old.certificate)?, Validity::of(&certificate)?);
+        tracing::info!(
+            file = %file.display(),
+            days_left_before = before.days_left(now),
+            days_left = after.days_left(now),
+            "renewed a certificate"
+        );
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Earlier releases left out the address of the Service `kubernetes`.
+    #[test]
+    fn a_missing_name_is_added() {
+        let dir = std::env::temp_dir().join(format!("quiltd-renewal-{}", uuid::Uuid::new_v4()));
+        let (paths, id) = (ReplicaFiles::new(&dir), ReplicaId(1));
+        let create = |name| Authority::create(name).expect("creates");
+        let (serving_ca, peer_ca) = (create("serving"), create("peer"));
+        identity::issue(&paths, id, &serving_ca, &peer_ca, &[]).expect("issues");
+        identity::write_authorities(&paths, &serving_ca, &peer_ca).expect("writes");
+        let names = || validity::names(&files::read(&paths.serving().0).expect("reads")).expect("names");
+        assert!(names().contains(&"10.96.0.1".to_owned()), "{:?}", names());
+
+        let old = serving_ca.issue(identity::serving_subject("replica-1", ["cp-1".into()].into())).expect("issues");
+        files::write_pair(&paths.serving(), &old).expect("writes");
+        let both = identity::authorities(&paths).expect("readable").expect("present");
+        let renewed =
+            |authorities| renew(&paths, id, (0, &Wanted::default()), validity::now(), authorities).expect("renews");
+        assert!(!renewed(None), "a replica that has just joined waits for the keys of the CAs");
+        assert!(renewed(Some((&both, Source::Local))) && !renewed(Some((&both, Source::Local))));
+        assert!(["10.96.0.1", "cp-1"].iter().all(|name| names().contains(&(*name).to_owned())), "{:?}", names());
+        std::fs::remove_dir_all(dir).expect("removed");
+    }
+
+    /// Certificates are renewed on request and then not again. They keep their keys and names, and get new serial
+    /// numbers; one from another CA is not touched.
+    #[test]
+    fn due_certificates_are_renewed() {
+        let dir = std::env::temp_dir().join(format!("quiltd-renewal-{}", uuid::Uuid::new_v4()));
+        let paths = ReplicaFiles::new(&dir);
+        let create = |name| Authority::create(name).expect("creates");
+        let (serving_ca, peer_ca) = (create("serving"), create("peer"));
+        let id = ReplicaId(2);
+        let addresses = ["10.0.0.2".to_owned(), "cp-2.example".to_owned()];
+        identity::issue(&paths, id, &serving_ca, &peer_ca, &addresses).expect("issues");
+        identity::write_authorities(&paths, &serving_ca, &peer_ca).expect("writes");
+        let now = validity::now();
+        let renewed = |requested_at| {
+            let authorities = identity::authorities(&paths).expect("readable");
+            renew(
+                &paths,
+                id,
+                (requested_at, &Wanted::default()),
+                validity::now(),
+                authorities.as_ref().map(|both| (both, Source::Local)),
+            )
+            .expect("renews")
+        };
+        let read = || {
+            let pair = files::read_pair(&paths.serving()).expect("reads");
+            (pair.certificate, pair.key, files::read(&paths.peer().0).expect("reads"))
+        };
+        let before = read();
+        assert!(!renewed(0) && read() == before, "they are new");
+        assert!(renewed(now + 60));
+        let after = read();
+        assert!(after.0 != before.0 && after.1 == before.1 && after.2 != before.2);
+        assert_eq!(validity::names(&after.0).expect("names"), validity::names(&before.0).expect("names"));
+        let serial =
+            |pem: &str| validity::parsed(pem, |certificate| Ok(certificate.raw_serial().to_vec())).expect("valid");
+        assert_ne!(serial(&after.0), serial(&before.0));
+        assert_ne!(serial(&after.2), serial(&before.2));
+        let chain = crate::http::certificates(&after.2).expect("certificates");
+        assert_eq!(quilt_raft::replica_of(&chain[0]), Some(2));
+        LiveCertificate::new(&files::read_pair(&paths.serving()).expect("reads")).expect("the key fits");
+
+        files::write_public(&paths.serving_ca(), create("of the company").pair().certificate.as_bytes())
+            .expect("writes");
+        assert!(renewed(now + 60));
+        assert!(read().0 == after.0 && read().2 != after.2, "only the peer certificate is renewed");
+        std::fs::remove_dir_all(dir).expect("removed");
+    }
+}

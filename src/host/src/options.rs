@@ -1,0 +1,120 @@
+//! What the command line gives to the server.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quilt_kube_api::WebhookAllow;
+use quilt_kube_api::api_only::ApiOnly;
+use quilt_kube_api::authn::external::ExternalLogins;
+use quilt_kube_api::control_plane::PemPair;
+use quilt_proto::ReplicaId;
+use rustls::server::danger::ClientCertVerifier;
+
+use crate::audit;
+use crate::identity::names::{self, host_of};
+use crate::machine::is_foreign;
+use crate::ui_port::UiPort;
+
+/// The functions that run a control plane until it is stopped. The binary passes those of `quilt-server` to `quilt-cli`, so that
+/// neither depends on the other.
+#[derive(Clone, Copy)]
+pub struct Servers {
+    pub replica: fn(&Options) -> anyhow::Result<()>,
+    pub api_only: fn(ApiOnlyOptions) -> anyhow::Result<()>,
+}
+
+/// The configuration of a replica, from the command line.
+pub struct Options {
+    pub id: ReplicaId,
+    pub data_dir: PathBuf,
+    pub listen: SocketAddr,
+    pub advertise: Option<SocketAddr>,
+    pub http_listen: Option<SocketAddr>,
+    pub metrics_listen: Option<SocketAddr>,
+    pub ui: Option<UiPort>,
+    pub peer: PeerAddress,
+    pub members: Vec<(ReplicaId, String)>,
+    pub start: Start,
+    /// Additional names for the serving certificate.
+    pub names: Vec<String>,
+    pub kv_api: KvApi,
+    /// Bytes of the Raft log to retain for replicas that were offline.
+    pub log_keep_bytes: u64,
+    pub history_window: Duration,
+    /// The memory that this process may use; `None` takes that of its cgroup or host.
+    pub memory_limit_bytes: Option<u64>,
+    /// Where webhooks may be.
+    pub webhook_allow: Vec<WebhookAllow>,
+    /// The networks in which nodes are connected to. Without any, a new control plane on several hosts reaches only the
+    /// nodes of the built-in cluster.
+    pub node_allow: Vec<ipnet::IpNet>,
+    /// Services that issue or review tokens.
+    pub external: Option<Arc<ExternalLogins>>,
+    /// `None` records no requests.
+    pub audit: Option<audit::Options>,
+}
+
+impl Options {
+    /// The peer address with which this replica has joined, or starts a control plane.
+    pub fn peer_address(&self) -> &str {
+        self.members.iter().find(|(id, _)| *id == self.id).map_or("", |(_, address)| address)
+    }
+
+    /// The names that the flags ask for in the serving certificate.
+    pub fn own_names(&self) -> Vec<String> {
+        names::configured(self.listen, self.advertise, self.peer_address(), &self.names)
+    }
+}
+
+/// What a replica with an empty log does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// Bootstraps a new control plane, together with the other members.
+    Bootstrap,
+    /// Waits for the leader of the control plane it has joined.
+    Join,
+}
+
+#[derive(Clone, Debug)]
+pub struct PeerAddress {
+    pub listen: SocketAddr,
+    pub advertise: Option<String>,
+    /// The known address was not chosen by an operator, but detected by a restore.
+    pub is_provisional: bool,
+}
+
+/// The cause and the cure, if the IP address at which the others dial a replica is not one of this host.
+pub fn describe_lost_address(id: ReplicaId, known: &str) -> Option<String> {
+    let ip = host_of(known).parse().ok().filter(|ip| is_foreign(*ip))?;
+    Some(format!(
+        "this host no longer has {ip}, at which the others dial this replica: give it that address again, or run quiltd \
+         operator raft remove {id}, and let it join again with an empty directory"
+    ))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KvApi {
+    Off,
+    On,
+}
+
+impl From<bool> for KvApi {
+    fn from(on: bool) -> Self {
+        if on { Self::On } else { Self::Off }
+    }
+}
+
+/// The configuration of a control plane that is only the Kubernetes API.
+pub struct ApiOnlyOptions {
+    pub listen: SocketAddr,
+    /// The endpoint of the Service `kubernetes`.
+    pub advertise: Option<SocketAddr>,
+    pub serving: PemPair,
+    pub client_ca: Option<Arc<dyn ClientCertVerifier>>,
+    pub external: Arc<ExternalLogins>,
+    pub service_cidr: String,
+    pub webhook_allow: Vec<WebhookAllow>,
+    pub settings: ApiOnly,
+}

@@ -1,0 +1,159 @@
+//! Checks the file from which this process was started, and executes it again with the same arguments.
+
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use quilt_agent::AgentOptions;
+use rustix::process::{Pid, WaitOptions, waitpid};
+use serde::Deserialize;
+use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// An agent sends no heartbeat meanwhile, and its node has to stay ready.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+/// How much of the output of a failed check is reported.
+const REASON_CHARS_MAX: usize = 600;
+const REAP_INTERVAL: Duration = Duration::from_secs(1);
+/// The level of 0.2.0, the last release that neither prints its level nor checks a configuration.
+const UNREPORTED_LEVEL: u32 = 1;
+
+static PATH: OnceLock<PathBuf> = OnceLock::new();
+static IS_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+#[derive(Clone, Copy)]
+pub enum Role {
+    /// With the feature level in force.
+    Replica(u32),
+    Agent,
+}
+
+/// The output of `quiltd version`.
+#[derive(Deserialize)]
+struct Version {
+    quiltd: String,
+    feature_level: Option<u32>,
+}
+
+/// The path by which this process was started. Links stay unresolved, since an upgrade may change them. The first call
+/// has to come before the file is replaced.
+pub fn locate() -> &'static Path {
+    PATH.get_or_init(|| {
+        let called = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+        let Ok(running) = std::env::current_exe() else { return called };
+        let search_path = std::env::var_os("PATH").unwrap_or_default();
+        let searched = std::env::split_paths(&search_path).map(|directory| directory.join(&called));
+        let mut paths = std::path::absolute(&called).into_iter().chain(searched);
+        paths.find(|path| path.canonicalize().is_ok_and(|file| file == running)).unwrap_or(running)
+    })
+}
+
+fn arguments() -> impl Iterator<Item = OsString> {
+    std::env::args_os().skip(1)
+}
+
+/// Fails unless the installed file runs, can read the data, and accepts the configuration.
+pub async fn check_installed(role: Role) -> anyhow::Result<()> {
+    let checked = tokio::time::timeout(CHECK_TIMEOUT, Box::pin(check_file(locate(), role))).await;
+    checked.ok().with_context(|| format!("'{}' does not answer within {CHECK_TIMEOUT:?}", locate().display()))?
+}
+
+async fn check_file(path: &Path, role: Role) -> anyhow::Result<()> {
+    let file = path.display();
+    let printed = run_check(Command::new(path).args(["version", "-o", "json"])).await;
+    let printed = printed.with_context(|| format!("'{file}' does not run"))?;
+    let Version { quiltd, feature_level } =
+        serde_json::from_slice(&printed).ok().with_context(|| format!("'{file}' is not quiltd"))?;
+    if let Role::Replica(in_force) = role {
+        let supported = feature_level.unwrap_or(UNREPORTED_LEVEL);
+        ensure!(
+            supported >= in_force,
+            "'{file}' is quiltd {quiltd}, which supports feature level {supported}, and the data is at level {in_force}"
+        );
+    }
+    let mut check = Command::new(path);
+    check.args(arguments());
+    if feature_level.is_some() {
+        check.env(crate::config::CHECK_ONLY, "1");
+    } else {
+        ensure!(matches!(role, Role::Replica(_)), "'{file}' is quiltd {quiltd}: restart this agent by hand");
+        ensure!(!crate::config::has_files(), "'{file}' is quiltd {quiltd}, which reads no configuration files");
+        // It refuses unknown flags before it gets to this one.
+        check.arg("--help");
+    }
+    run_check(&mut check).await.with_context(|| format!("'{file}' refuses the configuration")).map(drop)
+}
+
+/// Returns the standard output, or the standard error in one line.
+async fn run_check(command: &mut Command) -> anyhow::Result<Vec<u8>> {
+    let output = command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).kill_on_drop(true).output().await?;
+    let printed = String::from_utf8_lossy(&output.stderr);
+    let error = printed.split_once("error: ").map_or(&*printed, |(_, error)| error);
+    let lines: Vec<&str> = error.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
+    let reason: String = lines.join("; ").chars().take(REASON_CHARS_MAX).collect();
+    ensure!(output.status.success(), if reason.is_empty() { output.status.to_string() } else { reason });
+    Ok(output.stdout)
+}
+
+/// Has [`execute_if_requested`] replace this process, unless a signal asks it to stop before.
+pub fn request_restart() -> anyhow::Result<()> {
+    // The caller's runtime ends before the process does.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (listening, started) = std::sync::mpsc::channel();
+    std::thread::Builder::new().spawn(move || {
+        runtime.block_on(async {
+            let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+            IS_REQUESTED.store(true, Ordering::SeqCst);
+            let _ = listening.send(());
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            IS_REQUESTED.store(false, Ordering::SeqCst);
+            std::io::Result::Ok(())
+        })
+    })?;
+    started.recv().context("cannot wait for signals")?;
+    tracing::info!(program = %locate().display(), "restarting on request");
+    Ok(())
+}
+
+/// Call it after a clean shutdown.
+pub fn execute_if_requested() -> anyhow::Result<()> {
+    if !IS_REQUESTED.load(Ordering::SeqCst) {
+        return Ok(());
+    }
+    let error = std::process::Command::new(locate()).args(arguments()).exec();
+    Err(error).with_context(|| format!("cannot execute '{}'", locate().display()))
+}
+
+/// Lets an agent restart on request. Call it before the agent starts a process.
+pub fn offer_to_agent(options: &mut AgentOptions) {
+    locate();
+    reap_inherited_children();
+    options.prepare_restart = Some(|| {
+        Box::pin(async {
+            check_installed(Role::Agent).await.and_then(|()| request_restart()).map_err(|error| format!("{error:#}"))
+        })
+    });
+}
+
+/// After a restart, the keepers of containers and containerd are still children of this process. They would stay as
+/// zombies when they end.
+fn reap_inherited_children() {
+    let is_running_child = |pid: &Pid| matches!(waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None));
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = processes.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+    let mut children: Vec<Pid> = pids.filter(is_running_child).collect();
+    std::thread::spawn(move || {
+        while !children.is_empty() {
+            std::thread::sleep(REAP_INTERVAL);
+            children.retain(is_running_child);
+        }
+    });
+}

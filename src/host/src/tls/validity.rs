@@ -1,0 +1,151 @@
+//! [`Validity`]: until when a certificate is valid, and when it is renewed.
+
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::Context;
+use x509_parser::pem::Pem;
+use x509_parser::prelude::{GeneralName, X509Certificate};
+use x509_parser::x509::X509Name;
+
+use super::authority::LEAF_DAYS;
+
+pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// For how long the certificates of replicas are valid, in seconds.
+const LEAF_SECS: u64 = LEAF_DAYS as u64 * DAY.as_secs();
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Validity {
+    /// In seconds since the Unix epoch.
+    pub expires_at: u64,
+}
+
+impl Validity {
+    /// Of the first certificate in `pem`.
+    pub fn of(pem: &str) -> anyhow::Result<Self> {
+        parsed(pem, |certificate| {
+            Ok(Self { expires_at: u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0) })
+        })
+    }
+
+    /// Only for certificates that an [`Authority`](super::authority::Authority) has issued: all are valid equally long.
+    fn issued_at(self) -> u64 {
+        self.expires_at.saturating_sub(LEAF_SECS)
+    }
+
+    /// The time from which on it is renewed: when a third of its validity has passed. That leaves two thirds to notice
+    /// that renewing fails.
+    pub fn renewed_from(self) -> u64 {
+        self.issued_at() + LEAF_SECS / 3
+    }
+
+    /// Whether it must be renewed, because it is old or was not issued after `requested_at`.
+    pub fn is_due(self, now: u64, requested_at: u64) -> bool {
+        now >= self.renewed_from() || self.issued_at() <= requested_at
+    }
+
+    /// Whole days left; 0 if it has expired.
+    pub const fn days_left(self, now: u64) -> u64 {
+        self.expires_at.saturating_sub(now) / DAY.as_secs()
+    }
+}
+
+/// The time of this host, in seconds since the Unix epoch.
+pub fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+/// The DNS names and IP addresses in a certificate.
+pub fn names(pem: &str) -> anyhow::Result<Vec<String>> {
+    parsed(pem, |certificate| {
+        let Some(extension) = certificate.subject_alternative_name()? else { return Ok(Vec::new()) };
+        let names = extension.value.general_names.iter().filter_map(|name| match name {
+            GeneralName::DNSName(name) => Some((*name).to_owned()),
+            GeneralName::IPAddress(bytes) => address(bytes).map(|address| address.to_string()),
+            _ => None,
+        });
+        Ok(names.collect())
+    })
+}
+
+fn address(bytes: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
+/// Whether `authority` has issued the certificate, or one of those that it has replaced or was replaced by. They have the
+/// same name, except for a number.
+pub fn is_issued_by(pem: &str, authority: &str) -> anyhow::Result<bool> {
+    Ok(numbered(&issuer(pem)?).0 == numbered(&common_name(authority)?).0)
+}
+
+/// A name without the number at its end, and that number: 1 if there is none.
+pub fn numbered(name: &str) -> (&str, u64) {
+    let numbered = name.rsplit_once(' ').and_then(|(base, number)| Some((base, number.parse().ok()?)));
+    numbered.unwrap_or((name, 1))
+}
+
+/// The common name of the issuer of the first certificate in `pem`.
+pub fn issuer(pem: &str) -> anyhow::Result<String> {
+    parsed(pem, |certificate| text(certificate.issuer()))
+}
+
+/// The common name of the first certificate in `pem`.
+pub fn common_name(pem: &str) -> anyhow::Result<String> {
+    parsed(pem, |certificate| text(certificate.subject()))
+}
+
+fn text(name: &X509Name<'_>) -> anyhow::Result<String> {
+    Ok(name.iter_common_name().next().map(|name| name.as_str()).transpose()?.unwrap_or_default().to_owned())
+}
+
+/// The first certificate in `pem`.
+pub fn first(pem: &str) -> anyhow::Result<String> {
+    let mut is_first = true;
+    filtered(pem, |_| std::mem::replace(&mut is_first, false))
+}
+
+/// The certificates in `pem` that have not expired.
+pub(crate) fn unexpired(pem: &str, now: u64) -> anyhow::Result<String> {
+    filtered(pem, |certificate| u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0) > now)
+}
+
+/// The certificates in `pem` that another authority has signed.
+pub(crate) fn intermediates(pem: &str) -> anyhow::Result<String> {
+    filtered(pem, |certificate| certificate.issuer().as_raw() != certificate.subject().as_raw())
+}
+
+fn filtered(pem: &str, mut is_kept: impl FnMut(&X509Certificate<'_>) -> bool) -> anyhow::Result<String> {
+    let mut kept = String::new();
+    for block in Pem::iter_from_buffer(pem.as_bytes()) {
+        let block = block.context("not a certificate in PEM format")?;
+        if is_kept(&block.parse_x509().context("not an X.509 certificate")?) {
+            kept.push_str(&quilt_kube_api::pem("CERTIFICATE", &block.contents));
+        }
+    }
+    Ok(kept)
+}
+
+/// Reads the first certificate in `pem`.
+pub fn parsed<T>(pem: &str, read: impl FnOnce(&X509Certificate<'_>) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).context("not a certificate in PEM format")?;
+    read(&pem.parse_x509().context("not an X.509 certificate")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_renewed_after_a_third_of_its_validity() {
+        let issued_at = 1_800_000_000;
+        let validity = Validity { expires_at: issued_at + LEAF_SECS };
+        let after = |days: u64| issued_at + days * DAY.as_secs();
+        assert!(!validity.is_due(after(121), 0));
+        assert!(validity.is_due(after(122), 0));
+        assert!(validity.is_due(after(400), 0), "it has expired");
+        assert!(!validity.is_due(after(1), issued_at - 1), "it was issued after the request");
+        assert!(validity.is_due(after(1), issued_at), "it may have been issued before the request");
+        assert_eq!((validity.days_left(after(1)), validity.days_left(after(400))), (364, 0));
+    }
+}

@@ -1,0 +1,71 @@
+//! Version, free disk space, certificates and alarms of a replica, reported to the others for `quiltd status`.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quilt_api_types::console::{Origins, Traffic};
+use quilt_api_types::status::About;
+use quilt_kube_api::Api;
+use quilt_raft::ClusterMemory;
+use serde_json::json;
+
+use crate::console::origins;
+use crate::operator::{Workers, certificates};
+
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// They are read from their files.
+const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) async fn run(
+    api: Arc<Api>,
+    memory: Arc<ClusterMemory>,
+    workers: Workers,
+    data_dir: std::path::PathBuf,
+    ui_origins: Vec<String>,
+) {
+    let read_files =
+        || (Instant::now(), certificates::of(&data_dir), origins::of_api(api.options.advertise, &data_dir));
+    let (started, mut read) = (Instant::now(), read_files());
+    let mut restart = workers.restarts.watch_report();
+    loop {
+        if read.0.elapsed() >= CERTIFICATES_INTERVAL {
+            read = read_files();
+        }
+        let about = About {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            commit: Some(quilt_host::version::commit().to_owned()),
+            disk_free_percent: disk_free_percent(&data_dir),
+            certificates: read.1.clone(),
+            audit_alarm: api.options.audit.as_ref().and_then(|audit| audit.alarm()),
+            login_alarm: api.options.external.as_ref().and_then(|external| external.alarm()),
+            memory_alarms: memory.alarms(),
+            backups: Some(workers.backups.status()),
+            root_key_alarm: workers.root_rotation.alarm(),
+            address_alarm: workers.floating.alarm(),
+            restart: Some(restart.borrow_and_update().clone()),
+            traffic: Some(Traffic {
+                uptime_ms: started.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
+                ..api.traffic()
+            }),
+            origins: Origins { api: read.2.clone(), ui: ui_origins.clone() },
+        };
+        api.replica.describe(json!(about).to_string());
+        let _due = tokio::time::timeout(UPDATE_INTERVAL, restart.changed()).await;
+    }
+}
+
+/// Free space of the file system, without the blocks that are reserved for root.
+fn disk_free_percent(dir: &Path) -> Option<u64> {
+    let stat = rustix::fs::statvfs(dir).ok()?;
+    (stat.f_bavail * 100).checked_div(stat.f_blocks)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn free_space_is_a_percentage() {
+        assert!(super::disk_free_percent(&std::env::temp_dir()).is_some_and(|percent| percent <= 100));
+        assert_eq!(super::disk_free_percent(std::path::Path::new("/nowhere/at/all")), None);
+    }
+}

@@ -1,0 +1,79 @@
+//! Starts the components of a replica in the order of their dependencies, and stops them in reverse order: leadership
+//! is transferred, the API drains, controllers stop, Raft flushes its log.
+
+mod about;
+mod advertise;
+pub(crate) mod api_only;
+#[cfg(test)]
+mod at_rest;
+mod memory;
+pub(crate) mod peer_address;
+mod phases;
+mod tasks;
+mod watchdog;
+
+use std::num::NonZero;
+use std::time::Duration;
+
+use quilt_host::machine;
+use quilt_host::options::Options;
+use quilt_raft::OpenError;
+use quilt_storage::{Home, HomeError};
+use tokio::runtime::Runtime;
+
+use crate::connections::ConnectionLimits;
+
+/// How many repairs in a row are tried before the disk is considered broken.
+const REPAIRS_MAX: u32 = 3;
+
+/// After this time without corruption, repairs are counted from zero again.
+const REPAIR_HOLDS_AFTER: Duration = Duration::from_secs(3_600);
+
+/// How long, and how often, to retry opening a data directory that threads of the previous run still hold open.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
+const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Runs a replica until it is stopped by a signal or fails. If its state or log is found corrupt, it is started again
+/// within this process: starting repairs both.
+pub fn run(options: &Options) -> anyhow::Result<()> {
+    quilt_host::restart::program::locate();
+    let connections = ConnectionLimits::with_files(machine::raise_open_files());
+    // Large requests are parsed on threads of their own. So are the objects that controllers read, which can be as large.
+    let (parsers, controllers) = (threads("parse")?, threads("controllers")?);
+    let mut repairs = 0;
+    let mut restarted: Option<std::time::Instant> = None;
+    loop {
+        let started = std::time::Instant::now();
+        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("api").build()?;
+        let result = runtime.block_on(phases::serve(options, parsers.handle(), controllers.handle(), connections));
+        runtime.shutdown_timeout(Duration::from_secs(2));
+        if started.elapsed() > REPAIR_HOLDS_AFTER {
+            repairs = 0;
+        }
+        match &result {
+            Err(error) if repairs < REPAIRS_MAX && Home::is_marked_damaged(&options.data_dir) && !is_refused(error) => {
+                repairs += 1;
+                tracing::warn!(%error, "data is corrupt: restarting the replica to repair it");
+                restarted = Some(std::time::Instant::now());
+            }
+            // On a busy host, threads of the previous run may still have the log open.
+            Err(error) if is_refused(error) && restarted.is_some_and(|since| since.elapsed() < REOPEN_TIMEOUT) => {
+                tracing::warn!(%error, "cannot open the data directory yet: retrying");
+                std::thread::sleep(REOPEN_INTERVAL);
+            }
+            _ => return result,
+        }
+    }
+}
+
+/// Whether the replica refused to start, as opposed to finding corrupt data. Restarting it would not help.
+fn is_refused(error: &anyhow::Error) -> bool {
+    let refusal = |cause: &OpenError| !matches!(cause, OpenError::Storage(_));
+    error.chain().any(|cause| cause.downcast_ref().is_some_and(refusal) || cause.is::<HomeError>())
+}
+
+/// Threads for work that takes long: as many as half of the CPUs, which leaves the others to connections.
+fn threads(name: &str) -> std::io::Result<Runtime> {
+    let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+    tokio::runtime::Builder::new_multi_thread().worker_threads(cpus.div_ceil(2)).enable_all().thread_name(name).build()
+}

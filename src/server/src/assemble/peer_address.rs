@@ -1,0 +1,90 @@
+//! Compares the address that other replicas dial with the flags of this one. The only replica of a control plane moves to
+//! another address; any other says in its log what to do.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use quilt_host::identity::names::host_of;
+use quilt_host::machine::specified;
+use quilt_host::options::{PeerAddress, describe_lost_address};
+use quilt_raft::Replica;
+
+/// After this time without a leader, the comparison uses what the replica knows by itself.
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The address according to the flags, if it is not the `known` one.
+fn find_other(peer: &PeerAddress, known: &str) -> Option<String> {
+    // A name may lead to any address of this host.
+    let is_comparable = peer.is_provisional || host_of(known).parse::<IpAddr>().is_ok();
+    let given = match (&peer.advertise, known.rsplit_once(':')) {
+        (Some(advertise), _) => advertise.clone(),
+        _ if peer.listen.port() == 0 => return None,
+        _ if specified(peer.listen.ip()).is_some() && is_comparable => peer.listen.to_string(),
+        (None, known) => format!("{}:{}", known?.0, peer.listen.port()),
+    };
+    (given != known).then_some(given)
+}
+
+/// `configured` is the address with which the replica has joined or was first started.
+pub(super) async fn check(peer: &PeerAddress, replica: &Replica, configured: &str) {
+    let mut ready = replica.ready();
+    let is_ready = matches!(tokio::time::timeout(READY_TIMEOUT, ready.wait_for(|ready| *ready)).await, Ok(Ok(_)));
+    let (id, members) = (replica.id(), replica.status().members);
+    let known = members.iter().find(|member| member.id == id).map_or(configured, |member| &member.address);
+    let remedy = format!(
+        "run quiltd operator raft remove {id}, and let this replica join again with an empty directory and the \
+         right --peer-advertise"
+    );
+    // Behind address translation no replica has the address that the others dial, but it becomes ready.
+    if let Some(lost) = describe_lost_address(id, known).filter(|_| !is_ready && peer.advertise.is_none()) {
+        tracing::error!("{lost}");
+        return;
+    }
+    let Some(given) = find_other(peer, known) else {
+        if members.is_empty() {
+            tracing::warn!("waiting for the leader to connect to {known}; if it cannot reach that address, {remedy}");
+        }
+        return;
+    };
+    let is_alone = is_ready && members.len() == 1;
+    if is_alone && (peer.advertise.is_some() || peer.is_provisional) {
+        match replica.admin().set_own_address(given.clone()).await {
+            Ok(()) => tracing::info!("replicas that join will dial {given}, no longer {known}"),
+            Err(error) => tracing::warn!(%error, "cannot change the peer address from {known} to {given}"),
+        }
+    } else if is_alone {
+        tracing::warn!(
+            "replicas that join will dial {known}, not {given}; unless that address leads here, restart with \
+             --peer-advertise {given}"
+        );
+    } else {
+        tracing::warn!(
+            "other replicas dial {known}, not {given}, and a restart does not change that; unless that address \
+             leads here, {remedy}"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_are_compared_with_the_known_address() {
+        for (known, listen, advertise, is_provisional, other) in [
+            ("10.0.0.1:7443", "0.0.0.0:7443", None, false, None),
+            ("10.0.0.1:7443", "10.0.0.1:7443", None, false, None),
+            ("10.0.0.1:7443", "10.0.0.2:7443", None, false, Some("10.0.0.2:7443")),
+            ("10.0.0.1:7443", "10.0.0.2:7443", Some("10.0.0.1:7443"), false, None),
+            ("10.0.0.1:7443", "0.0.0.0:7443", Some("cp-1:7443"), false, Some("cp-1:7443")),
+            ("[fd00::1]:7443", "[::]:7000", None, false, Some("[fd00::1]:7000")),
+            ("cp-1:7443", "10.0.0.2:7443", None, false, None),
+            ("cp-1:7443", "10.0.0.2:7443", None, true, Some("10.0.0.2:7443")),
+            ("cp-1:7443", "10.0.0.2:0", None, true, None),
+        ] {
+            let (listen, advertise) = (listen.parse().expect("an address"), advertise.map(str::to_owned));
+            let flags = PeerAddress { listen, advertise, is_provisional };
+            assert_eq!(find_other(&flags, known).as_deref(), other, "{known} {flags:?}");
+        }
+    }
+}

@@ -1,0 +1,380 @@
+//! The phases of one run of a replica, from binding its ports to closing its log.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use quilt_controllers::Controllers;
+use quilt_host::audit::AuditLog;
+use quilt_host::exit::{Failure, Hinted};
+use quilt_host::identity::renewal::Renewal;
+use quilt_host::identity::{ReplicaIdentity, first_start, root_key};
+use quilt_host::options::{KvApi, Options, Start};
+use quilt_host::signals::termination;
+use quilt_host::tls::files::{self, ReplicaFiles};
+use quilt_host::ui_port::UiPort;
+use quilt_host::{identity, machine};
+use quilt_kube_api::audit::Audit;
+use quilt_kube_api::write::admission::reviewer_of_controller;
+use quilt_kube_api::{Api, ApiOptions, Server};
+use quilt_raft::{ClusterMemory, Leadership, LevelHold, Parts, Replica, TransportOptions};
+use quilt_scheduler::Scheduler;
+use quilt_storage::{Home, Identity};
+use rustls::client::ResolvesClientCert;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+
+use super::tasks::Tasks;
+use super::watchdog::ShutdownWatchdog;
+use super::{about, advertise, memory};
+use crate::connections::{ConnectionLimits, Connections};
+use crate::console::origins::KnownOrigins;
+use crate::console::{Console, Port};
+use crate::floating::{FloatingAddress, Serving};
+use crate::kv::{Credentials, Kv};
+use crate::listener::{self, Services};
+use crate::operator::{self, Workers};
+
+/// Deadline of one attempt to create the first objects.
+const BOOTSTRAP_DEADLINE: Duration = Duration::from_secs(10);
+
+/// How long a stopping leader waits for another replica to take over.
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) async fn serve(
+    options: &Options,
+    parsers: &Handle,
+    reconcilers: &Handle,
+    limits: ConnectionLimits,
+) -> anyhow::Result<()> {
+    let identity = load_identity(options)?;
+    let audit_log = options.audit.as_ref().map(AuditLog::new).transpose()?;
+    // Ports come first: a replica that cannot be reached is not started.
+    let (mut listeners, peer_listener) = bind_ports(options).await?;
+    let hold = LevelHold::default();
+    // With existing data, the level rises only when `Restarts` allows it.
+    hold.set(!matches!(Home::identity_of(&options.data_dir), Ok(None)));
+    let home = open_data_dir(options, &identity)?;
+    let Some(replica) = open_replica(options, &identity, &home, &hold, peer_listener).await? else { return Ok(()) };
+    let renewal = Renewal::start(&replica, &identity, &options.data_dir, options.own_names())?;
+    if options.start == Start::Bootstrap && !replica.admin().is_initialized().await? {
+        replica.admin().initialize(options.members.iter().cloned().collect()).await?;
+    }
+
+    let mut tasks = Tasks::default();
+    let audit = audit_log.map(|log| start_audit(&mut tasks, log));
+    let api = Api::new(api_options(options, &renewal, parsers, audit), replica.clone());
+    let memory_limit = options.memory_limit_bytes.or_else(memory::limit_bytes);
+    let memory = ClusterMemory::new(memory_limit.unwrap_or(u64::MAX), memory::used_bytes);
+    start_controllers(&mut tasks, &api, &memory, reconcilers, renewal.has_own_certificate());
+    let workers = start_workers(&mut tasks, options, &api, &home, hold);
+    let ui_origins = options.ui.as_ref().map(|ui| ui.origins.clone()).unwrap_or_default();
+    tasks.spawn_until_stop(about::run(Arc::clone(&api), memory, workers.clone(), options.data_dir.clone(), ui_origins));
+    start_housekeeping(&mut tasks, options, &identity, &api);
+    let services = start_services(&mut tasks, options, &identity, &api, &home, workers.clone());
+    if let Some(listener) = listeners.metrics.take() {
+        tasks.spawn_until_stop(operator::metrics::serve(listener, Arc::clone(&api)));
+    }
+    start_listeners(&mut tasks, listeners, &renewal, services, limits, Arc::clone(&workers.floating));
+    tasks.spawn_until_stop(renewal.keep_current());
+    quilt_host::signals::notify_ready();
+    tracing::info!(replica = options.id.0, listen = %options.listen, version = quilt_host::version::full(), "replica is starting");
+
+    let result = wait_for_end(options, &identity, &replica, &workers).await;
+    shut_down(&api, tasks, home, result).await
+}
+
+/// Reads the identity from the data directory. A new single replica creates it first.
+fn load_identity(options: &Options) -> anyhow::Result<ReplicaIdentity> {
+    files::private_dir(&options.data_dir)?;
+    let paths = ReplicaFiles::new(&options.data_dir);
+    if !paths.bootstrap().exists() {
+        if options.members.len() > 1 {
+            return Err(Failure::Refused(format!(
+                "directory '{}' has no certificates, which a control plane of several replicas needs",
+                options.data_dir.display()
+            )))
+            .hint(
+                "copy the directory that `quiltd init` wrote for this replica, or leave out --initial-cluster to start \
+                 with a single replica",
+            );
+        }
+        identity::create(&paths, options.id, &machine::names(options.listen, None, &options.own_names()))?;
+    }
+    identity::load(&options.data_dir, options.id, options.own_names())
+}
+
+struct ApiListeners {
+    tls: TcpListener,
+    plain: Option<TcpListener>,
+    metrics: Option<TcpListener>,
+    ui: Option<(TcpListener, UiPort)>,
+}
+
+/// The listeners for clients, and the one for other replicas.
+async fn bind_ports(options: &Options) -> anyhow::Result<(ApiListeners, TcpListener)> {
+    let tls = bind(options.listen, "--listen").await?;
+    let peer = bind(options.peer.listen, "--peer-listen").await?;
+    let plain = match options.http_listen {
+        Some(address) => Some(bind(address, "--http-listen").await?),
+        None => None,
+    };
+    let metrics = match options.metrics_listen {
+        Some(address) => Some(bind(address, "--metrics-listen").await?),
+        None => None,
+    };
+    let ui = match &options.ui {
+        Some(ui) => Some((bind(ui.listen, "--ui-listen").await?, ui.clone())),
+        None => None,
+    };
+    Ok((ApiListeners { tls, plain, metrics, ui }, peer))
+}
+
+async fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
+    TcpListener::bind(address)
+        .await
+        .with_context(|| format!("cannot listen on {address}"))
+        .hint(format!("stop the process that uses this port, or choose another address with {flag} IP:PORT"))
+}
+
+fn open_data_dir(options: &Options, identity: &ReplicaIdentity) -> anyhow::Result<Home> {
+    let owner = Identity { cluster: identity.control_plane.clone(), replica: options.id.0 };
+    let home = Home::open(&options.data_dir, owner).context("cannot open the data directory")?;
+    root_key::check_state(&identity.root_key, &home)?;
+    Ok(home)
+}
+
+/// Starts Raft. This may wait for a peer, if the state has to be restored from one. `None` if a signal ends the wait.
+async fn open_replica(
+    options: &Options,
+    identity: &ReplicaIdentity,
+    home: &Home,
+    hold: &LevelHold,
+    listener: TcpListener,
+) -> anyhow::Result<Option<Replica>> {
+    let transport = TransportOptions { listener: listener.into_std()?, identity: identity.peer_identity()? };
+    let settings = quilt_raft::Options {
+        epoch: home.epoch(),
+        checks_contact: true,
+        level_hold: hold.clone(),
+        log_keep_bytes: options.log_keep_bytes,
+        history_window: options.history_window,
+        peers: options.members.iter().cloned().collect(),
+        ..quilt_raft::Options::new(options.id, identity.control_plane.clone())
+    };
+    let replica = tokio::select! {
+        opened = Replica::open(settings, Parts::of(home), Some(transport)) => {
+            opened.context("cannot start the replica")?
+        }
+        () = termination() => return Ok(None),
+    };
+    // The log may have had more than the state.
+    let checked = identity.root_key.check(&replica.own_view(), &options.data_dir);
+    if let Err(error) = checked {
+        replica.shutdown().await;
+        return Err(error);
+    }
+    Ok(Some(replica))
+}
+
+fn start_audit(tasks: &mut Tasks, log: AuditLog) -> Arc<Audit> {
+    let audit = Arc::clone(&log.audit);
+    tasks.audit_writer = Some((Arc::clone(&audit), tokio::task::spawn_blocking(log.writer())));
+    tasks.spawn_until_stop(log.follow_policy());
+    audit
+}
+
+fn api_options(options: &Options, renewal: &Renewal, parsers: &Handle, audit: Option<Arc<Audit>>) -> ApiOptions {
+    ApiOptions {
+        parsers: Some(parsers.clone()),
+        agent_credential: Some(Arc::clone(&renewal.serving) as Arc<dyn ResolvesClientCert>),
+        audit,
+        serving_ca: renewal.serving_ca.clone(),
+        advertise: advertise::address(options),
+        webhook_allow: options.webhook_allow.clone(),
+        node_allow: options.node_allow.clone(),
+        external: options.external.clone(),
+        ..ApiOptions::new(env!("CARGO_PKG_VERSION"), renewal.root_key.clone())
+    }
+}
+
+/// Starts the controllers and the scheduler, which work while this replica leads. With a serving certificate of another
+/// CA, the operator gives Pods that CA.
+fn start_controllers(
+    tasks: &mut Tasks,
+    api: &Arc<Api>,
+    memory: &Arc<ClusterMemory>,
+    threads: &Handle,
+    has_own_certificate: bool,
+) {
+    let (writer, ca) = (Arc::clone(&api.writer), api.options.serving_ca.clone());
+    let controllers = Controllers::new(api.replica.clone(), Arc::clone(memory))
+        .publishing_ca(move || Some(ca.get()).filter(|pem| has_own_certificate && !pem.is_empty()))
+        .reviewed_by(move |cluster, account| reviewer_of_controller(&writer, cluster, account));
+    let (reader, runtime) = (Arc::clone(api), Handle::current());
+    let controllers = controllers.reading_metrics(Arc::new(move |cluster: &str, group, path| {
+        let request = runtime.spawn(Arc::clone(&reader).read_metrics(cluster.to_owned(), group, path));
+        Box::pin(async move { request.await.map_err(|error| error.to_string())? })
+    }));
+    let scheduler = Scheduler::new(api.replica.clone(), Arc::clone(memory));
+    let metrics = (controllers.metrics(), scheduler.metrics(), Arc::clone(memory));
+    api.add_metrics(move |registry| {
+        metrics.0.register(registry);
+        metrics.1.register(registry);
+        metrics.2.register_metrics(registry);
+    });
+    let binder = scheduler.clone();
+    controllers.serve_reconcile(move |cluster| {
+        let binder = binder.clone();
+        async move { binder.schedule_now(&cluster).await }
+    });
+    let _on_their_threads = threads.enter();
+    tasks.spawn(|stop| controllers.run(stop));
+    tasks.spawn(|stop| scheduler.run(stop));
+}
+
+fn start_workers(tasks: &mut Tasks, options: &Options, api: &Arc<Api>, home: &Home, level_hold: LevelHold) -> Workers {
+    let workers = Workers::new(api, home, options.listen, level_hold);
+    tasks.spawn_until_stop(Arc::clone(&workers.backups).run());
+    tasks.spawn_until_stop(Arc::clone(&workers.root_rotation).run());
+    tasks.spawn_until_stop(Arc::clone(&workers.restarts).run());
+    workers
+}
+
+/// Starts what the API needs done in the background.
+fn start_housekeeping(tasks: &mut Tasks, options: &Options, identity: &ReplicaIdentity, api: &Arc<Api>) {
+    let (replica, data_dir) = (&api.replica, &options.data_dir);
+    replica.serve(operator::status::SERVICE, operator::status::service(replica));
+    let observed = replica.clone();
+    api.add_metrics(move |registry| operator::metrics::register(registry, &observed.status(), observed.wall_ms()));
+    let (first, root_key) = (identity.first_objects.clone(), identity.root_key.key.clone());
+    tasks.spawn_until_stop(first_start::bootstrap(
+        replica.clone(),
+        first,
+        root_key,
+        BOOTSTRAP_DEADLINE,
+        data_dir.clone(),
+    ));
+    tasks.spawn(|stop| quilt_kube_api::leader::endpoints::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_kube_api::leader::joining::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_kube_api::history::restore::run(Arc::clone(&api.writer), stop));
+    tasks.spawn(|stop| quilt_kube_api::leader::api_services::run(Arc::clone(&api.writer), stop));
+    if let Some(external) = &options.external {
+        tasks.spawn(|stop| Arc::clone(external).follow(stop));
+    }
+    tasks.spawn(|stop| quilt_kube_api::limits::run(Arc::clone(&api.limits), stop));
+    tasks.spawn(|stop| Arc::clone(api).scrape_kubelets(Api::SCRAPE_INTERVAL, stop));
+    tasks.spawn(|stop| quilt_kube_api::store::candidates::delete_unused_indexes(Arc::clone(&api.store), stop));
+    tasks.spawn(|stop| quilt_api::sweep_clusters(Arc::clone(api), stop));
+    tasks.spawn(|stop| operator::queue::run(replica.clone(), stop));
+    tasks.spawn_until_stop(log_leadership(replica.clone()));
+}
+
+async fn log_leadership(replica: Replica) {
+    let mut leadership = replica.leadership();
+    loop {
+        match *leadership.borrow_and_update() {
+            Leadership::Leader(id) => tracing::info!(replica = id.replica.0, term = id.term, "this replica leads"),
+            Leadership::Follower => tracing::info!(replica = replica.id().0, "this replica follows"),
+        }
+        if leadership.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The Kubernetes API, the Quilt API with the routes for operators, the console, and the key-value API if it is on.
+fn start_services(
+    tasks: &mut Tasks,
+    options: &Options,
+    identity: &ReplicaIdentity,
+    api: &Arc<Api>,
+    home: &Home,
+    workers: Workers,
+) -> Services {
+    let mut quilt = quilt_api::mount(Arc::clone(api));
+    let ask_agent = axum::middleware::from_fn_with_state(Arc::clone(&workers.restarts), operator::restart::ask_agent);
+    quilt.router = quilt.router.layer(ask_agent);
+    quilt.router = quilt.router.merge(operator::router(api, home, &identity.first_objects.admin_key_sha256, workers));
+    let kv = matches!(options.kv_api, KvApi::On).then(|| {
+        let credentials = Credentials::new(api.replica.clone());
+        tasks.spawn_until_stop(credentials.clone().invalidate_on_change());
+        Kv::new(api.replica.clone(), credentials)
+    });
+    let console = Console { origins: KnownOrigins::load(&options.data_dir), port: Port::Api };
+    tasks.spawn_until_stop(Arc::clone(&console.origins).follow(api.replica.clone()));
+    tasks.spawn_until_stop(Arc::clone(api).end_outdated_console_tokens());
+    let server = Server::new(Arc::clone(api), vec![Arc::clone(api).console_mount(), quilt]);
+    Services { server, kv, console: Some(console), replica: api.replica.clone() }
+}
+
+fn start_listeners(
+    tasks: &mut Tasks,
+    listeners: ApiListeners,
+    renewal: &Renewal,
+    services: Services,
+    limits: ConnectionLimits,
+    floating: Arc<FloatingAddress>,
+) {
+    let connections = Connections::new(limits);
+    if let Some(plain) = listeners.plain {
+        let services = services.on(Port::Plain);
+        tasks.spawn_watching(|stopping| listener::serve(plain, None, services, Arc::clone(&connections), stopping));
+    }
+    if let Some((socket, ui)) = listeners.ui {
+        let (tls, services) = (Some(ui.acceptor.clone()), services.on(Port::Ui));
+        tasks.spawn_watching(|stopping| listener::serve(socket, tls, services, Arc::clone(&connections), stopping));
+        tasks.spawn_until_stop(ui.follow_certificate());
+    }
+    let acceptor = identity::acceptor(Arc::clone(&renewal.serving));
+    let serving = Serving { tls: acceptor.clone(), services: services.clone(), connections: Arc::clone(&connections) };
+    tasks.spawn(|stop| floating.run(serving, stop));
+    tasks.spawn_watching(|stopping| listener::serve(listeners.tls, Some(acceptor), services, connections, stopping));
+}
+
+/// Waits for a signal or a restart. An error means that data is at risk or an invariant is broken.
+async fn wait_for_end(
+    options: &Options,
+    identity: &ReplicaIdentity,
+    replica: &Replica,
+    workers: &Workers,
+) -> anyhow::Result<()> {
+    let check_address = async {
+        super::peer_address::check(&options.peer, replica, options.peer_address()).await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = termination() => Ok(()),
+        () = workers.restarts.wait_for_turn() => Ok(()),
+        reason = replica.stopped() => Err(anyhow::anyhow!("replica {} has failed: {reason}", options.id)),
+        error = root_key::guard(&identity.root_key, replica, &options.data_dir) => Err(error),
+        never = check_address => never,
+    }
+}
+
+/// Stops in the reverse order of the start, and returns `result`, which says whether the replica has failed.
+async fn shut_down(api: &Api, tasks: Tasks, home: Home, result: anyhow::Result<()>) -> anyhow::Result<()> {
+    let _watchdog = result.is_err().then(ShutdownWatchdog::start);
+    if result.is_ok() {
+        transfer_leadership(&api.replica).await;
+    }
+    api.drain();
+    tasks.stop().await;
+    api.replica.shutdown().await;
+    drop(home);
+    result.inspect(|()| tracing::info!(replica = api.replica.id().0, "replica has stopped"))
+}
+
+/// Transfers leadership before a leader stops, so that clients need not wait for an election.
+async fn transfer_leadership(replica: &Replica) {
+    if !matches!(*replica.leadership().borrow(), Leadership::Leader(_)) {
+        return;
+    }
+    let admin = replica.admin();
+    match tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, admin.transfer_leadership_anyway(None)).await {
+        Ok(Ok(next)) => tracing::info!(next = next.0, "leadership transferred"),
+        Ok(Err(error)) => tracing::info!(%error, "leadership not transferred"),
+        Err(_) => tracing::info!("leadership transfer timed out; the other replicas will hold an election"),
+    }
+}

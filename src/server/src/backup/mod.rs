@@ -1,0 +1,199 @@
+//! Scheduled backups. Every replica keeps its own, and the leader also uploads one in each period.
+
+mod job;
+mod metrics;
+mod progress;
+pub(crate) mod settings;
+pub(crate) mod unpacked;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use parking_lot::Mutex;
+use quilt_api_types::backups::{BackupList, BackupStatus, Prune, StoredBackup};
+use quilt_host::backup_files::catalog;
+use quilt_kube_api::control_plane::{KeyMatch, Roster, RosterError};
+use quilt_kube_api::{Api, RootKey, seal};
+use quilt_raft::{Consistency, Leadership, View};
+use quilt_storage::{Home, Snapshots};
+
+use self::job::{Job, Place};
+pub(crate) use self::metrics::register_metrics;
+use quilt_host::backup_files::pace::Pace;
+use quilt_host::exit;
+
+use self::progress::{Now, Progress, Step};
+use self::settings::Settings;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const EVERYWHERE: [Place; 2] = [Place::Disk, Place::Target];
+
+#[derive(Clone)]
+pub(crate) struct Backups {
+    api: Arc<Api>,
+    snapshots: Snapshots,
+    dir: PathBuf,
+    control_plane: String,
+    epoch: u64,
+    started: Instant,
+    progress: Arc<Mutex<Progress>>,
+    /// Held while backups are written, unpacked or deleted.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// The fingerprint of the root key, if the state shows that it is the right one.
+pub(crate) fn confirm_root_key(view: &View, key: &RootKey) -> Result<Option<String>, RosterError> {
+    Ok((Roster::match_root_key(view, key)? == KeyMatch::Same).then(|| seal::fingerprint(key)))
+}
+
+impl Backups {
+    pub(crate) fn new(api: &Arc<Api>, home: &Home) -> Arc<Self> {
+        let dir = home.dir().join("backups");
+        unpacked::remove_scratch(&dir);
+        Arc::new(Self {
+            api: Arc::clone(api),
+            snapshots: home.snapshots.clone(),
+            dir: std::path::absolute(&dir).unwrap_or(dir),
+            control_plane: home.identity().cluster.clone(),
+            epoch: home.epoch(),
+            started: Instant::now(),
+            progress: Arc::default(),
+            turn: Arc::default(),
+        })
+    }
+
+    pub(crate) fn status(&self) -> BackupStatus {
+        self.progress.lock().status(self.now())
+    }
+
+    /// Takes a verified backup on this replica's disk, at any feature level. `reason` ends its name.
+    pub(crate) async fn take_now(&self, reason: &str) -> anyhow::Result<StoredBackup> {
+        let mut taken = self.take(reason, vec![Place::Disk]).await?;
+        taken.backups.pop().with_context(|| taken.errors.concat())
+    }
+
+    /// Takes a backup as the schedule does, with an upload if there is a target.
+    pub(crate) async fn take_manual(&self) -> anyhow::Result<BackupList> {
+        self.take("manual", EVERYWHERE.into()).await
+    }
+
+    async fn take(&self, reason: &str, places: Vec<Place>) -> anyhow::Result<BackupList> {
+        let reason = reason.to_owned();
+        self.run_in_turn(move |job| job.take(&reason, &places)).await
+    }
+
+    pub(crate) async fn list(&self) -> anyhow::Result<BackupList> {
+        self.run_job(|job| Ok(job.visit(&EVERYWHERE, |place| job.list(place)))).await
+    }
+
+    pub(crate) async fn prune(&self, request: Prune) -> anyhow::Result<BackupList> {
+        self.run_in_turn(move |job| job.visit(&EVERYWHERE, |place| job.prune(place, &request))).await
+    }
+
+    /// Calls `read` with the state in a backup on this replica's disk or in the target.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        name: String,
+        read: impl FnOnce(&View) -> anyhow::Result<T> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        self.run_in_turn(move |job| job.read_state(&name, read)).await?
+    }
+
+    /// Follows the schedule. Is cancelled when the replica stops.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let replica = &self.api.replica;
+        self.find_existing(Place::Disk).await;
+        // An error means that the replica stops.
+        let _ = replica.ready().wait_for(|ready| *ready).await;
+        let mut settings = Settings::read(&replica.own_view()).unwrap_or_default();
+        self.progress.lock().start(replica.id().0, &settings.schedule, self.now());
+        loop {
+            // A record that cannot be read makes the next job fail.
+            if let Some(changed) = Settings::read(&replica.own_view()).ok().filter(|read| *read != settings) {
+                settings = changed;
+                self.progress.lock().change_schedule(&settings.schedule, self.now());
+            }
+            let is_leader = matches!(*replica.leadership().borrow(), Leadership::Leader(_));
+            let is_new_leader = self.progress.lock().note_leadership(is_leader, self.now());
+            // Another replica may have uploaded the backup of this period.
+            let now = self.now();
+            if (is_new_leader && settings.schedule.target.is_some()) || self.is_due(Step::Upload, now) {
+                self.find_existing(Place::Target).await;
+            }
+            self.run_due_steps(now).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn run_due_steps(&self, now: Now) {
+        let due: Vec<Place> = EVERYWHERE.into_iter().filter(|place| self.is_due(place.step(), now)).collect();
+        // A backup that is being taken on request counts for this period.
+        if !due.is_empty()
+            && self.turn.try_lock().is_ok()
+            && let Err(error) = self.take(catalog::SCHEDULED, due.clone()).await
+        {
+            due.iter().for_each(|place| self.record(place.step(), Err(&error)));
+        }
+        if self.is_due(Step::ReadBack, now) {
+            let read = self.run_job(|job| job.read_back()).await;
+            self.record(Step::ReadBack, read.as_ref());
+        }
+    }
+
+    async fn find_existing(&self, place: Place) {
+        match self.run_job(move |job| job.list_own(place)).await {
+            Ok(all) => self.progress.lock().note_existing(place.step(), &all, self.now()),
+            Err(error) => self.record(place.step(), Err(&error)),
+        }
+    }
+
+    /// Runs a job after the others that change something, on a state that has every acknowledged write.
+    async fn run_in_turn<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Job<'_>) -> T + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let turn = Arc::clone(&self.turn).lock_owned().await;
+        self.api.replica.read(Consistency::Linearizable, READ_TIMEOUT).await?;
+        self.run_job(move |job| {
+            let _turn = turn;
+            Ok(work(job))
+        })
+        .await
+    }
+
+    async fn run_job<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Job<'_>) -> anyhow::Result<T> + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let (settings, root_key) = {
+            let view = self.api.replica.own_view();
+            (Settings::read(&view)?, confirm_root_key(&view, &self.api.options.root_key)?)
+        };
+        let backups = self.clone();
+        Pace::run(move |pace| work(&Job { of: &backups, settings, root_key, pace })).await
+    }
+
+    fn record(&self, step: Step, result: Result<&StoredBackup, &anyhow::Error>) {
+        match result.map_err(exit::first_line) {
+            Ok(backup) => {
+                tracing::info!(?step, name = backup.name, bytes = backup.bytes, "backup succeeded");
+                self.progress.lock().note_success(step, backup, self.now());
+            }
+            Err(error) => {
+                tracing::warn!(?step, error, "backup failed");
+                self.progress.lock().note_failure(step, error, self.now());
+            }
+        }
+    }
+
+    fn is_due(&self, step: Step, now: Now) -> bool {
+        self.progress.lock().is_due(step, now)
+    }
+
+    fn now(&self) -> Now {
+        Now { wall: self.api.replica.wall_ms() / 1_000, uptime: self.started.elapsed().as_secs() }
+    }
+}

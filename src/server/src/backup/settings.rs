@@ -1,0 +1,82 @@
+//! [`Settings`]: the schedule and the sealed credentials of its target, as the state has them.
+
+use anyhow::{Context, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use quilt_api_types::backups::{Schedule, ScheduleChange, Target};
+use quilt_host::backup_files::bucket::{Bucket, parse_endpoint};
+use quilt_host::backup_files::catalog::DAY_SECONDS;
+use quilt_host::backup_files::pace::Pace;
+use quilt_kube_api::control_plane::{Roster, RosterError};
+use quilt_kube_api::{RootKey, seal};
+use quilt_raft::View;
+use serde::{Deserialize, Serialize};
+
+/// Of the record. The credentials are sealed for the same text.
+pub(crate) const RESOURCE: &str = "backupsettings";
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Settings {
+    pub(crate) schedule: Schedule,
+    /// Sealed JSON in base64.
+    credentials: Option<String>,
+}
+
+/// A change that is valid, and whose target has worked.
+pub(crate) struct CheckedChange {
+    change: ScheduleChange,
+    /// With its sealed credentials.
+    target: Option<(Target, String)>,
+    pub(crate) may_delete: bool,
+}
+
+impl Settings {
+    pub(crate) fn read(view: &View) -> Result<Self, RosterError> {
+        Ok(Roster::setting(view, RESOURCE)?.unwrap_or_default())
+    }
+
+    pub(super) fn open_bucket(&self, root: &RootKey, pace: &Pace) -> anyhow::Result<Bucket> {
+        let (target, sealed) = self.schedule.target.as_ref().zip(self.credentials.as_ref()).context("no target")?;
+        let plain = seal::open(root, RESOURCE.as_bytes(), &STANDARD.decode(sealed)?);
+        let credentials = serde_json::from_slice(&plain.context("cannot read the credentials of the target")?)?;
+        Bucket::open(target, &credentials, pace.cancelled.clone())
+    }
+
+    pub(crate) async fn check_change(
+        self,
+        mut change: ScheduleChange,
+        root: &RootKey,
+    ) -> anyhow::Result<CheckedChange> {
+        ensure!(change.every_seconds <= Some(7 * DAY_SECONDS), "the time between backups must be at most 168h");
+        ensure!(change.keep != Some(0), "keep must be at least 1");
+        let Some(credentials) = change.credentials.take() else {
+            ensure!(change.target.is_none(), "a target needs credentials");
+            return Ok(CheckedChange { change, target: None, may_delete: true });
+        };
+        ensure!(!change.local_only, "local_only excludes a target and credentials");
+        let mut target = change.target.take().or(self.schedule.target).context("the credentials need a target")?;
+        target.endpoint = target.endpoint.as_deref().map(parse_endpoint).transpose()?;
+        let (plain, tried) = (serde_json::to_vec(&credentials)?, target.clone());
+        let check = move |pace: &Pace| Bucket::open(&tried, &credentials, pace.cancelled.clone())?.check_access();
+        let may_delete = Pace::run(check).await?;
+        let sealed = STANDARD.encode(seal::seal(root, RESOURCE.as_bytes(), &plain)?);
+        Ok(CheckedChange { change, target: Some((target, sealed)), may_delete })
+    }
+}
+
+impl CheckedChange {
+    pub(crate) fn apply(&self, Settings { schedule, credentials }: Settings) -> Settings {
+        let change = &self.change;
+        let kept = schedule.target.zip(credentials).filter(|_| !change.local_only);
+        let (target, credentials) = self.target.clone().or(kept).unzip();
+        let schedule = Schedule {
+            every_seconds: change.every_seconds.unwrap_or(schedule.every_seconds),
+            keep: change.keep.unwrap_or(schedule.keep),
+            keep_daily: change.keep_daily.unwrap_or(schedule.keep_daily),
+            keep_weekly: change.keep_weekly.unwrap_or(schedule.keep_weekly),
+            target,
+        };
+        Settings { schedule, credentials }
+    }
+}

@@ -1,0 +1,172 @@
+//! [`Console`]: what a replica does for browsers. It serves the web console's files, allows the origins of the other
+//! replicas, and keeps all else that it serves from running as a page of this origin.
+
+mod files;
+pub(crate) mod origins;
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::response::{IntoResponse, Redirect, Response};
+use quilt_api_types::console::{INFO_PATH, Info, RELAY_VIA, REPLICA_HEADER, ReplicaOrigin};
+use quilt_kube_api::{Abandoned, Api, Server};
+
+use self::origins::KnownOrigins;
+
+/// The origins of the replicas follow.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+    font-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
+    trusted-types lit-html; connect-src 'self'";
+
+/// Headers by which a server behind `proxy` or an aggregated API would speak for the whole origin.
+const OF_ORIGIN: [&str; 9] = [
+    "access-control-allow-origin",
+    "access-control-allow-credentials",
+    "alt-svc",
+    "clear-site-data",
+    "nel",
+    "report-to",
+    "service-worker-allowed",
+    "set-cookie",
+    "strict-transport-security",
+];
+
+/// A page goes on with the same port of other replicas: a browser may trust the certificates of only one.
+#[derive(Clone, Copy)]
+pub(crate) enum Port {
+    Api,
+    Ui,
+    Plain,
+}
+
+#[derive(Clone)]
+pub(crate) struct Console {
+    pub(crate) origins: Arc<KnownOrigins>,
+    pub(crate) port: Port,
+}
+
+impl Console {
+    /// Answers a request for the console itself, and passes others to `server`.
+    pub(crate) async fn handle(&self, server: &Server, request: Request) -> Result<Response, Abandoned> {
+        let (headers, api) = (request.headers(), server.api());
+        let is_browser = headers.contains_key(header::ORIGIN)
+            || headers.contains_key("sec-fetch-mode")
+            || headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
+        let is_known = |origin: &&HeaderValue| origin.to_str().is_ok_and(|origin| self.origins.contains(origin));
+        let allowed = headers.get(header::ORIGIN).filter(is_known).cloned();
+        let reads = matches!(*request.method(), Method::GET | Method::HEAD);
+        let mut response = match request.uri().path() {
+            _ if allowed.is_some() && request.method() == Method::OPTIONS => answer_preflight(headers),
+            "/ui" if reads => Redirect::temporary("/ui/").into_response(),
+            "/" if reads && is_first_visit(headers) => Redirect::temporary("/ui/").into_response(),
+            path if reads && path.starts_with("/ui/") => self.serve_file(&path["/ui/".len()..], headers),
+            INFO_PATH if reads => Box::pin(describe(api, self.list_replicas(headers))).await,
+            _ => {
+                let mut response = server.handle(request).await?;
+                confine(response.headers_mut(), is_browser);
+                response
+            }
+        };
+        let headers = response.headers_mut();
+        if is_browser {
+            headers.insert(REPLICA_HEADER, api.replica.id().0.into());
+            headers.append(header::VARY, HeaderValue::from_static("Origin"));
+        }
+        if let Some(origin) = allowed {
+            headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            set(headers, header::ACCESS_CONTROL_EXPOSE_HEADERS, "*");
+        }
+        Ok(response)
+    }
+
+    fn list_replicas(&self, headers: &HeaderMap) -> Vec<ReplicaOrigin> {
+        match self.port {
+            _ if headers.get(header::VIA).is_some_and(|via| via == RELAY_VIA) => Vec::new(),
+            Port::Api => self.origins.list(|origins| &origins.api),
+            Port::Ui => self.origins.list(|origins| &origins.ui),
+            Port::Plain => Vec::new(),
+        }
+    }
+
+    fn serve_file(&self, path: &str, headers: &HeaderMap) -> Response {
+        let mut policy = POLICY.to_owned();
+        for ReplicaOrigin { origin, .. } in self.list_replicas(headers) {
+            // A policy cannot name an IPv6 address, only its port.
+            let source = origin.split_once(']').map_or_else(|| origin.clone(), |(_, port)| format!("https://*{port}"));
+            policy.extend([" ", &source, " ", &source.replacen("https", "wss", 1)]);
+        }
+        let protection = [
+            ("content-security-policy", policy.as_str()),
+            ("cross-origin-opener-policy", "same-origin"),
+            ("referrer-policy", "strict-origin"),
+            ("x-content-type-options", "nosniff"),
+        ];
+        (protection, files::serve(path, headers)).into_response()
+    }
+}
+
+/// Whether somebody has typed the replica's address into a browser.
+fn is_first_visit(headers: &HeaderMap) -> bool {
+    headers.get("sec-fetch-mode").is_some_and(|mode| mode == "navigate") && !headers.contains_key(header::AUTHORIZATION)
+}
+
+async fn describe(api: &Arc<Api>, replicas: Vec<ReplicaOrigin>) -> Response {
+    let info = Info {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        build: files::BUILD.clone(),
+        replica: api.replica.id().0,
+        ready: api.is_ready().await,
+        removed: api.replica.status().removed,
+        replicas,
+        oidc: api.console_providers(),
+    };
+    ([(header::CACHE_CONTROL, "no-store")], Json(info)).into_response()
+}
+
+fn answer_preflight(asked: &HeaderMap) -> Response {
+    let methods = (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, HEAD, POST, PUT, PATCH, DELETE");
+    let names = asked.get(header::ACCESS_CONTROL_REQUEST_HEADERS);
+    let names = names.map(|names| [(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone())]);
+    (StatusCode::NO_CONTENT, names, [methods, (header::ACCESS_CONTROL_MAX_AGE, "600")]).into_response()
+}
+
+/// Tenants choose the content of logs, and also the headers of what Pods answer. Only objects for other clients than
+/// browsers stay as they are: that is nearly all traffic.
+fn confine(headers: &mut HeaderMap, is_browser: bool) {
+    let media_type = headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
+    if is_browser {
+        for name in OF_ORIGIN {
+            headers.remove(name);
+        }
+        set(headers, header::CACHE_CONTROL, "no-store");
+    } else if media_type.starts_with(b"application/json") || media_type.starts_with(b"application/vnd.kubernetes") {
+        return;
+    }
+    headers.append(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    set(headers, header::X_CONTENT_TYPE_OPTIONS, "nosniff");
+}
+
+fn set(headers: &mut HeaderMap, name: HeaderName, value: &'static str) {
+    headers.insert(name, HeaderValue::from_static(value));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_does_not_speak_for_the_origin() {
+        let mut headers = HeaderMap::new();
+        set(&mut headers, header::CONTENT_TYPE, "application/json, text/html");
+        set(&mut headers, header::CONTENT_SECURITY_POLICY, "sandbox allow-same-origin");
+        set(&mut headers, header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
+        set(&mut headers, header::SET_COOKIE, "a=b");
+        confine(&mut headers, true);
+        assert!(headers.get_all(header::CONTENT_SECURITY_POLICY).iter().any(|policy| policy == "sandbox"));
+        assert!(
+            !headers.contains_key(header::SET_COOKIE) && !headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN)
+        );
+    }
+}

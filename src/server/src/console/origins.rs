@@ -1,0 +1,80 @@
+//! [`KnownOrigins`]: where browsers reach the replicas. Each replica tells the others its own.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use quilt_api_types::console::{Origins, ReplicaOrigin};
+use quilt_api_types::status::About;
+use quilt_host::identity::names;
+use quilt_host::tls::files::{self, ReplicaFiles};
+use quilt_host::tls::validity;
+use quilt_host::ui_port::list_origins;
+use quilt_raft::Replica;
+
+/// Those of a replica that is down stay, also through a restart: its pages are the ones that need the others.
+pub(crate) struct KnownOrigins {
+    by_replica: RwLock<BTreeMap<u64, Origins>>,
+    /// Only a cache: what is missing or damaged is learned again.
+    file: PathBuf,
+}
+
+impl KnownOrigins {
+    pub(crate) fn load(data_dir: &Path) -> Arc<Self> {
+        let file = data_dir.join("origins.json");
+        let stored = std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        Arc::new(Self { by_replica: RwLock::new(stored.unwrap_or_default()), file })
+    }
+
+    /// Never completes.
+    pub(crate) async fn follow(self: Arc<Self>, replica: Replica) {
+        loop {
+            let known = self.learn(&replica);
+            // A replica that starts may know no members yet.
+            if !known.is_empty() && known != *self.by_replica.read() {
+                let (file, text) = (self.file.clone(), serde_json::json!(known).to_string());
+                if let Ok(Err(error)) = tokio::task::spawn_blocking(move || std::fs::write(file, text)).await {
+                    tracing::warn!(file = %self.file.display(), %error, "cannot store the origins of the replicas");
+                }
+                *self.by_replica.write() = known;
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    fn learn(&self, replica: &Replica) -> BTreeMap<u64, Origins> {
+        let members = replica.status().members.into_iter().filter_map(|member| {
+            let about = member.about.as_deref().and_then(|text| serde_json::from_str::<About>(text).ok());
+            let before = || self.by_replica.read().get(&member.id.0).cloned();
+            Some((member.id.0, about.map(|about| about.origins).or_else(before)?))
+        });
+        members.collect()
+    }
+
+    pub(super) fn contains(&self, origin: &str) -> bool {
+        self.by_replica.read().values().flat_map(|one| one.api.iter().chain(&one.ui)).any(|known| known == origin)
+    }
+
+    /// One for each replica that has such a port.
+    pub(super) fn list(&self, of_port: fn(&Origins) -> &[String]) -> Vec<ReplicaOrigin> {
+        let known = self.by_replica.read();
+        known
+            .iter()
+            .filter_map(|(id, all)| Some(ReplicaOrigin { id: *id, origin: of_port(all).first()?.clone() }))
+            .collect()
+    }
+}
+
+/// The advertised address, and then the names in the serving certificate, except those that only Pods use.
+pub(crate) fn of_api(advertise: Option<SocketAddr>, data_dir: &Path) -> Vec<String> {
+    let Some(advertise) = advertise else { return Vec::new() };
+    let (own, common) = (advertise.ip().to_string(), names::complete(&Vec::new()));
+    let certificate = files::read(&ReplicaFiles::new(data_dir).serving().0);
+    let mut names = certificate.and_then(|pem| validity::names(&pem)).unwrap_or_default();
+    names.retain(|name| !common.contains(name) || [own.as_str(), "localhost", "127.0.0.1"].contains(&name.as_str()));
+    names.sort_by_key(|name| (*name != own, common.contains(name)));
+    list_origins(&names, advertise.port())
+}

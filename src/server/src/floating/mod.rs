@@ -1,0 +1,166 @@
+//! The floating address: an IP address that one ready replica holds at a time (decision 55).
+//!
+//! The address is in the state. Its holder is not: every replica reports to the leader four times a second, and the
+//! reply names the holder.
+
+mod arp;
+mod candidate;
+mod choice;
+mod interface;
+
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quilt_api_types::operators::Vip;
+use quilt_kube_api::Api;
+use quilt_kube_api::control_plane::Roster;
+use quilt_proto::leader_service::LeaderRequest;
+use quilt_raft::{Consistency, Leadership};
+use serde::{Deserialize, Serialize};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+
+use self::candidate::Candidate;
+use self::choice::{Choice, State};
+use self::interface::{InUse, Interface};
+use crate::connections::Connections;
+use crate::listener::Services;
+
+/// Between two looks at the address in the state.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Short, so that the holder renews the address during an election, and soon reports to the next leader.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Unanswered ARP probes after which an address counts as unused.
+const PROBES: u32 = 2;
+
+/// What a listener on the floating address serves.
+#[derive(Clone)]
+pub(crate) struct Serving {
+    pub(crate) tls: TlsAcceptor,
+    pub(crate) services: Services,
+    pub(crate) connections: Arc<Connections>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Report {
+    address: SocketAddrV4,
+    replica: u64,
+    /// `None` only asks for the holder.
+    state: Option<State>,
+}
+
+impl LeaderRequest for Report {
+    const SERVICE: &'static str = "floating-address";
+    type Reply = Choice;
+}
+
+pub(crate) struct FloatingAddress {
+    api: Arc<Api>,
+    /// The address of the API.
+    pub(crate) listen: SocketAddr,
+    alarm: Mutex<Option<String>>,
+    /// With the term and the address that it was made for.
+    choice: Mutex<Option<((u64, SocketAddrV4), Choice)>>,
+}
+
+impl FloatingAddress {
+    pub(crate) fn new(api: &Arc<Api>, listen: SocketAddr) -> Arc<Self> {
+        Arc::new(Self { api: Arc::clone(api), listen, alarm: Mutex::default(), choice: Mutex::default() })
+    }
+
+    /// Takes part in holding the address while there is one. It is handed over when `stop` completes.
+    pub(crate) async fn run(self: Arc<Self>, serving: Serving, stop: impl Future<Output = ()>) {
+        let leader = Arc::clone(&self);
+        self.api.replica.serve_requests(move |report| Arc::clone(&leader).answer(report));
+        let mut stop = std::pin::pin!(stop);
+        let mut is_stopping = false;
+        while !is_stopping {
+            let (address, end) = (self.stored_address(), CancellationToken::new());
+            let wait_for_end = async {
+                while !is_stopping && self.stored_address() == address {
+                    is_stopping = tokio::time::timeout(CHECK_INTERVAL, &mut stop).await.is_ok();
+                }
+                if !is_stopping {
+                    self.choice.lock().take_if(|((_, made_for), _)| Some(*made_for) == address);
+                }
+                end.cancel();
+            };
+            let take_part = async {
+                if let Some(address) = address {
+                    Box::pin(Candidate { floating: &self, address, serving: &serving, end: &end }.run()).await;
+                }
+            };
+            tokio::join!(wait_for_end, take_part);
+            *self.alarm.lock() = None;
+        }
+    }
+
+    /// Why this replica cannot hold the address.
+    pub(crate) fn alarm(&self) -> Option<String> {
+        self.alarm.lock().clone()
+    }
+
+    /// What the leader knows about the address.
+    pub(crate) async fn describe(&self, address: SocketAddrV4) -> Vip {
+        let Choice { named, is_held, mut problems, .. } = self.ask_leader(address, None).await.unwrap_or_default();
+        let members = self.api.replica.status().members;
+        problems.retain(|id, _| members.iter().any(|member| member.id.0 == *id));
+        Vip { ip: address.ip().to_string(), holder: named.filter(|_| is_held), problems }
+    }
+
+    /// What else `ip` is used for, as far as this replica can tell. Each replica checks again before it takes it.
+    pub(crate) async fn find_other_use(&self, ip: Ipv4Addr) -> Option<String> {
+        let members = self.api.replica.status().members;
+        if let Some(member) = members.iter().find(|member| member.address.starts_with(&format!("{ip}:"))) {
+            return Some(format!("it is the address of replica {}", member.id));
+        }
+        if self.listen.ip().is_loopback() {
+            return None;
+        }
+        let interface = match Interface::open(ip).await {
+            Ok(interface) => interface,
+            Err(error) => return error.downcast().ok().map(|InUse(how)| how),
+        };
+        for _ in 0..PROBES {
+            if let Some(InUse(how)) = interface.probe().await.ok()? {
+                return Some(how);
+            }
+        }
+        None
+    }
+
+    fn stored_address(&self) -> Option<SocketAddrV4> {
+        Roster::shared_names(&self.api.replica.own_view()).ok()??.floating
+    }
+
+    /// `None` if no leader with a majority answers in time.
+    async fn ask_leader(&self, address: SocketAddrV4, state: Option<State>) -> Option<Choice> {
+        let timeout = if state.is_some() { REPORT_TIMEOUT } else { QUERY_TIMEOUT };
+        let replica = &self.api.replica;
+        replica.request_leader(&Report { address, replica: replica.id().0, state }, timeout).await.ok()
+    }
+
+    async fn answer(self: Arc<Self>, Report { address, replica, state }: Report) -> Result<Choice, String> {
+        let Leadership::Leader(leader) = *self.api.replica.leadership().borrow() else {
+            return Err("this replica does not lead".into());
+        };
+        if self.stored_address() != Some(address) {
+            return Err(format!("{address} is not the floating address"));
+        }
+        let choice = {
+            let mut known = self.choice.lock();
+            known.take_if(|(made_for, _)| *made_for != (leader.term, address));
+            let (_, choice) = known.get_or_insert_with(|| ((leader.term, address), Choice::default()));
+            if let Some(state) = &state {
+                choice.record(replica, state);
+            }
+            choice.clone()
+        };
+        // A leader that is cut off must not go on announcing the address against its successor.
+        self.api.replica.read(Consistency::Linearizable, QUERY_TIMEOUT).await.map_err(|error| error.to_string())?;
+        Ok(choice)
+    }
+}

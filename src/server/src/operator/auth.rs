@@ -1,0 +1,75 @@
+//! Who may call the operator routes.
+
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+use quilt_api_types::admin_keys::AdminRole;
+use quilt_host::secret;
+use quilt_kube_api::authn::credential::{ADMIN_KEY_HEADER, bearer};
+use quilt_kube_api::authn::{AdminKey, PresentedKeys};
+use quilt_kube_api::directory;
+use quilt_proto::ClusterId;
+use quilt_raft::{Consistency, ReadError, View};
+
+use super::refusal::Refusal;
+use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
+
+/// How long to wait for the leader to check a key that this replica does not know. It is short because the status is
+/// needed most when there is no leader.
+const UNKNOWN_KEY_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Operator {
+    pub(super) fn presented_keys(&self, headers: &HeaderMap) -> PresentedKeys {
+        PresentedKeys::for_admin(headers, self.api.replica.cluster_time_ms())
+    }
+
+    /// A linearizable view of the state, if the request has an admin key with all rights that is valid in it.
+    pub(super) async fn admin(&self, headers: &HeaderMap) -> Result<View, Refusal> {
+        let (view, key) = self.viewer(headers).await?;
+        if key.role == AdminRole::Admin { Ok(view) } else { Err(Refusal::read_only()) }
+    }
+
+    /// As [`Operator::admin`], for a key of any role, which it returns too.
+    pub(super) async fn viewer(&self, headers: &HeaderMap) -> Result<(View, AdminKey), Refusal> {
+        if self.presented_keys(headers).is_empty() {
+            return Err(Refusal::unauthorized());
+        }
+        let view = self.api.replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
+        match self.presented_keys(headers).authenticate_admin(&view)? {
+            Some((key, _)) => Ok((view, key)),
+            None => Err(self.refuse_key(headers, &view)),
+        }
+    }
+
+    /// 401, or 503 for the first admin key while a new control plane has not stored it yet: clients repeat that.
+    fn refuse_key(&self, headers: &HeaderMap, view: &View) -> Refusal {
+        let presented = [headers.get(ADMIN_KEY_HEADER).and_then(|key| key.to_str().ok()), bearer(headers)];
+        let is_first = presented.into_iter().flatten().any(|key| secret::sha256_hex(key) == self.admin_key_sha256);
+        if is_first && matches!(directory::find(view, ClusterId::built_in().as_str()), Ok(None)) {
+            return Refusal::unavailable(&"the control plane is starting: its first keys are not stored yet");
+        }
+        Refusal::unauthorized()
+    }
+
+    /// Checks the admin key against this replica's own state, for the status and the metrics: they are needed most when
+    /// there is no quorum.
+    ///
+    /// The state may be stale, and the key may have been revoked since. This is acceptable only here: the client was an
+    /// administrator before, the response contains no object and no secret, and the request changes nothing.
+    pub(super) async fn check_observer(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+        let presented = self.presented_keys(headers);
+        if presented.is_empty() {
+            return Err(Refusal::unauthorized());
+        }
+        if presented.authenticate_admin(&self.api.replica.own_view())?.is_some() {
+            return Ok(());
+        }
+        // The key may be newer than this state.
+        match self.api.replica.read(Consistency::Linearizable, UNKNOWN_KEY_TIMEOUT).await {
+            Ok(view) if presented.authenticate_admin(&view)?.is_some() => Ok(()),
+            Ok(view) => Err(self.refuse_key(headers, &view)),
+            Err(ReadError::NoLeader) => Err(Refusal::unknown_key()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! `/api/admin/endpoint`: the names that all replicas share, the one that kubeconfigs use, and the floating address.
+
+use std::net::SocketAddrV4;
+use std::time::Duration;
+
+use axum::extract::{Path, State};
+use axum::http::HeaderMap;
+use axum::routing::{delete, get, post, put};
+use axum::{Json, Router};
+use quilt_api_types::operators::{Endpoint, NewName, NewVip, Vip};
+use quilt_host::identity::names;
+use quilt_host::tls::files::ReplicaFiles;
+use quilt_kube_api::control_plane::{Roster, SharedNames};
+use quilt_raft::Feature;
+
+use super::Operator;
+use super::body::AdminBody;
+use super::refusal::Refusal;
+
+/// Every TLS handshake carries all of them.
+const NAMES_MAX: usize = 64;
+/// A new control plane raises its feature level in its first seconds.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// For a replica that does not know its own address.
+const DEFAULT_PORT: u16 = 6443;
+
+pub(super) fn routes() -> Router<Operator> {
+    Router::new()
+        .route("/api/admin/endpoint", get(show))
+        .route("/api/admin/endpoint/names", post(add))
+        .route("/api/admin/endpoint/names/{name}", delete(remove))
+        .route("/api/admin/endpoint/vip", put(set_vip))
+}
+
+/// Needs no credentials: tenants write kubeconfigs too, and every client sees the names in the certificate.
+async fn show(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Endpoint>, Refusal> {
+    // An administrator sees a change at once, on any replica.
+    let replica = &operator.api.replica;
+    let is_admin = operator.presented_keys(&headers).authenticate_admin(&replica.own_view())?.is_some();
+    let view = if is_admin && replica.is_led() { operator.viewer(&headers).await?.0 } else { replica.own_view() };
+    let shared = operator.shared_names(&view)?;
+    let mut document = document(&shared);
+    if let Some(address) = shared.floating.filter(|_| is_admin) {
+        document.vip = Some(operator.workers.floating.describe(address).await);
+    }
+    Ok(document)
+}
+
+async fn add(
+    State(operator): State<Operator>,
+    AdminBody(NewName { name, is_endpoint, port }): AdminBody<NewName>,
+) -> Result<Json<Endpoint>, Refusal> {
+    let name = parse(&name)?;
+    if is_endpoint && name.starts_with('*') {
+        let hint = format!("put it into the certificates only: quiltd operator endpoint add '{name}'");
+        return Err(Refusal::invalid(format!("clients cannot connect to the wildcard {name}"), hint));
+    }
+    let own_port = operator.api.options.advertise.map_or(DEFAULT_PORT, |own| own.port());
+    let add = |shared: &mut SharedNames| {
+        if shared.names.len() < NAMES_MAX {
+            shared.names.insert(name.clone());
+        }
+        if is_endpoint && shared.names.contains(&name) {
+            let floating = shared.floating.filter(|address| address.ip().to_string() == name);
+            let default_port = floating.map_or(own_port, |address| address.port());
+            shared.endpoint = Some((name.clone(), port.map_or(default_port, u16::from)));
+        }
+    };
+    let shared = operator.change_shared_names(Feature::SharedNames, add).await?;
+    if shared.names.contains(&name) { Ok(document(&shared)) } else { Err(too_many_names()) }
+}
+
+/// Kubeconfigs are left alone: the address is of no use to them before a replica holds it.
+async fn set_vip(
+    State(operator): State<Operator>,
+    AdminBody(NewVip { ip }): AdminBody<NewVip>,
+) -> Result<Json<Endpoint>, Refusal> {
+    let ip = quilt_host::machine::parse_floating_address(&ip)
+        .map_err(|why| Refusal::invalid(format!("invalid ip {ip:?}"), why))?;
+    let floating = &operator.workers.floating;
+    if operator.shared_names(&operator.api.replica.own_view())?.floating.is_none()
+        && let Some(how) = floating.find_other_use(ip).await
+    {
+        let hint = "choose an unused address in the network of the replicas";
+        return Err(Refusal::conflict(format!("{ip} cannot be the floating address: {how}"), hint));
+    }
+    let set = |shared: &mut SharedNames| {
+        if shared.floating.is_none() && (shared.names.len() < NAMES_MAX || shared.names.contains(&ip.to_string())) {
+            shared.names.insert(ip.to_string());
+            shared.floating = Some(SocketAddrV4::new(ip, floating.listen.port()));
+        }
+    };
+    let shared = operator.change_shared_names(Feature::FloatingAddress, set).await?;
+    let stored = *shared.floating.ok_or_else(too_many_names)?.ip();
+    if stored != ip {
+        let hint = format!("remove it first: quiltd operator endpoint remove {stored}");
+        return Err(Refusal::conflict(format!("{stored} is the floating address already"), hint));
+    }
+    Ok(document(&shared))
+}
+
+fn too_many_names() -> Refusal {
+    let hint = "remove one first: quiltd operator endpoint remove NAME";
+    Refusal::conflict(format!("the limit of {NAMES_MAX} shared names is reached"), hint)
+}
+
+async fn remove(
+    State(operator): State<Operator>,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Result<Json<Endpoint>, Refusal> {
+    operator.admin(&headers).await?;
+    let name = parse(&name)?;
+    let remove = |shared: &mut SharedNames| {
+        shared.names.remove(&name);
+        shared.endpoint.take_if(|(endpoint, _)| *endpoint == name);
+        shared.floating.take_if(|address| address.ip().to_string() == name);
+    };
+    Ok(document(&operator.change_shared_names(Feature::SharedNames, remove).await?))
+}
+
+impl Operator {
+    /// The names in the state, or until they are there those that `quiltd init` gave this replica.
+    pub(super) fn shared_names(&self, view: &quilt_raft::View) -> Result<SharedNames, Refusal> {
+        Roster::shared_names(view)?.map_or_else(|| self.first_names(), Ok)
+    }
+
+    fn first_names(&self) -> Result<SharedNames, Refusal> {
+        let names = names::shared_in(&ReplicaFiles::new(&self.data_dir));
+        Ok(SharedNames { names: names.map_err(|error| Refusal::unavailable(&error))?, ..SharedNames::default() })
+    }
+
+    async fn change_shared_names(
+        &self,
+        feature: Feature,
+        change: impl Fn(&mut SharedNames),
+    ) -> Result<SharedNames, Refusal> {
+        if tokio::time::timeout(ACTIVATION_TIMEOUT, self.api.replica.activation(feature)).await.is_err() {
+            let hint = "upgrade and start all replicas; quiltd status shows which one holds the feature level back";
+            return Err(Refusal::conflict("a replica of an earlier release would not use shared names", hint));
+        }
+        Ok(self.roster.change_shared_names(&self.first_names()?.names, change).await?)
+    }
+}
+
+fn parse(name: &str) -> Result<String, Refusal> {
+    names::parse(name).map_err(|why| Refusal::invalid(format!("invalid name {name:?}"), why))
+}
+
+fn document(shared: &SharedNames) -> Json<Endpoint> {
+    let endpoint = shared.endpoint.as_ref().map(|(name, _)| name.clone());
+    let vip = shared.floating.map(|address| Vip { ip: address.ip().to_string(), ..Vip::default() });
+    Json(Endpoint { url: shared.url(), endpoint, names: shared.names.clone(), vip })
+}

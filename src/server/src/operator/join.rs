@@ -1,0 +1,161 @@
+//! How replicas join: `/api/admin/ca`, `/api/admin/replicas/join` and `/api/admin/replica-tokens`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use quilt_api_types::operators::{CreatedReplicaToken, NewReplicaToken, ReplicaTokens};
+use quilt_api_types::service::{SUCCESS, Success};
+use quilt_host::identity;
+use quilt_host::identity::names::Wanted;
+use quilt_host::identity::token::{ReplicaToken, ca_hash};
+use quilt_host::join::{FEATURE_LEVEL, Joined};
+use quilt_host::machine::parse_peer_address;
+use quilt_host::tls::authority::Authority;
+use quilt_host::tls::validity;
+use quilt_kube_api::authn::Digest;
+use quilt_kube_api::control_plane::{Authorities, PemPair, Roster};
+use quilt_raft::{Consistency, feature_level_refusal};
+use rcgen::CertificateSigningRequestParams;
+
+use super::body::{AdminBody, JoinBody};
+use super::refusal::Refusal;
+use super::{LINEARIZABLE_READ_TIMEOUT, Operator};
+
+const TTL_SECS: std::ops::RangeInclusive<u64> = 60..=86_400;
+const USES: std::ops::RangeInclusive<u64> = 1..=100;
+/// Names that a replica may request for its certificate.
+const NAMES_MAX: usize = 32;
+
+/// The CA certificate. This route needs no credentials: a new replica verifies the certificate by the hash in its
+/// token.
+pub(super) async fn ca(State(operator): State<Operator>) -> Response {
+    let pem = operator.api.options.serving_ca.get().to_string();
+    ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
+}
+
+pub(super) async fn create_token(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+    AdminBody(NewReplicaToken { ttl_secs, max_uses }): AdminBody<NewReplicaToken>,
+) -> Result<(StatusCode, Json<CreatedReplicaToken>), Refusal> {
+    let within = |name: &str, value: u64, range: std::ops::RangeInclusive<u64>| {
+        let hint = format!("use a value from {} to {}", range.start(), range.end());
+        if range.contains(&value) { Ok(value) } else { Err(Refusal::invalid(format!("invalid {name}: {value}"), hint)) }
+    };
+    let ttl_secs = within("ttl_secs", ttl_secs.unwrap_or(3600), TTL_SECS)?;
+    let max_uses = within("max_uses", max_uses.unwrap_or(1), USES)?;
+    let ca_hash = ca_hash(&operator.api.options.serving_ca.get()).map_err(|error| {
+        Refusal::conflict(format!("{error:#}"), "tls/ca.crt of this replica must contain the serving CA certificate")
+    })?;
+    let (_, sender) = operator.viewer(&headers).await?;
+    let created = operator.roster.create_token(ttl_secs, max_uses, sender.bound.as_deref()).await?;
+    let token = ReplicaToken { secret: created.secret.plain().to_owned(), ca_hash };
+    Ok((StatusCode::CREATED, Json(CreatedReplicaToken { info: created.info, token: token.text() })))
+}
+
+/// Lists replica tokens, the oldest first, without their secrets.
+pub(super) async fn list_tokens(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+) -> Result<Json<ReplicaTokens>, Refusal> {
+    let (view, _) = operator.viewer(&headers).await?;
+    Ok(Json(ReplicaTokens { tokens: Roster::tokens(&view)? }))
+}
+
+pub(super) async fn revoke_token(
+    State(operator): State<Operator>,
+    Path(token_id): Path<String>,
+    headers: HeaderMap,
+) -> Result<Json<Success>, Refusal> {
+    operator.admin(&headers).await?;
+    operator.roster.revoke_token(&token_id).await?;
+    Ok(Json(SUCCESS))
+}
+
+/// Admits a new replica. The whole request is checked before a use of the token is spent.
+pub(super) async fn join(
+    State(operator): State<Operator>,
+    headers: HeaderMap,
+    JoinBody(request): JoinBody,
+) -> Result<(StatusCode, Json<Joined>), Refusal> {
+    let token = bearer(&headers).ok_or_else(|| Refusal::from(quilt_kube_api::control_plane::RosterError::Token))?;
+    let serving = csr("serving_csr", &request.serving_csr)?;
+    let peer = csr("peer_csr", &request.peer_csr)?;
+    let address = parse_peer_address(&request.address)
+        .map_err(|why| Refusal::invalid(format!("invalid address {:?}", request.address), why))?;
+    if request.names.len() > NAMES_MAX {
+        let error = format!("too many names for the certificate: {}", request.names.len());
+        return Err(Refusal::invalid(error, format!("use at most {NAMES_MAX}")));
+    }
+    let replica = &operator.api.replica;
+    let root = &operator.api.options.root_key;
+    let view = replica.read(Consistency::Linearizable, LINEARIZABLE_READ_TIMEOUT).await?;
+    let authorities = Roster::authorities(&view, root)?.ok_or_else(Refusal::no_authorities)?;
+    let status = replica.status();
+    // An earlier release does not send the header.
+    let supported = headers.get(FEATURE_LEVEL).and_then(|level| level.to_str().ok()?.parse().ok()).unwrap_or(0);
+    let level = status.feature_level.in_force;
+    if supported < level {
+        let hint = "upgrade quiltd on the new host; the token can still be used, and quiltd status shows the versions";
+        return Err(Refusal::conflict(feature_level_refusal(&request.address, supported, level), hint));
+    }
+    let members: BTreeMap<u64, String> = status.members.into_iter().map(|one| (one.id.0, one.address)).collect();
+    let key = Digest::of(&hex::encode(rcgen::PublicKeyData::subject_public_key_info(&peer.public_key)));
+    let wanted = Wanted { own: request.names, shared: Some(operator.shared_names(&view)?.names) };
+    let (names, shared_names) = wanted.after(&[], &BTreeSet::new());
+    let id = operator.roster.join(&Digest::of(token), &key, &address, &members).await?;
+    let certificates = sign(&authorities, id, names, &serving, &peer)
+        .map_err(|error| Refusal::invalid(format!("invalid names: {error:#}"), "use DNS names and IP addresses"))?;
+    tracing::info!(replica = id.0, address, "admitted a new replica");
+    Ok((
+        StatusCode::CREATED,
+        Json(Joined {
+            id: id.0,
+            control_plane: status.cluster,
+            epoch: status.epoch,
+            serving_certificate: certificates.0,
+            peer_certificate: certificates.1,
+            serving_ca: authorities.serving.certificate,
+            peer_ca: authorities.peer.certificate,
+            // Read after the roster has the replica: a rotation either waits for it, or has put its key here.
+            root_key: root.text(),
+            admin_key_sha256: operator.admin_key_sha256.clone(),
+            shared_names,
+        }),
+    ))
+}
+
+/// The secret part of the replica token in the request.
+pub(super) fn bearer(headers: &HeaderMap) -> Option<&str> {
+    let text = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+    let token = text.strip_prefix("Bearer ")?.trim();
+    Some(token.split_once('.').map_or(token, |(secret, _)| secret))
+}
+
+/// Parses a certificate signing request, and verifies that its sender has the private key.
+fn csr(field: &str, text: &str) -> Result<CertificateSigningRequestParams, Refusal> {
+    CertificateSigningRequestParams::from_pem(text)
+        .map_err(|error| Refusal::invalid(format!("invalid {field}: {error}"), "use a signing request in PEM format"))
+}
+
+fn sign(
+    authorities: &Authorities,
+    id: quilt_proto::ReplicaId,
+    names: BTreeSet<String>,
+    serving: &CertificateSigningRequestParams,
+    peer: &CertificateSigningRequestParams,
+) -> anyhow::Result<(String, String)> {
+    let authority = |pair: &PemPair| Authority::from_pair(pair.clone());
+    let common_name = identity::common_name(id);
+    let now = validity::now();
+    let serving = authority(&authorities.serving).sign(
+        identity::serving_subject(&common_name, names),
+        &serving.public_key,
+        now,
+    )?;
+    let peer = authority(&authorities.peer).sign(identity::peer_subject(&common_name, id), &peer.public_key, now)?;
+    Ok((serving, peer))
+}

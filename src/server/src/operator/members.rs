@@ -1,0 +1,92 @@
+//! Membership and leadership: `/api/admin/replicas` and `/api/admin/leader`.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, StatusCode};
+use quilt_api_types::operators::{ChangedReplica, NewReplica, Promotion, Transfer, Transferred};
+use quilt_api_types::service::{SUCCESS, Success};
+use quilt_host::machine::parse_peer_address;
+use quilt_kube_api::control_plane::{Roster, Standing};
+use quilt_proto::ReplicaId;
+use quilt_raft::AdminError;
+
+use super::Operator;
+use super::body::AdminBody;
+use super::refusal::Refusal;
+
+/// How long a promotion waits for a learner to catch up, by default and at most.
+const PROMOTION_TIMEOUT_SECS: u64 = 60;
+const PROMOTION_TIMEOUT_SECS_MAX: u64 = 3600;
+
+pub(super) async fn add(
+    State(operator): State<Operator>,
+    AdminBody(NewReplica { id, address }): AdminBody<NewReplica>,
+) -> Result<(StatusCode, Json<ChangedReplica>), Refusal> {
+    if id == 0 {
+        return Err(Refusal::invalid("invalid id: 0", "use an id greater than 0"));
+    }
+    parse_peer_address(&address).map_err(|why| Refusal::invalid(format!("invalid address {address:?}"), why))?;
+    let id = ReplicaId(id);
+    operator.roster.add_member(id, &address).await?;
+    operator.api.replica.admin().add_learner(id, address.clone()).await?;
+    Ok((StatusCode::CREATED, Json(ChangedReplica { id: id.0, address: Some(address), voter: false })))
+}
+
+pub(super) async fn promote(
+    State(operator): State<Operator>,
+    Path(id): Path<u64>,
+    AdminBody(Promotion { timeout_secs }): AdminBody<Promotion>,
+) -> Result<Json<ChangedReplica>, Refusal> {
+    let timeout = timeout_secs.unwrap_or(PROMOTION_TIMEOUT_SECS);
+    if !(1..=PROMOTION_TIMEOUT_SECS_MAX).contains(&timeout) {
+        let hint = format!("use a value from 1 to {PROMOTION_TIMEOUT_SECS_MAX}");
+        return Err(Refusal::invalid(format!("invalid timeout_secs: {timeout}"), hint));
+    }
+    operator.api.replica.admin().promote(ReplicaId(id), Duration::from_secs(timeout)).await?;
+    Ok(Json(ChangedReplica { id, address: None, voter: true }))
+}
+
+pub(super) async fn demote(
+    State(operator): State<Operator>,
+    Path(id): Path<u64>,
+    headers: HeaderMap,
+) -> Result<Json<ChangedReplica>, Refusal> {
+    operator.admin(&headers).await?;
+    operator.api.replica.admin().demote(ReplicaId(id)).await?;
+    Ok(Json(ChangedReplica { id, address: None, voter: false }))
+}
+
+pub(super) async fn remove(
+    State(operator): State<Operator>,
+    Path(id): Path<u64>,
+    headers: HeaderMap,
+) -> Result<Json<Success>, Refusal> {
+    let view = operator.admin(&headers).await?;
+    let replica = &operator.api.replica;
+    let members: Vec<ReplicaId> = replica.status().members.iter().map(|member| member.id).collect();
+    let standing = Roster::entries(&view)?.into_iter().find(|entry| entry.id == id).map(|entry| entry.standing);
+    let id = ReplicaId(id);
+    if standing.is_none() && !members.contains(&id) {
+        return Err(AdminError::UnknownMember { id, members }.into());
+    }
+    if standing == Some(Standing::Joining) {
+        // First remove it from the queue, which would otherwise add it again.
+        operator.roster.set_standing(id, Standing::Removed).await?;
+    }
+    replica.admin().remove(id).await?;
+    // Last, so that a refused removal has no effect. Up to here Raft itself kept the ID from being used again.
+    operator.roster.set_standing(id, Standing::Removed).await?;
+    Ok(Json(SUCCESS))
+}
+
+pub(super) async fn transfer_leadership(
+    State(operator): State<Operator>,
+    AdminBody(Transfer { to, force }): AdminBody<Transfer>,
+) -> Result<Json<Transferred>, Refusal> {
+    let (admin, to) = (operator.api.replica.admin(), to.map(ReplicaId));
+    let leader =
+        if force { admin.transfer_leadership_anyway(to).await? } else { admin.transfer_leadership(to).await? };
+    Ok(Json(Transferred { leader: leader.0 }))
+}

@@ -1,0 +1,107 @@
+//! The operator routes below `/api/admin`: status, metrics, backup and membership.
+
+mod auth;
+mod backup;
+mod body;
+pub(crate) mod certificates;
+mod endpoint;
+pub(crate) mod inactive;
+mod join;
+mod keys;
+mod limits;
+mod members;
+pub(crate) mod metrics;
+pub(crate) mod queue;
+mod refusal;
+pub(crate) mod restart;
+pub(crate) mod status;
+mod support;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::{delete, get, post, put};
+use quilt_kube_api::Api;
+use quilt_kube_api::control_plane::Roster;
+use quilt_raft::LevelHold;
+use quilt_storage::{Home, Snapshots};
+
+use crate::backup::Backups;
+use crate::floating::FloatingAddress;
+use crate::root_rotation::RootRotation;
+
+const LINEARIZABLE_READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What works in the background of a replica, and is set up or shown by the operator routes.
+#[derive(Clone)]
+pub(crate) struct Workers {
+    pub(crate) backups: Arc<Backups>,
+    pub(crate) root_rotation: Arc<RootRotation>,
+    pub(crate) floating: Arc<FloatingAddress>,
+    pub(crate) restarts: Arc<restart::Restarts>,
+}
+
+impl Workers {
+    /// `listen` is the address of the API.
+    pub(crate) fn new(api: &Arc<Api>, home: &Home, listen: SocketAddr, level_hold: LevelHold) -> Self {
+        let backups = Backups::new(api, home);
+        Self {
+            restarts: restart::Restarts::new(api, home, Arc::clone(&backups), level_hold),
+            backups,
+            root_rotation: RootRotation::new(api, home.dir()),
+            floating: FloatingAddress::new(api, listen),
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Operator {
+    workers: Workers,
+    api: Arc<Api>,
+    snapshots: Snapshots,
+    data_dir: PathBuf,
+    roster: Roster,
+    /// Sent to replicas that join.
+    admin_key_sha256: String,
+}
+
+/// The routes below `/api/admin`, except those for tenants.
+pub(crate) fn router(api: &Arc<Api>, home: &Home, admin_key_sha256: &str, workers: Workers) -> Router {
+    let roster = Roster::new(api.replica.clone(), LINEARIZABLE_READ_TIMEOUT);
+    let state = Operator {
+        workers,
+        api: Arc::clone(api),
+        snapshots: home.snapshots.clone(),
+        data_dir: home.dir().to_owned(),
+        roster,
+        admin_key_sha256: admin_key_sha256.to_owned(),
+    };
+    Router::new()
+        .route("/api/admin/status", get(status::status))
+        .route("/api/admin/metrics", get(metrics::metrics))
+        .route("/api/admin/replicas", post(members::add))
+        .route("/api/admin/replicas/{id}", delete(members::remove))
+        .route("/api/admin/replicas/{id}/promote", post(members::promote))
+        .route("/api/admin/replicas/{id}/demote", post(members::demote))
+        .route("/api/admin/replicas/join", post(join::join))
+        .route("/api/admin/replica-tokens", post(join::create_token).get(join::list_tokens))
+        .route("/api/admin/replica-tokens/{id}", delete(join::revoke_token))
+        .route("/api/admin/ca", get(join::ca))
+        .route("/api/admin/certificates/renew", post(certificates::renew))
+        .route("/api/admin/limits", get(limits::show).patch(limits::set))
+        .route("/api/admin/limits/rules/{name}", put(limits::put_rule).delete(limits::remove_rule))
+        .route("/api/admin/certificates/replace-ca", post(certificates::replace_ca))
+        .route("/api/admin/certificates/retire-ca", post(certificates::retire_ca))
+        .route("/api/admin/certificates/agents", get(certificates::agents))
+        .route("/api/admin/certificates/clients/{cluster}", delete(certificates::revoke_clients))
+        .route("/api/admin/leader", post(members::transfer_leadership))
+        .merge(backup::routes())
+        .merge(endpoint::routes())
+        .merge(keys::routes())
+        .merge(restart::routes())
+        .merge(support::routes())
+        .with_state(state)
+}

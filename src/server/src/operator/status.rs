@@ -1,0 +1,251 @@
+//! `GET /api/admin/status`: the status of the control plane, read from Raft.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Query, State};
+use axum::http::HeaderMap;
+use bytes::Bytes;
+use quilt_api_types::status::{self, About, AnsweredBy};
+use quilt_host::output::counted;
+use quilt_host::tls::validity;
+use quilt_kube_api::control_plane::{Roster, Standing};
+use quilt_raft::{Contact, Handler, Replica, Role, Status};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::refusal::Refusal;
+use super::{Operator, certificates, inactive};
+
+/// Internal service by which the leader sends its status to other replicas.
+pub(crate) const SERVICE: &str = "operator/status";
+/// After this time without a response from the leader, a replica shows its own status.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the leader waits for current reports of the others.
+const REPORTS_TIMEOUT: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Parameters {
+    #[serde(default)]
+    from: From,
+    /// Whether to count objects without effect.
+    #[serde(default)]
+    inactive: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum From {
+    /// The replica that receives the request.
+    #[default]
+    Local,
+    /// The leader. Only it knows the progress of the others.
+    Leader,
+}
+
+/// Needs no leader, not even to check the credentials: the status is needed most when there is none.
+pub(super) async fn status(
+    State(operator): State<Operator>,
+    Query(parameters): Query<Parameters>,
+    headers: HeaderMap,
+) -> Result<Json<status::Status>, Refusal> {
+    operator.check_observer(&headers).await?;
+    let replica = &operator.api.replica;
+    let document = match parameters.from {
+        From::Local => None,
+        // The leader's status does not mention a removed replica.
+        From::Leader if replica.status().removed => None,
+        From::Leader => leader_status(replica).await,
+    };
+    let mut document = document.unwrap_or_else(|| self::document(&replica.status()));
+    add_feature_levels(&mut document, &replica.status());
+    document.answered_by = Some(AnsweredBy { id: replica.id().0, ready: operator.api.is_ready().await });
+    let roster = Roster::entries(&replica.own_view()).unwrap_or_default();
+    document.joining =
+        roster.iter().filter(|entry| entry.standing == Standing::Joining).map(|entry| entry.id).collect();
+    if parameters.inactive {
+        let (replica, view) = (replica.clone(), replica.own_view());
+        let counting = tokio::task::spawn_blocking(move || inactive::count(&replica, &view));
+        document.inactive = Some(counting.await.map_err(|error| Refusal::unavailable(&error))??);
+    }
+    Ok(Json(document))
+}
+
+/// Adds the feature levels that this replica knows, if the leader is of an earlier release that reports none.
+fn add_feature_levels(document: &mut status::Status, own: &Status) {
+    if document.feature_level.is_some() {
+        return;
+    }
+    document.feature_level = serde_json::from_value(json!(own.feature_level)).ok();
+    for member in &mut document.members {
+        let known = own.members.iter().find(|known| known.id.0 == member.id);
+        member.feature_level = known.and_then(|known| known.feature_level);
+    }
+}
+
+/// The leader's status, if the leader responds in time. An election in progress is waited for.
+pub(super) async fn leader_status(replica: &Replica) -> Option<status::Status> {
+    let response = replica.ask_leader(SERVICE, Bytes::new(), LEADER_TIMEOUT).await.ok()?;
+    serde_json::from_slice(&response).ok()
+}
+
+/// Sends this replica's status to others, while it leads.
+pub(crate) fn service(replica: &Replica) -> Handler {
+    let replica = replica.clone();
+    std::sync::Arc::new(move |_| {
+        let replica = replica.clone();
+        Box::pin(async move {
+            replica.refresh_reports(REPORTS_TIMEOUT).await;
+            Ok(json!(document(&replica.status())).to_string().into())
+        })
+    })
+}
+
+/// The status as it is sent, with a summary in one sentence.
+pub(super) fn document(status: &Status) -> status::Status {
+    // Raft has what members say about themselves as JSON text.
+    let mut plain = status.clone();
+    let about: Vec<Option<String>> = plain.members.iter_mut().map(|member| member.about.take()).collect();
+    let mut document: status::Status = serde_json::from_value(json!(plain)).unwrap_or_default();
+    for (member, about) in document.members.iter_mut().zip(about) {
+        member.about = about.and_then(|text| serde_json::from_str(&text).ok());
+    }
+    let alarms = alarms(status, &document);
+    document.alarms.extend(alarms.into_iter().flat_map(|(_, texts)| texts));
+    document.summary = summary(status);
+    document
+}
+
+/// The alarms that Raft does not raise itself, by their kind. An election is none: a replica keeps its contact through it.
+pub(super) fn alarms(status: &Status, document: &status::Status) -> Vec<(&'static str, Vec<String>)> {
+    let (id, contact) = (status.id, status.contact);
+    let own = |is_raised: bool, text: String| Vec::from_iter((is_raised && !status.removed).then_some(text));
+    let of_members = |reported: fn(&About) -> &[String]| {
+        let members = document.members.iter().filter_map(|member| Some((member.id, member.about.as_deref()?)));
+        members
+            .flat_map(|(id, about)| reported(about).iter().map(move |alarm| format!("replica {id}: {alarm}")))
+            .collect()
+    };
+    let silent: Vec<String> = status.silent_voters.iter().map(ToString::to_string).collect();
+    let degraded = match silent.as_slice() {
+        [one] => format!("degraded: replica {one} does not answer replica {id}"),
+        more => format!("degraded: replicas {} do not answer replica {id}", more.join(", ")),
+    };
+    vec![
+        ("no_leader", own(!contact.has_leader(), format!("no leader: replica {id} has no contact with a majority"))),
+        ("behind", own(contact == Contact::Behind, format!("replica {id} is far behind the leader"))),
+        ("degraded", own(contact == Contact::Held && !silent.is_empty(), degraded)),
+        ("certificate", certificates::alarms(document, validity::now())),
+        ("audit", of_members(|about| about.audit_alarm.as_slice())),
+        ("login", of_members(|about| about.login_alarm.as_slice())),
+        ("backup", of_members(|about| about.backups.as_ref().map_or(&[], |backups| backups.alarm.as_slice()))),
+        ("root_key", of_members(|about| about.root_key_alarm.as_slice())),
+        ("address", of_members(|about| about.address_alarm.as_slice())),
+        ("memory", of_members(|about| &about.memory_alarms)),
+    ]
+}
+
+fn summary(status: &Status) -> String {
+    let voters = counted(status.members.iter().map(|member| u64::from(member.voter)).sum(), "voter", "voters");
+    let (id, term) = (status.id, status.term);
+    match (status.leader, status.role) {
+        _ if status.removed => format!("removed: replica {id} is no longer a member of the control plane"),
+        (None, _) => format!("no leader: replica {id} knows of {voters} (term {term})"),
+        (Some(leader), Role::Leader) => {
+            let is_healthy = status.silent_voters.is_empty() && !status.has_broken_link && !status.refuses_writes;
+            format!(
+                "{}: replica {leader} leads {voters} (term {term}), {} tolerated{}",
+                if is_healthy { "healthy" } else { "degraded" },
+                counted(status.failures_tolerated, "failure", "failures"),
+                if status.refuses_writes { "; writes are refused, because a disk is nearly full" } else { "" },
+            )
+        }
+        (Some(leader), _) => format!("replica {leader} leads {voters} (term {term}), as replica {id} sees it"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quilt_proto::ReplicaId;
+    use quilt_raft::{FeatureLevels, Floor, Scanned};
+
+    use super::*;
+
+    /// The document has the oldest readable revision of all clusters and of single ones, and the alarms.
+    #[tokio::test]
+    async fn the_document_has_history_and_alarms() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let mut status = replica.status();
+        status.history.floor = 12;
+        status.history.floors = vec![Floor { cluster: "shop".into(), revision: 12 }];
+        status.alarms = vec!["the clock of replica 1 is 12 s behind cluster time".into()];
+        let document = json!(document(&status));
+        let history = json!({"floor": 12, "floors": [{"cluster": "shop", "revision": 12}], "floors_left_out": 0});
+        assert_eq!((&document["history"], &document["alarms"][0]), (&history, &json!(status.alarms[0])));
+        replica.shutdown().await;
+    }
+
+    /// The two types are connected only by the names of their fields.
+    #[tokio::test]
+    async fn the_document_has_the_fields_of_raft_and_no_others() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let scanned = Scanned { finished_ms: 1, took_ms: 2, applied_index: 3, rows: 4, log_entries: 5, fits: true };
+        let mut status = Status { scanned: Some(scanned), ..replica.status() };
+        status.history.floor = 6;
+        status.feature_level = FeatureLevels { in_force: 7, highest_supported: 8, held_back_by: vec![ReplicaId(9)] };
+        let (document, mut expected) = (document(&status), json!(status));
+        expected["summary"] = json!(summary(&status));
+        assert_eq!(json!(document), expected);
+        let nested = (document.history.as_deref(), document.feature_level.as_deref(), document.scanned.as_deref());
+        let read = json!([
+            {"floor": 6},
+            {"in_force": 7, "highest_supported": 8, "held_back_by": [9]},
+            {"took_ms": 2, "applied_index": 3, "rows": 4, "fits": true},
+        ]);
+        assert_eq!(json!(nested), read);
+        replica.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn lost_availability_is_an_alarm() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let healthy = replica.status();
+        let silent =
+            |ids: &[u64]| Status { silent_voters: ids.iter().copied().map(ReplicaId).collect(), ..healthy.clone() };
+        let lost = Status { leader: None, contact: Contact::Lost, ..silent(&[2, 3]) };
+        let behind = Status { contact: Contact::Behind, ..healthy.clone() };
+        for (status, summary, alarm) in [
+            (healthy.clone(), "healthy: replica 1 leads 1 voter (term 1), 0 failures tolerated", None),
+            (silent(&[3]), "degraded: ", Some("degraded: replica 3 does not answer replica 1")),
+            (silent(&[2, 3]), "degraded: ", Some("degraded: replicas 2, 3 do not answer replica 1")),
+            (Status { has_broken_link: true, ..healthy.clone() }, "degraded: ", None),
+            (Status { refuses_writes: true, ..healthy.clone() }, "degraded: ", None),
+            (lost, "no leader: ", Some("no leader: replica 1 has no contact with a majority")),
+            (behind, "healthy: ", Some("replica 1 is far behind the leader")),
+        ] {
+            let document = json!(document(&status));
+            assert!(document["summary"].as_str().is_some_and(|text| text.starts_with(summary)), "{document}");
+            assert_eq!(document["alarms"], json!(Vec::from_iter(alarm)));
+        }
+        replica.shutdown().await;
+    }
+
+    /// During a rolling upgrade the status has feature levels even if the leader is of a release without them.
+    #[tokio::test]
+    async fn feature_levels_are_added_to_an_older_leaders_status() {
+        let replica = Replica::memory(ReplicaId(1)).await;
+        let mut own = replica.status();
+        own.feature_level.held_back_by = vec![ReplicaId(2)];
+        let leaders = json!({"leader": 2, "members": [{"id": 1}, {"id": 2}]});
+        let mut leaders = serde_json::from_value(leaders).expect("a status");
+        add_feature_levels(&mut leaders, &own);
+        assert_eq!(json!(leaders.feature_level)["held_back_by"], json!([2]));
+        let levels: Vec<_> = leaders.members.iter().map(|member| (member.id, member.feature_level)).collect();
+        assert_eq!(levels, [(1, Some(quilt_raft::FEATURE_LEVEL_SUPPORTED)), (2, None)]);
+        let newer = leaders.clone();
+        add_feature_levels(&mut leaders, &replica.status());
+        assert_eq!(leaders, newer, "levels from the leader are kept");
+        replica.shutdown().await;
+    }
+}

@@ -1,0 +1,75 @@
+//! `/api/admin/debug` and `/api/admin/log-level`: the log and the configuration of the replica that is asked. They need
+//! no leader.
+
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::extract::{FromRequestParts, State};
+use axum::http::request::Parts;
+use axum::routing::get;
+use axum::{Json, Router};
+use quilt_api_types::admin_keys::AdminRole;
+use quilt_api_types::support::{LogLevel, NewLogLevel};
+use quilt_host::{config, log};
+use quilt_raft::Consistency;
+
+use super::Operator;
+use super::refusal::Refusal;
+
+/// After this time without a leader, a key is checked against this replica's own state.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+const BODY_BYTES_MAX: usize = 4 << 10;
+
+pub(super) fn routes() -> Router<Operator> {
+    Router::new()
+        .route("/api/admin/debug/config", get(|_: LocalAdmin| async { config::describe_running() }))
+        .route("/api/admin/debug/log", get(|_: LocalAdmin| async { log::recent::text() }))
+        .route("/api/admin/log-level", get(show).put(set).delete(reset))
+}
+
+/// The request has a key with all rights, in the newest state that this replica can get.
+struct LocalAdmin;
+
+impl FromRequestParts<Operator> for LocalAdmin {
+    type Rejection = Refusal;
+
+    async fn from_request_parts(parts: &mut Parts, operator: &Operator) -> Result<Self, Refusal> {
+        operator.check_observer(&parts.headers).await?;
+        let replica = &operator.api.replica;
+        let view = replica.read(Consistency::Linearizable, LEADER_TIMEOUT).await.unwrap_or_else(|_| replica.own_view());
+        match operator.presented_keys(&parts.headers).authenticate_admin(&view)? {
+            Some((key, _)) if key.role == AdminRole::Admin => Ok(Self),
+            Some(_) => Err(Refusal::read_only()),
+            None => Err(Refusal::unauthorized()),
+        }
+    }
+}
+
+async fn show(State(operator): State<Operator>, parts: Parts) -> Result<Json<LogLevel>, Refusal> {
+    operator.check_observer(&parts.headers).await?;
+    Ok(document(&operator))
+}
+
+async fn set(State(operator): State<Operator>, _: LocalAdmin, body: Body) -> Result<Json<LogLevel>, Refusal> {
+    let invalid = |error: String| Refusal::invalid(error, r#"send, for example, {"level": "debug", "ttl_secs": 600}"#);
+    let NewLogLevel { level, ttl_secs } = serde_json::from_slice(&operator.api.read_body(body, BODY_BYTES_MAX).await?)
+        .map_err(|error| invalid(format!("invalid request body: {error}")))?;
+    let directives = log::parse_temporary(&level).map_err(|why| invalid(format!("invalid level: {why}")))?;
+    if !(1..=NewLogLevel::TTL_SECS_MAX).contains(&ttl_secs) {
+        return Err(invalid(format!("ttl_secs must be from 1 to {}", NewLogLevel::TTL_SECS_MAX)));
+    }
+    log::set_temporary(directives, Duration::from_secs(ttl_secs)).map_err(|error| Refusal::unavailable(&error))?;
+    Ok(document(&operator))
+}
+
+async fn reset(State(operator): State<Operator>, _: LocalAdmin) -> Result<Json<LogLevel>, Refusal> {
+    log::end_temporary().map_err(|error| Refusal::unavailable(&error))?;
+    Ok(document(&operator))
+}
+
+fn document(operator: &Operator) -> Json<LogLevel> {
+    let log::Levels { configured, temporary } = log::levels();
+    let (temporary, until) = temporary.unzip();
+    let remaining_secs = until.map(|until| until.saturating_duration_since(Instant::now()).as_secs() + 1);
+    Json(LogLevel { replica: operator.api.replica.id().0, configured, temporary, remaining_secs })
+}
