@@ -1,22 +1,22 @@
 //! [`Assignment`]: a placement on this node: the Pod, and what its references to ConfigMaps, Secrets and
 //! PersistentVolumeClaims resolve to.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quilt_api_types::agents::PlacedPod;
 use quilt_values::references::{self, BYTES_MAX, Referred, Source};
 use serde_json::Value;
 
-use crate::materials::Materials;
 use crate::pod::{Pod, PodError};
-use crate::tokens::Tokens;
+use crate::references::References;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Assignment {
     pub(crate) placement_id: String,
     pub(crate) pod: Arc<Pod>,
     /// `None` after the Pod was restored from disk, until the control plane sends it again.
-    pub(crate) materials: Option<Arc<Materials>>,
+    pub(crate) references: Option<Arc<References>>,
     /// `None` until the control plane has sent them.
     pub(crate) tokens: Option<Tokens>,
     /// Stop the Pod, and report when it has ended.
@@ -43,17 +43,17 @@ impl Assignment {
             placement_id: placed.placement.clone(),
             terminating: placed.terminating || pod.deletion_requested(),
             tokens: Self::first_tokens(&pod),
-            materials: Some(Arc::new(Materials::new(resolved, if pod.needs_tokens() { token_key } else { "" }))),
+            references: Some(Arc::new(References::new(resolved, if pod.needs_tokens() { token_key } else { "" }))),
             pod: Arc::new(pod),
         })
     }
 
-    /// From `pod`, and `materials` as they are stored.
+    /// From `pod`, and `references` as they are stored.
     #[cfg(test)]
     pub(crate) fn parse(entry: &Value) -> Result<Self, PodError> {
-        let materials = entry.get("materials").map(|it| serde_json::from_value(it.clone()).expect("materials"));
+        let references = entry.get("materials").map(|it| serde_json::from_value(it.clone()).expect("materials"));
         let assignment = Self::new(&PlacedPod::default(), entry["pod"].clone(), "", |_, _| None)?;
-        Ok(Self { materials: Some(Arc::new(materials.unwrap_or_default())), ..assignment })
+        Ok(Self { references: Some(Arc::new(references.unwrap_or_default())), ..assignment })
     }
 
     /// What is known of a pod's tokens before the first request for them.
@@ -63,7 +63,7 @@ impl Assignment {
 
     /// Identifies the key that signs new tokens. `None` until the control plane has sent it.
     pub(crate) fn token_key(&self) -> Option<&str> {
-        self.materials.as_ref().map(|materials| materials.token_key.as_str())
+        self.references.as_ref().map(|references| references.token_key.as_str())
     }
 
     /// Takes over what the control plane has sent about the placement, and keeps the tokens. Returns whether it differs.
@@ -75,6 +75,9 @@ impl Assignment {
         std::mem::replace(self, next) != *self
     }
 }
+
+/// Service-account tokens, by volume and path.
+pub(crate) type Tokens = BTreeMap<String, BTreeMap<String, Vec<u8>>>;
 
 #[cfg(test)]
 mod tests {

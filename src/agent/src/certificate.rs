@@ -5,12 +5,12 @@
 
 use std::net::IpAddr;
 
+use quilt_durable as durable;
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use ring::digest::{SHA256, digest};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::durable;
 use crate::error::AgentError;
 use crate::identity::DataDirectory;
 

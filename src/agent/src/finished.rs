@@ -6,9 +6,8 @@ use std::path::PathBuf;
 
 use quilt_api_types::agents::PlacementReport;
 use quilt_api_types::request_body;
+use quilt_durable as durable;
 use tracing::warn;
-
-use crate::durable;
 
 /// How many are kept at least. The oldest are deleted when there are a tenth more.
 const KEPT: usize = 1000;

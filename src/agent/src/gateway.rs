@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quilt_durable as durable;
 use quilt_streams::relay;
 use reqwest::Url;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,7 +20,6 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::durable;
 use crate::error::AgentError;
 use crate::identity::DataDirectory;
 use crate::replicas::{ATTEMPT_DELAY, FRESH, PROBE_TIMEOUT, Replica, Replicas, race};

@@ -19,8 +19,8 @@ use crate::client::{RetryBackoff, parse_server};
 use crate::eviction::Health;
 use crate::join::NodeInfo;
 use crate::options::AgentOptions;
-use crate::pods::{Pods, changed};
 use crate::session::{Session, SessionError};
+use crate::supervisor::{Pods, changed};
 use crate::trust::Trust;
 use crate::usage::UsageMeter;
 

@@ -19,15 +19,14 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use quilt_durable as durable;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::fs::FlockOperation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::durable;
 use crate::error::AgentError;
-use crate::trust::Successor;
 
 /// A registered node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -162,6 +161,14 @@ impl DataDirectory {
             .map_err(|error| AgentError::Content { path: path.clone(), reason: error.to_string() })?;
         durable::replace(&path, &bytes).map_err(AgentError::file(path))
     }
+}
+
+/// The CAs that have replaced those that the operator has given.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Successor {
+    /// SHA-256 of the replaced file. When the operator gives another one, that counts.
+    pub(crate) given: String,
+    pub(crate) pem: String,
 }
 
 #[cfg(test)]

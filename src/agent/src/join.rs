@@ -38,7 +38,7 @@ pub(crate) struct NodeInfo {
     system: SystemInfo,
     network: NodeNetwork,
     /// Whether it runs real containers. Only then it has a network for pods, and GPUs to give them.
-    isolates: bool,
+    runs_images: bool,
 }
 
 impl NodeInfo {
@@ -64,7 +64,7 @@ impl NodeInfo {
                 dns_port: containers.dns_port.into(),
                 egress_limit_mbit: containers.egress_limit_mbit.into(),
             },
-            isolates: options.runtime == RuntimeKind::Cri,
+            runs_images: options.runtime == RuntimeKind::Cri,
         }
     }
 
@@ -72,8 +72,8 @@ impl NodeInfo {
     pub(crate) fn report(&self, container_runtime_version: String) -> NodeReport {
         NodeReport {
             system: Some(SystemInfo { container_runtime_version, ..self.system.clone() }),
-            network: self.isolates.then(|| self.network.clone()),
-            gpu_devices: self.isolates.then(|| gpus::inventory().into_iter().map(|gpu| GpuReport { gpu }).collect()),
+            network: self.runs_images.then(|| self.network.clone()),
+            gpu_devices: self.runs_images.then(|| gpus::inventory().into_iter().map(|gpu| GpuReport { gpu }).collect()),
             private_ip: Some(self.address.to_string()),
             agent_version: Some(self.version.clone()),
             capacity: Some(self.capacity.clone()),

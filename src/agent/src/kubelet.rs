@@ -37,10 +37,10 @@ use crate::error::AgentError;
 use crate::logs::request::{self, LogRequest};
 use crate::logs::stream::send;
 use crate::metrics::NodeMetrics;
-use crate::pods::Pods;
-use crate::pods::status::ContainerState;
 use crate::replicas::Replicas;
 use crate::streaming::Streaming;
+use crate::supervisor::Pods;
+use crate::supervisor::status::ContainerState;
 
 /// Chunks of a log buffered for a slow client.
 const CHUNKS_BUFFERED: usize = 4;
@@ -270,7 +270,7 @@ fn container_logs(pods: &Pods, request: LogRequest) -> Response<Body> {
             &format!("previous terminated container \"{container}\" in pod \"{pod}\" not found"),
         );
     };
-    if !state.runs_programs() {
+    if !state.profile().runs_programs {
         return text(StatusCode::NOT_FOUND, "the simulated runtime has no logs");
     }
     let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);

@@ -45,13 +45,13 @@ mod identity;
 mod join;
 mod kubelet;
 mod logs;
-mod materials;
 pub mod metrics;
+mod mounts;
 mod network;
 mod objects;
 mod options;
 mod pod;
-mod pods;
+mod references;
 pub mod replicas;
 mod report;
 mod requirements;
@@ -60,6 +60,7 @@ mod runtime;
 mod session;
 mod stored_node;
 mod streaming;
+mod supervisor;
 mod sync;
 mod tokens;
 mod trust;
@@ -79,7 +80,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use futures::future::OptionFuture;
-use quilt_durable as durable;
 use tokio::net::TcpListener;
 use tokio::sync::RwLock;
 use tokio::task::JoinSet;
@@ -96,12 +96,12 @@ use crate::join::NodeInfo;
 use crate::kubelet::KubeletServer;
 use crate::metrics::NodeMetrics;
 use crate::network::Network;
-use crate::pods::Pods;
-use crate::pods::volumes::Directories;
 use crate::replicas::{Refresh, Replicas};
 use crate::runtime::cri::CriRuntime;
 use crate::runtime::{ProcessRuntime, Runtime, SimulatedRuntime};
 use crate::session::Session;
+use crate::supervisor::Pods;
+use crate::supervisor::volumes::Directories;
 use crate::sync::Sync;
 use crate::trust::{Authority, Trust};
 
@@ -115,6 +115,9 @@ pub async fn run(options: AgentOptions, shutdown: impl Future<Output = ()> + Sen
     // This fails if the program has installed the same provider already.
     let _already_installed = crypto_provider().install_default();
     options.check()?;
+    if options.runtime == RuntimeKind::Cri {
+        runtime::cri::containerd::check_options(&options.containers)?;
+    }
     let monitor = eviction::Monitor::new(&options)?;
     let data = Arc::new(DataDirectory::open(&options.data_dir)?);
     requirements::prepare(&options, &data).await?;
@@ -136,7 +139,7 @@ async fn remove_former_node(options: &AgentOptions, data: &DataDirectory) -> Res
     }
     let (path, pods) = (data.join(""), data.join("pods"));
     reset::remove_pods(&path, options.containers.socket.as_deref()).await?;
-    pods::volumes::delete(&pods).map_err(AgentError::file(pods))?;
+    supervisor::volumes::delete(&pods).map_err(AgentError::file(pods))?;
     runtime::cri::containerd::stop(&path).await?;
     let removed = quilt_network::remove_all(&data.join("network")).await;
     removed.map_err(|missing| AgentError::Host { problem: missing.what, cure: missing.cure })

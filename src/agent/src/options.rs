@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use crate::client::parse_server;
 use crate::error::AgentError;
-use crate::runtime::cri::containerd;
 
 /// The default `PATH` of containers.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -138,7 +137,7 @@ impl ContainerOptions {
             let reason = "the name of a link is a letter and up to 14 letters, digits, dashes, dots and underscores";
             return Err(AgentError::Option { option: "--bridge-name", reason: reason.to_owned() });
         }
-        containerd::check_options(self)
+        Ok(())
     }
 }
 

@@ -11,10 +11,10 @@ use tracing::{debug, warn};
 
 use crate::assignment::Assignment;
 use crate::client::RetryBackoff;
-use crate::clock;
-use crate::pods::changed;
-use crate::pods::status::{self, Observation, Progress, Report, Reported};
 use crate::session::{Session, SessionError};
+use crate::supervisor::changed;
+use crate::supervisor::status::{self, Observation, Progress, Report, Reported};
+use crate::{clock, pod};
 
 /// How long after a report the list of placements shows it at the latest, unless the control plane is busy. Doubled with
 /// each repetition.
@@ -34,7 +34,7 @@ pub(crate) async fn run(
     let (mut sent_at, mut repeat_after) = (Instant::now(), REPEAT_AFTER);
     loop {
         let seen = observed.borrow_and_update().clone();
-        let Assignment { placement_id, pod, materials, terminating, .. } = assignment.borrow_and_update().clone();
+        let Assignment { placement_id, pod, references, terminating, .. } = assignment.borrow_and_update().clone();
         let now = clock::to_seconds(clock::now());
         let report = status::report(&pod, &seen, node, &reported, &now);
         reported.update(&report);
@@ -44,7 +44,7 @@ pub(crate) async fn run(
         let too_early = terminating && !is_last && report.has_ended();
         // After a restart, the agent does not know the conditions of readiness gates until the control plane sends
         // them.
-        let gates_unknown = materials.is_none() && !pod.spec.readiness_gates.is_empty();
+        let gates_unknown = references.is_none() && !pod.spec.readiness_gates.is_empty();
         if is_last || (!too_early && !gates_unknown && sent.as_ref() != Some(&report)) {
             match session.report(&placement_id, &body(&report)).await {
                 Ok(()) => backoff.reset(),
@@ -67,8 +67,8 @@ pub(crate) async fn run(
         if is_last {
             return;
         }
-        let differs = |sent: &Report| status::summary(&sent.pod_status) != pod.status;
-        let is_missing = materials.is_some() && sent.as_ref().is_some_and(differs);
+        let differs = |sent: &Report| pod::summarize_status(&sent.pod_status) != pod.status;
+        let is_missing = references.is_some() && sent.as_ref().is_some_and(differs);
         if !is_missing {
             repeat_after = REPEAT_AFTER;
         }

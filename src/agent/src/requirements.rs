@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use quilt_durable as durable;
 use quilt_network::Missing;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -11,7 +12,7 @@ use crate::error::AgentError;
 use crate::identity::DataDirectory;
 use crate::options::{AgentOptions, ContainerOptions, RuntimeKind};
 use crate::runtime::cri::containerd;
-use crate::{durable, pods};
+use crate::supervisor;
 
 /// A data directory has this file while the host may have containers of its agent.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +89,7 @@ pub(crate) async fn prepare(options: &AgentOptions, data: &DataDirectory) -> Res
         return Ok(());
     }
     let directory = data.join("pods");
-    let killed = tokio::task::spawn_blocking(move || pods::kill_processes(&directory)).await.unwrap_or_default();
+    let killed = tokio::task::spawn_blocking(move || supervisor::kill_processes(&directory)).await.unwrap_or_default();
     if killed > 0 {
         warn!(
             containers = killed,

@@ -4,14 +4,15 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use quilt_durable as durable;
 use tracing::warn;
 
-use crate::durable;
 use crate::error::AgentError;
 use crate::identity::DataDirectory;
-use crate::pods::{self, volumes};
+use crate::mounts;
 use crate::requirements::CriRecord;
 use crate::runtime::cri::{self, containerd};
+use crate::supervisor::{self, volumes};
 
 const LOCK: &str = "agent.lock";
 
@@ -74,7 +75,7 @@ impl Reset {
             removed.map_err(|missing| AgentError::Host { problem: missing.what, cure: missing.cure })?;
             done("removed the links, routes and firewall rules of the Pod network");
         } else {
-            pods::kill_processes(&path.join("pods"));
+            supervisor::kill_processes(&path.join("pods"));
             done(&format!("ended the processes of all Pods ({pods})"));
         }
         let others = delete_own_files(path)?;
@@ -119,7 +120,7 @@ pub(crate) async fn remove_pods(data_dir: &Path, socket: Option<&Path>) -> Resul
     }
     cri::remove_all(data_dir, socket).await?;
     let pods = data_dir.join("pods");
-    volumes::unmount_all(&pods).map_err(AgentError::file(pods))
+    mounts::unmount_all(&pods).map_err(AgentError::file(pods))
 }
 
 /// Returns the names of the other files.

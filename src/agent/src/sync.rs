@@ -17,11 +17,10 @@ use crate::client::RetryBackoff;
 use crate::error::AgentError;
 use crate::finished::Finished;
 use crate::objects::{Invalid, Objects};
-use crate::pods::status::Progress;
-use crate::pods::{PodHandle, Pods, StopCause};
-use crate::report;
 use crate::session::{Session, SessionError};
-use crate::tokens;
+use crate::supervisor::status::Progress;
+use crate::supervisor::{PodHandle, Pods, StopCause};
+use crate::{report, tokens};
 
 /// Limits the grace period of pods when the agent stops with them, because a service manager may be waiting.
 const SHUTDOWN_GRACE_MAX: Duration = Duration::from_secs(10);

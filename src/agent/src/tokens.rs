@@ -1,20 +1,16 @@
 //! Service-account tokens for the volumes of a pod. They are requested when the pod starts, and replaced long before they
 //! expire, or when the control plane signs with another key.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quilt_api_types::agents::PodToken;
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
-use crate::assignment::Assignment;
+use crate::assignment::{Assignment, Tokens};
 use crate::client::RetryBackoff;
-use crate::pods::status::{Observation, Progress};
 use crate::session::{Session, SessionError};
-
-/// By volume and path.
-pub(crate) type Tokens = BTreeMap<String, BTreeMap<String, Vec<u8>>>;
+use crate::supervisor::status::{Observation, Progress};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// An earlier release of the control plane issues no tokens. After its upgrade it does.

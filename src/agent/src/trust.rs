@@ -8,13 +8,12 @@ use std::time::Duration;
 use ring::digest::{SHA256, digest};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use serde::{Deserialize, Serialize};
 use tracing::{debug, info, warn};
 
 use crate::certificate::KubeletCertificate;
 use crate::client::ControlPlane;
 use crate::error::AgentError;
-use crate::identity::DataDirectory;
+use crate::identity::{DataDirectory, Successor};
 use crate::kubelet::KubeletServer;
 use crate::replicas::http_client;
 
@@ -28,14 +27,6 @@ pub(crate) struct Authority {
     given: String,
     pem: String,
     pub(crate) certificates: Vec<CertificateDer<'static>>,
-}
-
-/// The CAs that have replaced those that the operator has given.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Successor {
-    /// SHA-256 of the replaced file. When the operator gives another one, that counts.
-    given: String,
-    pem: String,
 }
 
 fn sha256(bytes: &[u8]) -> String {

@@ -9,8 +9,8 @@ use quilt_api_types::agents::{ContainerUsage, NodeUsage, PodUsage};
 use tokio::time::Instant;
 
 use crate::host::{cpu_time, memory_line};
-use crate::pods::Pods;
 use crate::runtime::{RunId, Usage};
+use crate::supervisor::Pods;
 
 /// Shorter than three heartbeats, so that the values go with every third one.
 const INTERVAL: Duration = Duration::from_secs(25);
@@ -109,7 +109,7 @@ impl Reading {
 
 fn running_containers(pods: &Pods) -> Vec<MeasuredContainer> {
     let mut containers = Vec::new();
-    for state in pods.all().iter().filter(|state| state.runs_programs()) {
+    for state in pods.all().iter().filter(|state| state.profile().runs_programs) {
         let pod = state.pod();
         containers.extend(state.seen().borrow().records().filter_map(|record| {
             Some(MeasuredContainer { run: record.run_id()?, pod: pod.uid.clone(), name: record.name.clone() })

@@ -11,9 +11,9 @@ use tracing::warn;
 use crate::eviction::thresholds::Resource;
 use crate::eviction::victims::Consumption;
 use crate::host::read_text;
-use crate::pods::volumes::{self, DiskUsage};
-use crate::pods::{PodState, Pods, termination};
 use crate::runtime::{RunId, Usage};
+use crate::supervisor::volumes::{self, DiskUsage};
+use crate::supervisor::{PodState, Pods, termination};
 
 /// The runtime is slowest when the node is short of something.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(60);

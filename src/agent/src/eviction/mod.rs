@@ -23,8 +23,8 @@ use tracing::{info, warn};
 use crate::error::AgentError;
 use crate::eviction::thresholds::{Resource, Shortage, Threshold};
 use crate::options::AgentOptions;
-use crate::pods::status::Progress;
-use crate::pods::{PodState, Pods, volumes};
+use crate::supervisor::status::Progress;
+use crate::supervisor::{PodState, Pods, volumes};
 
 /// Of the signals of the node, and of the limits of pods.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -63,7 +63,7 @@ impl Monitor {
     /// Watches the node until the receiver is dropped. Pods that are processes are never evicted.
     pub(crate) fn start(self, pods: Arc<Pods>) -> watch::Receiver<Health> {
         let (health, receiver) = watch::channel(Health::default());
-        if pods.runtime.isolates() {
+        if pods.runtime.profile().evicts {
             let mut conditions = Conditions::default();
             let pressure = conditions.update(&self.shortages(), Instant::now());
             health.send_modify(|health| health.pressure = Some(pressure));

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::eviction::thresholds::{Resource, Shortage};
 use crate::pod::Pod;
-use crate::pods::volumes::{cleaned_volume, size_limit};
+use crate::supervisor::volumes::{cleaned_volume, size_limit};
 
 /// That of the priority class `system-cluster-critical`.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;

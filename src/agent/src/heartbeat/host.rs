@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use quilt_api_types::agents::{Heartbeat, HostClaim};
 use quilt_api_types::nodes::NodeState;
+use quilt_durable as durable;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use crate::durable;
 use crate::error::AgentError;
 use crate::host::read_text;
 use crate::identity::{DataDirectory, new_key};

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use quilt_api_types::restart::{HEADER_BYTES_MAX, NO_REQUEST};
+use quilt_durable as durable;
 use tracing::warn;
 
-use crate::durable;
 use crate::options::{AgentOptions, PrepareRestart};
 
 pub(super) struct Restart {

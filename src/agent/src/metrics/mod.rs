@@ -24,9 +24,9 @@ pub use self::plain::serve_plain;
 pub use self::process::register_process;
 use self::sample::Sample;
 use crate::options::AgentOptions;
-use crate::pods::Pods;
-use crate::pods::status::ContainerState;
 use crate::session::Session;
+use crate::supervisor::Pods;
+use crate::supervisor::status::ContainerState;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::clock;
-use crate::pods::Pods;
-use crate::pods::status::{ContainerRecord, ContainerState};
 use crate::runtime::Usage;
+use crate::supervisor::Pods;
+use crate::supervisor::status::{ContainerRecord, ContainerState};
 use crate::usage::Reading;
 
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(8);

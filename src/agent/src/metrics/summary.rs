@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::process::boot_time;
 use super::sample::{ContainerSample, Sample};
-use crate::pods::Pods;
+use crate::supervisor::Pods;
 use crate::usage::cpu_nano;
 use crate::{clock, host};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quilt_api_types::network::Protocol;
 use quilt_values::phase;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use thiserror::Error;
 
 /// Kubernetes' default of `terminationGracePeriodSeconds`.
@@ -25,7 +25,7 @@ pub(crate) struct Pod {
     pub(crate) conditions: Vec<Value>,
     /// The phase in the control plane; empty if the Pod was restored from disk.
     pub(crate) phase: String,
-    /// The [`summary`](crate::pods::status::summary) of the status in the control plane.
+    /// The [summary](summarize_status) of the status in the control plane.
     pub(crate) status: Value,
     /// The object without its status, which is stored on disk to restore the Pod.
     pub(crate) object: Value,
@@ -446,7 +446,7 @@ impl Pod {
         }
         let conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let phase = object["status"]["phase"].as_str().unwrap_or_default().to_owned();
-        let status = crate::pods::status::summary(&object["status"]);
+        let status = summarize_status(&object["status"]);
         if let Some(fields) = object.as_object_mut() {
             fields.remove("status");
         }
@@ -514,6 +514,19 @@ fn drop_nulls(value: &mut Value) {
         Value::Array(items) => items.iter_mut().for_each(drop_nulls),
         _ => {}
     }
+}
+
+/// The parts of a Pod's status that the control plane stores as they are reported. If they differ there, it has lost a
+/// report.
+pub(crate) fn summarize_status(status: &Value) -> Value {
+    let items = |field: &str| status[field].as_array().into_iter().flatten();
+    let containers = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"].into_iter();
+    let containers = containers.flat_map(items).map(|container| {
+        let state = ["waiting", "running", "terminated"].map(|state| container["state"][state].is_object());
+        json!([container["name"], container["ready"] == true, container["restartCount"].as_u64().unwrap_or(0), state])
+    });
+    let is_ready = items("conditions").any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+    json!([status["phase"], status["podIP"], is_ready, containers.collect::<Vec<_>>()])
 }
 
 #[cfg(test)]

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use quilt_durable as durable;
 use reqwest::header::HeaderMap;
 use serde::{Deserialize, Serialize};
-
-use crate::durable;
 
 /// In responses to `/readyz`: `1=10.0.0.1:6443,2=,3=10.0.0.3:6443`. A member that is down has no address.
 pub(super) const HEADER: &str = "x-quilt-replicas";

@@ -1,5 +1,5 @@
 //! What a container runtime does: it starts, finds and signals single containers, and connects clients to them. When and
-//! why is decided above it, in [`crate::pods`].
+//! why is decided above it, in [`crate::supervisor`].
 //!
 //! ```text
 //! Runtime ──► Sandbox, one for each pod ──► ContainerRun, one for each start of a container
@@ -10,7 +10,9 @@
 //! Dropping any of them leaves the containers running. Every runtime passes the tests in `tests/agent/suite/`.
 
 pub(crate) mod cri;
+mod pidfd;
 mod process;
+pub(crate) mod profile;
 mod simulated;
 
 pub use process::keeper;
@@ -30,23 +32,17 @@ use quilt_streams::Streams;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
+use self::profile::Profile;
 use crate::logs::ContainerLog;
-use crate::materials::Materials;
 use crate::pod::{Container, MountPropagation, Pod};
+use crate::references::References;
 
 pub(crate) type Environment = BTreeMap<String, String>;
 /// Directories and files of the host, by the name of their volume.
 pub(crate) type VolumePaths = BTreeMap<String, PathBuf>;
 
 pub(crate) trait Runtime: Debug + Send + Sync {
-    /// Whether containers run their programs. If not, a pod has no effect on the host, and no files, probes, hooks or
-    /// Events.
-    fn runs_programs(&self) -> bool;
-
-    /// Whether containers have their own files, processes and network, and run from images.
-    fn isolates(&self) -> bool {
-        false
-    }
+    fn profile(&self) -> &'static Profile;
 
     /// As the status of the Node shows it, such as `containerd://1.6.20`.
     fn version(&self) -> String;
@@ -79,8 +75,8 @@ pub(crate) trait Runtime: Debug + Send + Sync {
     fn usage(&self, running: Vec<RunId>) -> BoxFuture<'_, Option<BTreeMap<String, Usage>>>;
 }
 
-/// What the containers of a pod share. With a runtime that isolates, `prepare`, `pull` and `start` are dropped when the
-/// pod has to stop; [`Sandbox::stop`] follows.
+/// What the containers of a pod share. When the pod has to stop, `prepare`, `pull` and `start` may be dropped
+/// ([`Profile::late_start`]); [`Sandbox::stop`] follows.
 pub(crate) trait Sandbox: Debug + Send + Sync {
     /// Finds or creates the sandbox, and replaces one that is broken, which ends its containers. Called before each
     /// start and after an adoption, one call at a time. Returns the pod's own address, if it has one. An error with
@@ -113,7 +109,7 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
     fn pull<'a>(
         &'a self,
         _container: &'a Container,
-        _materials: &'a Materials,
+        _materials: &'a References,
     ) -> BoxFuture<'a, Result<(), StartError>> {
         ok(()).boxed()
     }
@@ -131,8 +127,8 @@ pub(crate) trait Sandbox: Debug + Send + Sync {
     /// The variables that a container has before those of its Pod, which may refer to them.
     fn environment(&self, container: &Container, volumes: &VolumePaths) -> Environment;
 
-    /// Renews the mounts of an adopted container: the data directory may have moved since its start. Not called if the
-    /// runtime isolates.
+    /// Renews the mounts of an adopted container: the data directory may have moved since its start. Not called if
+    /// the runtime [keeps its containers](Profile::keeps_containers).
     fn mount(&self, _container: &Container, _config: &ContainerConfig) -> Result<(), StartError> {
         Ok(())
     }
@@ -194,7 +190,7 @@ pub(crate) struct ContainerConfig {
     pub(crate) command: Vec<String>,
     pub(crate) args: Vec<String>,
     pub(crate) environment: Environment,
-    /// With a runtime that isolates, the file for the termination message is among them.
+    /// They include the file for the termination message, if there is one.
     pub(crate) mounts: Vec<Mount>,
     /// Device files of the host, which have the same path in the container.
     pub(crate) devices: Vec<PathBuf>,
@@ -214,7 +210,7 @@ pub(crate) struct Mount {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Exec<'a> {
     pub(crate) arguments: &'a [String],
-    /// That of the container. Empty after an adoption if the runtime isolates, since that knows it.
+    /// That of the container. Empty after an adoption if the runtime knows it.
     pub(crate) environment: &'a Environment,
     pub(crate) terminal: bool,
     /// Only probes and hooks have one. They have no input, and get their output at the end.
@@ -229,6 +225,9 @@ pub(crate) struct StartError {
 }
 
 impl StartError {
+    /// The container waits for the control plane, its volumes or its sandbox.
+    pub(crate) const CREATING: &str = "ContainerCreating";
+    pub(crate) const CONFIGURATION: &str = "CreateContainerConfigError";
     pub(crate) const RUN: &str = "RunContainerError";
     pub(crate) const RUN_EXIT_CODE: i32 = 128;
 
@@ -238,7 +237,7 @@ impl StartError {
     }
 
     pub(crate) fn configuration(message: String) -> Self {
-        Self { reason: "CreateContainerConfigError", message }
+        Self { reason: Self::CONFIGURATION, message }
     }
 }
 

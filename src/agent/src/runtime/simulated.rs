@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::pod::{Container, Pod, RestartPolicy};
+use crate::runtime::profile::{self, Profile};
 use crate::runtime::{
     Adoption, Attempt, ContainerConfig, ContainerRun, Environment, Exec, Exit, RunId, Runtime, Sandbox, Signal,
     StartError, Usage, VolumePaths,
@@ -29,8 +30,8 @@ const EXIT_CODE: &str = "simulated.quilt.sh/exit-code";
 pub(crate) struct SimulatedRuntime;
 
 impl Runtime for SimulatedRuntime {
-    fn runs_programs(&self) -> bool {
-        false
+    fn profile(&self) -> &'static Profile {
+        &profile::SIMULATED
     }
 
     fn version(&self) -> String {

@@ -21,8 +21,8 @@ use quilt_streams::{Answer, Outcome, Streams, Wanted, refusal, spdy, websocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::debug;
 
-use crate::pods::{PodState, Pods, RunningContainer};
 use crate::runtime::Exit;
+use crate::supervisor::{PodState, Pods, RunningContainer};
 use request::StreamRequest;
 
 /// Connections to containers at a time. Each has a few buffers, and mostly a process.
@@ -110,7 +110,7 @@ impl Streaming {
         // Another cluster may have a pod of the same name, and a Node with the address of this one.
         let state = self.pods.find(namespace, name).filter(|state| state.pod().uid == uid);
         let state = state.ok_or_else(|| refusal(StatusCode::NOT_FOUND, "pod does not exist"))?;
-        if !state.runs_programs() {
+        if !state.profile().runs_programs {
             let text = "this node only simulates its pods: there is no container to connect to";
             return Err(refusal(StatusCode::NOT_IMPLEMENTED, text));
         }

@@ -19,8 +19,8 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::pods::PodState;
 use crate::streaming::switch;
+use crate::supervisor::PodState;
 
 /// How long a client may take to open the second stream of a pair.
 const PAIR_TIMEOUT: Duration = Duration::from_secs(30);

@@ -51,6 +51,7 @@ use crate::runtime::cri::config::NodeSettings;
 use crate::runtime::cri::containerd::Containerd;
 use crate::runtime::cri::images::Images;
 use crate::runtime::cri::sandbox::CriSandbox;
+use crate::runtime::profile::{self, Profile};
 use crate::runtime::{RunId, Runtime, Sandbox, Usage};
 
 /// More at once only make each one slower.
@@ -122,12 +123,8 @@ impl CriRuntime {
 }
 
 impl Runtime for CriRuntime {
-    fn runs_programs(&self) -> bool {
-        true
-    }
-
-    fn isolates(&self) -> bool {
-        true
+    fn profile(&self) -> &'static Profile {
+        &profile::CONTAINERS
     }
 
     fn version(&self) -> String {

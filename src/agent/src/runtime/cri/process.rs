@@ -4,16 +4,17 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::process::Pid;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde::Deserialize;
-use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
+
+use crate::runtime::pidfd::Pidfd;
 
 /// While the process runs. This only matters if its pid was reused before it was opened.
 const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -34,21 +35,19 @@ pub(super) fn pid(info: &HashMap<String, String>) -> Option<Pid> {
 #[derive(Debug)]
 pub(super) struct ExitWatch {
     /// `None` if the process has ended, or cannot be watched.
-    pidfd: Option<AsyncFd<OwnedFd>>,
+    pidfd: Option<Pidfd>,
     interval: Duration,
 }
 
 impl ExitWatch {
-    #[expect(deprecated, reason = "the safe constructor is sound for an owned descriptor")]
     pub(super) fn new(pid: Option<Pid>) -> Self {
-        let open = |pid| AsyncFd::new(pidfd_open(pid, PidfdFlags::empty()).ok()?).ok();
-        Self { pidfd: pid.and_then(open), interval: POLL_INTERVAL_MIN }
+        Self { pidfd: pid.and_then(|pid| Pidfd::open(pid).ok()), interval: POLL_INTERVAL_MIN }
     }
 
     /// Waits for the end of the process, and from then on for growing intervals: the runtime's state follows later.
     pub(super) async fn next_poll(&mut self) {
         if let Some(pidfd) = &self.pidfd
-            && timeout(RUNNING_POLL_INTERVAL, pidfd.readable()).await.is_err()
+            && timeout(RUNNING_POLL_INTERVAL, pidfd.exited()).await.is_err()
         {
             return;
         }

@@ -19,8 +19,8 @@ use tonic::{Code, Status};
 use tracing::warn;
 
 use crate::events::EventType;
-use crate::materials::Materials;
 use crate::pod::{Container, Pod};
+use crate::references::References;
 use crate::runtime::cri::client::{self, RETRY_INTERVAL};
 use crate::runtime::cri::config::{self, HOSTS_FILE, UID_LABEL};
 use crate::runtime::cri::process::{self, ExitWatch};
@@ -267,9 +267,13 @@ impl Sandbox for CriSandbox {
         })
     }
 
-    fn pull<'a>(&'a self, container: &'a Container, materials: &'a Materials) -> BoxFuture<'a, Result<(), StartError>> {
+    fn pull<'a>(
+        &'a self,
+        container: &'a Container,
+        references: &'a References,
+    ) -> BoxFuture<'a, Result<(), StartError>> {
         Box::pin(async move {
-            let image = self.node.images.ensure(&self.pod, container, materials).await?;
+            let image = self.node.images.ensure(&self.pod, container, references).await?;
             lock(&self.images).insert(container.name.clone(), image);
             Ok(())
         })

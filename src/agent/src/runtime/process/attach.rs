@@ -9,12 +9,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
+use quilt_durable as durable;
 use quilt_streams::{Output, Streams};
 use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 
-use crate::durable;
 use crate::logs::ContainerLog;
 use crate::logs::write::Stream;
 use crate::pod::Container;

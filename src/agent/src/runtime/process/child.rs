@@ -3,18 +3,17 @@
 //! Containers are started by a keeper ([`crate::keeper`]), which stores their exit code.
 
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use rustix::process::{Pid, PidfdFlags, kill_process_group, pidfd_open};
-use tokio::io::unix::AsyncFd;
+use rustix::process::{Pid, kill_process_group};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use crate::runtime::pidfd::Pidfd;
 use crate::runtime::process::keeper::ExitRecord;
 use crate::runtime::process::table::start_ticks;
 use crate::runtime::{Exit, KeeperRecord, ProcessRecord, Signal};
@@ -44,8 +43,7 @@ pub(super) struct Process {
 #[derive(Debug)]
 enum ExitSource {
     Child(Child),
-    /// A pidfd.
-    Adopted(AsyncFd<OwnedFd>),
+    Adopted(Pidfd),
 }
 
 impl Process {
@@ -93,12 +91,12 @@ impl Process {
             Some(keeper) => (keeper.pid, keeper.start_ticks, Some(exit_file.to_owned())),
             None => (record.pid, record.start_ticks, None),
         };
-        let descriptor = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::NONBLOCK).ok()?;
+        let pidfd = Pidfd::open(Pid::from_raw(pid)?).ok()?;
         // Checked after opening the pidfd, so that both belong to the same process.
         if start_ticks(pid)? != ticks {
             return None;
         }
-        Some(Self { record: record.clone(), exit: ExitSource::Adopted(registered(descriptor).ok()?), exit_file })
+        Some(Self { record: record.clone(), exit: ExitSource::Adopted(pidfd), exit_file })
     }
 
     /// Kills a container whose keeper has exited before it.
@@ -116,9 +114,8 @@ impl Process {
     pub(super) async fn wait(&mut self) -> Exit {
         let exit = match &mut self.exit {
             ExitSource::Child(child) => child.wait().await.map_or(Exit::Unknown, Exit::from),
-            ExitSource::Adopted(descriptor) => {
-                // A pidfd becomes readable when the process exits.
-                let _exited = descriptor.readable().await;
+            ExitSource::Adopted(pidfd) => {
+                pidfd.exited().await;
                 Exit::Unknown
             }
         };
@@ -167,12 +164,6 @@ pub(super) fn signal_group(pid: i32, signal: Signal) {
     if let Some(group) = Pid::from_raw(pid) {
         let _no_such_group = kill_process_group(group, signal);
     }
-}
-
-// The replacement of this constructor is unsafe, for types whose descriptor may change. That of an `OwnedFd` does not.
-#[expect(deprecated, reason = "the safe constructor is sound for an owned descriptor")]
-fn registered(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    AsyncFd::new(descriptor)
 }
 
 fn boot_id() -> String {

@@ -8,10 +8,10 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use quilt_durable as durable;
 use quilt_values::well_known::NO_IMAGE;
 use tokio::process::Command;
 
-use crate::durable;
 use crate::pod::Container;
 use crate::runtime::process::keeper::{STDIN, STDIN_ONCE, TERMINAL, TTY};
 use crate::runtime::process::output::ContainerPipes;

@@ -44,15 +44,14 @@ pub(crate) use ports::listening_sockets;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
-use std::net::IpAddr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use futures::future::{BoxFuture, FutureExt};
+use quilt_durable as durable;
 use tokio::net::TcpStream;
 use tracing::warn;
 
-use crate::durable;
 use crate::options::AgentOptions;
 use crate::pod::{Container, Pod};
 use crate::runtime::process::child::Process;
@@ -60,6 +59,7 @@ use crate::runtime::process::keeper::ExitRecord;
 use crate::runtime::process::launch::Launch;
 use crate::runtime::process::output::Output;
 use crate::runtime::process::run::ProcessRun;
+use crate::runtime::profile::{self, Profile};
 use crate::runtime::{
     Adoption, Attempt, ContainerConfig, ContainerRun, Environment, RunId, Runtime, Sandbox, StartError, Usage,
     VolumePaths,
@@ -83,8 +83,8 @@ impl ProcessRuntime {
 }
 
 impl Runtime for ProcessRuntime {
-    fn runs_programs(&self) -> bool {
-        true
+    fn profile(&self) -> &'static Profile {
+        &profile::PROCESSES
     }
 
     fn version(&self) -> String {

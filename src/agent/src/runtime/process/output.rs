@@ -8,13 +8,13 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use quilt_durable as durable;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tracing::warn;
 
-use crate::durable;
 use crate::logs::ContainerLog;
 use crate::logs::write::{LogWriter, Stream};
 use crate::runtime::process::live::{Live, Room};

@@ -5,7 +5,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -15,8 +14,7 @@ use std::time::Duration;
 use quilt_durable as durable;
 use quilt_network::{find_program, search_path};
 use rustix::fs::FlockOperation;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use tokio::io::unix::AsyncFd;
+use rustix::process::{Pid, Signal};
 use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
@@ -27,6 +25,7 @@ use super::Paths;
 use crate::error::AgentError;
 use crate::runtime::cri::api::RuntimeStatusRequest;
 use crate::runtime::cri::client::Client;
+use crate::runtime::pidfd::Pidfd;
 
 const STARTS_MAX: usize = 3;
 /// containerd loads all its containers before it answers.
@@ -35,15 +34,13 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const LOG_BYTES_MAX: u64 = 10 * 1024 * 1024;
 
-/// A pidfd.
 #[derive(Debug)]
-pub(super) struct Daemon(AsyncFd<OwnedFd>);
+pub(super) struct Daemon(Pidfd);
 
 impl Daemon {
-    #[expect(deprecated, reason = "the safe constructor is sound for an owned descriptor")]
     fn open(pid: Option<i32>) -> io::Result<Self> {
         let pid = pid.and_then(Pid::from_raw).ok_or_else(|| io::Error::other("it is in another PID namespace"))?;
-        AsyncFd::new(pidfd_open(pid, PidfdFlags::empty())?).map(Self)
+        Pidfd::open(pid).map(Self)
     }
 
     async fn find(paths: &Paths) -> Result<Option<Self>, AgentError> {
@@ -117,12 +114,12 @@ impl Daemon {
     }
 
     pub(super) async fn ended(&self) {
-        let _stays_readable = self.0.readable().await;
+        self.0.exited().await;
     }
 
     async fn stop(&self) {
         for signal in [Signal::TERM, Signal::KILL] {
-            let _has_ended = pidfd_send_signal(self.0.get_ref(), signal);
+            self.0.signal(signal);
             if timeout(STOP_TIMEOUT, self.ended()).await.is_ok() {
                 return;
             }
@@ -204,7 +201,7 @@ pub(crate) struct Shim {
 impl Shim {
     pub(crate) async fn kill(&self, reason: &str) {
         info!(id = %self.id, reason, "killing a shim of containerd");
-        let _has_ended = pidfd_send_signal(self.process.0.get_ref(), Signal::KILL);
+        self.process.0.signal(Signal::KILL);
         let _is_stuck = timeout(STOP_TIMEOUT, self.process.ended()).await;
     }
 }

@@ -27,8 +27,8 @@ use tracing::{info, warn};
 
 use self::daemon::Daemon;
 use crate::error::AgentError;
+use crate::mounts::unmount_all;
 use crate::options::{AgentOptions, ContainerOptions};
-use crate::pods::volumes::unmount_all;
 
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(200);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);

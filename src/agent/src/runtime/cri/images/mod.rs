@@ -26,9 +26,9 @@ use self::pulls::{PullRequest, Pulls};
 use self::reference::{Reference, is_digest};
 use crate::events::EventReporter;
 use crate::events::EventType::{Normal, Warning};
-use crate::materials::Materials;
 use crate::options::AgentOptions;
 use crate::pod::{Container, Pod};
+use crate::references::References;
 use crate::runtime::StartError;
 use crate::runtime::cri::api;
 use crate::runtime::cri::client::{Client, repeated};
@@ -69,7 +69,7 @@ impl Images {
         &self,
         pod: &Pod,
         container: &Container,
-        materials: &Materials,
+        references: &References,
     ) -> Result<api::Image, StartError> {
         let name = &container.image;
         if name == NO_IMAGE {
@@ -96,13 +96,13 @@ impl Images {
             let message = format!("Container image {name:?} is not present with pull policy of Never");
             return Err(self.fail(pod, "ErrImageNeverPull", "ErrImageNeverPull", message));
         }
-        let logins = logins::matching(&materials.registry_logins, &reference);
+        let logins = logins::matching(&references.registry_logins, &reference);
         let request = PullRequest { image, registry: reference.registry, logins };
         self.check_backoff(pod, name, &request)?;
-        if !materials.missing_pull_secrets.is_empty() {
+        if !references.missing_pull_secrets.is_empty() {
             let message = format!(
                 "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
-                materials.missing_pull_secrets.join(", ")
+                references.missing_pull_secrets.join(", ")
             );
             self.events.report(pod, Warning, "FailedToRetrieveImagePullSecret", &message);
         }

@@ -24,10 +24,10 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
 
+use quilt_durable as durable;
 use serde::{Deserialize, Serialize};
 
 use crate::clock;
-use crate::durable;
 use crate::runtime::Exit;
 use crate::runtime::process::table::start_ticks;
 use terminal::InTerminal;

@@ -13,14 +13,13 @@ use quilt_values::well_known::NO_IMAGE;
 use tokio::net::TcpStream;
 
 use crate::pod::{Container, Pod};
-use crate::pods::config::CREATING;
-use crate::pods::status::Progress;
-use crate::pods::volumes::released;
-use crate::pods::{PodState, Pods};
 use crate::runtime::{
     Adoption, Attempt, ContainerConfig, ContainerRun, Environment, Exec, Exit, RunId, Sandbox, Signal, StartError,
     VolumePaths,
 };
+use crate::supervisor::status::Progress;
+use crate::supervisor::volumes::released;
+use crate::supervisor::{PodState, Pods};
 
 /// The persistent volume that the Pod is there to delete, if it is such a Pod.
 pub(crate) fn cleaned_volume(pod: &Pod) -> Option<&str> {
@@ -29,8 +28,8 @@ pub(crate) fn cleaned_volume(pod: &Pod) -> Option<&str> {
 }
 
 /// The sandbox of such a Pod; `None` for every other one.
-pub(in crate::pods) fn cleaner(pod: &Pod, pods: &Arc<Pods>) -> Option<Box<dyn Sandbox>> {
-    let volume = cleaned_volume(pod).filter(|_| pods.runtime.runs_programs())?.to_owned();
+pub(in crate::supervisor) fn cleaner(pod: &Pod, pods: &Arc<Pods>) -> Option<Box<dyn Sandbox>> {
+    let volume = cleaned_volume(pod).filter(|_| pods.runtime.profile().runs_programs)?.to_owned();
     Some(Box::new(Cleaner { uid: pod.uid.clone(), volume, pods: Arc::clone(pods) }))
 }
 
@@ -49,8 +48,8 @@ impl std::fmt::Debug for Cleaner {
 
 /// Whether a Pod may still write to a directory. It may have been deleted by force, so that its claim could go.
 fn uses(state: &PodState, handle: &str) -> bool {
-    let materials = state.assignment.borrow().materials.clone().unwrap_or_default();
-    state.seen().borrow().progress == Progress::Active && materials.directories().any(|it| it.name == handle)
+    let references = state.assignment.borrow().references.clone().unwrap_or_default();
+    state.seen().borrow().progress == Progress::Active && references.directories().any(|it| it.name == handle)
 }
 
 impl Sandbox for Cleaner {
@@ -66,8 +65,10 @@ impl Sandbox for Cleaner {
         let find_user =
             |handle: &str| self.pods.all().into_iter().find(|it| uses(it, handle)).map(|it| it.pod().name.clone());
         Box::pin(async move {
-            let waits =
-                |error| StartError { reason: CREATING, message: format!("the data is not deleted yet: {error}") };
+            let waits = |error| StartError {
+                reason: StartError::CREATING,
+                message: format!("the data is not deleted yet: {error}"),
+            };
             self.pods.volumes.delete(&self.volume, find_user).await.map_err(waits)?;
             Ok(Box::new(self.clone()) as _)
         })

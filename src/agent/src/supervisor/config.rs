@@ -1,42 +1,56 @@
 //! Resolves the references of a container: to ConfigMaps, Secrets, fields, variables and volumes.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::events::EventType;
 use crate::gpus;
-use crate::materials::Materials;
 use crate::pod::Container;
-use crate::pods::environment;
-use crate::pods::record::PodState;
-use crate::pods::{stored, volumes};
+use crate::references::References;
 use crate::runtime::{ContainerConfig, StartError, VolumePaths};
-
-/// The reason of a container that waits for the control plane, its volumes or its sandbox.
-pub(super) const CREATING: &str = "ContainerCreating";
-/// Its message until the control plane has sent the pod's files and tokens.
-pub(super) const NO_SOURCES: &str = "waiting for the control plane";
-/// How long a restarted agent waits for the control plane before it starts containers from what it has stored. Their pod
-/// may have been deleted meanwhile.
-const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::supervisor::record::PodState;
+use crate::supervisor::{environment, stored, volumes};
 
 /// What all containers of a pod are started from.
 #[derive(Debug, Default)]
 pub(super) struct Sources {
-    pub(super) materials: Arc<Materials>,
+    pub(super) references: Arc<References>,
     volumes: VolumePaths,
+}
+
+pub(super) enum SourceError {
+    /// The control plane has not sent the pod's files and tokens yet.
+    NotSent,
+    Other(StartError),
+}
+
+impl From<StartError> for SourceError {
+    fn from(error: StartError) -> Self {
+        Self::Other(error)
+    }
+}
+
+impl From<SourceError> for StartError {
+    fn from(error: SourceError) -> Self {
+        match error {
+            SourceError::NotSent => {
+                Self { reason: Self::CREATING, message: "waiting for the control plane".to_owned() }
+            }
+            SourceError::Other(error) => error,
+        }
+    }
 }
 
 fn report_failed_mount(state: &PodState, message: String) -> StartError {
     state.report_event(EventType::Warning, "FailedMount", &message);
-    if state.isolates() { StartError { reason: CREATING, message } } else { StartError::configuration(message) }
+    StartError { reason: state.profile().texts.failed_mount, message }
 }
 
 /// Creates the directories of claims that have never had one.
 pub(super) async fn create_directories(state: &PodState) -> Result<(), StartError> {
-    let materials = state.assignment.borrow().materials.clone().filter(|_| state.runs_programs()).unwrap_or_default();
-    for directory in materials.directories() {
-        let created = state.pods.volumes.create_once(directory, state.isolates()).await;
+    let references =
+        state.assignment.borrow().references.clone().filter(|_| state.profile().runs_programs).unwrap_or_default();
+    for directory in references.directories() {
+        let created = state.pods.volumes.create_once(directory, state.profile().has_mounts).await;
         let failed =
             |error| format!("cannot create the directory of PersistentVolume \"{}\": {error}", directory.volume);
         created.map_err(|error| report_failed_mount(state, failed(error)))?;
@@ -45,52 +59,53 @@ pub(super) async fn create_directories(state: &PodState) -> Result<(), StartErro
 }
 
 /// Also creates the volumes of the pod.
-pub(super) fn sources(state: &PodState) -> Result<Sources, StartError> {
-    if !state.runs_programs() {
+pub(super) fn sources(state: &PodState) -> Result<Sources, SourceError> {
+    if !state.profile().runs_programs {
         return Ok(Sources::default());
     }
     let assignment = state.assignment.borrow().clone();
     let pod = &assignment.pod;
-    let is_alone = state.isolates() && state.pods.started.elapsed() >= CONTROL_PLANE_TIMEOUT;
+    let is_alone = state.profile().control_plane_timeout.is_some_and(|timeout| state.pods.started.elapsed() >= timeout);
     let stored = || is_alone.then(|| stored::read(state.directory())).flatten();
-    let known = match (assignment.materials, assignment.tokens) {
-        (Some(materials), Some(tokens)) => Some((materials, tokens)),
-        (materials, _) => stored().map(|(stored, tokens)| (materials.unwrap_or_else(|| Arc::new(stored)), tokens)),
+    let known = match (assignment.references, assignment.tokens) {
+        (Some(references), Some(tokens)) => Some((references, tokens)),
+        (references, _) => stored().map(|(stored, tokens)| (references.unwrap_or_else(|| Arc::new(stored)), tokens)),
     };
-    let Some((materials, tokens)) = known else {
-        return Err(StartError { reason: CREATING, message: NO_SOURCES.to_owned() });
+    let Some((references, tokens)) = known else {
+        return Err(SourceError::NotSent);
     };
-    if let Some(claim) = volumes::unbound_claim(pod, &materials) {
+    if let Some(claim) = volumes::unbound_claim(pod, &references) {
         return Err(StartError {
-            reason: CREATING,
+            reason: StartError::CREATING,
             message: format!("persistentvolumeclaim \"{claim}\" is not bound"),
-        });
+        }
+        .into());
     }
-    let created = state.volumes.create(pod, &materials, &tokens, state.node_fields(pod));
+    let created = state.volumes.create(pod, &references, &tokens, state.node_fields(pod));
     let volumes = created.map_err(|message| report_failed_mount(state, message))?;
-    for message in volumes::ignored_options(&materials, state.isolates()) {
+    for message in volumes::ignored_options(&references, state.profile().has_mounts) {
         state.report_event(EventType::Warning, "FailedMount", &message);
     }
-    Ok(Sources { materials, volumes })
+    Ok(Sources { references, volumes })
 }
 
 /// The sandbox must have been prepared: variables may refer to its address.
 pub(super) fn resolve(
     state: &PodState,
     container: &Container,
-    Sources { materials, volumes }: &Sources,
+    Sources { references, volumes }: &Sources,
 ) -> Result<ContainerConfig, StartError> {
-    if !state.runs_programs() {
+    if !state.profile().runs_programs {
         return Ok(ContainerConfig::default());
     }
     let pod = state.pod();
     let node = state.node_fields(&pod);
     let base = state.sandbox.environment(container, volumes);
-    let environment = environment::build(base, &pod, container, materials, node).map_err(StartError::configuration)?;
+    let environment = environment::build(base, &pod, container, references, node).map_err(StartError::configuration)?;
     let mut mounts =
         state.volumes.mounts(&pod, container, volumes, &environment, node).map_err(StartError::configuration)?;
     for (mount, wanted) in mounts.iter_mut().zip(&container.volume_mounts) {
-        mount.read_only |= materials.mount_options(&wanted.name).iter().any(|option| option == "ro");
+        mount.read_only |= references.mount_options(&wanted.name).iter().any(|option| option == "ro");
     }
     let expand_all = |words| environment::expand_all(words, &environment).map_err(StartError::configuration);
     let mut config = ContainerConfig {
@@ -100,8 +115,10 @@ pub(super) fn resolve(
         mounts,
         ..ContainerConfig::default()
     };
-    if state.isolates() {
+    if state.profile().has_mounts {
         config.devices = gpus::devices(&pod, container).map_err(StartError::configuration)?;
+    }
+    if state.profile().has_sandboxes {
         config.target = target(state, &container.target_container_name)?;
     }
     Ok(config)

@@ -9,17 +9,15 @@ use tokio::time::sleep;
 use crate::assignment::Assignment;
 use crate::clock;
 use crate::events::EventType;
-use crate::pods::backoff::{RETRY_INTERVAL_MAX, Retry};
-use crate::pods::config::{self, CREATING, NO_SOURCES};
-use crate::pods::container::ContainerSupervisor;
-use crate::pods::status::{ContainerState, Termination};
-use crate::pods::{RunningContainer, changed, sandbox, stop, termination};
 use crate::runtime::{ContainerConfig, ContainerRun, RunId, StartError};
+use crate::supervisor::backoff::Retry;
+use crate::supervisor::config::{self, SourceError};
+use crate::supervisor::container::ContainerSupervisor;
+use crate::supervisor::status::{ContainerState, Termination};
+use crate::supervisor::{RunningContainer, changed, sandbox, stop, termination};
 
 /// The runtime has its own back-off for pulls. Asking often finds an image that was imported meanwhile.
 const PULL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a start may take after a stop request. A container that has started by then is stopped gracefully.
-const LATE_START_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a longer pull, the volumes are looked for again.
 const SOURCES_AGE_MAX: Duration = Duration::from_secs(2);
 
@@ -35,6 +33,8 @@ pub(super) enum Start {
 enum Failure {
     /// The pod stops or starts over, or the container has another image now.
     Interrupted,
+    /// The control plane has not sent what the pod refers to.
+    NoSources,
     Pull(StartError),
     Other(StartError),
 }
@@ -45,10 +45,21 @@ impl From<StartError> for Failure {
     }
 }
 
+impl From<SourceError> for Failure {
+    fn from(error: SourceError) -> Self {
+        match error {
+            SourceError::NotSent => Self::NoSources,
+            SourceError::Other(error) => Self::Other(error),
+        }
+    }
+}
+
 impl ContainerSupervisor {
     /// Retries until the container has been started, or there is a stop request.
     pub(super) async fn start(&mut self) -> Start {
-        let (mut assignment, mut retry) = (self.state.assignment.clone(), Retry::default());
+        let (mut assignment, mut retry) = (self.state.assignment.clone(), Retry::from(self.state.profile().retry));
+        // The message of an earlier run of the agent is outdated too.
+        let mut is_message_outdated = true;
         while !self.is_stopping() {
             let before = assignment.borrow_and_update().clone();
             if let Some(image) = self.new_image() {
@@ -56,14 +67,17 @@ impl ContainerSupervisor {
             }
             let failure = tokio::select! {
                 biased;
-                result = Box::pin(self.try_start()) => match result {
+                result = Box::pin(self.try_start(is_message_outdated)) => match result {
                     Ok(running) => return Start::Running(running),
                     Err(failure) => failure,
                 },
                 () = self.give_up_start() => break,
             };
             // The later containers need the same volumes and sandbox, so they go on waiting for those.
-            if !matches!(&failure, Failure::Other(error) if error.reason == CREATING) {
+            is_message_outdated = matches!(failure, Failure::NoSources);
+            if !is_message_outdated
+                && !matches!(&failure, Failure::Other(error) if error.reason == StartError::CREATING)
+            {
                 self.turn = None;
             }
             let delay = match failure {
@@ -72,14 +86,17 @@ impl ContainerSupervisor {
                     self.record_failed_run(error.message);
                     return Start::Failed;
                 }
+                Failure::NoSources => {
+                    self.record_waiting(SourceError::NotSent.into());
+                    retry.next_delay()
+                }
                 Failure::Pull(error) => {
                     self.record_waiting(error);
                     PULL_RETRY_INTERVAL
                 }
                 Failure::Other(error) => {
                     self.record_start_error(error);
-                    // A program of the host may have been installed by then. A runtime may be back much sooner.
-                    if self.state.isolates() { retry.next_delay() } else { RETRY_INTERVAL_MAX }
+                    retry.next_delay()
                 }
             };
             let other_inputs = async {
@@ -98,43 +115,42 @@ impl ContainerSupervisor {
 
     /// Completes when a start that hangs must not delay the end of the pod any longer.
     async fn give_up_start(&self) {
-        if !self.state.isolates() {
-            // Nothing else would end a process that is started meanwhile.
-            return pending().await;
-        }
+        let Some(limit) = self.state.profile().late_start else { return pending().await };
         stop::requested(&self.stop).await;
-        sleep(LATE_START_TIMEOUT).await;
+        sleep(limit).await;
     }
 
-    async fn try_start(&self) -> Result<Arc<RunningContainer>, Failure> {
+    async fn try_start(&self, is_message_outdated: bool) -> Result<Arc<RunningContainer>, Failure> {
         let Self { state, container, .. } = self;
         let number = self.next_run();
         config::create_directories(state).await?;
         let mut sources = state.change_files(config::sources).await.map_err(StartError::from)??;
         let checked = tokio::time::Instant::now();
-        if state.isolates() {
+        if is_message_outdated {
             // A pull may take minutes.
             state.update(self.slot, |record| {
-                if let ContainerState::Waiting { message, .. } = &mut record.state {
-                    message.take_if(|message| message == NO_SOURCES);
+                if let ContainerState::Waiting { reason, message } = &mut record.state {
+                    message.take_if(|_| {
+                        [StartError::CREATING, state.profile().texts.initializing].contains(&reason.as_str())
+                    });
                 }
             });
-            if !sandbox::prepare(state).await? {
-                stop::requested(&self.stop).await;
-            }
-            tokio::select! {
-                biased;
-                () = stop::requested(&self.stop) => return Err(Failure::Interrupted),
-                () = self.image_changed() => return Err(Failure::Interrupted),
-                pulled = state.sandbox.pull(container, &sources.materials) => pulled.map_err(Failure::Pull)?,
-            }
+        }
+        if !sandbox::prepare(state).await? {
+            stop::requested(&self.stop).await;
+        }
+        tokio::select! {
+            biased;
+            () = stop::requested(&self.stop) => return Err(Failure::Interrupted),
+            () = self.image_changed() => return Err(Failure::Interrupted),
+            pulled = state.sandbox.pull(container, &sources.references) => pulled.map_err(Failure::Pull)?,
         }
         // The runtime would create a path that has vanished meanwhile.
         if checked.elapsed() > SOURCES_AGE_MAX {
             sources = state.change_files(config::sources).await.map_err(StartError::from)??;
         }
         let mut config = config::resolve(state, container, &sources)?;
-        if state.isolates() {
+        if state.profile().has_mounts {
             termination::mount(state, container, number, &mut config.mounts).map_err(StartError::from)?;
         }
         let run = state.sandbox.start(self.attempt(number), &config).await?;
@@ -189,10 +205,8 @@ impl ContainerSupervisor {
     }
 
     fn record_start_error(&self, error: StartError) {
-        let StartError { reason, message } = &error;
-        let event =
-            if self.state.isolates() { format!("Error: {message}") } else { format!("Error: {reason}: {message}") };
-        let is_error = *reason != CREATING;
+        let (event, is_error) =
+            ((self.state.profile().texts.start_error)(&error), error.reason != StartError::CREATING);
         // One Event for each new error.
         if self.record_waiting(error) && is_error {
             self.state.report_event(EventType::Warning, "Failed", &event);
@@ -201,8 +215,8 @@ impl ContainerSupervisor {
 
     /// Returns whether the reason or the message is new.
     fn record_waiting(&self, StartError { mut reason, message }: StartError) -> bool {
-        if reason == CREATING && self.state.isolates() && !self.state.pod().spec.init_containers.is_empty() {
-            reason = "PodInitializing";
+        if reason == StartError::CREATING && !self.state.pod().spec.init_containers.is_empty() {
+            reason = self.state.profile().texts.initializing;
         }
         let waiting = ContainerState::Waiting { reason: reason.to_owned(), message: Some(message) };
         let is_new = self.state.container(self.slot).state != waiting;
@@ -218,6 +232,6 @@ impl ContainerSupervisor {
 
 /// Whether a start would have the same result. The report of an error changes the Pod too, but only its status.
 fn has_same_inputs(before: &Assignment, now: &Assignment) -> bool {
-    (&before.pod.spec, &before.pod.metadata, &before.materials, &before.tokens)
-        == (&now.pod.spec, &now.pod.metadata, &now.materials, &now.tokens)
+    (&before.pod.spec, &before.pod.metadata, &before.references, &before.tokens)
+        == (&now.pod.spec, &now.pod.metadata, &now.references, &now.tokens)
 }

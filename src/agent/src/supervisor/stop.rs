@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::pods::changed;
+use crate::supervisor::changed;
 
 /// The longest grace period. A clock cannot tell every time that a Pod can name.
 const GRACE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);

@@ -13,12 +13,10 @@ use tracing::warn;
 
 use crate::events::EventType;
 use crate::pod::{Action, Probe};
-use crate::pods::probe::action::{Failure, Purpose};
-use crate::pods::{RunningContainer, changed};
+use crate::supervisor::probe::action::{Failure, Purpose};
+use crate::supervisor::{RunningContainer, changed};
 
-/// A kubelet learns of a start about this late, and programs from images rely on the time to open their ports.
-const WARM_UP: Duration = Duration::from_secs(1);
-/// Within that time a failure does not count, and the probe is repeated after this, or as long as the container has run.
+/// During the warm-up of its runtime, a probe that fails is repeated after this, or as long as the container has run.
 const WARM_UP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why a container must be stopped.
@@ -79,7 +77,8 @@ pub(super) async fn follow_readiness(running: &RunningContainer) {
     let Some(probe) = &running.container.readiness_probe else { return pending().await };
     let mut prober = Prober::new("Readiness", probe, running, Instant::now());
     // The container has had its initial delay and its time to warm up.
-    (prober.due, prober.begun) = (prober.begun, prober.begun.checked_sub(WARM_UP).unwrap_or(prober.begun));
+    (prober.due, prober.begun) =
+        (prober.begun, prober.begun.checked_sub(running.state.profile().warm_up).unwrap_or(prober.begun));
     prober.record_readiness().await;
 }
 
@@ -135,11 +134,11 @@ impl<'a> Prober<'a> {
             sleep_until(self.due).await;
             self.due = Instant::now() + Duration::from_secs(self.probe.period_seconds.unwrap_or(10).max(1));
             let limit = Duration::from_secs(self.probe.timeout_seconds.unwrap_or(1).max(1));
-            let age = self.begun.elapsed();
+            let (age, warm_up) = (self.begun.elapsed(), self.running.state.profile().warm_up);
             let result = match action::run(&self.probe.action, self.running, Purpose::Probe, limit).await {
                 Ok(()) => Ok(()),
-                Err(_) if age < WARM_UP && self.running.state.pods.runtime.isolates() => {
-                    self.due = (Instant::now() + age.max(WARM_UP_INTERVAL)).min(self.begun + WARM_UP);
+                Err(_) if age < warm_up => {
+                    self.due = (Instant::now() + age.max(WARM_UP_INTERVAL)).min(self.begun + warm_up);
                     continue;
                 }
                 Err(Failure::Failed(reason)) => Err(reason),

@@ -16,18 +16,19 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, syml
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use quilt_durable as durable;
 use quilt_values::references::TooLarge;
 use rustix::fs::FileType;
 use serde::Deserialize;
 
-use crate::materials::Materials;
+use crate::assignment::Tokens;
+use crate::clock;
 use crate::pod::{DownwardItem, FileSource, Pod, Volume};
-use crate::pods::environment::{NodeFields, is_missing, pod_field};
-use crate::pods::resources::resource_field;
-use crate::pods::volumes::tree::{self, SET_GROUP};
+use crate::references::References;
 use crate::runtime::inside;
-use crate::tokens::Tokens;
-use crate::{clock, durable};
+use crate::supervisor::environment::{NodeFields, is_missing, pod_field};
+use crate::supervisor::resources::resource_field;
+use crate::supervisor::volumes::tree::{self, SET_GROUP};
 
 pub(super) const DATA: &str = "..data";
 
@@ -35,7 +36,7 @@ pub(super) const DATA: &str = "..data";
 pub(super) type Files = BTreeMap<String, Bytes>;
 
 /// What the files of a pod are made of, and how many bytes they may still take from its own fields.
-pub(super) type Inputs<'a> = (&'a Materials, &'a Tokens, &'a Cell<usize>);
+pub(super) type Inputs<'a> = (&'a References, &'a Tokens, &'a Cell<usize>);
 
 /// Whether the agent writes the content of the volume.
 pub(super) fn has_files(volume: &Volume) -> bool {
@@ -62,10 +63,10 @@ fn downward_items(source: &Volume) -> impl Iterator<Item = &DownwardItem> {
 pub(super) fn collect(
     volume: &Volume,
     pod: &Pod,
-    (materials, tokens, bytes_left): Inputs<'_>,
+    (references, tokens, bytes_left): Inputs<'_>,
     node: NodeFields<'_>,
 ) -> Result<Files, String> {
-    let contents = materials.files(&volume.name).into_iter().flatten().map(|(path, it)| (path.clone(), it.0.clone()));
+    let contents = references.files(&volume.name).into_iter().flatten().map(|(path, it)| (path.clone(), it.0.clone()));
     let tokens = tokens.get(&volume.name).into_iter().flatten().map(|(path, it)| (path.clone(), it.clone().into()));
     let mut files: Files = contents.chain(tokens).collect();
     for item in sources(volume).iter().flat_map(downward_items) {
@@ -82,10 +83,10 @@ pub(super) fn collect(
 }
 
 /// Fails with the message of a kubelet if an object or a key is missing that is not optional.
-pub(super) fn check_complete(volume: &Volume, materials: &Materials) -> Result<(), String> {
-    let files = materials.files(&volume.name);
+pub(super) fn check_complete(volume: &Volume, references: &References) -> Result<(), String> {
+    let files = references.files(&volume.name);
     for (kind, object) in sources(volume).iter().filter_map(object_of).filter(|(_, object)| !object.optional) {
-        let Some(files) = files.filter(|_| !is_missing(materials, kind, &object.name)) else {
+        let Some(files) = files.filter(|_| !is_missing(references, kind, &object.name)) else {
             return Err(format!("{kind} \"{}\" not found", object.name));
         };
         if let Some(item) = object.items.iter().find(|item| !files.contains_key(&item.path)) {
@@ -239,10 +240,10 @@ mod tests {
     use super::*;
     use crate::assignment::Assignment;
 
-    fn assignment(volume: &Value, context: &Value, materials: &Value) -> Assignment {
+    fn assignment(volume: &Value, context: &Value, references: &Value) -> Assignment {
         let spec = json!({"containers": [{"name": "a"}], "volumes": [volume], "securityContext": context});
         let pod = json!({"metadata": {"namespace": "default", "name": "web", "uid": "u-1"}, "spec": spec});
-        Assignment::parse(&json!({"placement": {"id": "p"}, "pod": pod, "materials": materials})).unwrap()
+        Assignment::parse(&json!({"placement": {"id": "p"}, "pod": pod, "materials": references})).unwrap()
     }
 
     #[test]
@@ -291,7 +292,7 @@ mod tests {
         let items = json!([{"key": "k", "path": "p"}]);
         let projected = json!({"sources": [{"configMap": {"name": "c"}}, {"secret": {"name": "s"}}]});
         let there = json!({"files": {"v": {}}});
-        for (source, value, materials, expected) in [
+        for (source, value, references, expected) in [
             ("secret", json!({"secretName": "s"}), json!({}), Some("secret \"s\" not found")),
             ("secret", json!({"secretName": "s", "optional": true, "items": items}), json!({}), None),
             ("configMap", json!({"name": "c"}), there.clone(), None),
@@ -308,8 +309,8 @@ mod tests {
                 Some("secret \"s\" not found"),
             ),
         ] {
-            let sent = assignment(&json!({"name": "v", source: value}), &json!({}), &materials);
-            let error = check_complete(&sent.pod.spec.volumes[0], &sent.materials.unwrap()).err();
+            let sent = assignment(&json!({"name": "v", source: value}), &json!({}), &references);
+            let error = check_complete(&sent.pod.spec.volumes[0], &sent.references.unwrap()).err();
             assert_eq!(error.as_deref(), expected, "{value}");
         }
     }

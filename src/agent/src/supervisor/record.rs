@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use quilt_durable as durable;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -14,16 +15,16 @@ use tracing::warn;
 
 use crate::assignment::Assignment;
 use crate::clock;
-use crate::durable;
 use crate::events::EventType;
 use crate::logs::PodLogs;
 use crate::pod::{Container, Pod};
-use crate::pods::environment::NodeFields;
-use crate::pods::sandbox::SandboxState;
-use crate::pods::status::{ContainerRecord, EVICTED, Eviction, Observation, Progress};
-use crate::pods::volumes::{self, Volumes};
-use crate::pods::{Pods, RunningContainer};
 use crate::runtime::Sandbox;
+use crate::runtime::profile::Profile;
+use crate::supervisor::environment::NodeFields;
+use crate::supervisor::sandbox::SandboxState;
+use crate::supervisor::status::{ContainerRecord, EVICTED, Eviction, Observation, Progress};
+use crate::supervisor::volumes::{self, Volumes};
+use crate::supervisor::{Pods, RunningContainer};
 
 pub(super) const FILE: &str = "pod.json";
 
@@ -45,7 +46,7 @@ impl PodRecord {
 }
 
 /// The state of a new pod.
-pub(super) fn not_started(pod: &Pod, is_isolated: bool) -> Observation {
+pub(super) fn not_started(pod: &Pod, has_sandbox: bool) -> Observation {
     let waiting = if pod.spec.init_containers.is_empty() { "ContainerCreating" } else { "PodInitializing" };
     let records = |containers: &[Container]| {
         containers.iter().map(|container| ContainerRecord::waiting(container, waiting)).collect()
@@ -55,7 +56,7 @@ pub(super) fn not_started(pod: &Pod, is_isolated: bool) -> Observation {
         containers: records(&pod.spec.containers),
         ephemeral: Vec::new(),
         started_at: clock::to_seconds(clock::now()),
-        is_isolated,
+        has_sandbox,
         ..Observation::default()
     }
 }
@@ -115,14 +116,8 @@ impl PodState {
         self.observed.subscribe()
     }
 
-    /// See [`crate::runtime::Runtime::runs_programs`].
-    pub(crate) fn runs_programs(&self) -> bool {
-        self.pods.runtime.runs_programs()
-    }
-
-    /// See [`crate::runtime::Runtime::isolates`].
-    pub(crate) fn isolates(&self) -> bool {
-        self.pods.runtime.isolates()
+    pub(crate) fn profile(&self) -> &'static Profile {
+        self.pods.runtime.profile()
     }
 
     pub(crate) fn directory(&self) -> &Path {
@@ -132,8 +127,8 @@ impl PodState {
     pub(super) fn node_fields<'a>(&'a self, pod: &'a Pod) -> NodeFields<'a> {
         let Pods { address, capacity, volumes, .. } = &*self.pods;
         let volumes = volumes.root();
-        let (pod_address, isolated) = (self.address(), self.isolates());
-        NodeFields { name: &pod.spec.node_name, address: *address, pod_address, isolated, capacity, volumes }
+        let (pod_address, profile) = (self.address(), self.profile());
+        NodeFields { name: &pod.spec.node_name, address: *address, pod_address, profile, capacity, volumes }
     }
 
     /// Changes the volumes, in the order of the calls, also if their futures are dropped. With real containers that may
@@ -142,7 +137,7 @@ impl PodState {
         self: &Arc<Self>,
         change: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> io::Result<T> {
-        if !self.isolates() {
+        if !self.profile().has_mounts {
             return Ok(change(self));
         }
         let (state, turn) = (Arc::clone(self), Arc::clone(&self.changing_files).lock_owned().await);
@@ -187,7 +182,7 @@ impl PodState {
     }
 
     pub(super) fn report_event(&self, event_type: EventType, reason: &'static str, message: &str) {
-        if self.runs_programs() {
+        if self.profile().runs_programs {
             self.pods.events.report(&self.pod(), event_type, reason, message);
         }
     }
@@ -241,7 +236,7 @@ impl PodState {
     }
 
     fn write(&self, seen: &Observation) {
-        if !self.runs_programs() {
+        if !self.profile().runs_programs {
             return;
         }
         let (placement_id, pod) = {

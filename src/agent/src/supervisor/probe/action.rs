@@ -13,14 +13,12 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::pod::{Action, Container};
-use crate::pods::RunningContainer;
-use crate::pods::probe::{grpc, http};
 use crate::runtime::{Exec, Exit};
+use crate::supervisor::RunningContainer;
+use crate::supervisor::probe::{grpc, http};
 
 /// Of each output of a command. An Event holds no more.
 const OUTPUT_BYTES_MAX: usize = 1024;
-/// A runtime that isolates counts the time of a command from its start, which may take this long.
-const EXEC_START_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -98,15 +96,14 @@ pub(super) fn describe_dial(address: &str, error: &dyn Error) -> String {
 
 /// The reason of a failure is the output of the command, if it has any.
 async fn execute(arguments: &[String], running: &RunningContainer, limit: Duration) -> Result<(), Failure> {
-    let isolates = running.state.pods.runtime.isolates();
+    let profile = running.state.profile();
     let config = running.config().map_err(|error| Failure::Failed(error.message))?;
     let ((stdout, output), (stderr, errors)) = (duplex(OUTPUT_BYTES_MAX), duplex(OUTPUT_BYTES_MAX));
     let (stdout, stderr): (Output, Output) = (Box::new(stdout), Box::new(stderr));
     let size = watch::channel(TerminalSize::default()).1;
     let streams = Streams { stdin: None, stdout: Some(stdout), stderr: Some(stderr), size };
     let command = Exec { arguments, environment: &config.environment, terminal: false, timeout: Some(limit) };
-    let margin = if isolates { EXEC_START_TIMEOUT } else { Duration::ZERO };
-    let exec = timeout(limit.saturating_add(margin), running.run.exec(command, streams));
+    let exec = timeout(limit.saturating_add(profile.exec_start), running.run.exec(command, streams));
     let (exit, output, errors) = tokio::join!(exec, read_start(output), read_start(errors));
     let output = (output + &errors).trim_end().to_owned();
     Err(Failure::Failed(match exit.unwrap_or_else(|elapsed| Err(elapsed.into())) {
@@ -118,7 +115,7 @@ async fn execute(arguments: &[String], running: &RunningContainer, limit: Durati
         Err(error) if error.kind() == io::ErrorKind::TimedOut => {
             format!("command timed out: {:?} timed out after {}s", arguments.join(" "), limit.as_secs())
         }
-        Err(error) if isolates => return Err(Failure::Errored(error.to_string())),
+        Err(error) if profile.ignores_exec_errors => return Err(Failure::Errored(error.to_string())),
         Err(error) => error.to_string(),
     }))
 }

@@ -5,14 +5,14 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use quilt_durable as durable;
 use tokio::sync::mpsc;
 
-use crate::durable;
 use crate::logs::request::ReadOptions;
 use crate::logs::stream;
 use crate::pod::Container;
-use crate::pods::record::PodState;
 use crate::runtime::Mount;
+use crate::supervisor::record::PodState;
 
 /// In the directory of a pod.
 pub(crate) const DIRECTORY: &str = "termination";

@@ -13,15 +13,15 @@ use tracing::{info, warn};
 use crate::clock;
 use crate::events::EventType;
 use crate::pod::{Container, RestartPolicy};
-use crate::pods::backoff::Backoff;
-use crate::pods::probe::{self, Unhealthy};
-use crate::pods::record::{PodState, Slot};
-use crate::pods::sandbox::SandboxState;
-use crate::pods::start::Start;
-use crate::pods::status::{ContainerState, Termination};
-use crate::pods::stop::{self, Stop, StopCause};
-use crate::pods::{RunningContainer, changed, config, listening, termination};
 use crate::runtime::{Adoption, Attempt, ContainerConfig, ContainerRun, Exit, Signal, StartError};
+use crate::supervisor::backoff::Backoff;
+use crate::supervisor::probe::{self, Unhealthy};
+use crate::supervisor::record::{PodState, Slot};
+use crate::supervisor::sandbox::SandboxState;
+use crate::supervisor::start::Start;
+use crate::supervisor::status::{ContainerState, Termination};
+use crate::supervisor::stop::{self, Stop, StopCause};
+use crate::supervisor::{RunningContainer, changed, listening, termination};
 
 /// Between the removal of a deleted pod from this node's Services and its SIGTERM. Other nodes remove it meanwhile.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
@@ -116,15 +116,15 @@ impl ContainerSupervisor {
         }
     }
 
-    /// The image that the Pod names, if it is not that of the last start. Only a runtime that isolates has images.
+    /// The image that the Pod names, if it is not that of the last start.
     pub(super) fn new_image(&self) -> Option<String> {
-        let pod = self.state.isolates().then(|| self.state.pod())?;
+        let pod = self.state.profile().has_images.then(|| self.state.pod())?;
         let named = pod.spec.all_containers().find(|container| container.name == self.container.name)?;
         (named.image != self.container.image).then(|| named.image.clone())
     }
 
     pub(super) async fn image_changed(&self) {
-        if !self.state.isolates() {
+        if !self.state.profile().has_images {
             return pending().await;
         }
         let mut assignment = self.state.assignment.clone();
@@ -173,7 +173,11 @@ impl ContainerSupervisor {
                     }
                 });
                 // With its own environment, its probes and commands need nothing from the control plane.
-                let config = if self.state.isolates() { ContainerConfig::default().into() } else { OnceLock::new() };
+                let config = if self.state.profile().keeps_containers {
+                    ContainerConfig::default().into()
+                } else {
+                    OnceLock::new()
+                };
                 return Some(self.publish(run, config));
             }
             Adoption::Exited { exit, finished_at } => (exit, finished_at),
@@ -253,7 +257,7 @@ impl ContainerSupervisor {
     async fn terminate(&mut self, running: &RunningContainer, stop: Stop, was_ready: bool) -> Exit {
         let mut deadline = stop.deadline();
         let gets_requests =
-            self.state.isolates() && self.is_stopping() && stop.cause == StopCause::Removed && was_ready;
+            self.state.profile().has_sandboxes && self.is_stopping() && stop.cause == StopCause::Removed && was_ready;
         if let Some(hook) = &self.container.lifecycle.pre_stop
             && !stop.grace.is_zero()
         {
@@ -305,7 +309,7 @@ impl ContainerSupervisor {
 
     async fn record_end(&self, End { exit, cause }: &End, finished_at: &str) {
         let message = match cause {
-            _ if self.state.isolates() => {
+            _ if self.state.profile().has_mounts => {
                 let run = self.state.container(self.slot).restart_count;
                 Box::pin(termination::message(&self.state, &self.container, run, exit.code() != 0)).await
             }
@@ -347,7 +351,7 @@ impl ContainerSupervisor {
                 container_id: record.container_id.clone(),
             });
             if is_replaced {
-                record.enter(ContainerState::Waiting { reason: config::CREATING.to_owned(), message: None });
+                record.enter(ContainerState::Waiting { reason: StartError::CREATING.to_owned(), message: None });
             }
         });
     }
@@ -359,11 +363,7 @@ impl ContainerSupervisor {
             let pod = format!("{}_{}({})", pod.name, pod.namespace, pod.uid);
             let event = format!("Back-off restarting failed container {name} in pod {pod}");
             self.state.report_event(EventType::Warning, "BackOff", &event);
-            let message = match delay.as_secs() {
-                secs if !self.state.isolates() => format!("back-off {secs} s restarting failed container"),
-                secs @ ..60 => format!("back-off {secs}s restarting failed container={name} pod={pod}"),
-                secs => format!("back-off {}m{}s restarting failed container={name} pod={pod}", secs / 60, secs % 60),
-            };
+            let message = (self.state.profile().texts.back_off)(delay.as_secs(), name, &pod);
             self.state.update(self.slot, |record| {
                 record.enter(ContainerState::Waiting { reason: "CrashLoopBackOff".to_owned(), message: Some(message) });
             });

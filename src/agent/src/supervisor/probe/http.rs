@@ -9,7 +9,7 @@ use reqwest::redirect::{self, Attempt, Policy};
 use tokio::time::timeout;
 
 use crate::pod::HttpGetAction;
-use crate::pods::probe::action::{Purpose, describe, describe_dial};
+use crate::supervisor::probe::action::{Purpose, describe, describe_dial};
 
 const REDIRECTS_MAX: usize = 10;
 /// So much of a body is read: a server logs an error if its client leaves before the end.

@@ -13,13 +13,13 @@ use tracing::warn;
 use crate::clock;
 use crate::events::EventType;
 use crate::pod::{Container, Pod, RestartPolicy};
-use crate::pods::backoff::Backoff;
-use crate::pods::container::{ContainerSupervisor, Outcome};
-use crate::pods::record::{PodState, Slot};
-use crate::pods::sandbox::{self, SandboxState};
-use crate::pods::status::{ContainerRecord, ContainerState, DEADLINE_EXCEEDED, EVICTED, Eviction, Progress};
-use crate::pods::stop::{self, Stop, StopCause};
-use crate::pods::{changed, stored};
+use crate::supervisor::backoff::Backoff;
+use crate::supervisor::container::{ContainerSupervisor, Outcome};
+use crate::supervisor::record::{PodState, Slot};
+use crate::supervisor::sandbox::{self, SandboxState};
+use crate::supervisor::status::{ContainerRecord, ContainerState, DEADLINE_EXCEEDED, EVICTED, Eviction, Progress};
+use crate::supervisor::stop::{self, Stop, StopCause};
+use crate::supervisor::{changed, stored};
 
 /// Runs until the pod was stopped and all of its processes have exited. If it is dropped, the processes keep running.
 pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>>) {
@@ -32,7 +32,7 @@ pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>
         () = state.pods.volumes.record_found(state.assignment.clone()) => {}
         () = run_containers(&state, &stop) => {}
     }
-    if state.isolates() && state.seen().borrow().progress != Progress::Active {
+    if state.profile().has_sandboxes && state.seen().borrow().progress != Progress::Active {
         // What an evicted pod has written must leave the disk.
         let is_evicted = state.seen().borrow().eviction.is_some();
         if is_evicted { state.sandbox.remove() } else { state.sandbox.stop() }.await;
@@ -42,7 +42,7 @@ pub(super) async fn run(state: Arc<PodState>, stop: watch::Receiver<Option<Stop>
     stop::requested(&stop).await;
     state.sandbox.remove().await;
     if stop.borrow().is_some_and(|stop| stop.cause == StopCause::Removed) {
-        if state.isolates() {
+        if state.profile().has_mounts {
             sandbox::release_volumes(&state).await;
         }
         state.set_progress(Progress::Stopped);
@@ -215,7 +215,7 @@ impl PodSupervisor {
                 containers
                     .spawn(ContainerSupervisor { turn, ..self.supervisor(slot, container, policy, &self.stop) }.run());
                 // As with a kubelet, the hook holds the later containers back. Proxies of service meshes rely on it.
-                if self.state.isolates() && !has_running && container.lifecycle.post_start.is_some() {
+                if self.state.profile().keeps_order && !has_running && container.lifecycle.post_start.is_some() {
                     let _dropped = turn_ended.await;
                 }
             }
@@ -239,11 +239,10 @@ impl PodSupervisor {
         Sidecar { stop, task }
     }
 
-    /// Stops the last one first, and all that are left at the end of the grace period. Processes of the host are stopped
-    /// together.
+    /// Stops the last one first, and all that are left at the end of the grace period.
     async fn stop_sidecars(&self, mut sidecars: Vec<Sidecar>, mut stop: Stop) {
         let mut requests = self.stop.clone();
-        let mut is_in_order = self.state.isolates();
+        let mut is_in_order = self.state.profile().keeps_order;
         while let Some((last, earlier)) = sidecars.split_last_mut() {
             let others = earlier.iter().filter(|_| !is_in_order).map(|sidecar| &sidecar.stop);
             for sender in others.chain([&last.stop]) {
@@ -324,7 +323,7 @@ impl PodSupervisor {
         policy: RestartPolicy,
         stop: &watch::Receiver<Option<Stop>>,
     ) -> ContainerSupervisor {
-        let container = if self.state.runs_programs() {
+        let container = if self.state.profile().runs_programs {
             container.clone()
         } else {
             // No program would answer probes and hooks.
@@ -336,7 +335,7 @@ impl PodSupervisor {
 
 /// Updates the files of volumes when their ConfigMaps, Secrets or tokens change. Never completes.
 async fn refresh_volumes(state: &Arc<PodState>) {
-    if !state.runs_programs() || state.seen().borrow().progress != Progress::Active {
+    if !state.profile().runs_programs || state.seen().borrow().progress != Progress::Active {
         return std::future::pending().await;
     }
     let mut assignment = state.assignment.clone();
@@ -345,16 +344,19 @@ async fn refresh_volumes(state: &Arc<PodState>) {
     let mut last = None;
     loop {
         let now = assignment.borrow_and_update().clone();
-        let known = now.materials.clone().filter(|materials| materials.error.is_none()).zip(now.tokens);
+        let known = now.references.clone().filter(|references| references.error.is_none()).zip(now.tokens);
         // The status of a Pod changes far more often than what its files are made of.
         let inputs = Some((known.clone(), now.pod.metadata.clone()));
-        if let Some((materials, tokens)) = known.filter(|_| inputs != last) {
+        if let Some((references, tokens)) = known.filter(|_| inputs != last) {
             let refresh = move |state: &PodState| {
                 if has_changed {
                     // An error is reported at the next start of a container. Running ones keep the old files.
-                    let _ignored = state.volumes.create(&now.pod, &materials, &tokens, state.node_fields(&now.pod));
+                    let _ignored = state.volumes.create(&now.pod, &references, &tokens, state.node_fields(&now.pod));
                 }
-                if state.isolates() { stored::write(state.directory(), &materials, &tokens) } else { Ok(()) }
+                state
+                    .profile()
+                    .control_plane_timeout
+                    .map_or(Ok(()), |_| stored::write(state.directory(), &references, &tokens))
             };
             match state.change_files(refresh).await.and_then(|stored| stored) {
                 Ok(()) => last = inputs,

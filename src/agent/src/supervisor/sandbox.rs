@@ -1,15 +1,14 @@
 //! The life of a pod's sandbox: it is prepared before each start, may be lost, and is released when the pod has ended.
 
-use std::future::pending;
 use std::sync::Arc;
 
 use tracing::warn;
 
 use crate::events::EventType;
-use crate::pods::backoff::Retry;
-use crate::pods::record::PodState;
-use crate::pods::{config, stored, volumes};
 use crate::runtime::StartError;
+use crate::supervisor::backoff::Retry;
+use crate::supervisor::record::PodState;
+use crate::supervisor::{stored, volumes};
 
 /// What the supervisor knows about the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,10 +31,10 @@ pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
     drop(state.pods.cleaning.read().await);
     let address = match state.sandbox.prepare().await {
         Ok(address) => address,
-        Err(StartError { reason: config::CREATING, message }) => {
+        Err(StartError { reason: StartError::CREATING, message }) => {
             let message = format!("Failed to create pod sandbox: {message}");
             state.report_event(EventType::Warning, "FailedCreatePodSandBox", &message);
-            return Err(StartError { reason: config::CREATING, message });
+            return Err(StartError { reason: StartError::CREATING, message });
         }
         Err(StartError { reason, message }) => {
             state.fail(reason, format!("Pod was rejected: {message}"));
@@ -56,12 +55,9 @@ pub(super) async fn prepare(state: &PodState) -> Result<bool, StartError> {
 
 /// Completes when the sandbox is broken, or another one has taken its place.
 pub(super) async fn lost(state: &PodState) {
-    if !state.isolates() {
-        return pending().await;
-    }
     let mut known = state.sandbox_state.subscribe();
     let _never_closed = known.wait_for(|known| *known != SandboxState::Unknown).await.is_ok();
-    let mut retry = Retry::default();
+    let mut retry = Retry::from(state.profile().retry);
     while *known.borrow() == SandboxState::Adopted && Box::pin(prepare(state)).await.is_err() {
         tokio::time::sleep(retry.next_delay()).await;
     }

@@ -13,6 +13,7 @@ mod backoff;
 mod config;
 mod container;
 mod environment;
+mod lifecycle;
 mod listening;
 mod probe;
 mod record;
@@ -23,7 +24,6 @@ mod start;
 pub(crate) mod status;
 mod stop;
 mod stored;
-mod supervisor;
 pub(crate) mod termination;
 pub(crate) mod volumes;
 
@@ -38,6 +38,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use quilt_durable as durable;
 use serde_json::Value;
 use tokio::sync::{RwLock, watch};
 use tokio::task::JoinHandle;
@@ -45,14 +46,13 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::assignment::Assignment;
-use crate::durable;
 use crate::events::EventReporter;
 use crate::options::RestartBackoff;
 use crate::pod::{Pod, RestartPolicy};
-use crate::pods::record::PodRecord;
-use crate::pods::status::{Observation, Progress};
-use crate::pods::stop::Stop;
 use crate::runtime::{Runtime, kill_and_wait};
+use crate::supervisor::record::PodRecord;
+use crate::supervisor::status::{Observation, Progress};
+use crate::supervisor::stop::Stop;
 
 /// How often what a runtime has of unknown pods is removed. A sandbox may appear after its creation was given up.
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
@@ -73,7 +73,7 @@ pub(crate) struct PodHandle {
 impl PodHandle {
     /// Stops the pod. Another call can shorten the grace period.
     pub(crate) fn stop(&self, grace: Duration, cause: StopCause) {
-        if cause == StopCause::Removed && self.state.isolates() {
+        if cause == StopCause::Removed && self.state.profile().has_sandboxes {
             self.state.change(|seen| seen.is_removed = true);
         }
         self.stop.send_if_modified(|current| {
@@ -107,16 +107,16 @@ pub(crate) struct Pods {
 
 impl Pods {
     pub(crate) fn start(self: &Arc<Self>, assignment: Assignment) -> io::Result<PodHandle> {
-        if self.runtime.runs_programs() {
+        if self.runtime.profile().runs_programs {
             durable::private_directory(&self.directory.join(&assignment.pod.uid))?;
         }
-        let seen = record::not_started(&assignment.pod, self.runtime.isolates());
+        let seen = record::not_started(&assignment.pod, self.runtime.profile().has_sandboxes);
         Ok(self.supervise(assignment, seen))
     }
 
     /// Resumes the pods that the previous run of the agent has left on disk.
     pub(crate) fn restore(self: &Arc<Self>) -> Vec<PodHandle> {
-        let entries = std::fs::read_dir(&self.directory).ok().filter(|_| self.runtime.runs_programs());
+        let entries = std::fs::read_dir(&self.directory).ok().filter(|_| self.runtime.profile().runs_programs);
         let mut pods = Vec::new();
         for entry in entries.into_iter().flatten().flatten() {
             let directory = entry.path();
@@ -126,7 +126,7 @@ impl Pods {
                 Ok(None) => self.delete(&entry.file_name().to_string_lossy()),
                 Err(error) => {
                     warn!(pod = %directory.display(), %error, "cannot resume a pod");
-                    if self.runtime.isolates() {
+                    if self.runtime.profile().keeps_containers {
                         // Its containers are cleaned up. If it is still assigned, it starts again with its volumes.
                         let _tried_again_at_the_next_start = durable::remove_optional(&directory.join(record::FILE));
                     }
@@ -139,14 +139,14 @@ impl Pods {
     fn resume(self: &Arc<Self>, mut record: PodRecord) -> io::Result<PodHandle> {
         let pod = Pod::parse(&record.pod).map_err(io::Error::other)?;
         let seen = &mut record.seen;
-        if seen.is_isolated != self.runtime.isolates() && seen.progress == Progress::Active {
+        if seen.has_sandbox != self.runtime.profile().has_sandboxes && seen.progress == Progress::Active {
             // The agent has another runtime now, which has other files, and has ended the containers of the former one.
             let directory = self.directory.join(&pod.uid);
             volumes::delete(&directory.join(volumes::DIRECTORY))?;
-            (seen.is_isolated, seen.address, seen.sandbox) = (self.runtime.isolates(), None, None);
+            (seen.has_sandbox, seen.address, seen.sandbox) = (self.runtime.profile().has_sandboxes, None, None);
             if pod.spec.restart_policy != RestartPolicy::Never {
                 volumes::delete(&directory.join("containers"))?;
-                *seen = Observation { is_removed: seen.is_removed, ..record::not_started(&pod, seen.is_isolated) };
+                *seen = Observation { is_removed: seen.is_removed, ..record::not_started(&pod, seen.has_sandbox) };
             }
         }
         let assignment = Assignment {
@@ -154,7 +154,7 @@ impl Pods {
             terminating: record.seen.is_removed,
             tokens: Assignment::first_tokens(&pod),
             pod: Arc::new(pod),
-            materials: None,
+            references: None,
         };
         Ok(self.supervise(assignment, record.seen))
     }
@@ -165,7 +165,7 @@ impl Pods {
         let state = Arc::new(PodState::new(Arc::clone(self), assignment.subscribe(), seen));
         let pod = state.pod();
         self.by_name().insert((pod.namespace.clone(), pod.name.clone()), Arc::downgrade(&state));
-        let task = tokio::spawn(supervisor::run(Arc::clone(&state), stop.subscribe()));
+        let task = tokio::spawn(lifecycle::run(Arc::clone(&state), stop.subscribe()));
         PodHandle { assignment, stop, observed: state.seen(), state, task }
     }
 
@@ -186,7 +186,7 @@ impl Pods {
         self.by_name().retain(|_name, state| state.upgrade().is_some_and(|state| state.pod().uid != uid));
         let directory = self.directory.join(uid);
         // Another runtime may have mounted claims there.
-        if self.runtime.runs_programs()
+        if self.runtime.profile().runs_programs
             && let Err(error) = volumes::delete(&directory)
         {
             warn!(pod = %directory.display(), %error, "cannot delete the directory of a pod");
@@ -195,7 +195,7 @@ impl Pods {
 
     /// Removes what the runtime has of pods that are gone: at once, and then from time to time.
     pub(crate) async fn clean_up(self: Arc<Self>) {
-        while self.runtime.isolates() {
+        while self.runtime.profile().keeps_containers {
             let cleaning = self.cleaning.write().await;
             let directories = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
             let recorded = directories.filter(|entry| entry.path().join(record::FILE).exists());

@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 use quilt_streams::Streams;
 
 use crate::pod::Container;
-use crate::pods::config;
-use crate::pods::record::{PodState, Slot};
 use crate::runtime::{ContainerConfig, ContainerRun, Exec, Exit, StartError};
+use crate::supervisor::config;
+use crate::supervisor::record::{PodState, Slot};
 
 pub(crate) struct RunningContainer {
     pub(super) state: Arc<PodState>,

@@ -15,15 +15,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quilt_api_types::agents::VolumeCreation;
+use quilt_durable as durable;
 use tokio::sync::{Mutex, watch};
 use tracing::{debug, info, warn};
 
 use super::{check_unambiguous, persistent, tree};
 use crate::assignment::Assignment;
-use crate::materials::Directory;
-use crate::pods::changed;
+use crate::identity;
+use crate::references::Directory;
 use crate::session::{Session, SessionError};
-use crate::{durable, identity};
+use crate::supervisor::changed;
 
 const NEW: &str = ".new";
 const DELETED: &str = ".deleted";
@@ -55,7 +56,11 @@ impl Directories {
     }
 
     /// Creates the directory if it has never existed. One that is lost stays missing, which is no error here.
-    pub(in crate::pods) async fn create_once(&self, directory: &Directory, is_for_all_users: bool) -> io::Result<()> {
+    pub(in crate::supervisor) async fn create_once(
+        &self,
+        directory: &Directory,
+        is_for_all_users: bool,
+    ) -> io::Result<()> {
         let is_missing =
             |path: &PathBuf| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         let Some(path) = self.path_of(directory).filter(is_missing) else { return Ok(()) };
@@ -85,12 +90,12 @@ impl Directories {
     }
 
     /// Has the directories of a Pod recorded that exist without a record, as those of 0.3.0 do. Never completes.
-    pub(in crate::pods) async fn record_found(&self, mut assignment: watch::Receiver<Assignment>) {
+    pub(in crate::supervisor) async fn record_found(&self, mut assignment: watch::Receiver<Assignment>) {
         loop {
-            let materials = assignment.borrow_and_update().materials.clone().unwrap_or_default();
+            let references = assignment.borrow_and_update().references.clone().unwrap_or_default();
             let is_found = |it: &&Directory| it.mark.is_none() && self.path_of(it).is_some_and(|path| path.is_dir());
             let mut is_done = true;
-            for directory in materials.directories().filter(is_found) {
+            for directory in references.directories().filter(is_found) {
                 is_done &= self.record(&directory.volume).await;
             }
             if is_done { changed(&mut assignment).await } else { tokio::time::sleep(RECORD_INTERVAL).await }

@@ -4,16 +4,23 @@ use std::time::Duration;
 
 use crate::options::RestartBackoff;
 
-pub(super) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
-/// Delays between attempts, which double from half a second.
-#[derive(Debug, Default)]
+/// Delays between attempts, which double. It has the next one.
+#[derive(Debug)]
 pub(super) struct Retry(Duration);
+
+impl From<Duration> for Retry {
+    fn from(first: Duration) -> Self {
+        Self(first)
+    }
+}
 
 impl Retry {
     pub(super) fn next_delay(&mut self) -> Duration {
-        self.0 = (self.0 * 2).clamp(Duration::from_millis(500), RETRY_INTERVAL_MAX);
-        self.0
+        let delay = self.0;
+        self.0 = (delay * 2).min(RETRY_INTERVAL_MAX);
+        delay
     }
 }
 

@@ -10,7 +10,7 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::pods::probe::action::describe;
+use crate::supervisor::probe::action::describe;
 
 /// By their numbers.
 const STATES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];

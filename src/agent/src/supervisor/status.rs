@@ -140,9 +140,9 @@ pub(crate) struct Observation {
     pub(crate) ephemeral: Vec<ContainerRecord>,
     pub(crate) started_at: String,
     pub(crate) progress: Progress,
-    /// Whether its runtime isolates containers.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_isolated: bool,
+    /// Whether its runtime has sandboxes.
+    #[serde(default, rename = "is_isolated", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_sandbox: bool,
     /// The id of the sandbox in which its containers run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sandbox: Option<String>,
@@ -208,11 +208,11 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
         "startTime": seen.started_at,
         "containerStatuses": seen.containers.iter().map(container_status).collect::<Vec<_>>(),
     });
-    if let Some(address) = seen.address.or_else(|| (!seen.is_isolated || pod.spec.host_network).then_some(node)) {
+    if let Some(address) = seen.address.or_else(|| (!seen.has_sandbox || pod.spec.host_network).then_some(node)) {
         status["podIP"] = json!(address);
         status["podIPs"] = json!([{"ip": address}]);
     }
-    if seen.is_isolated {
+    if seen.has_sandbox {
         status["hostIPs"] = json!([{"ip": node}]);
     }
     let failure = match (&seen.eviction, seen.progress) {
@@ -231,7 +231,7 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
         let statuses = init_containers(pod, seen).map(|(container, record)| {
             let mut status = container_status(record);
             // As on a kubelet, one that has done its work is ready.
-            if seen.is_isolated && !Pod::is_sidecar(container) {
+            if seen.has_sandbox && !Pod::is_sidecar(container) {
                 status["ready"] = json!(record.has_succeeded());
             }
             status
@@ -261,7 +261,7 @@ pub(crate) fn report(pod: &Pod, seen: &Observation, node: IpAddr, reported: &Rep
 
 fn conditions(pod: &Pod, seen: &Observation, phase: &str, reported: &[Value], now: &str) -> Vec<Value> {
     let initialized = is_initialized(pod, seen);
-    let sidecars = init_containers(pod, seen).filter(|(container, _)| seen.is_isolated && Pod::is_sidecar(container));
+    let sidecars = init_containers(pod, seen).filter(|(container, _)| seen.has_sandbox && Pod::is_sidecar(container));
     let awaited = sidecars.map(|(_, record)| record).chain(&seen.containers);
     let unready: Vec<&str> = awaited.filter(|record| !record.ready).map(|record| record.name.as_str()).collect();
     let ready = phase == "Running" && initialized && unready.is_empty() && seen.progress == Progress::Active;
@@ -276,7 +276,7 @@ fn conditions(pod: &Pod, seen: &Observation, phase: &str, reported: &[Value], no
         condition("ContainersReady", ready, not_ready_reason, reported, now),
         condition("Ready", ready && pod.readiness_gates_pass(), gated_reason, reported, now),
     ];
-    if seen.is_isolated {
+    if seen.has_sandbox {
         for condition in conditions.iter_mut().filter(|condition| condition["reason"] == "ContainersNotReady") {
             condition["message"] = json!(format!("containers with unready status: [{}]", unready.join(" ")));
         }
@@ -290,19 +290,6 @@ fn conditions(pod: &Pod, seen: &Observation, phase: &str, reported: &[Value], no
         conditions.push(disruption);
     }
     conditions
-}
-
-/// The parts of a Pod's status that the control plane stores as they are reported. If they differ there, it has lost a
-/// report.
-pub(crate) fn summary(status: &Value) -> Value {
-    let items = |field: &str| status[field].as_array().into_iter().flatten();
-    let containers = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"].into_iter();
-    let containers = containers.flat_map(items).map(|container| {
-        let state = ["waiting", "running", "terminated"].map(|state| container["state"][state].is_object());
-        json!([container["name"], container["ready"] == true, container["restartCount"].as_u64().unwrap_or(0), state])
-    });
-    let is_ready = items("conditions").any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-    json!([status["phase"], status["podIP"], is_ready, containers.collect::<Vec<_>>()])
 }
 
 /// The phase as a kubelet determines it: Pending until all containers have started, Running while any of them runs or
@@ -554,9 +541,9 @@ mod tests {
     }
 
     #[test]
-    fn an_isolated_pod_has_no_address_before_its_sandbox() {
+    fn a_pod_has_no_address_before_its_sandbox() {
         let pod = pod("Always");
-        let mut seen = crate::pods::record::not_started(&pod, true);
+        let mut seen = crate::supervisor::record::not_started(&pod, true);
         let status = |seen: &Observation| {
             let status = report(&pod, seen, NODE, &Reported::default(), "2026-01-08T10:00:00Z").pod_status;
             json!([status["podIP"], status["podIPs"], status["conditions"][3]["status"]])
@@ -570,7 +557,7 @@ mod tests {
     #[test]
     fn an_evicted_pod_fails() {
         let pod = pod("Never");
-        let mut seen = crate::pods::record::not_started(&pod, true);
+        let mut seen = crate::supervisor::record::not_started(&pod, true);
         (seen.eviction, seen.containers[0].state) =
             (Some(Eviction { reason: "Evicted".into(), message: "low".into() }), ContainerState::Terminated(exited(0)));
         let status = |seen: &Observation| {

@@ -6,9 +6,10 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::materials::Materials;
 use crate::pod::{Container, EnvSource, EnvVar, Pod};
-use crate::pods::resources::resource_field;
+use crate::references::References;
+use crate::runtime::profile::Profile;
+use crate::supervisor::resources::resource_field;
 
 /// What `execve` takes at most for one variable or argument, and for all together.
 const STRING_BYTES_MAX: usize = 128 << 10;
@@ -24,8 +25,7 @@ pub(super) struct NodeFields<'a> {
     pub(super) volumes: &'a Path,
     /// The pod's own address, or else that of the node.
     pub(super) pod_address: IpAddr,
-    /// See [`crate::runtime::Runtime::isolates`].
-    pub(super) isolated: bool,
+    pub(super) profile: &'static Profile,
 }
 
 #[cfg(test)]
@@ -33,7 +33,14 @@ impl NodeFields<'_> {
     pub(super) fn example() -> Self {
         static NOTHING: Value = Value::Null;
         let (address, pod_address) = ([10, 0, 0, 1].into(), [10, 42, 0, 2].into());
-        Self { name: "node-a", address, capacity: &NOTHING, volumes: Path::new(""), pod_address, isolated: false }
+        Self {
+            name: "node-a",
+            address,
+            capacity: &NOTHING,
+            volumes: Path::new(""),
+            pod_address,
+            profile: &crate::runtime::profile::PROCESSES,
+        }
     }
 }
 
@@ -44,14 +51,14 @@ pub(super) fn build(
     mut variables: BTreeMap<String, String>,
     pod: &Pod,
     container: &Container,
-    materials: &Materials,
+    references: &References,
     node: NodeFields<'_>,
 ) -> Result<BTreeMap<String, String>, String> {
-    let resolved: BTreeMap<&str, &str> = materials.env(&container.name).collect();
-    for source in container.env_from.iter().filter(|_| node.isolated) {
+    let resolved: BTreeMap<&str, &str> = references.env(&container.name).collect();
+    for source in container.env_from.iter().filter(|_| node.profile.requires_env_sources) {
         for (kind, reference) in [("configmap", &source["configMapRef"]), ("secret", &source["secretRef"])] {
             let name = reference["name"].as_str().filter(|_| reference["optional"] != true);
-            if let Some(name) = name.filter(|name| is_missing(materials, kind, name)) {
+            if let Some(name) = name.filter(|name| is_missing(references, kind, name)) {
                 return Err(format!("{kind} \"{name}\" not found"));
             }
         }
@@ -100,8 +107,8 @@ pub(super) fn expand_all(words: &[String], variables: &BTreeMap<String, String>)
 }
 
 /// Whether a ConfigMap or Secret that the Pod refers to does not exist.
-pub(super) fn is_missing(materials: &Materials, kind: &str, name: &str) -> bool {
-    materials.missing_sources.contains(&format!("{kind}/{name}"))
+pub(super) fn is_missing(references: &References, kind: &str, name: &str) -> bool {
+    references.missing_sources.contains(&format!("{kind}/{name}"))
 }
 
 fn resolve(
@@ -210,7 +217,7 @@ mod tests {
     use super::{NodeFields, build, expand};
     use crate::assignment::Assignment;
 
-    fn environment(env: &Value, materials: &Value) -> Result<BTreeMap<String, String>, String> {
+    fn environment(env: &Value, references: &Value) -> Result<BTreeMap<String, String>, String> {
         let assignment = Assignment::parse(&json!({
             "placement": {"id": "p"},
             "pod": {
@@ -218,12 +225,12 @@ mod tests {
                 "spec": {"containers": [{"name": "main", "env": env, "envFrom": [{"configMapRef": {"name": "all"}}],
                     "resources": {"limits": {"memory": "1Ki"}}}]},
             },
-            "materials": materials,
+            "materials": references,
         }))
         .expect("an assignment");
-        let materials = assignment.materials.expect("known");
-        let node = NodeFields { isolated: true, ..NodeFields::example() };
-        build(BTreeMap::new(), &assignment.pod, &assignment.pod.spec.containers[0], &materials, node)
+        let references = assignment.references.expect("known");
+        let node = NodeFields { profile: &crate::runtime::profile::CONTAINERS, ..NodeFields::example() };
+        build(BTreeMap::new(), &assignment.pod, &assignment.pod.spec.containers[0], &references, node)
     }
 
     /// Variables come from values, fields and references. Those of `env` override those of `envFrom`, and may refer to

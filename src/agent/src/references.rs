@@ -1,4 +1,4 @@
-//! [`Materials`]: what a Pod takes from other objects. They are stored with the Pod, and those of 0.3.0 are read too.
+//! [`References`]: what a Pod takes from other objects. They are stored with the Pod, and those of 0.3.0 are read too.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Materials {
+pub(crate) struct References {
     /// By container.
     env: BTreeMap<String, BTreeMap<String, Content>>,
     /// By volume, like the next two.
@@ -58,7 +58,7 @@ pub(crate) struct Directory {
     pub(crate) mark: Option<String>,
 }
 
-impl Materials {
+impl References {
     pub(crate) fn new(resolved: Result<Resolved, TooLarge>, token_key: &str) -> Self {
         let empty = Self { token_key: token_key.to_owned(), ..Self::default() };
         let resolved = match resolved {
@@ -68,7 +68,7 @@ impl Materials {
         let wrap =
             |(name, all): (String, Contents)| (name, all.into_iter().map(|(key, it)| (key, Content(it))).collect());
         let login = |Login { registry, username, password }| RegistryLogin { registry, username, password };
-        let mut materials = Self {
+        let mut references = Self {
             env: resolved.env.into_iter().map(wrap).collect(),
             files: resolved.files.into_iter().map(wrap).collect(),
             registry_logins: resolved.logins.into_iter().map(login).collect(),
@@ -85,10 +85,10 @@ impl Materials {
                 Location::HostPath { path, kind } => Claimed::HostPath { path, kind },
                 Location::Unsupported => Claimed::Unsupported,
             };
-            materials.claims.insert(name.clone(), claimed);
-            materials.mount_options.insert(name, volume.mount_options);
+            references.claims.insert(name.clone(), claimed);
+            references.mount_options.insert(name, volume.mount_options);
         }
-        materials
+        references
     }
 
     pub(crate) fn env(&self, container: &str) -> impl Iterator<Item = (&str, &str)> {
@@ -160,10 +160,10 @@ mod tests {
             json!({"a": {"Directory": {"name": "pvc-1", "node": "n"}}, "b": {"Path": "/srv"}, "c": "Unsupported"});
         let stored =
             json!({"env": {"main": {"A": "1"}}, "files": {"v": {"text": [97], "binary": [255]}}, "claims": claims});
-        let materials: Materials = serde_json::from_value(stored).expect("materials");
-        assert_eq!(materials.env("main").collect::<Vec<_>>(), [("A", "1")]);
-        assert_eq!(materials.directories().map(|it| it.name.as_str()).collect::<Vec<_>>(), ["pvc-1"]);
-        assert_eq!(json!(materials)["files"], json!({"v": {"text": "a", "binary": [255]}}));
-        assert_eq!(serde_json::from_value::<Materials>(json!(materials)).ok(), Some(materials));
+        let references: References = serde_json::from_value(stored).expect("materials");
+        assert_eq!(references.env("main").collect::<Vec<_>>(), [("A", "1")]);
+        assert_eq!(references.directories().map(|it| it.name.as_str()).collect::<Vec<_>>(), ["pvc-1"]);
+        assert_eq!(json!(references)["files"], json!({"v": {"text": "a", "binary": [255]}}));
+        assert_eq!(serde_json::from_value::<References>(json!(references)).ok(), Some(references));
     }
 }

@@ -5,23 +5,24 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Write};
 use std::path::Path;
 
-use crate::durable::{self, Survives};
-use crate::materials::Materials;
-use crate::tokens::Tokens;
+use quilt_durable::{self as durable, Survives};
+
+use crate::assignment::Tokens;
+use crate::references::References;
 
 const FILE: &str = "materials.json";
 
 /// `pod` is the directory of the pod.
-pub(super) fn write(pod: &Path, materials: &Materials, tokens: &Tokens) -> io::Result<()> {
+pub(super) fn write(pod: &Path, references: &References, tokens: &Tokens) -> io::Result<()> {
     // As a stream: the text has a copy of each content that is shared in memory.
     durable::replace_with(&pod.join(FILE), 0o600, Survives::ProcessCrash, |file| {
         let mut writer = BufWriter::new(file);
-        serde_json::to_writer(&mut writer, &(materials, tokens))?;
+        serde_json::to_writer(&mut writer, &(references, tokens))?;
         writer.flush()
     })
 }
 
-pub(super) fn read(pod: &Path) -> Option<(Materials, Tokens)> {
+pub(super) fn read(pod: &Path) -> Option<(References, Tokens)> {
     serde_json::from_reader(BufReader::new(File::open(pod.join(FILE)).ok()?)).ok()
 }
 

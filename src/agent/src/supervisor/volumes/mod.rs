@@ -12,7 +12,6 @@ mod tree;
 pub(crate) use cleaner::cleaned_volume;
 pub(super) use cleaner::cleaner;
 pub(crate) use directories::Directories;
-pub(crate) use mount::unmount_all;
 pub(crate) use tree::{DiskUsage, delete, measure};
 
 use std::cell::Cell;
@@ -22,17 +21,17 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use quilt_durable as durable;
 use quilt_values::amounts::List;
 use quilt_values::quantity::Quantity;
 use quilt_values::references::BYTES_MAX;
 use quilt_values::well_known::LOCAL_VOLUMES;
 
-use crate::durable;
-use crate::materials::{Claimed, Materials};
+use crate::assignment::Tokens;
 use crate::pod::{Container, HostPath, Pod, Volume};
-use crate::pods::environment::{NodeFields, expand};
+use crate::references::{Claimed, References};
 use crate::runtime::{Environment, Mount, VolumePaths, inside};
-use crate::tokens::Tokens;
+use crate::supervisor::environment::{NodeFields, expand};
 
 /// Pods of this namespace may use a persistent volume without a claim, to remove it.
 const CLEANERS: &str = "kube-system";
@@ -58,19 +57,16 @@ impl Volumes {
     pub(super) fn create(
         &self,
         pod: &Pod,
-        materials: &Materials,
+        references: &References,
         tokens: &Tokens,
         node: NodeFields<'_>,
     ) -> Result<VolumePaths, String> {
         let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        materials.error.clone().map_or(Ok(()), Err)?;
+        references.error.clone().map_or(Ok(()), Err)?;
         let bytes_left = Cell::new(BYTES_MAX);
-        let create = |volume: &Volume| match self.create_volume(volume, pod, (materials, tokens, &bytes_left), node) {
+        let create = |volume: &Volume| match self.create_volume(volume, pod, (references, tokens, &bytes_left), node) {
             Ok(path) => Ok((volume.name.clone(), path)),
-            Err(reason) if node.isolated => {
-                Err(format!("MountVolume.SetUp failed for volume \"{}\" : {reason}", volume.name))
-            }
-            Err(reason) => Err(reason),
+            Err(why) => Err((node.profile.texts.volume_error)(&volume.name, why)),
         };
         let results: Vec<_> = pod.spec.volumes.iter().map(create).collect();
         results.into_iter().collect()
@@ -83,15 +79,16 @@ impl Volumes {
         inputs: files::Inputs<'_>,
         node: NodeFields<'_>,
     ) -> Result<PathBuf, String> {
-        let (name, materials) = (&volume.name, inputs.0);
+        let (name, references) = (&volume.name, inputs.0);
         let failed = |error: io::Error| format!("cannot create volume \"{name}\": {error}");
         if let Some(host) = &volume.host_path {
             return on_host(host);
         }
         if let Some(claim) = &volume.persistent_volume_claim {
-            let path = claimed(volume, materials, node)?;
-            let options = materials.mount_options(name);
-            if !node.isolated || !matches!(materials.claims.get(name), Some(Claimed::Directory(_) | Claimed::Local(_)))
+            let path = claimed(volume, references, node)?;
+            let options = references.mount_options(name);
+            if !node.profile.has_mounts
+                || !matches!(references.claims.get(name), Some(Claimed::Directory(_) | Claimed::Local(_)))
             {
                 return Ok(path);
             }
@@ -113,14 +110,18 @@ impl Volumes {
             return Err(format!("volume \"{name}\" ({kind}) is not supported by this agent"));
         }
         let path = self.directory.join(name);
-        if node.isolated { create_for_containers(volume, &path, pod) } else { durable::private_directory(&path) }
-            .map_err(failed)?;
+        if node.profile.has_mounts {
+            create_for_containers(volume, &path, pod)
+        } else {
+            durable::private_directory(&path)
+        }
+        .map_err(failed)?;
         if volume.empty_dir.is_some() {
             return Ok(path);
         }
         let content = files::collect(volume, pod, inputs, node)?;
-        if node.isolated {
-            if let Err(missing) = files::check_complete(volume, materials) {
+        if node.profile.has_mounts {
+            if let Err(missing) = files::check_complete(volume, references) {
                 // As with a kubelet, a volume that was set up keeps its files, and containers restart with them.
                 return if path.join(files::DATA).exists() { Ok(path) } else { Err(missing) };
             }
@@ -128,7 +129,7 @@ impl Volumes {
             return Ok(path);
         }
         let mode = match files::object_of(volume) {
-            Some((_, object)) if materials.files(name).is_some() => object.default_mode,
+            Some((_, object)) if references.files(name).is_some() => object.default_mode,
             Some((_, object)) if object.optional => return Ok(path),
             Some((kind, _)) => return Err(format!("{kind} of volume \"{name}\" not found")),
             None => volume.projected.as_ref().and_then(|projected| projected.default_mode),
@@ -158,7 +159,7 @@ impl Volumes {
         node: NodeFields<'_>,
     ) -> Result<Vec<Mount>, String> {
         let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        if node.isolated {
+        if node.profile.has_mounts {
             check_supported(container)?;
         }
         let binds = self.directory.join(".subpaths").join(&container.name);
@@ -173,7 +174,7 @@ impl Volumes {
             let sub_path = wanted.sub_path.clone() + &expand(&wanted.sub_path_expr, environment)?;
             let mut host_path =
                 inside(root, &sub_path).ok_or_else(|| format!("subPath \"{sub_path}\" leads out of its volume"))?;
-            if node.isolated && !sub_path.is_empty() {
+            if node.profile.has_mounts && !sub_path.is_empty() {
                 let source = std::mem::replace(&mut host_path, binds.join(index.to_string()));
                 mount::bind_beneath(root, &source, &host_path).map_err(|error| {
                     let container = &container.name;
@@ -185,7 +186,7 @@ impl Volumes {
                 durable::private_directory(&host_path)
                     .map_err(|error| format!("cannot create subPath \"{sub_path}\": {error}"))?;
             }
-            let has_files = node.isolated && files::has_files(volume);
+            let has_files = node.profile.has_mounts && files::has_files(volume);
             with_files.extend(has_files.then_some(index));
             let is_read_only_claim = volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only);
             mounts.push(Mount {
@@ -290,13 +291,13 @@ fn on_host(host: &HostPath) -> Result<PathBuf, String> {
 }
 
 /// Names the `mountOptions` that have no effect.
-pub(super) fn ignored_options(materials: &Materials, is_isolated: bool) -> impl Iterator<Item = String> {
-    materials.claims.iter().filter_map(move |(volume, claimed)| {
-        let options = materials.mount_options(volume);
-        let (ignored, why) = if is_isolated && matches!(claimed, Claimed::HostPath { .. }) {
+pub(super) fn ignored_options(references: &References, has_mounts: bool) -> impl Iterator<Item = String> {
+    references.claims.iter().filter_map(move |(volume, claimed)| {
+        let options = references.mount_options(volume);
+        let (ignored, why) = if has_mounts && matches!(claimed, Claimed::HostPath { .. }) {
             let others = options.iter().map(String::as_str).filter(|option| *option != "ro");
             (Vec::from_iter(others).join(","), "a hostPath takes only ro, so use the source local")
-        } else if is_isolated {
+        } else if has_mounts {
             (
                 mount::flags_of(options).1.join(","),
                 "they belong to the file system, so set them where the host mounts it",
@@ -310,10 +311,11 @@ pub(super) fn ignored_options(materials: &Materials, is_isolated: bool) -> impl 
 }
 
 /// The claim of a pod that is not bound to a volume yet.
-pub(super) fn unbound_claim<'a>(pod: &'a Pod, materials: &Materials) -> Option<&'a str> {
+pub(super) fn unbound_claim<'a>(pod: &'a Pod, references: &References) -> Option<&'a str> {
     pod.spec.volumes.iter().find_map(|volume| {
         let claim = volume.persistent_volume_claim.as_ref()?;
-        (materials.error.is_none() && !materials.claims.contains_key(&volume.name)).then_some(claim.claim_name.as_str())
+        (references.error.is_none() && !references.claims.contains_key(&volume.name))
+            .then_some(claim.claim_name.as_str())
     })
 }
 
@@ -341,9 +343,9 @@ fn check_unambiguous(volume: &str, path: &Path, volumes: &Path) -> Result<(), St
 }
 
 /// Where the data of a claim is. It is only found here: an empty directory in its place could spread to other copies.
-fn claimed(volume: &Volume, materials: &Materials, node: NodeFields<'_>) -> Result<PathBuf, String> {
+fn claimed(volume: &Volume, references: &References, node: NodeFields<'_>) -> Result<PathBuf, String> {
     let name = &volume.name;
-    match materials.claims.get(name) {
+    match references.claims.get(name) {
         Some(Claimed::Directory(directory)) if directory.node == node.name => {
             let path = persistent(&directory.name, node.volumes)?;
             check_unambiguous(&directory.volume, &path, node.volumes)?;
@@ -406,7 +408,7 @@ mod tests {
                     "spec": {"containers": [{"name": "a"}]}},
                 "materials": {"claims": {"data": claim}},
             }));
-            claimed(&volume, &assignment.expect("an assignment").materials.expect("known"), node)
+            claimed(&volume, &assignment.expect("an assignment").references.expect("known"), node)
         };
         let of = |name: &str, node: &str| json!({"Directory": {"name": name, "node": node}});
         let missing = place(&of("pvc-1", "node-a")).expect_err("it is never created here");
@@ -462,13 +464,16 @@ mod tests {
     #[test]
     fn a_volume_outlives_its_config_map() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (volumes, node) = (Volumes::new(directory.path()), NodeFields { isolated: true, ..NodeFields::example() });
+        let (volumes, node) = (
+            Volumes::new(directory.path()),
+            NodeFields { profile: &crate::runtime::profile::CONTAINERS, ..NodeFields::example() },
+        );
         let create = |files: &serde_json::Value| {
             let spec = json!({"containers": [{"name": "a"}], "volumes": [{"name": "v", "configMap": {"name": "c"}}]});
             let pod = json!({"metadata": {"namespace": "n", "name": "web", "uid": "u-1"}, "spec": spec});
             let sent = Assignment::parse(&json!({"placement": {"id": "p"}, "pod": pod, "materials": {"files": files}}));
             let sent = sent.expect("an assignment");
-            volumes.create(&sent.pod, sent.materials.as_ref().expect("known"), &Tokens::new(), node)
+            volumes.create(&sent.pod, sent.references.as_ref().expect("known"), &Tokens::new(), node)
         };
         assert!(create(&json!({})).is_err());
         create(&json!({"v": {"key": "a"}})).expect("created");
@@ -514,7 +519,7 @@ mod tests {
         }))
         .expect("an assignment");
         let pod = &assignment.pod;
-        let materials = assignment.materials.as_ref().expect("known");
+        let references = assignment.references.as_ref().expect("known");
         let (tokens, barrier) = (Tokens::new(), Barrier::new(2));
         let node = NodeFields::example();
         for _ in 0..20 {
@@ -522,7 +527,7 @@ mod tests {
             let volumes = Volumes::new(directory.path());
             let create = || {
                 barrier.wait();
-                volumes.create(pod, materials, &tokens, node)
+                volumes.create(pod, references, &tokens, node)
             };
             let results = std::thread::scope(|scope| {
                 let other = scope.spawn(create);

@@ -1,0 +1,63 @@
+//! Finds and removes the mounts below a directory.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+use rustix::mount::{MountPropagationFlags, UnmountFlags};
+
+/// Unmounts all that is below a directory, which need not exist.
+pub(crate) fn unmount_all(directory: &Path) -> io::Result<()> {
+    let directory = match directory.canonicalize() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        directory => directory?,
+    };
+    // Mounts may hide others.
+    loop {
+        let points = outermost_mount_points(&std::fs::read("/proc/self/mountinfo")?, &directory);
+        if points.is_empty() {
+            return Ok(());
+        }
+        for point in points {
+            // Otherwise the mounts inside a bind mount would be unmounted at their origin too.
+            rustix::mount::mount_change(&point, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+                .and_then(|()| rustix::mount::unmount(&point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW))
+                .map_err(|error| io::Error::other(format!("cannot unmount {}: {error}", point.display())))?;
+        }
+    }
+}
+
+/// The mount points below a directory that are not inside another one.
+fn outermost_mount_points(mountinfo: &[u8], directory: &Path) -> Vec<PathBuf> {
+    let points = mountinfo.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
+    let mut points: Vec<PathBuf> =
+        points.map(unescape).filter(|point| point.starts_with(directory) && point != directory).collect();
+    points.sort();
+    points.dedup_by(|inner, outer| inner.starts_with(outer));
+    points
+}
+
+/// The kernel writes white space and backslashes as a backslash with three octal digits.
+fn unescape(field: &[u8]) -> PathBuf {
+    let mut parts = field.split(|byte| *byte == b'\\');
+    let mut path = parts.next().unwrap_or_default().to_vec();
+    for (digits, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
+        path.push(digits.iter().fold(0, |byte, digit| (byte << 3) | (digit & 7)));
+        path.extend(rest);
+    }
+    OsString::from_vec(path).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_mounts_below_the_directory_are_found() {
+        let points =
+            [r"/a\040b", r"/a\040b/x/inner", r"/a\040b/x", r"/a\040b/x", r"/a\040b/x-\134", r"/a\040bc/y", "/"];
+        let table = points.map(|point| format!("36 35 0:40 / {point} rw shared:1 - tmpfs tmpfs rw\n")).concat();
+        assert_eq!(outermost_mount_points(table.as_bytes(), Path::new("/a b")), ["/a b/x", r"/a b/x-\"].map(Path::new));
+    }
+}

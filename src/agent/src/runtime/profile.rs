@@ -1,0 +1,109 @@
+//! [`Profile`]: the values by which the supervisor adapts to a runtime. What differs only in being done or not is a method of
+//! [`Sandbox`](super::Sandbox) instead, which by default does nothing.
+
+use std::time::Duration;
+
+use super::StartError;
+
+#[derive(Debug)]
+pub(crate) struct Profile {
+    /// If not, a pod has no effect on the host, and no files, probes, hooks or Events.
+    pub(crate) runs_programs: bool,
+    /// A container is replaced when its Pod names another image.
+    pub(crate) has_images: bool,
+    /// Containers see only what is mounted for them, as any user: volumes, devices and the file for a termination message.
+    pub(crate) has_mounts: bool,
+    /// A pod has a network and processes of its own in a sandbox, which ends with it, and Services lead to it.
+    pub(crate) has_sandboxes: bool,
+    /// The runtime knows its containers and their environment without the agent's records.
+    pub(crate) keeps_containers: bool,
+    /// Pods are evicted when they or the node use too much.
+    pub(crate) evicts: bool,
+    /// A postStart hook holds the later containers back, and sidecars stop one after the other.
+    pub(crate) keeps_order: bool,
+    /// A container waits for a ConfigMap or Secret that its `envFrom` names.
+    pub(crate) requires_env_sources: bool,
+    /// A probe whose command cannot be started has no result. Otherwise it has failed.
+    pub(crate) ignores_exec_errors: bool,
+    /// The first delay after a start that has failed.
+    pub(crate) retry: Duration,
+    /// For this time after a start, a probe that fails does not count.
+    pub(crate) warm_up: Duration,
+    /// How long a command may take to start, before its own timeout begins.
+    pub(crate) exec_start: Duration,
+    /// How long a start may take after a stop request. `None` if nothing would end a container that starts later.
+    pub(crate) late_start: Option<Duration>,
+    /// How long a restarted agent waits for the control plane before it starts containers from the Secrets and ConfigMaps that
+    /// it has stored. Their pod may have been deleted meanwhile. `None` if it stores none.
+    pub(crate) control_plane_timeout: Option<Duration>,
+    pub(crate) texts: Texts,
+}
+
+/// Reasons and messages in the status of a Pod and in Events.
+#[derive(Debug)]
+pub(crate) struct Texts {
+    /// The reason of a container whose volume cannot be set up.
+    pub(crate) failed_mount: &'static str,
+    /// The reason of a container that is being created, in a Pod with init containers.
+    pub(crate) initializing: &'static str,
+    pub(crate) volume_error: fn(volume: &str, why: String) -> String,
+    pub(crate) start_error: fn(&StartError) -> String,
+    pub(crate) back_off: fn(secs: u64, container: &str, pod: &str) -> String,
+}
+
+/// As a kubelet.
+pub(crate) const CONTAINERS: Profile = Profile {
+    runs_programs: true,
+    has_images: true,
+    has_mounts: true,
+    has_sandboxes: true,
+    keeps_containers: true,
+    evicts: true,
+    keeps_order: true,
+    requires_env_sources: true,
+    ignores_exec_errors: true,
+    retry: Duration::from_millis(500),
+    // A kubelet learns of a start about this late, and programs from images rely on the time to open their ports.
+    warm_up: Duration::from_secs(1),
+    exec_start: Duration::from_secs(10),
+    late_start: Some(Duration::from_secs(2)),
+    control_plane_timeout: Some(Duration::from_secs(3)),
+    texts: Texts {
+        failed_mount: StartError::CREATING,
+        initializing: "PodInitializing",
+        volume_error: |volume, why| format!("MountVolume.SetUp failed for volume \"{volume}\" : {why}"),
+        start_error: |error| format!("Error: {}", error.message),
+        back_off: |secs, container, pod| {
+            let delay = if secs < 60 { format!("{secs}s") } else { format!("{}m{}s", secs / 60, secs % 60) };
+            format!("back-off {delay} restarting failed container={container} pod={pod}")
+        },
+    },
+};
+
+/// Programs of the host.
+pub(crate) const PROCESSES: Profile = Profile {
+    runs_programs: true,
+    has_images: false,
+    has_mounts: false,
+    has_sandboxes: false,
+    keeps_containers: false,
+    evicts: false,
+    keeps_order: false,
+    requires_env_sources: false,
+    ignores_exec_errors: false,
+    // The program may have been installed by then.
+    retry: Duration::from_secs(10),
+    warm_up: Duration::ZERO,
+    exec_start: Duration::ZERO,
+    late_start: None,
+    control_plane_timeout: None,
+    texts: Texts {
+        failed_mount: StartError::CONFIGURATION,
+        initializing: StartError::CREATING,
+        volume_error: |_, why| why,
+        start_error: |error| format!("Error: {}: {}", error.reason, error.message),
+        back_off: |secs, _, _| format!("back-off {secs} s restarting failed container"),
+    },
+};
+
+pub(crate) const SIMULATED: Profile = Profile { runs_programs: false, ..PROCESSES };
