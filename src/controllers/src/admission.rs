@@ -192,9 +192,8 @@ impl Plan {
             is_dry_run: false,
             now,
             settings: Settings {
-                quotas: view.settings.quotas,
-                pod_checks: view.settings.quotas,
-                service_account_tokens: view.settings.service_account_tokens,
+                pod_checks: true,
+                service_account_tokens: true,
                 toleration_secs: Some(view.settings.pod_toleration_secs),
                 pod_security_floor: view.settings.pod_security_floor,
                 rules: view.settings.rules,
@@ -208,7 +207,7 @@ impl Plan {
             Err(Stop::Refused(why)) => return Ok(Some(why)),
             Err(Stop::Unreadable(error)) => return Err(error),
         }
-        if view.settings.quotas && old.is_none() {
+        if old.is_none() {
             self.rely_on_namespace(view, parts.namespace);
         }
         Ok(None)

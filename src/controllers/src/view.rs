@@ -397,30 +397,6 @@ pub struct Settings {
     pub api_address: Option<Ipv4Addr>,
     /// The cluster's own range of cluster IPs, once the record is known.
     pub service_range: Option<Range>,
-    /// Whether every replica serves custom resources.
-    pub custom_resources: bool,
-    /// Whether every replica removes the taints of nodes under pressure.
-    pub pressure_taints: bool,
-    /// Whether every replica has a controller of autoscalers.
-    pub autoscaling: bool,
-    /// Whether every replica accepts the tokens of service accounts.
-    pub service_account_tokens: bool,
-    /// Whether every replica has a controller of `ReplicationControllers`.
-    pub replication_controllers: bool,
-    /// Whether every replica has a controller of StatefulSets.
-    pub stateful_sets: bool,
-    /// Whether every replica has a controller of DaemonSets.
-    pub daemon_sets: bool,
-    /// Whether every replica runs Jobs and CronJobs.
-    pub jobs: bool,
-    /// Whether every replica evicts Pods because of taints that users set.
-    pub taint_eviction: bool,
-    /// Whether every replica mirrors Endpoints to EndpointSlices.
-    pub endpoint_mirroring: bool,
-    /// Whether every replica charges quotas.
-    pub quotas: bool,
-    /// Whether every replica binds volumes to claims.
-    pub volumes: bool,
     /// Whether every replica gives load balancers the addresses of nodes.
     pub node_load_balancers: bool,
     /// The defaults and validation that every replica has.
@@ -441,18 +417,6 @@ impl Default for Settings {
             pod_toleration_secs: 30,
             api_address: None,
             service_range: None,
-            custom_resources: true,
-            pressure_taints: true,
-            autoscaling: true,
-            service_account_tokens: true,
-            replication_controllers: true,
-            stateful_sets: true,
-            daemon_sets: true,
-            jobs: true,
-            taint_eviction: true,
-            endpoint_mirroring: true,
-            quotas: true,
-            volumes: true,
             node_load_balancers: true,
             rules: Rules::LATEST,
             storage_protocol: true,

@@ -42,6 +42,10 @@ impl Bench {
 
     fn start_with(replica: Replica, reviewer: Option<Arc<dyn Reviewer>>, memory: Arc<ClusterMemory>) -> Self {
         let controllers = Controllers::new(replica.clone(), memory).reviewed_by(move |_, _| Ok(reviewer.clone()));
+        Self::run(replica, controllers)
+    }
+
+    fn run(replica: Replica, controllers: Controllers) -> Self {
         let (stop, stopped) = oneshot::channel::<()>();
         let shutdown = async move {
             let _ = stopped.await;
@@ -318,7 +322,7 @@ async fn one_transaction_establishes_a_definition() {
     bench.end().await;
 }
 
-/// A definition that an earlier release has stored is established when the feature level rises, not before.
+/// A definition that an earlier release has stored is established by a later one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn definitions_are_established_after_an_upgrade() {
     let (key, parts) =
@@ -328,10 +332,10 @@ async fn definitions_are_established_after_an_upgrade() {
     let options = |feature_level| Options { feature_level, ..Options::new(ReplicaId(1), "memory") };
     let replica = Replica::open(options(0), parts, None).await.expect("opens");
     replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
-    let bench = Bench::start_on(replica);
+    // The earlier release has no controller for it.
+    let controllers = Controllers::new(replica.clone(), ClusterMemory::unlimited()).only(&[]);
+    let bench = Bench::run(replica, controllers);
     bench.put(&key, definition()).await;
-    let metrics = bench.controllers.metrics();
-    bench.until("it was looked at", async |_| metrics.get(Controller::Definition, Counter::Reconciles) > 0).await;
     assert!(!is_established(&bench, &key).await);
     bench.end().await;
     let bench = Bench::start_on(Replica::open(options(1), again, None).await.expect("opens"));

@@ -390,7 +390,6 @@ pub struct PlacementReport {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PodTokens {
-    /// None if a replica of an earlier release is a member.
     pub tokens: Vec<PodToken>,
     /// What the Pod has to wait for, if its service account does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]

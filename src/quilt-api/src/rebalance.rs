@@ -12,7 +12,7 @@ use quilt_kube_api::store::leader::request_leader;
 use quilt_kube_api::write::admission::Part;
 use quilt_proto::Revision;
 use quilt_proto::leader_service::SpreadRequest;
-use quilt_raft::{AskError, Feature, View};
+use quilt_raft::View;
 use quilt_values::workload_rebalance::{moves_left, set_moves_left};
 use serde_json::Value;
 
@@ -28,10 +28,6 @@ pub(crate) async fn start(call: &Call<'_>, cluster: &str, id: &str) -> Result<Re
         let workload = own_or_refuse(call, view, &entry.cluster.id, id)?;
         Ok::<_, Problem>((tenant, entry, workload))
     };
-    if !call.has_feature(Feature::Rebalancing).await {
-        call.check(|view| find(view).map(drop)).await?;
-        return Err(earlier_release());
-    }
     loop {
         let progress =
             |view: &View| find(view).map(|(_, _, workload)| (workload.revision, moves_left(&workload.value)));
@@ -66,14 +62,8 @@ async fn count_moves(call: &Call<'_>, cluster: &str, id: &str, seen: Revision) -
     let request = SpreadRequest { cluster: cluster.to_owned(), workload: id.to_owned(), revision: seen.get() };
     match request_leader(call.replica(), &request, call.remaining()).await {
         Ok(reply) => Ok(reply.moves),
-        Err(AskError::Unknown(_)) => Err(earlier_release()),
         Err(error) => Err(refuse::leader_failed(error)),
     }
-}
-
-fn earlier_release() -> Problem {
-    Problem::unavailable("a replica of an earlier release would not continue the moves")
-        .hint("upgrade all replicas; quiltd status shows their releases")
 }
 
 fn reply(moved: u32) -> Reply {

@@ -12,7 +12,7 @@ use quilt_kube_api::write::admission::Part;
 use quilt_kube_api::write::delete::DeleteOptions;
 use quilt_objects::kinds::Kind;
 use quilt_proto::{Key, KeyPrefix, Revision};
-use quilt_raft::{Consistency, Feature, View};
+use quilt_raft::{Consistency, View};
 use quilt_values::field;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
@@ -71,18 +71,9 @@ pub(crate) fn own_or_refuse(call: &Call<'_>, view: &View, cluster: &str, id: &st
     Err(projection.source(id).map_or_else(|| refuse::not_found("workload"), managed_by_kubernetes))
 }
 
-async fn read_spec(call: &Call<'_>, body: &Map<String, Value>) -> Result<WorkloadSpec, Problem> {
-    let spec = WorkloadSpec::read(body)?;
-    if field::items(&spec.document(), &["command"]).is_empty() {
-        // Whether the spec is accepted is decided with the write.
-        call.has_feature(Feature::OptionalCommand).await;
-    }
-    Ok(spec)
-}
-
 pub(crate) async fn create(call: &Call<'_>, cluster: &str, body: &Map<String, Value>) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
-    let spec = read_spec(call, body).await?;
+    let spec = WorkloadSpec::read(body)?;
     let id = fresh_id();
     let written = call
         .write(|view| {
@@ -112,7 +103,7 @@ pub(crate) async fn replace(
     body: &Map<String, Value>,
 ) -> Result<Reply, Problem> {
     call.check(|view| call.tenant(view)).await?;
-    let spec = read_spec(call, body).await?;
+    let spec = WorkloadSpec::read(body)?;
     let written = call
         .write(|view| {
             let (tenant, entry) = call.tenant_cluster(view, cluster)?;

@@ -141,20 +141,16 @@ impl Pod {
     /// # Errors
     /// The record is corrupt.
     pub fn read(key: &Key, record: &Record) -> Result<Self, serde_json::Error> {
-        Self::read_with(key, record, true, |_| None)
+        Self::read_with(key, record, |_| None)
     }
 
-    /// Reads a stored Pod, with or without what had no effect before [`Feature::SchedulingRules`]. `similar` finds one
-    /// that was read in the same way and may have the same template, by the uid of the owner.
+    /// `similar` finds a Pod that may have the same template, by the uid of the owner.
     ///
     /// # Errors
     /// The record is corrupt.
-    ///
-    /// [`Feature::SchedulingRules`]: quilt_raft::Feature::SchedulingRules
     pub fn read_with<'a>(
         key: &Key,
         record: &Record,
-        has_rules: bool,
         similar: impl FnOnce(Option<&str>) -> Option<&'a Self>,
     ) -> Result<Self, serde_json::Error> {
         let summary = PodFacts::read(key, Revision::new(record.mod_revision), &record.value)?;
@@ -166,7 +162,7 @@ impl Pod {
         let template = match similar(meta.controller().map(|owner| owner.uid.as_str())) {
             Some(other) if is_alike(&other.summary) => Arc::clone(&other.template),
             other => {
-                let mut template = Template::read(&summary, has_rules)?;
+                let mut template = Template::read(&summary)?;
                 if let Some(other) = other {
                     template.share(other);
                 }
@@ -195,7 +191,7 @@ impl Pod {
 }
 
 impl Template {
-    fn read(pod: &Summary<PodFacts>, has_rules: bool) -> Result<Self, serde_json::Error> {
+    fn read(pod: &Summary<PodFacts>) -> Result<Self, serde_json::Error> {
         let spec: RawSpec = serde_json::from_str(&pod.scheduling)?;
         let affinity = pod.affinity.as_deref().map(serde_json::from_str::<RawAffinity>);
         let mut affinity = affinity.transpose()?.unwrap_or_default();
@@ -210,9 +206,9 @@ impl Template {
             tolerations: &pod.tolerations,
         };
         let constraints = spec.topology_spread_constraints.unwrap_or_default();
-        let rules = if has_rules { reader.rules(affinity, constraints) } else { Rules::default() };
+        let rules = reader.rules(affinity, constraints);
         let claims = || {
-            let names = pod.claims.iter().filter(|_| has_rules);
+            let names = pod.claims.iter();
             names.map(|name| Key::new(at.cluster, "", "persistentvolumeclaims", at.namespace, name).ok())
         };
         let containers = spec.containers.unwrap_or_default();
@@ -227,7 +223,7 @@ impl Template {
         let requests = Requests {
             containers: &containers,
             init_containers: &init_containers,
-            pod: spec.resources.as_ref().filter(|_| has_rules),
+            pod: spec.resources.as_ref(),
             overhead: spec.overhead.as_ref(),
         };
         Ok(Self {

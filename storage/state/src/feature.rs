@@ -20,63 +20,8 @@ pub const SUPPORTED: u32 = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
     /// Data directories, snapshots and backups contain the feature level, in a format that releases without levels
-    /// reject.
+    /// reject. What else came with level 1 acts at every level: no release without it can be a member beside this one.
     LevelInData,
-    /// Definitions of custom resources are established, and their objects are served. Earlier releases would not delete
-    /// the objects of a deleted definition.
-    CustomResources,
-    /// Nodes get taints for the pressure that they report. Earlier releases would never remove them.
-    PressureTaints,
-    /// Field managers' records of Secrets are kept from their creation on, and encrypted. Earlier releases drop encrypted
-    /// ones.
-    SealedFieldManagers,
-    /// New Pods need an existing service account and priority class, and get a priority and default tolerations. Earlier
-    /// releases would refuse to apply the same Pod again.
-    PodAdmission,
-    /// Tenants get signed tokens. Earlier releases would refuse them.
-    TenantTokens,
-    /// Workloads with an image need no command. Earlier releases would refuse every change of such a workload.
-    OptionalCommand,
-    /// Placements of a workload are spread again on request. The controllers of earlier releases would undo a move.
-    Rebalancing,
-    /// Service accounts get tokens, and Pods a volume with one. Earlier releases would refuse the tokens, and refuse to apply
-    /// the same Pod again.
-    ServiceAccountTokens,
-    /// Clusters issue client certificates. Earlier releases would not ask for them.
-    ClientCertificates,
-    /// Users who send too many requests are refused. Replicas of earlier releases would still serve them.
-    RateLimits,
-    /// Tenants get keys with a role. Earlier releases would refuse them.
-    KeyRoles,
-    /// Autoscalers set the replicas of their targets. Controllers of earlier releases would leave them alone.
-    Autoscaling,
-    /// The CAs of the control plane are replaced before they expire. Earlier releases would issue certificates that others
-    /// do not accept yet.
-    AuthorityRotation,
-    /// StatefulSets get their Pods. Controllers of earlier releases would leave them alone.
-    StatefulSets,
-    /// DaemonSets get their Pods. Controllers of earlier releases would leave them alone.
-    DaemonSets,
-    /// `ReplicationControllers` get their Pods. Controllers of earlier releases would leave them alone.
-    ReplicationControllers,
-    /// Jobs run Pods, and CronJobs create Jobs. The controllers of earlier releases would not replace or count them.
-    Jobs,
-    /// Pods leave nodes with taints of effect `NoExecute` that users set. Controllers of earlier releases would let them
-    /// stay, and not count the taint `out-of-service`.
-    TaintEviction,
-    /// Endpoints of Services without a selector are mirrored to `EndpointSlices`. Controllers of earlier releases would
-    /// not update them.
-    EndpointMirroring,
-    /// Pods of lower priority are evicted for others. Schedulers of earlier releases would give the room to any Pod.
-    Preemption,
-    /// Quotas and limit ranges apply, and controllers' Pods are admitted like those of users. Earlier releases would
-    /// create objects without charging the quotas.
-    Quotas,
-    /// Pods are placed by their rules about other Pods, by spread constraints and by preferences. Schedulers of earlier
-    /// releases would place the next ones without.
-    SchedulingRules,
-    /// PersistentVolumes are bound to claims. Controllers of earlier releases would neither bind nor release them.
-    Volumes,
     /// Pods in new clusters tolerate a lost node for 300 s. Earlier releases would give them another default, and drop the
     /// setting of the cluster.
     ClusterTolerations,
@@ -136,31 +81,8 @@ pub enum Feature {
 }
 
 impl Feature {
-    pub const ALL: [Self; 50] = [
+    pub const ALL: [Self; 27] = [
         Self::LevelInData,
-        Self::CustomResources,
-        Self::PressureTaints,
-        Self::SealedFieldManagers,
-        Self::PodAdmission,
-        Self::TenantTokens,
-        Self::OptionalCommand,
-        Self::Rebalancing,
-        Self::ServiceAccountTokens,
-        Self::ClientCertificates,
-        Self::RateLimits,
-        Self::KeyRoles,
-        Self::Autoscaling,
-        Self::AuthorityRotation,
-        Self::StatefulSets,
-        Self::DaemonSets,
-        Self::ReplicationControllers,
-        Self::Jobs,
-        Self::TaintEviction,
-        Self::EndpointMirroring,
-        Self::Preemption,
-        Self::Quotas,
-        Self::SchedulingRules,
-        Self::Volumes,
         Self::ClusterTolerations,
         Self::KubeletSubnets,
         Self::ClusterInfo,
@@ -193,30 +115,7 @@ impl Feature {
     #[must_use]
     pub const fn level(self) -> u32 {
         match self {
-            Self::LevelInData
-            | Self::CustomResources
-            | Self::PressureTaints
-            | Self::SealedFieldManagers
-            | Self::PodAdmission
-            | Self::TenantTokens
-            | Self::OptionalCommand
-            | Self::Rebalancing
-            | Self::ServiceAccountTokens
-            | Self::ClientCertificates
-            | Self::RateLimits
-            | Self::KeyRoles
-            | Self::Autoscaling
-            | Self::AuthorityRotation
-            | Self::StatefulSets
-            | Self::DaemonSets
-            | Self::ReplicationControllers
-            | Self::Jobs
-            | Self::TaintEviction
-            | Self::EndpointMirroring
-            | Self::Preemption
-            | Self::Quotas
-            | Self::SchedulingRules
-            | Self::Volumes => 1,
+            Self::LevelInData => 1,
             Self::ClusterTolerations
             | Self::KubeletSubnets
             | Self::ClusterInfo
@@ -312,7 +211,7 @@ mod tests {
     #[test]
     fn released_levels_are_closed() {
         let count = |level| Feature::ALL.into_iter().filter(|feature| feature.level() == level).count();
-        assert_eq!([1, 2].map(count), [24, 26], "a new feature gets the level after these");
+        assert_eq!([1, 2].map(count), [1, 26], "a new feature gets the level after these");
     }
 
     #[test]

@@ -36,9 +36,6 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
         view.scaling.forget(key);
         return Ok(plan);
     };
-    if !view.settings.autoscaling {
-        return Ok(plan);
-    }
     let Some(mut scaler) = view.load_if_current(object)? else { return Ok(plan) };
     let spec = field::get(&scaler.value, &["spec"]).cloned().unwrap_or_default();
     let wait = view.scaling.wait_ms(key, &spec.to_string(), INTERVAL_MS, context.cluster_ms);

@@ -25,9 +25,6 @@ const REQUEST: [&str; 4] = ["spec", "resources", "requests", "storage"];
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    if !view.settings.volumes {
-        return Ok(plan);
-    }
     let Some(mut claim) = view.load(key)? else { return Ok(plan) };
     if claim.is_terminating() {
         if has_finalizer(&claim.value, CLAIM_PROTECTION) && !is_in_use(view, &claim)? {

@@ -29,7 +29,7 @@ const MISSED_MAX: usize = 100;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(object) = view.cluster.get(key).filter(|_| view.settings.jobs) else { return Ok(plan) };
+    let Some(object) = view.cluster.get(key) else { return Ok(plan) };
     let Some(mut cron) = view.load_if_current(object)? else { return Ok(plan) };
     let before = cron.value.get("status").cloned();
     let mut jobs = jobs_of(view, object)?;

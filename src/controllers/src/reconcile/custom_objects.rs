@@ -25,7 +25,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let mut plan = Plan::nothing();
     let Some(object) = view.cluster.get(key) else { return Ok(plan) };
     let Some(definition) = object.definition().filter(|_| object.deletion.is_some()) else { return Ok(plan) };
-    if !view.settings.custom_resources || !object.finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
+    if !object.finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
         return Ok(plan);
     }
     if is_built_in(definition) {

@@ -73,9 +73,6 @@ impl Site {
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    if !view.settings.daemon_sets {
-        return Ok(plan);
-    }
     let set = Set::load(&mut plan, view, key, ("DaemonSet", REVISION_HASH), |_| true, context)?;
     let Some(Set { loaded: set, owner, reference, pods, history }) = set else { return Ok(plan) };
     let Some(newest) = history.newest() else { return Ok(plan) };

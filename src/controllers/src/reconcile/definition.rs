@@ -24,9 +24,6 @@ const INTERNAL: &str = well_known::INTERNAL_GROUP;
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    if !view.settings.custom_resources {
-        return Ok(plan);
-    }
     let group = key.parts().name;
     let mut definitions: Vec<(&Object, &Definition)> =
         view.cluster.definitions().filter(|(_, definition)| definition.group == group).collect();

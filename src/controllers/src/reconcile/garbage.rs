@@ -240,7 +240,7 @@ fn was_served(view: &View<'_>, object: &Object, key: &Key) -> bool {
     }
     let definition = view.cluster.definition(parts.group, parts.resource).and_then(|found| found.definition());
     let since = definition.and_then(Definition::established_at);
-    view.settings.custom_resources && since.is_some_and(|since| since <= object.created)
+    since.is_some_and(|since| since <= object.created)
 }
 
 /// Whether an owner that is not in the object's namespace is in another one. This only decides about an Event, so

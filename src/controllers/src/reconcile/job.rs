@@ -31,7 +31,7 @@ const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    let Some(object) = view.cluster.get(key).filter(|_| view.settings.jobs) else { return Ok(plan) };
+    let Some(object) = view.cluster.get(key) else { return Ok(plan) };
     let Some(job) = view.load_if_current(object)? else { return Ok(plan) };
     if field::text(&job.value, &["spec", "managedBy"]).is_some_and(|name| name != CONTROLLER) {
         return Ok(plan);

@@ -32,7 +32,7 @@ pub(super) fn mirror(
     context: &mut ReconcileContext,
 ) -> Result<(), LoadError> {
     // The slices of deleted Endpoints are deleted as their dependents.
-    let Some(endpoints) = view.load(key)?.filter(|_| view.settings.endpoint_mirroring) else { return Ok(()) };
+    let Some(endpoints) = view.load(key)? else { return Ok(()) };
     let metadata = |field: &str| field::map(&endpoints.value, &["metadata", field]).cloned().unwrap_or_default();
     let (labels, mut annotations) = (metadata("labels"), metadata("annotations"));
     let is_deleted = field::get(&endpoints.value, &["metadata", "deletionTimestamp"]).is_some();

@@ -14,7 +14,7 @@ use crate::deletion::disrupt_pod;
 use crate::object::{Object, Ready};
 use crate::plan::{EventType, ObjectReference, Plan};
 use crate::reconcile::{disruption, taint};
-use crate::view::{LoadError, ReconcileContext, Settings, View};
+use crate::view::{LoadError, ReconcileContext, View};
 
 /// Conditions that a node reports besides Ready.
 const REPORTED_CONDITIONS: [&str; 3] = ["MemoryPressure", "DiskPressure", "PIDPressure"];
@@ -37,7 +37,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     check_heartbeat(&mut plan, view, &mut node, context);
     let ready = readiness(&node.value);
     let evicts = view.brake.allows_taint(&mut plan, view, object, ready, context);
-    sync_taints(&mut node.value, ready, evicts, view.settings, context);
+    sync_taints(&mut node.value, ready, evicts, context);
     if node.value != before {
         // Pods are evicted once the taint is written, since their grace period starts with it.
         plan.update(node);
@@ -106,8 +106,7 @@ fn readiness(node: &Value) -> Ready {
 
 /// Sets the taints that follow from the node's state, and leaves all others as they are. Those that evict Pods get the time
 /// from which on they do.
-fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, settings: Settings, context: &ReconcileContext) {
-    let pressure: &[_] = if settings.pressure_taints { &CONDITION_TAINTS } else { &[] };
+fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, context: &ReconcileContext) {
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     let unavailable = match ready {
         Ready::Yes => None,
@@ -121,7 +120,7 @@ fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, settings: Settings,
         wanted.push((TAINT_UNSCHEDULABLE, "NoSchedule"));
     }
     let is_true = |kind| condition::get(node, kind).is_some_and(|found| found["status"] == "True");
-    wanted.extend(pressure.iter().filter(|(kind, _)| is_true(kind)).map(|(_, taint)| (*taint, "NoSchedule")));
+    wanted.extend(CONDITION_TAINTS.iter().filter(|(kind, _)| is_true(kind)).map(|(_, taint)| (*taint, "NoSchedule")));
     let before = field::items(node, &["spec", "taints"]).to_vec();
     let mut taints = before.clone();
     // When a node changes between unreachable and not ready, the grace period is not started again.
@@ -133,7 +132,7 @@ fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, settings: Settings,
     taints.retain(|taint| {
         let (key, effect) = (field::text_or_empty(taint, &["key"]), field::text_or_empty(taint, &["effect"]));
         let ours = [TAINT_NOT_READY, TAINT_UNREACHABLE, TAINT_UNSCHEDULABLE].contains(&key)
-            || pressure.iter().any(|(_, taint)| *taint == key);
+            || CONDITION_TAINTS.iter().any(|(_, taint)| *taint == key);
         // Uncordoning through the Kubernetes API ends draining.
         let drained = key == TAINT_DRAINING && !cordoned;
         !drained && (!ours || wanted.contains(&(key, effect)))
@@ -148,11 +147,9 @@ fn sync_taints(node: &mut Value, ready: Ready, evicts: bool, settings: Settings,
             taints.push(json!({ "key": key, "effect": effect, "timeAdded": since }));
         }
     }
-    if settings.taint_eviction {
-        let evicting = taints.iter_mut().filter(|taint| field::text_or_empty(taint, &["effect"]) == taint::EFFECT);
-        for taint in evicting.filter(|taint| field::get(taint, &["timeAdded"]).is_none()) {
-            field::set(taint, &["timeAdded"], context.now.rfc3339());
-        }
+    let evicting = taints.iter_mut().filter(|taint| field::text_or_empty(taint, &["effect"]) == taint::EFFECT);
+    for taint in evicting.filter(|taint| field::get(taint, &["timeAdded"]).is_none()) {
+        field::set(taint, &["timeAdded"], context.now.rfc3339());
     }
     if taints != before {
         field::set_or_remove(node, &["spec", "taints"], (!taints.is_empty()).then(|| taints.into()));

@@ -33,7 +33,6 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let selector = field::get(&set.value, &["spec", "selector"]);
     let (api_version, kind, selector) = match key.parts().group {
         "apps" => ("apps/v1", "ReplicaSet", label_selector(selector)),
-        _ if !view.settings.replication_controllers => return Ok(plan),
         _ => ("v1", "ReplicationController", map_selector(selector)),
     };
     let Some(selector) = selector else { return Ok(plan) };

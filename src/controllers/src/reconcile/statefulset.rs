@@ -94,9 +94,6 @@ impl Member {
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    if !view.settings.stateful_sets {
-        return Ok(plan);
-    }
     let may_own = |pod: &Object| ordinal(key.parts().name, pod.name()).is_some();
     let set = Set::load(&mut plan, view, key, ("StatefulSet", REVISION_HASH), may_own, context)?;
     let Some(Set { loaded: set, owner, reference, pods, history }) = set else { return Ok(plan) };

@@ -76,9 +76,6 @@ fn due<'a>(
     let taints = node.node()?.taints.iter().filter(|taint| taint.effect == EFFECT);
     let due = taints.filter_map(|taint| {
         let is_unavailable = is_of_unavailable_node(taint);
-        if !is_unavailable && !view.settings.taint_eviction {
-            return None;
-        }
         let tolerates = pod.tolerations.iter().find(|one| one.tolerates(&taint.key, &taint.value, &taint.effect));
         let seconds = match tolerates {
             Some(toleration) => toleration.seconds()?,
@@ -112,6 +109,6 @@ pub(super) fn reason_to_leave(
 }
 
 /// Whether nothing runs on the node any more, as someone who has set the taint `out-of-service` says.
-pub(super) fn is_out_of_service(view: &View<'_>, node: &Object) -> bool {
-    view.settings.taint_eviction && node.node().is_some_and(|facts| facts.out_of_service && facts.ready != Ready::Yes)
+pub(super) fn is_out_of_service(node: &Object) -> bool {
+    node.node().is_some_and(|facts| facts.out_of_service && facts.ready != Ready::Yes)
 }

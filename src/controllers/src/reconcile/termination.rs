@@ -46,7 +46,7 @@ pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> 
     let Some(deletion) = pod.deletion else { return Ok(plan) };
     let is_agent = node.labels.contains_key(AGENT);
     let has_ended = facts.phase >= Phase::Succeeded && is_agent;
-    if has_ended || taint::is_out_of_service(view, node) {
+    if has_ended || taint::is_out_of_service(node) {
         end(&mut plan, view, pod, None, context.now)?;
         return Ok(plan);
     }

@@ -24,9 +24,6 @@ const NODE: [&str; 4] = ["spec", "csi", "volumeAttributes", "node"];
 
 pub fn reconcile(view: &View<'_>, key: &Key, context: &mut ReconcileContext) -> Result<Plan, LoadError> {
     let mut plan = Plan::nothing();
-    if !view.settings.volumes {
-        return Ok(plan);
-    }
     let Some(mut volume) = view.load(key)? else { return Ok(plan) };
     let relation = relation(view, &volume);
     if !(matches!(relation, Relation::Unwanted | Relation::Left) && is_deleted(&volume)) {

@@ -9,7 +9,7 @@ use anyhow::Context;
 use quilt_kube_api::bootstrap::publish_ca;
 use quilt_kube_api::control_plane::{Authorities, PemPair, Roster, RosterError};
 use quilt_kube_api::{RootKey, ServingCa};
-use quilt_raft::{Feature, Leadership, Replica};
+use quilt_raft::{Leadership, Replica};
 
 use crate::tls::authority::Authority;
 use crate::tls::validity;
@@ -70,7 +70,7 @@ pub(super) struct Rotation {
 impl Rotation {
     pub(super) async fn check(&mut self) -> anyhow::Result<()> {
         let leads = matches!(*self.replica.leadership().borrow(), Leadership::Leader(_));
-        if !leads || !self.replica.is_active(Feature::AuthorityRotation) {
+        if !leads {
             return Ok(());
         }
         let Some(current) = Roster::authorities(&self.replica.own_view(), &self.root_key)? else { return Ok(()) };

@@ -11,7 +11,7 @@ use quilt_objects::kinds::Kind;
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::custom;
 use quilt_proto::{Compare, Key, KeyPrefix, Record, Revision};
-use quilt_raft::{EventStream, Feature, Replica, View};
+use quilt_raft::{EventStream, Replica, View};
 use quilt_values::field;
 use serde_json::Value;
 use tokio::sync::OnceCell;
@@ -199,9 +199,6 @@ impl ParsedDefinitions {
 /// Parses definitions at once, so it is for callers on threads that may work for long.
 pub fn kinds_of_group(store: &Store, view: &View, cluster: &str, group: &str) -> Result<Vec<CustomKind>, Problem> {
     let mut found = Vec::new();
-    if !store.replica.is_active(Feature::CustomResources) {
-        return Ok(found);
-    }
     let Ok(prefix) = KeyPrefix::resource(cluster, GROUP, RESOURCE) else { return Ok(found) };
     for (key, revision) in view.revisions(&prefix)? {
         if key.parts().name.split_once('.').is_none_or(|(_, of)| of != group) {
@@ -237,9 +234,6 @@ pub(crate) async fn find_custom(
     path: &ResourcePath,
     view: &View,
 ) -> Result<Option<CustomKind>, Problem> {
-    if !store.replica.is_active(Feature::CustomResources) {
-        return Ok(None);
-    }
     let name = format!("{}.{}", path.resource, path.group);
     // A name that is not valid in a key belongs to no definition.
     let Ok(key) = Key::new(cluster, GROUP, RESOURCE, "", &name) else { return Ok(None) };

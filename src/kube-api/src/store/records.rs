@@ -6,7 +6,6 @@ use quilt_objects::codec::convert::{self, Conversion};
 use quilt_objects::codec::record::{self, put_back};
 use quilt_objects::kinds::{Kind, api_version};
 use quilt_proto::{Key, Op, Record};
-use quilt_raft::Feature;
 use quilt_values::stored::StoredObject;
 use quilt_values::well_known::LAST_APPLIED;
 use quilt_values::{canonical, field};
@@ -95,9 +94,8 @@ pub fn put(store: &Store, kind: &Kind, key: &Key, object: &Value) -> Result<Op, 
             fields.extend(names.into_iter().filter_map(|name| map.remove_entry(name)));
         }
         let mut metadata = json!({});
-        let seals_managers = store.replica.is_active(Feature::SealedFieldManagers);
         for path in SENSITIVE_METADATA {
-            if nothing_sensitive || (path == MANAGERS && !seals_managers) {
+            if nothing_sensitive {
                 continue;
             }
             let path_in_object = with_metadata(path);

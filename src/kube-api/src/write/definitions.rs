@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::custom::{ca_bundle, establish};
 use quilt_proto::KeyPrefix;
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use quilt_values::well_known::INTERNAL_GROUP;
 use quilt_values::{condition, field};
 use serde::Deserialize;
@@ -26,7 +26,7 @@ pub fn establish(store: &Store, view: &View, cluster: &str, definition: &mut Val
     let is_decided = condition::get(definition, "Established").is_some() || metadata::is_deleting(definition);
     let is_own_group = group == INTERNAL_GROUP || registry().kinds().iter().any(|kind| kind.group == group);
     let has_valid_webhook = ca_bundle::is_valid(definition);
-    if is_decided || is_own_group || !has_valid_webhook || !store.replica.is_active(Feature::CustomResources) {
+    if is_decided || is_own_group || !has_valid_webhook {
         return Ok(false);
     }
     let own = field::text_or_empty(definition, &["metadata", "name"]);

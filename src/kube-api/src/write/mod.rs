@@ -27,8 +27,7 @@ use std::sync::{Arc, LazyLock};
 use quilt_objects::admission::review::Reviewer;
 use quilt_objects::kinds::Kind;
 use quilt_proto::{Compare, Key};
-use quilt_raft::{Feature, View};
-use quilt_values::field;
+use quilt_raft::View;
 use serde_json::Value;
 
 use self::admission::configured::Configured;
@@ -42,9 +41,9 @@ use crate::access::limits::Watches;
 use crate::http::problem::Problem;
 use crate::http::query::DryRun;
 use crate::outbound::{Outbound, Reach};
+use crate::store::Store;
 use crate::store::directory::Cluster;
 use crate::store::index::Indexes;
-use crate::store::{Store, records};
 use crate::write::admission::Part;
 use crate::write::field_manager::FieldManager;
 use crate::write::lifecycle::AllocationContext;
@@ -148,29 +147,13 @@ impl<'a> ObjectWrite<'a> {
     /// Records who owns the fields that the write changes.
     pub(crate) fn track(&self, part: Part, old: Option<&Value>, new: &mut Value) {
         let Some(manager) = self.field_manager else { return };
-        // The records of a Secret name the keys of its data. As long as they are stored as plain text, only an apply
-        // starts them.
-        let has_records = old.is_some_and(|old| field::get(old, &["metadata", "managedFields"]).is_some());
-        if has_records
-            || self.store().replica.is_active(Feature::SealedFieldManagers)
-            || records::sensitive(self.kind).is_empty()
-        {
-            manager.track(self.kind, part, old, new, &self.attempts.now().rfc3339());
-        }
+        manager.track(self.kind, part, old, new, &self.attempts.now().rfc3339());
     }
 
     /// What the kind's allocations are decided on.
     pub(crate) fn allocation<'v>(&'v self, view: &'v View) -> AllocationContext<'v> {
         let replica = &self.store().replica;
-        AllocationContext {
-            writer: self.writer,
-            view,
-            cluster: self.cluster,
-            now_ms: replica.wall_ms(),
-            pod_admission: replica.is_active(Feature::PodAdmission),
-            optional_command: replica.is_active(Feature::OptionalCommand),
-            service_account_tokens: replica.is_active(Feature::ServiceAccountTokens) && self.store().api_only.is_none(),
-        }
+        AllocationContext { writer: self.writer, view, cluster: self.cluster, now_ms: replica.wall_ms() }
     }
 }
 

@@ -350,7 +350,7 @@ async fn a_mutating_policy_is_reinvoked() {
 
 #[tokio::test]
 async fn nothing_is_enforced_while_an_earlier_release_is_a_member() {
-    let world = World { plane: Plane::start_at_level_0().await, ..World::start().await };
+    let world = World { plane: Plane::start_at_level_1().await, ..World::start().await };
     let webhook = json!({"name": "a.example.com", "clientConfig": world.server.client_config("deny"),
         "sideEffects": "None", "admissionReviewVersions": ["v1"], "rules": rules("*", &["*"])});
     let configuration = json!({"metadata": {"name": "a"}, "webhooks": [webhook]});

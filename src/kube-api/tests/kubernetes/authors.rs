@@ -175,7 +175,7 @@ async fn a_time_selects_the_later_changes() {
 
 #[tokio::test]
 async fn changes_have_no_user_below_level_2() {
-    let plane = Plane::start_at_level_0().await;
+    let plane = Plane::start_at_level_1().await;
     plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
     assert_eq!(lines(&read(&plane, "since=1h&limit=1").await), ["? create configmaps a"]);
 }

@@ -162,13 +162,3 @@ async fn decisions_are_final() {
     let unchanged = plane.put(&format!("{REQUESTS}/b"), &approved).await.expect(200);
     assert_eq!(unchanged["spec"]["signerName"], "example.com/own");
 }
-
-/// As long as an earlier release has a replica, requests are stored and cannot be approved.
-#[tokio::test]
-async fn certificates_wait_for_the_feature_level() {
-    let plane = Plane::start_at_level_0().await;
-    let created = plane.post(REQUESTS, &object("a", CLIENT, "a", &[])).await.expect(201);
-    let approval = format!("{REQUESTS}/a/approval");
-    let refused = plane.put(&approval, &decided(created, "Approved")).await.refusal(503, "ServiceUnavailable");
-    assert!(refused["message"].as_str().expect("text").contains("earlier release"), "{refused}");
-}

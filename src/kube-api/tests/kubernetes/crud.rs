@@ -345,19 +345,6 @@ async fn service_accounts_and_priorities_of_pods() {
     assert_eq!(plane.put(&format!("{PODS}/c"), &sent).await.expect(200)["spec"], created["spec"]);
 }
 
-/// As long as an earlier release has a replica, Pods are stored as that release stores them: it would refuse to apply one
-/// that has more than its manifest.
-#[tokio::test]
-async fn pods_are_completed_from_the_feature_level_on() {
-    let plane = Plane::start_at_level_0().await;
-    let mut pod = pod("a");
-    pod["spec"]["serviceAccountName"] = json!("none");
-    let created = plane.post(PODS, &pod).await.expect(201);
-    for field in ["tolerations", "priority", "preemptionPolicy"] {
-        assert_eq!(created["spec"].get(field), None, "{field}");
-    }
-}
-
 /// Creating or changing an object with fields that have no effect leads to warnings. Changing its status does not.
 #[tokio::test]
 async fn warnings_about_fields_without_effect() {

@@ -96,17 +96,6 @@ async fn a_resource_exists_as_long_as_its_definition() {
     assert!(watch.ends().await, "nothing can change any more");
 }
 
-/// As long as an earlier release has a replica, no definition is served, even if a client has established it.
-#[tokio::test]
-async fn definitions_wait_for_the_feature_level() {
-    let plane = Plane::start_at_level_0().await;
-    let before = plane.get("/openapi/v3").await.expect(200);
-    plane.define(&definition()).await;
-    plane.get(DATABASES).await.refusal(404, "NotFound");
-    plane.get("/apis/example.com/v1").await.refusal(404, "NotFound");
-    assert_eq!(plane.get("/openapi/v3").await.expect(200), before);
-}
-
 /// Discovery and OpenAPI have a kind as long as it is served, with its present schema, and in its own cluster only.
 #[tokio::test]
 async fn documents_follow_the_definitions() {

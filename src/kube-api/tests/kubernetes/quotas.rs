@@ -124,15 +124,6 @@ async fn the_default_priority_class() {
     assert!(message.ends_with("value: Forbidden: may not be changed in an update."), "{message}");
 }
 
-/// As long as an earlier release has a replica, nothing is charged or limited.
-#[tokio::test]
-async fn quotas_wait_for_the_feature_level() {
-    let plane = Plane::start_at_level_0().await;
-    quota(&plane, "q", &json!({"pods": "0"})).await;
-    plane.post(PODS, &pod("a")).await.expect(201);
-    assert_eq!(used(&plane, "q").await, json!({"pods": "0"}));
-}
-
 /// A resize changes only resources, within limit ranges and quotas, and only where the node acts on it.
 #[tokio::test]
 async fn pods_are_resized() {

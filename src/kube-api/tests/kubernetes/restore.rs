@@ -261,5 +261,5 @@ async fn bad_requests_say_what_is_wrong() {
     }
     assert_eq!(plane.revision(), at);
     plane.get("/quilt/export?namespace=typo").await.refusal(404, "NotFound");
-    assert_refused(Plane::start_at_level_0().await.post(RESTORE, &json!({"at": "1"})).await, 409, "feature level 2");
+    assert_refused(Plane::start_at_level_1().await.post(RESTORE, &json!({"at": "1"})).await, 409, "feature level 2");
 }

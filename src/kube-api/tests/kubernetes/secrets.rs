@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quilt_proto::Key;
 use quilt_raft::Consistency;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::support::Plane;
 
@@ -75,26 +75,6 @@ async fn the_last_applied_configuration_is_encrypted() {
     let none = json!({"metadata": {"annotations": {applied: null}}});
     let cleared = plane.patch(&path, merge, &none).await.expect(200);
     assert_eq!(cleared["metadata"]["annotations"], json!({"note": "plain"}));
-}
-
-/// As long as an earlier release has a replica, a Secret has field managers' records only from its first apply on, and they
-/// are stored as that release reads them.
-#[tokio::test]
-async fn field_managers_wait_for_the_feature_level() {
-    let plane = Plane::start_at_level_0().await;
-    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s"}, "data": {"password": "eA=="}});
-    let created = plane.post(SECRETS, &secret).await.expect(201);
-    assert_eq!(created["metadata"].get("managedFields"), None);
-    let path = format!("{SECRETS}/s");
-    let apply = "application/apply-patch+yaml";
-    let applied = plane.patch(&format!("{path}?fieldManager=me&force=true"), apply, &secret).await.expect(200);
-    assert!(applied["metadata"]["managedFields"].is_array(), "{applied}");
-    let view = plane.replica.read(Consistency::Linearizable, Duration::from_secs(5)).await.expect("a view");
-    let key = Key::new("default", "", "secrets", "default", "s").expect("a key");
-    let stored: Value = serde_json::from_slice(&view.get(&key).expect("read").expect("there").value).expect("JSON");
-    assert_eq!(stored["metadata"]["managedFields"], applied["metadata"]["managedFields"]);
-    assert_eq!(stored.get("data"), None);
-    assert_eq!(plane.get(&path).await.expect(200), applied);
 }
 
 /// Neither the data of an immutable ConfigMap or Secret nor the field `immutable` can be changed. Its metadata can, and

@@ -4,11 +4,10 @@ use axum::body::Body;
 use http::{Method, Request};
 use serde_json::{Value, json};
 
-use crate::support::{ADMIN, CONFIG_MAPS, OTHER, PODS, Plane, TENANT, TestResponse, config_map, pod};
+use crate::support::{ADMIN, CONFIG_MAPS, OTHER, PODS, Plane, TENANT, TestResponse, pod};
 
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 const REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
-const SELF: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 /// Makes a service account and returns its uid.
@@ -190,17 +189,6 @@ async fn reviews_respect_audiences() {
     assert_eq!(review(&plane, ADMIN, &[]).await["user"]["username"], "quilt:admin");
     assert_eq!(review(&plane, TENANT, &[]).await["authenticated"], Value::Null, "its tenant owns another cluster");
     plane.post(REVIEWS, &json!({"spec": {}})).await.refusal(400, "BadRequest");
-}
-
-/// As long as an earlier release has a replica, there are no tokens, and everything else works.
-#[tokio::test]
-async fn tokens_wait_for_the_feature_level() {
-    let plane = Plane::start_at_level_0().await;
-    account(&plane, "robot").await;
-    let refused = plane.post(&format!("{ACCOUNTS}/robot/token"), &json!({})).await.refusal(503, "ServiceUnavailable");
-    assert!(refused["message"].as_str().expect("a message").contains("an earlier release"), "{refused}");
-    plane.post(CONFIG_MAPS, &config_map("a")).await.expect(201);
-    plane.post(SELF, &json!({})).await.expect(201);
 }
 
 /// A Secret for a token is complete when it is created. Its token does not expire, and ends with the Secret or when the

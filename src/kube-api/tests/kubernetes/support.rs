@@ -98,9 +98,9 @@ impl Plane {
         Self::start_on(Replica::memory(ReplicaId(1)).await, options).await
     }
 
-    /// A control plane at feature level 0, as long as an earlier release has a replica in it.
-    pub(crate) async fn start_at_level_0() -> Self {
-        let options = Options { feature_level: 0, ..Options::new(ReplicaId(1), "memory") };
+    /// A control plane at feature level 1, as long as an earlier release has a replica in it.
+    pub(crate) async fn start_at_level_1() -> Self {
+        let options = Options { feature_level: 1, ..Options::new(ReplicaId(1), "memory") };
         let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
         replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
         Self::start_on(replica, ApiOptions::new("test", RootKey::new([7; 32]))).await

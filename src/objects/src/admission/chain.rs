@@ -149,8 +149,6 @@ impl Author<'_> {
 /// What the cluster's record says, and which steps every replica has.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// Limit ranges and quotas apply.
-    pub quotas: bool,
     /// A new Pod needs its service account and its priority class.
     pub pod_checks: bool,
     /// A new Pod gets a token of its service account.
@@ -332,11 +330,7 @@ fn limit_ranges<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Res
         Some(_) if request.part == Part::Resize => true,
         Some(old) => limits::apply_to_changes(resource) && field::get(old, &["spec"]) != field::get(object, &["spec"]),
     };
-    if is_affected && request.settings.quotas {
-        host.list(Resource::new("", "limitranges"), request.namespace)
-    } else {
-        Ok(Vec::new())
-    }
+    if is_affected { host.list(Resource::new("", "limitranges"), request.namespace) } else { Ok(Vec::new()) }
 }
 
 /// The built-in mutations. They run twice if a reviewer changes the object. Returns whether a limit range has changed it.
@@ -434,7 +428,7 @@ fn charge_quotas<H: Host>(host: &H, request: &Request<'_>, object: &Value) -> Re
     let resource = Resource::from(request.kind);
     let can_grow = request.old.is_none() || request.part == Part::Resize || usage::can_grow(resource);
     let mut charged = Vec::new();
-    if request.settings.quotas && request.kind.is_namespaced() && !resource.is_exempt() && can_grow {
+    if request.kind.is_namespaced() && !resource.is_exempt() && can_grow {
         for mut quota in host.list(Resource::new("", "resourcequotas"), request.namespace)? {
             let effect = quota::charge(&mut quota.value, resource, request.old, object, request.now);
             if effect.map_err(|why| request.forbid(object, &why))? == Effect::Write {

@@ -12,7 +12,7 @@ use quilt_kube_api::store::directory;
 use quilt_kube_api::store::put_record;
 use quilt_kube_api::store::tenant_range;
 use quilt_proto::{Compare, Key, Op, Revision};
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use serde_json::{Map, Value};
 
 use super::tenants::{all, find};
@@ -121,8 +121,6 @@ pub(crate) async fn create(call: &Call<'_>, keys: Keys<'_>, body: &Map<String, V
     let NewKey { name, role, cluster_id: cluster, ttl_secs } = fields::read(body)?;
     let replica = call.replica();
     let is_limited = role.is_some() || cluster.is_some() || ttl_secs.is_some();
-    // The plan decides by it, after other errors.
-    let is_active = !is_limited || call.has_feature(Feature::KeyRoles).await;
     let (key_id, secret) = (fresh_id(), Secret::generate(SecretKind::ApiKey));
     let (created_at, now_ms) = (replica.wall_ms() / 1000, replica.cluster_time_ms());
     let written = call
@@ -139,12 +137,6 @@ pub(crate) async fn create(call: &Call<'_>, keys: Keys<'_>, body: &Map<String, V
                     let message = "a key for one cluster needs the role view, edit or admin";
                     return Err(refuse::invalid("role", message, &["view", "edit", "admin"], role.name()));
                 }
-            }
-            if !is_active {
-                return Err(Problem::unavailable(
-                    "a replica of an earlier release would refuse a key with a role or an expiry",
-                )
-                .hint("upgrade all replicas; quiltd status shows their releases"));
             }
             let has_ended = |key: &KeyRecord| key.has_expired(now_ms) || key.is_revoked(view).unwrap_or(false);
             let (expired, valid): (Vec<_>, Vec<_>) =

@@ -14,7 +14,7 @@ use quilt_kube_api::store::directory::{self, Entry};
 use quilt_kube_api::store::{SECRETS, contains};
 use quilt_kube_api::write::admission::Part;
 use quilt_proto::{Compare, Op};
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use quilt_values::field;
 use quilt_values::well_known::SERVICE_ACCOUNT_TOKEN;
 use serde_json::Value;
@@ -49,15 +49,10 @@ pub(crate) async fn list(call: &Call<'_>, cluster: &str) -> Result<Reply, Proble
 /// Signs new tokens with a new key. Those of the old keys stay valid.
 pub(crate) async fn rotate(call: &Call<'_>, cluster: &str) -> Result<Reply, Problem> {
     call.check(|view| call.operator(view)).await?;
-    let is_active = call.has_feature(Feature::ServiceAccountTokens).await;
     let written = call
         .write(|view| {
             let mut compares = call.operator(view)?;
             compares.push(find(view, cluster)?.exists());
-            if !is_active {
-                return Err(Problem::unavailable("service accounts have no tokens yet")
-                    .hint("upgrade all replicas; quiltd status shows their releases"));
-            }
             let issuers = Issuer::service_accounts(cluster);
             if issuers.keys(view)?.len() >= KEYS_MAX {
                 let message = format!("the cluster has {KEYS_MAX} keys already");

@@ -7,7 +7,6 @@ use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::commit::WritePlan;
 use quilt_kube_api::store::put_record;
 use quilt_proto::Compare;
-use quilt_raft::Feature;
 use serde_json::{Map, Value, json};
 
 use super::tenants::find;
@@ -21,8 +20,6 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
     let NewToken { ttl_secs } = fields::read(body)?;
     let ttl_secs = ttl_secs.unwrap_or(TOKEN_TTL_SECS);
     let replica = call.replica();
-    // The plan decides by it, after other errors.
-    let is_active = call.has_feature(Feature::TenantTokens).await;
     // The id of the control plane never changes.
     let issuer = replica.status().cluster;
     let written = call
@@ -30,10 +27,6 @@ pub(crate) async fn create(call: &Call<'_>, tenant: &str, body: &Map<String, Val
             let (sender, mut compares) = call.admin_key(view)?;
             let (record, tenant_key, revision) = find(view, tenant)?;
             let ttl_secs = in_range("ttl_secs", ttl_secs, 60, TTL_SECS_MAX.cast_signed())?.unsigned_abs();
-            if !is_active {
-                return Err(Problem::unavailable("a replica of an earlier release would not accept the token")
-                    .hint("upgrade all replicas; quiltd status shows their releases"));
-            }
             let (wall_ms, cluster_ms, bound) = (replica.wall_ms(), replica.cluster_time_ms(), sender.bound.as_deref());
             let signer = TENANT_TOKENS.signer(view, &call.api.options.root_key, &issuer, wall_ms / 1000)?;
             let new = NewTenantToken {

@@ -7,7 +7,7 @@ use quilt_kube_api::access::authn::service_account_issuer::{TTL_SECS_MAX, TokenI
 use quilt_kube_api::http::problem::Problem;
 use quilt_kube_api::store::SERVICE_ACCOUNTS;
 use quilt_kube_api::store::commit::WritePlan;
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use quilt_values::field;
 use serde_json::Value;
 
@@ -31,13 +31,12 @@ pub(crate) async fn create(
 ) -> Result<Reply, Problem> {
     call.check(|view| call.agent(view, cluster, node).map(|_| ())).await?;
     call.build_index(&quilt.bound, cluster, node).await?;
-    let is_active = call.replica().is_active(Feature::ServiceAccountTokens);
     let plan = |view: &View| {
         let agent = call.agent(view, cluster, node)?;
         let found = find(&quilt.bound, view, cluster, &agent.node, placement)?;
         let BoundPod { pod, .. } = found.ok_or_else(|| refuse::not_found("placement"))?;
         let wanted: Vec<Wanted<'_>> = Wanted::of(&pod.value).take(TOKENS_MAX).collect();
-        if wanted.is_empty() || !is_active {
+        if wanted.is_empty() {
             return Ok(WritePlan::Unchanged(PodTokens::default()));
         }
         let name = pod.text(&["spec", "serviceAccountName"]);

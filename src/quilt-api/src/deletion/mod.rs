@@ -32,7 +32,7 @@ fn record_key(resource: &str, namespace: &str, name: &str) -> Result<Key, Proble
 /// Whether a feature of level 2 is active.
 pub(crate) async fn is_active(call: &Call<'_>, feature: Feature) -> bool {
     // A new control plane rises from no level to its own in one step. During an upgrade waiting would not help.
-    call.has_feature(Feature::PodAdmission).await && call.replica().is_active(feature)
+    call.has_feature(Feature::LevelInData).await && call.replica().is_active(feature)
 }
 
 /// For how long what is deleted now is kept.

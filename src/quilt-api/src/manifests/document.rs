@@ -22,11 +22,6 @@ pub(super) fn rank(kind: &str) -> usize {
     FIRST.iter().position(|first| *first == kind).unwrap_or(FIRST.len())
 }
 
-/// Whether a manifest has definitions of custom resources.
-pub(super) fn has_definitions(documents: &[Document]) -> bool {
-    documents.iter().any(|document| document.parsed.value["kind"] == "CustomResourceDefinition")
-}
-
 /// The object as messages name it.
 pub(super) fn subject(document: &Document) -> Subject {
     let text = |path: &[&str]| field::text_or_empty(&document.parsed.value, path).to_owned();

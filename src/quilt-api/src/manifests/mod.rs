@@ -22,13 +22,12 @@ use quilt_api_types::service::ErrorDetails;
 use quilt_kube_api::http::problem::{Code, Problem};
 use quilt_kube_api::http::query::Query;
 use quilt_objects::kinds::registry::registry;
-use quilt_raft::Feature;
 use quilt_values::manifest::{self, Document, ManifestError};
 use quilt_values::names;
 use quilt_values::well_known::KUBERNETES_VERSION;
 use serde_json::{Map, Value};
 
-use self::document::{has_definitions, is_applied};
+use self::document::is_applied;
 use self::issue::reword;
 use self::plan::Settings;
 use super::call::Call;
@@ -191,10 +190,6 @@ impl ClusterManifest {
             dry_run,
         };
         let documents = read(&text)?;
-        if has_definitions(&documents) {
-            // Without it their kinds are not served.
-            call.has_feature(Feature::CustomResources).await;
-        }
         Ok(Self { cluster, settings, documents, dry_run })
     }
 }

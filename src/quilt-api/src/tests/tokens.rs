@@ -1,13 +1,11 @@
 //! Tokens of tenants: what they open, and what ends them.
 
-use std::collections::BTreeMap;
-
 use axum::body::Body;
 use http::{HeaderMap, Request};
 use quilt_kube_api::access::authn::{PresentedKeys, Principal};
 use quilt_kube_api::store::tenant_range;
-use quilt_proto::{Op, ReplicaId, Txn};
-use quilt_raft::{Decision, Options, Parts, Replica};
+use quilt_proto::{Op, Txn};
+use quilt_raft::Decision;
 use serde_json::{Value, json};
 
 use super::{LONG, Plane};
@@ -142,16 +140,4 @@ async fn a_repeated_request_gets_the_same_token() {
     let stored = all::<Value>(&plane.view().await, "idempotency").expect("read");
     let token = one["token"].as_str().expect("a token");
     assert!(!stored.is_empty() && stored.iter().all(|(_, record, _)| !record.to_string().contains(token)));
-}
-
-/// No token is issued while a replica of an earlier release is a member: it would refuse the token.
-#[tokio::test]
-async fn tokens_wait_for_every_replica() {
-    let options = Options { feature_level: 0, ..Options::new(ReplicaId(1), "memory") };
-    let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
-    replica.admin().initialize(BTreeMap::from([(ReplicaId(1), String::new())])).await.expect("it has no data");
-    let plane = Plane::start_on(replica).await;
-    let refused = plane.operator("POST", TOKENS, json!({})).await;
-    refused.refused(503, "NO_LEADER");
-    assert!(refused.body["error"].as_str().is_some_and(|text| text.contains("earlier release")), "{}", refused.body);
 }

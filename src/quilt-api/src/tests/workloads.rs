@@ -1,13 +1,10 @@
 //! Workloads and placements: scaling, names, Kubernetes objects as workloads, lists of agents, and the end of Pods.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quilt_kube_api::store::{
     CONFIG_MAPS, DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, REPLICA_SETS, WORKLOADS,
 };
-use quilt_proto::ReplicaId;
-use quilt_raft::{Options, Parts, Replica};
 use serde_json::{Value, json};
 
 use super::Plane;
@@ -57,20 +54,6 @@ async fn scaling_replaces_the_highest_indexes() {
     assert_eq!(stored.expect("workload").name(), format!("web-{}", &twin["id"].as_str().expect("id")[..8]));
     plane.tenant("PUT", &format!("{path}x"), spec("web", 1)).await.refused(404, "NOT_FOUND");
     plane.tenant("PUT", &path, json!({"name": "web", "replicas": 1})).await.refused(422, "UNPROCESSABLE_ENTITY");
-}
-
-/// A replica of an earlier release would refuse to change a workload without a command. While one is a member, none is
-/// created.
-#[tokio::test]
-async fn a_command_is_required_while_an_earlier_release_runs() {
-    let options = Options { feature_level: 0, ..Options::new(ReplicaId(1), "memory") };
-    let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
-    replica.admin().initialize(BTreeMap::from([(ReplicaId(1), String::new())])).await.expect("it has no data");
-    let plane = Plane::start_on(replica).await;
-    let id = plane.cluster("c", "10.42.0.0/16", 24).await;
-    let body = json!({"name": "img", "image": "nginx", "replicas": 1});
-    let refused = plane.tenant("POST", &format!("/api/clusters/{id}/workloads"), body).await;
-    assert!((400..500).contains(&refused.status), "{}", refused.body);
 }
 
 /// An image has a command of its own. Then `command` is shown as an empty list, and sending that back changes nothing.

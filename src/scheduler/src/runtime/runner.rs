@@ -60,8 +60,6 @@ pub(super) struct Runner {
     pub(super) refusals: Refusals,
     pub(super) preemptor: Preemptor,
     pub(super) explanations: Explanations,
-    /// Whether [`Feature::SchedulingRules`] is active.
-    has_rules: bool,
     /// The Pods that wait for their volumes.
     pub(super) held: HashMap<Key, Binding>,
     /// A Pod waits because of where others are, not only because of what they use.
@@ -120,9 +118,6 @@ impl ClusterRunner for Runner {
                 Some(question) = self.inbox.messages.recv(), if self.questions.len() < QUESTIONS_MAX => {
                     self.questions.push(question);
                 }
-                () = self.shared.replica.activation(Feature::SchedulingRules), if !self.has_rules => {
-                    events = self.start_over().await?;
-                }
                 () = self.shared.replica.activation(Feature::SinglePodClaims), if self.snapshot.volumes().shares_all_claims => {
                     events = self.start_over().await?;
                 }
@@ -146,7 +141,6 @@ impl Runner {
             refusals: Refusals::default(),
             preemptor: Preemptor::default(),
             explanations: Explanations::default(),
-            has_rules: false,
             held: HashMap::new(),
             waits_for_others: false,
             reached: Revision::ZERO,
@@ -174,7 +168,6 @@ impl Runner {
         (self.snapshot, self.refusals) = (Snapshot::default(), Refusals::default());
         (self.preemptor, self.explanations) = (Preemptor::default(), Explanations::default());
         self.queue = Queue::default();
-        self.has_rules = self.shared.replica.is_active(Feature::SchedulingRules);
         self.held.clear();
         self.snapshot.volumes_mut().shares_all_claims = !self.shared.replica.is_active(Feature::SinglePodClaims);
         self.snapshot.volumes_mut().binds_at_once = !self.shared.replica.is_active(Feature::StorageProtocol);
@@ -206,12 +199,10 @@ impl Runner {
     fn put(&mut self, key: &Key, record: &Record) {
         let parts = key.parts();
         match (parts.group, parts.resource) {
-            ("", "pods") => {
-                match Pod::read_with(key, record, self.has_rules, |owner| self.snapshot.similar_pod(key, owner)) {
-                    Ok(pod) => self.put_pod(key, pod),
-                    Err(error) => tracing::error!(?key, %error, "corrupt object"),
-                }
-            }
+            ("", "pods") => match Pod::read_with(key, record, |owner| self.snapshot.similar_pod(key, owner)) {
+                Ok(pod) => self.put_pod(key, pod),
+                Err(error) => tracing::error!(?key, %error, "corrupt object"),
+            },
             ("", "nodes") => match Node::read(key, record) {
                 Ok(node) => {
                     // Most changes of a node are reports that make no difference to pending Pods.

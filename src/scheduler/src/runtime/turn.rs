@@ -1,7 +1,7 @@
 //! One turn of the scheduler: it decides some Pods, one on what the other leaves, and writes the decisions in batches.
 
 use quilt_proto::{Compare, Key, Txn};
-use quilt_raft::{Consistency, Feature, ProposeError, RunnerError, View};
+use quilt_raft::{Consistency, ProposeError, RunnerError, View};
 use quilt_values::event::EventType;
 use quilt_values::field;
 use quilt_values::timestamp::Timestamp;
@@ -202,9 +202,7 @@ impl Runner {
         let Some(key) = &pod.key else { return };
         self.queue.sleep(key, pod.priority, pod.created, Instant::now());
         self.waits_for_others |= pod.rules.wait_for_others();
-        let is_active = self.shared.replica.is_active(Feature::Preemption);
-        let preemption =
-            if is_active { self.preemptor.preempt(&self.snapshot, &pod) } else { Preemption::Nowhere(None) };
+        let preemption = self.preemptor.preempt(&self.snapshot, &pod);
         let is_stranded = match preemption {
             Preemption::Evict(eviction) => {
                 if decisions.evicted.evict(&pod, &eviction, &message, &self.preemptor.budgets, read, now) {
@@ -220,7 +218,7 @@ impl Runner {
                 if let Some(reason) = reason {
                     message = format!("{message} {reason}");
                 }
-                is_active && pod.nominated.is_some()
+                pod.nominated.is_some()
             }
         };
         decisions.refused.push(Refused { pod, message, is_stranded });

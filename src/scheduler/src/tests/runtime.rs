@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quilt_proto::leader_service::SpreadRequest;
 use quilt_proto::{Key, KeyPrefix, Op, ReplicaId, Txn};
-use quilt_raft::{ClusterMemory, Consistency, Decision, Feature, Limit, Options, Parts, Replica};
+use quilt_raft::{ClusterMemory, Consistency, Decision, Feature, Limit, Replica};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -284,29 +284,21 @@ async fn pods_wait_for_their_volumes() {
     replica.shutdown().await;
 }
 
-/// Rules that had no effect in an earlier release have none while one of its replicas may lead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rules_wait_for_the_feature_level() {
-    for (feature_level, bound) in [(0, 2), (1, 1)] {
-        let options = Options { feature_level, ..Options::new(ReplicaId(1), "memory") };
-        let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
-        replica.admin().initialize([(ReplicaId(1), String::new())].into()).await.expect("it has no data");
-        if feature_level > 0 {
-            tokio::time::timeout(DEADLINE, replica.activation(Feature::SchedulingRules)).await.expect("supported");
-        }
-        let scheduler = Scheduler::new(replica.clone(), ClusterMemory::unlimited());
-        let running = Running::start(&scheduler);
-        let alone = json!({"podAntiAffinity": about("alone")});
-        let pods = ["p", "q"].map(|name| put(&key("pods", name), ruled("alone", &alone)));
-        propose(&replica, [vec![host("a")], pods.into()].concat()).await;
-        until("all are decided", async || {
-            let pods = list(&replica, "pods").await;
-            let is_decided = |pod: &Value| !pod["status"]["conditions"][0]["status"].is_null();
-            let placed = pods.iter().filter(|pod| pod["spec"]["nodeName"] == "a").count();
-            pods.iter().all(is_decided) && placed == bound
-        })
-        .await;
-        running.stop().await;
-        replica.shutdown().await;
-    }
+async fn pods_that_are_decided_together_keep_their_rules() {
+    let replica = Replica::memory(ReplicaId(1)).await;
+    let scheduler = Scheduler::new(replica.clone(), ClusterMemory::unlimited());
+    let running = Running::start(&scheduler);
+    let alone = json!({"podAntiAffinity": about("alone")});
+    let pods = ["p", "q"].map(|name| put(&key("pods", name), ruled("alone", &alone)));
+    propose(&replica, [vec![host("a")], pods.into()].concat()).await;
+    until("all are decided", async || {
+        let pods = list(&replica, "pods").await;
+        let is_decided = |pod: &Value| !pod["status"]["conditions"][0]["status"].is_null();
+        let placed = pods.iter().filter(|pod| pod["spec"]["nodeName"] == "a").count();
+        pods.iter().all(is_decided) && placed == 1
+    })
+    .await;
+    running.stop().await;
+    replica.shutdown().await;
 }

@@ -11,7 +11,7 @@ use quilt_host::tls::files::{self, ReplicaFiles};
 use quilt_host::tls::reported::{outdated, reported};
 use quilt_host::tls::validity::{self, Validity};
 use quilt_kube_api::control_plane::{AgentsWithout, Authorities, agents_without};
-use quilt_raft::{Feature, ReadError};
+use quilt_raft::ReadError;
 
 use super::refusal::Refusal;
 use super::{Operator, status};
@@ -75,10 +75,6 @@ pub(super) async fn renew(State(operator): State<Operator>, headers: HeaderMap) 
 /// Replaces both CAs. What the earlier ones have issued stays valid, and clients that only trust them are still served.
 pub(super) async fn replace_ca(State(operator): State<Operator>, headers: HeaderMap) -> Result<Json<Success>, Refusal> {
     operator.admin(&headers).await?;
-    if !operator.api.replica.is_active(Feature::AuthorityRotation) {
-        let hint = "upgrade all replicas; quiltd status shows their releases";
-        return Err(Refusal::conflict("a replica of an earlier release could not follow a change of the CAs", hint));
-    }
     let next = |current: &Authorities| rotation::successors(current, validity::now());
     rotation::replace(&operator.roster, &operator.api.options.root_key, next).await?;
     Ok(Json(SUCCESS))

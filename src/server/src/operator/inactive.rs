@@ -15,34 +15,18 @@ use serde_json::Value;
 /// Only kinds on which Kubernetes' own control plane acts belong here. When one is implemented, add its feature. Remove
 /// it once all releases that can be members at the same time have the feature.
 const KINDS: &[(&str, &str, Option<Feature>)] = &[
-    ("", "limitranges", Some(Feature::Quotas)),
     ("", "namespaces", Some(Feature::PodSecurity)),
-    ("", "persistentvolumeclaims", Some(Feature::Volumes)),
-    ("", "replicationcontrollers", Some(Feature::ReplicationControllers)),
-    ("", "resourcequotas", Some(Feature::Quotas)),
     ("admissionregistration.k8s.io", "mutatingadmissionpolicies", Some(Feature::AdmissionWebhooks)),
     ("admissionregistration.k8s.io", "mutatingadmissionpolicybindings", Some(Feature::AdmissionWebhooks)),
     ("admissionregistration.k8s.io", "mutatingwebhookconfigurations", Some(Feature::AdmissionWebhooks)),
     ("admissionregistration.k8s.io", "validatingadmissionpolicies", Some(Feature::AdmissionWebhooks)),
     ("admissionregistration.k8s.io", "validatingadmissionpolicybindings", Some(Feature::AdmissionWebhooks)),
     ("admissionregistration.k8s.io", "validatingwebhookconfigurations", Some(Feature::AdmissionWebhooks)),
-    ("apiextensions.k8s.io", "customresourcedefinitions", Some(Feature::CustomResources)),
     ("apiregistration.k8s.io", "apiservices", Some(Feature::Aggregation)),
-    ("apps", "daemonsets", Some(Feature::DaemonSets)),
-    ("apps", "statefulsets", Some(Feature::StatefulSets)),
-    ("autoscaling", "horizontalpodautoscalers", Some(Feature::Autoscaling)),
-    ("batch", "cronjobs", Some(Feature::Jobs)),
-    ("batch", "jobs", Some(Feature::Jobs)),
-    ("certificates.k8s.io", "certificatesigningrequests", Some(Feature::ClientCertificates)),
     ("flowcontrol.apiserver.k8s.io", "flowschemas", None),
     ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations", None),
     ("networking.k8s.io", "ipaddresses", Some(Feature::UpstreamObjects)),
     ("networking.k8s.io", "servicecidrs", Some(Feature::UpstreamObjects)),
-    ("rbac.authorization.k8s.io", "clusterrolebindings", Some(Feature::ServiceAccountTokens)),
-    ("rbac.authorization.k8s.io", "clusterroles", Some(Feature::ServiceAccountTokens)),
-    ("rbac.authorization.k8s.io", "rolebindings", Some(Feature::ServiceAccountTokens)),
-    ("rbac.authorization.k8s.io", "roles", Some(Feature::ServiceAccountTokens)),
-    ("scheduling.k8s.io", "priorityclasses", Some(Feature::PodAdmission)),
 ];
 
 /// The count stops after this many objects.
@@ -177,25 +161,24 @@ mod tests {
         replica.shutdown().await;
     }
 
-    /// Before the feature level rises, the count includes definitions, with the level at which they become active.
+    /// Before the feature level rises, the count includes APIServices, with the level at which they become active.
     /// After that it does not.
     #[tokio::test]
-    async fn definitions_are_announced_before_their_feature_level() {
-        let kind = json!({"kind": "CustomResourceDefinition", "group": "apiextensions.k8s.io", "objects": 1,
-            "active_from_level": 1});
-        for (feature_level, expected) in [(0, json!([kind])), (1, json!([]))] {
+    async fn kinds_are_announced_before_their_feature_level() {
+        let kind = json!({"kind": "APIService", "group": "apiregistration.k8s.io", "objects": 1,
+            "active_from_level": 2});
+        for (feature_level, expected) in [(1, json!([kind])), (2, json!([]))] {
             let options = Options { feature_level, ..Options::new(ReplicaId(1), "memory") };
             let replica = Replica::open(options, Parts::memory(), None).await.expect("opens");
             let members = [(ReplicaId(1), String::new())];
             replica.admin().initialize(members.into()).await.expect("it has no data");
-            let definition =
-                Key::new("a", "apiextensions.k8s.io", "customresourcedefinitions", "", "a.b").expect("valid");
+            let service = Key::new("a", "apiregistration.k8s.io", "apiservices", "", "v1.a.b").expect("valid");
             let cluster = Key::new("", "quilt.sh", "clusters", "", "a").expect("valid");
-            for key in [cluster, definition] {
+            for key in [cluster, service] {
                 replica.propose(Txn::new(vec![], vec![Op::put(&key, "{}")]), DEADLINE).await.expect("applied");
             }
-            if feature_level > 0 {
-                let active = replica.activation(Feature::CustomResources);
+            if feature_level > 1 {
+                let active = replica.activation(Feature::Aggregation);
                 tokio::time::timeout(DEADLINE, active).await.expect("the only member supports it");
             }
             let view = replica.read(Consistency::Linearizable, DEADLINE).await.expect("readable");

@@ -88,9 +88,6 @@ impl From<ChangeError> for Refusal {
         let text = error.to_string();
         match error {
             ChangeError::Invalid(_) => Self::invalid(text, "quiltd operator limits show prints the present limits"),
-            ChangeError::Inactive => {
-                Self::conflict(text, "upgrade all replicas first; quiltd status shows their releases")
-            }
             ChangeError::Propose(ProposeError::Unknown) => Self::unavailable(&"the outcome of the change is unknown"),
             ChangeError::Read(_) | ChangeError::Propose(_) | ChangeError::Deadline => Self::unavailable(&text),
         }

@@ -178,16 +178,6 @@ fn custom_resources_are_scaled() {
     assert_eq!(world.get(&shop).expect("present")["spec"]["size"], 10);
 }
 
-/// Before every replica has this controller, it does nothing.
-#[test]
-fn scaling_waits_for_its_feature() {
-    let (mut world, web_key) = start(2);
-    world.settings.autoscaling = false;
-    scaler(&mut world, &web(), &json!({"minReplicas": 5}));
-    world.settle();
-    assert_eq!(replicas(&world, &web_key), 2);
-}
-
 /// Each type of metric is read from its path, and asks for its number of replicas. There are two at first.
 #[test]
 fn adapters_provide_metrics() {

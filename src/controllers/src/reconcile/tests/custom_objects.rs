@@ -81,12 +81,9 @@ fn owners_that_are_not_served_do_not_count_as_deleted() {
     world.put(&child, owned_by_widget("missing"));
     world.settle();
     assert!(world.get(&child).is_some(), "there is no definition");
-    world.settings.custom_resources = false;
-    let definition = define(&mut world, "example.com", &names("widgets", "Widget"), "Namespaced");
-    world.settle();
-    assert!(world.get(&child).is_some(), "it is not established");
     world.pass(1, &[]);
-    world.settings.custom_resources = true;
+    let definition = define(&mut world, "example.com", &names("widgets", "Widget"), "Namespaced");
+    assert_eq!(world.plan(Controller::Garbage, &child).to_string(), "", "it is not established");
     world.restart();
     world.settle();
     assert_eq!(condition(&world, &definition, "Established").0, "True");
@@ -110,12 +107,10 @@ fn owners_that_are_not_served_do_not_count_as_deleted() {
 #[test]
 fn objects_from_before_an_upgrade_outlive_it() {
     let mut world = World::new();
-    world.settings.custom_resources = false;
-    define(&mut world, "example.com", &names("widgets", "Widget"), "Namespaced");
     let secret = World::key("", "secrets", "default", "imported");
     world.put(&secret, owned_by_widget("w"));
     world.pass(60, &[]);
-    world.settings.custom_resources = true;
+    define(&mut world, "example.com", &names("widgets", "Widget"), "Namespaced");
     world.restart();
     world.settle();
     assert!(world.get(&secret).is_some(), "no custom object exists yet");

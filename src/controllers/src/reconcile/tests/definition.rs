@@ -97,18 +97,12 @@ fn definitions_need_valid_certificates_for_their_webhook() {
     assert_eq!(condition(&world, &key, "Established"), ("True".into(), "InitialNamesAccepted".into()));
 }
 
-/// Nothing happens until every replica supports custom resources. Then definitions that an earlier release has stored
-/// without a status are established too.
+/// An earlier release has stored definitions without a status.
 #[test]
-fn definitions_wait_for_the_feature_level() {
+fn definitions_without_a_status_are_established() {
     let mut world = World::new();
-    world.settings.custom_resources = false;
     let key = define(&mut world, "example.com", &names("widgets", "Widget"), "Cluster");
     world.change(&key, |definition| definition["status"] = Value::Null);
-    let before = world.get(&key);
-    world.settle();
-    assert_eq!(world.get(&key), before);
-    world.settings.custom_resources = true;
     world.restart();
     world.settle();
     assert_eq!(condition(&world, &key, "Established").0, "True");

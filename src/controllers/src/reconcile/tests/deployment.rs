@@ -425,11 +425,6 @@ fn a_replication_controller_keeps_its_pods() {
         json!({"metadata": {"labels": {"app": "old"}}, "spec": {"containers": [{"name": "main", "image": "a"}]}});
     let spec = json!({"replicas": 2, "selector": {"app": "old"}, "template": template});
     world.put(&key, json!({"metadata": {"generation": 1}, "spec": spec}));
-    world.settings.replication_controllers = false;
-    world.settle();
-    assert_eq!(active(&world), 0, "not before every replica has the controller");
-    world.settings.replication_controllers = true;
-    world.restart();
     world.settle();
     let (first, pod) = world.all("", "pods").remove(0);
     let owner = &pod["metadata"]["ownerReferences"][0];

@@ -375,15 +375,11 @@ fn a_deleted_job_holds_no_pods() {
     }
 }
 
-/// Jobs that were stored before have no effect until every replica runs them. Those of other controllers never have one.
+/// Jobs of other controllers have no effect.
 #[test]
-fn only_own_jobs_run_and_only_from_the_feature_level_on() {
+fn only_own_jobs_run() {
     let mut world = world();
-    world.settings.jobs = false;
     let key = job(&mut world, &json!({"completions": 1}));
-    world.settle();
-    assert_eq!(running(&world).len(), 0);
-    world.settings.jobs = true;
     assert!(world.plan(Controller::Job, &key).creates_objects());
     world.change(&key, |job| job["spec"]["managedBy"] = json!("example.com/queue"));
     assert!(!world.plan(Controller::Job, &key).creates_objects());

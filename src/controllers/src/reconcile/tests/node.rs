@@ -93,18 +93,12 @@ fn conditions_of_a_silent_node_are_unknown() {
     assert_eq!(state(&world, &node).2, UNREACHABLE);
 }
 
-/// Nodes get no taints for their pressure until every replica removes them again.
 #[test]
-fn pressure_taints_wait_for_the_feature_level() {
+fn nodes_get_taints_for_their_pressure() {
     let mut world = World::new();
-    world.settings.pressure_taints = false;
     let node = World::key("", "nodes", "", "kubelet");
     let condition = |kind: &str| json!({"type": kind, "status": "True", "reason": "Kubelet"});
     world.put(&node, json!({"status": {"conditions": [condition("Ready"), condition("MemoryPressure")]}}));
-    world.settle();
-    assert_eq!(state(&world, &node), is("True", "Kubelet", &[]));
-    world.settings.pressure_taints = true;
-    world.restart();
     world.settle();
     assert_eq!(state(&world, &node), is("True", "Kubelet", &["node.kubernetes.io/memory-pressure:NoSchedule"]));
 }

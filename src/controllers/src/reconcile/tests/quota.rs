@@ -179,13 +179,9 @@ fn pods_of_controllers_are_admitted() {
 fn other_objects_are_charged() {
     let mut world = World::new();
     let quota = quota(&mut world, "sets", &json!({"count/replicasets.apps": "0"}));
-    let web = deployment(&mut world, 1, "v1", &json!({"maxSurge": 0, "maxUnavailable": 1}));
+    deployment(&mut world, 1, "v1", &json!({"maxSurge": 0, "maxUnavailable": 1}));
     world.settle();
     assert!(world.all("apps", "replicasets").is_empty());
-    world.settings.quotas = false;
-    let plan = world.plan(Controller::Deployment, &web);
-    assert!(plan.creates_objects());
-    world.settings.quotas = true;
     world.change(&quota, |quota| quota["spec"]["hard"] = json!({"count/replicasets.apps": "1"}));
     world.settle();
     assert_eq!(active(&world), 1);

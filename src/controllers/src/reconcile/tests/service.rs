@@ -130,17 +130,13 @@ fn endpoints_of_users_are_mirrored() {
     ]);
     let labels = json!({"team": "a"});
     let annotations = json!({"note": "b", "kubectl.kubernetes.io/last-applied-configuration": "{}"});
-    world.settings.endpoint_mirroring = false;
     world.put(&endpoints, json!({"metadata": {"labels": labels, "annotations": annotations}, "subsets": subsets}));
-    world.settle();
     let slices = |world: &World| -> Vec<Value> {
         let slices = world.all("discovery.k8s.io", "endpointslices").into_iter().map(|(_, slice)| slice);
         let mut slices: Vec<Value> = slices.collect();
         slices.sort_by_key(|slice| slice["addressType"].to_string());
         slices
     };
-    assert!(slices(&world).is_empty(), "not before every replica does it");
-    world.settings.endpoint_mirroring = true;
     world.restart();
     let plan = world.plan(Controller::Endpoints, &service).to_string();
     assert!(plan.contains("! ext InvalidIPAddress: Skipped 1 invalid IP addresses when mirroring"), "{plan}");

@@ -256,16 +256,6 @@ fn a_pod_on_a_silent_node_keeps_its_ordinal() {
     }
 }
 
-/// Before every replica has the controller, sets are left alone.
-#[test]
-fn sets_wait_for_the_feature_level() {
-    let mut world = World::new();
-    world.settings.stateful_sets = false;
-    stateful_set(&mut world, 1, &json!({}));
-    world.settle();
-    assert!(pods(&world).is_empty() && world.all("apps", "controllerrevisions").is_empty());
-}
-
 /// Random changes, Pods that start, fail and end, changes of the leader, and plans that are committed late. At every
 /// revision the set has created Pods for its own ordinals only; a Pod is replaced only after its end; in the end the set is
 /// complete and up to date.

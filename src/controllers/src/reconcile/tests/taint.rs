@@ -74,22 +74,15 @@ fn pods_leave_when_their_toleration_ends() {
     assert_eq!(staying(&world), ["d-forever", "f-later"]);
 }
 
-/// Taints of users evict nothing until every replica does so. Those of silent nodes always do.
+/// Taints of users evict at once, and those of silent nodes after the toleration of the cluster.
 #[test]
-fn evictions_wait_for_the_feature_level() {
+fn pods_without_tolerations_are_evicted() {
     let mut world = World::new();
-    world.settings.taint_eviction = false;
     let node = world.node("n1");
     pod(&mut world, "p", &json!([]));
     set_taint(&mut world, &node, "mine");
-    assert_eq!(staying(&world), ["p"]);
-    assert_eq!(world.get(&node).expect("present")["spec"]["taints"][0]["timeAdded"], Value::Null);
-    world.settings.taint_eviction = true;
-    world.restart();
-    world.settle();
     assert!(staying(&world).is_empty());
 
-    world.settings.taint_eviction = false;
     let node = world.node("n1");
     pod(&mut world, "q", &json!([]));
     world.settle();

@@ -1,7 +1,7 @@
 //! [`TokenIssuer`]: issues the tokens of one cluster's service accounts: on request, for Pods and for Secrets.
 
 use quilt_proto::{Compare, Op};
-use quilt_raft::{Feature, ReadError, View};
+use quilt_raft::{ReadError, View};
 
 use super::bound::Bound;
 use super::issuer::{Issuer, Signer};
@@ -25,15 +25,7 @@ pub struct TokenIssuer<'a> {
 }
 
 impl<'a> TokenIssuer<'a> {
-    /// Fails while a replica of an earlier release, which would refuse the tokens, is a member.
     pub fn new(store: &'a Store, view: &View, cluster: &'a str) -> Result<Self, Problem> {
-        if !store.replica.is_active(Feature::ServiceAccountTokens) {
-            return Err(Problem::unavailable(
-                "service accounts get no tokens while a replica of an earlier release is a member, because it would not \
-                 accept them",
-            )
-            .hint("upgrade all replicas; quiltd status shows their releases"));
-        }
         let created_at = store.replica.wall_ms() / 1000;
         let issuers = Issuer::service_accounts(cluster);
         let signer = issuers.signer(view, &store.root_key, &issuer(cluster), created_at)?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quilt_proto::Compare;
-use quilt_raft::{Feature, ProposeError, ReadError, View};
+use quilt_raft::{ProposeError, ReadError, View};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -20,9 +20,6 @@ use crate::store::put_record;
 pub enum ChangeError {
     #[error("{0}")]
     Invalid(String),
-    /// Only some replicas would refuse requests.
-    #[error("a replica of an earlier release is a member of this control plane, and would not limit anything")]
-    Inactive,
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error("the limits were not stored: {0:?}")]
@@ -50,14 +47,10 @@ pub async fn change(
     deadline: Duration,
     edit: impl Fn(&mut Settings) -> Result<(), String>,
 ) -> Result<Settings, ChangeError> {
-    let is_active = store.has_feature(Feature::RateLimits).await;
     let plan = |view: &View| {
         let Some(key) = Settings::key() else { return Err(ChangeError::Deadline) };
         let mut settings = Settings::read(view)?;
         edit(&mut settings).and_then(|()| settings.check()).map_err(ChangeError::Invalid)?;
-        if settings.enabled && !is_active {
-            return Err(ChangeError::Inactive);
-        }
         let unchanged = match view.revision_of(&key)? {
             Some(revision) => Compare::at(&key, revision),
             None => Compare::absent(&key),

@@ -132,11 +132,8 @@ impl Limits {
     /// Applies changed limits on this replica now. The others follow within a second.
     pub fn reload(&self) {
         self.owners.forget_limits();
-        // With replicas of an earlier release, only some would refuse requests.
-        let is_active = self.replica.is_active(Feature::RateLimits);
         match Settings::read(&self.replica.own_view()) {
             Ok(settings) => {
-                let settings = Settings { enabled: settings.enabled && is_active, ..settings };
                 if **self.settings.read() != settings {
                     *self.settings.write() = Arc::new(settings);
                 }

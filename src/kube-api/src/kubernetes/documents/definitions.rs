@@ -13,7 +13,7 @@ use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::custom::kind::{is_established, kinds};
 use quilt_objects::views::discovery::Catalogue;
 use quilt_proto::{Key, KeyPrefix, Revision};
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -46,9 +46,7 @@ impl ServedKinds {
         let prefix =
             KeyPrefix::resource(cluster, GROUP, RESOURCE).map_err(|error| Problem::bad_request(error.to_string()))?;
         let mut definitions = Vec::new();
-        let is_active = request.api.replica.is_active(Feature::CustomResources);
-        let revisions = if is_active { view.revisions(&prefix)? } else { Vec::new() };
-        for (key, revision) in revisions {
+        for (key, revision) in view.revisions(&prefix)? {
             let kinds = bare_kinds(&request.api.documents, cluster, &view, &key, revision).await?;
             definitions.push(Definition { key, revision, kinds });
         }

@@ -7,7 +7,6 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderValue, Response, StatusCode};
 use quilt_objects::kinds::registry::registry;
 use quilt_objects::rules::system_objects::API_ISSUER;
-use quilt_raft::Feature;
 use serde_json::{Value, json};
 
 use crate::access::authn::issuer::{Issuer, PublicKey};
@@ -53,7 +52,6 @@ pub(crate) async fn key_set(request: &ClusterRequest) -> Result<Response<Body>, 
 
 async fn keys(request: &ClusterRequest) -> Result<Vec<PublicKey>, Problem> {
     let cluster = request.cluster.id.as_str();
-    request.api.store.has_feature(Feature::ServiceAccountTokens).await;
     // The first key is made when someone needs it.
     let accounts = registry().resource("", "v1", "serviceaccounts").expect("the kinds table has it");
     request

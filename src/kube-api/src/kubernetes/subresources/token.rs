@@ -6,7 +6,7 @@ use http::{Response, StatusCode};
 use quilt_objects::admission::review::Operation;
 use quilt_objects::kinds::Target;
 use quilt_objects::kinds::registry::registry;
-use quilt_raft::{Feature, View};
+use quilt_raft::View;
 use quilt_values::field;
 use quilt_values::field_error::{FieldError, Path};
 use quilt_values::status::{Resource, Status};
@@ -56,7 +56,6 @@ pub(crate) async fn create(request: &KubeRequest, bytes: Bytes) -> Result<Respon
         return Err(Status::invalid(resource, "", &errors).into());
     }
     let bound_to = field::get(&review, &["spec", "boundObjectRef"]).cloned();
-    request.api.store.has_feature(Feature::ServiceAccountTokens).await;
     let plan = |view: &View, bound: Option<&Bound>| {
         let (cluster, kind) = (request.cluster.id.as_str(), &request.kind);
         let account = SERVICE_ACCOUNTS.get(view, cluster, &request.namespace, &request.name)?;

@@ -59,7 +59,6 @@ pub(super) fn plan(
     mut object: Value,
 ) -> Result<WritePlan<Value>, Problem> {
     let replica = &write.store().replica;
-    let checks_pods = replica.is_active(Feature::PodAdmission);
     let (scrutiny, unreviewed) = (reviews::of_object(write, view)?, Reviews::default());
     // Refusing what an agent reports, or what a replica maintains, would only freeze the object.
     let is_own = write.identity.kind == IdentityKind::ControlPlane;
@@ -73,10 +72,9 @@ pub(super) fn plan(
         is_dry_run: write.dry_run == DryRun::All,
         now: write.attempts.now(),
         settings: Settings {
-            quotas: replica.is_active(Feature::Quotas),
-            pod_checks: checks_pods,
-            service_account_tokens: checks_pods && replica.is_active(Feature::ServiceAccountTokens),
-            toleration_secs: checks_pods.then(|| write.cluster.toleration_secs().into()),
+            pod_checks: true,
+            service_account_tokens: true,
+            toleration_secs: Some(write.cluster.toleration_secs().into()),
             pod_security_floor: replica.is_active(Feature::PodSecurity).then(|| pod_security_floor(write.cluster)),
             rules: if is_own { Rules::LEVEL_1 } else { Rules::at(replica.feature_level()) },
         },

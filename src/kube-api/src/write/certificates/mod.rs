@@ -46,15 +46,6 @@ pub(crate) fn admit(
     old: Option<&Value>,
     new: &mut Value,
 ) -> Result<Claims, Problem> {
-    if !write.store().replica.is_active(Feature::ClientCertificates) {
-        return if part == Part::Approval {
-            Err(Problem::unavailable(
-                "no certificate can be issued yet: a replica of an earlier release is a member of the control plane",
-            ))
-        } else {
-            Ok(Claims::default())
-        };
-    }
     match (old, part) {
         (None, _) => submit(write, view, new),
         (Some(old), Part::Approval | Part::Status) => decide(write, view, part, old, new),

@@ -79,12 +79,6 @@ pub(crate) struct AllocationContext<'a> {
     pub cluster: &'a Cluster,
     /// The wall time of the write.
     pub now_ms: u64,
-    /// Whether every replica gives new Pods the priority of their class.
-    pub(crate) pod_admission: bool,
-    /// Whether every replica accepts Workloads without a command.
-    pub(crate) optional_command: bool,
-    /// Whether every replica accepts the tokens of service accounts.
-    pub(crate) service_account_tokens: bool,
 }
 
 /// What the object's allocations add to the transaction that writes it.

@@ -22,7 +22,7 @@ pub(super) fn allocate(
         let why = "this is a system priority class and cannot be deleted";
         return Err(Problem::forbidden(PRIORITY_CLASSES.kind(), name, why));
     }
-    if let Some(class) = new.filter(|class| context.pod_admission && field::flag(class, &["globalDefault"])) {
+    if let Some(class) = new.filter(|class| field::flag(class, &["globalDefault"])) {
         let name = field::text_or_empty(class, &["metadata", "name"]);
         if let Some(other) = defaults(context.view, &context.cluster.id)?
             .into_iter()

@@ -62,7 +62,7 @@ pub(super) fn allocate(
     let Some(secret) = new.filter(|secret| field::text(secret, &["type"]) == Some(SERVICE_ACCOUNT_TOKEN)) else {
         return Ok(Claims::default());
     };
-    if !context.service_account_tokens {
+    if context.writer.store.api_only.is_some() {
         return Ok(Claims::default());
     }
     let text = |path: &[&str]| field::text_or_empty(secret, path).to_owned();

@@ -23,11 +23,6 @@ pub(super) fn allocate(
     new: Option<&mut Value>,
 ) -> Result<Claims, Problem> {
     if let Some(new) = new {
-        if !context.optional_command && !has_command(new) && old.is_none_or(has_command) {
-            let why = "must not be empty while a replica of an earlier release is a member";
-            let error = FieldError::required(&Path::new("spec").child("command"), why);
-            return Err(Problem::invalid(WORKLOADS.kind(), field::text_or_empty(new, &["metadata", "name"]), &[error]));
-        }
         if context.writer.store.replica.is_active(Feature::TenantBudgets) {
             check_room(old, new)?;
         }
@@ -62,10 +57,6 @@ fn check_room(old: Option<&Value>, new: &Value) -> Result<(), Problem> {
     );
     let error = FieldError::invalid(&Path::new("spec").child("replicas"), &replicas.into(), &why);
     Err(Problem::invalid(WORKLOADS.kind(), field::text_or_empty(new, &["metadata", "name"]), &[error]))
-}
-
-fn has_command(workload: &Value) -> bool {
-    !field::items(workload, &["spec", "command"]).is_empty()
 }
 
 /// Discards what the client sent as the time.

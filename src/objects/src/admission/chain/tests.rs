@@ -94,7 +94,6 @@ fn request<'a>(author: Author<'a>, old: Option<&'a Value>, reviews: &'a Reviews)
         is_dry_run: false,
         now: Timestamp(0),
         settings: Settings {
-            quotas: true,
             pod_checks: true,
             service_account_tokens: true,
             toleration_secs: Some(30),

@@ -131,7 +131,6 @@ impl Namespace {
             is_dry_run: false,
             now: Timestamp(0),
             settings: Settings {
-                quotas: true,
                 pod_checks: true,
                 service_account_tokens: true,
                 toleration_secs: None,
