@@ -1,8 +1,11 @@
 // The console's quantities and requests.
 
 import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
 import test from 'node:test';
 import { parseQuantity, sumRequests } from '../../../src/server/console/lib/quantity.js';
+
+/** @import { PodSpec } from '../../../src/server/console/lib/kubernetes.js' */
 
 test('every number goes with every suffix', () => {
   const decimal = {
@@ -28,15 +31,12 @@ test('every number goes with every suffix', () => {
   for (const text of [undefined, '', 'Mi', '1K', '1 Gi', '1.2.3']) assert.equal(parseQuantity(text), 0, text);
 });
 
-test('a Pod requests the most that runs at one time', () => {
-  /** @param {string} cpu @param {string} [restartPolicy] */
-  const container = (cpu, restartPolicy) => ({ name: '', restartPolicy, resources: { requests: { cpu } } });
+test('a Pod requests what the server reserves for it', () => {
+  /** @type {{name: string, spec: PodSpec, resource: string, expected: string}[]} */
+  const cases = JSON.parse(readFileSync(new URL('requests.json', import.meta.url), 'utf8'));
   const metadata = { name: '', uid: '', resourceVersion: '', creationTimestamp: '' };
-  const containers = [container('1'), container('2'), { name: 'without' }];
-  const cpuOf = (spec = {}) => sumRequests({ metadata, spec: { containers, ...spec } }, 'cpu');
-  assert.equal(cpuOf(), 3);
-  assert.equal(cpuOf({ initContainers: [container('1', 'Always')] }), 4);
-  assert.equal(cpuOf({ initContainers: [container('5'), container('1', 'Always')] }), 5);
-  assert.equal(cpuOf({ initContainers: [container('1', 'Always'), container('5')] }), 6);
-  assert.equal(cpuOf({ resources: { requests: { cpu: '8' } }, overhead: { cpu: '500m' } }), 8.5);
+  assert(cases.length > 0);
+  for (const { name, spec, resource, expected } of cases) {
+    assert.equal(sumRequests({ metadata, spec }, resource), parseQuantity(expected), name);
+  }
 });

@@ -22,7 +22,7 @@ import { html, live, nothing } from './view.js';
  * @typedef {{running?: object, waiting?: Cause, terminated?: Cause}} State
  * @typedef {{name: string, ready: boolean, restartCount: number, state?: State, lastState?: State}} ContainerStatus
  * @typedef {{nodeName?: string, containers: Container[], initContainers?: Container[], overhead?: Quantities,
- *   resources?: {requests?: Quantities}}} PodSpec
+ *   resources?: {requests?: Quantities, limits?: Quantities}}} PodSpec
  * @typedef {KubeObject & {spec: PodSpec, status?: Cause & {phase?: string, podIP?: string, conditions?: Condition[],
  *   containerStatuses?: ContainerStatus[], initContainerStatuses?: ContainerStatus[]}}} Pod
  * @typedef {{replicas?: number, paused?: boolean, suspend?: boolean, schedule?: string, template?: {spec?: PodSpec},

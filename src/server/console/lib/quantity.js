@@ -1,6 +1,6 @@
 // Quantities of Kubernetes, and what a Pod takes of a node.
 
-/** @import { Container, Pod } from './kubernetes.js' */
+/** @import { Container, Pod, PodSpec } from './kubernetes.js' */
 
 const QUANTITY = /^([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)(?:([KMGTPE])i|([numkMGTPE]))?$/;
 
@@ -12,15 +12,32 @@ export function parseQuantity(text = '') {
   return power < 0 ? Number(digits) / 1000 ** -power : Number(digits) * 1000 ** power;
 }
 
-/** What the scheduler reserves for a Pod. @param {Pod} pod @param {string} resource */
-export function sumRequests({ spec }, resource) {
-  const requestOf = (/** @type {Container} */ container) => parseQuantity(container.resources?.requests?.[resource]);
+/**
+ * What the containers request at the same time, at most. Undefined if none has a request.
+ * @param {PodSpec} spec @param {string} resource
+ */
+function sumContainers({ containers, initContainers = [] }, resource) {
+  const requestOf = (/** @type {Container} */ container) => container.resources?.requests?.[resource];
+  if (![...initContainers, ...containers].some(requestOf)) return undefined;
   let [running, peak] = [0, 0];
-  for (const container of spec.initContainers ?? []) {
-    peak = Math.max(peak, running + requestOf(container));
-    if (container.restartPolicy === 'Always') running += requestOf(container);
+  for (const container of initContainers) {
+    const amount = parseQuantity(requestOf(container));
+    peak = Math.max(peak, running + amount);
+    if (container.restartPolicy === 'Always') running += amount;
   }
-  for (const container of spec.containers) running += requestOf(container);
-  const whole = spec.resources?.requests?.[resource];
-  return (whole ? parseQuantity(whole) : Math.max(peak, running)) + parseQuantity(spec.overhead?.[resource]);
+  for (const container of containers) running += parseQuantity(requestOf(container));
+  return Math.max(peak, running);
+}
+
+/**
+ * What the scheduler reserves for a Pod. `cluster-tests/browser/unit/requests.json` has the cases of this rule, which
+ * the server has as `List::with_overhead`.
+ * @param {Pod} pod @param {string} resource
+ */
+export function sumRequests({ spec }, resource) {
+  const isPodLevel = resource === 'cpu' || resource === 'memory' || resource.startsWith('hugepages-');
+  const { requests, limits } = (isPodLevel && spec.resources) || {};
+  const whole = requests?.[resource];
+  const amount = whole ? parseQuantity(whole) : (sumContainers(spec, resource) ?? parseQuantity(limits?.[resource]));
+  return amount + parseQuantity(spec.overhead?.[resource]);
 }
