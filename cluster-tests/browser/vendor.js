@@ -16,6 +16,7 @@ const PACKAGES = [
     others: ['async-directive.js', 'directive-helpers.js'],
   },
   { name: '@xterm/xterm', modules: ['lib/xterm.mjs'], others: ['css/xterm.css'] },
+  { name: 'js-yaml', modules: ['dist/browser/js-yaml.esm.min.mjs'], others: [] },
 ];
 
 /** @type {Map<string, string>} */
@@ -27,7 +28,7 @@ for (const { name, modules, others } of PACKAGES) {
   const { version, license } = JSON.parse(read('package.json'));
   versions += `${name} v${version}: ${license}\n`;
   for (const file of ['LICENSE', ...modules, ...others]) {
-    const path = join(name.replace('@xterm/', ''), file.replace(/^(lib|css)\//, ''));
+    const path = join(name.replace('@xterm/', ''), file.replace(/^(lib|css|dist\/browser)\//, ''));
     expected.set(path, read(file));
     checksums += `${createHash('sha256').update(read(file)).digest('hex')}  ${path}\n`;
     if (modules.includes(file)) {

@@ -3,7 +3,8 @@
 import assert from 'node:assert/strict';
 import { configMap, object } from '../lib/objects.js';
 import { openConsole, plane, setUp, test } from '../lib/suite.js';
-import { SETTINGS_PAGE } from '../lib/views.js';
+import { SECRET_PAGE, SETTINGS_PAGE } from '../lib/views.js';
+import { until } from '../lib/wait.js';
 
 const PATH = '/api/v1/namespaces/shop/configmaps/settings';
 const DATA = { currency: 'EUR', greeting: 'Welcome', locale: 'en', theme: 'plain' };
@@ -77,6 +78,55 @@ test('a mistyped field is named, and the text stays', async () => {
   assert(await tab.find('button', 'Save').isDisabled());
   await tab.closeDialog();
   assert.match(await tab.field('YAML').inputValue(), /^date:/m);
+});
+
+test('a syntax error is explained by the server, with the line of the editor', async () => {
+  const tab = await startEdit('EUR', 'USD');
+  tab.expectFailures(/status of 400/);
+  const text = await tab.field('YAML').inputValue();
+  // The first is refused by the console's parser too, the second only by the server.
+  for (const wrong of ['a: b: c\n', 'a: .inf\n']) {
+    await tab.field('YAML').fill(text + wrong);
+    await tab.press('Review changes');
+    await tab.see(new RegExp(`YAML: line ${text.split('\n').length}, column`), tab.dialog);
+    await tab.closeDialog();
+  }
+});
+
+test('a save in a layout of the user changes no other value', async () => {
+  const schema = { openAPIV3Schema: { type: 'object', 'x-kubernetes-preserve-unknown-fields': true } };
+  const versions = [{ name: 'v1', served: true, storage: true, schema }];
+  const spec = { group: 'shop.example', scope: 'Namespaced', names: { kind: 'Sample', plural: 'samples' }, versions };
+  await plane.apply(object('CustomResourceDefinition', 'samples.shop.example', { spec }, 'apiextensions.k8s.io/v1'));
+  const samples = '/apis/shop.example/v1/namespaces/shop/samples';
+  const texts = ['yes', 'on', '0123', '1e3', '1_e3', 'null', '<<', 'a\n\tb\n', ' a\r\n\n', 'é 😀\u2028\x85\xa0\x1b\0'];
+  const large = /** @type {JSON & {rawJSON(text: string): unknown}} */ (JSON).rawJSON('9007199254740993');
+  const values = { large, small: 1.5e-9, texts, keys: Object.fromEntries(texts.map((text) => [text, text])) };
+  await until('the new kind', async () => (await plane.send('GET', samples)).status === 200);
+  await plane.call('POST', samples, object('Sample', 'shop/all', { values }, 'shop.example/v1'));
+
+  const tab = await openConsole('objects?resource=samples.shop.example&ns=shop&name=all', plane.tenantKey);
+  await tab.press('Edit');
+  const text = await tab.field('YAML').inputValue();
+  await tab.field('YAML').fill(`# mine\nadded: [\n  yes, 0123,\n]\n${text.replace('metadata:', '"metadata": # mine')}`);
+  await tab.press('Review changes');
+  await tab.confirm('Save');
+  await tab.see('large: 9007199254740993', tab.find('region', 'YAML'));
+  const stored = (await plane.send('GET', `${samples}/all`)).text;
+  assert.match(stored, /"large":9007199254740993\b/);
+  assert.deepEqual(JSON.parse(stored).values, JSON.parse(JSON.stringify(values)));
+  assert.deepEqual(JSON.parse(stored).added, [true, 83]);
+});
+
+test('a comparison shows which value of a Secret has changed, and the values only on request', async () => {
+  for (const password of ['first', 'second']) {
+    await plane.apply(object('Secret', 'shop/database', { stringData: { password, user: 'shop' } }));
+  }
+  const tab = await openConsole(SECRET_PAGE.replace('objects', 'history'), plane.tenantKey);
+  const difference = tab.find('region', 'Difference');
+  await tab.see(/- +password: •+\s*\+ +password: •+\s+user: •/, difference);
+  await tab.press('Show values');
+  await tab.see(new RegExp(`${btoa('first')}.*${btoa('second')}`, 's'), difference);
 });
 
 test('an object of a custom kind is created and deleted', async () => {

@@ -79,7 +79,7 @@ export async function openTab(url = `${plane.replicas[0].api}/ui/`) {
   const tab = new Tab(page);
   tabs.push(tab);
   if (process.env.CONSOLE_FROM_TREE) {
-    await page.route('**/ui/**/*.{js,css}', (route) => {
+    await page.route('**/ui/**/*.{js,mjs,css}', (route) => {
       const file = new URL(route.request().url()).pathname.replace('/ui/', '');
       return route.fulfill({ path: join(REPOSITORY, 'src/server/console', file) });
     });

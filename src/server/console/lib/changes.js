@@ -3,39 +3,41 @@
 import { request, withQuery } from './client.js';
 import { resourcePath } from './data.js';
 import { findHunks, splitLines } from './diff.js';
+import { maskSecret, removeManagedFields } from './fields.js';
 import { plural } from './format.js';
-import { qualify, typeLines } from './kinds.js';
+import { qualify, typeFields } from './kinds.js';
 import { selectName } from './kubernetes.js';
 import { button } from './parts.js';
 import { route } from './router.js';
 import { html, nothing, redraw, use } from './view.js';
-import { maskSecret, removeFields, unwrapItem } from './yaml.js';
+import { parseExactly } from './yaml.js';
 
 /**
  * @import { Kind } from './kinds.js'
  * @import { Named } from './kubernetes.js'
+ * @import { Manifest } from './yaml.js'
  * @typedef {{path: string, from: unknown, to: unknown}} FieldChange
  */
 
-export const YAML = 'application/yaml';
 const OPEN_FIELDS = 5;
 const VALUE_LENGTH_MAX = 240;
 const COLOURED_LINES_MAX = 5000;
 
-/** Puts the type first, where items of lists have none. @param {Kind} kind @param {string} text */
-export function tidyYaml(kind, text) {
-  return text && typeLines(kind) + removeFields(text, [['apiVersion'], ['kind'], ['metadata', 'managedFields']]);
-}
-
 /**
- * An object now or at a revision, which only a list can read. Empty if it does not exist.
- * @param {Kind} kind @param {Named} object @param {AbortSignal} signal
+ * An object now or at a revision, which only a list can read. Null if it does not exist.
+ * @param {Kind} kind @param {Named} object @param {AbortSignal} signal @returns {Promise<Manifest | null>}
  */
-export async function readYaml(kind, { name, namespace }, signal, revision = '') {
+export async function readManifest(kind, { name, namespace }, signal, revision = '') {
   const at = { resourceVersion: revision, resourceVersionMatch: revision && 'Exact' };
   const path = withQuery(resourcePath(kind, namespace), { fieldSelector: selectName(name), ...at });
-  return tidyYaml(kind, unwrapItem(await request(path, { accept: YAML, signal })));
+  /** @type {{items: Manifest[]}} */
+  const { items } = parseExactly(await request(path, { asText: true, signal }));
+  // Items of lists have no type.
+  return items.length > 0 ? { ...removeManagedFields(items[0]), ...typeFields(kind) } : null;
 }
+
+/** @param {Manifest} object */
+const unmasked = (object) => object;
 
 /** Hides a Secret's values until they are asked for. No URL shows them. @param {Kind} kind @param {Named} object */
 export function useMask(kind, { name, namespace }) {
@@ -47,7 +49,7 @@ export function useMask(kind, { name, namespace }) {
   };
   return {
     isLifted: !state.on,
-    apply: isSecret && state.on ? maskSecret : String,
+    apply: isSecret && state.on ? maskSecret : unmasked,
     button: isSecret ? button(state.on ? 'Show values' : 'Hide values', toggle, { icon: 'lock' }) : nothing,
   };
 }
@@ -63,11 +65,14 @@ export function yamlView(text) {
   return html`<pre class="code yaml" role="region" aria-label="YAML" tabindex="0">${content}</pre>`;
 }
 
-/** @param {string} before @param {string} after @param {(text: string) => string} mask Keeps the number of lines. */
-export function diffView(before, after, mask = String, label = 'Difference') {
-  const hunks = findHunks(splitLines(before), splitLines(after));
+/**
+ * @param {string[]} texts Before and after.
+ * @param {string[]} shown What is drawn in their place, with the same numbers of lines.
+ */
+export function diffView(texts, shown = texts, label = 'Difference') {
+  const hunks = findHunks(splitLines(texts[0]), splitLines(texts[1]));
   if (hunks.length === 0) return html`<p class="muted">There is no difference.</p>`;
-  const [old, fresh] = [before, after].map((text) => splitLines(mask(text)));
+  const [old, fresh] = shown.map(splitLines);
   /** @param {import('./diff.js').Row} row */
   const drawRow = ({ sign, before, after }) => {
     if (sign === '-') return html`<del data-line=${before + 1}>- ${old[before]}</del>`;

@@ -32,7 +32,7 @@ export const WORKLOAD_KINDS = [
 export const qualify = ({ group, resource }) => (group ? `${resource}.${group}` : resource);
 
 /** @param {Kind} kind */
-export const typeLines = ({ group, version, kind }) => `apiVersion: ${group && `${group}/`}${version}\nkind: ${kind}\n`;
+export const typeFields = ({ group, version, kind }) => ({ apiVersion: group ? `${group}/${version}` : version, kind });
 
 /** @param {Kind[] | undefined} kinds @param {string | undefined} resource */
 export const findKind = (kinds, resource) => kinds?.find((kind) => qualify(kind) === resource);

@@ -1,74 +1,85 @@
-// Finds fields in YAML as the server writes it: one key a line, indented by two spaces. Only the server parses values,
-// so nothing is rounded or changes its type on the way.
+// Objects as YAML. They arrive as JSON, and become YAML only to be shown. No value is rounded or changes its type.
 
-import { joinLines, splitLines } from './diff.js';
+import {
+  defineScalarTag,
+  dump,
+  JSON_SCHEMA,
+  NOT_RESOLVED,
+  DEFAULT_SCALAR_STYLE_RULES as RULES,
+  SCALAR_STYLE,
+  strTag,
+} from '../vendor/js-yaml/js-yaml.esm.min.mjs';
 
-const MASK = '••••••••';
-const LAST_APPLIED = ['metadata', 'annotations', 'kubectl.kubernetes.io/last-applied-configuration'];
-const BOOKKEEPING = ['managedFields', 'resourceVersion', 'generation'].map((field) => ['metadata', field]);
+/**
+ * @import { DumpOptions, ScalarLayout } from '../vendor/js-yaml/js-yaml.esm.min.mjs'
+ * @typedef {Record<string, unknown>} Fields
+ * @typedef {Fields & {metadata: Fields & {name?: string, namespace?: string, resourceVersion?: string,
+ *   annotations?: Fields}}} Manifest An object whose numbers are `ExactNumber`s.
+ */
 
-/** The range of a field's lines, which is empty if it is absent. @param {string[]} lines @param {string[]} path */
-function findField(lines, path) {
-  let [start, end] = [0, lines.length];
-  for (const [depth, key] of path.entries()) {
-    const indent = '  '.repeat(depth);
-    while (start < end && !`${lines[start]} `.startsWith(`${indent}${key}: `)) start++;
-    if (start === end) break;
-    const inside = new RegExp(`^($|${indent}[ -] )`);
-    end = start + 1;
-    while (end < lines.length && inside.test(lines[end])) end++;
+/** What a reader of YAML 1.1 or 1.2 may take for a number or a date, once it is without underscores. */
+const NUMERIC = /^[+-]?(0[box]|\.inf|\.nan|\d{4}-|(?=[\d.])([\d:,]*(\.[\d:,]*)?|\d*(\.\d*)?e[+-]?\d+)$)/i;
+
+/** The other strings that the server quotes in its own YAML, and js-yaml would not. */
+const QUOTED = [
+  // Booleans and null of YAML 1.1.
+  /^(y|n|yes|no|on|off|true|false|null)$/i,
+  // A single line that begins like syntax, such as the merge key.
+  /^([?:~=<]|---|\.\.\.|\/[/*]).*$/,
+  // Readers disagree about white space at the ends of a block, and editors remove it.
+  /^\s|[^\S\n]$|\s\n$/,
+  // Some of these spaces are line breaks in YAML 1.1, and a text area changes carriage returns.
+  /[^\S\n\t ]|\x85/,
+];
+
+/** A number as the server has written it. One of JavaScript would round 64-bit integers, and drop the `.0` of `1.0`. */
+class ExactNumber {
+  /** @param {string} source */
+  constructor(source) {
+    this.source = source;
   }
-  return [start, end];
 }
 
-/** @param {string} text @param {string[][]} paths */
-export function removeFields(text, paths) {
-  const lines = splitLines(text);
-  for (const path of paths) {
-    const [start, end] = findField(lines, path);
-    lines.splice(start, end - start);
-  }
-  return joinLines(lines);
+const numberTag = defineScalarTag('tag:yaml.org,2002:int', {
+  implicit: true,
+  resolve: (source) => (NUMERIC.test(source.replaceAll('_', '')) ? new ExactNumber(source) : NOT_RESOLVED),
+  identify: (value) => value instanceof ExactNumber,
+  // In YAML 1.1 a number with an exponent needs a point and a sign.
+  represent: (/** @type {ExactNumber} */ { source }) => source.replace(/^(-?\d+)e/, '$1.0e').replace(/e(?=\d)/, 'e+'),
+});
+
+/** @param {ScalarLayout} layout */
+function quoteAsServer(layout) {
+  const { tag, value } = layout.node;
+  if (tag === strTag.tagName && QUOTED.some((rule) => rule.test(value))) layout.style = SCALAR_STYLE.DOUBLE_QUOTED;
 }
 
-/** Removes what changes with every write. @param {string} text @param {boolean} keepsStatus */
-export function removeBookkeeping(text, keepsStatus) {
-  return removeFields(text, keepsStatus ? BOOKKEEPING : [...BOOKKEEPING, ['status']]);
+/** The layout of kubectl. @type {DumpOptions} */
+const LAYOUT = {
+  schema: JSON_SCHEMA.withTags(numberTag),
+  // The rule for blocks comes early, so that lines with tabs are a block too.
+  scalarStyleRules: [quoteAsServer, RULES.tryLongOrMultilineAsBlock, ...Object.values(RULES)],
+  quoteStyle: 'double',
+  lineWidth: -1,
+  seqNoIndent: true,
+  sortKeys: true,
+  noRefs: true,
+};
+
+/** As `JSON.parse`, but numbers keep their digits. @template T @param {string} json @returns {T} */
+export function parseExactly(json) {
+  /** @param {string} _key @param {unknown} value @param {{source: string}} [context] */
+  const keepDigits = (_key, value, context) => {
+    if (typeof value !== 'number') return value;
+    if (!context) throw new Error('This browser would round the numbers of the object. Use a newer one.');
+    return new ExactNumber(context.source);
+  };
+  return JSON.parse(json, keepDigits);
 }
 
-/** The item of a list that has one, or an empty text. @param {string} list */
-export function unwrapItem(list) {
-  const lines = splitLines(list);
-  const [start, end] = findField(lines, ['items']);
-  return joinLines(lines.slice(start + 1, end).map((line) => line.slice(2)));
-}
-
-/** A field whose value needs no escapes, such as a name. @param {string} text @param {string} field */
-export function readMetadata(text, field) {
-  const lines = splitLines(text);
-  const [line = ''] = lines.slice(...findField(lines, ['metadata', field]));
-  return line.replace(/^.*?: "?|"$/g, '');
-}
-
-/** Makes a write of `text`, in any layout, conditional. @param {string} text @param {string} version */
-export function setResourceVersion(text, version) {
-  const rest = removeFields(text, [['metadata', 'resourceVersion']]);
-  const field = `"resourceVersion": "${version}"`;
-  const block = /^(["']?metadata["']? *:(?:[ \t]*(?:#.*)?\n)+)( +)(?=[\w"'])/m;
-  const flow = /^["']?metadata["']? *:\s*\{/m;
-  if (block.test(rest)) return rest.replace(block, `$1$2${field}\n$2`);
-  if (flow.test(rest)) return rest.replace(flow, `$&${field}, `);
-  throw new Error('The text needs a line that begins with "metadata:", followed by the name of the object.');
-}
-
-/** Hides the values of a Secret. Each line keeps its number. @param {string} text */
-export function maskSecret(text) {
-  const lines = splitLines(text);
-  const [data, applied] = [findField(lines, ['data']), findField(lines, LAST_APPLIED)];
-  const masked = lines.map((line, at) => {
-    if (at > applied[0] && at < applied[1]) return `      ${MASK}`;
-    const hasValue = (at > data[0] && at < data[1]) || (at === applied[0] && at < applied[1]);
-    return hasValue ? line.replace(/: (?!\|-?$).*/, `: ${MASK}`) : line;
-  });
-  return joinLines(masked);
+/** The type comes first, and all other keys are sorted. No object is an empty text. @param {Fields | null} object */
+export function toYaml(object) {
+  if (!object) return '';
+  const { apiVersion, kind, ...rest } = object;
+  return (kind ? dump({ apiVersion, kind }, LAYOUT) : '') + dump(rest, LAYOUT);
 }

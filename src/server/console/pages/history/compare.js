@@ -1,12 +1,15 @@
 // The difference between any two versions of an object.
 
-import { diffView, readYaml, useMask } from '../../lib/changes.js';
+import { diffView, readManifest, useMask } from '../../lib/changes.js';
 import { useLoad } from '../../lib/data.js';
+import { removeBookkeeping } from '../../lib/fields.js';
 import { clock } from '../../lib/format.js';
 import { card, loaded, notice, picker } from '../../lib/parts.js';
 import { route, setParams } from '../../lib/router.js';
 import { memo } from '../../lib/view.js';
-import { removeBookkeeping } from '../../lib/yaml.js';
+import { toYaml } from '../../lib/yaml.js';
+
+/** @import { Manifest } from '../../lib/yaml.js' */
 
 /**
  * @param {import('../../lib/kinds.js').Kind} kind @param {import('../../lib/kubernetes.js').Named} object
@@ -30,11 +33,12 @@ export function drawComparison(kind, object, { changes, oldest_revision }) {
     return card('Compare versions', notice('info', 'That version has left the history. Choose a later one.'), controls);
   }
   const key = JSON.stringify([route.cluster, kind, object, from, to]);
-  const texts = useLoad(key, (signal) => Promise.all([from, to].map((at) => readYaml(kind, object, signal, at))));
-  const draw = (/** @type {string[]} */ both) => {
-    const [before, after] = both.map((text) => removeBookkeeping(text, Boolean(status)));
-    return diffView(before, after, mask.apply);
+  const pair = useLoad(key, (signal) => Promise.all([from, to].map((at) => readManifest(kind, object, signal, at))));
+  const draw = (/** @type {(Manifest | null)[]} */ both) => {
+    const compared = both.map((version) => version && removeBookkeeping(version, Boolean(status)));
+    const masked = compared.map((version) => version && mask.apply(version));
+    return diffView(compared.map(toYaml), masked.map(toYaml));
   };
-  const difference = loaded(texts, (both) => memo('comparison', [both, status, mask.apply], () => draw(both)));
+  const difference = loaded(pair, (both) => memo('comparison', [both, status, mask.apply], () => draw(both)));
   return card('Compare versions', difference, controls);
 }

@@ -1,13 +1,14 @@
 // One object as YAML, and the page for a new one.
 
-import { readYaml, useMask, yamlView } from '../../lib/changes.js';
+import { readManifest, useMask, yamlView } from '../../lib/changes.js';
 import { resourcePath, useList, useLoad } from '../../lib/data.js';
 import { bytes } from '../../lib/format.js';
-import { findKind, qualify, typeLines, WORKLOAD_KINDS } from '../../lib/kinds.js';
+import { findKind, qualify, typeFields, WORKLOAD_KINDS } from '../../lib/kinds.js';
 import { breadcrumbs, deleteButton, kubectl, may, missingState, pageButton, selectName } from '../../lib/kubernetes.js';
 import { button, card, command, facts, loaded, notice, pageHeader, time } from '../../lib/parts.js';
 import { href } from '../../lib/router.js';
 import { html, memo, nothing } from '../../lib/view.js';
+import { toYaml } from '../../lib/yaml.js';
 import { Draft, findDraft } from './editor.js';
 
 /**
@@ -21,7 +22,7 @@ const drawWay = (kind, name) => breadcrumbs('Objects', href('objects', { resourc
 /** @param {Kind} kind @param {string | undefined} namespace */
 export function drawNewObject(kind, namespace) {
   const named = { name: '', namespace };
-  const skeleton = `${typeLines(kind)}metadata:\n  name: example\n${namespace ? `  namespace: "${namespace}"\n` : ''}`;
+  const skeleton = { ...typeFields(kind), metadata: { name: 'example', namespace } };
   const draft = findDraft(kind, named) ?? new Draft(kind, named, skeleton);
   return [drawWay(kind, 'New'), pageHeader(`New ${kind.kind}`), draft.draw()];
 }
@@ -33,21 +34,21 @@ export function drawObject(kind, named) {
   const list = useList(kind, { namespace, fieldSelector: selectName(name) });
   const object = list.value?.[0];
   const key = `yaml ${resourcePath(kind, namespace, name)}`;
-  const yaml = list.value && useLoad(key, (signal) => readYaml(kind, named, signal));
-  memo(key, [list.value], () => yaml?.reload());
+  const manifest = list.value && useLoad(key, (signal) => readManifest(kind, named, signal));
+  memo(key, [list.value], () => manifest?.reload());
   const created = object && html`, created ${time(object.metadata.creationTimestamp)}`;
   const subtitle = html`${kind.kind}${namespace && ` in ${namespace}`}${created}`;
   /** @param {import('../../lib/view.js').View} body @param {import('../../lib/view.js').View} [actions] */
   const drawPage = (body, actions) => [drawWay(kind, name), pageHeader(name, subtitle, actions), body];
   const draft = findDraft(kind, named);
-  if (draft) return drawPage(draft.draw(yaml?.value));
-  if (!object || !yaml) return drawPage(loaded(list, () => missingState(kind, named)));
+  if (draft) return drawPage(draft.draw(manifest?.value));
+  if (!object || !manifest) return drawPage(loaded(list, () => missingState(kind, named)));
 
   const mask = useMask(kind, named);
-  const edit = () => new Draft(kind, named, yaml.value ?? '').focus();
+  const edit = () => manifest.value && new Draft(kind, named, manifest.value).focus();
   const actions = [
     mask.button,
-    may('update', kind, named) ? button('Edit', edit, { icon: 'edit', disabled: !yaml.value }) : nothing,
+    may('update', kind, named) ? button('Edit', edit, { icon: 'edit', disabled: !manifest.value }) : nothing,
     findKind(WORKLOAD_KINDS, qualify(kind)) && pageButton('workloads', kind, named),
     pageButton('history', kind, named),
     deleteButton(kind, object),
@@ -57,7 +58,7 @@ export function drawObject(kind, named) {
   const body = [
     deletionTimestamp && notice('warn', `This ${kind.kind} is being deleted.${waits}`),
     mask.isLifted ? card('Values', facts(Object.entries(object.data ?? {}).map(drawValue))) : nothing,
-    loaded(yaml, (text) => memo('yaml view', [text, mask.apply], () => yamlView(mask.apply(text)))),
+    loaded(manifest, (read) => memo('yaml view', [read, mask.apply], () => yamlView(toYaml(read && mask.apply(read))))),
     command(kubectl('get', kind, named, '--output', 'yaml')),
   ];
   return drawPage(body, actions);

@@ -1,22 +1,28 @@
 // Editing YAML. The server checks it in a dry run, whose difference is shown before anything is saved. A draft outlives
 // refusals, changes by others and visits to other pages.
 
-import { diffView, readYaml, tidyYaml, YAML } from '../../lib/changes.js';
+import { diffView, readManifest } from '../../lib/changes.js';
 import { hasStatus, request, toError, withQuery } from '../../lib/client.js';
 import { resourcePath } from '../../lib/data.js';
 import { openDialog } from '../../lib/dialog.js';
 import { findMarker, merge, splitLines } from '../../lib/diff.js';
+import { removeBookkeeping } from '../../lib/fields.js';
 import { kubectl, objectHref } from '../../lib/kubernetes.js';
 import { button, notice } from '../../lib/parts.js';
 import { go, setParams } from '../../lib/router.js';
 import { session } from '../../lib/session.js';
+import { readMetadata, setResourceVersion, UnreadableYaml } from '../../lib/typed-yaml.js';
 import { drawNow, html, live, memo, nothing, redraw } from '../../lib/view.js';
-import { readMetadata, removeBookkeeping, setResourceVersion } from '../../lib/yaml.js';
+import { parseExactly, toYaml } from '../../lib/yaml.js';
 
 /**
  * @import { Kind } from '../../lib/kinds.js'
  * @import { Named } from '../../lib/kubernetes.js'
+ * @import { Manifest } from '../../lib/yaml.js'
  */
+
+const YAML = 'application/yaml';
+const NAMESPACE = /^[a-z0-9-]+$/;
 
 /** Only in memory, since they can have the values of Secrets. @type {Map<string, Draft>} */
 const drafts = new Map();
@@ -33,20 +39,20 @@ const keyOf = (kind, { name, namespace }) =>
 export const findDraft = (kind, object) => drafts.get(keyOf(kind, object));
 
 export class Draft {
-  /** @param {Kind} kind @param {Named} object A new one has no name. @param {string} yaml */
-  constructor(kind, object, yaml) {
+  /** @param {Kind} kind @param {Named} object A new one has no name. @param {Manifest} manifest */
+  constructor(kind, object, manifest) {
     this.kind = kind;
     this.object = object;
     this.key = keyOf(kind, object);
     /** The version that the text is a change of. */
-    this.base = this.toEditable(yaml);
+    this.base = this.toEditable(manifest);
     this.text = this.base;
     drafts.set(this.key, this);
   }
 
-  /** Without what controllers keep changing, which is therefore no conflict. @param {string} yaml */
-  toEditable(yaml) {
-    return removeBookkeeping(yaml, !this.kind.hasStatus);
+  /** Without what controllers keep changing, which is therefore no conflict. @param {Manifest | null} manifest */
+  toEditable(manifest) {
+    return toYaml(manifest && removeBookkeeping(manifest, !this.kind.hasStatus));
   }
 
   focus() {
@@ -69,28 +75,53 @@ export class Draft {
     this.focus();
   }
 
-  /** @param {boolean} isDryRun @param {AbortSignal} signal @returns {Promise<{stored: string, warnings: string[]}>} */
+  /** @param {boolean} isDryRun @param {string} [namespace] */
+  pathOfWrite(isDryRun, namespace = this.object.namespace) {
+    const query = { dryRun: isDryRun && 'All', fieldValidation: 'Strict', fieldManager: 'quilt-console' };
+    return withQuery(resourcePath(this.kind, namespace, this.object.name), query);
+  }
+
+  /** The text, as a change of this version only. @param {string} version @param {AbortSignal} signal */
+  async toConditional(version, signal) {
+    const { text } = this;
+    try {
+      return setResourceVersion(text, version);
+    } catch (error) {
+      if (!(error instanceof UnreadableYaml)) throw error;
+      // The server explains a syntax error better. Without a precondition the text may only go into a dry run.
+      const options = { method: 'PUT', body: text, contentType: YAML, signal };
+      const answer = await request(this.pathOfWrite(true), options).catch(toError);
+      throw hasStatus(answer, 400) ? answer : error;
+    }
+  }
+
+  /**
+   * @param {boolean} isDryRun @param {AbortSignal} signal
+   * @returns {Promise<{stored: string, named: Named, warnings: string[]}>}
+   */
   async write(isDryRun, signal, retries = 3) {
     const { kind, object } = this;
     let [body, namespace] = [this.text, object.namespace];
     if (object.name) {
-      const latest = await readYaml(kind, object, signal);
-      if (this.toEditable(latest) !== this.base) {
+      const latest = await readManifest(kind, object, signal);
+      if (!latest?.metadata.resourceVersion || this.toEditable(latest) !== this.base) {
         throw new Error('The server has a newer version. Your text is kept: close this dialog to merge the two.');
       }
-      body = setResourceVersion(body, readMetadata(latest, 'resourceVersion'));
+      body = await this.toConditional(latest.metadata.resourceVersion, signal);
     } else {
-      namespace = /[a-z0-9-]+/.exec(readMetadata(body, 'namespace'))?.[0] ?? namespace;
+      const typed = readMetadata(body, 'namespace');
+      if (NAMESPACE.test(typed)) namespace = typed;
     }
-    const query = { dryRun: isDryRun && 'All', fieldValidation: 'Strict', fieldManager: 'quilt-console' };
-    const path = withQuery(resourcePath(kind, namespace, object.name), query);
+    const path = this.pathOfWrite(isDryRun, namespace);
     const [method, once] = object.name ? ['PUT', false] : ['POST', !isDryRun];
     /** @type {string[]} */
     const warnings = [];
     const onWarning = warnings.push.bind(warnings);
     try {
-      const answer = String(await request(path, { method, body, contentType: YAML, accept: YAML, once, onWarning }));
-      return { stored: this.toEditable(tidyYaml(kind, answer)), warnings };
+      const options = { method, body, contentType: YAML, asText: true, once, onWarning };
+      /** @type {Manifest & {metadata: Named}} */
+      const answer = parseExactly(await request(path, options));
+      return { stored: this.toEditable(answer), named: answer.metadata, warnings };
     } catch (error) {
       // Perhaps only the status has changed since the read.
       if (object.name && hasStatus(error, 409) && retries > 0) return this.write(isDryRun, signal, retries - 1);
@@ -115,16 +146,15 @@ export class Draft {
       wide: true,
       plan: (_, signal) => this.write(true, signal),
       show: ({ stored, warnings }) => html`<p>The server has accepted this in a dry run.</p>
-        ${warnings.map((text) => notice('warn', text))}${memo('review', [stored], () => diffView(before, stored))}`,
+        ${warnings.map((text) => notice('warn', text))}${memo('review', [stored], () => diffView([before, stored]))}`,
       ready: ({ stored }) => stored !== before,
       command: () => (object.name ? kubectl('edit', kind, object) : 'kubectl create -f FILE'),
       confirm: 'Save',
       run: async (_values, _plan, _progress, signal) => {
-        const { stored } = await this.write(false, signal);
-        const [name, namespace] = ['name', 'namespace'].map((field) => readMetadata(stored, field));
+        const { named } = await this.write(false, signal);
         drafts.delete(this.key);
-        if (!object.name && !signal.aborted) go(objectHref('objects', kind, { name, namespace }));
-        return `Saved ${kind.kind} ${name}`;
+        if (!object.name && !signal.aborted) go(objectHref('objects', kind, named));
+        return `Saved ${kind.kind} ${named.name}`;
       },
     });
   }
@@ -140,13 +170,13 @@ export class Draft {
       ${button('Merge', () => this.mergeWith(latest))}
     </div>`;
     return html`<div role="alert">${notice('warn', latest ? changed : deleted)}</div>
-      ${latest && diffView(this.base, latest, String, 'Changes on the server')}`;
+      ${latest && diffView([this.base, latest], undefined, 'Changes on the server')}`;
   }
 
-  /** @param {string} [yaml] The object as it is now. */
-  draw(yaml) {
+  /** @param {Manifest | null} [current] The object as it is now, or null if it was deleted. */
+  draw(current) {
     const marker = findMarker(this.text);
-    const disabled = marker > 0 || yaml === '' || (this.text === this.base && Boolean(this.object.name));
+    const disabled = marker > 0 || current === null || (this.text === this.base && Boolean(this.object.name));
     /** @param {{target: HTMLTextAreaElement}} event */
     const onInput = ({ target }) => {
       this.text = target.value;
@@ -160,8 +190,8 @@ export class Draft {
     };
     const numbers = this.text.split('\n').map((_, index) => index + 1);
     const both = `Both have changed the same lines. At line ${marker}, keep what you want and remove the markers.`;
-    const drawConflict = () => (yaml === undefined ? nothing : this.drawConflict(this.toEditable(yaml)));
-    return html`${memo('conflict', [this, yaml, this.base], drawConflict)}
+    const drawConflict = () => (current === undefined ? nothing : this.drawConflict(this.toEditable(current)));
+    return html`${memo('conflict', [this, current, this.base], drawConflict)}
       ${marker > 0 ? html`<div role="alert">${notice('warn', both)}</div>` : nothing}
       <div class="editor">
         <pre aria-hidden="true">${numbers.join('\n')}</pre>
