@@ -66,9 +66,9 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
 
 fn plan(arguments: &Arguments, under: PathBuf) -> Plan {
     let options = &arguments.options;
-    let quick = options.quick;
+    let quick = options.selection.quick;
     let mut plan = Plan {
-        patterns: options.rows.clone(),
+        patterns: options.selection.rows.clone(),
         slices: options.slices(SLICE_QUICK, arguments.keys.unwrap_or(KEYS).max(1), under),
         objects: arguments.objects.unwrap_or(if quick { OBJECTS_QUICK } else { OBJECTS }).max(1),
         hostile: arguments.hostile.unwrap_or(if quick { HOSTILE_QUICK } else { HOSTILE }),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use cluster_tests::bench::node::{self, Plan};
-use cluster_tests::bench::options::Common;
+use cluster_tests::bench::options::{Common, Selection};
 use cluster_tests::bench::report;
 use serde_json::json;
 
@@ -13,9 +13,8 @@ use serde_json::json;
 /// Both run on hosts in namespaces of this machine, which needs root. Their files are in memory.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
-    /// A tenth of the Pods and Services, for a first look.
-    #[arg(long)]
-    quick: bool,
+    #[command(flatten)]
+    selection: Selection,
     /// Measure only the agent.
     #[arg(long)]
     alone: bool,
@@ -23,12 +22,13 @@ pub(crate) struct Arguments {
     common: Common,
 }
 
-pub(crate) async fn run(Arguments { quick, alone, common }: Arguments) -> Result<()> {
-    let (pods, services, repetitions, idle) = if quick { (3, 500, 2, 4) } else { (30, 5_000, 7, 40) };
+pub(crate) async fn run(Arguments { selection, alone, common }: Arguments) -> Result<()> {
+    let (pods, services, repetitions, idle) = if selection.quick { (3, 500, 2, 4) } else { (30, 5_000, 7, 40) };
     let build = common.build()?;
     println!("{build}, {} CPUs\n", build.cpus);
-    let rows =
+    let mut rows =
         node::run(Plan { pods, services, repetitions, idle: Duration::from_secs(idle), has_peer: !alone }).await?;
+    rows.retain(|row| selection.wants(&[&row.row]));
     print!("{}", report::rows("kubelet", &rows));
     common.write_rows(&rows, &build, json!({}))
 }

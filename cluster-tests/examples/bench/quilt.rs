@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use cluster_tests::bench::options::{Common, Steps};
+use cluster_tests::bench::options::{Common, Selection};
 use cluster_tests::bench::quilt::{self, Plan};
 use serde_json::json;
 
@@ -14,7 +14,7 @@ use serde_json::json;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    steps: Steps,
+    selection: Selection,
     /// The number of nodes.
     #[arg(long, value_name = "N")]
     nodes: Option<usize>,
@@ -33,7 +33,7 @@ const NODES: usize = 10_000;
 const PLACEMENTS_EACH_MAX: usize = 110;
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
-    let nodes = arguments.nodes.unwrap_or(if arguments.steps.quick { NODES / 10 } else { NODES });
+    let nodes = arguments.nodes.unwrap_or(if arguments.selection.quick { NODES / 10 } else { NODES });
     let placements = arguments.placements.unwrap_or(10 * nodes);
     ensure!(nodes > 0, "--nodes must be at least 1");
     let room = PLACEMENTS_EACH_MAX * nodes;
@@ -44,7 +44,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let plan = Plan {
         nodes,
         placements,
-        steps: arguments.steps,
+        selection: arguments.selection,
         under: directory.path().to_owned(),
         against: arguments.against,
     };

@@ -55,10 +55,10 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
 
 fn plan(arguments: &Arguments, under: PathBuf) -> Plan {
     let options = &arguments.options;
-    let quick = options.quick;
+    let quick = options.selection.quick;
     let keys = arguments.keys.unwrap_or(if quick { KEYS_QUICK } else { KEYS }).max(1);
     let mut plan = Plan {
-        patterns: options.rows.clone(),
+        patterns: options.selection.rows.clone(),
         slices: Slices { rate: arguments.rate, ..options.slices(SLICE_QUICK, keys, under) },
         losses: arguments.losses.unwrap_or(if quick { LOSSES_QUICK } else { LOSSES }),
         long: !quick && options.minutes.is_none(),

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use cluster_tests::bench::options::Common;
+use cluster_tests::bench::options::{Common, Selection};
 use cluster_tests::bench::upstream::{self, Plan, Programs, Sizes};
 use serde_json::json;
 
@@ -16,15 +16,11 @@ use serde_json::json;
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("Rows: {}", upstream::names().collect::<Vec<_>>().join(", ")))]
 pub(crate) struct Arguments {
-    /// Only rows whose name contains this. * stands for anything. Can be repeated.
-    #[arg(long = "row", value_name = "PATTERN")]
-    rows: Vec<String>,
+    #[command(flatten)]
+    selection: Selection,
     /// Leave out rows whose name contains this. Can be repeated.
     #[arg(long = "skip", value_name = "PATTERN")]
     skipped: Vec<String>,
-    /// Three pairs of short slices, and a tenth of the Pods, watchers and kubelets. For a first look only.
-    #[arg(long)]
-    quick: bool,
     /// The number of pairs of slices of each row [default: 5].
     #[arg(long, value_name = "N")]
     pairs: Option<usize>,
@@ -55,7 +51,7 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
-    let (share, pairs, slice_ms) = if arguments.quick { (10, 3, 500) } else { (1, 5, 2_000) };
+    let (share, pairs, slice_ms) = if arguments.selection.quick { (10, 3, 500) } else { (1, 5, 2_000) };
     let sizes = Sizes {
         pairs: arguments.pairs.unwrap_or(pairs),
         slice: Duration::from_millis(arguments.slice_ms.unwrap_or(slice_ms)),
@@ -74,7 +70,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let (directory, build) = (arguments.common.directory()?, arguments.common.build()?);
     let compared = peer.as_ref().map_or_else(|| Ok("nothing".to_owned()), Programs::describe)?;
     let under = std::path::absolute(directory.path())?;
-    let plan = Plan { sizes, rows: arguments.rows, skipped: arguments.skipped, peer, under };
+    let plan = Plan { sizes, selection: arguments.selection, skipped: arguments.skipped, peer, under };
     ensure!(upstream::names().any(|row| plan.wants(row)), "no row is selected; --help lists them");
     println!("{pairs} pairs of slices of {slice:?}; {pods} Pods, {watchers} watchers, {kubelets} kubelets");
     println!("{build} on {} CPUs, compared with {compared}\n", build.cpus);

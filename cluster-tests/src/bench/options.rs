@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::case::matches;
 use super::report::{self, Results};
 use super::servers::Peer;
 use super::slices::Slices;
@@ -89,34 +90,30 @@ impl Common {
     }
 }
 
-/// The options of benchmarks that measure step by step.
-#[derive(Clone, Debug, Args)]
-pub struct Steps {
-    /// Only rows whose name contains this, and the steps that they need. Can be repeated.
-    #[arg(long = "row", value_name = "PART")]
-    rows: Vec<String>,
-    /// A tenth of the nodes, and of what runs on them.
+/// What to measure, in every benchmark.
+#[derive(Clone, Debug, Default, Args)]
+pub struct Selection {
+    /// Only rows whose name contains this, and the steps that they need. * stands for anything. Can be repeated.
+    #[arg(long = "row", value_name = "PATTERN")]
+    pub rows: Vec<String>,
+    /// Few and short slices, and a tenth or so of all sizes: for a first look, and not for published results.
     #[arg(long)]
     pub quick: bool,
 }
 
-impl Steps {
+impl Selection {
     /// Whether any of these rows is requested.
     #[must_use]
     pub fn wants(&self, rows: &[&str]) -> bool {
-        self.rows.is_empty() || rows.iter().any(|row| self.rows.iter().any(|part| row.contains(part)))
+        self.rows.is_empty() || rows.iter().any(|row| self.rows.iter().any(|pattern| matches(pattern, row)))
     }
 }
 
 /// The options of benchmarks with pairs of slices.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Only rows whose name contains this. * stands for anything. Can be repeated.
-    #[arg(long = "row", value_name = "PATTERN")]
-    pub rows: Vec<String>,
-    /// Few and short slices, for a first look and not for published results.
-    #[arg(long)]
-    pub quick: bool,
+    #[command(flatten)]
+    pub selection: Selection,
     /// Fit the run into about this time, with shorter and then fewer slices.
     #[arg(long, value_name = "N")]
     pub minutes: Option<u64>,
@@ -157,7 +154,7 @@ impl Options {
     /// `quick_length` is that of a slice in a quick run.
     #[must_use]
     pub fn slices(&self, quick_length: Duration, keys: u64, under: PathBuf) -> Slices {
-        let (pairs, length) = if self.quick { (PAIRS_QUICK, quick_length) } else { (PAIRS, SLICE) };
+        let (pairs, length) = if self.selection.quick { (PAIRS_QUICK, quick_length) } else { (PAIRS, SLICE) };
         Slices { pairs: self.pairs.unwrap_or(pairs).max(1), length, requests: self.requests, keys, rate: None, under }
     }
 
@@ -177,7 +174,7 @@ impl Options {
         let cpus = build.cpus;
         let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
         let load = load.split_whitespace().take(3).collect::<Vec<_>>().join(" ");
-        let kind = if self.quick { "quick run, a first look only" } else { "run" };
+        let kind = if self.selection.quick { "quick run, a first look only" } else { "run" };
         let (text, more) = more;
         let text = format!(
             "{kind}: {} pairs of slices of {} per case, {text}, about {} minutes\n\
@@ -189,7 +186,7 @@ impl Options {
             self.common.under().display(),
         );
         let mut about = json!({
-            "text": text, "quick": self.quick, "quiltd": build.quiltd, "built": build.built, "peer": peer,
+            "text": text, "quick": self.selection.quick, "quiltd": build.quiltd, "built": build.built, "peer": peer,
             "pairs": slices.pairs, "slice_ms": slices.length.as_millis(),
             "processors": cpus, "load_before": load,
         });

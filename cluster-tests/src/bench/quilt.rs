@@ -10,22 +10,21 @@ mod goals;
 pub(super) mod quiet;
 mod side;
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use serde::Serialize;
 
 use self::side::Side;
-use super::options::Steps;
-use super::report::round;
+use super::options::Selection;
+use super::report::{round, with_goals};
 use super::usage::allow_connections;
 
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub nodes: usize,
     pub placements: usize,
-    pub steps: Steps,
+    pub selection: Selection,
     /// For the servers' data.
     pub under: PathBuf,
     /// Another build of quiltd to compare with.
@@ -106,13 +105,11 @@ fn figures(ours: &[Value], other: &[Value]) -> Vec<Figure> {
 #[must_use]
 pub fn table(figures: &[Figure]) -> String {
     let maybe = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), round);
-    let mut text = format!("{:<34} {:>9} {:>11} {:>9}  unit\n", "row", "quiltd", "other build", "at most");
-    for figure in figures {
-        let missed = if figure.is_missed() { "  MISSED" } else { "" };
-        let (ours, other, goal) = (round(figure.ours), maybe(figure.other), maybe(figure.goal));
-        let _ = writeln!(text, "{:<34} {ours:>9} {other:>11} {goal:>9}  {}{missed}", figure.row, figure.unit);
-    }
-    text
+    let cells = |it: &Figure| [it.row.clone(), round(it.ours), maybe(it.other), maybe(it.goal), it.unit.to_owned()];
+    with_goals(
+        ["row", "quiltd", "other build", "at most", "unit"],
+        figures.iter().map(|it| (cells(it), it.is_missed())),
+    )
 }
 
 #[cfg(test)]

@@ -54,8 +54,25 @@ pub fn table(results: &Results) -> String {
 
 /// A heading, and a line for each row.
 pub fn rows<'a>(peer: &str, rows: impl IntoIterator<Item = &'a Row>) -> String {
-    let heading = format!("{:<42} {:>11} {peer:>11}  {:>6}  {:<15} unit\n", "row", "quiltd", "ratio", "95 % interval");
-    rows.into_iter().fold(heading, |text, row| text + &line(row) + "\n")
+    let heading = align(&["row", "quiltd", peer, "ratio", "95 % interval", "unit"]);
+    rows.into_iter().fold(heading + "\n", |text, row| text + &line(row) + "\n")
+}
+
+/// A line of any table: the name of a row, its figures, and its unit. The widths are fixed, so that it can be printed when
+/// its row is done.
+pub(super) fn align(cells: &[&str]) -> String {
+    let [name, figures @ .., unit] = cells else { return cells.concat() };
+    figures.iter().fold(format!("{name:<42}"), |text, figure| format!("{text} {figure:>14}")) + "  " + unit
+}
+
+/// A table of rows with goals. Each row has its cells, and whether it has missed its goal.
+pub(super) fn with_goals<const N: usize>(
+    heading: [&str; N],
+    rows: impl Iterator<Item = ([String; N], bool)>,
+) -> String {
+    rows.fold(align(&heading) + "\n", |text, (cells, is_missed)| {
+        text + &align(&cells.each_ref().map(String::as_str)) + if is_missed { "  MISSED\n" } else { "\n" }
+    })
 }
 
 fn line(row: &Row) -> String {
@@ -65,7 +82,7 @@ fn line(row: &Row) -> String {
         (Some(low), Some(high)) => format!("{low:.2} .. {high:.2}"),
         _ => "-".to_owned(),
     };
-    format!("{:<42} {:>11} {peer:>11}  {ratio:>6}  {interval:<15} {}", row.row, number(row.ours), row.unit)
+    align(&[&row.row, &number(row.ours), &peer, &ratio, &interval, row.unit])
 }
 
 pub(super) fn number(value: f64) -> String {

@@ -5,7 +5,7 @@ mod judge;
 mod trace;
 
 use anyhow::{Result, ensure};
-use cluster_tests::bench::options::{Common, Steps};
+use cluster_tests::bench::options::{Common, Selection};
 use cluster_tests::bench::schedule::{self, Plan};
 use serde_json::json;
 
@@ -17,7 +17,7 @@ use serde_json::json;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    steps: Steps,
+    selection: Selection,
     /// The number of nodes for the decisions.
     #[arg(long, value_name = "N")]
     nodes: Option<usize>,
@@ -37,7 +37,7 @@ const CREATED: usize = 20_000;
 const DECISIONS: [&str; 4] = ["decisions", "decision-score", "decisions-against-rules", "pods-without-node"];
 
 pub(crate) async fn run(arguments: Arguments) -> Result<()> {
-    let share = if arguments.steps.quick { 10 } else { 1 };
+    let share = if arguments.selection.quick { 10 } else { 1 };
     let nodes = arguments.nodes.unwrap_or(NODES / share);
     let pods = arguments.pods.unwrap_or(PODS / share);
     let created = arguments.created.unwrap_or(CREATED / share);
@@ -45,9 +45,9 @@ pub(crate) async fn run(arguments: Arguments) -> Result<()> {
     let (directory, build) = (arguments.common.directory()?, arguments.common.build()?);
     println!("{nodes} nodes and {pods} Pods in memory, {created} Pods through the API, {} CPUs", build.cpus);
     println!("{build}\n");
-    let plan = Plan { created, steps: arguments.steps, under: directory.path().to_owned() };
+    let plan = Plan { created, selection: arguments.selection, under: directory.path().to_owned() };
     let mut say = |line: &str| println!("{line}");
-    let mut rows = if plan.steps.wants(&DECISIONS) { decisions::run(nodes, pods, &mut say)? } else { Vec::new() };
+    let mut rows = if plan.selection.wants(&DECISIONS) { decisions::run(nodes, pods, &mut say)? } else { Vec::new() };
     rows.extend(schedule::run(&plan, &mut say).await?);
     println!("\n{}", schedule::table(&rows));
     arguments.common.write_rows(&rows, &build, json!({"nodes": nodes, "pods": pods, "created": created}))

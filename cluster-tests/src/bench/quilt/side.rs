@@ -98,17 +98,17 @@ impl<'a> Side<'a> {
 
     /// Runs all steps that the requested rows need.
     pub(super) async fn measure(&mut self) -> Result<()> {
-        if self.plan.steps.wants(&["read-cpu", "heartbeat-cpu"]) {
+        if self.plan.selection.wants(&["read-cpu", "heartbeat-cpu"]) {
             self.reads().await?;
         }
-        if self.plan.steps.wants(&["configmap-create-cpu", "registration-cpu"]) {
+        if self.plan.selection.wants(&["configmap-create-cpu", "registration-cpu"]) {
             self.creates().await?;
         }
-        if self.plan.steps.wants(&["apply-cpu", "manifest-cpu"]) {
+        if self.plan.selection.wants(&["apply-cpu", "manifest-cpu"]) {
             self.manifests().await?;
         }
-        let larger = self.plan.steps.wants(&WITH_PLACEMENTS);
-        if !larger && !self.plan.steps.wants(&["registration-cpu", "heartbeat-cpu"]) {
+        let larger = self.plan.selection.wants(&WITH_PLACEMENTS);
+        if !larger && !self.plan.selection.wants(&["registration-cpu", "heartbeat-cpu"]) {
             return Ok(());
         }
         let first = self.plan.nodes.div_ceil(FIRST_SHARE);

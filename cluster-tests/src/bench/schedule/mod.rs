@@ -3,21 +3,20 @@
 
 mod servers;
 
-use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use anyhow::Result;
 use serde::Serialize;
 
 use self::servers::Part;
-use super::options::Steps;
-use super::report::round;
+use super::options::Selection;
+use super::report::{round, with_goals};
 
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Pods that clients create one by one.
     pub created: usize,
-    pub steps: Steps,
+    pub selection: Selection,
     /// For the servers' data.
     pub under: PathBuf,
 }
@@ -57,7 +56,7 @@ impl Row {
 pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for part in [Part::NewPods, Part::ReplacedPods] {
-        if plan.steps.wants(part.rows()) {
+        if plan.selection.wants(part.rows()) {
             rows.extend(servers::measure(plan, part, say).await?);
         }
     }
@@ -67,17 +66,15 @@ pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Vec<Row>> {
 /// All rows as a table.
 #[must_use]
 pub fn table(rows: &[Row]) -> String {
-    let mut text = format!("{:<28} {:>9} {:>17}  unit\n", "row", "quiltd", "goal");
-    for row in rows {
+    let cells = |row: &Row| {
         let goal = match row.goal {
             Some(Goal::AtLeast(least)) => format!("at least {}", round(least)),
             Some(Goal::AtMost(most)) => format!("at most {}", round(most)),
             None => "-".to_owned(),
         };
-        let missed = if row.is_missed() { "  MISSED" } else { "" };
-        let _ = writeln!(text, "{:<28} {:>9} {goal:>17}  {}{missed}", row.row, round(row.value), row.unit);
-    }
-    text
+        ([row.row.clone(), round(row.value), goal, row.unit.to_owned()], row.is_missed())
+    };
+    with_goals(["row", "quiltd", "goal", "unit"], rows.iter().map(cells))
 }
 
 #[cfg(test)]

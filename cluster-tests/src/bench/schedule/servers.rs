@@ -15,7 +15,7 @@ use crate::bench::servers::Servers;
 use crate::client::Client;
 use crate::cluster::{items, text};
 
-/// Steps that share their servers.
+/// Selection that share their servers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
     NewPods,
@@ -97,7 +97,7 @@ impl Side<'_> {
 
     async fn new_pods(&mut self, plan: &Plan) -> Result<()> {
         self.join(RUNNING_NODES).await?;
-        if plan.steps.wants(&["ready-cpu/100p", "ready-cpu/1000p"]) {
+        if plan.selection.wants(&["ready-cpu/100p", "ready-cpu/1000p"]) {
             self.fleet.run_placements();
             let few = self.ready(FEW).await?;
             self.note(&format!("ready-cpu/{FEW}p"), "us", few, None);
@@ -105,7 +105,7 @@ impl Side<'_> {
             self.note(&format!("ready-cpu/{MANY}p"), "us", many, Some(Goal::AtMost(GROWTH_MAX * few)));
             self.fleet.stop_polling().await;
         }
-        if plan.steps.wants(&["pod-create-cpu", "bound", "bound-cpu"]) {
+        if plan.selection.wants(&["pod-create-cpu", "bound", "bound-cpu"]) {
             self.join(plan.created.div_ceil(PODS_EACH)).await?;
             self.bound(plan.created).await?;
         }
@@ -122,7 +122,7 @@ impl Side<'_> {
         let mut goal = None;
         for pods in REPLACED_AMONG {
             let row = format!("replace-cpu/{pods}p");
-            if plan.steps.wants(&[row.as_str()]) {
+            if plan.selection.wants(&[row.as_str()]) {
                 let each = self.replace(pods).await?;
                 self.note(&row, "us", each, goal);
                 goal.get_or_insert(Goal::AtMost(GROWTH_MAX * each));

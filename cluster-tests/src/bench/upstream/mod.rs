@@ -21,7 +21,9 @@ use self::cases::{CASES, Work};
 pub use self::plane::Programs;
 use self::side::Side;
 use super::case::matches;
+use super::options::Selection;
 use super::pairs::{Pair, Row};
+use super::report::align;
 use super::report::number;
 use super::usage;
 
@@ -45,8 +47,7 @@ pub struct Sizes {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub sizes: Sizes,
-    /// Patterns of the rows to measure. Without any, all are.
-    pub rows: Vec<String>,
+    pub selection: Selection,
     /// Patterns of the rows to leave out.
     pub skipped: Vec<String>,
     pub peer: Option<Programs>,
@@ -57,8 +58,7 @@ pub struct Plan {
 impl Plan {
     #[must_use]
     pub fn wants(&self, row: &str) -> bool {
-        let is_among = |patterns: &[String]| patterns.iter().any(|pattern| matches(pattern, row));
-        (self.rows.is_empty() || is_among(&self.rows)) && !is_among(&self.skipped)
+        self.selection.wants(&[row]) && !self.skipped.iter().any(|pattern| matches(pattern, row))
     }
 }
 
@@ -92,7 +92,7 @@ type Figure = (&'static str, &'static str, f64);
 pub async fn run(plan: &Plan, say: &mut dyn FnMut(&str)) -> Result<Results> {
     usage::allow_connections(plan.sizes.kubelets.max(plan.sizes.watchers))?;
     let peer = plan.peer.as_ref().map_or("-", Programs::name);
-    say(&format!("{:<28} {:>9} {peer:>11} {:>12}  {:<17} unit", "row", "quiltd", "times better", "95 % interval"));
+    say(&align(&["row", "quiltd", peer, "times better", "95 % interval", "unit"]));
     let mut run = Run { plan, results: Results::default(), say };
     // The row of memory includes the Pods of the Deployments.
     let is_needed = |name: &str| plan.wants(name) || (name == "deployment" && plan.wants("memory"));
@@ -192,7 +192,7 @@ fn line(row: &Row) -> String {
     let invert = |ratio: Option<f64>| ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{:.2}", ratio.recip()));
     let (ours, peer) = (number(row.ours), row.peer.map_or_else(|| "-".to_owned(), number));
     let interval = format!("{} .. {}", invert(row.ratio_high), invert(row.ratio_low));
-    format!("{:<28} {ours:>9} {peer:>11} {:>12}  {interval:<17} {}", row.row, invert(row.ratio), row.unit)
+    align(&[&row.row, &ours, &peer, &invert(row.ratio), &interval, row.unit])
 }
 
 #[cfg(test)]
